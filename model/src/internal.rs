@@ -12,6 +12,7 @@ pub use crate::text::chat::sources::USER_TEMPLATE;
 use crate::text::model::{TextError, TextModel};
 use crate::text::sequence::{GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
+pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
 /// The model with other chat templates and their end token. The error says why they cannot be used.
 pub fn with_chat_format(text: &TextModel, format: &ChatFormat) -> Result<TextModel, String> {

@@ -4,10 +4,13 @@ pub use crate::blobs::background::{blob_changes, spare_room_bytes};
 #[cfg(target_os = "linux")]
 pub use crate::blobs::uncached::read as read_uncached;
 pub use crate::compat::convert::{gather, state_hash, views};
+pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;
 pub use crate::log::folder::recover::Recovery;
+pub use crate::manifest::nesting::Nesting;
 pub use crate::runtime::share_timer;
 pub use crate::size::Rounded;
+pub use crate::state::attachments::Provenance;
 pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
 
 use crate::ids::NodeId;

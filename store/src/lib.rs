@@ -14,7 +14,8 @@
 //! | [`blobs`] | the weights on this disk | manifest, disk, cbor, ids |
 //! | [`log`] | Raft: the log on disk, its messages, its members | state, disk, runtime, cbor, ids |
 //! | [`simulation`] | the log in virtual time, on simulated disks | log, disk, runtime |
-//! | [`state`] | the replicated value, its commands, and the pure step between them | precision, ids |
+//! | [`state`] | the replicated value, its commands, and the pure step between them | ladder, precision, ids |
+//! | `ladder` | several GGUF files as the precisions of one model | manifest, precision, ids |
 //! | [`manifest`] | what a model consists of | precision, cbor, ids |
 //! | [`precision`], [`ids`], [`cbor`] | values, and their bytes | |
 //! | `disk`, `sync` | databases, in sled or simulated; files that survive a power cut; locks | runtime |
@@ -36,6 +37,7 @@ mod holdings;
 pub mod ids;
 #[doc(hidden)]
 pub mod internal;
+mod ladder;
 pub mod log;
 pub mod manifest;
 pub mod precision;

@@ -24,12 +24,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tree::ChunkValue;
 
+pub(crate) mod nesting;
 pub(crate) mod tree;
+
+pub(crate) use nesting::Nesting;
 
 /// The format of new manifests.
 pub const FORMAT: u32 = 4;
 /// The oldest format that can be read.
 const OLDEST_FORMAT: u32 = 3;
+/// Marks a manifest that was combined with a ladder. It exists only in memory, and is neither encoded nor decoded.
+pub(crate) const COMBINED_FORMAT: u32 = u32::MAX;
 /// Bytes of a chunk; the last one of a blob may be shorter.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Longest encoded manifest. A model of 700 GB has 22 MB of chunk hashes.
@@ -204,6 +209,12 @@ impl BlobEntry {
         let mut hasher = BlobHasher::default();
         hasher.update(content);
         hasher.finish()
+    }
+
+    /// Whether only the length is known, as for a range of a GGUF file that no node has read yet. The id is then a unique
+    /// placeholder, which no disk has.
+    pub fn is_pending(&self) -> bool {
+        self.bytes > 0 && self.chunks.is_empty()
     }
 
     /// The length of chunk `index` in bytes, if there is such a chunk.
@@ -451,12 +462,12 @@ impl Manifest {
 
     /// Bytes of the trunk at this precision.
     pub fn trunk_bytes(&self, precision: Precision) -> u64 {
-        self.trunk.iter().map(|part| part.slices.nearest(precision).1).sum()
+        self.trunk.iter().map(|part| Nesting::of(self).nearest(&part.slices, precision).1).sum()
     }
 
     /// Bytes of all experts, each once, at this precision.
     pub fn experts_bytes(&self, precision: Precision) -> u64 {
-        self.experts.values().map(|slices| slices.nearest(precision).1).sum()
+        self.experts.values().map(|slices| Nesting::of(self).nearest(slices, precision).1).sum()
     }
 
     /// Bytes of everything, files included.

@@ -14,11 +14,12 @@ use cubecl::Runtime;
 
 use crate::{
     arena::{Arena, SlabRange},
-    device::{exact, packed},
+    device::{codebook, exact, packed},
     queue::{Queue, Words},
     ranges::ALIGNED,
 };
 use coel_weights::{
+    internal::codebooks,
     matrix::{Activation, DType, Matrix},
     memory::Buffer,
     packed::Encoding,
@@ -72,6 +73,13 @@ impl Blocks {
             Encoding::Q4_K => packed::Q4_K,
             Encoding::Q5_K => packed::Q5_K,
             Encoding::Q6_K => packed::Q6_K,
+            Encoding::IQ1_S => codebook::IQ1_S,
+            Encoding::IQ1_M => codebook::IQ1_M,
+            Encoding::IQ2_XXS => codebook::IQ2_XXS,
+            Encoding::IQ2_XS => codebook::IQ2_XS,
+            Encoding::IQ2_S => codebook::IQ2_S,
+            Encoding::IQ3_XXS => codebook::IQ3_XXS,
+            Encoding::IQ3_S => codebook::IQ3_S,
             Encoding::IQ4_NL => packed::IQ4_NL,
             Encoding::IQ4_XS => packed::IQ4_XS,
             Encoding::MXFP4 => packed::MXFP4,
@@ -93,6 +101,24 @@ impl Blocks {
         let scales = rows.div_ceil(down) * cols.div_ceil(across);
         Some(Self { code: packed::FP8, bytes: GROUP, scaled: [down, across], scales })
     }
+}
+
+/// The codebooks as [`codebook`] reads them: the first word of each, by encoding, and then their entries.
+pub(crate) fn codebooks() -> Vec<u32> {
+    let mut words = vec![0; codebook::IQ3_S + 1];
+    for (encoding, levels) in [
+        (codebook::IQ1_S, codebooks::IQ1.as_flattened()),
+        (codebook::IQ2_XXS, codebooks::IQ2_XXS.as_flattened()),
+        (codebook::IQ2_XS, codebooks::IQ2_XS.as_flattened()),
+        (codebook::IQ2_S, codebooks::IQ2_S.as_flattened()),
+        (codebook::IQ3_XXS, codebooks::IQ3_XXS.as_flattened()),
+        (codebook::IQ3_S, codebooks::IQ3_S.as_flattened()),
+    ] {
+        words[encoding] = words.len() as u32;
+        words.extend(levels.as_chunks::<4>().0.iter().map(|four| u32::from_le_bytes(four.map(i8::cast_unsigned))));
+    }
+    words[codebook::IQ1_M] = words[codebook::IQ1_S];
+    words
 }
 
 /// What a matrix was made of, where its [`Form`] does not say.

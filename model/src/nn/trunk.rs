@@ -32,6 +32,7 @@ pub struct Trunk {
     pub(crate) blocks: Box<dyn Blocks>,
     /// For each layer of the range; `None` for a dense one.
     selectors: Vec<Option<Selector>>,
+    precision: Precision,
     bytes: u64,
 }
 
@@ -76,7 +77,8 @@ impl Trunk {
             None => Box::new(Fused::load(kernels, spec, range.clone(), tensors)?),
         };
         let selectors = range.clone().map(|layer| Selector::read(spec, layer, tensors)).collect::<Result<_, _>>()?;
-        Ok(Self { config, spec: spec.clone(), range, embed, blocks, selectors, bytes: tensors.data_bytes() })
+        let (precision, bytes) = (tensors.precision(), tensors.data_bytes());
+        Ok(Self { config, spec: spec.clone(), range, embed, blocks, selectors, precision, bytes })
     }
 
     /// The layers that are loaded.
@@ -107,7 +109,7 @@ impl Trunk {
 
     /// How a layer's shared expert is held, and its bytes.
     pub(crate) fn shared_expert(&self, layer: u16) -> Option<(Precision, u64)> {
-        self.shared(layer.into()).map(|shared| (shared.precision, shared.bytes))
+        self.shared(layer.into()).map(|shared| (self.precision, shared.bytes))
     }
 
     /// A layer's shared expert, if it runs together with the routed ones.

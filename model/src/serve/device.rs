@@ -211,7 +211,7 @@ mod tests {
         let check = probe::examine(Device::Vulkan(0), ExecutorKind::Tuned).unwrap();
         let cases: Vec<_> = check.0.iter().map(|comparison| comparison.case.as_str()).collect();
         let phases = |name| [format!("{name} prefill"), format!("{name} decode")];
-        assert_eq!(cases, ["exact", "quantized", "recurrent", "latent"].map(phases).concat());
+        assert_eq!(cases, ["exact", "quantized", "recurrent", "latent", "codebook"].map(phases).concat());
         assert_eq!(check.verdict(), Ok(()), "{check:?}");
     }
 }

@@ -18,6 +18,7 @@ use coel_weights::{
     config::{ModelConfig, ModelSpec},
     layout::ExpertId,
     slices::Precision,
+    tensors::Tensors,
 };
 use tokio::sync::watch;
 
@@ -86,7 +87,7 @@ pub(crate) struct Accounts {
     layers: Range<usize>,
     /// The number of held experts in these layers.
     held_count: usize,
-    /// Combines the hash of each of them and its precision.
+    /// Combines the hash of each of them, its precision and its size. The size tells apart two rungs that had the same label.
     held_hash: u64,
     held_changes: u64,
 }
@@ -108,12 +109,12 @@ impl Accounts {
     }
 
     /// Notes that an expert is held otherwise, or not any more.
-    fn hold(&mut self, id: ExpertId, precision: Option<Precision>) {
-        let before = self.in_memory.get(&id).or(self.on_disk.get(&id)).map(|(precision, _)| *precision);
-        if before != precision && self.layers.contains(&id.layer.into()) {
-            self.held_count = self.held_count + usize::from(precision.is_some()) - usize::from(before.is_some());
-            let each = before.into_iter().chain(precision);
-            self.held_hash = each.fold(self.held_hash, |all, precision| all ^ hash(&(id, precision)));
+    fn hold(&mut self, id: ExpertId, held: Option<HeldExpert>) {
+        let before = self.in_memory.get(&id).or(self.on_disk.get(&id)).copied();
+        if before != held && self.layers.contains(&id.layer.into()) {
+            self.held_count = self.held_count + usize::from(held.is_some()) - usize::from(before.is_some());
+            let each = before.into_iter().chain(held);
+            self.held_hash = each.fold(self.held_hash, |all, held| all ^ hash(&(id, held)));
             self.held_changes += 1;
         }
         self.in_memory_bytes -= self.in_memory.remove(&id).map_or(0, |(_, bytes)| bytes);
@@ -234,9 +235,11 @@ impl EngineState {
         key.map_or(Lineage::UNCACHEABLE, |key| Lineage::of(&(lock(&self.locked).trunk_identity, key)))
     }
 
-    pub(crate) fn set_trunk_identity(&self, class: &str, precision: Precision, bytes: u64) {
+    pub(crate) fn set_trunk_identity(&self, class: &str, trunk: &Tensors) {
+        // Its parts may come from different rungs of a ladder.
+        let sizes: Vec<_> = trunk.iter().map(|(_, view)| view.data_bytes()).collect();
         let kv_precision = std::mem::discriminant(&self.options.kv);
-        lock(&self.locked).trunk_identity = hash(&(class, self.layers(), precision, bytes, kv_precision));
+        lock(&self.locked).trunk_identity = hash(&(class, self.layers(), trunk.precision(), sizes, kv_precision));
     }
 
     pub(crate) fn activity(&self) -> Activity {
@@ -302,14 +305,14 @@ impl EngineState {
 
     pub(crate) fn expert_loaded(&self, id: ExpertId, precision: Precision, bytes: u64) {
         let accounts = &mut lock(&self.locked).accounts;
-        accounts.hold(id, Some(precision));
+        accounts.hold(id, Some((precision, bytes)));
         accounts.in_memory.insert(id, (precision, bytes));
         accounts.in_memory_bytes += bytes;
     }
 
     pub(crate) fn expert_on_disk(&self, id: ExpertId, precision: Precision, bytes: u64) {
         let accounts = &mut lock(&self.locked).accounts;
-        accounts.hold(id, Some(precision));
+        accounts.hold(id, Some((precision, bytes)));
         accounts.on_disk.insert(id, (precision, bytes));
     }
 

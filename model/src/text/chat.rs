@@ -293,6 +293,8 @@ fn turn(message: &Message) -> Json {
 }
 
 #[cfg(test)]
+mod ollama_tests;
+#[cfg(test)]
 mod reference_tests;
 #[cfg(test)]
 mod tests;

@@ -180,7 +180,6 @@ impl LocalModel {
         })?;
         // Commands have printed this one already.
         held.notice.iter().for_each(|notice| tracing::info!("{notice}"));
-        folder.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
         let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(most_tokens));
         let options = &LocalOptions { kv_tokens, trunk: held.trunk, experts: held.experts, ..options.clone() };
         folder.verify(options.trunk, options.experts)?;

@@ -8,12 +8,13 @@
 //! one expert does not depend on the others' slices. [`calibrate`] also sends the first window through once
 //! for each wire precision, for fusion and for pruning, on the same read of the weights. It draws no conclusion from what it counts.
 
+pub(crate) mod noise;
 mod wire;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use coel_kernels::{
-    DeviceExpert, DeviceWork, DynKernels,
+    DeviceWork, DynKernels, Gated,
     cpu::{CpuKernels, isa::Isa},
 };
 use coel_weights::{
@@ -21,7 +22,7 @@ use coel_weights::{
     error::LoadError,
     layout::ExpertId,
     memory::ReadError,
-    slices::Precision,
+    slices::{Precision, Weight},
     tensors::Tensors,
 };
 
@@ -44,6 +45,9 @@ use crate::{
     },
 };
 
+/// Four more bits divide a squared error by this.
+const Q8_GAIN: f64 = 256.0;
+
 /// What was found.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Survey {
@@ -51,13 +55,13 @@ pub struct Survey {
     pub tokens: u64,
     /// Routed rows, `[num_hidden_layers][num_experts]`; empty for a layer without experts.
     pub counts: Vec<Vec<u64>>,
-    /// In the shape of `counts`. Nothing was measured of an expert that was never chosen, that has no slices, or
+    /// In the shape of `counts`. Nothing was measured of an expert that was never chosen, that has float weights but no slices, or
     /// where the layer's outputs are beyond numbers.
     pub losses: Vec<Vec<Option<Loss>>>,
 }
 
 /// Squared error of an expert's weighted output relative to the energy of that output and of the row it is added to, mean
-/// over the expert's rows.
+/// over the expert's rows. For an expert that is already quantized, the weight errors of the slices are simulated.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Loss {
     pub q4: f32,
@@ -92,7 +96,7 @@ pub enum SurveyError {
 
 /// Where a survey gets what it needs.
 pub trait SurveySource {
-    /// One expert's tensors; `None` where it has no slices.
+    /// One expert's tensors; `None` where it has no slices. A quantized expert's slices are never asked for.
     fn expert(&mut self, id: ExpertId, precision: Precision) -> Result<Option<Tensors>, LoadError>;
 
     /// Told after each layer: how many are done, of how many. `false` gives the survey up.
@@ -269,16 +273,13 @@ fn measure(
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
         let counted = places.partition_point(|(batch, _)| *batch < surveyed);
-        let mut compute = |precision, rows: &[f32]| {
-            let Some(tensors) = source.expert(id, precision)? else { return Ok(None) };
-            let expert = context.kernels.expert(expert_weights_with_spec(spec, id, &tensors)?);
-            let computed = outputs_of(context.kernels, &expert, rows, d);
-            tensors.release();
-            tensors.intact()?;
-            Ok::<_, LoadError>(Some(computed))
-        };
         let missing = || LoadError::Missing { file: id.to_string(), tensor: "exact weights".into() };
-        let exact = compute(Precision::Exact, &rows)?.ok_or_else(missing)?;
+        let tensors = source.expert(id, Precision::Exact)?.ok_or_else(missing)?;
+        let is_quantized = tensors.is_packed();
+        let (exact, noisy) = with_weights(spec, id, tensors, |weights| {
+            let noisy = is_quantized.then(|| noise::outputs(context.kernels, &weights, &rows[..counted * d]));
+            (outputs_of(context.kernels, weights, &rows), noisy.flatten())
+        })?;
         for ((batch, pair), row) in places.iter().zip(exact.chunks_exact(d)) {
             sums[*batch].add(pair.row as usize, pair.weight, row);
         }
@@ -286,12 +287,20 @@ fn measure(
             continue;
         }
         let rows = &rows[..counted * d];
-        let sliced = [compute(Precision::Q4, rows)?, compute(Precision::Q8, rows)?];
         let targets = places[..counted].iter().map(|(batch, pair)| (pair.weight, energies[*batch][pair.row as usize]));
         let targets: Vec<_> = targets.collect();
         survey.counts[usize::from(layer)][usize::from(index)] = counted as u64;
         gate_energy[usize::from(layer)][usize::from(index)] = targets.iter().map(|(weight, _)| weight * weight).sum();
-        if let [Some(q4), Some(q8)] = sliced.map(|sliced| sliced.map(|sliced| error(&exact, &sliced, &targets, d))) {
+        let error_of = |other: Vec<f32>| error(&exact, &other, &targets, d);
+        let mut sliced_error = |precision| {
+            let Some(tensors) = source.expert(id, precision)? else { return Ok(None) };
+            with_weights(spec, id, tensors, |weights| Some(error_of(outputs_of(context.kernels, weights, rows))))
+        };
+        let errors = match is_quantized {
+            true => noisy.map(error_of).map(|q4| (q4, q4 / Q8_GAIN)),
+            false => sliced_error(Precision::Q4)?.zip(sliced_error(Precision::Q8)?),
+        };
+        if let Some((q4, q8)) = errors {
             // Beside weights that overflow nothing can be measured.
             let loss = Loss { q4: q4 as f32, q8: q8 as f32 };
             let is_measured = loss.q4.is_finite() && loss.q8.is_finite();
@@ -304,8 +313,22 @@ fn measure(
     Ok(sums.into_iter().map(LayerOutputs::from).collect())
 }
 
+/// Computes with an expert's weights, then releases them.
+fn with_weights<T>(
+    spec: &ModelSpec,
+    id: ExpertId,
+    tensors: Tensors,
+    compute: impl FnOnce(Gated<Weight>) -> T,
+) -> Result<T, LoadError> {
+    let computed = compute(expert_weights_with_spec(spec, id, &tensors)?);
+    tensors.release();
+    tensors.intact()?;
+    Ok(computed)
+}
+
 /// Outputs of an expert, `[n, d]`, a bounded number of rows at a time.
-fn outputs_of(kernels: &mut dyn DynKernels, expert: &DeviceExpert, rows: &[f32], d: usize) -> Vec<f32> {
+fn outputs_of(kernels: &mut dyn DynKernels, weights: Gated<Weight>, rows: &[f32]) -> Vec<f32> {
+    let (d, expert) = (weights.gate.cols(), &kernels.expert(weights));
     let mut outputs = Vec::with_capacity(rows.len());
     for rows in rows.chunks(CHUNK_ROWS * d) {
         let all: Vec<u32> = (0..(rows.len() / d) as u32).collect();

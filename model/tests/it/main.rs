@@ -14,6 +14,7 @@ mod folders;
 mod gguf;
 mod gpu;
 mod hybrid;
+mod ladder;
 mod part_blobs;
 mod published;
 mod routers;

@@ -12,12 +12,15 @@ use coel_model::{
     text::model::TextModel,
     tools::{
         popularity::{CALIBRATION_TEXT, WINDOW_TOKENS, route_popularity},
-        survey::{Calibration, Survey, SurveyError, SurveySource, survey},
+        survey::{Calibration, Survey, SurveyError, SurveySource, survey, survey_with_spec},
     },
-    weights::{checkpoint::Checkpoint, error::LoadError, layout::ExpertId, slices::Precision, tensors::Tensors},
+    weights::{
+        checkpoint::Checkpoint, error::LoadError, layout::ExpertId, packed::Encoding, slices::Precision,
+        tensors::Tensors,
+    },
 };
 
-use crate::whole::checkpoint;
+use crate::{ladder::rung, whole::checkpoint};
 
 /// A checkpoint that slices its experts when asked, and records each request.
 struct Slicing<'a> {
@@ -103,6 +106,23 @@ fn what_is_found_depends_on_nothing_but_model_and_text() {
     let found = run(&mut unsliced, tokens, 1).unwrap();
     assert_eq!(found.counts, one.counts);
     assert!(found.losses.iter().flatten().all(Option::is_none), "nothing is measured that there is not");
+}
+
+#[test]
+fn a_quantized_expert_gets_about_the_loss_of_its_q4_slice() {
+    let (checkpoint, dir) = (checkpoint(), tempfile::tempdir().unwrap());
+    let (tokens, file) = (&tokens(&checkpoint)[..300], rung(&dir, Some(Encoding::Q4_0)));
+    let measured = run(&mut Slicing::of(&checkpoint), tokens, 2).unwrap();
+    let mut source = Slicing::of(&file);
+    let simulated = survey_with_spec(file.spec(), &file.trunk(), tokens, 2, &mut source).unwrap();
+    assert!(source.asked.iter().all(|(_, precision)| *precision == Precision::Exact));
+    let losses = simulated.losses.concat().into_iter().zip(measured.losses.concat());
+    let busy = losses.zip(measured.counts.concat()).filter(|(_, rows)| *rows >= 30);
+    let mut ratios: Vec<_> =
+        busy.map(|((simulated, measured), _)| simulated.unwrap().q4 / measured.unwrap().q4).collect();
+    ratios.sort_by(f32::total_cmp);
+    let [low, high] = [1, 9].map(|tenths| ratios[ratios.len() * tenths / 10]);
+    assert!(0.67 < low && high < 1.5, "{ratios:?}");
 }
 
 /// A source in which experts that cannot be sliced have no slices, as in an import.

@@ -8,7 +8,7 @@
 //! GGUF file, [`gguf`] generates them and gives the tensors their names.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     io::{self, Read},
     path::{Path, PathBuf},
@@ -191,23 +191,9 @@ impl Checkpoint {
         self.spec.quantization().filter(|_| self.tensors.is_packed()).map(str::to_owned)
     }
 
-    /// What to tell the user once about this source: which of its types are slow.
+    /// Warnings about slow tensor types. Always empty, since every type that is read has a packed kernel.
     pub fn notices(&self) -> Vec<String> {
-        let mut slow = BTreeMap::<Encoding, u64>::new();
-        for (name, view) in self.tensors.iter() {
-            if let Some(encoding) = self.tensors.encoding(name).filter(|encoding| !encoding.has_integer_kernel()) {
-                *slow.entry(encoding).or_default() += view.data_bytes();
-            }
-        }
-        if slow.is_empty() {
-            return Vec::new();
-        }
-        let percent = (100 * slow.values().sum::<u64>()).div_ceil(self.tensors.data_bytes());
-        let types = slow.keys().map(|encoding| encoding.name()).collect::<Vec<_>>().join(", ");
-        vec![format!(
-            "{percent}% of the weights have a type without a packed kernel ({types}). They are converted to f32 at each use, \
-             which keeps their values but is slower; a Q4_K_M, IQ4_XS or Q8_0 GGUF file runs faster"
-        )]
+        Vec::new()
     }
 
     /// This checkpoint as a GGUF file, for tests. `choose` gets the GGUF name and shape of each matrix and returns its

@@ -21,6 +21,7 @@ use crate::{
 
 /// An open model folder.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "boxing would change a released variant")]
 pub enum ModelFolder {
     Checkpoint(Checkpoint),
     Sliced(SlicedFolder),

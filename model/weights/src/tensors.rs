@@ -90,6 +90,8 @@ pub struct Tensors {
     entries: BTreeMap<String, TensorView>,
     /// Of the entries that are quantized.
     packings: BTreeMap<String, Packing>,
+    /// See [`Tensors::labelled`].
+    label: Option<Precision>,
 }
 
 impl Tensors {
@@ -227,6 +229,7 @@ impl Tensors {
         for part in parts {
             let base = all.sources.len();
             all.sources.extend(part.sources);
+            all.label = all.label.into_iter().chain(part.label).min();
             for (tensor, mut view) in part.entries {
                 view.source += base;
                 let packing = part.packings.get(&tensor).copied();
@@ -360,7 +363,15 @@ impl Tensors {
             (ElementType::Cells(_), Some(_)) => Precision::Q8,
             _ => Precision::Exact,
         });
-        each.min().unwrap_or(Precision::Exact)
+        each.chain(self.label).min().unwrap_or(Precision::Exact)
+    }
+
+    /// The same tensors, whose [`precision`](Self::precision) is at most `precision`. A blob does not record which rung of a
+    /// precision ladder it belongs to, so the caller that loads it has to say. Only for coel's other crates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn labelled(self, precision: Precision) -> Self {
+        Self { label: Some(precision), ..self }
     }
 
     /// These tensors with their matrices sliced in memory; at [`Precision::Exact`], unchanged. Tensors that are sliced already
@@ -411,7 +422,7 @@ impl Tensors {
 
     /// Keeps only the tensors named, and their scales.
     pub fn select<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut kept = Self::of_sources(self.sources.clone());
+        let mut kept = Self { label: self.label, ..Self::of_sources(self.sources.clone()) };
         for name in names.into_iter().flat_map(|name| [Some(name.to_owned()), self.scales_name(name)]).flatten() {
             let Some(view) = self.entries.get(&name) else { continue };
             kept.packings.extend(self.packing(&name).map(|packing| (name.clone(), packing)));
@@ -577,6 +588,13 @@ mod tests {
         );
         let huge = r#"{"a":{"dtype":"F32","shape":[18446744073709551615,4],"data_offsets":[0,8]}}"#;
         check_refused(file(huge, &[0; 8]), &["malformed"]);
+    }
+
+    #[test]
+    fn the_lowest_label_survives_merging_and_selecting() {
+        let parts = [Precision::Q8, Precision::Exact].map(|label| Tensors::default().labelled(label));
+        let merged = Tensors::merge(parts.into_iter().chain([Tensors::default()])).unwrap();
+        assert_eq!(merged.select([]).precision(), Precision::Q8);
     }
 
     #[test]

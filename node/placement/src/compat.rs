@@ -6,13 +6,25 @@ pub(crate) mod models;
 use std::sync::Arc;
 use std::time::Instant;
 
-use coel_store::{Manifest, Placement};
+use coel_store::internal::Rungs;
+use coel_store::{ExpertId, Manifest, ModelId, Placement, Precision};
 use coel_weights::config::ModelConfig;
 
-use crate::budget::ModelSizes;
-pub use crate::experts::obtainable::{explain_unobtainable as out_of_reach, obtainable as had};
+use crate::budget::{ExpertSizes, Holdings, ModelSizes};
+pub use crate::experts::obtainable::explain_unobtainable as out_of_reach;
+use crate::experts::obtainable::obtainable;
 use crate::facts::since::Since;
 use crate::leader::unavailable::Unavailable;
+
+/// The experts of a model without a ladder, at the precisions that can be obtained from `holders` and from what `serves` them.
+pub fn had(
+    model: ModelId,
+    manifest: &Manifest,
+    holders: &[Option<&Holdings>],
+    serves: impl Fn(ExpertId) -> Option<Precision>,
+) -> ExpertSizes {
+    obtainable(model, manifest, &Rungs::default(), holders, serves)
+}
 
 impl ModelSizes {
     /// The sizes of a registered model, whose encoded manifest has `manifest_bytes`.

@@ -2,6 +2,7 @@
 
 pub(crate) mod assign;
 mod displace;
+pub(crate) mod downloads;
 pub(crate) mod frozen;
 pub(crate) mod loss;
 pub(crate) mod obtainable;

@@ -7,4 +7,5 @@ pub(crate) mod governor;
 pub(crate) mod inputs;
 pub(crate) mod reservation;
 pub(crate) mod since;
+pub(crate) mod sources;
 pub(crate) mod trunks;

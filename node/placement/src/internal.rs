@@ -3,6 +3,7 @@
 pub use crate::admission::{adopt_load, requeue};
 pub use crate::budget::trunk_sources::best_trunk;
 pub use crate::facts::inputs::PlanFacts;
+pub use crate::facts::sources::Sources;
 pub use crate::leader::unavailable::unavailable;
 pub use crate::models::facts::ResidencyFacts;
 pub use crate::models::local::{Cover, Prospect, Prospects};

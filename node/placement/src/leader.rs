@@ -10,6 +10,7 @@ mod placing;
 mod restart;
 mod rollout;
 mod staging;
+mod stall;
 mod target;
 pub(crate) mod unavailable;
 
@@ -23,6 +24,7 @@ use self::placing::PlanInputs;
 use self::restart::Restart;
 use self::rollout::Step;
 use self::staging::Staging;
+use self::stall::Stall;
 use self::target::Target;
 use self::unavailable::{Unavailable, unavailable};
 use crate::cost::report::HomeReport;
@@ -115,6 +117,7 @@ pub struct Leader {
     moved: Vec<Instant>,
     staging: Staging,
     restart: Restart,
+    stall: Stall,
     idle: Option<Idle>,
 }
 
@@ -125,6 +128,7 @@ struct Idle {
     absent: [BTreeSet<NodeId>; 2],
     reports_taken: Option<Instant>,
     gain_min: f64,
+    is_stalled: bool,
 }
 
 impl Idle {
@@ -138,6 +142,7 @@ impl Idle {
 impl PartialEq for Idle {
     fn eq(&self, other: &Self) -> bool {
         self.is_for(&other.facts)
+            && self.is_stalled == other.is_stalled
             && (&self.absent, self.reports_taken, self.gain_min) == (&other.absent, other.reports_taken, other.gain_min)
     }
 }
@@ -156,7 +161,8 @@ impl Leader {
             // A leader that has left still counts votes until another one leads, and plans no more.
             if self.idle != idle && facts.state.members.contains_key(&facts.node) {
                 let mut considered = considered(facts, &unavailable);
-                match self.staging.step(facts, &unavailable, &self.reports, self.restart.stages(), now) {
+                let (former, is_stalled) = (self.restart.stages(), self.stall.is_stalled);
+                match self.staging.step(facts, &unavailable, &self.reports, former, is_stalled, now) {
                     Step::Experts => {
                         if let Some((effect, begun)) = self.place(facts, unavailable, &mut report, now) {
                             effects.push(effect);
@@ -181,7 +187,7 @@ impl Leader {
             effects.extend(membership);
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
-            (self.staging, self.restart, self.idle) = Default::default();
+            (self.staging, self.restart, self.stall, self.idle) = Default::default();
         }
         if report != self.report {
             self.report = report.clone();
@@ -206,6 +212,10 @@ impl Leader {
         let mut unavailable = unavailable(facts, &self.down_since, now);
         unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
         self.restart.observe(facts, &unavailable.gone, now);
+        if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
+            self.stall.observe(facts, now);
+        }
+        self.stall.advance(now);
         let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
         self.moved.retain(|at| now < *at + HOUR);
         let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORTS_TAKEN_EVERY);
@@ -219,6 +229,7 @@ impl Leader {
             absent: [unavailable.waited_for.clone(), unavailable.gone.clone()],
             reports_taken: self.reports_taken,
             gain_min: self.staging.gain_min(&self.reports, now),
+            is_stalled: self.stall.is_stalled,
         };
         (unavailable, inputs)
     }

@@ -55,16 +55,11 @@ pub(crate) fn assignment(current: &Current) -> Assignment {
     current.iter().map(|(&expert, nodes)| (expert, precisions(nodes))).collect()
 }
 
-/// Bytes that a node gets on the way from one assignment to the other. From Q4 to Q8 that is the difference; exact weights come whole.
+/// Bytes that a node gets on the way from one assignment to the other.
 pub(crate) fn fetch_bytes(experts: &ExpertSizes, node: NodeId, now: &Assignment, planned: &Assignment) -> u64 {
     let each = planned.iter().filter_map(|(expert, nodes)| {
         let (to, from) = (*nodes.get(&node)?, now.get(expert).and_then(|nodes| nodes.get(&node)).copied());
-        let bytes = |precision| experts.get(expert).and_then(|sizes| sizes.bytes(precision)).unwrap_or(0);
-        Some(match from {
-            Some(from) if from >= to => 0,
-            Some(from) if to == Precision::Q8 => bytes(to) - bytes(from),
-            _ => bytes(to),
-        })
+        Some(experts.get(expert)?.fetch_bytes(from, to))
     });
     each.sum()
 }

@@ -14,6 +14,7 @@ mod choice;
 mod contenders;
 mod ladder;
 mod layout;
+mod levels;
 mod load;
 mod replicas;
 mod timing;

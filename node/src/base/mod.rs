@@ -4,6 +4,7 @@ pub(crate) mod beat;
 pub mod ids;
 pub mod lifecycle;
 pub(crate) mod memo;
+pub(crate) mod rung_names;
 pub(crate) mod scale;
 pub(crate) mod training;
 pub(crate) mod workers;

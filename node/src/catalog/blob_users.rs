@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{Ladder, MeshState};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelId, PartKey};
 
@@ -18,6 +18,8 @@ pub(crate) struct UsedBlobs {
     pub ids: BTreeSet<BlobId>,
     /// A model whose manifest is missing or damaged here, or that of one of its adapters. Any blob may be one of its own.
     pub unknown: Option<ModelId>,
+    /// The lengths of the ranges whose hashes are not recorded yet.
+    pending: BTreeSet<u64>,
 }
 
 impl UsedBlobs {
@@ -32,6 +34,7 @@ impl UsedBlobs {
         for model in models {
             let attached = state.record(model).details.attached;
             used.ids.extend(manifest_blobs(model, attached));
+            used.add_ladder(state.record(model).details.ladder.as_deref());
             match manifest_of(model, attached, blobs, registry) {
                 Some(manifest) => used.ids.extend(manifest.blobs().map(|blob| blob.id)),
                 None => used.unknown = Some(model),
@@ -52,6 +55,23 @@ impl UsedBlobs {
     pub fn has(&self, id: &BlobId) -> bool {
         self.ids.contains(id)
     }
+
+    /// Adds the ranges of a ladder, which a manifest lists late or not at all.
+    pub fn add_ladder(&mut self, ladder: Option<&Ladder>) {
+        for (_, rung) in ladder.into_iter().flat_map(Ladder::iter).filter(|(_, rung)| !rung.is_registered) {
+            for (part, &bytes) in (0..).zip(rung.lengths()) {
+                match rung.recorded(part) {
+                    Some(range) => self.ids.insert(range.id),
+                    None => self.pending.insert(bytes),
+                };
+            }
+        }
+    }
+
+    /// Whether a file is one of the blobs, or may be a range whose hash has yet to reach the log. Otherwise it is a leftover.
+    pub fn may_have(&self, id: &BlobId, bytes: u64) -> bool {
+        self.has(id) || self.pending.contains(&bytes)
+    }
 }
 
 /// The ids of a model's manifests.
@@ -59,7 +79,7 @@ pub(crate) fn manifest_blobs(model: ModelId, attached: Option<AttachedManifest>)
     attached.map(|attached| attached.id).into_iter().chain([model]).map(|id| BlobId(id.0))
 }
 
-/// A model's attached manifest or else its own, from the registry or else from the disk.
+/// A model's attached manifest or else its own, from the registry or else from the disk. Only the registry's includes a ladder.
 pub(crate) fn manifest_of(
     model: ModelId,
     attached: Option<AttachedManifest>,
@@ -112,4 +132,18 @@ pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
         }
     }
     models.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::inventory::ranges::tests::three_rungs;
+
+    #[test]
+    fn a_range_is_no_leftover_before_or_after_its_hash_is_recorded() {
+        let mut used = UsedBlobs::default();
+        used.add_ladder(Some(&three_rungs().1));
+        let stays = |content: &str| used.may_have(&BlobId::of(content.as_bytes()), content.len() as u64);
+        assert_eq!(["layer.0 highest", "1.1 highest", "layer.9 highest"].map(stays), [true, true, false]);
+    }
 }

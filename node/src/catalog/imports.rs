@@ -2,6 +2,7 @@
 //!
 //! Owns [`Imports`]. Invariant: at most one import runs at a time, and it is shown from its beginning to its end.
 
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 
@@ -10,6 +11,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::work::{Purpose, Step, Task, Work};
+
+/// Where the node that imported a ladder notes its files.
+pub(crate) fn rungs_path(data: &Path, model: ModelId) -> PathBuf {
+    data.join(format!("model-rungs-{model}.cbor"))
+}
 
 /// How far an import is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,11 +149,13 @@ impl Imports {
     /// Waits until no import runs.
     pub(crate) async fn until_idle(&self) {
         let mut changes = self.0.work.changes();
-        while self.is_running() {
+        loop {
+            // Not `is_running`: the lock passes straight to the next waiter, so two of them would see each other forever.
             drop(self.0.turn.lock().await);
-            if self.helping().is_some() {
-                let _ = changes.changed().await;
+            if self.helping().is_none() {
+                return;
             }
+            let _ = changes.changed().await;
         }
     }
 
@@ -224,6 +232,16 @@ mod tests {
         };
         assert_eq!(importing(1 << 62, 1 << 63), "/models/a: cutting weights, 50 %");
         assert_eq!(importing(0, 0), "/models/a: cutting weights");
+    }
+
+    #[tokio::test]
+    async fn several_waiters_all_see_an_import_end() {
+        let imports = Imports::default();
+        let guard = imports.begin("a", |_| ()).await.unwrap();
+        let (mut first, mut second) = (Box::pin(imports.until_idle()), Box::pin(imports.until_idle()));
+        assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
+        drop(guard);
+        assert!(futures::poll!(first).is_ready() && futures::poll!(second).is_ready());
     }
 
     #[tokio::test]

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, PoisonError};
 
 use coel_model::internal::{USER_TEMPLATE, lenient_text_model};
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::{ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
-use coel_store::internal::MeshState;
+use coel_store::internal::{Ladder, MeshState};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{
     AttachedManifest, BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, Model, ModelDetails, ModelId, replace_file,
@@ -37,7 +37,7 @@ pub(crate) fn text_files(extra: &ExtraFiles) -> impl Iterator<Item = (String, Ve
 pub struct ModelMeta {
     /// The hash of the manifest that it was registered with.
     pub id: ModelId,
-    /// The blobs, including attached ones.
+    /// The blobs, including attached ones and the rungs of a ladder. With those it cannot be encoded.
     pub manifest: Arc<Manifest>,
     /// Length of the encoded manifest.
     pub manifest_bytes: u64,
@@ -116,6 +116,15 @@ impl ModelMeta {
         Self { sizes: Arc::new(sizes), ..self }
     }
 
+    /// The registered model with all rungs. Hashes do not change the `sizes` of an earlier version.
+    fn with_ladder(&self, ladder: &Ladder, sizes: Option<Arc<ModelSizes>>) -> Self {
+        let manifest = Arc::new(ladder.combine(&self.manifest));
+        let sizes = sizes.unwrap_or_else(|| {
+            Arc::new(ModelSizes::of_spec(&manifest, self.manifest_bytes, self.sizes.spec()).with_rungs(ladder.rungs()))
+        });
+        Self { manifest, sizes, ..self.with_text(self.text.clone()) }
+    }
+
     /// The same model with another chat template.
     pub(crate) fn with_text(&self, text: TextModel) -> Self {
         Self { text, manifest: self.manifest.clone(), sizes: self.sizes.clone(), config: self.config.clone(), ..*self }
@@ -136,6 +145,15 @@ impl Basis {
     }
 }
 
+/// What an entry was built from.
+#[derive(Clone)]
+struct Built {
+    basis: Basis,
+    /// The entry without its ladder.
+    registered: Arc<ModelMeta>,
+    ladder: Option<Arc<Ladder>>,
+}
+
 /// The models that this node knows. Cloning is cheap; all clones are the same registry.
 #[derive(Clone)]
 pub struct ModelRegistry {
@@ -143,7 +161,9 @@ pub struct ModelRegistry {
     blobs: Arc<Blobs>,
     models: Arc<watch::Sender<BTreeMap<ModelId, Arc<ModelMeta>>>>,
     /// What each entry was built with. It is written under the lock of `models`.
-    bases: Arc<watch::Sender<BTreeMap<ModelId, Basis>>>,
+    bases: Arc<watch::Sender<BTreeMap<ModelId, Built>>>,
+    /// Held while an entry is combined with its ladder, so that an older ladder never replaces a newer one.
+    combining: Arc<std::sync::Mutex<()>>,
     /// Where the log publishes the extra files, once it is open.
     state: Arc<OnceLock<watch::Receiver<Arc<MeshState>>>>,
     /// Held while a model's files are read, so that its tokenizer is built once.
@@ -161,6 +181,7 @@ impl ModelRegistry {
             blobs,
             models: Arc::default(),
             bases: Arc::default(),
+            combining: Arc::default(),
             state: Arc::default(),
             reading: Arc::default(),
             failed: Arc::default(),
@@ -186,6 +207,12 @@ impl ModelRegistry {
     /// The model, if it is known already.
     pub fn get(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
         self.models.borrow().get(&id).cloned()
+    }
+
+    /// The model as it was registered, without the other rungs of its ladder.
+    pub(crate) fn registered(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
+        let built = self.bases.borrow().get(&id).map(|built| built.registered.clone());
+        built.or_else(|| self.get(id))
     }
 
     /// The first that a known model gives.
@@ -220,7 +247,7 @@ impl ModelRegistry {
     /// The model, if it is known and what it was built with `suits`.
     fn get_if(&self, id: ModelId, suits: impl FnOnce(&Basis) -> bool) -> Option<Arc<ModelMeta>> {
         let (models, bases) = (self.models.borrow(), self.bases.borrow());
-        models.get(&id).filter(|_| suits(bases.get(&id).unwrap_or(&Basis::default()))).cloned()
+        models.get(&id).filter(|_| suits(bases.get(&id).map_or(&Basis::default(), |built| &built.basis))).cloned()
     }
 
     /// The model, if it is known with this attached manifest.
@@ -228,7 +255,7 @@ impl ModelRegistry {
         self.get_if(id, |basis| basis.attached == attached)
     }
 
-    /// Rebuilds a known model now if its extra files have changed in the log. If that fails, it stays as it is.
+    /// Rebuilds a known model now if its extra files or its ladder have changed in the log. If that fails, it stays as it is.
     pub(crate) async fn refresh(&self, id: ModelId) {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
         if let Some(registered) = state.registration(id).filter(|_| self.get(id).is_some())
@@ -248,12 +275,37 @@ impl ModelRegistry {
         }
     }
 
-    /// Adds a model that was built with these details.
+    /// Adds a model that was built with these details, and combines it with its ladder.
     pub(crate) fn insert_with(&self, meta: ModelMeta, details: &ModelDetails) -> Arc<ModelMeta> {
-        let meta = Arc::new(meta);
+        self.publish(Arc::new(meta), Basis::of(details), details)
+    }
+
+    /// The ladder in the log, or that of `details` for a model that is not registered yet.
+    fn latest_ladder(&self, id: ModelId, details: &ModelDetails) -> Option<Arc<Ladder>> {
+        let logged = self.state.get().and_then(|state| Some(state.borrow().models.get(&id)?.details.ladder.clone()));
+        logged.unwrap_or_else(|| details.ladder.clone())
+    }
+
+    fn publish(&self, registered: Arc<ModelMeta>, basis: Basis, details: &ModelDetails) -> Arc<ModelMeta> {
+        let (_turn, id) = (self.combining.lock().unwrap_or_else(PoisonError::into_inner), registered.id);
+        let ladder = self.latest_ladder(id, details);
+        let before = self.bases.borrow().get(&id).filter(|it| Arc::ptr_eq(&it.registered, &registered)).cloned();
+        let meta = match (&ladder, before.and_then(|built| built.ladder).zip(self.get(id))) {
+            (None, _) => registered.clone(),
+            (Some(ladder), Some((known, meta))) if *ladder == known => return meta,
+            (Some(ladder), _) if !ladder.fits(&registered.manifest) => {
+                tracing::warn!(model = %id, "ignoring a ladder whose parts do not match the model's manifest");
+                registered.clone()
+            }
+            (Some(ladder), known) => {
+                let same =
+                    known.filter(|(known, meta)| known.has_same_files(ladder) && *meta.sizes.rungs() == ladder.rungs());
+                Arc::new(registered.with_ladder(ladder, same.map(|(_, meta)| meta.sizes.clone())))
+            }
+        };
         self.models.send_modify(|models| {
-            self.bases.send_modify(|bases| drop(bases.insert(meta.id, Basis::of(details))));
-            models.insert(meta.id, meta.clone());
+            self.bases.send_modify(|bases| drop(bases.insert(id, Built { basis, registered, ladder })));
+            models.insert(id, meta.clone());
         });
         meta
     }
@@ -309,13 +361,21 @@ impl ModelRegistry {
             logged.is_some() && (basis.attached, &basis.files) == (logged, &wanted.files)
         };
         let current = || self.get_if(id, |basis| *basis == wanted || is_ahead(basis));
-        if let Some(meta) = current() {
+        let is_combined = || {
+            let ladder = self.latest_ladder(id, details);
+            self.bases.borrow().get(&id).is_none_or(|built| built.ladder == ladder)
+        };
+        if is_combined()
+            && let Some(meta) = current()
+        {
             return Ok(meta);
         }
         let turn = self.reading.lock().await.entry(id).or_default().clone();
         let _turn = turn.lock().await;
         if let Some(meta) = current() {
-            return Ok(meta);
+            let Some(built) = self.bases.borrow().get(&id).cloned() else { return Ok(meta) };
+            let (registry, details) = (self.clone(), details.clone());
+            return Ok(run_blocking(move || registry.publish(built.registered, built.basis, &details)).await);
         }
         let (hash, manifest_bytes) = details.attached.map_or((id, registered.manifest_bytes), |it| (it.id, it.bytes));
         let blobs = self.blobs.clone();

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{Ladder, MeshState};
 use coel_store::state::apply::NAME_BYTES_MAX;
 use coel_store::{Attachment, Model, ModelDetails, ModelId, Update, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "unregistered-";
 const SUFFIX: &str = ".cbor";
-/// Twice the size of a log entry.
-const BYTES_MAX: usize = 8 << 20;
+/// Two log entries, and the most hashes that a ladder may have.
+const BYTES_MAX: usize = 32 << 20;
 
 /// A registration that waits for the quorum.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -87,32 +87,74 @@ impl Unregistered {
             all.extend((own.is_urgent && !known.is_urgent).then_some(Attachment::Urgency));
             all.extend((own.problem != known.problem).then(|| Attachment::Problem(own.problem.clone())));
         }
+        if let Some(own) = &own.ladder {
+            // The mesh may have changed the rungs meanwhile. Its list stays, unless this one only adds to it.
+            let is_extended = |known: &Ladder| {
+                !own.has_same_files(known) && known.iter().all(|(_, rung)| own.slot_of(rung).is_some())
+            };
+            let (kept, bare) = (known.ladder.as_deref().filter(|known| !is_extended(known)), own.without_hashes());
+            all.extend(kept.is_none().then(|| Attachment::Ladder(bare.clone())));
+            all.extend(own.hashes_beyond(kept.unwrap_or(&bare)).into_iter().map(Attachment::Ranges));
+        }
         all
     }
 
     /// The updates that add it to `state`. They change no model or name that is there.
     pub fn updates(&self, state: &MeshState) -> Vec<Update> {
         let (id, name) = (self.id, self.name_in(state));
-        let register = match state.models.get(&id) {
-            Some(known) => {
-                let each = self.attachments(&known.details).into_iter();
-                each.map(|attachment| Update::Attach { model: id, attachment }).collect()
-            }
+        let (register, attachments) = match state.models.get(&id) {
+            Some(known) => (None, self.attachments(&known.details)),
             None if self.is_attachment => return Vec::new(),
             None => {
-                let model = Model { name: name.clone(), ..self.model.clone() };
-                vec![Update::RegisterModel { id, model, details: self.details.clone() }]
+                let (model, details) =
+                    (Model { name: name.clone(), ..self.model.clone() }, self.details.without_hashes());
+                let hashes = self.attachments(&details);
+                (Some(Update::RegisterModel { id, model, details }), hashes)
             }
         };
+        let attach = attachments.into_iter().map(|attachment| Update::Attach { model: id, attachment });
         let names = self.aliases.iter().chain([&self.model.name]);
         let free = names.filter(|alias| **alias != name && state.find(alias).is_none());
-        register.into_iter().chain(free.map(|alias| Update::Alias { name: alias.clone(), model: Some(id) })).collect()
+        register
+            .into_iter()
+            .chain(attach)
+            .chain(free.map(|alias| Update::Alias { name: alias.clone(), model: Some(id) }))
+            .collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use coel_store::BlobEntry;
+    use coel_store::internal::{Ranges, Rung};
+
     use super::*;
+
+    #[test]
+    fn local_hashes_reach_the_log_without_undoing_a_rung_that_the_mesh_added() {
+        let rung = |bytes: u64| {
+            let mut rung = Rung::new(format!("Q{bytes}"), vec![bytes]);
+            rung.is_registered = bytes == 2;
+            rung
+        };
+        let (id, hashes) = (ModelId([1; 32]), Ranges::batches(rung(8).key(), [(0, BlobEntry::of(&[1; 8]))]));
+        let [mut two, mut three] =
+            [vec![rung(2), rung(8)], vec![rung(2), rung(4), rung(8)]].map(|it| Ladder::new(it).unwrap());
+        let apply = |state: &mut MeshState, ladder: &Ladder| {
+            let (model, mut details) = (Model::default(), ModelDetails::default());
+            details.ladder = Some(ladder.clone().into());
+            let local = Unregistered { id, model, details, aliases: [].into(), imported_ms: 0, is_attachment: false };
+            local.updates(state).iter().for_each(|update| _ = state.apply_update(update, None).unwrap());
+            assert!(local.updates(state).is_empty());
+        };
+        let mut states = [MeshState::default(), MeshState::default()];
+        two.record(&hashes[0]).unwrap();
+        for (state, order) in states.iter_mut().zip([[&two, &three], [&three, &two]]) {
+            order.into_iter().for_each(|ladder| apply(state, ladder));
+        }
+        three.record(&hashes[0]).unwrap();
+        assert!(states.iter().all(|state| state.record(id).details.ladder.as_deref() == Some(&three)));
+    }
 
     fn imported(id: u8, name: &str) -> Unregistered {
         let (model, (details, aliases)) = (Model { name: name.into(), ..Model::default() }, Default::default());

@@ -21,6 +21,8 @@ const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(120);
 pub(crate) const TRANSFERRING: &str = "transferring weights, bytes";
 /// The step of a node that reads them from its own disk.
 pub(crate) const LOADING: &str = "loading weights, bytes";
+/// Begins a progress report that is not a step, but a sentence for the command to print.
+pub(crate) const NOTE: &str = "Note: ";
 
 /// What a task is for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

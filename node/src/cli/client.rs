@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_cloud::Location;
-use coel_model::weights::checkpoint::Checkpoint;
 use humantime::format_duration;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 
 use super::console::{note, single_line};
-use super::paths;
+use super::paths::{self, PullSource};
 use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, Scope, ask, ask_to_add};
@@ -108,37 +107,55 @@ pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<()
 }
 
 /// `coel model import`.
-pub async fn import(dir: PathBuf, client: ClientArgs, name: Option<String>, wait: bool) -> Result<(), Failure> {
-    let dir = paths::checkpoint_for_node(&dir)?;
-    // The node reports what is wrong with the checkpoint, but its notices only reach its own log.
-    for notice in Checkpoint::open_headers(&dir).iter().flat_map(Checkpoint::notices) {
-        note(format_args!("Warning: {notice}."));
-    }
-    print_model(&add_model(&Request::Import { dir, name }, &client.data.dir, wait).await?, &client)
+pub async fn import(
+    model: &Path,
+    rungs: &[PathBuf],
+    client: ClientArgs,
+    name: Option<String>,
+    wait: bool,
+) -> Result<(), Failure> {
+    let resolve = |model: &Path| match paths::in_ollama(model)? {
+        Some(found) if rungs.is_empty() => paths::for_node(&found.manifest),
+        Some(found) => paths::checkpoint_for_node(&found.file),
+        None => paths::checkpoint_for_node(model),
+    };
+    let name = name.or(paths::in_ollama(model)?.map(|_| model.display().to_string()));
+    let dir = resolve(model)?;
+    let rungs = rungs.iter().map(|rung| resolve(rung)).collect::<Result<Vec<_>, _>>()?;
+    print_model(&add_model(&Request::Import { dir, name }, &rungs, &client.data.dir, wait).await?, &client)
 }
 
 /// `coel model pull`.
 pub async fn pull(Pull { location, client, name, wait }: Pull) -> Result<(), Failure> {
+    let location = match location {
+        PullSource::Location(location) => location,
+        PullSource::Ollama(model) => return import(&model, &[], client, name, wait).await,
+    };
     let request = Request::Pull { location: paths::location_for_node(location)?, name };
-    print_model(&add_model(&request, &client.data.dir, wait).await?, &client)
+    print_model(&add_model(&request, &[], &client.data.dir, wait).await?, &client)
 }
 
 /// Has the node on `data` pull a model with this command's variables, and shows the progress. Prints nothing on stdout.
 pub async fn pull_model(location: Location, data: &Path, name: Option<String>) -> Result<ModelInfo, Failure> {
-    add_model(&Request::Pull { location: paths::location_for_node(location)?, name }, data, false).await
+    add_model(&Request::Pull { location: paths::location_for_node(location)?, name }, &[], data, false).await
 }
 
 /// `coel model restore`.
 pub async fn restore(client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
-    print_model(&add_model(&Request::Restore { name }, &client.data.dir, false).await?, &client)
+    print_model(&add_model(&Request::Restore { name }, &[], &client.data.dir, false).await?, &client)
 }
 
 /// Sends a request that registers a model, and shows its progress until it ends or is interrupted.
-pub(super) async fn add_model(request: &Request, data: &Path, wait: bool) -> Result<ModelInfo, Failure> {
+pub(super) async fn add_model(
+    request: &Request,
+    rungs: &[PathBuf],
+    data: &Path,
+    wait: bool,
+) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
     let shown = |what: &str, done, total| progress.set(what, done, total);
     until_interrupted(async {
-        let model: ModelInfo = ask_to_add(data, request, !wait, shown).await?;
+        let model: ModelInfo = ask_to_add(data, request, rungs, !wait, shown).await?;
         super::template::check(Scope::new(data, &model.id)).await;
         Ok(model)
     })

@@ -16,14 +16,14 @@ use coel_model::weights::slicing::slice_checkpoint;
 use serde::Serialize;
 
 use super::print::{self, Progress};
-use super::{Failure, Output, block_on, console};
+use super::{Failure, Output, block_on, console, paths};
 use crate::budget::{Fit, ModelSizes};
 use crate::catalog::cloud::standalone;
 use crate::config::{KV_TOKENS, Size};
 
 /// The remote checkpoint that a model argument names; `None` for a path.
 fn remote(model: &Path) -> Result<Option<Location>, Failure> {
-    let Some(text) = model.to_str().filter(|_| !super::paths::is_local(model)) else { return Ok(None) };
+    let Some(text) = model.to_str().filter(|_| !paths::is_local(model)) else { return Ok(None) };
     match text.parse::<Location>() {
         Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
         Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
@@ -31,8 +31,12 @@ fn remote(model: &Path) -> Result<Option<Location>, Failure> {
     }
 }
 
-/// The directory or GGUF file of a model argument: the path itself, or its copy in a cache, which is downloaded if necessary.
+/// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is downloaded if
+/// necessary.
 pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
+    if let Some(found) = paths::in_ollama(model)? {
+        return Ok(found.file);
+    }
     let mut dir = folder_of(model).to_owned();
     let Some(location) = remote(model)? else { return Ok(dir) };
     if !location.is_on_hub() && location.gguf().is_none() {
@@ -45,7 +49,8 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
         dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
         Ok(())
     })?;
-    if let Some(file) = dir.file_name().filter(|_| location.gguf().is_none() && dir.is_file()) {
+    if let Some(file) = dir.file_name().filter(|_| (location.gguf().is_none() || location.is_ladder()) && dir.is_file())
+    {
         console::note(format_args!("Using {}; {}:TAG chooses another quantization.", file.display(), location.name()));
     }
     Ok(dir)
@@ -54,6 +59,7 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
 /// Opens a model argument for its configuration and sizes. Of a remote checkpoint only the headers are read.
 pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
     let model = &path::clean(model).map_err(|error| Failure::usage(format!("{}: {error}", model.display())))?;
+    let model = &paths::in_ollama(model)?.map_or_else(|| model.clone(), |found| found.file);
     Ok(match remote(model)? {
         Some(location) => ModelFolder::Checkpoint(standalone::headers(&location).await?.headers().clone()),
         None => ModelFolder::open(model)?,
@@ -122,7 +128,6 @@ impl Inspect {
     }
 
     fn inspect(&self, folder: &ModelFolder) -> Result<(), Failure> {
-        folder.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
         let config = folder.config();
         let inventory = Inventory::of(folder);
         let kv_tokens = self.kv_tokens;

@@ -39,7 +39,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use coel_cloud::Location;
 use coel_model::weights::input::fault::without_errno;
 
 use crate::base::system::end_on_closed_pipe;
@@ -234,8 +233,12 @@ enum Invites {
 enum Model {
     /// Register a local Hugging Face checkpoint or GGUF file. Its files are read in place and must not be moved.
     Import {
-        /// Folder with config.json, *.safetensors and tokenizer.json; or a GGUF file, any shard of a split one, or its folder.
+        /// Folder with config.json, *.safetensors and tokenizer.json; or a GGUF file, any shard of a split one, or its folder; or
+        /// a name in Ollama's store, such as gpt-oss:20b.
         dir: PathBuf,
+        /// One or two more GGUF files of the same model, which make a precision ladder with the first.
+        #[arg(value_name = "RUNG")]
+        rungs: Vec<PathBuf>,
         #[command(flatten)]
         client: ClientArgs,
         /// Model name in API requests, up to 128 bytes [default: the folder's name].
@@ -297,10 +300,10 @@ enum Model {
 
 #[derive(Debug, clap::Args)]
 struct Pull {
-    /// ORG/NAME[@REVISION][:TAG] or hf://ORG/NAME, where TAG is a GGUF quantization such as Q4_K_M; an s3://, gs://, az:// or
-    /// https:// folder or .gguf file; or a local one.
-    #[arg(value_parser = Location::from_argument)]
-    location: Location,
+    /// ORG/NAME[@REVISION][:TAG] or hf://ORG/NAME, where TAG is a GGUF quantization such as Q4_K_M, or a ladder such as
+    /// Q2_K..Q8_0 or auto; an s3://, gs://, az:// or https:// folder or .gguf file; a local one; or a name in Ollama's store.
+    #[arg(value_parser = paths::PullSource::parser())]
+    location: paths::PullSource,
     #[command(flatten)]
     client: ClientArgs,
     /// Model name in API requests, up to 128 bytes [default: ORG/NAME, or the folder's name].
@@ -423,7 +426,9 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Chat { model, chat, data, api_key } => {
             block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
         }
-        Command::Model(Model::Import { dir, client, name, wait }) => block_on(client::import(dir, client, name, wait)),
+        Command::Model(Model::Import { dir, rungs, client, name, wait }) => {
+            block_on(client::import(&dir, &rungs, client, name, wait))
+        }
         Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),

@@ -15,6 +15,7 @@ use coel_model::weights::input::fault;
 use coel_model::weights::input::path::{PathError, clean};
 
 use super::Failure;
+use crate::import::ollama::OllamaModel;
 
 type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -59,6 +60,29 @@ pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     match Location::from_argument(text) {
         Err(LocationError::Unknown(_)) if begins_here => Ok(cleaned.into()),
         parsed => Ok(parsed?),
+    }
+}
+
+/// The model that an argument names in Ollama's store. A path or a plain `ORG/NAME` never does.
+pub(super) fn in_ollama(model: &Path) -> Result<Option<OllamaModel>, Failure> {
+    let is_ollama_name = location(model).is_err() || (model.starts_with("hf.co") && !is_local(model));
+    model.to_str().filter(|_| is_ollama_name).map_or(Ok(None), OllamaModel::find).map_err(Failure::new)
+}
+
+/// The argument of `coel model pull`.
+#[derive(Clone, Debug)]
+pub(super) enum PullSource {
+    Location(Location),
+    /// A name in Ollama's store.
+    Ollama(PathBuf),
+}
+
+impl PullSource {
+    pub fn parser() -> impl TypedValueParser<Value = Self> {
+        OsStringValueParser::new().try_map(|text| match location(text.as_ref()) {
+            Err(_) if !matches!(in_ollama(text.as_ref()), Ok(None)) => Ok(Self::Ollama(text.into())),
+            parsed => parsed.map(Self::Location),
+        })
     }
 }
 

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use coel_cloud::Location;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::input::text;
@@ -13,12 +14,14 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::console::{note, single_line};
 use super::folders::open_headers;
-use super::paths::FileForNode;
+use super::paths::{self, FileForNode};
 use super::{ClientArgs, Failure, print};
+use crate::base::rung_names::{self, RungNames};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
 use crate::control::{Request, Scope, ask_plan};
+use crate::import::ladder_sizes;
 use crate::monitor::status::{Extended, FullPlan, ModelState};
 use crate::placement::{Machine, PipelinePlan, Proposal};
 
@@ -41,7 +44,7 @@ pub struct Plan {
     nodes: Option<PathBuf>,
     /// Name, id or alias of one of the mesh's models [default: the default model].
     ///
-    /// With --nodes: a model directory, a Hub name, or a URL as for `coel model pull`. Only headers are read.
+    /// With --nodes: a model directory, a Hub name, or a URL as for `coel model pull`. Only headers are read, and samples of a ladder's files.
     #[arg(long, value_name = "MODEL")]
     model: Option<String>,
     /// Plan as if the mesh had this `--split`: auto, experts or layers [default: the mesh's setting, or auto with --nodes].
@@ -54,6 +57,13 @@ pub struct Plan {
 pub(super) struct Stages {
     #[serde(default)]
     pub pipeline: PipelinePlan,
+}
+
+/// The part of a plan's JSON that names a ladder's precisions.
+#[derive(Serialize)]
+struct Rungs<'a> {
+    #[serde(skip_serializing_if = "RungNames::is_empty")]
+    rungs: &'a RungNames,
 }
 
 /// What the file of `--nodes` holds.
@@ -133,8 +143,9 @@ impl Plan {
             let labels = status.labels();
             print::relabel_plan(&mut plan.base.base, &mut plan.extra.pipeline, &labels);
             plan.base.extra.relabel(&labels);
-            show(&plan, &plan.extra.pipeline)?;
-            print::source_type(&mut std::io::stdout(), plan.base.extra.source_type.as_deref())?;
+            let rungs = &plan.base.extra.rungs;
+            show(&plan, &plan.extra.pipeline, rungs)?;
+            print::source_type(&mut std::io::stdout(), plan.base.extra.source_type.as_deref(), rungs)?;
             if plan.layers == 0 && plan.extra.pipeline.stages.is_empty() {
                 return Ok(());
             }
@@ -145,29 +156,35 @@ impl Plan {
             print::label_machines(&mut machines);
         }
         let trace = self.trace.as_deref().map(RouteTrace::read).transpose().map_err(Failure::usage)?;
-        let sizes = ModelSizes::of_folder(&open_headers(Path::new(model)).await?);
+        let limits = Vec::from_iter(machines.iter().map(|machine| &machine.limits));
+        let sizes = match paths::location(model.as_ref()).ok().filter(Location::is_ladder) {
+            Some(ladder) => ladder_sizes(&ladder, &limits).await.map_err(Failure::new)?,
+            None => ModelSizes::of_folder(&open_headers(Path::new(model)).await?),
+        };
         for Machine { name, limits, .. } in &machines {
             if let Err(unmet) = sizes.check_precisions(limits) {
                 note(format_args!("Warning: node {} would ignore {unmet}.", single_line(name)));
             }
         }
-        let source_type = sizes.spec().quantization();
+        let source_type = rung_names::source_type(&sizes);
+        let (source_type, rungs) = (source_type.as_deref(), &RungNames::of(sizes.rungs()));
         let (answers, split) = (answers.unwrap_or(1.0), self.split.unwrap_or_default());
         let settings = MachineSettings { split, context_floor: 0, grows_kv };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, pipeline) = planned.map_err(|message| Failure { message, code: 1 })?;
         if self.client.output.json {
             let plan = Extended { base: proposal, extra: Stages { pipeline } };
+            let plan = Extended { base: plan, extra: Rungs { rungs } };
             return print::json(&Extended { base: plan, extra: print::Source { source_type } });
         }
-        show(&proposal, &pipeline)?;
-        print::source_type(&mut std::io::stdout(), source_type)?;
+        show(&proposal, &pipeline, rungs)?;
+        print::source_type(&mut std::io::stdout(), source_type, rungs)?;
         for Machine { name, .. } in machines.iter().filter(|_| pipeline.stages.is_empty()) {
             let (mut out, shown) = (std::io::stdout(), single_line(name));
             match proposal.homes.iter().zip(&pipeline.trunks).find(|(home, _)| home.name == *name) {
                 None => writeln!(out, "{shown} is too small for the trunk, and would forward its requests.")?,
                 Some((_, trunk)) if sizes.is_dense() && *trunk != Precision::Exact => {
-                    writeln!(out, "{shown} would hold it at {trunk}.")?
+                    writeln!(out, "{shown} would hold it at {}.", single_line(rungs.name(*trunk)))?
                 }
                 Some(_) => {}
             }
@@ -176,8 +193,11 @@ impl Plan {
     }
 }
 
-fn show(proposal: &Proposal, pipeline: &PipelinePlan) -> Result<(), Failure> {
-    if pipeline.stages.is_empty() { print::proposal(proposal) } else { print::staged_proposal(proposal, pipeline) }?;
+fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
+    match pipeline.stages.is_empty() {
+        true => print::proposal(proposal, rungs)?,
+        false => print::staged_proposal(proposal, pipeline, rungs)?,
+    }
     let context = pipeline.context_tokens.map(|tokens| match &pipeline.context_advice {
         Some(advice) => format!("A context of {tokens} tokens is reserved. {advice}"),
         None => format!("A context of {tokens} tokens is reserved, which is the model's limit."),

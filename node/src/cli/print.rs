@@ -19,7 +19,8 @@ use serde::Serialize;
 
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
-use crate::catalog::work::{Pace, phase_and_unit, time_left};
+use crate::base::rung_names::RungNames;
+use crate::catalog::work::{NOTE, Pace, phase_and_unit, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 pub use plan::proposal;
@@ -72,8 +73,11 @@ pub(super) struct Source<'a> {
     pub source_type: Option<&'a str>,
 }
 
-/// The line that says what exact means for a quantized model.
-pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>) -> std::io::Result<()> {
+/// The line that names a ladder's rungs, or says what exact means for another quantized model.
+pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>, rungs: &RungNames) -> std::io::Result<()> {
+    if let Some(list) = rungs.list() {
+        return writeln!(out, "weights   a ladder of {}", single_line(&list));
+    }
     source_type.map_or(Ok(()), |name| writeln!(out, "weights   {} (exact means as in the source)", single_line(name)))
 }
 
@@ -100,9 +104,10 @@ pub fn weight_precisions(is_dense: bool, experts: impl Display, trunk: impl Disp
 }
 
 /// What was set by `coel model precision`.
-pub fn precisions(bounds: Bounds, preference: Preference) -> String {
+pub fn precisions(bounds: Bounds, preference: Preference, rungs: &RungNames) -> String {
+    let bounds = line(&rungs.bounds_text(bounds));
     match preference {
-        Preference::Exact => bounds.to_string(),
+        Preference::Exact => bounds,
         Preference::Speed => format!("{bounds} --prefer speed"),
     }
 }
@@ -176,7 +181,7 @@ impl Progress {
 
     /// `done` of `total` of `what`.
     pub fn set(&mut self, what: &str, done: u64, total: u64) {
-        if coel_cloud::Wait::is_message(what) {
+        if coel_cloud::Wait::is_message(what) || what.starts_with(NOTE) {
             return self.note(what);
         }
         let label = bar_label(phase_and_unit(what).0);

@@ -16,11 +16,13 @@ use super::{Failure, client, interruptible, models};
 use crate::catalog::work::LOADING;
 use crate::control::models::ModelRequest;
 use crate::control::{ControlError, Request, Scope};
+use crate::import::ollama::OllamaModel;
 use crate::mesh::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
 
-const SOURCES: &str = "a checkpoint folder, a GGUF file, a Hugging Face name (ORG/NAME) or a URL";
+const SOURCES: &str =
+    "a checkpoint folder, a GGUF file, a Hugging Face name (ORG/NAME), a URL, or a name that `ollama ls` shows";
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// How long a node that has just started may take to hear from the leader. Elections take up to 3 s.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +41,7 @@ pub enum WantedModel {
     /// An absolute path.
     Folder(PathBuf),
     Remote(Location),
-    /// Neither of these, so it can only be a name in the mesh.
+    /// A name in the mesh, or else in Ollama's store.
     Name(String),
 }
 
@@ -61,14 +63,15 @@ impl WantedModel {
             location => location.map_err(Failure::usage)?,
         };
         match location.folder() {
+            None if matches!(paths::in_ollama(text.as_ref()), Ok(Some(_))) => Ok(Self::Name(text.to_owned())),
             None => Ok(Self::Remote(location)),
             Some(folder) => Ok(Self::Folder(paths::checkpoint_for_node(folder)?)),
         }
     }
 
-    /// Fails for a bare name, which says nothing about where the weights are.
+    /// Fails for a name that only a mesh could have.
     pub fn check_obtainable(&self) -> Result<(), Failure> {
-        if let Self::Name(name) = self { Err(unknown_model(name)) } else { Ok(()) }
+        if let Self::Name(name) = self { ollama_file(name).map(drop) } else { Ok(()) }
     }
 
     fn compare(&self, served: &ModelInfo) -> Match {
@@ -135,34 +138,42 @@ async fn find_or_add(
     // A node of an older release has one model, and would accept any name for it.
     let is_older = status.extra.selected_model.is_none();
     let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
-    match (wanted, aliased.or_else(|| matching(Match::Same).next())) {
-        (WantedModel::Name(name), _) if !is_older => named(data, name).await,
-        (_, Some(model)) => Ok(model.clone()),
-        (WantedModel::Name(name), None) => Err(unknown_model(name)),
-        (WantedModel::Folder(folder), None) if is_older => client::pull_model(folder.clone().into(), data, None).await,
-        (WantedModel::Folder(folder), None) => {
-            let identify =
-                async { Ok(models::ask(data.into(), ModelRequest::Identify { dir: folder.clone() }).await?) };
-            if let Some(model) = interruptible(identify).await? {
-                return Ok(model);
-            }
-            until_leader().await?;
-            register(data, wanted).await
+    let dir = match (wanted, aliased.or_else(|| matching(Match::Same).next())) {
+        (WantedModel::Name(name), _) if !is_older => match named(data, name).await {
+            Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_file(name)?,
+            found => return found,
+        },
+        (_, Some(model)) => return Ok(model.clone()),
+        (WantedModel::Name(name), None) => return Err(unknown_model(name)),
+        (WantedModel::Folder(folder), None) if is_older => {
+            return client::pull_model(folder.clone().into(), data, None).await;
         }
+        (WantedModel::Folder(folder), None) => folder.clone(),
         (WantedModel::Remote(location), None) => {
             until_leader().await?;
             // A pull compares files and samples of the weights, and transfers nothing that the mesh has.
             note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
-            match (client::pull_model(location.clone(), data, None).await, matching(Match::Unknown).next()) {
+            return match (client::pull_model(location.clone(), data, None).await, matching(Match::Unknown).next()) {
                 // An unreachable source must not stop a long-running node that may have its weights.
                 (Err(failure), Some(model)) if !gives_up => {
                     note(format_args!("Cannot pull {wanted}: {}", failure.message));
                     Ok(status.selected_model().unwrap_or(model).clone())
                 }
                 (pulled, _) => pulled,
-            }
+            };
         }
+    };
+    let identify = async { Ok(models::ask::<Option<ModelInfo>>(data.into(), ModelRequest::Identify { dir }).await?) };
+    if let Some(model) = interruptible(identify).await? {
+        if matches!(wanted, WantedModel::Name(_))
+            && let Err(why) = models::ask::<()>(Scope::new(data, &model.id), ModelRequest::Alias { alias: text }).await
+        {
+            note(format_args!("The mesh has {wanted} as {}, and cannot add an alias: {why}", model.name));
+        }
+        return Ok(model);
     }
+    until_leader().await?;
+    register(data, wanted).await
 }
 
 /// The model with this name, id or alias.
@@ -194,17 +205,24 @@ fn announce(model: &ModelInfo, status: &FullStatus) {
 }
 
 async fn register(data: &Path, wanted: &WantedModel) -> Result<ModelInfo, Failure> {
-    match wanted {
-        WantedModel::Folder(folder) => {
-            note(format_args!("Importing {wanted}"));
-            client::add_model(&Request::Import { dir: folder.clone(), name: None }, data, false).await
-        }
+    let (dir, name) = match wanted {
+        WantedModel::Folder(folder) => (folder.clone(), None),
+        WantedModel::Name(name) => (paths::for_node(&ollama_model(name)?.manifest)?, Some(name.clone())),
         WantedModel::Remote(location) => {
             note(format_args!("Pulling {wanted}"));
-            client::pull_model(location.clone(), data, None).await
+            return client::pull_model(location.clone(), data, None).await;
         }
-        WantedModel::Name(name) => Err(unknown_model(name)),
-    }
+    };
+    note(format_args!("Importing {wanted}{}", if name.is_some() { " from Ollama's store" } else { "" }));
+    client::add_model(&Request::Import { dir, name }, &[], data, false).await
+}
+
+fn ollama_file(name: &str) -> Result<PathBuf, Failure> {
+    paths::checkpoint_for_node(&ollama_model(name)?.file)
+}
+
+fn ollama_model(name: &str) -> Result<OllamaModel, Failure> {
+    paths::in_ollama(name.as_ref())?.ok_or_else(|| unknown_model(name))
 }
 
 fn unknown_model(name: &str) -> Failure {

@@ -1,5 +1,6 @@
 //! `coel model precision`, `context` and `replicas`, which show or change settings in the mesh's log.
 
+use std::convert::Infallible;
 use std::io::Write;
 
 use coel_store::internal::REPLICAS_MAX;
@@ -7,19 +8,22 @@ use coel_store::{Bounds, Preference};
 use serde::Serialize;
 use serde_json::json;
 
-use super::console::note;
+use super::console::{note, single_line};
 use super::plan::Stages;
 use super::{ClientArgs, Failure, ScopedArgs, print};
+use crate::base::rung_names::RungNames;
 use crate::config::spelling;
 use crate::control::settings::{MeshSettings, SettingsRequest};
 use crate::control::{Request, Scope, ask_plan, ask_settings};
-use crate::monitor::status::Status;
 
 /// The arguments of `coel model precision`.
 #[derive(Debug, clap::Args)]
 pub struct Precision {
     /// `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` (at least) or `..q8` (at most).
-    bounds: Option<Bounds>,
+    ///
+    /// For a ladder, use the types of its files: `Q4_K_M`, `Q4_K_M..` or `..Q4_K_M`.
+    #[arg(value_parser = |text: &str| Ok::<_, Infallible>(BoundsText(text.into())))]
+    bounds: Option<BoundsText>,
     /// `speed` lowers the precision if that makes decoding at least 10 % faster [default: exact].
     #[arg(long, value_name = "exact|speed")]
     prefer: Option<Preference>,
@@ -36,19 +40,28 @@ pub struct Precision {
     client: ScopedArgs,
 }
 
+/// Bounds as typed. Parsing them needs the model's rungs.
+#[derive(Debug, Clone)]
+struct BoundsText(String);
+
 /// What `coel model precision --json` prints.
 #[derive(Serialize)]
-struct PrecisionSettings {
+struct PrecisionSettings<'a> {
     bounds: Bounds,
     preference: Preference,
     frozen: bool,
+    #[serde(skip_serializing_if = "RungNames::is_empty")]
+    rungs: &'a RungNames,
 }
 
 impl Precision {
     pub async fn run(self) -> Result<(), Failure> {
         let scope = self.client.scope();
-        let Status { precisions, preference, .. } = scope.status().await?.base;
-        let sets_bounds = self.bounds.is_some() || self.prefer.is_some();
+        let status = scope.status().await?;
+        let (precisions, preference, rungs) = (status.precisions, status.preference, &status.extra.placement.rungs);
+        let bounds =
+            self.bounds.as_ref().map(|BoundsText(text)| rungs.parse(text)).transpose().map_err(Failure::usage)?;
+        let sets_bounds = bounds.is_some() || self.prefer.is_some();
         let frozen = match self.freeze || self.unfreeze {
             true => send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen,
             // It is not printed then, and a node that is still catching up cannot tell.
@@ -56,21 +69,26 @@ impl Precision {
             // A node of an older release cannot be frozen.
             false => ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen),
         };
-        let mut settings = PrecisionSettings { bounds: precisions, preference, frozen };
+        let mut settings = PrecisionSettings { bounds: precisions, preference, frozen, rungs };
         if sets_bounds {
-            let (bounds, preference) = (self.bounds.unwrap_or(precisions), self.prefer.unwrap_or_default());
+            let (bounds, preference) = (bounds.unwrap_or(precisions), self.prefer.unwrap_or_default());
             scope.converse::<()>(&Request::Precision { bounds, preference }, drop).await?;
-            settings = PrecisionSettings { bounds, preference, frozen };
+            settings = PrecisionSettings { bounds, preference, frozen, rungs };
         }
         if self.client.output.json {
             return print::json(&settings);
         }
         if !sets_bounds {
             let suffix = if frozen { " (frozen)" } else { "" };
-            writeln!(std::io::stdout(), "{}{suffix}", print::precisions(precisions, preference))?;
+            writeln!(std::io::stdout(), "{}{suffix}", print::precisions(precisions, preference, rungs))?;
             if !frozen {
                 note("Not frozen: within these bounds, precision follows traffic and available memory.");
             }
+        }
+        if let Some(list) = rungs.list() {
+            // `q8` is the middle rung, whatever its type, so say what was understood.
+            let set = bounds.map(|bounds| format!("Precision is set to '{}'. ", rungs.bounds_text(bounds)));
+            note(single_line(&format!("{}The model's rungs are {list}.", set.unwrap_or_default())));
         }
         Ok(())
     }

@@ -25,7 +25,9 @@ use super::{Failure, ScopedArgs, print, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
-use crate::control::weights::{Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, run_stopped};
+use crate::control::weights::{
+    Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, precision_named, run_stopped,
+};
 use crate::control::{ControlError, Reply, Request, Scope};
 use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
@@ -57,11 +59,11 @@ pub enum Weights {
         /// The whole model.
         #[arg(long, conflicts_with_all = ["expert", "layer"])]
         all: bool,
-        /// q4, q8 or exact [default: the assigned precision, or exact if not assigned to this node].
+        /// q4, q8, exact or a rung's type [default: the assigned precision; exact or the lowest rung if not assigned to this node].
         ///
         /// The mesh then also serves these experts at this precision if memory allows, before it upgrades others.
         #[arg(long, value_name = "PRECISION")]
-        precision: Option<Precision>,
+        precision: Option<PrecisionName>,
         /// Fetch only from this node (id or name).
         #[arg(long, value_name = "NODE", conflicts_with_all = ["cloud", "no_cloud"])]
         from: Option<String>,
@@ -112,9 +114,9 @@ pub enum Weights {
         /// The whole model.
         #[arg(long, conflicts_with_all = ["expert", "layer"])]
         all: bool,
-        /// q4, q8 or exact [default: the assigned precision, or exact if not assigned to that node].
+        /// q4, q8, exact or a rung's type [default: the assigned precision; exact or the lowest rung if not assigned to that node].
         #[arg(long, value_name = "PRECISION")]
-        precision: Option<Precision>,
+        precision: Option<PrecisionName>,
         #[command(flatten)]
         client: ScopedArgs,
     },
@@ -130,8 +132,39 @@ async fn select(which: &Which, rest: Selection, client: &ScopedArgs) -> Result<S
     which.within(&Extent::of_parts(listing.slices.iter().map(|row| row.part.as_str()))).map_err(Failure::new)
 }
 
-fn placed_or(all: bool) -> Selection {
-    if all { Selection::All } else { Selection::Placed }
+/// A precision as typed. It may name a rung, which only the node knows.
+#[derive(Debug, Clone)]
+pub struct PrecisionName(String);
+
+impl From<String> for PrecisionName {
+    fn from(name: String) -> Self {
+        Self(name)
+    }
+}
+
+impl PrecisionName {
+    async fn resolve(&self, scope: Scope<'_>) -> Result<Precision, Failure> {
+        match self.0.parse() {
+            Ok(precision) => Ok(precision),
+            Err(_) => precision_named(&scope.status().await?.extra.placement.rungs, &self.0).map_err(Failure::usage),
+        }
+    }
+}
+
+/// The parts and the precision that `fetch` or `push` is to transfer.
+async fn transfer(
+    which: &Which,
+    all: bool,
+    precision: Option<PrecisionName>,
+    client: &ScopedArgs,
+) -> Result<(Selection, Option<Precision>), Failure> {
+    let fail = |failure: &Failure| Screen::new(client.output.json).fail(failure);
+    let precision = match precision {
+        Some(name) => Some(name.resolve(client.scope()).await.inspect_err(fail)?),
+        None => None,
+    };
+    let rest = if all { Selection::All } else { Selection::Placed };
+    Ok((select(which, rest, client).await.inspect_err(fail)?, precision))
 }
 
 impl Weights {
@@ -159,15 +192,8 @@ impl Weights {
                     (None, None) if no_cloud => FetchFrom::Peers,
                     (None, None) => FetchFrom::Anyone,
                 };
-                let which = select(&which, placed_or(all), &client).await;
-                (
-                    Task::Fetch {
-                        which: which.inspect_err(|failure| Screen::new(client.output.json).fail(failure))?,
-                        precision,
-                        from,
-                    },
-                    client,
-                )
+                let (which, precision) = transfer(&which, all, precision, &client).await?;
+                (Task::Fetch { which, precision, from }, client)
             }
             Self::Verify { repair, client } => (Task::Verify { repair }, client),
             Self::Gc { keep, dry_run, client } => {
@@ -177,15 +203,8 @@ impl Weights {
                 (Task::Export { dir: paths::for_node(&dir)?, shard_bytes: shard.0 }, client)
             }
             Self::Push { node, which, all, precision, client } => {
-                let which = select(&which, placed_or(all), &client).await;
-                (
-                    Task::Push {
-                        to: node,
-                        which: which.inspect_err(|failure| Screen::new(client.output.json).fail(failure))?,
-                        precision,
-                    },
-                    client,
-                )
+                let (which, precision) = transfer(&which, all, precision, &client).await?;
+                (Task::Push { to: node, which, precision }, client)
             }
         };
         let mut screen = Screen::new(client.output.json);
@@ -308,7 +327,7 @@ impl Screen {
                     *last = Some(Instant::now());
                 }
             }
-            (Self::Json { .. }, Reply::Step(step)) => drop(event("step", json!(step))),
+            (Self::Json { .. }, Reply::Step(step)) => drop(event("step", fields(step))),
             (_, Reply::Step(_) | Reply::Done(_) | Reply::Failed(_)) => {}
         }
     }
@@ -358,6 +377,15 @@ fn event(kind: &str, mut fields: Value) -> std::io::Result<()> {
     writeln!(std::io::stdout(), "{}", super::console::printable_json(&fields.to_string()))
 }
 
+/// A step as JSON, with a ladder's `rung` beside its `slice`.
+fn fields(step: &Step) -> Value {
+    let mut fields = json!(step);
+    if let Some((slice, rung)) = step.slice_and_rung() {
+        (fields["slice"], fields["rung"]) = (slice.into(), rung.into());
+    }
+    fields
+}
+
 /// What a person wants to know by name.
 fn is_news(did: Did) -> bool {
     matches!(did, Did::Damaged | Did::Repaired | Did::Failed | Did::WouldDrop)
@@ -365,7 +393,8 @@ fn is_news(did: Did) -> bool {
 
 /// `3.17 base damaged: why`.
 fn line(step: &Step) -> String {
-    let slice = step.slice.as_ref().map(|slice| format!(" {slice}")).unwrap_or_default();
+    let slice = step.slice_and_rung().map(|(_, rung)| rung).or(step.slice.as_deref());
+    let slice = slice.map(|slice| format!(" {slice}")).unwrap_or_default();
     let note = step.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
     let line = format!("{}{slice} {}, {}{note}", step.part, step.did.words(), Size(step.bytes));
     super::console::single_line(&line).into_owned()
@@ -446,5 +475,18 @@ mod tests {
             note: Some("chunk 2".into()),
         };
         assert_eq!(line(&step), "3.17 base damaged, 5.0 MiB: chunk 2");
+        assert_eq!(fields(&step), json!(step));
+        let step = Step { slice: Some("base Q2_K".into()), ..step };
+        assert_eq!(line(&step), "3.17 Q2_K damaged, 5.0 MiB: chunk 2");
+        assert_eq!([&fields(&step)["slice"], &fields(&step)["rung"]], ["base", "Q2_K"]);
+    }
+
+    #[test]
+    fn a_precision_is_one_rung_of_the_model() {
+        let rungs = serde_json::from_value(json!({"q4": "Q2_K", "exact": "Q8_0"})).unwrap();
+        assert_eq!(precision_named(&rungs, "q8_0"), Ok(Precision::Exact));
+        for wrong in ["q8", "Q4_K_M", "auto", "Q2_K..Q8_0"] {
+            assert!(precision_named(&rungs, wrong).unwrap_err().ends_with("its rungs are Q2_K, Q8_0"), "{wrong}");
+        }
     }
 }

@@ -39,7 +39,7 @@ impl<'a> From<&Copies<'a>> for Holders<'a> {
 impl Way {
     /// The cheapest way.
     pub fn to(part: &ModelPart<'_>, slice: Slice, here: impl Fn(&BlobEntry) -> bool, copies: &Copies<'_>) -> Self {
-        Holders::from(copies).way(part, slice, here)
+        Holders::from(copies).way(part, slice, copies.cloud, here)
     }
 }
 

@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use coel_cloud::Repository;
+use coel_store::internal::Nesting;
 use coel_store::{BlobEntry, NodeLabels, Precision};
 
-use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::Quorum;
 use crate::monitor::status::{Status, StatusView};
@@ -28,9 +29,10 @@ impl ModelMeta {
     /// them.
     pub fn fixed_blobs(&self, trunk: Precision) -> impl Iterator<Item = &BlobEntry> {
         let files = self.manifest.files.iter().map(|file| &file.blob);
+        let nesting = Nesting::of(&self.manifest);
         let trunk = self.manifest.trunk.iter().flat_map(move |part| {
-            let precision = part.slices.nearest(trunk).0;
-            part.slices.at(precision).into_iter().flatten().map(|(_, blob)| blob)
+            let precision = nesting.nearest(&part.slices, trunk).0;
+            nesting.blobs(&part.slices, precision).into_iter().flatten().map(|(_, blob)| blob)
         });
         files.chain(trunk)
     }
@@ -42,7 +44,7 @@ impl CloudCheckpoint {
     /// # Errors
     /// [`CloudError`].
     pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
-        Self::open_with(repository, folder, is_model_file).await
+        Self::open_with(repository, folder, is_model_file, HeaderRead::Ahead).await
     }
 }
 

@@ -85,6 +85,7 @@ pub(crate) struct Flags {
     /// Expert precision that this node accepts: `auto`, `q4`, `q8`, `exact`, or a range such as `q8..` or `..q8` [default: auto].
     ///
     /// For a dense model it applies to the whole model, unless --trunk is set.
+    /// For a ladder, `q4`, `q8` and `exact` mean its lowest, middle and highest rung.
     #[arg(long, env = "COEL_PRECISION", value_name = "PRECISION", help_heading = PRECISION)]
     #[serde(deserialize_with = "keys::keyword")]
     pub precision: Option<Bounds>,

@@ -142,8 +142,9 @@ pub(crate) async fn converse_with(
         Request::Invites => json(&invites(&node.view.mesh(), now_ms())),
         Request::Revoke { invite } => revoke(&node.view, &invite).await.and_then(|()| json(&())),
         Request::Import { dir, name } => {
+            let rungs = std::mem::take(&mut conversation.rungs);
             tell_progress(&mut conversation, Waits::none(), |note| {
-                import_until(&node.importer, &dir, name, until, note)
+                import_until(&node.importer, &dir, &rungs, name, until, note)
             })
             .await
         }
@@ -215,8 +216,7 @@ async fn see_to_weights(
     let work = async {
         match (deployments, asked) {
             (None, _) => weights::run_one(&weights::stock::Stock::of(node).await?, task, &talk).await,
-            (Some(deployments), None) => weights::run_all(node, deployments, task, &talk).await,
-            (Some(_), asked) => weights::run_only(&node.of_model(deployments, asked.as_deref())?, task, &talk).await,
+            (Some(deployments), asked) => weights::run_named(node, deployments, asked.as_deref(), task, &talk).await,
         }
     };
     while_heard(conversation, said, node.importer.cloud.waits(), work).await

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use coel_store::{BlobId, Deployment, ExpertId, NodeId, Placement, Precision};
 
-use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::inventory::parts::{ModelPart, slot_of};
 
 /// The parts that would be less precise without the blobs `here`, by their index, each with the precision to copy. A copy also stands for
-/// the lower precisions, which can be made from it.
+/// the lower precisions, which can be made from it. Each rung of a ladder counts by itself.
 pub fn last_copies(
     parts: &[ModelPart<'_>],
     here: &BTreeSet<BlobId>,
@@ -17,8 +17,16 @@ pub fn last_copies(
         Precision::ALL.into_iter().rfind(|at| part.at(*at).all(|(_, blob)| blobs.contains(&blob.id)))
     };
     let both = here | elsewhere;
-    let each = (0..).zip(parts).filter(|(_, part)| best(part, &both) > best(part, elsewhere));
-    each.filter_map(|(index, part)| Some((index, best(part, here).or(best(part, &both))?))).collect()
+    let (mut last, mut only_here) = (Vec::new(), here - elsewhere);
+    for (index, part) in (0..).zip(parts) {
+        if part.has_rungs() {
+            let rungs = part.blobs.iter().filter(|(_, blob)| only_here.remove(&blob.id));
+            last.extend(rungs.map(|(slice, _)| (index, slot_of(*slice))));
+        } else if best(part, &both) > best(part, elsewhere) {
+            last.extend(best(part, here).or(best(part, &both)).map(|at| (index, at)));
+        }
+    }
+    last
 }
 
 /// The leaving node's view of the model.
@@ -69,6 +77,7 @@ mod tests {
     use coel_store::{Epoch, ModelId, Precision, Replica, RunningStage, Slot, Stage};
 
     use super::*;
+    use crate::catalog::inventory::ranges::tests::three_rungs;
 
     /// Whether node 1 is assigned and covered in a dense model of 8 layers, where node 9 is down.
     fn check(trunk_ready: &[u64], stages: &[(u64, u16, u16, bool)]) -> (bool, bool) {
@@ -105,5 +114,13 @@ mod tests {
         assert_eq!(check(&[], &[(3, 0, 4, true), (2, 4, 8, true)]), (false, true));
         assert_eq!(check(&[1, 9], &[]), (false, false));
         assert_eq!(check(&[2], &[]), (false, true));
+    }
+
+    #[test]
+    fn a_higher_rung_is_no_copy_of_a_lower_one() {
+        let ids = |names: &[&str]| names.iter().map(|name| BlobId::of(name.as_bytes())).collect();
+        let here = ids(&["head", "0.0 low", "0.0 middle", "0.0 highest", "0.1 low"]);
+        let last = last_copies(&ModelPart::all(&three_rungs().0), &here, &ids(&["0.0 highest", "0.1 low"]));
+        assert_eq!(last, [(3, Precision::Q4), (4, Precision::Q4), (4, Precision::Q8)]);
     }
 }

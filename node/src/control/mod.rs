@@ -39,6 +39,8 @@ use settings::{MeshSettings, SettingsRequest};
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
 /// How long a listener waits that the system gives no descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The tag of an import with `rungs`. Older nodes refuse it, whereas they would ignore the field.
+const IMPORT_LADDER: &str = "import_ladder";
 
 /// What a command asks of the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -190,10 +192,11 @@ pub async fn ask<T: DeserializeOwned>(
 }
 
 /// The same for a request that registers a model. A pull reaches the cloud with the variables of this process. Older nodes
-/// always finish the model first.
+/// always finish the model first. `rungs` are the further files of an import.
 pub(crate) async fn ask_to_add<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
+    rungs: &[PathBuf],
     serve_first: bool,
     progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
@@ -205,7 +208,25 @@ pub(crate) async fn ask_to_add<T: DeserializeOwned>(
     }
     let environment = matches!(request, Request::Pull { .. }).then(Environment::of_process);
     let line = Line { request, environment: environment.as_ref() };
-    exchange(data.into(), AddLine { line, serve_first }, on_progress(progress)).await
+    let line = AddLine { line, serve_first };
+    if rungs.is_empty() {
+        return exchange(data.into(), line, on_progress(progress)).await;
+    }
+    let invalid = |error: serde_json::Error| ControlError::Refused(error.to_string());
+    let mut line = serde_json::to_value(line).map_err(invalid)?;
+    line["do"] = IMPORT_LADDER.into();
+    line["rungs"] = serde_json::to_value(rungs).map_err(invalid)?;
+    exchange(data.into(), line, on_progress(progress)).await.map_err(explain_older)
+}
+
+/// Rewords the refusal of a node that does not know the request.
+fn explain_older(error: ControlError) -> ControlError {
+    match error {
+        ControlError::Refused(why) if why.starts_with("not a request: unknown variant") => {
+            ControlError::Refused("the node runs an older release without this command; restart it to upgrade".into())
+        }
+        error => error,
+    }
 }
 
 /// Asks for a plan as if the mesh had this `split`. Older nodes ignore the field.
@@ -321,6 +342,14 @@ impl Incoming {
             Ok(Tag { r#do }) if r#do.starts_with(ModelRequest::TAG_PREFIX) => {
                 serde_json::from_str(line).map(Self::Model)
             }
+            Ok(Tag { r#do }) if r#do == IMPORT_LADDER => {
+                #[derive(Deserialize)]
+                struct Import {
+                    dir: PathBuf,
+                    name: Option<String>,
+                }
+                serde_json::from_str(line).map(|Import { dir, name }| Self::Request(Request::Import { dir, name }))
+            }
             Ok(Tag { r#do }) if r#do == training::TAG => Ok(Self::Training),
             _ => serde_json::from_str(line).map(Self::Request),
         }
@@ -338,6 +367,8 @@ pub struct Conversation {
     model: Option<String>,
     /// When an import or a pull returns.
     until: Until,
+    /// The further files of an import.
+    rungs: Vec<PathBuf>,
 }
 
 impl Conversation {
@@ -355,11 +386,13 @@ impl Conversation {
             model: Option<String>,
             #[serde(default)]
             serve_first: bool,
+            #[serde(default)]
+            rungs: Vec<PathBuf>,
         }
         // A malformed name must not select the default model.
         match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
-            (Ok(_), Ok((request, Named { model, serve_first }))) => {
-                self.model = model;
+            (Ok(_), Ok((request, Named { model, serve_first, rungs }))) => {
+                (self.model, self.rungs) = (model, rungs);
                 self.until = if serve_first { Until::Servable } else { Until::Complete };
                 #[derive(Deserialize)]
                 struct Variables {
@@ -435,6 +468,7 @@ impl Listener {
                         split: None,
                         model: None,
                         until: Until::Complete,
+                        rungs: Vec::new(),
                     };
                 }
                 Err(error) => {
@@ -521,6 +555,22 @@ mod tests {
         let older = node(data.path(), vec![]).await;
         assert_eq!(ask_settings(data.path().into(), SettingsRequest::Settings).await.unwrap(), None);
         assert_eq!(older.await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn rungs_reach_the_node_and_an_older_one_refuses_them() {
+        let (data, rungs) = (tempfile::tempdir().unwrap(), [PathBuf::from("/b.gguf")]);
+        let request = Request::Import { dir: "/a.gguf".into(), name: None };
+        let ask = || ask_to_add::<()>(data.path(), &request, &rungs, true, |_, _, _| ());
+        let older = node(data.path(), vec![]).await;
+        assert!(ask().await.unwrap_err().to_string().contains("older release"));
+        older.await.unwrap();
+        let mut listener = Listener::bind(&data.path().join("node.sock")).unwrap();
+        let read = async {
+            let mut conversation = listener.next().await;
+            (conversation.read(Incoming::parse).await, conversation.rungs.clone())
+        };
+        assert_eq!(tokio::join!(read, ask()).0, (Some(Incoming::Request(request.clone())), rungs.to_vec()));
     }
 
     #[test]

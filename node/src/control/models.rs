@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::{ControlError, Conversation, Reply, Scope, exchange, on_progress, template};
+use super::{ControlError, Conversation, Reply, Scope, exchange, explain_older, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::import::pull::registered_as;
@@ -78,12 +78,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     request: &ModelRequest,
     progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
-    exchange(scope, request, on_progress(progress)).await.map_err(|error| match error {
-        ControlError::Refused(why) if why.starts_with("not a request: unknown variant") => {
-            ControlError::Refused("the node runs an older release without this command; restart it to upgrade".into())
-        }
-        error => error,
-    })
+    exchange(scope, request, on_progress(progress)).await.map_err(explain_older)
 }
 
 pub(crate) fn unknown_alias(alias: &str) -> String {

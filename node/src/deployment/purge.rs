@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_store::internal::MeshState;
-use coel_store::{BlobId, Blobs, ModelId, Removed, Update};
+use coel_store::{BlobId, Blobs, Manifest, ModelId, Removed, Update};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -21,7 +21,7 @@ use super::hosting::{PartStore, predictor};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_blobs, manifest_of, slices_key};
 use crate::catalog::cloud::CloudModels;
-use crate::catalog::imports::Imports;
+use crate::catalog::imports::{Imports, rungs_path};
 use crate::catalog::registry::{ModelRegistry, extra_files_path};
 
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
@@ -95,8 +95,8 @@ impl PurgeHandles {
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| "its tasks are still running")?;
         // Before the tracker exists, because reading a note marks its blobs as used.
-        let (node, is_attached) = (self.clone(), removed.attached.is_some());
-        let unlisted = if is_attached { Vec::new() } else { run_blocking(move || node.unlisted_slices(model)).await };
+        let (node, record) = (self.clone(), removed.clone());
+        let unlisted = run_blocking(move || node.unlisted_blobs(model, &record).unwrap_or_default()).await;
         let _tracker = self.blobs.track();
         // A log that is catching up may show a removal that a later import has undone.
         view.update(Update::Sync).await.map_err(|error| error.to_string())?;
@@ -114,12 +114,25 @@ impl PurgeHandles {
         Ok(())
     }
 
-    /// The slices that were made of a model that was removed before they could be attached.
-    fn unlisted_slices(&self, model: ModelId) -> Vec<BlobId> {
-        let manifest = manifest_of(model, None, &self.blobs, Some(&self.registry));
-        let unsliced = manifest.iter().flat_map(|manifest| manifest.slices()).filter(|slices| slices.base.is_none());
+    /// The removed model's manifest, without its ladder.
+    fn manifest(&self, model: ModelId, removed: &Removed) -> Option<Arc<Manifest>> {
+        let file = self.registry.registered(model).filter(|_| removed.ladder.is_some());
+        file.map(|file| file.manifest.clone())
+            .or_else(|| manifest_of(model, removed.attached, &self.blobs, Some(&self.registry)))
+    }
+
+    /// The blobs that it does not list: the ranges of other rungs, or slices that were never attached.
+    fn unlisted_blobs(&self, model: ModelId, removed: &Removed) -> Option<Vec<BlobId>> {
+        let manifest = self.manifest(model, removed).filter(|_| removed.attached.is_none())?;
+        if let Some(ladder) = &removed.ladder {
+            let combined = ladder.combine(&manifest);
+            let pending = combined.blobs().filter(|blob| blob.is_pending());
+            let unrecorded = pending.filter_map(|blob| Some(self.blobs.noted(&blob.id.0).ok()??.exact.id));
+            return Some(combined.blobs().map(|blob| blob.id).chain(unrecorded).collect());
+        }
+        let unsliced = manifest.slices().filter(|slices| slices.base.is_none());
         let noted = unsliced.filter_map(|slices| self.blobs.noted(&slices_key(&slices.exact)).ok()?);
-        noted.flat_map(|slices| [slices.base, slices.refine]).flatten().map(|blob| blob.id).collect()
+        Some(noted.flat_map(|slices| [slices.base, slices.refine]).flatten().map(|blob| blob.id).collect())
     }
 
     fn delete(&self, model: ModelId, unlisted: Vec<BlobId>, log: &MeshState) -> Result<(), String> {
@@ -129,7 +142,7 @@ impl PurgeHandles {
             let is_same = is_pending(&now, model, removed.number) && now.models.keys().eq(log.models.keys());
             is_same.then_some(()).ok_or("the mesh's models have changed")
         };
-        let manifest = manifest_of(model, removed.attached, &self.blobs, Some(&self.registry));
+        let manifest = self.manifest(model, removed);
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
         let contents: BTreeSet<_> = weights.chain(layers).chain(unlisted).collect();
@@ -154,10 +167,12 @@ impl PurgeHandles {
             }
         }
         check_current()?;
+        self.cloud.forget_credentials(model);
         if let Some(manifest) = manifest {
             self.cloud.forget_origin(&manifest);
         }
-        for file in predictor::files_of(&self.data, model).into_iter().chain([extra_files_path(&self.data, model)]) {
+        let notes = [extra_files_path(&self.data, model), rungs_path(&self.data, model)];
+        for file in predictor::files_of(&self.data, model).into_iter().chain(notes) {
             match std::fs::remove_file(&file) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(format!("{}: {error}", file.display()));

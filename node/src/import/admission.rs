@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
+use coel_store::internal::{Ladder, Provenance};
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobId, Bounds, ModelId, Split};
 use tracing::warn;
 
 use super::Importer;
 use super::files::{self, Files};
+use super::ollama::OllamaModel;
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::registry::{ModelMeta, RegistryError};
 use crate::mesh::updates::UpdateError;
@@ -21,6 +23,7 @@ const NEW_MODEL: ModelId = ModelId([0; 32]);
 /// A registered model.
 #[derive(Clone)]
 pub(super) struct Known {
+    /// Of a ladder, only the registered file.
     pub meta: Arc<ModelMeta>,
     pub name: String,
 }
@@ -46,6 +49,14 @@ pub(super) struct Application {
     pub known: Vec<Known>,
     /// Models whose manifest no member has any more. The checkpoint may bring one of them back.
     pub lost: Vec<ModelId>,
+    /// The ladder that a new model is registered with. The checkpoint is its lowest rung.
+    pub ladder: Option<Arc<Ladder>>,
+    /// Whether the command names several files.
+    pub has_rungs: bool,
+    /// Set if the checkpoint was named as a model in Ollama's store.
+    pub ollama: Option<OllamaModel>,
+    /// Where the checkpoint is, and the registered model that came from there.
+    pub provenance: Provenance,
 }
 
 impl Application {
@@ -54,7 +65,8 @@ impl Application {
         for (id, model) in importer.view.mesh().registrations() {
             let view = importer.view.for_model(id);
             match importer.registry.obtain(id, model, &view.blob_sources(&view.mesh(), id, None)).await {
-                Ok(meta) => known.push(Known { meta, name: model.name.clone() }),
+                Ok(meta) => known
+                    .push(Known { meta: importer.registry.registered(id).unwrap_or(meta), name: model.name.clone() }),
                 // A checkpoint that this release can read is another model.
                 Err(RegistryError::Unusable(_)) => {}
                 Err(error) => {
@@ -64,11 +76,43 @@ impl Application {
             }
         }
         known.sort_by_key(|model| model.name != called);
-        Self { asked, called, known, lost }
+        Self {
+            asked,
+            called,
+            known,
+            lost,
+            ladder: None,
+            has_rungs: false,
+            ollama: None,
+            provenance: Provenance::default(),
+        }
+    }
+
+    /// Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
+    pub fn may_mean(&self, model: &Known) -> bool {
+        self.asked.as_ref().is_none_or(|name| *name == model.name)
+    }
+
+    /// The models that rungs may be added to: ladders first, and then the smallest.
+    pub fn extensible(&self, importer: &Importer) -> Vec<Known> {
+        let state = importer.view.mesh();
+        let mut models: Vec<_> = self.known.iter().filter(|model| self.may_mean(model)).cloned().collect();
+        // A float checkpoint keeps its slices.
+        models.retain(|it| {
+            it.meta.sizes.spec().quantization().is_some() || state.record(it.meta.id).details.ladder.is_some()
+        });
+        models.sort_by_cached_key(|Known { meta, name }| {
+            let bytes: u64 = meta.manifest.slices().map(|slices| slices.exact.bytes).sum();
+            (state.record(meta.id).details.ladder.is_none(), *name != self.called, bytes)
+        });
+        models
     }
 
     /// Refuses what could be registered neither as one of the `candidates` that it looks like, nor as a new model.
     pub fn check_name(&self, importer: &Importer, candidates: &[Known]) -> Result<(), String> {
+        if self.predecessor().is_some() {
+            return Ok(());
+        }
         let log = importer.view.mesh();
         let check = |id: ModelId| {
             let registered = log.registration(id).map(|model| &model.name);
@@ -81,6 +125,14 @@ impl Application {
             Some(Err(_)) if log.models.len() >= MODELS_MAX && candidates.is_empty() => {
                 Err(format!("a mesh has at most {MODELS_MAX} models; remove one with `coel model rm` first"))
             }
+            Some(Err(_))
+                if self.ollama.is_some() && candidates.is_empty() && log.aliases.contains_key(&self.called) =>
+            {
+                Err(format!(
+                    "'{}' is an alias of a model with other weights; to update that, import its name in `coel ls`",
+                    self.called
+                ))
+            }
             Some(Err(_)) if is_default_taken && candidates.is_empty() => {
                 Err(format!("the mesh has another model or an alias called '{}'; give this one a --name", self.called))
             }
@@ -92,15 +144,17 @@ impl Application {
     /// Refuses a new model that the mesh could not run. `is_in_place` if this node reads it without keeping a copy.
     pub fn check_new(&self, importer: &Importer, checkpoint: &Checkpoint, is_in_place: bool) -> Result<(), String> {
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
+        self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();
         // Only the first model inherits what `coel model precision` was set to.
         let wanted = if state.models.is_empty() { state.precision().bounds } else { Bounds::AUTO };
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
+            // Its higher rungs have the precisions that this file lacks.
+            _ if self.ladder.is_some() => {}
             (Err(Unmet::TooPrecise(why)), _) => return Err(why),
             (_, Err(unmet)) => return Err(format!("`coel model precision` is {wanted}: {unmet}")),
             _ => {}
         }
-        checkpoint.notices().iter().for_each(|notice| warn!("{notice}"));
         check_fit(importer, &self.called, &sizes, is_in_place)
     }
 }

@@ -22,6 +22,8 @@ pub(super) const STEP: &str = "calibrating, layers";
 const TRIALS: usize = 6;
 /// Of each value of a row: the residual, the normed and the sent copy in f32, and the sum in f64.
 const VALUE_BYTES: usize = 20;
+// The planner scales losses from the error at which they are measured.
+const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 
 /// The popularity of a model before it is measured. Its shape lists the experts.
 pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {

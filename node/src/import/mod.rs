@@ -1,5 +1,6 @@
 //! Registers a checkpoint with the mesh. One on this machine is hashed in place ([`cut`]); one in the cloud is fetched by the nodes
 //! together ([`pull`]). One whose log is lost is registered again from the weights on the disk ([`restore`]).
+//! Several GGUF files of one model become its precisions (`ladder`).
 //!
 //! Nothing is registered before every weight is hashed and checked, so a bad checkpoint leaves no trace in the mesh. Slices and the
 //! calibration follow in the `background`, unless the caller waits for them. The exact weights are not copied: they stay in the
@@ -12,12 +13,16 @@ mod calibration;
 mod cut;
 mod files;
 mod hash;
+mod ladder;
+pub(crate) mod ollama;
 pub mod pull;
 mod registration;
+mod replacement;
 pub mod restore;
 pub(crate) mod reuse;
 mod slices;
 mod source;
+mod turn;
 mod workspace;
 
 use std::path::{Path, PathBuf};
@@ -25,18 +30,19 @@ use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::input::fault;
-use coel_store::{Blobs, Model, ModelDetails};
+use coel_store::{Attachment, Blobs, Model, ModelDetails, ModelId, Update};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::instrument;
 
 pub use crate::catalog::imports::{ImportProgress, Imports};
 pub use crate::compat::in_import::*;
 pub use calibration::measurements;
+pub(crate) use ladder::listing::ladder_sizes;
 pub use source::default_name;
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::CloudModels;
-use crate::catalog::registry::ModelRegistry;
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Limits;
 use crate::mesh::disk::Disk;
 use crate::mesh::{MeshView, OwnOffer};
@@ -46,8 +52,10 @@ use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
 use cut::{Cut, CutError};
 use files::{load_text, read_files};
+use ollama::OllamaModel;
 use pull::part::PartPuller;
-use registration::{Hashed, register};
+use registration::{Hashed, answer_to, register};
+use turn::Turn;
 
 /// How much an import does before it registers the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +105,19 @@ impl Importer {
         (Self { stopping: stopping.clone(), ..self.clone() }, stopping.drop_guard())
     }
 
+    async fn attach(&self, model: ModelId, attachment: Attachment) -> Result<(), String> {
+        self.view.update_or_local(Update::Attach { model, attachment }).await?;
+        self.view.catch_up().await;
+        Ok(())
+    }
+
+    /// Tells the mesh which of a model's weights are on this disk.
+    async fn offer_weights(&self, meta: Arc<ModelMeta>) {
+        let (fetcher, id) = (self.fetcher.clone(), meta.id);
+        let (complete, holds) = run_blocking(move || fetcher.inventory(id, &meta.manifest)).await;
+        self.offer.set_inventory(id, complete, holds);
+    }
+
     fn disk(&self) -> Disk {
         Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
     }
@@ -113,35 +134,62 @@ pub async fn import(
     name: Option<String>,
     progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    import_until(importer, dir, name, Until::Complete, progress).await
+    import_until(importer, dir, &[], name, Until::Complete, progress).await
 }
 
-#[instrument(name = "import", skip(importer, until, progress))]
+/// With `rungs`, these files and `dir` become a ladder.
+#[instrument(name = "import", skip(importer, rungs, until, progress))]
 pub(crate) async fn import_until(
     importer: &Importer,
     dir: &Path,
+    rungs: &[PathBuf],
     name: Option<String>,
     until: Until,
-    mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
+    progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    let dir = source::canonical(dir).map_err(|error| fault::explain(dir, &error))?;
-    if dir.to_str().is_none() {
-        return Err(format!("{dir:?}: a node needs a path that is valid UTF-8; rename the folder"));
-    }
+    let ollama = OllamaModel::at(dir)?;
+    let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
+    let mut rungs = rungs.iter().map(|path| usable_path(path)).collect::<Result<Vec<_>, _>>()?;
     let called =
         name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or("give the model a --name")?;
     let source = dir.display().to_string();
-    let turn = importer.imports.begin(&source, |same| progress(&same.what, same.done, same.total)).await?;
+    let turn = Turn::begin(&importer.imports, &source, progress).await?;
     let _tracker = importer.blobs.track();
     // A follower that lags would take a registered checkpoint for a new one, and then find its name taken.
     importer.view.catch_up().await;
-    let application = Application::new(importer, name, called).await;
-    // It lasts for as long as the work on another thread does, which ends soon after this future.
-    let shown = turn.clone();
-    let mut progress = move |what: &str, done, total| {
-        shown.set(what, done, total);
-        progress(what, done, total);
-    };
+    if !rungs.is_empty() {
+        rungs.insert(0, dir);
+        return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
+    }
+    // Ollama's name is only a default: several of its tags may have the same weights.
+    let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
+    let mut application = Application::new(importer, name.filter(|_| !is_tag), called.clone()).await;
+    application.ollama = ollama;
+    let model = import_checkpoint(importer, dir, application, until, &turn).await?;
+    if is_tag {
+        answer_to(importer, &model, &called).await;
+    }
+    Ok(model)
+}
+
+fn usable_path(path: &Path) -> Result<PathBuf, String> {
+    let path = source::canonical(path).map_err(|error| fault::explain(path, &error))?;
+    if path.to_str().is_none() {
+        return Err(format!("{path:?}: a node needs a path that is valid UTF-8; rename the folder"));
+    }
+    Ok(path)
+}
+
+async fn import_checkpoint(
+    importer: &Importer,
+    dir: PathBuf,
+    mut application: Application,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    application.locate_path(importer, &dir);
+    // The turn lasts for as long as the work on another thread does, which ends soon after this future.
+    let mut progress = turn.progress();
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
@@ -149,7 +197,7 @@ pub(crate) async fn import_until(
         Ok::<_, String>((hashed.assemble(&importing, &application, until, &mut progress)?, ahead))
     });
     let (assembled, _ahead) = assembled.await?;
-    register(importer, assembled).await
+    register(importer, assembled, turn).await
 }
 
 /// Hashes the checkpoint. Refuses at once what the mesh would not take.

@@ -1,8 +1,10 @@
 //! From hashed weights to a registered model: finds its id, and does the slicing and calibration that cannot be left for later.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use coel_api::service::ModelInfo;
+use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::{Part, PartKind};
@@ -12,17 +14,22 @@ use coel_store::{
     Preparation, Slices, Update,
 };
 use tokio::runtime::Handle;
-use tracing::info;
+use tokio::time::timeout;
+use tracing::{info, warn};
 
 use super::admission::Application;
 use super::calibration::{calibrate, unmeasured};
 use super::files::{self, Files};
 use super::slices::{self, SliceBytes, check_room};
+use super::turn::Turn;
 use super::workspace::OnNode;
 use super::{Importer, Progress, Until};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
+
+/// How long an update waits for the old version to be removed. Longer requests go on afterwards.
+const DRAIN_WAIT: Duration = Duration::from_secs(5);
 
 /// A checkpoint whose exact blobs are on the mesh's disks.
 pub(super) struct Hashed {
@@ -57,6 +64,12 @@ impl Hashed {
         let Self { mut manifest, mut announced, files, text } = self;
         let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
         let source_id = id_of(&source)?;
+        // A ladder's rungs take the place of slices.
+        let ladder = application.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
+        if ladder.is_some() || state.record(source_id).details.ladder.is_some() {
+            manifest.clone_from(&source);
+            announced.fill(None);
+        }
         let mut known = application.known.iter().map(|model| &model.meta);
         let same = known.find(|meta| meta.manifest.source().same_content(&source));
         for meta in application.known.iter().map(|model| &model.meta) {
@@ -70,7 +83,11 @@ impl Hashed {
         let is_new =
             application.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
         let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
+        // Peers keep only those of the old version's slices that the new manifest lists.
+        let old = application.predecessor().filter(|_| same.is_none());
+        let replaces_slices = old.is_some_and(|old| old.meta.manifest.slices().any(|slices| slices.base.is_some()));
         let slices_later = until == Until::Servable
+            && !replaces_slices
             && is_new
             && missing_bytes > 0
             && is_local()
@@ -98,47 +115,91 @@ impl Hashed {
         let own = if is_own { stored } else { put_manifest(blobs, &source)? };
         let meta = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text))?;
 
-        let is_calibrated = !state.record(own.id).details.gate_energy.is_empty();
+        let old = old.filter(|_| !state.models.contains_key(&own.id));
+        // A calibration holds for the same weights, and keeps the plan as it is.
+        let weights = |meta: &ModelMeta| Vec::from_iter(meta.manifest.slices().map(|slices| slices.exact.id));
+        let inherited = old.filter(|old| weights(&old.meta) == weights(&meta)).map(|old| state.record(old.meta.id));
+        let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
         // Under a disk budget, slices may displace the exact weights on the other nodes before they could be measured.
         let is_last_chance = !is_own && importer.limits.disk_bytes.is_some() && !is_local();
         let calibrates_later = !is_calibrated && until == Until::Servable && !meta.sizes.is_dense() && !is_last_chance;
-        let (measured, mut details) = match is_calibrated || calibrates_later {
+        let (mut measured, mut details) = match is_calibrated || calibrates_later {
             true => (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default()),
             false => calibrate(workspace, &meta)?,
         };
+        if let Some(old) = inherited.filter(|_| is_calibrated) {
+            measured = Model { source: None, ..Model::clone(&old.registration) };
+            (details.wire_kl, details.gate_energy) = (old.details.wire_kl.clone(), old.details.gate_energy.clone());
+        }
         if slices_later || calibrates_later {
             announced.retain(|_| slices_later);
             details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
         }
         (details.files, details.attached) = (files::extra(&files), (!is_own).then_some(stored));
-        let registered = state.registration(own.id).map(|model| &model.name);
+        (details.ladder, details.provenance) = (ladder, application.provenance_of(importer, own.id));
+        let registered = state.registration(own.id).map(|model| &model.name).or(old.map(|old| &old.name));
         let name = application.asked.as_ref().or(registered).unwrap_or(&application.called).clone();
         let model = Model { name, manifest_bytes: own.bytes, ..measured };
-        Ok(Assembled { meta: meta.sized_for(&model, &details), model, details })
+        let meta = meta.sized_for(&model, &details);
+        if old.is_some() {
+            application.check_replacement(importer, &meta.sizes)?;
+        }
+        Ok(Assembled { meta, model, details })
     }
 }
 
-pub(super) async fn register(importer: &Importer, assembled: Assembled) -> Result<ModelInfo, String> {
+pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &Turn) -> Result<ModelInfo, String> {
     run_blocking(trim_heap).await;
     let Assembled { meta, model, mut details } = assembled;
     let (id, name) = (meta.id, model.name.clone());
-    // A registered model's slices may have been attached meanwhile.
-    let known =
-        importer.registry.get(id).filter(|_| details.awaits_slices() && importer.view.mesh().models.contains_key(&id));
+    // A registered model keeps its rungs, and its slices may have been attached meanwhile.
+    let has_more =
+        importer.view.mesh().models.get(&id).is_some_and(|it| details.awaits_slices() || it.details.ladder.is_some());
+    let known = importer.registry.get(id).filter(|_| has_more);
     let meta = known.unwrap_or_else(|| importer.registry.insert_with(meta, &details));
-    let logged_files = files::keeping_user_template(&details.files, &importer.view.mesh().record(id).details.files);
+    let (state, replaced) = (importer.view.mesh(), details.replaces());
+    let mut logged_files = files::keeping_user_template(&details.files, &state.record(id).details.files);
+    let template = replaced.and_then(|old| state.record(old).details.files.get(USER_TEMPLATE));
+    logged_files.extend(template.map(|text| (USER_TEMPLATE.into(), text.clone())));
     details.files.clone_from(&logged_files);
 
-    let fetcher = importer.fetcher.clone();
-    let (complete, holds) = run_blocking(move || fetcher.inventory(id, &meta.manifest)).await;
-    importer.offer.set_inventory(id, complete, holds);
+    importer.offer_weights(meta).await;
     let registered = importer.view.update_or_local(Update::RegisterModel { id, model, details }).await;
     registered.map_err(|why| format!("the model could not be registered: {why}"))?;
     info!(%id, name, "registered");
     importer.registry.keep_copy(id, &logged_files).await;
     importer.registry.refresh(id).await;
+    if let Some(old) = replaced {
+        turn.note(&format!("{name} has changed, and the new version replaces {}", &old.to_string()[..12]));
+        let mut log = importer.view.watch_mesh();
+        let _ = timeout(DRAIN_WAIT, log.wait_for(|log| !log.models.contains_key(&old))).await;
+    }
     importer.view.until_applied_everywhere().await;
     Ok(ModelInfo { id: id.to_string(), name })
+}
+
+/// Makes the name that a model was added by an alias, unless it is in use.
+pub(super) async fn answer_to(importer: &Importer, model: &ModelInfo, name: &str) {
+    if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
+        return;
+    }
+    match importer.view.update_or_local(Update::Alias { name: name.into(), model: model.id.parse().ok() }).await {
+        Ok(()) => importer.view.until_applied_everywhere().await,
+        Err(error) => warn!(%error, "the source's name did not become an alias"),
+    }
+}
+
+/// Updates the files of a registered model that its id does not cover.
+pub(super) async fn update_extra_files(importer: &Importer, id: ModelId, files: &Files) -> Result<(), String> {
+    let (state, mut details) = (importer.view.mesh(), ModelDetails::default());
+    let Some(record) = state.models.get(&id) else { return Ok(()) };
+    details.files = files::keeping_user_template(&files::extra(files), &record.details.files);
+    if !details.files.is_empty() && details.files != record.details.files {
+        let model = Model::clone(&record.registration);
+        importer.view.update_or_local(Update::RegisterModel { id, model, details }).await?;
+        importer.view.until_applied_everywhere().await;
+    }
+    Ok(())
 }
 
 /// The manifest of `parts`, which have these `blobs`.

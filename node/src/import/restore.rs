@@ -11,6 +11,7 @@ use tracing::{info, warn};
 
 use super::Importer;
 use super::admission::check_fit;
+use super::ladder::note::restored;
 use super::slices::{SliceBytes, announce, kinds};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, models_on_disk};
@@ -66,10 +67,13 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
     allowed.map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
     let _tracker = importer.blobs.track();
     importer.blobs.mark_used(manifest.blobs().map(|blob| blob.id));
-    let model = Model { name: name.clone(), manifest_bytes, ..Model::default() };
-    let (data, mut details) = (importer.data.clone(), ModelDetails::default());
-    details.files = run_blocking(move || held_extra_files(&data, id)).await?;
-    details.attached = attached;
+    let (data, own, mut details) = (importer.data.clone(), manifest.clone(), ModelDetails::default());
+    let (files, ladder) = run_blocking(move || (held_extra_files(&data, id), restored(&data, id, &own))).await;
+    let source = ladder.as_ref().and_then(|ladder| ladder.rung(ladder.registered())?.location.clone());
+    let model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
+    details.files = files?;
+    details.attached = attached.filter(|_| ladder.is_none());
+    details.ladder = ladder.map(Arc::new);
     let meta = importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
     let (blobs, seen) = (importer.blobs.clone(), meta.clone());
     if let Some(announced) = run_blocking(move || missing_slices(&blobs, &seen)).await {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
-use coel_store::{BlobEntry, BlobId, Blobs, ModelId, Slice};
+use coel_store::{BlobEntry, BlobId, Blobs, ModelId, Precision, Slice};
 use coel_transfer::sources::Priority;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -66,7 +66,12 @@ impl Workspace for OnNode<'_> {
         if fetcher.has(exact) {
             return Ok(None);
         }
-        let expert = if let PartKind::Expert(id) = part { Some((ids::to_store(*id), Slice::Exact)) } else { None };
+        let slice = match view.mesh().record(self.model).details.ladder.as_ref().map(|ladder| ladder.registered()) {
+            Some(Precision::Q4) => Slice::Base,
+            Some(Precision::Q8) => Slice::Refine,
+            _ => Slice::Exact,
+        };
+        let expert = if let PartKind::Expert(id) = part { Some((ids::to_store(*id), slice)) } else { None };
         let (sources, priority) = match self.is_urgent {
             true => (view.blob_sources(&view.mesh(), self.model, expert), Priority::Placed),
             false => (view.blob_peers(&view.mesh(), self.model, expert), Priority::Finer),

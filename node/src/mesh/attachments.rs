@@ -1,8 +1,9 @@
-//! Waits for the slices that are made after a model is registered.
+//! Waits for the slices that are made after a model is registered, and records the hashes of a ladder.
 
 use std::time::Duration;
 
-use coel_store::{Attachment, ModelId, Update};
+use coel_store::internal::Ranges;
+use coel_store::{Attachment, BlobEntry, BlobId, ModelId, Update};
 use coel_transfer::fetch::FetchError;
 use tokio::time::sleep;
 use tracing::debug;
@@ -69,6 +70,20 @@ impl MeshView {
                 () = sleep(RETRY) => {}
             }
         }
+        Ok(())
+    }
+
+    /// Records hashes of the rung with this key, in the log or else until the quorum returns. [`Self::model_meta`] then has them.
+    pub(crate) async fn record_hashes(
+        &self,
+        model: ModelId,
+        rung: BlobId,
+        entries: Vec<(u32, BlobEntry)>,
+    ) -> Result<(), String> {
+        for batch in Ranges::batches(rung, entries) {
+            self.update_or_local(Update::Attach { model, attachment: Attachment::Ranges(batch) }).await?;
+        }
+        self.registry().refresh(model).await;
         Ok(())
     }
 

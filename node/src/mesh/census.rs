@@ -49,6 +49,9 @@ impl Census {
 struct Remembered {
     models: BTreeMap<ModelId, Contents>,
     absent_since_ms: Option<u64>,
+    /// The name of each ladder's lowest rung at that time. With another one, the contents describe other blobs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    lowest_rungs: BTreeMap<ModelId, String>,
 }
 
 impl Remembered {
@@ -110,10 +113,14 @@ impl MeshView {
         let state = self.mesh();
         let adverts: Vec<_> = state.models.keys().map(|&id| (id, self.adverts(Some(id)))).collect();
         remembered.retain(|node, _| state.members.contains_key(node));
+        let ladders = state.models.iter().filter_map(|(id, record)| Some((*id, record.details.ladder.as_ref()?)));
+        let lowest: BTreeMap<_, _> =
+            ladders.filter_map(|(id, it)| Some((id, it.iter().next()?.1.name.clone()))).collect();
         let mut disks = BTreeMap::new();
         for (&node, _) in state.members.iter().filter(|(_, member)| !member.leaving) {
             let (known, mut disk, mut rooms) = (remembered.entry(node).or_default(), MemberDisk::default(), Vec::new());
-            known.models.retain(|id, _| state.models.contains_key(id));
+            known.models.retain(|id, _| state.models.contains_key(id) && known.lowest_rungs.get(id) == lowest.get(id));
+            known.lowest_rungs.clone_from(&lowest);
             for (id, adverts) in &adverts {
                 let Some((liveness, Some(advert))) = adverts.get(&node) else { continue };
                 known.models.extend(contents(*id, advert).map(|contents| (*id, contents)));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_gossip::PeerId;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, Nesting};
 use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
 use futures::future::join_all;
@@ -19,6 +19,7 @@ use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::UsedBlobs;
 use crate::catalog::inventory::eviction::{Evictable, Tenant, evictable};
+use crate::catalog::inventory::parts::{ModelPart, stored_precision};
 use crate::catalog::inventory::share::Share;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
@@ -46,6 +47,11 @@ struct Occupied {
     last_bytes: u64,
     /// The others, the first to go first.
     spare: Vec<Evictable>,
+}
+
+/// What another model can get by evicting these.
+fn spare_bytes(spare: &[Evictable]) -> u64 {
+    spare.iter().filter(|blob| !blob.is_fallback).map(|blob| blob.bytes).sum()
 }
 
 impl Disk {
@@ -120,8 +126,9 @@ impl Disk {
         }
         let experts = meta.manifest.experts.values().map(|slices| slices.base.as_ref().unwrap_or(&slices.exact).bytes);
         let exchange_bytes = 2 * sizes.largest_expert_bytes(Precision::Exact);
-        let bytes =
-            sizes.disk_fixed_bytes(offer.trunk.unwrap_or(Precision::Exact)) + experts.sum::<u64>() + exchange_bytes;
+        let bytes = sizes.disk_fixed_bytes(offer.trunk.unwrap_or(stored_precision(&meta.manifest)))
+            + experts.sum::<u64>()
+            + exchange_bytes;
         resident.share(self.view.node()).map_or(bytes, |share| bytes.min(share))
     }
 
@@ -142,7 +149,7 @@ impl Disk {
     /// Bytes that `own` could take here, after evictions from the other models.
     pub async fn space_for(&self, own: Option<ModelId>) -> u64 {
         let spare = self.occupied_by_others(own).await.spare;
-        self.blobs.space_bytes(spare.iter().map(|blob| blob.bytes).sum())
+        self.blobs.space_bytes(spare_bytes(&spare))
     }
 
     /// Whether the budget or the file system has no room for `bytes`.
@@ -153,7 +160,7 @@ impl Disk {
 
     /// Evicts spare blobs of models other than `own` until there is room for `bytes`, or none is left.
     pub async fn make_room(&self, own: Option<ModelId>, bytes: u64) {
-        self.evict(move |model| Some(model) != own, bytes, |_| true).await;
+        self.evict(move |model| Some(model) != own, bytes, |blob| !blob.is_fallback).await;
     }
 
     /// The same for those spare blobs of the `chosen` models that `may_go`.
@@ -161,38 +168,43 @@ impl Disk {
         &self,
         chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static,
         bytes: u64,
-        may_go: impl Fn(BlobId) -> bool,
+        may_go: impl Fn(&Evictable) -> bool,
     ) {
         if !self.lacks(bytes) || !self.log().models.keys().any(|model| chosen(*model)) {
             return;
         }
         let step = self.blobs.usage().budget_bytes.map_or(STEP_BYTES, |budget| budget / STEPS);
         let (mut spare, census) = (self.occupied(chosen).await.spare, self.view.take_census().await);
-        spare.retain(|blob| may_go(blob.id));
-        spare.sort_by_key(|blob| census.is_replica(&blob.id));
+        spare.retain(may_go);
+        spare.sort_by_key(|blob| (blob.is_fallback, census.is_replica(&blob.id)));
         let (state, mut freed) = (self.view.mesh(), 0);
         for blob in spare {
             if !self.lacks(bytes.saturating_add(step)) {
                 break;
             }
-            for (node, copy) in &blob.copies {
-                let Some(peer) = state.members.get(node).and_then(|member| ids::peer_id(&member.peer)) else {
-                    continue;
-                };
-                if self.fetcher.verified_by(peer, &[*copy]).await.is_empty() {
-                    continue;
-                }
+            if blob.is_disposable || self.is_promised_by_peer(&state, &blob).await {
                 let (blobs, id) = (self.blobs.clone(), blob.id);
                 if run_blocking(move || !blobs.is_marked(&id) && blobs.discard_copy(&id).is_ok()).await {
                     self.fetcher.forget(&id);
                     freed += blob.bytes;
                 }
-                break;
             }
         }
         if freed > 0 {
-            info!(freed = %Size(freed), "evicted weights that peers have, to make room on the disk");
+            info!(freed = %Size(freed), "evicted weights that peers or the cloud have, to make room on the disk");
         }
+    }
+
+    /// Asks the blob's holders in turn to verify and keep their copy, until one does.
+    async fn is_promised_by_peer(&self, state: &MeshState, blob: &Evictable) -> bool {
+        for (node, copy) in &blob.copies {
+            if let Some(peer) = state.members.get(node).and_then(|member| ids::peer_id(&member.peer))
+                && !self.fetcher.verified_by(peer, &[*copy]).await.is_empty()
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Asks each live member that is not leaving which of these blobs it has.
@@ -234,15 +246,12 @@ impl Disk {
         else {
             return Occupied { kept_bytes: all_bytes, last_bytes: all_bytes, spare: Vec::new() };
         };
-        let parts = metas.iter().flat_map(|meta| {
-            let manifest = &meta.manifest;
-            manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values())
-        });
-        let asked = parts.flat_map(|slices| {
-            let here = slices.blobs().filter(|blob| files.contains_key(&blob.id));
-            here.flat_map(|blob| [blob.id, slices.exact.id])
-        });
-        let asked = Vec::from_iter(asked.collect::<BTreeSet<_>>());
+        let mut asked = BTreeSet::new();
+        for part in metas.iter().flat_map(|meta| ModelPart::all(&meta.manifest).split_off(meta.manifest.files.len())) {
+            let here = part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id));
+            asked.extend(here.flat_map(|(slice, blob)| [blob.id, part.origin(*slice).1.id]));
+        }
+        let asked = Vec::from_iter(asked);
         let held = if asked.is_empty() { BTreeMap::new() } else { self.held_by_peers(&asked).await };
         let disk = self.clone();
         run_blocking(move || {
@@ -253,7 +262,7 @@ impl Disk {
                 spare.retain(|blob| !disk.blobs.is_pinned(&blob.id) && !disk.blobs.is_promised(&blob.id));
                 spare
             };
-            let rest = |spare: &[Evictable]| all_bytes - spare.iter().map(|blob| blob.bytes).sum::<u64>();
+            let rest = |spare: &[Evictable]| all_bytes - spare_bytes(spare);
             let (once_unloaded, spare) = (spare(false), spare(true));
             Occupied { kept_bytes: rest(&spare), last_bytes: rest(&once_unloaded), spare }
         })
@@ -261,31 +270,36 @@ impl Disk {
     }
 
     /// Without `keeps_assigned`, the model as if it were unloaded.
-    fn tenant<'a>(&self, log: &MeshState, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
+    fn tenant<'a>(&self, log: &'a MeshState, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
         let manifest = &*meta.manifest;
         let mut needed = Share::files(manifest);
         if self.view.offer().get().store_only {
-            for precision in Precision::ALL {
+            for precision in Precision::ALL.into_iter().filter(|at| *at <= stored_precision(manifest)) {
                 needed.add_trunk(manifest, precision);
                 needed.add_experts(manifest.experts.keys().map(|expert| (*expert, precision)));
             }
         } else if keeps_assigned && self.runs_here(log, meta.id) {
-            needed = self.assigned(log, meta);
+            needed = self.view.assigned_share(log, meta);
         }
         let is_loaded = log.resident(meta.id).is_some();
-        Tenant { manifest, needed, used_at: if is_loaded { u64::MAX } else { log.record(meta.id).unloaded_at } }
+        let record = log.record(meta.id);
+        let used_at = if is_loaded { u64::MAX } else { record.unloaded_at };
+        Tenant { manifest, ladder: record.details.ladder.as_deref(), needed, used_at }
     }
+}
 
+impl MeshView {
     /// What the model's present and pending layouts give to this node, and what it still serves.
-    fn assigned(&self, log: &MeshState, meta: &ModelMeta) -> Share {
-        let (node, model, manifest) = (self.view.node(), meta.id, &*meta.manifest);
+    pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> Share {
+        let (node, model, manifest) = (self.node(), meta.id, &*meta.manifest);
         let deployment = log.deployment(model);
         let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
-        let mut assigned = Share::files(manifest);
+        let (mut assigned, derives) = (Share::files(manifest), Nesting::of(manifest).derives());
         // The log does not say at which precision a node holds the whole trunk.
         if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
-            let offered = self.view.offer().for_model(model).trunk();
-            let held = Precision::ALL.into_iter().filter(|precision| offered.is_none_or(|at| *precision <= at));
+            let offered = self.offer().for_model(model).trunk();
+            let is_held = |precision, at| precision == at || (precision < at && derives);
+            let held = Precision::ALL.into_iter().filter(|precision| offered.is_none_or(|at| is_held(*precision, at)));
             held.for_each(|precision| assigned.add_trunk(manifest, precision));
         }
         let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
@@ -295,7 +309,9 @@ impl Disk {
             assigned.add_stage(manifest, meta.sizes.spec(), stage);
         }
         for (expert, replica) in log.placement_of(model).iter().flat_map(|placed| placed.of(node)) {
-            assigned.add_experts([replica.precision].into_iter().chain(replica.ready).map(|at| (expert, at)));
+            // An expert of a ladder may be loaded at its lowest rung first.
+            let served = replica.ready.or((!derives).then_some(Precision::Q4));
+            assigned.add_experts([replica.precision].into_iter().chain(served).map(|at| (expert, at)));
         }
         let next = pending.into_iter().flat_map(|layout| &layout.replicas);
         assigned.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));

@@ -34,6 +34,8 @@ pub(crate) struct ModelMember {
     pub bytes_held: u64,
     /// Why it cannot load them.
     pub problem: Option<String>,
+    /// Why it cannot load the higher rungs of a ladder.
+    pub stall: Option<String>,
 }
 
 impl MeshView {
@@ -145,6 +147,7 @@ impl MeshView {
                 bytes_assigned: progress.bytes_assigned,
                 bytes_held: progress.bytes_held,
                 problem: progress.problem.as_deref().map(super::advert::printable_problem),
+                stall: progress.stall.as_deref().map(super::advert::printable_problem),
             })
         })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::parts::PartKind;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, Nesting};
 use coel_store::{ExpertId, ModelId, NodeId, Slice, Slot, Stage};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
 
@@ -56,6 +56,11 @@ impl MeshView {
             PartKind::Expert(expert) => {
                 return self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice)));
             }
+            // Nodes load different rungs of the trunk, so none can count on another's turn.
+            PartKind::Trunk { .. } if meta.sizes.is_ladder() => {
+                let cloud = self.cloud_turn(state, meta.id, Some(slice), TRUNK, BTreeSet::new());
+                return self.blob_peers(state, meta.id, None).into_iter().chain(cloud).collect();
+            }
             PartKind::Trunk { .. } if stages.peek().is_none() => return self.blob_sources(state, meta.id, None),
             PartKind::Trunk { .. } => {}
         }
@@ -73,7 +78,7 @@ impl MeshView {
             }
         }
         let wanting: BTreeSet<_> = stages.filter_map(loads).collect();
-        sources.extend(self.cloud_turn(state, meta.id, TRUNK, &wanting - &holders));
+        sources.extend(self.cloud_turn(state, meta.id, None, TRUNK, &wanting - &holders));
         sources
     }
 
@@ -99,6 +104,8 @@ impl MeshView {
             holds.zip(index).is_some_and(|(holds, index)| holds.has(index, slice))
         };
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
+        // Any member may have just downloaded a range of a ladder. At the rank of `Derives`, the cloud waits for its answer.
+        let is_ladder = nesting(state, model) == Nesting::Separate;
         let labels = state.labels();
         let source = |(node, facts): (&NodeId, &MemberFacts)| {
             let member = state.members.get(node)?;
@@ -106,7 +113,7 @@ impl MeshView {
                 Likelihood::Serves
             } else if facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model)) {
                 Likelihood::Complete
-            } else if derives.contains(node) || lies_there(facts, Slice::Exact) {
+            } else if is_ladder || derives.contains(node) || lies_there(facts, Slice::Exact) {
                 Likelihood::Derives
             } else {
                 Likelihood::Unknown
@@ -117,16 +124,17 @@ impl MeshView {
         there.filter_map(source).collect()
     }
 
-    /// The cloud, where the model came from there, this is exact weights, and it is this node's turn to read them there.
+    /// The cloud, if it has the blob and it is this node's turn to read it there.
     fn cloud_source(&self, state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Option<BlobSource> {
-        state.registration(model)?.source.as_ref()?;
+        let (slice, nesting) = (expert.map(|(_, slice)| slice), nesting(state, model));
+        cloud_location(state, model, slice)?;
         let placement = state.placement_of(model);
         let (what, wanting): (_, BTreeSet<NodeId>) = match expert {
-            Some((_, slice)) if slice != Slice::Exact => return None,
-            Some((expert, _)) => {
+            Some((expert, slice)) => {
                 let nodes = placement.and_then(|placement| placement.replicas.get(&expert));
                 // One that serves the expert as it is to has no need of exact weights.
                 let wanting = nodes.into_iter().flatten().filter(|(_, replica)| !replica.is_settled());
+                let wanting = wanting.filter(|(_, it)| nesting.derives() || nesting.needs(slice, it.precision));
                 (expert.to_string(), wanting.map(|(&node, _)| node).collect())
             }
             None => {
@@ -140,7 +148,7 @@ impl MeshView {
                 )
             }
         };
-        self.cloud_turn(state, model, &what, &wanting - &serving(state, model, expert))
+        self.cloud_turn(state, model, slice, &what, &wanting - &serving(state, model, expert))
     }
 
     /// The cloud, if it is this node's turn to read `what` there for those that are `lacking` it.
@@ -148,10 +156,11 @@ impl MeshView {
         &self,
         state: &MeshState,
         model: ModelId,
+        slice: Option<Slice>,
         what: &str,
         lacking: BTreeSet<NodeId>,
     ) -> Option<BlobSource> {
-        let location = state.registration(model)?.source.clone()?;
+        let location = cloud_location(state, model, slice)?.clone();
         let members = self.members(state, model);
         let is_there = |node: &NodeId| members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up);
         let lacking = lacking.into_iter().filter(is_there).chain([self.node()]);
@@ -163,11 +172,25 @@ impl MeshView {
     }
 }
 
+fn nesting(state: &MeshState, model: ModelId) -> Nesting {
+    if state.record(model).details.ladder.is_some() { Nesting::Separate } else { Nesting::Nested }
+}
+
+/// Where the cloud has this slice of the model's parts, or for `None`, the registered checkpoint.
+fn cloud_location(state: &MeshState, model: ModelId, slice: Option<Slice>) -> Option<&String> {
+    let source = state.registration(model)?.source.as_ref();
+    let Some((ladder, slice)) = state.record(model).details.ladder.as_ref().zip(slice) else {
+        return source.filter(|_| slice.is_none_or(|slice| slice == Slice::Exact));
+    };
+    let (_, rung) = ladder.iter().find(|(slot, _)| Nesting::Separate.needs(slice, *slot))?;
+    rung.location.as_ref().or(source.filter(|_| rung.is_registered))
+}
+
 /// The nodes that serve this slice of an expert, or the trunk.
 fn serving(state: &MeshState, model: ModelId, expert: Option<(ExpertId, Slice)>) -> BTreeSet<NodeId> {
     match (state.placement_of(model), expert) {
         (Some(placement), Some((expert, slice))) => {
-            let hosts = placement.hosts(expert).filter(|(_, precision)| slice.is_part_of(*precision));
+            let hosts = placement.hosts(expert).filter(|(_, precision)| nesting(state, model).needs(slice, *precision));
             hosts.map(|(node, _)| node).collect()
         }
         (Some(placement), None) => placement.trunk_ready.clone(),

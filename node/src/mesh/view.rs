@@ -358,10 +358,11 @@ impl MeshView {
             state: state.clone(),
             ..PlanFacts::default()
         };
-        for (node, (_, advert)) in adverts {
+        for (node, (state_of_node, advert)) in adverts {
             let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;
             let (status, advert) =
                 (if node == self.node() { self.gossip.status() } else { of_peer() }, advert.unwrap_or_default());
+            facts.cannot_raise |= state_of_node != Liveness::Down && advert.progress.stall.is_some();
             facts.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
             facts.compute.extend(status.map(|status| (node, status.compute)));
             facts.allowances.insert(node, advert.allowance);

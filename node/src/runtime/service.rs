@@ -56,6 +56,27 @@ impl NodeService {
         self.deployment(asked).map_or_else(|| self.requests.clone(), |deployment| deployment.requests)
     }
 
+    /// `ID[:ADAPTER]` with the id of the model's new version, if it has been replaced.
+    fn redirected(&self, asked: &str) -> Option<String> {
+        let (id, adapter) = asked.split_at(asked.find(':').unwrap_or(asked.len()));
+        Some(format!("{}{adapter}", self.deployments.view().mesh().successor(id.parse().ok()?)?))
+    }
+
+    /// Calls the model that is `asked` for. If that is replaced before the call has succeeded, calls its new version.
+    async fn call_current<T, F: Future<Output = Result<T, ServiceError>>>(
+        &self,
+        mut asked: String,
+        call: impl Fn(String) -> F,
+    ) -> Result<T, ServiceError> {
+        loop {
+            asked = self.redirected(&asked).unwrap_or(asked);
+            match call(asked.clone()).await {
+                Err(_) if self.redirected(&asked).is_some() => {}
+                result => return result,
+            }
+        }
+    }
+
     fn registered(&self, asked: &str) -> Result<Deployment, ServiceError> {
         self.deployment(asked).ok_or_else(|| ServiceError::UnknownModel {
             asked: asked.to_owned(),
@@ -78,7 +99,8 @@ impl Service for NodeService {
     }
 
     fn adapters(&self) -> Vec<AdapterInfo> {
-        self.deployments.all().iter().flat_map(|it| it.requests.adapters()).collect()
+        let all = self.deployments.all().into_iter().flat_map(|it| it.requests.adapters());
+        all.filter(|adapter| self.redirected(&adapter.model).is_none()).collect()
     }
 
     fn default_model(&self) -> Option<String> {
@@ -112,6 +134,7 @@ impl Service for NodeService {
         let deployment = self.deployment(model)?;
         let meta = deployment.requests.adapted(model).or_else(|| deployment.view.model_meta(deployment.model?))?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
+        details.weight_type = crate::base::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
         (details.size_bytes, details.memory_bytes) = (deployment.size_bytes()?, deployment.loaded.ledger_bytes());
         for model in deployment.loaded.engines() {
             if matches!(model.engine.device(), Device::Cuda(_) | Device::Vulkan(_)) {
@@ -123,8 +146,8 @@ impl Service for NodeService {
     }
 
     fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
-        let requests = self.registered(model).map(|deployment| deployment.requests);
-        async move { requests?.load().await }.boxed()
+        self.call_current(model.to_owned(), move |model| async move { self.registered(&model)?.requests.load().await })
+            .boxed()
     }
 
     fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
@@ -151,6 +174,10 @@ impl Service for NodeService {
         self.requests(model).max_model_len(model)
     }
 
+    fn rungs(&self, model: &str) -> BTreeMap<coel_store::Precision, String> {
+        self.requests(model).rungs(model)
+    }
+
     fn source_type(&self, model: &str) -> Option<String> {
         self.requests(model).source_type(model)
     }
@@ -168,7 +195,11 @@ impl Service for NodeService {
         request: GenerateRequest,
         options: SubmitOptions,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        async move { self.requests(&request.model).submit(request, options).await }.boxed()
+        self.call_current(request.model.clone(), move |model| {
+            let request = GenerateRequest { model, ..request.clone() };
+            async move { self.requests(&request.model).submit(request, options).await }
+        })
+        .boxed()
     }
 
     fn pull(&self, name: &str) -> Result<Pull, PullRefusal> {
@@ -176,8 +207,11 @@ impl Service for NodeService {
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        let model = model.to_owned();
-        async move { self.requests(&model).count(&model, prompt).await }.boxed()
+        self.call_current(model.to_owned(), move |model| {
+            let prompt = prompt.clone();
+            async move { self.requests(&model).count(&model, prompt).await }
+        })
+        .boxed()
     }
 
     fn count_pinned(
@@ -190,6 +224,9 @@ impl Service for NodeService {
     }
 
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
+        // A new version serves only once the old one is gone.
+        let successor = self.redirected(model).filter(|_| self.deployment(model).is_none());
+        let model = successor.as_deref().unwrap_or(model);
         self.requests(model).token_bytes(model, token)
     }
 

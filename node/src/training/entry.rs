@@ -146,6 +146,7 @@ impl ModelTraining<'_> {
 
     async fn send_trunk(&self, link: &mut Link, name: &str, precision: Precision) -> Result<(), Fault> {
         let (meta, progress) = (self.meta()?, DiskProgress::default());
+        let meta = self.with_hashes(link, &[&trunk_part(&meta, name, precision)?]).await?;
         let part = trunk_part(&meta, name, precision)?;
         let fetch = async { Ok(self.node.keep_on_disk(&meta, &[&part], &progress).await?) };
         let _pinned = with_progress(link, &progress, fetch).await?;

@@ -119,6 +119,9 @@ impl ModelTraining<'_> {
         let meta = self.meta()?;
         let layers = usize::from(open.layers.start)..usize::from(open.layers.end);
         let parts = self.parts_by_layer(&meta, &open.job)?;
+        let own: Vec<_> = parts.get(layers.clone()).unwrap_or_default().iter().flatten().collect();
+        let meta = self.with_hashes(link, &own).await?;
+        let parts = self.parts_by_layer(&meta, &open.job)?;
         let parts = parts.get(layers.clone()).filter(|parts| !parts.is_empty());
         let parts = parts.ok_or_else(|| Fault::invalid("the model has no such layers"))?;
         let gate = CloseOnDrop(self.all.runs.admit(open.job.run, open.stages_here, client)?);
@@ -148,7 +151,7 @@ impl ModelTraining<'_> {
         let description = format!(
             "{}, {}, up to {}",
             if is_gpu { "CUDA" } else { "CPU" },
-            weights::precisions(&parts),
+            weights::precisions(&meta, &parts),
             Size(grant.bytes)
         );
         info!(client, ?layers, description, "training began");

@@ -1,13 +1,15 @@
 //! The frozen weights of a stage: which blobs they are, and how they are mapped one layer at a time.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use coel_model::weights::tensors::Tensors;
 use coel_store::{BlobEntry, Blobs, ExpertId, Precision, free_disk_bytes};
 use coel_transfer::exact::mapped_tensors;
 
 use super::ModelTraining;
-use super::wire::{Capacity, Fault, Job};
+use super::link::Link;
+use super::wire::{Capacity, Fault, Job, Packet};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{HostingError, WantedPart};
@@ -40,15 +42,15 @@ pub(super) fn map(blobs: &Blobs, parts: &[StoredPart]) -> Result<Tensors, String
 }
 
 /// Such as `q4+q8`.
-pub(super) fn precisions(parts: &[&WantedPart<'_>]) -> String {
+pub(super) fn precisions(meta: &ModelMeta, parts: &[&WantedPart<'_>]) -> String {
     let used: BTreeSet<_> = parts.iter().map(|part| part.precision).collect();
-    used.into_iter().map(Precision::name).collect::<Vec<_>>().join("+")
+    used.into_iter().map(|precision| meta.sizes.rungs().name(precision)).collect::<Vec<_>>().join("+")
 }
 
 pub(super) fn trunk_part<'a>(meta: &'a ModelMeta, name: &str, precision: Precision) -> Result<WantedPart<'a>, Fault> {
     let part = meta.manifest.trunk.iter().find(|part| part.name == name);
     let part = part.ok_or_else(|| Fault::Failed(format!("the model's manifest lacks {name}")))?;
-    Ok(WantedPart::trunk(part, precision))
+    Ok(WantedPart::trunk(part, precision).in_model(&meta.manifest))
 }
 
 impl From<HostingError> for Fault {
@@ -65,13 +67,14 @@ impl ModelTraining<'_> {
     pub(super) fn parts_by_layer<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<Vec<WantedPart<'a>>>, Fault> {
         let (view, loaded) = (&self.node.view, &self.node.loaded);
         let (state, down, held, stages) = (view.mesh(), view.down(), loaded.held(), loaded.stages());
+        let registered = state.record(meta.id).details.ladder.as_ref().map_or(Precision::Exact, |it| it.registered());
         let elsewhere = |expert: ExpertId| {
             let replicas = state.placement()?.replicas.get(&expert)?;
             replicas.iter().filter(|(node, _)| !down.contains(node)).filter_map(|(_, replica)| replica.ready).max()
         };
         let of_layer = |layer: u16| {
             let own = stages.iter().find(|(_, stage)| stage.engine.layers().contains(&layer.into()));
-            let trunk = job.precision.or(own.map(|(_, stage)| stage.trunk)).unwrap_or(Precision::Exact);
+            let trunk = job.precision.or(own.map(|(_, stage)| stage.trunk)).unwrap_or(registered);
             let mut parts = vec![trunk_part(meta, &format!("layer.{layer}"), trunk)?];
             let experts = ExpertId::new(layer, 0)..=ExpertId::new(layer, u16::MAX);
             for (&expert, slices) in meta.manifest.experts.range(experts) {
@@ -81,6 +84,16 @@ impl ModelTraining<'_> {
             Ok(parts)
         };
         (0..meta.config.num_hidden_layers as u16).map(of_layer).collect()
+    }
+
+    /// The model with the hashes of `parts`. A job may ask for ranges of a ladder that no node has read yet.
+    pub(super) async fn with_hashes(
+        &self,
+        link: &mut Link,
+        parts: &[&WantedPart<'_>],
+    ) -> Result<Arc<ModelMeta>, Fault> {
+        let parts: Vec<_> = parts.iter().map(|part| (part.kind.clone(), part.precision)).collect();
+        link.during(async { Ok(self.node.record_ranges(&parts).await?) }, || Packet::Alive).await
     }
 
     /// What this node's disk has of each layer.

@@ -17,6 +17,7 @@ use coel_model::weights::layout::ExpertId;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slices::{Slice, SliceError};
 use coel_model::weights::slicing::part_slices::{Piece, pieces};
+use coel_store::internal::Nesting;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Manifest, Slices};
 use tokio::sync::oneshot;
 use tracing::warn;
@@ -41,6 +42,9 @@ pub struct Derived {
 impl Derived {
     /// The slice that is this blob, if it is one.
     pub fn find(manifest: &Manifest, blob: &BlobId) -> Option<Self> {
+        if !Nesting::of(manifest).derives() {
+            return None;
+        }
         let of = |slices: &Slices, part: &dyn Fn() -> PartKind| {
             let both = [(Slice::Base, &slices.base), (Slice::Refine, &slices.refine)];
             both.into_iter().find_map(|(slice, entry)| {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{FrameStream, Handle, PeerId};
+use coel_store::internal::Nesting;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, Manifest, ModelId};
 use futures::future::join_all;
@@ -180,6 +181,11 @@ impl Fetcher {
         sources: &[BlobSource],
         priority: Priority,
     ) -> Result<(), FetchError> {
+        if entry.is_pending() {
+            let tried =
+                vec![("its file".into(), SourceFault::Unreachable("this range has not been hashed yet".into()))];
+            return Err(self.lost(what, entry, tried));
+        }
         let (reply, outcome) = oneshot::channel();
         let order = Order { what: what.into(), entry: entry.clone(), sources: sources.into(), priority, reply };
         // Where the task has ended, the node is ending.
@@ -258,7 +264,10 @@ impl Fetcher {
     /// What lies here of a model: whether that is every blob, and which blobs of the experts. Looks at files: not from async threads.
     pub fn inventory(&self, model: ModelId, manifest: &Manifest) -> (bool, Option<Holdings>) {
         let all = manifest.blobs().all(|blob| self.blobs.has(&blob.id));
-        (all, Holdings::of(model, manifest, |id| all || self.is_expected(id)))
+        // Another rung can stand in for one whose file was moved, so a ladder lists only what can be read.
+        let is_ladder = !Nesting::of(manifest).derives();
+        let is_listed = |id: &BlobId| if is_ladder { self.blobs.has(id) } else { self.is_expected(id) };
+        (all, Holdings::of(model, manifest, |id| all || is_listed(id)))
     }
 
     fn lost(&self, what: &str, entry: &BlobEntry, mut tried: Vec<(String, SourceFault)>) -> FetchError {

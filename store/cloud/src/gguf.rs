@@ -1,4 +1,4 @@
-//! Chooses one GGUF model among the files of a repository, by their names alone. Pure.
+//! Chooses a GGUF model, or the quantizations for a ladder, among the files of a repository. Pure.
 //!
 //! A repository usually has one model in many quantizations. Each is a file, or shards named `NAME-00001-of-00003.gguf`,
 //! at the top or in a subfolder.
@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXTENSION: &str = ".gguf";
 /// Taken in this order if no tag is given and there are several models.
 const DEFAULT_TAGS: [&str; 5] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0"];
-/// Words in the names of files that go with a model and are none: vision towers, calibration data and draft heads.
-const COMPANIONS: [&str; 5] = ["mmproj", "imatrix", "mtp-", "eagle3-", "dflash-"];
+/// Prefixes of files that are not models: draft heads, importance matrices and macOS attributes.
+const COMPANIONS: [&str; 5] = ["mtp-", "eagle3-", "dflash-", "imatrix", "._"];
+const RUNGS_MAX: usize = 3;
 const SHARDS_MAX: u32 = 1024;
 /// Most models that an error lists.
 const LISTED_MAX: usize = 40;
@@ -18,7 +19,7 @@ const LISTED_MAX: usize = 40;
 /// Which GGUF model of a repository or folder is meant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Choice {
-    /// A quantization such as `Q4_K_M`, or another part of the file's name.
+    /// A quantization such as `Q4_K_M`, another part of the file's name, or a ladder: `LOW..HIGH` or `auto`.
     Tag(String),
     /// A file, or any shard of a split one.
     File(String),
@@ -28,6 +29,15 @@ impl Choice {
     pub(crate) fn as_str(&self) -> &str {
         let (Self::Tag(text) | Self::File(text)) = self;
         text
+    }
+
+    pub(crate) fn is_auto(&self) -> bool {
+        matches!(self, Self::Tag(tag) if tag.eq_ignore_ascii_case("auto"))
+    }
+
+    /// The tags of `LOW..HIGH` or `LOW..MIDDLE..HIGH`.
+    pub(crate) fn rungs(&self) -> Option<Vec<&str>> {
+        matches!(self, Self::Tag(tag) if tag.contains("..")).then(|| self.as_str().split("..").collect())
     }
 }
 
@@ -80,20 +90,33 @@ pub(crate) fn tag(name: &str) -> Option<&str> {
 
 fn is_model(name: &str) -> bool {
     let file = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
-    let is_companion = |word: &&str| if word.ends_with('-') { file.starts_with(word) } else { file.contains(word) };
-    is_gguf(name) && !file.starts_with("._") && !COMPANIONS.iter().any(is_companion)
+    // A model that was quantized with an importance matrix has a tag. The matrix has at most that of its float source.
+    let is_matrix = file.ends_with(".imatrix.gguf") && !tag(&file).is_some_and(|tag| tag.contains('q'))
+        || file.contains("imatrix") && tag(name).is_none();
+    is_gguf(name) && !is_matrix && !file.contains("mmproj") && !COMPANIONS.iter().any(|start| file.starts_with(start))
+}
+
+/// One file of each model.
+fn models<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
+    let by_stem: BTreeMap<_, _> =
+        names.iter().rev().filter(|name| is_model(name)).map(|name| (stem(name), *name)).collect();
+    by_stem.into_values().collect()
+}
+
+/// What the quantizations of one model have in common: the letters and digits of the file's name without its tag.
+fn family(name: &str) -> String {
+    let file = stem(name).rsplit('/').next().unwrap_or(name);
+    let untagged = tag(file).map_or(file.to_owned(), |tag| file.replace(tag, ""));
+    untagged.to_ascii_lowercase().replace("imatrix", "").replace(['-', '.', '_'], "")
 }
 
 /// The files of the GGUF model that `choice` means among `names`. `None` if nothing is chosen and the names are those of a
-/// safetensors checkpoint, or of no model.
+/// safetensors checkpoint, or of no model. A range means its first rung, and `auto` the default quantization.
 ///
 /// # Errors
 /// What is missing or ambiguous, and what there is.
 pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<Option<Vec<String>>, String> {
-    // One file of each.
-    let models: BTreeMap<_, _> =
-        names.iter().rev().filter(|name| is_model(name)).map(|name| (stem(name), *name)).collect();
-    let models: Vec<&str> = models.into_values().collect();
+    let models = models(names);
     let chosen = match choice {
         None if models.is_empty() || names.contains(SINGLE) || names.contains(INDEX) => return Ok(None),
         Some(Choice::File(name)) if names.contains(name.as_str()) => name,
@@ -102,14 +125,27 @@ pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<
         }
         Some(_) if models.is_empty() => return Err("there are no GGUF files here".into()),
         Some(Choice::File(name)) => return Err(format!("there is no file {name}; available: {}", list(&models))),
-        Some(Choice::Tag(wanted)) => match tagged(&models, wanted)[..] {
-            [one] => one,
-            [] => return Err(format!("there is no quantization {wanted}; available: {}", list(&models))),
-            ref several => return Err(format!("{wanted} is ambiguous; choose one of: {}", list(several))),
-        },
-        None => {
+        Some(choice) if !choice.is_auto() => {
+            let wanted = match choice.rungs() {
+                Some(rungs) if rungs.len() > RUNGS_MAX || rungs.contains(&"") => {
+                    return Err(format!("expected LOW..HIGH or LOW..MIDDLE..HIGH; available: {}", list(&models)));
+                }
+                Some(rungs) => rungs[0],
+                None => choice.as_str(),
+            };
+            match tagged(&models, wanted)[..] {
+                [one] => one,
+                [] => return Err(format!("there is no quantization {wanted}; available: {}", list(&models))),
+                ref several => return Err(format!("{wanted} is ambiguous; choose one of: {}", list(several))),
+            }
+        }
+        _ => {
             let mut defaults = DEFAULT_TAGS.iter().map(|tag| tagged(&models, tag));
-            let default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| models.clone());
+            let mut default = defaults.find(|found| !found.is_empty()).unwrap_or_else(|| models.clone());
+            if choice.is_some() {
+                // `auto` needs only the model to be unambiguous.
+                default.dedup_by_key(|name| family(name));
+            }
             let [one] = default[..] else {
                 let listed = list(&models);
                 return Err(format!(
@@ -126,7 +162,36 @@ pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<
     }
 }
 
-/// The models that match `wanted` best.
+/// The quantizations that `choice` allows among files with these sizes, as (bytes, first shard), smallest first.
+pub(crate) fn quantizations(
+    sizes: &BTreeMap<&str, u64>,
+    choice: Option<&Choice>,
+) -> Result<Vec<(u64, String)>, String> {
+    let names = sizes.keys().copied().collect();
+    let measured = |mut shards: Vec<String>| {
+        let bytes = shards.iter().try_fold(0u64, |sum, shard| Some(sum.saturating_add(*sizes.get(shard.as_str())?)))?;
+        Some((bytes, shards.swap_remove(0)))
+    };
+    let Some(chosen) = choose(&names, choice)? else { return Ok(Vec::new()) };
+    let wanted = family(&chosen[0]);
+    let siblings = models(&names).into_iter().filter(|name| family(name) == wanted);
+    let mut all: Vec<_> = siblings.filter_map(|name| measured(shards(name))).collect();
+    all.sort();
+    let Some(tags) = choice.and_then(Choice::rungs) else { return Ok(all) };
+    let mut rungs = Vec::new();
+    for tag in &tags {
+        rungs.extend(choose(&names, Some(&Choice::Tag((*tag).into())))?.and_then(measured));
+    }
+    if let Some(at) = rungs.windows(2).position(|pair| pair[0].0 >= pair[1].0) {
+        return Err(format!("{} is not smaller than {}; name the smallest quantization first", tags[at], tags[at + 1]));
+    }
+    if let [(low, _), (high, _)] = rungs[..] {
+        rungs.splice(1..1, all.into_iter().filter(|(bytes, _)| low < *bytes && *bytes < high));
+    }
+    Ok(rungs)
+}
+
+/// The models that match `wanted` best. Of two that differ by `imatrix`, the plain one is meant.
 fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
     let is = |text: &str| text.eq_ignore_ascii_case(wanted);
     let words = |text: &str| format!("-{}-", text.to_ascii_lowercase().replace(['.', '/'], "-"));
@@ -138,7 +203,9 @@ fn tagged<'a>(models: &[&'a str], wanted: &str) -> Vec<&'a str> {
         &|name| tag(name).and_then(|tag| tag.to_ascii_uppercase().strip_suffix("_MOE").map(is)) == Some(true),
     ];
     let mut found = rules.iter().map(|rule| models.iter().copied().filter(|name| rule(name)).collect::<Vec<_>>());
-    found.find(|found| !found.is_empty()).unwrap_or_default()
+    let found = found.find(|found| !found.is_empty()).unwrap_or_default();
+    let (weighted, plain): (Vec<_>, _) = found.into_iter().partition(|name| name.to_lowercase().contains("imatrix"));
+    if plain.is_empty() { weighted } else { plain }
 }
 
 /// Each model by its tag, or by its file where the tag does not tell it apart.
@@ -205,6 +272,50 @@ mod tests {
             assert!(error.ends_with("1b.Q4_0.gguf, 3b.Q4_0.gguf"), "{error}");
         }
         assert!(chosen(&[SINGLE], Some("Q4_0")).unwrap_err().contains("without a tag"));
+    }
+
+    #[test]
+    fn imatrix_in_a_name_hides_only_the_matrix() {
+        let names = ["a-BF16-imatrix.gguf", "a-imatrix.gguf", "a-f16.imatrix.gguf", "imatrix_a.gguf"];
+        assert_eq!(chosen(&names, None).unwrap(), names[0]);
+        assert_eq!(chosen(&["a.IQ2_M.imatrix.gguf"], None).unwrap(), "a.IQ2_M.imatrix.gguf");
+        let both = ["a-Q4_0.gguf", "a-Q4_0-imatrix.gguf"];
+        assert_eq!(chosen(&both, Some("Q4_0")).unwrap(), both[0]);
+        assert_eq!(chosen(&both, Some("Q4_0-imatrix")).unwrap(), both[1]);
+    }
+
+    #[test]
+    fn a_ladder_lists_complete_files_of_one_model_by_size() {
+        let sizes = BTreeMap::from([
+            ("a-UD-IQ1_S.gguf", 1),
+            ("a-Q2_K.gguf", 2),
+            ("other-Q3_K.gguf", 3),
+            ("a-Q4_K_S.gguf", 4),
+            ("a-Q5_K-00001-of-00002.gguf", 5),
+            ("mmproj-a-F16.gguf", 6),
+            ("Q8_0/a-Q8_0-00001-of-00002.gguf", 1),
+            ("Q8_0/a-Q8_0-00002-of-00002.gguf", 7),
+        ]);
+        let listed = |tag: &str| {
+            let found = quantizations(&sizes, Some(&Choice::Tag(tag.into())));
+            found.map(|found| found.into_iter().map(|(bytes, _)| bytes).collect::<Vec<_>>())
+        };
+        assert_eq!(listed("q2_k..Q8_0").unwrap(), [2, 4, 8]);
+        assert_eq!(listed("IQ1_S..Q2_K..Q8_0").unwrap(), [1, 2, 8]);
+        assert_eq!(listed("auto").unwrap(), [1, 2, 4, 8]);
+        assert_eq!(listed("Q3_K").unwrap(), [3]);
+        for (tag, cause) in [
+            ("Q8_0..Q2_K", "Q8_0 is not smaller than Q2_K"),
+            ("Q2_K..Q2_K", "not smaller"),
+            ("Q2_K..Q6_K", "no quantization Q6_K"),
+            ("Q2_K..Q5_K", "is missing"),
+            ("Q2_K..", "expected LOW..HIGH"),
+            ("IQ1_S..Q2_K..Q4_K_S..Q8_0", "expected LOW..HIGH"),
+        ] {
+            assert!(listed(tag).unwrap_err().contains(cause), "{tag}");
+        }
+        assert_eq!(chosen(&["a-Q2_K.gguf", "a-Q6_K.gguf"], Some("auto")).unwrap(), "a-Q2_K.gguf");
+        assert!(chosen(&["a-Q2_K.gguf", "b-Q6_K.gguf"], Some("auto")).is_err());
     }
 
     #[test]

@@ -40,6 +40,6 @@ pub use environment::Environment;
 pub use error::{Error, Kind, Problem};
 pub use files::File;
 pub use location::{Location, LocationError};
-pub use repository::{Cloud, READ_BYTES_MAX, Reader, Repository};
+pub use repository::{Cloud, Quantization, READ_BYTES_MAX, Reader, Repository};
 pub use retry::Limits;
 pub use waits::{Wait, Waits};

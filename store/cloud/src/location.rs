@@ -109,6 +109,16 @@ impl Location {
         self.1.as_ref().map(Choice::as_str)
     }
 
+    /// Whether it names several quantizations of one model: `:LOW..HIGH`, `:LOW..MIDDLE..HIGH` or `:auto`.
+    pub fn is_ladder(&self) -> bool {
+        self.is_auto() || self.1.as_ref().and_then(Choice::rungs).is_some()
+    }
+
+    /// Whether its tag is `auto`, which leaves the choice of quantizations to the mesh.
+    pub fn is_auto(&self) -> bool {
+        self.1.as_ref().is_some_and(Choice::is_auto)
+    }
+
     /// What to call the model: [`name`](Self::name), with `:TAG` for a GGUF model on the Hub. A GGUF file elsewhere is called
     /// by its own name, without extension and shard numbers.
     pub fn model_name(&self) -> String {
@@ -136,6 +146,16 @@ impl Location {
     /// Whether it names a state that cannot change: a commit.
     pub fn is_pinned(&self) -> bool {
         matches!(&self.0, Place::HuggingFace { revision: Some(revision), .. } if is_commit(revision))
+    }
+
+    /// The same repository and file on the Hub's default branch. Other locations have no revisions.
+    #[must_use]
+    pub fn without_revision(&self) -> Self {
+        let mut location = self.clone();
+        if let Place::HuggingFace { revision, .. } = &mut location.0 {
+            *revision = None;
+        }
+        location
     }
 
     /// The same place for a process that runs in another folder.
@@ -384,6 +404,8 @@ mod tests {
             ("huggingface.co/org/name:latest", "hf://org/name", "org/name"),
             ("https://hf.co/org/name:q8_0", "hf://org/name:q8_0", "org/name:q8_0"),
             ("org/name:Q8_0@v2", "hf://org/name@v2:Q8_0", "org/name:Q8_0"),
+            ("hf.co/org/name:Q2_K..Q8_0@v2", "hf://org/name@v2:Q2_K..Q8_0", "org/name:Q2_K..Q8_0"),
+            ("org/name:auto", "hf://org/name:auto", "org/name:auto"),
             ("org/name.gguf", "hf://org/name.gguf", "org/name.gguf"),
             ("hf://org/name/model.gguf", "hf://org/name:model.gguf", "org/name"),
             ("https://huggingface.co/org/name/tree/main/Q8_0", "hf://org/name@main:Q8_0", "org/name:Q8_0"),

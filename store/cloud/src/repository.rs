@@ -71,6 +71,25 @@ struct Inner {
     states: Mutex<HashMap<String, State>>,
 }
 
+/// One of the GGUF files that a repository has of a model.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Quantization {
+    /// Such as `Q4_K_M`, or the file's stem if its name has no tag.
+    pub tag: String,
+    /// The size of all its shards.
+    pub bytes: u64,
+    /// Names the file, at the commit that was opened.
+    pub location: Location,
+}
+
+impl Quantization {
+    /// The tag in a file's name, such as `Q4_K_M` or `UD-IQ2_XXS`.
+    pub fn tag_of(name: &str) -> Option<&str> {
+        gguf::tag(name)
+    }
+}
+
 /// How files are asked for.
 enum Source {
     Hub(Box<HubSource>),
@@ -195,8 +214,25 @@ impl Repository {
                 return Ok(files);
             }
         }
+        gguf::choose(&names, self.0.choice.as_ref()).map_err(|why| self.choice_error(why))
+    }
+
+    /// The quantizations of the GGUF model that the location means, smallest first; none for a safetensors checkpoint.
+    /// `LOW..HIGH` gives these two and those between them in size, and `LOW..MIDDLE..HIGH` exactly these three.
+    pub async fn quantizations(&self) -> Result<Vec<Quantization>, Error> {
+        let sizes = self.files().await?.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
+        let found = gguf::quantizations(&sizes, self.0.choice.as_ref()).map_err(|why| self.choice_error(why))?;
+        let describe = |(bytes, name): (u64, String)| Quantization {
+            tag: gguf::tag(&name).unwrap_or(gguf::stem(&name)).to_owned(),
+            bytes,
+            location: self.0.location.with_gguf(&name),
+        };
+        Ok(found.into_iter().map(describe).collect())
+    }
+
+    fn choice_error(&self, why: String) -> Error {
         let hint = if self.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
-        gguf::choose(&names, self.0.choice.as_ref()).map_err(|why| self.error(None, Problem::Malformed(why + hint)))
+        self.error(None, Problem::Malformed(why + hint))
     }
 
     /// What tells the content of a file that was read from any other that was or will be there. `None` where the server does not say.
@@ -207,6 +243,11 @@ impl Repository {
         let states = self.0.states.lock().unwrap_or_else(PoisonError::into_inner);
         let State { total, version } = states.get(name)?;
         Some(format!("{} bytes, {}", (*total)?, version.as_ref()?))
+    }
+
+    /// Like [`Self::state`], but comparable between the commits of a Hub repository.
+    pub fn version(&self, name: &str) -> Option<String> {
+        if let Source::Hub(hub) = &self.0.source { hub.listed_hash(name) } else { self.state(name) }
     }
 
     /// A range of a file in one piece, of at most [`READ_BYTES_MAX`] bytes.

@@ -272,7 +272,7 @@ impl Shared {
             let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
             headers.push(("x-linked-etag", format!("\"{hash}\"")));
         }
-        if name.ends_with(".safetensors") {
+        if name.ends_with(".safetensors") || name.ends_with(".gguf") {
             let signature = self.signature(request.headers.get("range"));
             headers.push(("location", format!("http://{}/signed/{name}?{signature}", self.weights)));
             answer = Answer::status(302);
@@ -343,6 +343,8 @@ fn unescaped(path: &str) -> String {
 
 /// Answers the requests of one connection, one after another.
 async fn serve(mut stream: TcpStream, is_for_weights: bool, shared: &Shared) -> io::Result<()> {
+    // Head and body are written separately, and a delayed ACK would cost each request 40 ms.
+    stream.set_nodelay(true)?;
     while let Some(request) = receive(&mut stream, is_for_weights).await? {
         shared.state().requests.push(request.clone());
         let answer = shared.answer(&request);

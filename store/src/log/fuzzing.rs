@@ -10,6 +10,7 @@ use super::raft::rpc::{Envelope, RpcReply, RpcRequest, check_append, check_vote}
 use super::raft::state_machine;
 use super::raft::types::{Entry, LogId, Payload, Vote};
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer};
+use crate::ladder::{Ladder, Ranges, Rung};
 use crate::precision::Precision;
 use crate::state::command::Command;
 use crate::state::extensions::{
@@ -93,6 +94,10 @@ fn sample_model_updates() -> Vec<Update> {
         ..ResidencyChange::default()
     };
     let place = Command::Place { expect: crate::Epoch(0), model: b, replicas: sample_layout().replicas };
+    let (mut low, high) = (Rung::new("Q2_K", vec![2]), Rung::new("Q8_0", vec![8]));
+    low.is_registered = true;
+    let ranges = Ranges { rung: high.key(), entries: [(0, crate::BlobEntry::of(&[1; 8]))].into() };
+    let ladder = Ladder::new(vec![low, high]).expect("the sample is valid");
     vec![
         register(a),
         register(b),
@@ -104,6 +109,8 @@ fn sample_model_updates() -> Vec<Update> {
         Update::Reside(change),
         Update::Drained { model: a, node: NodeId(1), drain: 5 },
         Update::Freed { model: c, node: NodeId(1), removal: 5 },
+        Update::Attach { model: b, attachment: crate::Attachment::Ladder(ladder) },
+        Update::Attach { model: b, attachment: crate::Attachment::Ranges(ranges) },
     ]
 }
 
@@ -123,6 +130,8 @@ fn sample_details() -> ModelDetails {
         gate_energy: vec![vec![0.5, 2.0]],
         attached: Some(crate::AttachedManifest::new(ModelId([4; 32]), 9)),
         preparation: Some(crate::Preparation::new(NodeId(1), &[None, Some([5, 4])]).into()),
+        ladder: None,
+        provenance: None,
     }
 }
 

@@ -22,9 +22,11 @@
 //! share a log: the version of Raft's messages ([`crate::log`]) refuses them by name until all nodes are updated.
 
 mod deployment;
+mod ladder;
 mod members;
 mod record;
 mod registration;
+mod replacement;
 mod residency;
 
 pub use crate::compat::steps::apply;
@@ -78,6 +80,7 @@ fn authority(change: Change) -> Authority {
         Change::Reside(_) => Authority::Leader,
         Change::Drained(_, node, _) | Change::Freed(_, node, _) => Authority::Node(node),
         Change::Replicas(_) | Change::Split(_) | Change::Sync | Change::Register { .. } => Authority::Member,
+        Change::Ladder(..) | Change::Ranges(..) => Authority::Member,
         Change::Alias(..) | Change::SetDefault(_) | Change::Pin(..) | Change::Wish(..) => Authority::Member,
         Change::Model(_, change) | Change::Template(change) => match change {
             Place(..) | Prepare(_) | Deploy(..) | Considered(_) => Authority::Leader,
@@ -118,6 +121,8 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
         Change::Register { id, model, details, announces } => {
             registration::register(state, id, model, details.unwrap_or(&Default::default()), announces, origin)?;
         }
+        Change::Ladder(id, rungs) => ladder::set(state, id, rungs)?,
+        Change::Ranges(id, ranges) => ladder::record(state, id, ranges)?,
         Change::Alias(name, model) => registration::alias(state, name, model)?,
         Change::SetDefault(id) => residency::set_default(state, id)?,
         Change::Pin(id, pinned) => residency::pin(state, id, pinned)?,

@@ -1,7 +1,8 @@
 //! What is added to a model after its registration: further precisions, and its calibration.
 
 use super::{Model, ModelDetails};
-use crate::ids::{ModelId, NodeId};
+use crate::ids::{BlobId, ModelId, NodeId};
+use crate::ladder::{Ladder, Ranges, Rungs};
 use serde::{Deserialize, Serialize};
 
 /// A manifest that lists a model's source weights and further precisions of them.
@@ -56,7 +57,18 @@ impl Preparation {
     }
 }
 
-/// An addition to a registered model. It changes neither the model's id nor its placement.
+/// Where a model came from, so that a later pull or import from there can update it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Provenance {
+    /// The source, in a form that is the same for all of its versions.
+    pub place: String,
+    /// A hash of the weight files' versions, if their server has told them.
+    pub version: Option<BlobId>,
+    /// The previous version. A new model replaces it if they have the same name.
+    pub replaces: Option<ModelId>,
+}
+
+/// An addition to a registered model. It does not change the model's id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Attachment {
@@ -73,9 +85,42 @@ pub enum Attachment {
     Urgency,
     /// Sets [`Preparation::problem`].
     Problem(Option<String>),
+    /// Sets the list of rungs. Files that were rungs before keep their hashes.
+    #[doc(hidden)]
+    Ladder(Ladder),
+    /// Hashes of a rung's parts. The first one that is recorded for a part stays.
+    #[doc(hidden)]
+    Ranges(Ranges),
 }
 
 impl ModelDetails {
+    /// The summary of the ladder, which is empty if there is none.
+    #[doc(hidden)]
+    pub fn rungs(&self) -> Rungs {
+        self.ladder.as_ref().map(|ladder| ladder.rungs()).unwrap_or_default()
+    }
+
+    /// The details as a registration proposes them. The hashes of a ladder follow in batches.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_hashes(&self) -> Self {
+        Self { ladder: self.ladder.as_ref().map(|ladder| ladder.without_hashes().into()), ..self.clone() }
+    }
+
+    /// The model's previous version.
+    #[doc(hidden)]
+    pub fn replaces(&self) -> Option<ModelId> {
+        self.provenance.as_ref()?.replaces
+    }
+
+    /// A ladder takes the place of slices.
+    pub(super) fn drop_replaced_slices(&mut self) {
+        if self.ladder.is_some() {
+            self.attached = None;
+            self.preparation.iter_mut().flat_map(|it| &mut it.runs).for_each(|(_, bytes)| *bytes = None);
+        }
+    }
+
     /// Whether slices are still to be attached.
     pub fn awaits_slices(&self) -> bool {
         self.attached.is_none() && self.preparation.as_deref().is_some_and(Preparation::has_slices)

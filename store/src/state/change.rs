@@ -9,6 +9,7 @@ use super::extensions::{
 };
 use super::{Model, ModelDetails};
 use crate::ids::{Epoch, ExpertId, ModelId, NodeId};
+use crate::ladder::{Ladder, Ranges};
 use crate::precision::{Bounds, Precision, Preference};
 use std::collections::BTreeMap;
 
@@ -26,6 +27,8 @@ pub(super) enum Change<'a> {
         details: Option<&'a ModelDetails>,
         announces: bool,
     },
+    Ladder(ModelId, &'a Ladder),
+    Ranges(ModelId, &'a Ranges),
     Alias(&'a str, Option<ModelId>),
     SetDefault(ModelId),
     Pin(ModelId, bool),
@@ -112,6 +115,8 @@ impl<'a> Change<'a> {
             Update::Deploy { expect, model, layout } => Self::Model(*model, Deploy(*expect, layout)),
             Update::Considered { model, offers } => Self::Model(*model, Considered(offers)),
             Update::Context { model, tokens } => Self::Model(*model, ModelChange::Context(*tokens)),
+            Update::Attach { model, attachment: Attachment::Ladder(ladder) } => Self::Ladder(*model, ladder),
+            Update::Attach { model, attachment: Attachment::Ranges(ranges) } => Self::Ranges(*model, ranges),
             Update::Attach { model, attachment } => Self::Model(*model, ModelChange::Attach(attachment)),
             Update::Running { model, node, stages } => Self::Model(*model, Running(*node, stages)),
             Update::Adapter { model, name, expect, versions } => {

@@ -298,6 +298,9 @@ pub enum UpdateRefusal {
     /// The model's attached manifest is not the expected one.
     #[error("other precisions have been attached to model {0} in the meantime")]
     ManifestChanged(ModelId),
+    /// The rungs of a precision ladder, or their hashes, break a rule.
+    #[error("invalid precision ladder: {0}")]
+    Ladder(String),
 }
 
 impl UpdateRefusal {
@@ -320,6 +323,7 @@ impl UpdateRefusal {
             Self::NotLoaded(_) => "load it first (coel model load NAME)",
             Self::StaleResidency { .. } | Self::Residency(_) => "read the residency again and plan from that",
             Self::ManifestChanged(_) => "extend its present manifest, and retry",
+            Self::Ladder(_) => "import or pull two or three GGUF files of the same model",
             Self::NotForModel(_) => "propose it as a plain command",
         }
     }

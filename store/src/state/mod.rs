@@ -27,11 +27,13 @@ mod queries;
 
 pub use crate::compat::views::{Replicated, State};
 
-use self::attachments::{AttachedManifest, Preparation};
+use self::attachments::{AttachedManifest, Preparation, Provenance};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer};
+use crate::ladder::Ladder;
 use crate::precision::Precision;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A part of the log, from its beginning: two nodes that applied as much with another digest have parted for good.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -144,6 +146,14 @@ pub struct ModelDetails {
     /// Set if the model was registered before it was sliced or calibrated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Box<Preparation>>,
+    /// The GGUF files that are the model's precisions, if there are several.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ladder: Option<Arc<Ladder>>,
+    /// Where it was pulled or imported from.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<Box<Provenance>>,
 }
 
 impl ModelDetails {
@@ -167,12 +177,16 @@ impl ModelDetails {
             self.gate_energy.clone_from(&newer.gate_energy);
         }
         self.attached = self.attached.or(newer.attached);
+        if let Some(newer) = newer.provenance.as_deref() {
+            self.provenance = Some(Provenance { replaces: self.replaces(), ..newer.clone() }.into());
+        }
         match (&mut self.preparation, &newer.preparation) {
             (Some(known), Some(newer)) => (known.importer, known.problem) = (newer.importer, None),
             (Some(known), None) if !newer.gate_energy.is_empty() => known.problem = None,
             (Some(_), None) => {}
             (known @ None, newer) => known.clone_from(newer),
         }
+        self.drop_replaced_slices();
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reading a [`MeshState`], whole or limited to one model.
 
 use super::command::Origin;
-use super::extensions::{Deployment, ResidencyChange, Resident, Update, UpdateRefusal};
+use super::extensions::{Deployment, ResidencyChange, Resident, Update, UpdateRefusal, Wish};
 use super::labels::NodeLabels;
 use super::mesh::{MeshState, ModelRecord, PrecisionSettings};
 use super::{Model, ModelDetails, Placement};
@@ -104,6 +104,13 @@ impl MeshState {
             .and_then(|asked: ModelId| self.ids().find(|(id, _)| *id == asked))
             .map(|(_, model)| model);
         by_id.or_else(|| self.named(text)).or_else(|| self.aliases.get(text).copied())
+    }
+
+    /// The model that has replaced `old`, unless `old` has been registered again.
+    pub fn successor(&self, old: ModelId) -> Option<ModelId> {
+        let stays = |record: &ModelRecord| record.wish != Some(Wish::Remove);
+        let (id, _) = self.models.iter().find(|(_, record)| record.details.replaces() == Some(old) && stays(record))?;
+        self.models.get(&old).is_none_or(|record| !stays(record)).then_some(*id)
     }
 
     /// The labels of the members.

@@ -7,6 +7,7 @@ mod eplb;
 pub(crate) mod full_size;
 pub(crate) mod household;
 pub(crate) mod kills;
+pub(crate) mod ladder;
 pub mod links;
 mod llama;
 pub mod memory;

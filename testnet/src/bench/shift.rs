@@ -3,7 +3,7 @@
 //! Three nodes pull a model from a local hub that counts bytes, and calibrate it on the built-in text, which is mostly prose. They then
 //! serve requests from the first half of another text. [`quality`] scores the placements before and after on its second half.
 
-mod quality;
+pub(super) mod quality;
 
 use std::io::Write;
 use std::num::NonZeroUsize;
@@ -37,10 +37,10 @@ use quality::Evaluator;
 const NODES: usize = 3;
 const REPOSITORY: &str = "coel/shift";
 const KV_TOKENS: usize = 1024;
-const PROMPT_TOKENS: usize = 256;
+pub(super) const PROMPT_TOKENS: usize = 256;
 const COMPLETION_TOKENS: usize = 4;
 /// A placement that stays the same for this long is final. It is longer than the leader's pause between replans.
-const QUIET: Duration = Duration::from_secs(16);
+pub(super) const QUIET: Duration = Duration::from_secs(16);
 const SETTLE_LIMIT: Duration = Duration::from_secs(1800);
 
 /// `coel-testnet bench shift`.
@@ -82,7 +82,7 @@ impl Shift {
         let mut progress = Progress::new();
         let file = self.text.clone().map_or_else(|| bundled::model().map(|dir| dir.join("golden/code.txt")), Ok)?;
         let text = input::text::read(&file)?;
-        let checkpoint = self.checkpoint().await?;
+        let checkpoint = checkpoint(&self.model.clone().map_or_else(bundled::model, Ok)?).await?;
         progress.step("sizing the nodes");
         let mut evaluator = tokio::task::block_in_place(|| Evaluator::open(&checkpoint))?;
         let (sizes, tokens) = (evaluator.sizes(), evaluator.encode(&text)?);
@@ -144,14 +144,6 @@ impl Shift {
         Ok(())
     }
 
-    async fn checkpoint(&self) -> Result<PathBuf> {
-        let model: &Path = &self.model.clone().map_or_else(bundled::model, Ok)?;
-        match remote::location(model)? {
-            Some(location) => Ok(standalone::download(&location, |_, _| ()).await?),
-            None => Ok(hub_cache::checkpoint(folder_of(model))),
-        }
-    }
-
     /// A node's memory for experts: its share of all replicas, where `hot` experts are held twice, and room for one exchange.
     fn expert_bytes(&self, sizes: &ModelSizes, hot: usize) -> u64 {
         let replicas = 1.0 + hot as f64 / sizes.experts().len() as f64;
@@ -159,19 +151,40 @@ impl Shift {
         bytes as u64 / NODES as u64 + sizes.largest_expert_bytes(Precision::Q8)
     }
 
-    /// Sends prompts to each node in turn. They start at different tokens, so that the prefix cache does not answer them.
+    /// Sends prompts to each node in turn.
     async fn send(&self, mesh: &Mesh, model: &str, tokens: &[u32], progress: &mut Progress) -> Result<()> {
-        let starts = tokens.len() - PROMPT_TOKENS;
         for request in 0..self.requests.get() {
             progress.count("requests", request as u64, self.requests.get() as u64);
-            // Multiples of the golden ratio cover the text evenly, however many there are.
-            let start = ((request as f64 * 0.618_034).fract() * starts as f64) as usize;
-            let prompt = &tokens[start..][..PROMPT_TOKENS];
+            let prompt = prompt(tokens, request);
             let body = json!({"model": model, "prompt": prompt, "max_tokens": COMPLETION_TOKENS, "temperature": 0});
             ask::stream(&format!("{}/v1/completions", mesh.nodes()[request % NODES].api()?), body, |_| ()).await?;
         }
         Ok(())
     }
+}
+
+/// The local path of a model, which is downloaded if necessary.
+pub(super) async fn checkpoint(model: &Path) -> Result<PathBuf> {
+    match remote::location(model)? {
+        Some(location) => Ok(standalone::download(&location, |_, _| ()).await?),
+        None => Ok(hub_cache::checkpoint(folder_of(model))),
+    }
+}
+
+/// The prompt of a request. Each starts at another token, so that the prefix cache does not answer it.
+pub(super) fn prompt(tokens: &[u32], request: usize) -> &[u32] {
+    // Multiples of the golden ratio cover the text evenly, however many there are.
+    let start = (request as f64 * 0.618_034).fract() * (tokens.len() - PROMPT_TOKENS) as f64;
+    &tokens[start as usize..][..PROMPT_TOKENS]
+}
+
+/// Waits until the first node sees all others, so that they take part in a pull.
+pub(super) async fn until_up(mesh: &Mesh) -> Result<()> {
+    let others = mesh.nodes().len() - 1;
+    while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() < others {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
 }
 
 /// Starts the nodes and has them pull the model together. Returns its name.
@@ -187,9 +200,7 @@ async fn start(mesh: &mut Mesh, hub: &Hub, memory_bytes: u64) -> Result<String> 
     mesh.create(spec(1)).await?;
     let invite = mesh.invite(NODES as u32).await?;
     mesh.join((2..=NODES).map(spec).collect(), &invite).await?;
-    while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() + 1 < NODES {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until_up(mesh).await?;
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
     let model: ModelInfo = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;
     Ok(model.name)

@@ -20,6 +20,7 @@ use coel_store::{Bounds, Split};
 
 use crate::bench::full_size::FullSize;
 use crate::bench::kills::Kills;
+use crate::bench::ladder::Ladder;
 use crate::bench::models::Models;
 use crate::bench::paper::Paper;
 use crate::bench::pipeline::Pipeline;
@@ -152,6 +153,8 @@ enum Bench {
     },
     /// How well precision follows a shift of traffic to another domain, and where the bytes come from.
     Shift(Shift),
+    /// Quality, transfers and failed requests of a ladder of GGUF files, as memory and traffic change.
+    Ladder(Ladder),
     /// Throughput and delay accuracy of shaped links.
     Links,
     /// Overhead of a remote expert call.
@@ -217,7 +220,9 @@ impl Bench {
 
 impl Args {
     fn keeps(&self) -> bool {
-        self.keep || matches!(&self.command, Some(Command::Run(run)) if run.keep)
+        self.keep
+            || matches!(&self.command, Some(Command::Run(run)) if run.keep)
+            || matches!(&self.command, Some(Command::Bench(Bench::Ladder(ladder))) if ladder.keep)
     }
 
     fn executor(&self) -> ExecutorKind {
@@ -344,6 +349,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         Some(Command::Bench(Bench::Models(models))) => return models.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,
+        Some(Command::Bench(Bench::Ladder(ladder))) => return ladder.run(mesh.launcher()).await,
         Some(Command::Bench(Bench::Calls)) => return calls::measure(mesh.folder()).await,
         Some(Command::Bench(Bench::Links)) => return links::measure(mesh.folder()).await,
         Some(Command::Bench(Bench::Predictions { meshes, first, at_once })) => {

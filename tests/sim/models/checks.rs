@@ -56,6 +56,9 @@ pub struct Truth {
     pub machines: Vec<Hardware>,
     /// For one part of a model.
     pub download_time: Duration,
+    /// Whether the ladder's higher rungs can be downloaded, and the bytes that have been.
+    pub is_cloud_up: bool,
+    pub cloud_bytes: u64,
     /// Every advert that was published. Gossip carries positions in this list.
     pub adverts: Vec<Arc<Advert>>,
     /// Counts the changes of all engines.
@@ -94,8 +97,10 @@ impl Truth {
         let state = &self.latest;
         for &id in state.models.keys().filter(|id| state.record(**id).wish != Some(Wish::Remove)) {
             for part in catalog::parts(id) {
-                let kept = state.members.values().map(|member| self.machines[machine_of(member)].disk.best(part)).max();
-                if let Some(had) = self.machines[machine].disk.best(part).filter(|had| kept.flatten() < Some(*had)) {
+                let kept =
+                    state.members.values().map(|member| self.machines[machine_of(member)].disk.kept(id, part)).max();
+                if let Some(had) = self.machines[machine].disk.kept(id, part).filter(|had| kept.flatten() < Some(*had))
+                {
                     return Err(format!(
                         "machine {machine} left with the last copy of a part of {} at {had}",
                         name(id)
@@ -187,8 +192,11 @@ impl Truth {
         });
         let residency = state.residency();
         // A new model whose weights no member has stays to be added until they turn up.
-        let is_kept = |part| state.members.values().any(|it| self.machines[machine_of(it)].disk.best(part).is_some());
-        let is_due = |(id, wish): &(&ModelId, Wish)| *wish != Wish::Added || catalog::parts(**id).all(is_kept);
+        let is_kept =
+            |id, part| state.members.values().any(|it| self.machines[machine_of(it)].disk.kept(id, part).is_some());
+        let is_due = |(id, wish): &(&ModelId, Wish)| {
+            *wish != Wish::Added || catalog::parts(**id).all(|part| is_kept(**id, part))
+        };
         let mut wishes = state.models.iter().filter_map(|(id, record)| Some((id, record.wish?)));
         let wish = wishes.find(is_due).map(|(id, wish)| format!("{wish:?} of {} is pending", name(*id)));
         let drain = residency.iter().find(|(_, it)| it.drain.is_some()).map(|(id, _)| format!("{} drains", name(*id)));

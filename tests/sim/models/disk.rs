@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coel_store::internal::Nesting;
 use coel_store::{BlobId, ModelId, Precision, Slices};
 
 use super::catalog;
@@ -16,11 +17,28 @@ impl Disk {
         Precision::ALL.into_iter().rfind(is_here)
     }
 
-    pub fn add(&mut self, part: &Slices, precision: Precision) {
-        self.0.extend(part.at(precision).unwrap().iter().map(|(_, blob)| blob.id));
+    /// The same, but of a ladder only the lowest rung counts: no other replaces it, and the cloud has the others.
+    pub fn kept(&self, model: ModelId, part: &Slices) -> Option<Precision> {
+        match model {
+            catalog::LADDER => self.provides(Nesting::Separate, part, Precision::Q4).then_some(Precision::Q4),
+            _ => self.best(part),
+        }
+    }
+
+    /// Whether the part is here at this precision, or can be made.
+    pub fn provides(&self, nesting: Nesting, part: &Slices, precision: Precision) -> bool {
+        (nesting.derives() && self.0.contains(&part.exact.id))
+            || nesting.blobs(part, precision).unwrap().iter().all(|(_, blob)| self.0.contains(&blob.id))
+    }
+
+    pub fn add(&mut self, nesting: Nesting, part: &Slices, precision: Precision) {
+        self.0.extend(nesting.blobs(part, precision).unwrap().iter().map(|(_, blob)| blob.id));
     }
 
     pub fn import(&mut self, model: ModelId) {
+        if model == catalog::LADDER {
+            return catalog::parts(model).for_each(|part| self.add(Nesting::Separate, part, Precision::Q4));
+        }
         self.0.extend(catalog::facts(model).manifest.blobs().map(|blob| blob.id));
     }
 

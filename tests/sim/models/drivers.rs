@@ -59,8 +59,8 @@ pub struct Shared {
     pub scene: Scene,
     pub broker: Broker,
     pub is_after_restart: bool,
-    scoped: [Log; 4],
-    deployments: [Mutex<Deployment>; 4],
+    scoped: [Log; MODELS.len()],
+    deployments: [Mutex<Deployment>; MODELS.len()],
     is_stopping: AtomicBool,
 }
 

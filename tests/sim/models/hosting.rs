@@ -11,6 +11,7 @@ use coel_node::internal::hosting::{
     Surroundings,
 };
 use coel_node::placement::Duty;
+use coel_node::placement::internal::Sources;
 use coel_store::{Layout, ModelId, Precision, RunningStage, Slices, Slot, Stage, Update};
 
 use super::Bug;
@@ -94,18 +95,24 @@ impl Driver {
 
     /// Gets a part to this disk. Returns whether it is there. The blobs of a removed model are nowhere to be had.
     pub async fn fetch(&self, id: ModelId, part: &Slices, precision: Precision) -> bool {
-        let has = |machine: usize| self.scene.truth().machines[machine].disk.best(part) >= Some(precision);
+        let rungs = catalog::facts(id).sizes.rungs();
+        let nesting = rungs.nesting();
+        let has = |machine: usize| self.scene.truth().machines[machine].disk.provides(nesting, part, precision);
         if !has(self.machine()) {
             let time = self.scene.truth().download_time;
             self.sleep(time).await;
             if !self.reachable().into_iter().any(has) {
-                return false;
+                let mut truth = self.scene.truth();
+                if !truth.is_cloud_up || !rungs.get(precision).is_some_and(|rung| rung.is_in_cloud) {
+                    return false;
+                }
+                truth.cloud_bytes += nesting.bytes(part, precision).unwrap();
             }
         }
         let mut truth = self.scene.truth();
         let is_registered = truth.latest.models.contains_key(&id);
         if is_registered {
-            truth.machines[self.machine()].disk.add(part, precision);
+            truth.machines[self.machine()].disk.add(nesting, part, precision);
         }
         is_registered
     }
@@ -116,12 +123,15 @@ impl Driver {
         let Some(offering) = self.with(model, |it| it.offering.clone()) else { return };
         let stage = stages.get(&Slot::new(node, 0)).map(|stage| (Role::of(stage, facts.sizes.spec()), stage.trunk));
         let trunk = stage.or(offering.trunk.filter(|_| stages.is_empty()).map(|trunk| (Role::Whole, trunk)));
+        let inputs = self.inputs(model, false);
+        let sources = Sources::of(&inputs);
+        let trunk = trunk.map(|(role, at)| (role.clone(), sources.first_trunk(&role.layers(facts.sizes.spec()), at)));
         let mut parts = Vec::from_iter(
             trunk.iter().flat_map(|(role, at)| trunk_parts(model, role).into_iter().map(|it| (it, *at))),
         );
-        parts.extend(
-            replicas.iter().filter_map(|(expert, hosts)| Some((&facts.manifest.experts[expert], *hosts.get(&node)?))),
-        );
+        parts.extend(replicas.iter().filter_map(|(expert, hosts)| {
+            Some((&facts.manifest.experts[expert], sources.first_expert(*expert, *hosts.get(&node)?)))
+        }));
         for (part, precision) in parts {
             if !self.fetch(model, part, precision).await {
                 return;

@@ -9,6 +9,7 @@ mod checks;
 mod disk;
 mod drivers;
 mod hosting;
+mod ladder;
 mod rest;
 mod users;
 
@@ -237,9 +238,15 @@ impl Run {
 
     async fn run(&mut self) -> Result<(), String> {
         self.form().await;
+        self.live().await
+    }
+
+    /// Random requests, commands and disturbances, and then rest.
+    async fn live(&mut self) -> Result<(), String> {
         for _ in 0..self.world.rng.random_range(0..10) {
             for _ in 0..self.world.rng.random_range(1..8) {
                 self.act();
+                self.vary_ladder();
                 let pause = self.world.rng.random_range(0..2000);
                 self.sleep(pause).await?;
             }
@@ -250,13 +257,17 @@ impl Run {
 }
 
 fn history(seed: u64, bug: Option<Bug>) -> (Report, Tally) {
+    play(seed, bug, Run::run)
+}
+
+fn play(seed: u64, bug: Option<Bug>, script: impl AsyncFnOnce(&mut Run) -> Result<(), String>) -> (Report, Tally) {
     let (simulation, scene) = (Simulation::new(seed), Scene::default());
     scene.truth().bug = bug;
     simulation.run(async {
         let mut run =
-            Run { world: World::new(&simulation, Faults::default()), scene: scene.clone(), models: MODELS.into() };
+            Run { world: World::new(&simulation, Faults::default()), scene: scene.clone(), models: MODELS[..4].into() };
         run.world.scene = Some(scene.clone());
-        if let Err(what) = run.run().await {
+        if let Err(what) = script(&mut run).await {
             run.note(run.describe());
             run.world.checker.violated(what);
         }

@@ -20,7 +20,7 @@ const QUIET_S: u64 = 35;
 
 impl Run {
     /// The members that run.
-    fn members(&self) -> Vec<Driver> {
+    pub fn members(&self) -> Vec<Driver> {
         let state = self.scene.truth().latest.clone();
         let running = state.members.values().filter_map(|member| self.driver(machine_of(member)));
         running.filter(|driver| state.members.contains_key(&driver.log.node_id())).collect()
@@ -44,11 +44,11 @@ impl Run {
                     || beside((fixed + experts) / 4) > fixed + experts
             }
         };
-        fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.best(part).is_some()))
+        fits && catalog::parts(id).all(|part| machines().any(|it| it.disk.kept(id, part).is_some()))
     }
 
     /// Waits until nothing is `missing`.
-    async fn within(
+    pub async fn within(
         &mut self,
         seconds: u64,
         when: &str,
@@ -63,12 +63,12 @@ impl Run {
         missing(self).map_or(Ok(()), |what| Err(format!("{what} {when}")))
     }
 
-    async fn serves(&mut self, node: &Driver, model: ModelId, seconds: u64, when: &str) -> Result<(), String> {
+    pub async fn serves(&mut self, node: &Driver, model: ModelId, seconds: u64, when: &str) -> Result<(), String> {
         node.request(model, Duration::from_millis(200), None);
         self.within(seconds, when, |run| run.scene.truth().unserved()).await
     }
 
-    async fn becomes_quiet(&mut self, for_s: u64) -> Result<(), String> {
+    pub async fn becomes_quiet(&mut self, for_s: u64) -> Result<(), String> {
         let (mut last, mut quiet_s) = (None, 0);
         for _ in 0..2 * REST_S {
             self.sleep(1000).await?;
@@ -85,6 +85,7 @@ impl Run {
     pub async fn rest(&mut self) -> Result<(), String> {
         self.note("rest");
         self.world.heal();
+        self.scene.truth().is_cloud_up = true;
         (0..self.world.hosts.len()).for_each(|machine| self.press(machine, 100));
         self.within(REST_S, "at rest", |run| {
             let (members, latest) = (run.members(), run.scene.truth().latest.clone());

@@ -322,8 +322,10 @@ mod tests {
         let exact = [exact, matrix(DType::BF16, halves.clone()), matrix(DType::F16, halves)].map(Weight::Exact);
         let packed = [(Encoding::Q6_K, 512), (Encoding::Q5_0, cols), (Encoding::FP8, 150)]
             .map(|(encoding, cols)| Weight::Exact(Matrix::random(encoding, rows, cols, 5).unwrap()));
-        for weight in exact.iter().chain(&sliced).chain(&packed) {
-            let cols = weight.cols();
+        let small = |encoding: &Encoding| Weight::Exact(Matrix::random(*encoding, 19, 256, 6).unwrap());
+        let every_encoding: Vec<_> = Encoding::ALL.iter().map(small).collect();
+        for weight in exact.iter().chain(&sliced).chain(&packed).chain(&every_encoding) {
+            let (rows, cols) = (weight.rows(), weight.cols());
             let mut wide = vec![0.0; rows * cols];
             wide.chunks_mut(cols).enumerate().for_each(|(row, values)| weight.widen_row(row, values));
             check(14, Operand::weight(weight), |l, j| wide[l * cols + j]);

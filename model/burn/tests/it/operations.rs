@@ -9,6 +9,7 @@ use coel_kernels::{
 use coel_weights::{
     matrix::{DType, Matrix},
     memory::WeightBytes,
+    packed::Encoding,
     slices::{Precision, Weight, encode::slice_matrix},
 };
 use half::{bf16, f16};
@@ -83,6 +84,20 @@ fn products_match_at_every_precision() {
             });
         }
     }
+}
+
+#[test]
+fn products_match_in_every_encoding() {
+    compare("encodings", 1e-5, |kernels, tuned| {
+        let x = kernels.upload(random(256, 3), 256);
+        let product = |encoding: &Encoding| {
+            let weight = Weight::from(Matrix::random(*encoding, 21, 256, 1).unwrap());
+            let matrix = kernels.matrix(if tuned { widened(&weight) } else { weight });
+            let y = kernels.linear(&x, &matrix, None);
+            kernels.download(y)
+        };
+        Encoding::ALL.iter().flat_map(product).collect()
+    });
 }
 
 #[test]

@@ -16,6 +16,7 @@
 
 pub(crate) mod append;
 pub(crate) mod attention;
+pub(crate) mod codebook;
 pub(crate) mod delta;
 pub(crate) mod elementwise;
 pub(crate) mod exact;
@@ -36,6 +37,7 @@ pub(crate) mod sliced;
 pub(crate) const SOURCES: &[&str] = &[
     include_str!("append.rs"),
     include_str!("attention.rs"),
+    include_str!("codebook.rs"),
     include_str!("delta.rs"),
     include_str!("elementwise.rs"),
     include_str!("exact.rs"),

@@ -123,3 +123,27 @@ pub const NAN: u32 = 0x7FC0_0000;
 pub fn power_of_two(exponent: i32) -> f32 {
     f32::reinterpret(u32::cast_from(exponent + 127i32) << 23u32)
 }
+
+/// The four bytes from byte `at` on.
+#[cube]
+pub fn word(words: &SharedMemory<u32>, at: usize) -> u32 {
+    let shift = (8usize * (at % 4usize)) as u32;
+    (words[at / 4usize] >> shift) | ((words[at / 4usize + 1usize] << 1u32) << (31u32 - shift))
+}
+
+#[cube]
+pub fn byte(words: &SharedMemory<u32>, at: usize) -> u32 {
+    (words[at / 4usize] >> (8usize * (at % 4usize)) as u32) & 0xFFu32
+}
+
+/// The low byte of `bits` as a signed number.
+#[cube]
+pub fn signed(bits: u32) -> f32 {
+    f32::cast_from(i32::reinterpret(bits << 24u32) >> 24i32)
+}
+
+/// Moves bit i of the low nibble of `bits` to the lowest bit of byte i.
+#[cube]
+pub fn spread_nibble(bits: u32) -> u32 {
+    ((bits & 15u32) * 0x0020_4081u32) & 0x0101_0101u32
+}

@@ -11,7 +11,8 @@ use coel_weights::packed::{FP4_LEVELS, IQ4_LEVELS};
 use cubecl::prelude::*;
 
 use super::{
-    numbers::{NAN, half_to_f32, tree},
+    codebook::{self, IQ1_S},
+    numbers::{NAN, byte, half_to_f32, signed, spread_nibble, tree, word},
     product::{
         AT, BLOCK, BLOCK_BYTES, COLUMNS, ENCODING, FIRST, OUTPUTS, Product, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT,
         SKIPPED, Tile, bias, fetch, field, input, locate, slab_word, store,
@@ -28,7 +29,7 @@ pub const IQ4_NL: usize = 4;
 pub const MXFP4: usize = 5;
 pub const Q8_0: usize = 6;
 pub const FP8: usize = 7;
-/// Encodings whose block is eight groups.
+/// Encodings whose block is eight groups. Those of [`codebook`] follow.
 pub const Q2_K: usize = 8;
 pub const Q3_K: usize = 9;
 pub const Q4_K: usize = 10;
@@ -45,24 +46,6 @@ const HELD: usize = 148;
 /// Distances in shared memory of two groups of inputs, and of two outputs' partial sums. They avoid bank conflicts.
 const GROUP_STRIDE: usize = GROUP + 4;
 const SUM_STRIDE: usize = SHARE + 1;
-
-/// The four bytes from byte `at` on.
-#[cube]
-fn word(words: &SharedMemory<u32>, at: usize) -> u32 {
-    let shift = (8usize * (at % 4usize)) as u32;
-    (words[at / 4usize] >> shift) | ((words[at / 4usize + 1usize] << 1u32) << (31u32 - shift))
-}
-
-#[cube]
-fn byte(words: &SharedMemory<u32>, at: usize) -> u32 {
-    (words[at / 4usize] >> (8usize * (at % 4usize)) as u32) & 0xFFu32
-}
-
-/// The low byte of `bits` as a signed number.
-#[cube]
-fn signed(bits: u32) -> f32 {
-    f32::cast_from(i32::reinterpret(bits << 24u32) >> 24i32)
-}
 
 /// Four entries of a table as one word.
 const fn table_word(table: [i8; 16], index: usize) -> u32 {
@@ -84,6 +67,8 @@ fn level(encoding: usize, code: u32) -> f32 {
         level -= 32.0f32;
     } else if encoding == Q8_0 {
         level = signed(code);
+    } else if encoding >= IQ1_S {
+        level = codebook::level(encoding, code);
     } else if encoding == FP8 {
         let rest = code & 0x7Fu32;
         let small = u32::reinterpret(f32::cast_from(rest) * 0.001_953_125f32);
@@ -103,7 +88,14 @@ fn level(encoding: usize, code: u32) -> f32 {
 
 /// The codes of group `group` of the block at byte `block`, one per byte.
 #[cube]
-fn codes(words: &SharedMemory<u32>, block: usize, block_bytes: usize, group: usize, encoding: usize) -> Array<u32> {
+fn read_codes(
+    words: &SharedMemory<u32>,
+    block: usize,
+    block_bytes: usize,
+    group: usize,
+    encoding: usize,
+    codes: &mut Array<u32>,
+) {
     let g = group as u32;
     // The low bits of a code are in 32 bytes, or in both nibbles of 16 bytes.
     let mut low = block_bytes - 16usize;
@@ -139,7 +131,6 @@ fn codes(words: &SharedMemory<u32>, block: usize, block_bytes: usize, group: usi
     }
     let nibbles = encoding <= MXFP4 || encoding == IQ4_XS;
     let (second, second_shift) = (select(nibbles, 0usize, 16usize), select(nibbles, 4u32, low_shift));
-    let mut codes = Array::<u32>::new(8usize);
     #[unroll]
     for index in 0..4usize {
         let at = block + low + 4usize * index;
@@ -155,22 +146,18 @@ fn codes(words: &SharedMemory<u32>, block: usize, block_bytes: usize, group: usi
         let fifth = word(words, block + low - 4usize);
         #[unroll]
         for index in 0..8usize {
-            // The product has bit i of the nibble in the lowest bit of byte i.
-            let spread = ((fifth >> comptime!(4 * index as u32)) & 15u32) * 0x0020_4081u32;
-            codes[index] |= (spread & 0x0101_0101u32) << 4u32;
+            codes[index] |= spread_nibble(fifth >> comptime!(4 * index as u32)) << 4u32;
         }
     }
-    codes
 }
 
 /// The scales of the two halves of a ggml group, then their offsets. A weight is `scale * level + offset`.
 #[cube]
-fn constants(words: &SharedMemory<u32>, block: usize, group: usize, encoding: usize) -> Array<f32> {
+fn read_constants(words: &SharedMemory<u32>, block: usize, group: usize, encoding: usize, constants: &mut Array<f32>) {
     let g = group as u32;
     let at = select(encoding == Q3_K, 108usize, select(encoding == Q6_K, 208usize, 0usize));
     let halves = word(words, block + select(encoding == Q2_K, 80usize, at));
     let (scale, minimum) = (half_to_f32(halves & 0xFFFFu32), half_to_f32(halves >> 16u32));
-    let mut constants = Array::<f32>::new(4usize);
     #[unroll]
     for half in 0..2usize {
         constants[half] = scale;
@@ -219,7 +206,6 @@ fn constants(words: &SharedMemory<u32>, block: usize, group: usize, encoding: us
         constants[0usize] = f32::reinterpret(bits);
         constants[1usize] = constants[0usize];
     }
-    constants
 }
 
 /// The scale of a group of one of the tile's outputs, in an FP8 matrix.
@@ -252,7 +238,7 @@ fn copy_inputs(product: &Product, from: usize, x: &mut SharedMemory<f32>, to: us
 
 /// The products of a launch, in tiles of so many `rows`.
 #[cube(launch_unchecked)]
-pub fn packed(product: &Product, out: &mut Array<f32>, #[comptime] rows: usize) {
+pub fn packed(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] rows: usize) {
     let tile = locate(product, rows, BLOCK);
     if tile.rows > 0usize {
         let mut words = SharedMemory::<u32>::new_aligned(BLOCK * HELD, 16usize);
@@ -292,8 +278,15 @@ pub fn packed(product: &Product, out: &mut Array<f32>, #[comptime] rows: usize) 
             sync_cube();
             if share < count {
                 let block = 4usize * lane * HELD + start % 16usize + share / block_groups * block_bytes;
-                let codes = codes(&words, block, block_bytes, share % block_groups, encoding);
-                let mut constants = constants(&words, block, share % block_groups, encoding);
+                let group = share % block_groups;
+                let mut codes = Array::<u32>::new(8usize);
+                let mut constants = Array::<f32>::new(4usize);
+                if encoding >= IQ1_S {
+                    codebook::decode(&words, codebooks, block, group, encoding, &mut codes, &mut constants);
+                } else {
+                    read_codes(&words, block, block_bytes, group, encoding, &mut codes);
+                    read_constants(&words, block, group, encoding, &mut constants);
+                }
                 if encoding == FP8 {
                     constants[0usize] = fp8_scale(product, &tile, output, first + share);
                     constants[1usize] = constants[0usize];

@@ -76,6 +76,8 @@ pub struct GpuKernels<R: CubeRuntime> {
     class: String,
     tensor_cores: TensorCores,
     arena: RefCell<Arena>,
+    /// See [`matrix::codebooks()`].
+    codebooks: Words,
     /// Tables of projections, by where their first matrix lies, and by their heads.
     projections: HashMap<(usize, u32, usize), TableMemo<Table<Words>>>,
     /// Tables of the experts on the device, by layer.
@@ -129,8 +131,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
     fn new(device: R::Device, tag: DeviceTag, lost: Lost, class: String, tensor_cores: TensorCores) -> Self {
         let queue = Queue::new(R::client(&device), lost);
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
+        let codebooks = queue.upload(&matrix::codebooks());
+        queue.flush();
         let (projections, layers, pairs, factors) = Default::default();
-        let mut kernels = Self { device, tag, queue, class, tensor_cores, arena, projections, layers, pairs, factors };
+        let mut kernels =
+            Self { device, tag, queue, class, tensor_cores, arena, codebooks, projections, layers, pairs, factors };
         if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
             kernels.tensor_cores = TensorCores::Off;
         }

@@ -32,8 +32,8 @@ const TILE_ROWS: usize = 8;
 /// A launch binds few slabs or many: each number is a kernel to compile.
 const SLABS_FEW: usize = 2;
 const SLABS_MANY: usize = 8;
-/// Bindings of a product beside its slabs.
-const OTHER_BINDINGS: usize = 5;
+/// Most bindings of a product beside its slabs.
+const OTHER_BINDINGS: usize = 6;
 
 /// Of gates and ups, and of downs.
 pub(super) type ExpertTables = [Table<Words>; 2];
@@ -280,7 +280,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                             self.queue,
                             grid(1, tile),
                             packed::THREADS,
-                            [product, out],
+                            [product, self.codebooks.arg(), out],
                             [tile]
                         );
                     }

@@ -172,6 +172,22 @@ fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
 }
 
 #[test]
+fn the_experts_of_a_layer_may_each_have_another_encoding() {
+    let Some(mut kernels) = gpu() else { return };
+    let layer = Vec::from_iter(Encoding::ALL.iter().map(|&encoding| Gated {
+        gate: packed(encoding, 32, 256),
+        up: packed(Encoding::IQ2_S, 32, 256),
+        down: packed(Encoding::FP8, 256, 32),
+    }));
+    let (x, work) = (rows(1, 256, &mut rng(27)), Vec::from_iter((0..layer.len()).map(|expert| (expert, vec![0]))));
+    let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| experts(kernels, &x, &layer, &work));
+    for ((found, expected), encoding) in found.iter().zip(&expected).zip(Encoding::ALL) {
+        let off = distance(found, expected);
+        assert!(off < 1e-4, "{encoding}: off by {off}");
+    }
+}
+
+#[test]
 fn each_head_is_multiplied_by_its_own_rows() {
     let Some(mut kernels) = gpu() else { return };
     let (mut rng, heads) = (rng(25), 3);

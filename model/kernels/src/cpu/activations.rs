@@ -32,19 +32,87 @@ pub struct Quantized {
     /// `[groups, rows]`
     scales: Vec<Scale>,
     /// `[groups, rows]`
-    offsets: Vec<Offsets>,
+    halves: Vec<Halves>,
+    /// `[groups, rows]`
+    narrow: Vec<NarrowOffsets>,
 }
 
-/// -32 times the sum of each half of a group's values. Q6_K's dot products start from these, because its levels are
-/// stored plus 32 and scaled by halves.
-pub(super) type Offsets = [i32; 2];
+/// Two i16, the first in the low bits. Without VNNI a dot product is kept as such a pair of *narrow sums*: one over the first
+/// two columns of every four, and one over the others.
+type Pair = u32;
+
+/// Sums over each half of a group's values, for the packed types that are scaled by halves.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Halves {
+    /// -32 times the sums. Dot products with levels that are stored plus 32 start from these.
+    pub(super) offsets: [i32; 2],
+    /// Q2_K's minimums multiply these.
+    pub(super) sums: Pair,
+}
+
+/// What the narrow sums of each half of a group start from, modulo 2^16.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct NarrowOffsets {
+    /// For levels that are stored plus 32.
+    pub(super) six_bits: [Pair; 2],
+    /// For levels of up to [`Self::LEVEL_MAX`] that are stored plus 64. The first may have [`Self::CAN_OVERFLOW`] set.
+    pub(super) seven_bits: [Pair; 2],
+}
+
+impl NarrowOffsets {
+    pub(super) const LEVEL_MAX: i8 = 43;
+    /// Half a group may not fit in narrow sums. This is rare: eight values must average 3/4 of the group's largest.
+    pub(super) const CAN_OVERFLOW: Pair = 1;
+}
+
+#[inline(always)]
+fn summarize(isa: Isa, values: &Values) -> (Halves, NarrowOffsets) {
+    let [[a, b, early @ ..], [c, d, late @ ..]] = match isa.level() {
+        // SAFETY: an `Isa` exists only for a set this machine has.
+        #[cfg(target_arch = "x86_64")]
+        Level::Avx2 | Level::AvxVnni | Level::Avx512 => unsafe { narrow_sums_avx2(values) },
+        _ => narrow_sums(values),
+    };
+    let most = early[0].max(early[1]).max(late[0].max(late[1]));
+    let flag = if most > i16::MAX / i16::from(NarrowOffsets::LEVEL_MAX) { NarrowOffsets::CAN_OVERFLOW } else { 0 };
+    let pair = |low: i16, high: i16| Pair::from(low as u16) | Pair::from(high as u16) << 16;
+    let six_bits = [pair(-32 * a, -32 * b), pair(-32 * c, -32 * d)];
+    let [first, second] = six_bits.map(|pair| (pair & 0x7FFF_7FFF) << 1);
+    let halves = Halves { offsets: [-32 * i32::from(a + b), -32 * i32::from(c + d)], sums: pair(a + b, c + d) };
+    (halves, NarrowOffsets { six_bits, seven_bits: [first | flag, second] })
+}
+
+/// For each half of a group, the two narrow sums of its values, and then those of their magnitudes.
+fn narrow_sums(values: &Values) -> [[i16; 4]; 2] {
+    [0, 16].map(|first| {
+        let column = |at: usize| [0, 4, 8, 12].map(|quad| i16::from(values.0[first + quad + at]));
+        let [a, b, c, d]: [i16; 4] = std::array::from_fn(|at| column(at).iter().sum());
+        let [e, f, g, h]: [i16; 4] = std::array::from_fn(|at| column(at).map(i16::abs).iter().sum());
+        [a + b, c + d, e + f, g + h]
+    })
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn narrow_sums_avx2(values: &Values) -> [[i16; 4]; 2] {
+    use std::{arch::x86_64::*, mem::transmute};
+    // SAFETY: both are 32 bytes, of any value.
+    let (values, ones) = (unsafe { transmute::<Values, __m256i>(*values) }, _mm256_set1_epi8(1));
+    let (sums, magnitudes) = (_mm256_maddubs_epi16(ones, values), _mm256_maddubs_epi16(ones, _mm256_abs_epi8(values)));
+    let both = _mm256_add_epi16(_mm256_unpacklo_epi32(sums, magnitudes), _mm256_unpackhi_epi32(sums, magnitudes));
+    let both = _mm256_add_epi16(both, _mm256_unpackhi_epi64(both, both));
+    // SAFETY: as above.
+    let [first, _, second, _] = unsafe { transmute::<__m256i, [[i16; 4]; 4]>(both) };
+    [first, second]
+}
 
 /// One group of one row.
 #[derive(Clone, Copy)]
 pub(super) struct Group<'a> {
     pub(super) values: &'a Values,
     pub(super) scale: &'a Scale,
-    pub(super) offsets: &'a Offsets,
+    pub(super) halves: &'a Halves,
+    pub(super) narrow: &'a NarrowOffsets,
 }
 
 /// The 32 values of a group of a row.
@@ -69,7 +137,8 @@ pub struct View<'a> {
     groups: usize,
     values: &'a [Values],
     scales: &'a [Scale],
-    offsets: &'a [Offsets],
+    halves: &'a [Halves],
+    narrow: &'a [NarrowOffsets],
 }
 
 impl Quantized {
@@ -79,7 +148,8 @@ impl Quantized {
         (self.rows, self.groups) = (rows, cols / GROUP);
         self.values.resize(self.groups * rows, Values::default());
         self.scales.resize(self.groups * rows, Scale::default());
-        self.offsets.resize(self.groups * rows, Offsets::default());
+        self.halves.resize(self.groups * rows, Halves::default());
+        self.narrow.resize(self.groups * rows, NarrowOffsets::default());
     }
 
     /// Quantizes `x [n, cols]`.
@@ -87,10 +157,13 @@ impl Quantized {
         assert!(cols > 0 && x.len().is_multiple_of(cols));
         self.reset(x.len() / cols, cols);
         let slots = self.slots();
-        pool.each(slots.rows, ROWS_AT_ONCE, |_, row| {
-            for (group, x) in x[row * cols..][..cols].as_chunks::<GROUP>().0.iter().enumerate() {
-                // SAFETY: a row is given to one worker only, and nobody reads before all are done.
-                unsafe { slots.put(isa, group, row, x) };
+        pool.each(slots.rows.div_ceil(ROWS_AT_ONCE), 1, |_, part| {
+            // In the order of the layout, so that whole cache lines are written.
+            for group in 0..cols / GROUP {
+                for row in part * ROWS_AT_ONCE..slots.rows.min((part + 1) * ROWS_AT_ONCE) {
+                    // SAFETY: a row is given to one worker only, and nobody reads before all are done.
+                    unsafe { slots.put(isa, group, row, &x[row * cols..].as_chunks().0[group]) };
+                }
             }
         });
     }
@@ -102,7 +175,8 @@ impl Quantized {
             for (at, row) in (group * rows.len()..).zip(rows) {
                 let (values, scale) = x.group(group, *row as usize);
                 (self.values[at], self.scales[at]) = (Values(*values), scale);
-                self.offsets[at] = x.offsets[group * x.rows + *row as usize];
+                self.halves[at] = x.halves[group * x.rows + *row as usize];
+                self.narrow[at] = x.narrow[group * x.rows + *row as usize];
             }
         }
     }
@@ -113,7 +187,8 @@ impl Quantized {
             rows: self.rows,
             values: Shares::of(&mut self.values),
             scales: Shares::of(&mut self.scales),
-            offsets: Shares::of(&mut self.offsets),
+            halves: Shares::of(&mut self.halves),
+            narrow: Shares::of(&mut self.narrow),
         }
     }
 
@@ -123,7 +198,8 @@ impl Quantized {
             groups: self.groups,
             values: &self.values,
             scales: &self.scales,
-            offsets: &self.offsets,
+            halves: &self.halves,
+            narrow: &self.narrow,
         }
     }
 }
@@ -134,7 +210,8 @@ pub(super) struct Slots<'a> {
     rows: usize,
     values: Shares<'a, Values>,
     scales: Shares<'a, Scale>,
-    offsets: Shares<'a, Offsets>,
+    halves: Shares<'a, Halves>,
+    narrow: Shares<'a, NarrowOffsets>,
 }
 
 impl Slots<'_> {
@@ -145,12 +222,11 @@ impl Slots<'_> {
     pub(super) unsafe fn put(&self, isa: Isa, group: usize, row: usize, x: &[f32; GROUP]) {
         let at = group * self.rows + row;
         // SAFETY: nobody else reads or fills this group of this row meanwhile, as the caller promises.
-        let (values, scale, offsets) =
-            unsafe { (self.values.part(at, 1), self.scales.part(at, 1), self.offsets.part(at, 1)) };
+        let (values, scale, halves, narrow) = unsafe {
+            (self.values.part(at, 1), self.scales.part(at, 1), self.halves.part(at, 1), self.narrow.part(at, 1))
+        };
         scale[0] = quantize(isa, x, &mut values[0]);
-        // Summed as unsigned bytes, which is one instruction.
-        let sum = |half: &[i8]| half.iter().map(|value| i32::from(*value as u8 ^ 128)).sum::<i32>() - 16 * 128;
-        offsets[0] = [-32 * sum(&values[0].0[..16]), -32 * sum(&values[0].0[16..])];
+        (halves[0], narrow[0]) = summarize(isa, &values[0]);
     }
 }
 
@@ -176,10 +252,10 @@ impl<'a> View<'a> {
     /// The view has that group and that row.
     #[inline(always)]
     pub(super) unsafe fn at(&self, index: usize) -> Group<'a> {
-        // SAFETY: the three slices have `groups * rows` entries.
+        // SAFETY: the slices have `groups * rows` entries.
         unsafe {
             let (values, scale) = (self.values.get_unchecked(index), self.scales.get_unchecked(index));
-            Group { values, scale, offsets: self.offsets.get_unchecked(index) }
+            Group { values, scale, halves: self.halves.get_unchecked(index), narrow: self.narrow.get_unchecked(index) }
         }
     }
 
@@ -190,21 +266,40 @@ impl<'a> View<'a> {
 
 /// Quantizes one group.
 pub fn quantize(isa: Isa, x: &[f32; GROUP], values: &mut Values) -> Scale {
-    #[cfg(target_arch = "x86_64")]
-    #[target_feature(enable = "avx2")]
-    fn avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
-        quantize_body(x, values)
-    }
     match isa.level() {
         Level::Portable => quantize_body(x, values),
         // SAFETY: an `Isa` exists only for a set this machine has.
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 | Level::AvxVnni => unsafe { avx2(x, values) },
+        Level::Avx2 | Level::AvxVnni => unsafe { quantize_avx2(x, values) },
         // SAFETY: as above.
         #[cfg(target_arch = "x86_64")]
         Level::Avx512 => unsafe { quantize_avx512(x, values) },
         #[cfg(target_arch = "aarch64")]
         Level::Neon | Level::I8mm => quantize_body(x, values),
+    }
+}
+
+/// [`quantize_body`] in four vectors; the conversion to integers rounds ties to even.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn quantize_avx2(x: &[f32; GROUP], values: &mut Values) -> Scale {
+    use std::{arch::x86_64::*, mem::transmute};
+    let Some((step, scale)) = scales(x.iter().fold(0, |most, x| most.max(x.to_bits() & MAGNITUDE))) else {
+        return quantize_body(x, values);
+    };
+    // SAFETY: each load is eight of the array's floats, and the transmuted types are 32 bytes of any value.
+    unsafe {
+        let round =
+            |at: usize| _mm256_cvtps_epi32(_mm256_mul_ps(_mm256_loadu_ps(x.as_ptr().add(at)), _mm256_set1_ps(scale)));
+        let packed =
+            _mm256_packs_epi16(_mm256_packs_epi32(round(0), round(8)), _mm256_packs_epi32(round(16), round(24)));
+        *values = transmute::<__m256i, Values>(_mm256_permutevar8x32_epi32(
+            packed,
+            _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7),
+        ));
+        let sums = _mm256_sad_epu8(_mm256_xor_si256(packed, _mm256_set1_epi8(i8::MIN)), _mm256_setzero_si256());
+        let sum = transmute::<__m256i, [i64; 4]>(sums).iter().sum::<i64>() - 32 * 128;
+        Scale { step, sum: step * sum as f32 }
     }
 }
 

@@ -6,7 +6,7 @@
 //! rows over some rows of a batch, taken in tiles of `R` rows by `C` outputs that stay in registers over the whole
 //! length. No result depends on tiles or batches.
 //!
-//! Packed matrices without an integer kernel are decoded a few rows at a time, and multiplied as F32.
+//! FP8 is converted in registers for a single row. The rows of a batch share the conversion, a few weight rows at a time.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -21,6 +21,7 @@ use super::{
 };
 use coel_weights::{
     matrix::{DType, Matrix},
+    packed::BlockScales,
     slices::BLOCK_ROWS,
 };
 
@@ -61,7 +62,7 @@ per_isa! {
 }
 
 per_isa! {
-    /// The outputs of a stripe of a float matrix for the row `x`.
+    /// The outputs of a stripe of a float matrix, or of one with [`lane_scales`], for the row `x`.
     pub(super) fn stripe(stripe: Stripe<'_>, x: &[f32], sums: &mut Sums) = stripe_body
 }
 
@@ -115,13 +116,15 @@ impl Element for F32 {
 #[inline(always)]
 unsafe fn decode_body<V: Lanes, const R: usize, const C: usize>(matrix: &Matrix, first: usize, out: &mut [f32]) {
     for (row, out) in (first..).zip(out.chunks_exact_mut(matrix.cols())) {
-        match matrix.scales().filter(|scales| (scales.block()[1] | out.len()).is_multiple_of(LANES)) {
+        match lane_scales(matrix) {
             Some(scales) => {
                 let width = scales.block()[1];
                 let blocks = matrix.rows_bytes(row..row + 1).chunks(width).zip(out.chunks_mut(width));
                 for ((bytes, out), scale) in blocks.zip(scales.of_row(row)) {
-                    // SAFETY: the caller enables the instruction set of `V`.
-                    unsafe { decode_fp8::<V>(bytes.as_chunks().0, *scale, out.as_chunks_mut().0) };
+                    for (bytes, out) in bytes.as_chunks::<LANES>().0.iter().zip(out.as_chunks_mut::<LANES>().0) {
+                        // SAFETY: both arrays have sixteen elements; the caller enables the instruction set of `V`.
+                        unsafe { V::load_e4m3(bytes.as_ptr()).times(V::splat(256.0 * scale)).store(out.as_mut_ptr()) };
+                    }
                 }
             }
             None => matrix.widen_row(row, out),
@@ -130,35 +133,50 @@ unsafe fn decode_body<V: Lanes, const R: usize, const C: usize>(matrix: &Matrix,
     }
 }
 
-/// Decodes E4M3 through the hardware's conversion of F16. The same fields in an F16 give 1/256 of the value, subnormals
-/// included.
+/// The scales of an FP8 matrix whose blocks are whole [`Lanes`].
+#[inline]
+pub(super) fn lane_scales(matrix: &Matrix) -> Option<&BlockScales> {
+    matrix.scales().filter(|scales| (scales.block()[1] | matrix.cols()).is_multiple_of(LANES))
+}
+
+/// Dot products of `x` with the first rows of `w`, which are FP8 with a scale for each `width` columns.
 #[inline(always)]
-unsafe fn decode_fp8<V: Lanes>(bytes: &[[u8; LANES]], scale: f32, out: &mut [[f32; LANES]]) {
-    for (bytes, out) in bytes.iter().zip(out) {
-        let mut halves = [0u16; LANES];
-        for (half, byte) in halves.iter_mut().zip(bytes) {
-            let fields = (i16::from(*byte as i8) << 7) as u16 & 0xBFFF;
-            // Only NaN carries into the exponent's top bit.
-            *half = (fields | (fields + 0x80) & 0x4000).to_le();
+unsafe fn fp8_tile<V: Lanes>(x: &[f32], mut w: Rows, scales: [&[f32]; STREAMS], width: usize) -> [f32; STREAMS] {
+    // SAFETY: the caller enables the instruction set of `V`, and the rows have the length of `x`.
+    unsafe {
+        let (mut sums, mut factors) = ([V::zero(); STREAMS], [V::zero(); STREAMS]);
+        for (block, x) in x.chunks(width).enumerate() {
+            for c in 0..STREAMS {
+                factors[c] = V::splat(256.0 * scales[c][block]);
+            }
+            for x in x.as_chunks::<LANES>().0 {
+                for c in 0..STREAMS {
+                    fetch(w.at(BYTES_AHEAD).row(c));
+                    sums[c] = sums[c].add_product(V::load(x.as_ptr()), V::load_e4m3(w.row(c)).times(factors[c]));
+                }
+                w = w.at(LANES);
+            }
         }
-        // SAFETY: both arrays have sixteen elements; the caller enables the instruction set of `V`.
-        unsafe {
-            V::load_f16(halves.as_ptr().cast()).times(V::splat(256.0)).times(V::splat(scale)).store(out.as_mut_ptr())
-        };
+        V::sums(sums)
     }
 }
 
 #[inline(always)]
 unsafe fn stripe_body<V: Lanes, const R: usize, const C: usize>(stripe: Stripe<'_>, x: &[f32], sums: &mut Sums) {
     let (matrix, mut weights) = (stripe.matrix(), stripe.rows());
-    assert!(matrix.encoding().is_none() && x.len() == matrix.cols());
-    for sums in sums.as_chunks_mut().0 {
+    let scales = lane_scales(matrix);
+    assert!((matrix.encoding().is_none() || scales.is_some()) && x.len() == matrix.cols());
+    for (depth, sums) in sums.as_chunks_mut().0.iter_mut().enumerate() {
         // SAFETY: the stripe's rows have this type and the length of `x`; the caller enables the instruction set of `V`.
         [*sums] = unsafe {
-            match matrix.dtype() {
-                DType::BF16 => tile::<V, BF16, 1, STREAMS>([x.as_ptr()], weights, x.len()),
-                DType::F16 => tile::<V, F16, 1, STREAMS>([x.as_ptr()], weights, x.len()),
-                DType::F32 => tile::<V, F32, 1, STREAMS>([x.as_ptr()], weights, x.len()),
+            match (scales, matrix.dtype()) {
+                (Some(scales), _) => {
+                    let of_rows = std::array::from_fn(|stream| scales.of_row(stripe.row(depth * STREAMS + stream)));
+                    [fp8_tile::<V>(x, weights, of_rows, scales.block()[1])]
+                }
+                (None, DType::BF16) => tile::<V, BF16, 1, STREAMS>([x.as_ptr()], weights, x.len()),
+                (None, DType::F16) => tile::<V, F16, 1, STREAMS>([x.as_ptr()], weights, x.len()),
+                (None, DType::F32) => tile::<V, F32, 1, STREAMS>([x.as_ptr()], weights, x.len()),
             }
         };
         weights = weights.skip(STREAMS);

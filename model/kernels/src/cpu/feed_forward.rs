@@ -18,7 +18,7 @@ use super::{
     lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
     primitives,
-    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, block, blocks, columns, reads_int8, striped},
+    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, ROWS_HELD_MANY, block, blocks, columns, reads_int8, striped},
     threads::{Pool, Shares},
 };
 use coel_weights::{
@@ -142,7 +142,7 @@ pub(super) fn experts(
             item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
         }
         let ExpertWork { expert, rows: chosen } = item.work;
-        let is_scattered = (ROWS_HELD_FEW + 1..=ROWS_HELD).contains(&chosen.len()) && chosen.len() < x.len() / d;
+        let is_scattered = (ROWS_HELD_FEW + 1..=ROWS_HELD_MANY).contains(&chosen.len()) && chosen.len() < x.len() / d;
         if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
             // SAFETY: each worker has its own, and is in one piece at a time.
             let own = unsafe { &mut gathered.part(worker, 1)[0] };
@@ -155,18 +155,20 @@ pub(super) fn experts(
         unsafe {
             match chosen.len() {
                 ..=ROWS_HELD_FEW => gate_up::<ROWS_HELD_FEW>(isa, item, group, batch),
-                _ => gate_up::<ROWS_HELD>(isa, item, group, batch),
+                count if count <= ROWS_HELD => gate_up::<ROWS_HELD>(isa, item, group, batch),
+                _ => gate_up::<ROWS_HELD_MANY>(isa, item, group, batch),
             }
         }
     });
 
-    let mut output = vec![0.0; slots * d];
-    let mut rest = output.as_mut_slice();
+    let mut output = Box::<[f32]>::new_uninit_slice(slots * d);
+    let mut rest = &mut *output;
     let mut parts = Vec::with_capacity(work.len());
     pieces.clear();
     for (index, work) in work.iter().enumerate() {
         let (own, others) = rest.split_at_mut(work.rows.len() * d);
-        parts.push(Shares::of(own));
+        // SAFETY: `columns` only writes.
+        parts.push(unsafe { Shares::uninit(own) });
         rest = others;
         if !work.rows.is_empty() {
             pieces.extend((0..blocks(&work.expert.down)).map(|block| (index, block)));
@@ -193,6 +195,8 @@ pub(super) fn experts(
         // SAFETY: no two pieces are the same block of the same expert.
         unsafe { columns(isa, down, next, block, hidden_of(index), rows, parts[index]) }
     });
+    // SAFETY: the pieces have written every column of every row.
+    let mut output = unsafe { output.assume_init() }.into_vec();
     let mut first = 0;
     for (work, terms) in work.iter().zip(&down_terms) {
         low_rank::add(&mut output[first..], terms);

@@ -7,7 +7,7 @@
 //! A latent cache has keys only, which are also read as its values. A recurrent cache has a pool of slots instead of pages.
 
 use coel_weights::memory::Buffer;
-use half::f16;
+use half::{f16, slice::HalfFloatSliceExt};
 
 use super::{
     delta_net::StatePool,
@@ -112,8 +112,12 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
         }
         KvPrecision::F16 => {
             let most = f16::MAX.to_f32();
-            for (value, to) in values.iter().zip(to.as_chunks_mut().0) {
-                *to = f16::from_f32(value.clamp(-most, most)).to_le_bytes();
+            // Slices are converted with vector instructions.
+            let (mut clamped, mut halves) = ([0.0; 64], [f16::ZERO; 64]);
+            for (values, to) in values.chunks(64).zip(to.as_chunks_mut::<2>().0.chunks_mut(64)) {
+                clamped.iter_mut().zip(values).for_each(|(to, value)| *to = value.clamp(-most, most));
+                halves.convert_from_f32_slice(&clamped);
+                to.iter_mut().zip(&halves).for_each(|(to, half)| *to = half.to_le_bytes());
             }
         }
         KvPrecision::Q8 => {

@@ -24,6 +24,20 @@ pub(super) trait Lanes: Copy {
     unsafe fn load_bf16(from: *const u8) -> Self;
     /// Sixteen packed F16 values, converted exactly.
     unsafe fn load_f16(from: *const u8) -> Self;
+    /// 1/256 of sixteen E4M3 values, which is what the same fields mean in an F16, subnormals included.
+    #[inline(always)]
+    unsafe fn load_e4m3(from: *const u8) -> Self {
+        // SAFETY: `from` is readable for 16 elements, by the trait's contract, and so is the array.
+        unsafe {
+            let (bytes, mut halves) = (from.cast::<[i8; LANES]>().read(), [0; LANES]);
+            for lane in 0..LANES {
+                // The exponent's top bit starts as a copy of the sign. Only NaN carries into it, and leaves it set.
+                let fields = i16::from(bytes[lane]) << 7;
+                halves[lane] = (fields ^ (fields + 0x80) & 0x4000).to_le();
+            }
+            Self::load_f16(halves.as_ptr().cast())
+        }
+    }
     /// Sixteen signed bytes.
     unsafe fn load_i8(from: *const u8) -> Self;
     /// Sixteen packed F32 values.
@@ -287,6 +301,18 @@ mod x86 {
             unsafe {
                 let (low, high) = (_mm_loadu_si128(from.cast()), _mm_loadu_si128(from.add(16).cast()));
                 Avx2(_mm256_cvtph_ps(low), _mm256_cvtph_ps(high))
+            }
+        }
+
+        /// The compiler would split the default into 128-bit halves.
+        #[inline(always)]
+        unsafe fn load_e4m3(from: *const u8) -> Self {
+            // SAFETY: AVX2 is enabled and `from` is readable for 16 elements of one byte, by the trait's contract.
+            unsafe {
+                let fields = _mm256_slli_epi16::<7>(_mm256_cvtepi8_epi16(_mm_loadu_si128(from.cast())));
+                let carried = _mm256_add_epi16(fields, _mm256_set1_epi16(0x80));
+                let halves = _mm256_xor_si256(fields, _mm256_and_si256(carried, _mm256_set1_epi16(0x4000)));
+                Self::load_f16((&raw const halves).cast())
             }
         }
 

@@ -26,6 +26,8 @@ use crate::low_rank::Term;
 pub(super) const ROWS_HELD: usize = 48;
 /// The same for small batches, whose sums would take longer to clear than to compute.
 pub(super) const ROWS_HELD_FEW: usize = 4;
+/// The same for large batches, since a packed block is unpacked again for each part of the rows.
+pub(super) const ROWS_HELD_MANY: usize = 3 * ROWS_HELD;
 
 /// Rows as matrices read them: int8 for those with an integer kernel, f32 for the others.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +61,7 @@ pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, r
 /// The matrix of `weight`, if a single row reads it in [stripes](Stripe).
 pub(super) fn striped(weight: &Weight) -> Option<&Matrix> {
     match weight {
-        Weight::Exact(matrix) if matrix.encoding().is_none_or(Encoding::has_integer_kernel) => Some(matrix),
+        Weight::Exact(matrix) if matrix.scales().is_none() || exact::lane_scales(matrix).is_some() => Some(matrix),
         _ => None,
     }
 }
@@ -88,8 +90,11 @@ pub(super) fn linears(
     }
     let batch = Batch { x, quantized: quantized.view() };
     let rows: Vec<u32> = (0..n as u32).collect();
-    let mut outputs: Vec<Vec<f32>> = matrices.iter().map(|(weight, _)| vec![0.0; n * weight.rows()]).collect();
-    let shares: Vec<Shares<'_, f32>> = outputs.iter_mut().map(|output| Shares::of(output)).collect();
+    // Clearing the outputs would keep the other threads waiting.
+    let lens = matrices.iter().map(|(weight, _)| n * weight.rows());
+    let mut outputs: Vec<_> = lens.map(Box::<[f32]>::new_uninit_slice).collect();
+    // SAFETY: `columns` only writes.
+    let shares: Vec<_> = outputs.iter_mut().map(|output| unsafe { Shares::uninit(output) }).collect();
     let jobs = terms.iter().map(|term| {
         let (weight, pair) = (matrices[term.matrix].0, term.pair);
         assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), cols]);
@@ -110,6 +115,8 @@ pub(super) fn linears(
         // SAFETY: no two pieces are the same block of the same matrix.
         unsafe { columns(isa, matrices[index], next, block, batch, &rows, shares[index]) }
     });
+    // SAFETY: the pieces have written every column of every row.
+    let mut outputs: Vec<_> = outputs.into_iter().map(|output| unsafe { output.assume_init() }.into_vec()).collect();
     for (term, added) in terms.iter().zip(&added) {
         low_rank::add(&mut outputs[term.matrix][term.rows.start * term.pair.outputs()..], added);
     }
@@ -135,8 +142,7 @@ pub(super) unsafe fn columns(
             match rows.len() {
                 ..=ROWS_HELD_FEW => block_columns::<ROWS_HELD_FEW>(isa, linear, index, batch, rows, output),
                 count if count <= ROWS_HELD => block_columns::<ROWS_HELD>(isa, linear, index, batch, rows, output),
-                // A packed block is unpacked again for each part of the rows.
-                _ => block_columns::<{ 2 * ROWS_HELD }>(isa, linear, index, batch, rows, output),
+                _ => block_columns::<ROWS_HELD_MANY>(isa, linear, index, batch, rows, output),
             }
         };
     };
@@ -147,12 +153,10 @@ pub(super) unsafe fn columns(
     }
     for stream in 0..STREAMS {
         let first = stripe.row(stream);
+        let own: [f32; DEPTH] = std::array::from_fn(|at| sums[at * STREAMS + stream]);
+        let own = bias.map_or(own, |bias| std::array::from_fn(|at| own[at] + bias[first + at]));
         // SAFETY: stripes are disjoint.
-        let to = unsafe { output.part(first, DEPTH) };
-        to.copy_from_slice(&std::array::from_fn::<_, DEPTH, _>(|at| sums[at * STREAMS + stream]));
-        if let Some(bias) = bias {
-            low_rank::add(to, &bias[first..]);
-        }
+        unsafe { output.write(first, &own) };
     }
 }
 
@@ -173,6 +177,8 @@ unsafe fn block_columns<const HELD: usize>(
     let mut sums = [[0.0; BLOCK_ROWS]; HELD];
     for (part, rows) in rows.chunks(HELD).enumerate() {
         let sums = &mut sums[..rows.len()];
+        let at = |row: usize| (part * HELD + row) * weight.rows() + first;
+        (0..rows.len()).for_each(|row| output.prefetch(at(row) + width - 1));
         block(isa, weight, index, batch, rows, sums);
         for (row, sums) in sums.iter_mut().enumerate() {
             if let Some(bias) = bias {
@@ -181,11 +187,12 @@ unsafe fn block_columns<const HELD: usize>(
                 }
             }
             // SAFETY: nobody else reads or writes these columns meanwhile, as the caller promises.
-            let to = unsafe { output.part((part * HELD + row) * weight.rows() + first, width) };
-            // A copy of constant size needs no call.
-            match to.first_chunk_mut() {
-                Some(whole) => *whole = *sums,
-                None => to.copy_from_slice(&sums[..width]),
+            unsafe {
+                // A copy of constant size needs no call.
+                match width {
+                    BLOCK_ROWS => output.write(at(row), sums),
+                    _ => output.write(at(row), &sums[..width]),
+                }
             }
         }
     }

@@ -13,6 +13,7 @@ use std::{
     cell::UnsafeCell,
     hint,
     marker::PhantomData,
+    mem::MaybeUninit,
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     slice,
@@ -298,6 +299,30 @@ unsafe impl<T: Send> Send for Shares<'_, T> {}
 impl<'a, T> Shares<'a, T> {
     pub(super) fn of(whole: &'a mut [T]) -> Self {
         Self { start: whole.as_mut_ptr(), len: whole.len(), whole: PhantomData }
+    }
+
+    /// # Safety
+    /// The elements are uninitialized, so only [`Self::write`] may access them.
+    pub(super) unsafe fn uninit(whole: &'a mut [MaybeUninit<T>]) -> Self {
+        Self { start: whole.as_mut_ptr().cast(), len: whole.len(), whole: PhantomData }
+    }
+
+    /// Copies `values` to the elements from `first` on, which must be inside.
+    ///
+    /// # Safety
+    /// Nobody else reads or writes them meanwhile.
+    #[inline(always)]
+    pub(super) unsafe fn write(&self, first: usize, values: &[T])
+    where
+        T: Copy,
+    {
+        assert!(first <= self.len && values.len() <= self.len - first);
+        // SAFETY: the elements are inside the slice by the assertion, and nobody else uses them as the caller promises.
+        unsafe { self.start.add(first).copy_from_nonoverlapping(values.as_ptr(), values.len()) }
+    }
+
+    pub(super) fn prefetch(&self, at: usize) {
+        super::isa::fetch_far(self.start.wrapping_add(at).cast());
     }
 
     /// The elements `first..first + len`, which must be inside.

@@ -66,6 +66,17 @@ fn experts_of_one_row_have_the_bits_of_a_batch() {
     }
 }
 
+/// The streams of a stripe are in different blocks of scales, and the last block of a row is partial.
+#[test]
+fn one_row_times_fp8_has_the_bits_of_the_f32_copy() {
+    let (x, matrix) = (rows(1, 272, &mut rng(5)), Matrix::random(Encoding::FP8, 300, 272, 1).unwrap());
+    let matrix = matrix.row_range(3..300).unwrap();
+    let expected = bits(&linear(&mut oracle(), &x, &matrix.widened().into()));
+    for mut kernels in every_kernel() {
+        assert_eq!(bits(&linear(&mut kernels, &x, &matrix.clone().into())), expected);
+    }
+}
+
 #[test]
 fn every_fp8_byte_has_its_value_in_blocks_of_any_width() {
     // Row `byte` has that byte in its last column, and the input selects that column.

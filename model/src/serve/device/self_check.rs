@@ -55,7 +55,7 @@ struct Case {
     tolerance: f32,
 }
 
-const CASES: [Case; 4] = [
+const CASES: [Case; 5] = [
     Case {
         name: "exact",
         family: ["qwen2_moe", "Qwen2MoeForCausalLM"],
@@ -93,6 +93,16 @@ const CASES: [Case; 4] = [
         family: ["deepseek_v3", "DeepseekV3ForCausalLM"],
         hidden: 256,
         head: Some(Encoding::Q6_K),
+        trunk: Precision::Exact,
+        experts: [Precision::Exact; 2],
+        kv: KvPrecision::F32,
+        tolerance: 5e-3,
+    },
+    Case {
+        name: "codebook",
+        family: ["qwen3_moe", "Qwen3MoeForCausalLM"],
+        hidden: 256,
+        head: Some(Encoding::IQ2_XXS),
         trunk: Precision::Exact,
         experts: [Precision::Exact; 2],
         kv: KvPrecision::F32,

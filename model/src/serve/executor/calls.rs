@@ -10,7 +10,7 @@ use std::{
 };
 
 use coel_kernels::DeviceWork;
-use coel_weights::{layout::ExpertId, slices::Precision};
+use coel_weights::layout::ExpertId;
 
 use super::Executor;
 use crate::{
@@ -112,7 +112,7 @@ impl Executor {
         for (place, (index, rows)) in places.zip(experts) {
             let (id, terms) = (ExpertId { layer, index: *index }, terms.get(place).and_then(Option::as_deref));
             // It may have been exchanged while the call waited.
-            if format == RowFormat::Quantized && self.precision(id) == Some(Precision::Exact) {
+            if format == RowFormat::Quantized && self.needs_floats.get(&id) == Some(&true) {
                 return Err(EngineError::RowsWanted(id));
             }
             match self.experts.get(&id) {

@@ -24,6 +24,7 @@ use coel_weights::{
     error::LoadError,
     layout::ExpertId,
     memory::MappedFiles,
+    packed::Encoding,
     slices::{Precision, Weight},
     tensors::Tensors,
 };
@@ -61,6 +62,8 @@ pub(crate) struct Executor {
     trunk: Option<(Trunk, KvCache)>,
     /// Experts in the device's memory, for good or loaded from disk.
     experts: DeviceExperts,
+    /// For each expert that is held, whether it [`needs_float_rows`].
+    needs_floats: HashMap<ExpertId, bool>,
     /// Set if the device may not hold all experts.
     cpu: Option<CpuOffload>,
     /// Set since the first expert was put on disk.
@@ -102,6 +105,15 @@ impl CacheSink for Sink<'_> {
     }
 }
 
+/// Whether an expert refuses rows that were sent as int8. A lower rung of a ladder may have float matrices, whose results
+/// such rows would change.
+fn needs_float_rows(precision: Precision, weights: &Gated<Weight>) -> bool {
+    let reads_floats = |weight: &Weight| {
+        matches!(weight, Weight::Exact(_)) && !weight.encoding().is_some_and(Encoding::has_integer_kernel)
+    };
+    precision == Precision::Exact || reads_floats(&weights.gate) || reads_floats(&weights.up)
+}
+
 impl Executor {
     pub(crate) fn new(kernels: Box<dyn DynKernels>, state: Arc<EngineState>) -> Self {
         let options = &state.options;
@@ -111,6 +123,7 @@ impl Executor {
             state,
             trunk: None,
             experts: HashMap::new(),
+            needs_floats: HashMap::new(),
             cpu,
             disk: None,
             files: MappedFiles::default(),
@@ -237,7 +250,7 @@ impl Executor {
             }
             Ok(KvCache::with_plan(&**kernels, state.cache_plan()))
         })?;
-        self.state.set_trunk_identity(&self.kernels.class(), tensors.precision(), tensors.data_bytes());
+        self.state.set_trunk_identity(&self.kernels.class(), tensors);
         self.state.predictor.set_shape(Shape::of(&self.state.spec, self.state.layers(), tensors)?);
         self.state.trunk_loaded(trunk.bytes());
         self.trunk = Some((trunk, cache));
@@ -267,6 +280,7 @@ impl Executor {
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         let precision = tensors.precision();
         let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
+        let needs_floats = needs_float_rows(precision, &weights);
         tensors.note_files(&mut self.files);
         if self.cpu.is_some() {
             self.remove_from_disk(id);
@@ -284,6 +298,7 @@ impl Executor {
             self.remove_from_disk(id);
             self.experts.insert(id, (expert, precision));
         }
+        self.needs_floats.insert(id, needs_floats);
         self.state.expert_loaded(id, precision, tensors.data_bytes());
         self.note_device();
         Ok(())
@@ -310,6 +325,7 @@ impl Executor {
             cpu.add_on_disk(id, tensors.precision(), &weights, &*self.kernels);
         }
         self.note_device();
+        self.needs_floats.insert(id, needs_float_rows(tensors.precision(), &weights));
         self.state.expert_on_disk(id, tensors.precision(), tensors.data_bytes());
         Ok(())
     }
@@ -334,6 +350,7 @@ impl Executor {
     /// Drops an expert; whether it was held.
     pub(crate) fn drop_expert(&mut self, id: ExpertId) -> bool {
         self.state.expert_dropped(id);
+        self.needs_floats.remove(&id);
         let on_disk = self.remove_from_disk(id);
         let on_cpu = self.cpu.as_mut().is_some_and(|cpu| cpu.remove(id));
         let held = self.experts.remove(&id).is_some() || on_disk || on_cpu;

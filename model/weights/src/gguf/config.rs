@@ -164,7 +164,8 @@ impl<'a> Source<'a> {
             Some((DType::F16, _)) => "float16",
             _ => "float32",
         };
-        let stated = self.keys.metadata.integer("general.file_type")?.and_then(file_type);
+        let stated = self.keys.metadata.integer("general.file_type")?;
+        let stated = stated.and_then(|number| file_type(number, packed.keys().copied()));
         let commonest = packed.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(encoding, _)| encoding.name());
         // gpt-oss keeps its experts in MXFP4 whatever the file's name and type say about the rest.
         Ok((dtype, commonest.map(|commonest| stated.filter(|_| commonest != "MXFP4").unwrap_or(commonest))))

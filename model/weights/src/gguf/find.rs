@@ -19,9 +19,11 @@ fn has_extension(name: &str) -> bool {
 /// projector, multi-token prediction layers or an importance matrix. `name` may have folders before it.
 pub fn is_model_name(name: &str) -> bool {
     let name = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
+    // As in `NAME.IQ2_M.imatrix.gguf`, which was quantized with the matrix.
+    let is_quantization = |word: &str| matches!(word.trim_start_matches('i').as_bytes(), [b'q', b'1'..=b'8', ..]);
     let is_companion = name.contains("mmproj")
         || ["mtp-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
-        || name.ends_with(".imatrix.gguf");
+        || name.ends_with(".imatrix.gguf") && !name.split(['-', '.', '_']).any(is_quantization);
     has_extension(&name) && !is_companion
 }
 
@@ -105,10 +107,20 @@ mod tests {
 
     #[test]
     fn companions_are_not_models() {
-        for name in ["a-Q4_K_M.gguf", "mmproj/A.GGUF", "a-MTP-Q4_0.gguf", "a-IQ4_XS-imatrix.gguf"] {
+        for name in
+            ["a-Q4_K_M.gguf", "mmproj/A.GGUF", "a-MTP-Q4_0.gguf", "a-IQ4_XS-imatrix.gguf", "a.IQ2_M.imatrix.gguf"]
+        {
             assert!(is_model_name(name), "{name}");
         }
-        for name in ["mmproj-F16.gguf", "a.mmproj-Q8_0.gguf", "x/mtp-a.gguf", "imatrix_a.gguf", "._a.gguf", "gguf"] {
+        for name in [
+            "mmproj-F16.gguf",
+            "a.mmproj-Q8_0.gguf",
+            "x/mtp-a.gguf",
+            "imatrix_a.gguf",
+            "qwen.imatrix.gguf",
+            "._a.gguf",
+            "gguf",
+        ] {
             assert!(!is_model_name(name), "{name}");
         }
     }

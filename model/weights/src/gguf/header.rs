@@ -35,7 +35,7 @@ pub(super) const ROPE_FREQS_BYTES_MAX: u64 = 1 << 16;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HeaderError {
-    /// The file is long enough, but the given prefix is not.
+    /// The file is long enough, but the given prefix is not. `needed` counts all that the prefix announces.
     #[error("the header is at least {needed} bytes long")]
     Incomplete { needed: u64 },
     #[error("{0}")]
@@ -78,7 +78,7 @@ impl Header {
     /// # Errors
     /// [`HeaderError::Incomplete`] if more of the file is needed. Otherwise the message names the key or tensor at fault.
     pub fn parse(prefix: &[u8], file_bytes: u64) -> Result<Self, HeaderError> {
-        let mut reader = Reader { prefix, file_bytes, at: 0, place: "its first fields".into() };
+        let mut reader = Reader { prefix, file_bytes, at: 0, announced: 24, place: "its first fields".into() };
         if reader.take(4)? != MAGIC {
             return Err("it is not a GGUF file: it does not begin with \"GGUF\"".to_owned().into());
         }
@@ -93,6 +93,8 @@ impl Header {
         if tensor_count.max(key_count) > ENTRIES_MAX {
             return Err(format!("its header claims {tensor_count} tensors and {key_count} metadata keys").into());
         }
+        // The fields of fixed size in each entry.
+        reader.announce(12 * key_count + 24 * tensor_count);
         let mut metadata = Metadata::default();
         for index in 0..key_count {
             reader.place = format!("metadata entry {index}");
@@ -164,11 +166,24 @@ struct Reader<'a> {
     prefix: &'a [u8],
     file_bytes: u64,
     at: usize,
+    /// The least length of the header, given the counts and lengths read so far.
+    announced: u64,
     /// What is being read, for messages.
     place: String,
 }
 
 impl<'a> Reader<'a> {
+    /// Notes that the header has `bytes` more than was known.
+    fn announce(&mut self, bytes: u64) {
+        self.announced = self.announced.saturating_add(bytes);
+    }
+
+    /// Takes bytes whose number has just been read.
+    fn take_new(&mut self, bytes: u64) -> Result<&'a [u8], HeaderError> {
+        self.announce(bytes);
+        self.take(bytes)
+    }
+
     /// Checks that `bytes` more bytes can be read.
     fn require(&self, bytes: u64) -> Result<usize, HeaderError> {
         let (needed, place) = ((self.at as u64).saturating_add(bytes), &self.place);
@@ -178,7 +193,7 @@ impl<'a> Reader<'a> {
         } else if needed > HEADER_BYTES_MAX {
             Err(format!("{place} makes the header longer than {} MiB", HEADER_BYTES_MAX >> 20).into())
         } else if needed > self.prefix.len() as u64 {
-            Err(HeaderError::Incomplete { needed })
+            Err(HeaderError::Incomplete { needed: self.announced.clamp(needed, self.file_bytes.min(HEADER_BYTES_MAX)) })
         } else {
             Ok(needed as usize)
         }
@@ -200,7 +215,7 @@ impl<'a> Reader<'a> {
     /// Some vocabularies have tokens that are not UTF-8, which is no reason to refuse the file.
     fn string(&mut self) -> Result<String, HeaderError> {
         let bytes = self.u64()?;
-        Ok(String::from_utf8_lossy(self.take(bytes)?).into_owned())
+        Ok(String::from_utf8_lossy(self.take_new(bytes)?).into_owned())
     }
 
     /// A key or the name of a tensor. Messages print it, so control characters are escaped.
@@ -209,7 +224,7 @@ impl<'a> Reader<'a> {
         if bytes > NAME_BYTES_MAX {
             return Err(format!("{} has a name of {bytes} bytes", self.place).into());
         }
-        let name = String::from_utf8_lossy(self.take(bytes)?);
+        let name = String::from_utf8_lossy(self.take_new(bytes)?);
         Ok(if name.contains(char::is_control) { name.escape_debug().to_string() } else { name.into_owned() })
     }
 
@@ -221,18 +236,25 @@ impl<'a> Reader<'a> {
     fn value(&mut self) -> Result<Stored, HeaderError> {
         let kind = self.kind()?;
         match kind.size() {
-            Some(size) => Ok(Stored::Number(kind, self.take(size as u64)?.to_vec())),
-            None if kind == Kind::String => self.string().map(Stored::String),
-            None => self.array(1),
+            Some(size) => Ok(Stored::Number(kind, self.take_new(size as u64)?.to_vec())),
+            None if kind == Kind::String => {
+                self.announce(8);
+                self.string().map(Stored::String)
+            }
+            None => {
+                self.announce(12);
+                self.array(1)
+            }
         }
     }
 
     fn array(&mut self, depth: usize) -> Result<Stored, HeaderError> {
         let (kind, count) = (self.kind()?, self.u64()?);
         if let Some(size) = kind.size() {
-            return Ok(Stored::Numbers(kind, self.take(count.saturating_mul(size as u64))?.to_vec()));
+            return Ok(Stored::Numbers(kind, self.take_new(count.saturating_mul(size as u64))?.to_vec()));
         }
         // Each element begins with a length of eight bytes.
+        self.announce(count.saturating_mul(8));
         self.require(count.saturating_mul(8))?;
         if kind == Kind::String {
             return (0..count).map(|_| self.string()).collect::<Result<_, _>>().map(Stored::Strings);
@@ -252,12 +274,14 @@ impl<'a> Reader<'a> {
         if dimensions > DIMENSIONS_MAX {
             return Err(format!("tensor {name} has {dimensions} dimensions; GGUF allows {DIMENSIONS_MAX}").into());
         }
+        self.announce(8 * u64::from(dimensions));
         let side = |side: u64| usize::try_from(side).unwrap_or(usize::MAX);
         let mut shape = (0..dimensions).map(|_| self.u64().map(side)).collect::<Result<Vec<_>, _>>()?;
         shape.reverse();
         let (id, offset) = (self.u32()?, self.u64()?);
-        let kind = TensorType::of(id).ok_or_else(|| {
-            format!("tensor {name} has type {id}, which is not a ggml type that this version of coel knows")
+        let kind = TensorType::of(id).ok_or_else(|| match id {
+            4 => format!("tensor {name} has the obsolete type 4; if this is Ollama's gpt-oss, run `ollama pull` again"),
+            _ => format!("tensor {name} has type {id}, which is not a ggml type that this version of coel knows"),
         })?;
         let bytes = kind.bytes(&shape).map_err(|why| format!("tensor {name} of shape {shape:?} {why}"))?;
         Ok(TensorInfo { name, shape, kind, offset, bytes })

@@ -15,6 +15,7 @@ mod keys;
 mod mapping;
 mod metadata;
 mod model;
+mod ollama;
 mod table;
 #[cfg(test)]
 mod tests;

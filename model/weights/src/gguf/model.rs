@@ -1,7 +1,7 @@
 //! A GGUF model: its configuration, its generated files and its tensors, checked against one another.
 
 use super::{
-    Metadata, config, mapping,
+    Metadata, config, mapping, ollama,
     table::{Shards, Table},
     tokenizer,
 };
@@ -17,8 +17,10 @@ pub(crate) struct Model {
 impl Model {
     /// Reads the headers of `shards`, of which there is at least one. No weight is read.
     pub fn read(shards: Shards) -> Result<Self, LoadError> {
-        let (metadata, table) = Table::read(shards)?;
+        let (mut metadata, mut table) = Table::read(shards)?;
+        let template = ollama::translate(&mut metadata, &mut table);
         let invalid = |why: String| LoadError::invalid(table.file(), why);
+        let template = template.map_err(invalid)?;
         let architecture = config::architecture(&metadata).map_err(invalid)?;
         let text = config::generate(&metadata, &table).map_err(invalid)?;
         let spec = ModelSpec::from_bytes(&text)
@@ -28,6 +30,7 @@ impl Model {
         check_vocabulary(&metadata, spec.config().vocab_size).map_err(invalid)?;
         let mut files = tokenizer::files(&metadata).map_err(invalid)?;
         files.push(("config.json", text));
+        files.extend(template.map(|template| ("chat_template.json", template)));
         files.sort_by_key(|(name, _)| FILES.iter().position(|known| known == name).unwrap_or(FILES.len()));
         Ok(Self { spec, tensors, files: files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect() })
     }

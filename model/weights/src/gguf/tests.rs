@@ -165,7 +165,7 @@ fn layers_for_multi_token_prediction_are_skipped_whatever_their_type() {
     let mut writer = quantized("mixtral");
     writer.metadata.insert("llama.block_count", 3u32);
     writer.metadata.insert("llama.nextn_predict_layers", 1u32);
-    writer.add("blk.2.nextn.eh_proj.weight", &[256], TensorType::of(16).unwrap(), vec![0; 66]);
+    writer.add("blk.2.nextn.eh_proj.weight", &[256], TensorType::of(35).unwrap(), vec![0; 66]);
     check(writer.to_bytes()).unwrap();
 }
 
@@ -176,7 +176,7 @@ fn name_split_and_alignment_do_not_change_a_model() {
     // Ollama's name for it.
     writer.write(&dir.path().join("sha256-00")).unwrap();
     let whole = Checkpoint::open(&dir.path().join("sha256-00")).unwrap();
-    assert_eq!((whole.source_type().as_deref(), whole.notices().len()), (Some("Q4_0"), 0));
+    assert_eq!(whole.source_type().as_deref(), Some("Q4_0"));
     assert!(whole.is_gguf() && whole.files().is_empty() && whole.config().tie_word_embeddings);
 
     writer.metadata.insert("general.alignment", 256u32);
@@ -224,7 +224,6 @@ fn blobs_and_exported_folders_keep_every_encoding() {
     writer.write(&dir.path().join("a.gguf")).unwrap();
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
     assert_eq!(source_type(&checkpoint.generated_files()[0].1).as_deref(), Some("Q4_K_M"));
-    assert!(checkpoint.notices()[0].contains("without a packed kernel (Q4_1)"));
 
     let (parts, stored) = (parts(&checkpoint), blobs(&checkpoint));
     for (part, blob) in parts.iter().zip(&stored) {

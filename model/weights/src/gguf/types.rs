@@ -6,21 +6,14 @@ use crate::{matrix::DType, packed::Encoding};
 
 /// The types that coel cannot decode: number, name, elements and bytes of a block. Their sizes are needed all the same,
 /// to check a file and to skip a tensor that is not used.
-const OTHERS: [(u32, &str, usize, usize); 20] = [
+const OTHERS: [(u32, &str, usize, usize); 13] = [
     (9, "Q8_1", 32, 36),
     (15, "Q8_K", 256, 292),
-    (16, "IQ2_XXS", 256, 66),
-    (17, "IQ2_XS", 256, 74),
-    (18, "IQ3_XXS", 256, 98),
-    (19, "IQ1_S", 256, 50),
-    (21, "IQ3_S", 256, 110),
-    (22, "IQ2_S", 256, 82),
     (24, "I8", 1, 1),
     (25, "I16", 1, 2),
     (26, "I32", 1, 4),
     (27, "I64", 1, 8),
     (28, "F64", 1, 8),
-    (29, "IQ1_M", 256, 56),
     (34, "TQ1_0", 256, 54),
     (35, "TQ2_0", 256, 66),
     (40, "NVFP4", 64, 36),
@@ -53,9 +46,25 @@ const FILE_TYPES: [(u32, &str); 18] = [
     (38, "MXFP4"),
 ];
 
-/// The name of a value of `general.file_type`, such as `Q4_K_M`.
-pub(super) fn file_type(number: i64) -> Option<&'static str> {
-    FILE_TYPES.iter().find(|(known, _)| i64::from(*known) == number).map(|(_, name)| *name)
+/// The values that name a file only if it has a tensor with a codebook. `llama-quantize` substitutes other types where rows
+/// are not whole blocks. Such a file is named after its commonest type, and that name is part of the model's id.
+const CODEBOOK_FILE_TYPES: [(u32, &str); 10] = [
+    (19, "IQ2_XXS"),
+    (20, "IQ2_XS"),
+    (22, "IQ3_XS"),
+    (23, "IQ3_XXS"),
+    (24, "IQ1_S"),
+    (26, "IQ3_S"),
+    (27, "IQ3_M"),
+    (28, "IQ2_S"),
+    (29, "IQ2_M"),
+    (31, "IQ1_M"),
+];
+
+/// The name of a value of `general.file_type`, such as `Q4_K_M`, in a file with these encodings.
+pub(super) fn file_type(number: i64, mut encodings: impl Iterator<Item = Encoding>) -> Option<&'static str> {
+    let more = if encodings.any(Encoding::has_codebook) { &CODEBOOK_FILE_TYPES[..] } else { &[] };
+    FILE_TYPES.iter().chain(more).find(|(known, _)| i64::from(*known) == number).map(|(_, name)| *name)
 }
 
 /// The type of a tensor in a GGUF file.
@@ -117,5 +126,16 @@ impl From<DType> for TensorType {
 impl fmt::Display for TensorType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_with_codebooks_is_named_after_them() {
+        assert_eq!(file_type(27, [Encoding::Q4_K, Encoding::IQ3_S].into_iter()), Some("IQ3_M"));
+        assert_eq!(file_type(27, [Encoding::Q4_K, Encoding::IQ4_NL].into_iter()), None);
     }
 }

@@ -7,7 +7,7 @@ use std::array::from_fn;
 
 use half::f16;
 
-use super::Encoding;
+use super::{Encoding, codebooks};
 
 /// The levels that the nibbles of IQ4_NL and IQ4_XS stand for.
 pub const IQ4_LEVELS: [i8; 16] = [-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113];
@@ -94,10 +94,64 @@ impl Encoding {
                 let code = block[4 + g / 2] >> (4 * (g % 2)) & 15 | (block[2 + g / 4] >> (2 * (g % 4)) & 3) << 4;
                 (table(nibbles(8 + 16 * g), &IQ4_LEVELS), [half(0) * (f32::from(code) - 32.0); 2], [0.0; 2])
             }
+            Self::IQ1_S | Self::IQ1_M | Self::IQ2_XXS | Self::IQ2_XS | Self::IQ2_S | Self::IQ3_XXS | Self::IQ3_S => {
+                return look_up(self, block, g);
+            }
             Self::FP8 => panic!("FP8 has no integer levels"),
         };
         Levels { levels, scales, minimums }
     }
+}
+
+/// Group `g` of a block of a type with a codebook. A group is four runs of eight columns, and each half of it has the
+/// scale `unit * (2 * code + 1)`.
+fn look_up(encoding: Encoding, block: &[u8], g: usize) -> Levels {
+    // `len` bits, starting `bit` bits after the start of byte `at`.
+    let bits = |at: usize, bit: usize, len: usize| {
+        let (first, last) = (block[at + bit / 8], block[at + (bit + len - 1) / 8]);
+        usize::from(u16::from_le_bytes([first, last])) >> (bit % 8) & ((1 << len) - 1)
+    };
+    let byte = |at: usize| usize::from(block[at]);
+    // Where seven signs are stored, the eighth makes the number of negative columns even.
+    let even = |signs: usize| signs | (signs.count_ones() as usize & 1) << 7;
+    let signed = |entry: [i8; 8], signs: usize| from_fn(|j| entry[j] * (1 - 2 * (signs >> j & 1) as i8));
+    let pair = |entries: [[i8; 4]; 2]| from_fn(|j| entries[j / 4][j % 4]);
+    // IQ1 moves an entry up or down by an eighth, so its levels count eighths.
+    let moved = |index: usize, down: usize| codebooks::IQ1[index].map(|level| 8 * level + 1 - 2 * down as i8);
+    let runs: [[i8; 8]; 4] = from_fn(|r| {
+        let run = 4 * g + r;
+        match encoding {
+            Encoding::IQ1_S => moved(byte(2 + run) | bits(34 + 2 * g, 3 * r, 3) << 8, bits(34 + 2 * g, 15, 1)),
+            Encoding::IQ1_M => moved(byte(run) | bits(32, 4 * run, 3) << 8, bits(32, 4 * run + 3, 1)),
+            Encoding::IQ2_XXS => signed(codebooks::IQ2_XXS[byte(2 + 8 * g + r)], even(bits(6 + 8 * g, 7 * r, 7))),
+            Encoding::IQ2_XS => signed(codebooks::IQ2_XS[bits(2 + 2 * run, 0, 9)], even(bits(2 + 2 * run, 9, 7))),
+            Encoding::IQ2_S => signed(codebooks::IQ2_S[byte(2 + run) | bits(66, 2 * run, 2) << 8], byte(34 + run)),
+            Encoding::IQ3_XXS => {
+                let entries = [2 * run, 2 * run + 1].map(|i| codebooks::IQ3_XXS[byte(2 + i)]);
+                signed(pair(entries), even(bits(66 + 4 * g, 7 * r, 7)))
+            }
+            _ => {
+                let entries = [2 * run, 2 * run + 1].map(|i| codebooks::IQ3_S[byte(2 + i) | bits(66, i, 1) << 8]);
+                signed(pair(entries), byte(74 + run))
+            }
+        }
+    });
+    let (factor, codes) = match encoding {
+        Encoding::IQ1_S => (0.125, [bits(34 + 2 * g, 12, 3); 2]),
+        Encoding::IQ1_M => (0.125, from_fn(|h| bits(48 + g / 2 * 2, 6 * (g % 2) + 3 * h, 3))),
+        Encoding::IQ2_XXS => (0.125, [bits(6 + 8 * g, 28, 4); 2]),
+        Encoding::IQ2_XS => (0.125, from_fn(|h| bits(66 + g, 4 * h, 4))),
+        Encoding::IQ2_S => (0.125, from_fn(|h| bits(74 + g, 4 * h, 4))),
+        Encoding::IQ3_XXS => (0.25, [bits(66 + 4 * g, 28, 4); 2]),
+        _ => (1.0, [bits(106, 4 * g, 4); 2]),
+    };
+    let half = match encoding {
+        Encoding::IQ1_M => (0..4).map(|i| bits(48 + 2 * i, 12, 4) << (4 * i)).sum(),
+        _ => bits(0, 0, 16),
+    };
+    let unit = f16::from_bits(half as u16).to_f32_const() * factor;
+    let scales = codes.map(|code| unit * f32::from(2 * code as u8 + 1));
+    Levels { levels: from_fn(|j| runs[j / 8][j % 8]), scales, minimums: [0.0; 2] }
 }
 
 /// `2^(code - 128)`: half of an E8M0 scale, to go with [`FP4_LEVELS`].

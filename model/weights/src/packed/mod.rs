@@ -10,6 +10,7 @@ pub use self::{
     ggml::{FP4_LEVELS, IQ4_LEVELS, Levels},
 };
 
+pub(crate) mod codebooks;
 mod fp8;
 mod ggml;
 mod sample;
@@ -37,6 +38,13 @@ pub enum Encoding {
     MXFP4,
     /// One E4M3 byte per element. The matrix holds its [`BlockScales`] separately.
     FP8,
+    IQ1_S,
+    IQ1_M,
+    IQ2_XXS,
+    IQ2_XS,
+    IQ2_S,
+    IQ3_XXS,
+    IQ3_S,
 }
 
 /// The facts about an encoding.
@@ -63,6 +71,13 @@ impl Encoding {
         Self::IQ4_XS,
         Self::MXFP4,
         Self::FP8,
+        Self::IQ1_S,
+        Self::IQ1_M,
+        Self::IQ2_XXS,
+        Self::IQ2_XS,
+        Self::IQ2_S,
+        Self::IQ3_XXS,
+        Self::IQ3_S,
     ];
 
     #[inline]
@@ -82,6 +97,13 @@ impl Encoding {
             Self::IQ4_XS => ("IQ4_XS", Some(23), 256, 136),
             Self::MXFP4 => ("MXFP4", Some(39), 32, 17),
             Self::FP8 => ("FP8", None, 1, 1),
+            Self::IQ1_S => ("IQ1_S", Some(19), 256, 50),
+            Self::IQ1_M => ("IQ1_M", Some(29), 256, 56),
+            Self::IQ2_XXS => ("IQ2_XXS", Some(16), 256, 66),
+            Self::IQ2_XS => ("IQ2_XS", Some(17), 256, 74),
+            Self::IQ2_S => ("IQ2_S", Some(22), 256, 82),
+            Self::IQ3_XXS => ("IQ3_XXS", Some(18), 256, 98),
+            Self::IQ3_S => ("IQ3_S", Some(21), 256, 110),
         };
         Row { name, ggml_type, block_cols, block_bytes }
     }
@@ -126,11 +148,15 @@ impl Encoding {
         }
     }
 
-    /// Whether kernels multiply this encoding with int8 activations. The others are converted to f32 block by block
-    /// at every use, which is up to 15 times slower.
+    /// Whether kernels multiply this encoding with int8 activations. FP8 is multiplied with f32 activations.
     #[inline]
     pub const fn has_integer_kernel(self) -> bool {
-        !matches!(self, Self::Q4_1 | Self::Q5_1 | Self::Q2_K | Self::FP8)
+        !matches!(self, Self::FP8)
+    }
+
+    pub(crate) const fn has_codebook(self) -> bool {
+        use Encoding::*;
+        matches!(self, IQ1_S | IQ1_M | IQ2_XXS | IQ2_XS | IQ2_S | IQ3_XXS | IQ3_S)
     }
 
     /// Decodes `bytes`, a whole number of blocks, into `out`. FP8 values are not multiplied by their scales.

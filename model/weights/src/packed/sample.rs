@@ -33,7 +33,10 @@ impl Encoding {
             Self::Q5_K => &[(0, 1953.0), (2, 126.0)],
             Self::Q6_K => &[(208, 4096.0)],
             Self::IQ4_XS => &[(0, 4096.0)],
-            Self::MXFP4 | Self::FP8 => &[],
+            Self::IQ1_S => &[(0, 17.0)],
+            Self::IQ2_XXS | Self::IQ2_XS | Self::IQ2_S => &[(0, 167.0)],
+            Self::IQ3_XXS | Self::IQ3_S => &[(0, 481.0)],
+            Self::IQ1_M | Self::MXFP4 | Self::FP8 => &[],
         };
         for block in bytes.chunks_exact_mut(self.block_bytes()) {
             for (at, factor) in halves {
@@ -42,6 +45,8 @@ impl Encoding {
             }
             match self {
                 Self::MXFP4 => block[0] = 118 + block[0] % 4,
+                // The sign and the top three exponent bits of the scale, which is then below 2^-7.
+                Self::IQ1_M => block[55] = block[55] & 0x8F | 0x10,
                 Self::FP8 if block[0] & 0x7F == 0x7F => block[0] -= 1,
                 _ => {}
             }

@@ -8,27 +8,34 @@ use crate::{
 
 /// Name, ggml's number and the digest of the decoded stream, from `model/scripts/packed_golden.py`.
 const DIGESTS: &[(&str, Option<u32>, u64)] = &[
-    ("Q4_0", Some(2), 0xb971a28233097745),
-    ("Q4_1", Some(3), 0x80809e3ab0c80fa5),
-    ("Q5_0", Some(6), 0x4d2fc87b07199485),
-    ("Q5_1", Some(7), 0xde24e19d4fe1c2d5),
-    ("Q8_0", Some(8), 0xeab599b3c19424e5),
-    ("Q2_K", Some(10), 0xb076b38cbd7e1b7c),
-    ("Q3_K", Some(11), 0x160a85aa1cf95465),
-    ("Q4_K", Some(12), 0x4ed85ea6f637145d),
-    ("Q5_K", Some(13), 0xd9a83a7b30a0076f),
-    ("Q6_K", Some(14), 0x15c23327d1f0251f),
-    ("IQ4_NL", Some(20), 0x4a59db1a14a84205),
-    ("IQ4_XS", Some(23), 0xaa0fdc72710f2937),
-    ("MXFP4", Some(39), 0x7a3660ca6c162325),
-    ("FP8", None, 0xd834c3b1cfd96144),
+    ("Q4_0", Some(2), 0x896c29c306f143ba),
+    ("Q4_1", Some(3), 0xc39599ddd40cac59),
+    ("Q5_0", Some(6), 0x87a8e4e242a70585),
+    ("Q5_1", Some(7), 0xd50cf8ae1fbd36bc),
+    ("Q8_0", Some(8), 0x561db4c940ca9da5),
+    ("Q2_K", Some(10), 0x994f2837cb6c607b),
+    ("Q3_K", Some(11), 0x19fbb6c9302beda5),
+    ("Q4_K", Some(12), 0xd9698ff1d2189979),
+    ("Q5_K", Some(13), 0x8f70521d7ba2b9d9),
+    ("Q6_K", Some(14), 0x4317ca7a986d9cf7),
+    ("IQ4_NL", Some(20), 0x4fdb8ca1783dbee5),
+    ("IQ4_XS", Some(23), 0x3be712b6fa6bf6a5),
+    ("MXFP4", Some(39), 0x75d79160eab22325),
+    ("IQ1_S", Some(19), 0x3771df3e05f07285),
+    ("IQ1_M", Some(29), 0x9a5392d9fbfc44a5),
+    ("IQ2_XXS", Some(16), 0xb6e403d291b71b71),
+    ("IQ2_XS", Some(17), 0x7f27fd10a957e8f9),
+    ("IQ2_S", Some(22), 0xf485e281a644ed0d),
+    ("IQ3_XXS", Some(18), 0x0b36f3ef0d416425),
+    ("IQ3_S", Some(21), 0xe13f06e1132ddcd5),
+    ("FP8", None, 0xec57b334b3727194),
 ];
 
 /// Arbitrary bytes, so scales are also subnormal, infinite and NaN.
 #[test]
 fn values_have_the_bits_of_gguf_py_and_torch() {
     assert_eq!(DIGESTS.len(), Encoding::ALL.len());
-    let mut values = vec![0.0; 1 << 16];
+    let mut values = vec![0.0; 1 << 18];
     for (name, number, expected) in DIGESTS {
         let encoding = Encoding::from_name(name).unwrap();
         assert_eq!(number.and_then(Encoding::from_ggml_type).unwrap_or(Encoding::FP8), encoding);

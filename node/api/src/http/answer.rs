@@ -201,6 +201,7 @@ async fn submit(
         prompt: first.unwrap_or_default(),
         prefixes: echoed.into_iter().flat_map(|prompt| vec![prefix(prompt); asked.answers]).collect(),
         source_type: app.service.source_type(&target.id),
+        rungs: app.service.rungs(&target.id),
     };
     Ok((events, accepted))
 }

@@ -136,6 +136,10 @@ impl Catalog {
         if let Some(source_type) = app.service.source_type(&one.model.id) {
             model["coel"]["source_type"] = source_type.into();
         }
+        let rungs = app.service.rungs(&one.model.id);
+        if !rungs.is_empty() {
+            model["coel"]["rungs"] = json!(rungs);
+        }
         if let Some((name, version)) = one.adapter {
             model["parent"] = Selected { adapter: None, ..one }.public_id(&self.models).into();
             model["coel"]["adapter"] = json!(AdapterUsage::new(name, &version));

@@ -299,6 +299,11 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// For a ladder of GGUF files, the type that each precision stands for. Empty for any other model.
+    fn rungs(&self, _model: &str) -> BTreeMap<Precision, String> {
+        BTreeMap::new()
+    }
+
     /// Whether a request would be served now, and if not, how far it is.
     fn readiness(&self) -> Readiness;
 

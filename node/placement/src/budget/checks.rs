@@ -44,13 +44,21 @@ impl ModelSizes {
     /// The message for a limit that this model does not fit. For a dense model it adds that other nodes cannot help unless it
     /// is split by layers.
     pub fn explain(&self, error: &TooSmall) -> String {
+        let error = self.describe(error);
         match self.is_dense() {
             true => format!(
                 "{error}. The model is dense: its trunk is all of it, and is not split between nodes under --split experts"
             ),
-            false if self.exact_only.trunk => error.to_string() + &self.quantized_remedy(),
-            false => error.to_string(),
+            false if self.exact_only.trunk => error + &self.quantized_remedy(),
+            false => error,
         }
+    }
+
+    /// The error's own message, with the name of the rung in place of its slot.
+    #[doc(hidden)]
+    pub fn describe(&self, error: &TooSmall) -> String {
+        let TooSmall::Disk { trunk, .. } = error else { return error.to_string() };
+        error.to_string().replace(&format!("weights at {trunk}"), &format!("weights at {}", self.rungs.name(*trunk)))
     }
 
     /// Checks that memory holds the fixed part of the model called `model`, with its trunk at the fewest bits accepted.

@@ -13,6 +13,7 @@ pub(crate) mod layers;
 mod limits;
 mod offer;
 mod quantized;
+mod rungs;
 pub(crate) mod speed_report;
 mod stage_offer;
 pub(crate) mod trunk_sources;
@@ -27,6 +28,7 @@ use coel_common::footprint::{Footprint, measured_blocks};
 use coel_common::inventory::range_needs;
 use coel_common::ledger::Ledger;
 use coel_kernels::kv::KvPrecision;
+use coel_store::internal::{Nesting, Rungs};
 use coel_store::{Bounds, ExpertId, Manifest, Precision, Slices};
 use coel_weights::config::{LayerSpec, ModelSpec};
 use coel_weights::folder::ModelFolder;
@@ -70,29 +72,59 @@ pub type ExpertSizes = BTreeMap<ExpertId, SizeByPrecision>;
 pub struct SizeByPrecision {
     /// In the order of [`Precision::ALL`].
     bytes: [Option<u64>; 3],
+    /// Each precision is a blob of its own.
+    is_separate: bool,
 }
 
 impl SizeByPrecision {
     /// These bytes, in the order of [`Precision::ALL`].
     pub fn new(bytes: [Option<u64>; 3]) -> Self {
-        Self { bytes }
+        Self { bytes, is_separate: false }
     }
 
     /// The bytes of these blobs.
     pub fn of(slices: &Slices) -> Self {
-        Self { bytes: Precision::ALL.map(|precision| slices.bytes(precision)) }
+        Self::in_manifest(slices, Nesting::Nested)
+    }
+
+    /// The same in a manifest with this nesting. A higher rung's blob may be the same as a lower one's, or smaller. It counts as a
+    /// byte larger, so that every rung stays [sensible](Self::sensible) and stepping down never needs memory.
+    pub(crate) fn in_manifest(slices: &Slices, nesting: Nesting) -> Self {
+        let (is_separate, mut least) = (nesting == Nesting::Separate, 0);
+        let bytes = Precision::ALL.map(|precision| {
+            let bytes = nesting.bytes(slices, precision)?.max(least);
+            least = if is_separate { bytes.saturating_add(1) } else { 0 };
+            Some(bytes)
+        });
+        Self { bytes, is_separate }
+    }
+
+    /// The most bytes of the smaller form while the precision changes, when both forms are in memory.
+    pub(crate) fn exchange_bytes(&self) -> Option<u64> {
+        self.bytes(Precision::Q8).or(self.bytes(Precision::Q4).filter(|_| self.is_separate))
+    }
+
+    /// The bytes to download for a change of precision. Slices are made from what is there, and the lowest rung stays on disk.
+    pub(crate) fn fetch_bytes(&self, from: Option<Precision>, to: Precision) -> u64 {
+        let bytes = |precision| self.bytes(precision).unwrap_or(0);
+        match from {
+            Some(from) if self.is_separate && from != to && to > Precision::Q4 => bytes(to),
+            Some(from) if from >= to => 0,
+            Some(from) if to == Precision::Q8 => bytes(to) - bytes(from),
+            _ => bytes(to),
+        }
     }
 
     /// The bytes of a checkpoint's part once it is cut into blobs.
     fn of_part(part: &Part, exact_only: ExactOnly) -> Self {
         let exact = part.header().len() as u64 + part.data_bytes();
         let slices = part_bytes(part).ok().filter(|_| !exact_only.includes(part));
-        Self { bytes: [slices.map(|s| s.base), slices.map(|s| s.base + s.refine), Some(exact)] }
+        Self::new([slices.map(|s| s.base), slices.map(|s| s.base + s.refine), Some(exact)])
     }
 
     /// Without the precisions that are not to be `kept`.
     pub fn only(self, kept: impl Fn(Precision) -> bool) -> Self {
-        Self { bytes: Precision::ALL.map(|precision| self.bytes(precision).filter(|_| kept(precision))) }
+        Self { bytes: Precision::ALL.map(|precision| self.bytes(precision).filter(|_| kept(precision))), ..self }
     }
 
     /// Bytes at this precision; `None` where there is no such form.
@@ -152,6 +184,7 @@ pub struct ModelSizes {
     /// Mean bytes of an exact weight of the layers.
     weight_bytes: f64,
     exact_only: ExactOnly,
+    rungs: Rungs,
     footprint: Footprint,
 }
 
@@ -163,10 +196,11 @@ impl ModelSizes {
         let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
         let mut sizes = Self::empty(spec, 0..spec.layers().len());
         sizes.files_bytes = manifest_bytes + files;
+        let size = |slices| SizeByPrecision::in_manifest(slices, Nesting::of(manifest));
         for part in &manifest.trunk {
-            sizes.add_trunk(&part.name, SizeByPrecision::of(&part.slices));
+            sizes.add_trunk(&part.name, size(&part.slices));
         }
-        sizes.experts = manifest.experts.iter().map(|(&id, slices)| (id, SizeByPrecision::of(slices))).collect();
+        sizes.experts = manifest.experts.iter().map(|(&id, slices)| (id, size(slices))).collect();
         sizes.with_weight_bytes().with_exact_only()
     }
 
@@ -229,7 +263,7 @@ impl ModelSizes {
         }
         let experts = self.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer)));
         sizes.experts = experts.map(|(&expert, &bytes)| (expert, bytes)).collect();
-        sizes
+        sizes.with_rungs(self.rungs.clone())
     }
 
     /// Like [`of_range`](Self::of_range), for a device that may also host experts of other layers. An empty range has no trunk
@@ -269,6 +303,7 @@ impl ModelSizes {
             layers_bytes: 0,
             weight_bytes: config.dtype.size() as f64,
             exact_only: ExactOnly::default(),
+            rungs: Rungs::default(),
             footprint: Footprint::of_range(spec, layers),
         }
     }
@@ -295,7 +330,8 @@ impl ModelSizes {
 
     /// Bytes of a token's row on its way to a host that has experts at this precision, and of its sum on the way back.
     pub fn row_bytes(&self, precision: Precision) -> u64 {
-        let format = if precision == Precision::Exact { RowFormat::F32 } else { RowFormat::Quantized };
+        let format =
+            if precision == Precision::Exact || self.is_ladder() { RowFormat::F32 } else { RowFormat::Quantized };
         (format.bytes(self.hidden_size) + self.hidden_size * SUM_BYTES) as u64
     }
 
@@ -481,7 +517,7 @@ impl ModelSizes {
 
     /// Bytes of the blobs that every node keeps, the manifest among them.
     pub fn disk_fixed_bytes(&self, trunk: Precision) -> u64 {
-        self.files_bytes + self.trunk_bytes(trunk)
+        self.files_bytes + self.trunk_bytes(trunk) + self.fallback_bytes(trunk, Precision::Q4)
     }
 
     /// Bytes of experts that a node with this offer may hold in memory; `None` until it has said how it holds the trunk.
@@ -499,7 +535,9 @@ impl ModelSizes {
             return Some(self.experts_bytes(Precision::Exact));
         }
         let fixed = offer.trunk.map_or(0, |trunk| self.disk_fixed_bytes(trunk));
-        Some(disk_bytes.saturating_sub(fixed + self.largest_expert_bytes(Precision::Exact)))
+        let left = disk_bytes.saturating_sub(fixed + self.largest_expert_bytes(Precision::Exact));
+        let uncounted = if offer.trunk.is_none() { self.disk_fixed_bytes(Precision::Q4) } else { 0 };
+        Some(self.assignable_bytes(left, uncounted + self.experts_bytes(Precision::Q4)))
     }
 
     /// Bytes of experts that a node with this offer may hold in memory, and bytes that it may be given if it pages (0 where it

@@ -34,18 +34,28 @@ impl ModelSizes {
 
     /// The precisions at which a node that accepts its `own` may hold experts while the mesh has these `wanted`.
     pub(crate) fn expert_bounds(&self, own: Bounds, wanted: Bounds) -> Option<Bounds> {
-        if self.exact_only.experts { Some(Bounds::only(Precision::Exact)) } else { own.and(wanted) }
+        let both = own.and(wanted);
+        let is_empty_slot = self.lacks_middle_rung() && both == Some(Bounds::only(Precision::Q8));
+        if self.exact_only.experts || is_empty_slot { Some(Bounds::only(Precision::Exact)) } else { both }
     }
 
-    /// What to add to advice that suggests a lower precision; empty unless the model has none.
+    /// What to add to advice that suggests a lower precision; empty if the model has slices.
     pub(crate) fn quantized_remedy(&self) -> String {
-        let source = SourceType::of(&self.spec).filter(|_| self.exact_only.experts || self.exact_only.trunk);
-        let remedy = |source| {
-            format!(
-                ". The model's weights are {source} and are held as they are; for a lower precision, pull a smaller quantization"
-            )
+        if let Some(lowest) = self.rungs.get(Precision::Q4) {
+            return format!(". The model's lowest rung is {}; a ladder from a smaller file needs less", lowest.name);
+        }
+        let Some(source) = SourceType::of(&self.spec).filter(|_| self.exact_only.experts || self.exact_only.trunk)
+        else {
+            return String::new();
         };
-        source.map(remedy).unwrap_or_default()
+        let remedy = match self.spec.is_gguf() {
+            true => {
+                "use a ladder that starts at a smaller quantization: `coel run ORG/NAME:auto`, or \
+                     `coel model import SMALLER.gguf THIS.gguf`"
+            }
+            false => "pull a smaller quantization",
+        };
+        format!(". The model's weights are {source} and are held as they are; for a lower precision, {remedy}")
     }
 
     /// Checks that the experts can be held within `bounds`, where a quantized type counts by its bits.

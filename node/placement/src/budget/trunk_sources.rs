@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use coel_common::inventory::range_needs;
+use coel_store::internal::Nesting;
 use coel_store::{Manifest, ModelId, Precision, Slice};
 use coel_weights::config::ModelSpec;
 use coel_weights::parts::PartKind;
@@ -20,17 +21,25 @@ pub fn best_trunk(
         offer.filter(|offer| !offer.has_all_of(model))?.holds.as_ref().filter(|holds| holds.model() == model)
     });
     let Some(lists) = lists.collect::<Option<Vec<_>>>() else { return Some(Precision::Exact) };
-    let parts = manifest.trunk.iter().enumerate();
-    let needed = parts.filter(|(_, part)| range_needs(spec, layers, &PartKind::Trunk { name: part.name.clone() }));
-    let best = needed.map(|(index, _)| precision(|slice| lists.iter().any(|holds| holds.has_trunk(index, slice))));
-    best.min().unwrap_or(Some(Precision::Exact))
+    let best = |index| precision(manifest, |slice| lists.iter().any(|holds| holds.has_trunk(index, slice)));
+    needed_parts(manifest, spec, layers).map(best).min().unwrap_or(Some(Precision::Exact))
+}
+
+/// The positions of the trunk parts that `layers` need.
+pub(crate) fn needed_parts(
+    manifest: &Manifest,
+    spec: &ModelSpec,
+    layers: &Range<usize>,
+) -> impl Iterator<Item = usize> {
+    let kind = |index: usize| PartKind::Trunk { name: manifest.trunk[index].name.clone() };
+    (0..manifest.trunk.len()).filter(move |index| range_needs(spec, layers, &kind(*index)))
 }
 
 /// The best precision of a part of which one `has` these slices.
-pub(crate) fn precision(has: impl Fn(Slice) -> bool) -> Option<Precision> {
+pub(crate) fn precision(manifest: &Manifest, has: impl Fn(Slice) -> bool) -> Option<Precision> {
     match [Slice::Exact, Slice::Base, Slice::Refine].map(has) {
         [true, ..] => Some(Precision::Exact),
-        [_, true, true] => Some(Precision::Q8),
+        [_, base, true] if base || Nesting::of(manifest) == Nesting::Separate => Some(Precision::Q8),
         [_, base, _] => base.then_some(Precision::Q4),
     }
 }

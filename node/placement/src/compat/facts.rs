@@ -54,6 +54,7 @@ pub struct MeshContext {
     pub expects_stage_offers: bool,
     /// Microseconds of a ping from this node to other members. Stages are planned with these until the members report theirs.
     pub round_trips_us: BTreeMap<NodeId, u32>,
+    pub(crate) cannot_raise: bool,
 }
 
 impl MeshFacts {
@@ -74,6 +75,7 @@ impl MeshFacts {
             state: Arc::new(mesh),
             incompatible: context.incompatible,
             stopped: context.stopped,
+            cannot_raise: context.cannot_raise,
             allowances: context.allowances,
             compute: context.compute,
             trunk_accepts: context.trunk_accepts,

@@ -1,15 +1,17 @@
 //! What an answer is expected to lose where an expert is held less exactly than in the checkpoint.
 //!
 //! Owns [`ExpectedLoss`]: popularity times the relative error of the expert's output, per precision. Invariant: it is never
-//! negative, never grows with precision, and is zero where the expert is exact. The layer's mean stands in for an expert that was not
+//! negative, never grows with precision, and is zero for the checkpoint's own weights. The layer's mean stands in for an expert that was not
 //! measured. Where nothing was measured at all, a quantization step 16 times as wide stands in for the error, so that among equally
-//! popular experts bytes alone decide.
+//! popular experts bytes alone decide. On a ladder, the measured loss is scaled by each rung's weight error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::ModelRecord;
+use coel_store::internal::{ModelRecord, REFERENCE_ERROR, RungSummary, Rungs};
 use coel_store::{ExpertId, Loss, Precision};
 
+use super::downloads::Downloads;
+use crate::budget::{ExpertSizes, ModelSizes};
 use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
 
@@ -23,6 +25,40 @@ pub(crate) const TRUNK_SENSITIVITY: f64 = 4.0;
 /// How much more the loss of an expert counts that a person wants more exactly: more than that of all others together.
 const PREFERRED: f64 = 1e9;
 
+/// The weight errors of a ladder in units of [`REFERENCE_ERROR`], in the order of [`Precision::ALL`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RungErrors {
+    pub experts: [f64; 3],
+    pub trunk: [f64; 3],
+}
+
+impl RungErrors {
+    /// `None` without a ladder. Errors are estimates from samples, so they are made positive and falling from rung to rung. An
+    /// empty slot has the error of the one below.
+    pub fn of(rungs: &Rungs) -> Option<Self> {
+        let falling = |error: fn(&RungSummary) -> f32| {
+            let mut below = f64::MAX;
+            Precision::ALL.map(|slot| {
+                if let Some(rung) = rungs.get(slot) {
+                    below = (f64::from(error(rung)) / f64::from(REFERENCE_ERROR)).max(1e-6).min(0.99 * below);
+                }
+                below
+            })
+        };
+        (!rungs.is_empty()).then(|| Self { experts: falling(|it| it.error), trunk: falling(|it| it.trunk_error) })
+    }
+}
+
+/// The loss of the whole trunk over that of all experts, at the same weight error.
+pub(crate) fn trunk_weight(sizes: &ModelSizes) -> f64 {
+    match sizes.pairs_per_token() * sizes.block_weights() {
+        0 => TRUNK_SENSITIVITY,
+        active => {
+            TRUNK_SENSITIVITY * sizes.trunk_bytes_read(Precision::Exact) as f64 / sizes.weight_bytes() / active as f64
+        }
+    }
+}
+
 /// Expected loss per expert and precision.
 #[derive(Debug, Clone)]
 pub struct ExpectedLoss {
@@ -33,20 +69,80 @@ pub struct ExpectedLoss {
     sensitivity: Vec<Vec<Loss>>,
     /// Mean of what was measured, per layer.
     means: Vec<Loss>,
+    rungs: Option<RungErrors>,
+    downloads: Option<Downloads>,
 }
 
 impl ExpectedLoss {
     /// By a model's calibration, its preferred experts and its live routing counts.
     pub(crate) fn of_record(record: &ModelRecord) -> Self {
-        let ModelRecord { registration, precision, routing, .. } = record;
+        let ModelRecord { registration, details, precision, routing, .. } = record;
         let loss = Self::new(Popularity::new(registration.popularity.clone()), registration.sensitivity.clone());
-        loss.preferring(precision.preferred.clone()).with_routing(routing.as_deref())
+        loss.preferring(precision.preferred.clone()).with_routing(routing.as_deref()).with_rungs(&details.rungs())
+    }
+
+    /// The same for a model with these rungs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_rungs(self, rungs: &Rungs) -> Self {
+        Self { rungs: RungErrors::of(rungs), ..self }
+    }
+
+    /// The same where some rungs of a ladder are on no disk.
+    pub(crate) fn with_downloads(self, downloads: Option<Downloads>) -> Self {
+        Self { downloads, ..self }
+    }
+
+    /// The same where those rungs have stopped arriving, or not.
+    pub(crate) fn with_stall(self, is_stalled: bool) -> Self {
+        Self { downloads: self.downloads.map(|it| Downloads { is_stalled, ..it }), ..self }
+    }
+
+    /// The loss that a step up saves, discounted if it needs a download from the cloud.
+    pub(crate) fn gain(&self, expert: ExpertId, from: Precision, to: Precision) -> f64 {
+        (self.of(expert, from) - self.of(expert, to)) * self.downloads.as_ref().map_or(1.0, |it| it.weight(expert, to))
+    }
+
+    /// Whether the precisions are the rungs of a ladder.
+    pub(crate) fn is_ladder(&self) -> bool {
+        self.rungs.is_some()
+    }
+
+    /// The loss against which trunks are weighed. It ignores traffic and preferences, because a new trunk empties the KV cache.
+    ///
+    /// Before a ladder's calibration it is unknown which experts matter little, but some will. Their importance is then taken to
+    /// be exponentially distributed (a guess), so that the calibration seldom changes the trunk.
+    pub(crate) fn for_trunks(&self, sizes: &ModelSizes) -> Self {
+        let assumed = (sizes.is_ladder() && self.sensitivity.is_empty()).then(|| {
+            let count = sizes.experts().keys().map(|expert| u32::from(expert.index) + 1).max().unwrap_or(0);
+            let quantile = |index| (-1000.0 * ((f64::from(index) + 0.5) / f64::from(count)).ln()) as u32;
+            vec![(0..count).map(quantile).collect(); sizes.spec().layers().len()]
+        });
+        self.clone().preferring(BTreeMap::new()).with_routing(assumed.as_ref()).with_rungs(sizes.rungs())
+    }
+
+    /// The loss of one whole trunk at each precision.
+    pub(crate) fn of_trunk(&self, sizes: &ModelSizes) -> [f64; 3] {
+        let total = |precision| sizes.experts().keys().map(|expert| self.of(*expert, precision)).sum::<f64>();
+        if let Some(RungErrors { experts, trunk }) = self.rungs {
+            let weight = trunk_weight(sizes) * total(Precision::Q4) / experts[0];
+            return trunk.map(|error| weight * error);
+        }
+        let read = sizes.trunk_bytes_read(Precision::Exact) as f64;
+        let active = (sizes.pairs_per_token() * sizes.largest_expert_bytes(Precision::Exact)).max(1) as f64;
+        Precision::ALL.map(|precision| TRUNK_SENSITIVITY * read / active * total(precision))
+    }
+
+    /// The experts whose second replica comes before any precision: the hot ones. A ladder has none, because its lowest rung
+    /// loses too much, and the copies of that rung on disk cover a failure.
+    pub(crate) fn replicated_first(&self, experts: &ExpertSizes) -> BTreeSet<ExpertId> {
+        if self.is_ladder() { BTreeSet::new() } else { self.popularity.hot(experts.keys().copied()) }
     }
 
     /// From popularity and sensitivity `[layers][experts]`; an empty sensitivity means that nothing was measured.
     pub fn new(popularity: Popularity, sensitivity: Vec<Vec<Loss>>) -> Self {
         let means = sensitivity.iter().map(|layer| mean(layer)).collect();
-        Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means }
+        Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means, rungs: None, downloads: None }
     }
 
     /// The same where a person wants experts to be held at least so exactly.
@@ -80,13 +176,14 @@ impl ExpectedLoss {
         let layer = usize::from(expert.layer);
         let measured = self.sensitivity.get(layer).and_then(|layer| layer.get(usize::from(expert.index)));
         let loss = measured.copied().filter(|loss| loss.q4 > 0.0).or(self.means.get(layer).copied()).unwrap_or(ASSUMED);
-        let loss = match precision {
-            Precision::Q4 => loss.q4,
-            Precision::Q8 => loss.q8.min(loss.q4),
-            Precision::Exact => 0.0,
+        let loss = match (&self.rungs, precision) {
+            (Some(rungs), _) => f64::from(loss.q4) * rungs.experts[precision as usize],
+            (None, Precision::Q4) => f64::from(loss.q4),
+            (None, Precision::Q8) => f64::from(loss.q8.min(loss.q4)),
+            (None, Precision::Exact) => 0.0,
         };
         // One more: on other texts the router chooses experts, too, to which no row was routed here.
-        (f64::from(self.routing.as_ref().unwrap_or(&self.popularity).of(expert)) + 1.0) * f64::from(loss)
+        (f64::from(self.routing.as_ref().unwrap_or(&self.popularity).of(expert)) + 1.0) * loss
     }
 
     /// What answers lose with a plan: for each expert the mean over its replicas, since any of them may be asked.

@@ -1,10 +1,12 @@
 //! At which precisions the members that are there can provide each expert.
 //!
 //! Owns [`obtainable`]. Invariant: a holder of an expert's exact weights counts as a source of its slices, since they can be made from
-//! them. It does not know who is there; the caller leaves the others out.
+//! them. No rung of a ladder is made from another, and a rung in the cloud needs no holder.
+//! It does not know who is there; the caller leaves the others out.
 
 use std::collections::BTreeMap;
 
+use coel_store::internal::{Nesting, Rungs};
 use coel_store::{ExpertId, Manifest, ModelId, Precision, Slice, Slices};
 
 use crate::budget::{ExpertSizes, Holdings, SizeByPrecision};
@@ -16,20 +18,25 @@ use crate::budget::{ExpertSizes, Holdings, SizeByPrecision};
 pub fn obtainable(
     model: ModelId,
     manifest: &Manifest,
+    rungs: &Rungs,
     holders: &[Option<&Holdings>],
     serves: impl Fn(ExpertId) -> Option<Precision>,
 ) -> ExpertSizes {
     let told: Option<Vec<_>> = holders.iter().map(|holds| holds.filter(|holds| holds.model() == model)).collect();
+    let nesting = Nesting::of(manifest);
     let each = manifest.experts.iter().enumerate().map(|(index, (&expert, slices))| {
-        let all = SizeByPrecision::of(slices);
+        let all = SizeByPrecision::in_manifest(slices, nesting);
         let Some(told) = &told else { return (expert, all) };
         let served = serves(expert);
         let held = |slice: Slice| {
-            told.iter().any(|holds| holds.has(index, slice)) || served.is_some_and(|served| slice.is_part_of(served))
+            told.iter().any(|holds| holds.has(index, slice))
+                || served.is_some_and(|served| nesting.needs(slice, served))
         };
         let some = all.only(|precision| {
-            let mut blobs = slices.at(precision).into_iter().flatten();
-            held(Slice::Exact) || blobs.all(|(slice, _)| held(slice))
+            let mut blobs = nesting.blobs(slices, precision).into_iter().flatten();
+            rungs.get(precision).is_some_and(|rung| rung.is_in_cloud)
+                || (nesting.derives() && held(Slice::Exact))
+                || blobs.all(|(slice, _)| held(slice))
         });
         (expert, if some == SizeByPrecision::default() { all } else { some })
     });
@@ -46,7 +53,7 @@ pub fn explain_unobtainable(
 ) -> Option<String> {
     let can = |bytes: &SizeByPrecision| Precision::ALL.into_iter().any(|p| accepted(p) && bytes.bytes(p).is_some());
     let all = manifest.experts.len();
-    let unsliced = |slices: &Slices| !can(&SizeByPrecision::of(slices));
+    let unsliced = |slices: &Slices| !can(&SizeByPrecision::in_manifest(slices, Nesting::of(manifest)));
     let without: Vec<_> = manifest.experts.iter().filter(|(_, slices)| unsliced(slices)).collect();
     if let Some((expert, _)) = without.first() {
         return Some(format!(
@@ -59,9 +66,13 @@ pub fn explain_unobtainable(
     }
     let lost: BTreeMap<_, _> = obtainable.iter().filter(|(_, bytes)| !can(bytes)).collect();
     let (expert, _) = lost.first_key_value()?;
+    let rest = match Nesting::of(manifest) {
+        Nesting::Nested => "precision, nor exact weights to make them from. Import the checkpoint",
+        Nesting::Separate => "rung. Import that rung's file",
+    };
     Some(format!(
-        "no reachable node has the weights of {} of the model's {all} experts (the first is {expert}) at an accepted precision, nor \
-         exact weights to make them from. Import the checkpoint again on a node, or bring back a node that has them",
+        "no reachable node has the weights of {} of the model's {all} experts (the first is {expert}) at an accepted {rest} \
+         again on a node, or bring back a node that has them",
         lost.len(),
     ))
 }
@@ -103,7 +114,7 @@ mod tests {
     /// Checks at which precisions each expert can be obtained.
     fn check(holders: &[Option<&Holdings>], served: &[(u16, Precision)], expected: [&[Precision]; 3]) {
         let serves = |expert: ExpertId| served.iter().find(|(index, _)| *index == expert.index).map(|(_, p)| *p);
-        let found = obtainable(MODEL, &manifest(), holders, serves);
+        let found = obtainable(MODEL, &manifest(), &Rungs::default(), holders, serves);
         let found: Vec<Vec<_>> = found
             .values()
             .map(|choices| Precision::ALL.into_iter().filter(|p| choices.bytes(*p).is_some()).collect())
@@ -138,14 +149,14 @@ mod tests {
         let words = |experts: &ExpertSizes, accepted: &[Precision]| {
             explain_unobtainable(&manifest(), experts, |precision| accepted.contains(&precision), accepted[0])
         };
-        let all = obtainable(MODEL, &manifest(), &[None], |_| None);
+        let all = obtainable(MODEL, &manifest(), &Rungs::default(), &[None], |_| None);
         let unsliced = words(&all, &[Q4]).unwrap();
         for part in ["1 of the model's 3 experts", "0.2", "multiple of 32", "coel model precision q4.."] {
             assert!(unsliced.contains(part), "{unsliced}");
         }
         assert_eq!(words(&all, &[Q4, EXACT]), None);
         let one = holds(&["0 base", "1 base", "2 exact"]);
-        let low = obtainable(MODEL, &manifest(), &[one.as_ref()], |_| None);
+        let low = obtainable(MODEL, &manifest(), &Rungs::default(), &[one.as_ref()], |_| None);
         let lost = words(&low, &[Q8, EXACT]).unwrap();
         for part in ["2 of the model's 3 experts", "0.0", "Import the checkpoint again"] {
             assert!(lost.contains(part), "{lost}");

@@ -84,8 +84,7 @@ pub(crate) fn plan_in_place(
     loss: &ExpectedLoss,
     replicas: usize,
 ) -> Option<Plan> {
-    let (ranked, hot) =
-        (loss.popularity().ranked(experts.keys().copied()), loss.popularity().hot(experts.keys().copied()));
+    let (ranked, hot) = (loss.popularity().ranked(experts.keys().copied()), loss.replicated_first(experts));
     let replicas = replicas.min(candidates.len()).max(1);
     let planner = Planner { experts, candidates, current: seed, loss, replicas, ranked };
     let (table, missing) = planner.mixed(&hot, |_| 1);
@@ -106,7 +105,7 @@ fn plan_again(
         return Ok(exact.into_plan());
     }
     // As few moves as possible, if every replica is then as exact as accepted.
-    let hot = loss.popularity().hot(experts.keys().copied());
+    let hot = loss.replicated_first(experts);
     let (mut table, missing) = planner.mixed(&hot, |_| planner.hot_replicas());
     if !missing.is_empty() {
         if candidates.iter().all(|candidate| candidate.page_bytes_max == 0) {
@@ -148,7 +147,7 @@ pub(crate) fn held_as(plan: &Plan) -> Current {
 
 /// Room that each node keeps for exchanging a replica: during the exchange both forms are in memory.
 pub(crate) fn exchange_bytes(experts: &ExpertSizes) -> u64 {
-    experts.values().filter_map(|choices| choices.bytes(Precision::Q8)).max().unwrap_or(0)
+    experts.values().filter_map(|choices| choices.exchange_bytes()).max().unwrap_or(0)
 }
 
 struct Planner<'a> {

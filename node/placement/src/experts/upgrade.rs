@@ -6,11 +6,13 @@
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
+use std::ops::RangeInclusive;
 
 use coel_store::{ExpertId, NodeId, Precision};
 
 use super::loss::ExpectedLoss;
 use super::table::Table;
+use crate::budget::ExpertSizes;
 
 /// A replica made more exact.
 #[derive(Debug, Clone, Copy)]
@@ -55,10 +57,30 @@ fn step(
     let higher = choices.filter(|&to| to > from && below.is_none_or(|below| to < below));
     let steps = higher.map(|to| {
         let bytes = table.bytes(expert, to) - table.bytes(expert, from);
-        let saved = (loss.of(expert, from) - loss.of(expert, to)) / share;
+        let saved = loss.gain(expert, from, to) / share;
         Step { density: saved / bytes as f64, expert, node, to }
     });
     steps.filter(|step| step.density > 0.0).max()
+}
+
+/// Every step between two neighboring `precisions` of experts with so many `replicas`: its bytes and the loss that it saves per
+/// byte, the best first.
+pub(crate) fn ranked_steps(
+    experts: &ExpertSizes,
+    loss: &ExpectedLoss,
+    precisions: RangeInclusive<Precision>,
+    replicas: impl Fn(ExpertId) -> u64,
+) -> Vec<(u64, f64)> {
+    let mut steps = Vec::new();
+    for (&expert, bytes) in experts {
+        let forms = || bytes.sensible().filter(|form| precisions.contains(form));
+        for (from, to) in forms().zip(forms().skip(1)) {
+            let more = (bytes.nearest(to) - bytes.nearest(from)) * replicas(expert);
+            steps.push((more, (loss.of(expert, from) - loss.of(expert, to)) / more as f64));
+        }
+    }
+    steps.sort_by(|a, b| b.1.total_cmp(&a.1));
+    steps
 }
 
 /// Makes replicas more exact until no step fits.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::{ExpertId, ModelId, NodeId, Precision, Resident};
 
 use super::inputs::{ModelFacts, PlanFacts, candidate};
+use super::sources::Sources;
 use crate::budget::{ExpertSizes, Offer};
 use crate::experts::frozen;
 use crate::experts::loss::ExpectedLoss;
@@ -25,7 +26,7 @@ impl PlanFacts {
 
     /// The loss by which the model's experts are compared, following live routing counts if there are any.
     pub(crate) fn expected_loss(&self) -> ExpectedLoss {
-        ExpectedLoss::of_record(self.state.default_record())
+        ExpectedLoss::of_record(self.state.default_record()).with_downloads(Sources::of(self).downloads())
     }
 
     /// `experts` without the precisions that a frozen assignment excludes.

@@ -241,7 +241,8 @@ impl PlanFacts {
 }
 
 /// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that is the
-/// best that a member stores or runs. If nobody does, it is what its absent or restarting node can bring back.
+/// best that a member stores or runs. If nobody does, it is what its absent or restarting node can bring back. A
+/// ladder has no such limit, because a stage serves from a lower rung until it can obtain the planned one.
 fn trunk_max(
     facts: &PlanFacts,
     model: &ModelFacts,
@@ -255,7 +256,7 @@ fn trunk_max(
     let has_source = present().any(|node| is_complete(&node))
         || facts.state.registration(model.id).is_some_and(|registered| registered.source.is_some());
     let (spec, layers) = (model.sizes.spec(), model.sizes.spec().layers().len());
-    if has_source {
+    if has_source || model.sizes.is_ladder() {
         return vec![Precision::Exact; layers];
     }
     let staying = present().filter(|node| !facts.state.members[node].leaving).map(|node| facts.offer(*node));

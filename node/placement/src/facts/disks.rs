@@ -1,6 +1,7 @@
 //! What the disks of the live members have of one model: whether it can be obtained, and whether placing it takes downloads.
 
-use coel_store::{Manifest, ModelId, Precision};
+use coel_store::internal::Nesting;
+use coel_store::{Holdings, Manifest, ModelId, Precision, Slice};
 
 use crate::budget::Offer;
 use crate::budget::trunk_sources::precision;
@@ -21,10 +22,21 @@ impl Disks<'_> {
         self.best().iter().all(Option::is_some)
     }
 
-    /// Whether each of `hosts` has every part at the best precision that can be had, so that no plan makes it download.
+    /// Whether each of `hosts` has every part at the best precision that can be had, so that no plan makes it download. For a
+    /// ladder it is enough that the members have the lowest rung between them, since hosts serve from that first.
     pub fn need_no_download<'b>(&self, mut hosts: impl Iterator<Item = Option<&'b Offer>>) -> bool {
+        if Nesting::of(self.manifest) == Nesting::Separate {
+            return self.have_lowest_rung();
+        }
         let best = Some(self.best());
         self.is_obtainable() && hosts.all(|host| self.listed(&[host]) == best)
+    }
+
+    fn have_lowest_rung(&self) -> bool {
+        let lists = self.offers.iter().flatten().filter_map(|offer| offer.holds.as_ref());
+        let lists: Vec<&Holdings> = lists.filter(|holds| holds.model() == self.model).collect();
+        (0..self.manifest.trunk.len()).all(|index| lists.iter().any(|holds| holds.has_trunk(index, Slice::Base)))
+            && (0..self.manifest.experts.len()).all(|index| lists.iter().any(|holds| holds.has(index, Slice::Base)))
     }
 
     fn best(&self) -> Vec<Option<Precision>> {
@@ -42,8 +54,8 @@ impl Disks<'_> {
         }
         let lists = holders.iter().map(|&offer| offer?.holds.as_ref().filter(|holds| holds.model() == self.model));
         let lists = lists.collect::<Option<Vec<_>>>()?;
-        let trunk = |index| precision(|slice| lists.iter().any(|holds| holds.has_trunk(index, slice)));
-        let expert = |index| precision(|slice| lists.iter().any(|holds| holds.has(index, slice)));
+        let trunk = |index| precision(self.manifest, |slice| lists.iter().any(|holds| holds.has_trunk(index, slice)));
+        let expert = |index| precision(self.manifest, |slice| lists.iter().any(|holds| holds.has(index, slice)));
         Some((0..self.manifest.trunk.len()).map(trunk).chain((0..self.manifest.experts.len()).map(expert)).collect())
     }
 }

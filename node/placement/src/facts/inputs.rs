@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Bounds, Deployment, Manifest, Model, ModelId, NodeId, Placement, Precision, Split};
 
 use super::governor::Allowance;
@@ -78,6 +78,8 @@ pub struct PlanFacts {
     pub incompatible: BTreeSet<NodeId>,
     /// Members that are down after announcing their shutdown.
     pub stopped: BTreeSet<NodeId>,
+    /// Whether a live member reports that it cannot fetch a ladder's higher rungs.
+    pub cannot_raise: bool,
     /// What each member offers while other programs need its machine.
     pub allowances: BTreeMap<NodeId, Allowance>,
     /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
@@ -104,7 +106,7 @@ impl PlanFacts {
         (self.leader, &self.members, model(self)) == (other.leader, &other.members, model(other))
             && (&self.incompatible, &self.stopped) == (&other.incompatible, &other.stopped)
             && (&self.trunk_accepts, &self.stage_offers) == (&other.trunk_accepts, &other.stage_offers)
-            && self.allowances == other.allowances
+            && (&self.allowances, self.cannot_raise) == (&other.allowances, other.cannot_raise)
     }
 
     /// Members that are up, this node among them.
@@ -176,12 +178,12 @@ impl PlanFacts {
                 let hosts = self.state.placement_of(model.id)?.hosts(expert);
                 hosts.filter(|(node, _)| nodes.contains(node)).map(|(_, precision)| precision).max()
             };
-            obtainable(model.id, &model.manifest, &holders, serves)
+            obtainable(model.id, &model.manifest, model.sizes.rungs(), &holders, serves)
         };
         // Of an expert that none of the staying members has, `obtainable` says every precision. The leaving members know better.
         let (mut experts, from_all) = (from(&staying), from(&all));
         for (expert, bytes) in &mut experts {
-            if *bytes == SizeByPrecision::of(&model.manifest.experts[expert]) {
+            if *bytes == SizeByPrecision::in_manifest(&model.manifest.experts[expert], Nesting::of(&model.manifest)) {
                 // The sizes also have the slices that are still to be attached.
                 *bytes = if from_all[expert] == *bytes { model.sizes.experts()[expert] } else { from_all[expert] };
             }
@@ -211,7 +213,13 @@ impl PlanFacts {
     /// Whether every expert could be held at these precisions.
     pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
         let placed = self.with_trunks_down_to(precisions.lowest()).could_place(&self.down(), precisions);
-        placed.map_err(|why| why.prefixed(&format!("at {precisions}")))
+        let rungs = self.state.default_record().details.rungs();
+        let named = match [precisions.lowest(), precisions.highest()].map(|slot| rungs.name(slot)) {
+            _ if rungs.is_empty() => precisions.to_string(),
+            [lowest, highest] if lowest == highest => lowest.to_owned(),
+            both => both.join(".."),
+        };
+        placed.map_err(|why| why.prefixed(&format!("at {named}")))
     }
 
     fn could_place(&self, gone: &BTreeSet<NodeId>, precisions: Bounds) -> Result<(), Unplaceable> {

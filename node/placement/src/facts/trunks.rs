@@ -11,8 +11,9 @@ use coel_store::{Bounds, NodeId, Precision};
 
 use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::{Limits, ModelSizes, Offer};
-use crate::experts::loss::{ExpectedLoss, TRUNK_SENSITIVITY};
+use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::exchange_bytes;
+use crate::experts::upgrade::ranked_steps;
 use crate::usage::popularity::Popularity;
 
 /// What one node can do.
@@ -60,7 +61,7 @@ impl Choices {
 
 /// The trunk of each of `nodes`.
 pub(crate) fn choose(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<Precision> {
-    let chosen = choose_indices(sizes, loss, nodes);
+    let chosen = choose_indices(sizes, &loss.for_trunks(sizes), nodes);
     nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].0).collect()
 }
 
@@ -70,12 +71,8 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
         return highest;
     }
     let upgrades = ExpertUpgrades::new(sizes, loss, nodes);
-    let read = sizes.trunk_bytes_read(Precision::Exact) as f64;
-    let active = (sizes.pairs_per_token() * sizes.largest_expert_bytes(Precision::Exact)).max(1) as f64;
     // A trunk serves the requests of its own node only.
-    let weight = TRUNK_SENSITIVITY * read / active / nodes.len() as f64;
-    let trunk_loss = Precision::ALL
-        .map(|precision| weight * sizes.experts().keys().map(|expert| loss.of(*expert, precision)).sum::<f64>());
+    let trunk_loss = loss.of_trunk(sizes).map(|loss| loss / nodes.len() as f64);
     let mut chosen = vec![0; nodes.len()];
     for to in [Precision::Q8, Precision::Exact] {
         for (index, node) in nodes.iter().enumerate() {
@@ -123,17 +120,9 @@ impl ExpertUpgrades {
         let accepted = || nodes.iter().filter_map(|node| node.accepts);
         let floor = accepted().map(Bounds::lowest).min().unwrap_or(Precision::Q4);
         let ceiling = accepted().map(Bounds::highest).max().unwrap_or(Precision::Exact);
-        let mut hot = loss.popularity().hot(sizes.experts().keys().copied());
+        let mut hot = loss.replicated_first(sizes.experts());
         hot.retain(|_| nodes.len() > 1);
-        let mut steps = Vec::new();
-        for (&expert, bytes) in sizes.experts() {
-            let forms: Vec<_> = bytes.sensible().filter(|form| (floor..=ceiling).contains(form)).collect();
-            for (&from, &to) in forms.iter().zip(forms.iter().skip(1)) {
-                let more = (bytes.nearest(to) - bytes.nearest(from)) * (1 + u64::from(hot.contains(&expert)));
-                steps.push((more, (loss.of(expert, from) - loss.of(expert, to)) / more as f64));
-            }
-        }
-        steps.sort_by(|a, b| b.1.total_cmp(&a.1));
+        let steps = ranked_steps(sizes.experts(), loss, floor..=ceiling, |expert| 1 + u64::from(hot.contains(&expert)));
         Self {
             floor_bytes: sizes.experts_bytes(floor),
             largest_bytes: sizes.largest_expert_bytes(floor).max(1),

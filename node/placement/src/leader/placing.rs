@@ -48,11 +48,11 @@ impl Leader {
         let candidates = facts.candidates(model, &absent, facts.state.precision().bounds)?;
         let leaving = facts.state.members.iter().filter(|(_, member)| member.leaving).map(|(&node, _)| node);
         let settings = Settings::of(&facts.state);
-        let routing = facts.routing(model.id);
+        let (routing, is_stalled) = (facts.routing(model.id), self.stall.is_stalled);
         let (experts, copies) = (facts.experts(model, &absent), self.staging.copies.clone());
         let inputs = PlanInputs {
             loads: facts.loads(model, &candidates),
-            goal: Goal { model: model.id, experts, candidates, copies, routing, settings },
+            goal: Goal { model: model.id, experts, candidates, copies, routing, settings, is_stalled },
             leaving: leaving.chain(unavailable.gone.iter().copied()).collect(),
             awaited: unavailable.waited_for,
             placement: facts.state.placement_of(model.id).cloned(),
@@ -178,7 +178,7 @@ impl Leader {
             experts,
             candidates,
             current: placed.as_ref().map_or(&nothing, |placed| &placed.replicas),
-            loss: &facts.expected_loss(),
+            loss: &facts.expected_loss().with_stall(goal.is_stalled),
             evidence: &evidence(registered, model, &facts.members, reports, homes.clone()),
             homes: &homes,
             preference: settings.preference,

@@ -49,6 +49,8 @@ struct Goal {
     settings: Settings,
     pressure: Pressure,
     routing: Option<Vec<Vec<u32>>>,
+    /// A ladder's rungs have stopped arriving from the cloud.
+    is_stalled: bool,
 }
 
 /// What the leader aims at.
@@ -104,6 +106,7 @@ impl Staging {
         unavailable: &Unavailable,
         reports: &Arc<BTreeMap<NodeId, HomeReport>>,
         former: Option<&Stages>,
+        is_stalled: bool,
         now: Instant,
     ) -> Step {
         let Some((_, model)) = facts.served() else { return Step::Experts };
@@ -123,7 +126,7 @@ impl Staging {
         let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
             return Step::Wait;
         };
-        let loss = facts.expected_loss();
+        let loss = facts.expected_loss().with_stall(is_stalled);
         if !unavailable.waited_for.is_empty() {
             let input = facts.stage_input(model, &resources, &loss, reports);
             return Rollout::cover(facts, model, &input, &unavailable.waited_for);
@@ -135,6 +138,7 @@ impl Staging {
             pressure: facts.pressure(&resources.devices),
             routing: facts.routing(model.id),
             resources,
+            is_stalled,
         };
         let seen = (reports.clone(), self.gain_min(reports, now), deployment.stages.clone());
         let change = match &self.target {
@@ -203,6 +207,7 @@ impl Staging {
                 Some(target) if target.goal.routing != goal.routing => {
                     change.unwrap_or(Reason::Mesh(Cause::Popularity))
                 }
+                Some(target) if target.goal.is_stalled != is_stalled => change.unwrap_or(Reason::Mesh(Cause::Budget)),
                 Some(_) => change.unwrap_or(Reason::Mesh(Cause::Traffic)),
                 None => change.unwrap_or_else(|| first_reason(&goal, &deployment.stages, &facts.state)),
             };
@@ -250,7 +255,7 @@ fn without_stages(
         experts,
         candidates: &candidates,
         current: facts.state.placement_of(model.id).map_or(&nothing, |placed| &placed.replicas),
-        loss: &facts.expected_loss(),
+        loss: &facts.expected_loss().with_stall(goal.is_stalled),
         evidence: &evidence(registered, model, &facts.members, reports, homes.clone()),
         homes: &homes,
         preference: goal.settings.preference,
@@ -274,7 +279,7 @@ impl Goal {
         self.resources.devices.iter().map(|device| device.slot.node).collect()
     }
 
-    /// Why `new` differs from this goal. Routing counts only change the precisions of experts, and do not count.
+    /// Why `new` differs from this goal. Routing counts and stalls only change the precisions of experts, and do not count.
     fn change_to(&self, new: &Self, state: &MeshState) -> Option<Reason> {
         let (before, after) = (self.nodes(), new.nodes());
         let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));

@@ -23,6 +23,8 @@ pub(super) struct Goal {
     /// Popularity blended with live counts.
     pub routing: Option<Vec<Vec<u32>>>,
     pub settings: Settings,
+    /// A ladder's rungs have stopped arriving from the cloud.
+    pub is_stalled: bool,
 }
 
 /// What operators have set for the mesh.
@@ -104,7 +106,7 @@ impl Target {
             Reason::Nodes(resized)
         } else if goal.routing != self.goal.routing {
             Reason::Mesh(Cause::Popularity)
-        } else if goal.experts != self.goal.experts {
+        } else if goal.experts != self.goal.experts || goal.is_stalled != self.goal.is_stalled {
             Reason::Mesh(Cause::Budget)
         } else {
             Reason::Mesh(Cause::Traffic)

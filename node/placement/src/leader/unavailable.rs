@@ -12,6 +12,7 @@ use std::time::Instant;
 use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Split};
 
 use crate::budget::{ExpertSizes, Offer};
+use crate::experts::planner::exchange_bytes;
 use crate::facts::disks::Disks;
 use crate::facts::inputs::PlanFacts;
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
@@ -140,8 +141,7 @@ impl Room {
         let pages = used > candidate.expert_bytes_max;
         // Where not everything is exact, a replica may be being exchanged, which takes one expert twice.
         let mixed = placed.replicas.values().flat_map(BTreeMap::values).any(|r| r.precision != Precision::Exact);
-        let exchange =
-            if mixed { experts.keys().map(|&expert| size(expert, Precision::Q8)).max().unwrap_or(0) } else { 0 };
+        let exchange = if mixed { exchange_bytes(experts) } else { 0 };
         let of_bytes = if pages { candidate.page_bytes_max } else { candidate.expert_bytes_max };
         Self { free_bytes: of_bytes.saturating_sub(used + exchange), of_bytes }
     }

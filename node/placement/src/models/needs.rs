@@ -94,6 +94,8 @@ pub(super) struct Needs<'a> {
     nodes: BTreeMap<NodeId, OnNode>,
     exchange_bytes: u64,
     largest_bytes: u64,
+    /// A ladder's lowest rung, which stays on disk beside the higher ones.
+    fallback_bytes: u64,
     /// Host memory below a GPU that holds no experts, and the least that is of any use.
     offload_fixed_bytes: u64,
     offload_bytes_min: u64,
@@ -140,6 +142,7 @@ impl<'a> Needs<'a> {
             nodes: hosts.into_iter().map(|(node, host)| (node, sized(host))).collect(),
             exchange_bytes: exchange_bytes(&experts),
             largest_bytes: sizes.largest_expert_bytes(Precision::Exact),
+            fallback_bytes: sizes.fallback_bytes(Precision::Exact, Precision::Exact),
             offload_bytes_min: offload_fixed_bytes + sizes.paging_bytes_min(Precision::Exact),
             offload_fixed_bytes,
             sizes,
@@ -220,7 +223,8 @@ impl<'a> Needs<'a> {
     pub fn disk_bytes(&self, node: NodeId, level: Level) -> u64 {
         let Some(sized) = self.nodes.get(&node).filter(|sized| !sized.host.is_complete) else { return 0 };
         let fixed = self.sizes.disk_fixed_bytes(sized.trunk[LADDER[level].0 as usize]) + self.largest_bytes;
-        let bytes = fixed + self.expert_bytes(sized, &self.all(), level).unwrap_or(0);
+        let fallback = self.sizes.fallback_bytes(Precision::Q4, LADDER[level].1);
+        let bytes = fixed + fallback + self.expert_bytes(sized, &self.all(), level).unwrap_or(0);
         bytes.saturating_sub(sized.host.disk_kept_bytes).saturating_sub(sized.host.disk_used_bytes)
     }
 
@@ -294,7 +298,10 @@ impl<'a> Needs<'a> {
             Some(_) if limits.disk_bytes.is_some() => return None,
             _ => 0,
         };
-        let weights = |bytes: u64| bytes.saturating_sub(self.sizes.files_bytes() + self.largest_bytes);
+        let weights = |bytes: u64| {
+            let left = bytes.saturating_sub(self.sizes.files_bytes() + self.largest_bytes);
+            self.sizes.assignable_bytes(left, self.fallback_bytes)
+        };
         let disk_bytes = sized.host.disk_bytes(room).filter(|_| !is_complete).map_or(u64::MAX, weights)
             / budget.device_count() as u64;
         Some(Device { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })

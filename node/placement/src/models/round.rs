@@ -174,6 +174,9 @@ impl<'a> Round<'a> {
         let removed = self.with_wish(&[Wish::Remove]);
         let unloaded =
             self.facts.state.models.keys().filter(|id| !self.residency.contains_key(id) && !removed.contains(id));
+        // Loading a new version beside the old one would resize that, and its file may have been overwritten.
+        let unloaded = unloaded
+            .filter(|id| !self.facts.state.record(**id).details.replaces().is_some_and(|old| removed.contains(&old)));
         let mut wanted: Vec<_> = unloaded.filter_map(|&id| Some((Reverse(waited(id)?), id))).collect();
         wanted.sort_unstable();
         wanted.into_iter().map(|(_, id)| id).collect()

@@ -101,7 +101,8 @@ pub fn plan_machines(
 ) -> Result<(Proposal, PipelinePlan), String> {
     trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
     let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-    let (loss, nodes, split) = (ExpectedLoss::new(popularity, Vec::new()), numbered(machines), settings.split);
+    let (loss, nodes, split) =
+        (ExpectedLoss::new(popularity, Vec::new()).with_rungs(sizes.rungs()), numbered(machines), settings.split);
     let devices = nodes.iter().enumerate().map(|(index, (&node, machine))| {
         let trunk = Some(sizes.trunk_bounds(&machine.limits).lowest());
         let trunk = trunk.filter(|trunk| machine.check(model, sizes, *trunk).is_ok());
@@ -189,7 +190,7 @@ fn with_input<T>(
 ) -> Result<T, String> {
     let traffic = trace.map(|trace| traffic_of(trace, sizes)).transpose()?;
     let popularity = trace.map_or_else(|| Popularity::new(Vec::new()), Popularity::of_trace);
-    let loss = ExpectedLoss::new(popularity.clone(), Vec::new());
+    let loss = ExpectedLoss::new(popularity.clone(), Vec::new()).with_rungs(sizes.rungs());
     let trunks = trunks(sizes, &loss, nodes, copies);
     let too_small = nodes.values().zip(&trunks).filter_map(|(machine, trunk)| {
         let error = machine.check(model, sizes, *trunk).err()?;

@@ -6,7 +6,7 @@
 //! 1. It drops spare replicas.
 //! 2. It hands experts to peers at the same precision. Peers drop their own spare replicas to make room.
 //! 3. It pages from disk.
-//! 4. The mesh lowers precision within the accepted bounds.
+//! 4. The mesh lowers precision within the accepted bounds. A ladder does that before it pages.
 //!
 //! Idle peers also get a copy of each expert that only busy nodes hold. Every expert keeps a replica, even if that leaves a
 //! node above its allowance.
@@ -207,7 +207,8 @@ impl<'a> Shedding<'a> {
 
     /// Plans the mesh again without spare replicas, if a node has more left than it may page.
     fn lower_precision(&self) -> Option<Plan> {
-        let pages = |node: NodeId| self.candidates[&node].page_bytes_max >= self.used(node);
+        let may_page = !self.input.loss.is_ladder();
+        let pages = |node: NodeId| may_page && self.candidates[&node].page_bytes_max >= self.used(node);
         let stuck: BTreeSet<_> =
             self.short.iter().copied().filter(|&node| self.is_over(node) && !pages(node)).collect();
         if stuck.is_empty() {
@@ -218,7 +219,7 @@ impl<'a> Shedding<'a> {
             let room = |full: &Candidate| {
                 let now = &self.candidates[&full.node];
                 let wanted = if stuck.contains(&full.node) {
-                    now.expert_bytes_max.max(now.page_bytes_max) + extra
+                    now.expert_bytes_max.max(if may_page { now.page_bytes_max } else { 0 }) + extra
                 } else {
                     now.expert_bytes_max.max(self.used(full.node))
                 };

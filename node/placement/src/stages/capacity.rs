@@ -4,19 +4,19 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 
 use coel_store::{Bounds, ExpertId, NodeId, Precision};
 
+use super::levels::{FILL_MAX, Levels};
 use super::timing::entry_shares;
 use super::{Device, StageInput};
 use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
 use crate::budget::{ExpertSizes, SizeByPrecision};
 use crate::cost::device::{DECODE_CONTEXT, PREFILL_CONTEXT, attention_macs};
-use crate::experts::loss::{ASSUMED, TRUNK_SENSITIVITY};
+use crate::experts::loss::TRUNK_SENSITIVITY;
 use crate::experts::planner::exchange_bytes;
 
-/// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
-pub(super) const FILL_MAX: f64 = 2.0;
 /// Losses that differ by less are equal.
 pub(super) const EPSILON: f64 = 1e-9;
 
@@ -133,6 +133,7 @@ pub(crate) fn nearest(sizes: SizeByPrecision, accepts: Option<Bounds>, target: P
 pub(super) struct Planner<'a> {
     pub input: &'a StageInput<'a>,
     pub layers: LayerSizes,
+    pub levels: Rc<Levels>,
     /// Multiply-adds of attention for a row of the typical prompt, and for a generated token.
     pub prefill_attention: LayerSums,
     pub decode_attention: LayerSums,
@@ -178,6 +179,7 @@ impl<'a> Planner<'a> {
         let shares = entry_shares(input, &first.keys().copied().collect::<Vec<_>>());
         let mut planner = Self {
             input,
+            levels: Rc::new(Levels::new(sizes, input.loss)),
             prefill_attention: attention(PREFILL_CONTEXT),
             decode_attention: attention(DECODE_CONTEXT),
             entries: first.into_values().zip(shares).collect(),
@@ -350,12 +352,16 @@ impl<'a> Planner<'a> {
 
     /// The expected loss of a stage, where all experts of the model at Q4 lose 1.
     pub fn loss(&self, stage: &Fitted) -> f64 {
-        self.trunk_loss(&stage.layers, stage.trunk)
-            + self.expert_loss(&self.mix(stage.device, &stage.layers, stage.fill))
+        self.trunk_loss(&stage.layers, stage.trunk) + self.hosted_loss(stage.device, stage)
+    }
+
+    /// That of its experts, if `host` holds them.
+    pub fn hosted_loss(&self, host: usize, stage: &Fitted) -> f64 {
+        self.expert_loss(&self.mix(host, &stage.layers, self.levels.effective_fill(stage.fill)))
     }
 
     pub fn expert_loss(&self, mix: &Mix) -> f64 {
-        let each = Precision::ALL.map(|precision| mix.count[precision as usize] * relative_loss(precision));
+        let each = [0, 1, 2].map(|at| mix.count[at] * self.levels.errors.experts[at]);
         each.iter().sum::<f64>() / self.input.experts.len().max(1) as f64
     }
 
@@ -366,15 +372,11 @@ impl<'a> Planner<'a> {
             0 => read(&self.all()).max(1.0),
             weights => weights as f64 * sizes.weight_bytes(),
         };
-        TRUNK_SENSITIVITY * relative_loss(trunk) * read(layers) / active
+        TRUNK_SENSITIVITY * self.levels.errors.trunk[trunk as usize] * read(layers) / active
     }
 }
 
 fn pool(input: &StageInput<'_>, layers: &LayerSizes, device: &Device, reserved: usize) -> (usize, PoolSizes) {
     let tokens = input.sizes.kv_tokens(device.kv_tokens.max(if device.grows_kv { reserved } else { 0 }));
     (tokens, layers.pool(tokens, device.kv))
-}
-
-fn relative_loss(precision: Precision) -> f64 {
-    f64::from([ASSUMED.q4, ASSUMED.q8, 0.0][precision as usize])
 }

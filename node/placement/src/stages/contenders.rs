@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{NodeId, Precision, Preference, Split, Stages};
 
-use super::capacity::{FILL_MAX, Fitted, Level, Overflow, Planner};
+use super::capacity::{Fitted, Level, Overflow, Planner};
 use super::chain::Search;
 use super::ladder::{Rung, highest};
+use super::levels::FILL_MAX;
 use super::replicas::Spill;
 use super::timing::{Timing, Work};
 use crate::cost::tradeoffs::{HORIZON_S, REPAID};
@@ -199,7 +200,7 @@ impl Planner<'_> {
             let own = 1.0 - peers(index).iter().map(|(_, share)| share).sum::<f64>();
             for &(host, share) in peers(index).iter().chain([&(stage.device, own)]) {
                 let mix = self.mix(host, &stage.layers, stage.fill);
-                merit.loss += share * self.expert_loss(&mix);
+                merit.loss += share * self.hosted_loss(host, stage);
                 merit.exact += share * mix.count[Precision::Exact as usize] / self.input.experts.len().max(1) as f64;
             }
         }

@@ -1,8 +1,7 @@
 //! The quality ladder: one sequence of rungs along which neither precision nor context ever falls.
 //!
-//! Precision follows the loss saved per byte: the trunk goes from Q4 to Q8, then the experts do, then the trunk becomes exact, then
-//! the experts do. Before each step the context grows to a quarter of the memory that the step needs. That depends on the model
-//! and not on the budgets, so more memory can only reach a higher rung.
+//! Precision follows the model's [levels](super::levels). Before each step the context grows to a quarter of the memory that the
+//! step needs. That depends on the model and not on the budgets, so more memory can only reach a higher rung.
 
 use std::ops::Range;
 
@@ -17,13 +16,6 @@ use crate::budget::KV_TOKENS_STEP;
 pub(super) struct Rung {
     pub level: Level,
     pub tokens: usize,
-}
-
-/// The steps of precision, the lowest first.
-pub(super) fn levels() -> impl DoubleEndedIterator<Item = Level> {
-    let q8 = (0..=16).map(|step| Level::new(Precision::Q8, f64::from(step) / 16.0));
-    let exact = (8..=16).map(|step| Level::new(Precision::Exact, f64::from(step) / 8.0));
-    [Level::LOWEST].into_iter().chain(q8).chain(exact)
 }
 
 /// The last of `range` for which something is `found`, by bisection.
@@ -41,15 +33,18 @@ pub(super) fn highest<T>(mut range: Range<usize>, mut found: impl FnMut(usize) -
 }
 
 impl Planner<'_> {
+    /// The steps of precision, the lowest first.
+    pub fn levels(&self) -> impl DoubleEndedIterator<Item = Level> {
+        self.levels.order.iter().map(|&(trunk, fill)| Level::new(trunk, fill))
+    }
+
     /// The first rung of each level, up to the one beyond which `devices` accept nothing better. There must be a device.
     fn steps(&self, devices: Range<usize>) -> Vec<Rung> {
         let (input, all, kv) = (self.input, self.all(), self.input.devices[devices.start].kv);
-        let experts = Precision::ALL.map(|precision| input.sizes.experts_bytes(precision) as f64);
         let held = |device, at: Level| (self.trunk(device, &all, at.trunk), self.mix(device, &all, at.fill).bytes);
         let mut steps = Vec::<Rung>::new();
-        for level in levels() {
-            let (low, high) = (experts[level.fill.floor() as usize], experts[level.fill.ceil() as usize]);
-            let bytes = self.layers.trunk_bytes(&all, level.trunk) + (low + level.fill.fract() * (high - low)) as u64;
+        for level in self.levels() {
+            let bytes = self.layers.trunk_bytes(&all, level.trunk) + self.levels.expert_bytes(level.fill);
             let tokens = input.sizes.context_beside(bytes, kv, input.context_floor);
             let tokens = steps.last().map_or(0, |below| tokens.max(below.tokens));
             if devices.clone().all(|device| held(device, level) == held(device, Level::BEST)) {

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, FILL_MAX, Fitted, Planner, Room, nearest};
+use super::capacity::{EPSILON, Fitted, Planner, Room, nearest};
 use super::contenders::Chain;
+use super::levels::FILL_MAX;
 use super::timing::{Timing, Work};
 use crate::budget::ExpertSizes;
 use crate::experts::planner::plan_replicated;

@@ -2,6 +2,7 @@
 //!
 //! The mode follows the full budgets. A node that is short of memory drops a replica or hands layers to others if that costs
 //! no precision. Failing that it pages, as long as half of its experts stay in memory, and only then is precision lowered.
+//! A ladder steps down first, and pages only if its lowest rung does not fit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,9 @@ impl StageInput<'_> {
         }
         let loaded = self.under(pressure);
         let planner = Planner::new(&loaded);
-        let may_page = short.iter().all(|(node, bytes)| 2 * bytes <= plan.experts.bytes_on(self.experts, *node));
+        let may_page = short
+            .iter()
+            .all(|(node, bytes)| !self.sizes.is_ladder() && 2 * bytes <= plan.experts.bytes_on(self.experts, *node));
         let relieved = planner.choose_stages().filter(|relieved| {
             let is_as_precise = relieved.merit.loss <= full.loss * LOSS_ALIKE;
             !may_page || (is_as_precise && relieved.merit.pages == full.pages)

@@ -7,7 +7,8 @@ use std::ops::Range;
 
 use coel_store::{ExpertId, Precision, Split, Stages};
 
-use super::capacity::{FILL_MAX, Fitted, Level, Overflow, Planner, nearest};
+use super::capacity::{Fitted, Level, Overflow, Planner, nearest};
+use super::levels::FILL_MAX;
 use super::timing::{LAN_S, OWN_TRAFFIC, Timing};
 
 /// A replica is not worth its download if requests through it would take this many times as long.

@@ -3,6 +3,7 @@
 mod choices;
 mod context;
 mod forecast;
+mod ladders;
 mod monotonic;
 mod rollout;
 mod worlds;

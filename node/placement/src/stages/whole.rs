@@ -8,7 +8,7 @@ use coel_store::{Precision, Preference, Split, Stages};
 use super::StageInput;
 use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner, Room};
 use super::contenders::{Contender, Design, Merit};
-use super::ladder::{highest, levels};
+use super::ladder::highest;
 use super::replicas::Spill;
 use crate::budget::KV_TOKENS_STEP;
 use crate::experts::planner::plan_replicated;
@@ -77,7 +77,7 @@ impl Planner<'_> {
         let copies = homes.filter_map(|device| {
             let paging = self.fit(device, self.all(), Level { overflow: Overflow::Disk, ..Level::LOWEST })?;
             planner.reserve_alone(device);
-            levels().rev().find_map(|level| planner.fit(device, self.all(), level)).or(Some(paging))
+            self.levels().rev().find_map(|level| planner.fit(device, self.all(), level)).or(Some(paging))
         });
         let (together, apart): (Vec<_>, Vec<_>) =
             copies.partition(|copy| copy.excess == 0.0 && (input.replicas > 1 || input.experts.is_empty()));

@@ -29,6 +29,17 @@ use coel_base::system::run_blocking;
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// What is read first of a weight file; nearly all headers are shorter.
 const HEADER_BYTES: u64 = 256 << 10;
+/// A header that takes more exact reads than this is finished by reading ahead. Granite's takes 30.
+const EXACT_READS_MAX: usize = 100;
+
+/// How the end of a GGUF header is found, which does not state its length.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeaderRead {
+    /// In few requests, the last of which includes some weights.
+    Ahead,
+    /// By asking only for bytes that the header has announced.
+    Exact,
+}
 
 /// Why a checkpoint in the cloud cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -91,9 +102,10 @@ impl CloudCheckpoint {
         repository: Repository,
         folder: PathBuf,
         wanted: fn(&str) -> bool,
+        how: HeaderRead,
     ) -> Result<Self, CloudError> {
         let folder = TemporaryFolder(folder);
-        let opened = Self::open_with(repository, &folder.0, wanted).await?;
+        let opened = Self::open_with(repository, &folder.0, wanted, how).await?;
         Ok(Self { _folder: Some(folder), ..opened })
     }
 
@@ -101,6 +113,7 @@ impl CloudCheckpoint {
         repository: Repository,
         folder: &Path,
         wanted: fn(&str) -> bool,
+        how: HeaderRead,
     ) -> Result<Self, CloudError> {
         let gguf = repository.gguf_files().await?;
         let first = gguf.as_ref().and_then(|files| files.first()).cloned();
@@ -130,7 +143,7 @@ impl CloudCheckpoint {
             // A shard that is not there is found missing below.
             if let Some(&bytes) = bytes.get(name.as_str()) {
                 let pieces = match first {
-                    Some(_) => read_gguf_header(&repository, name, bytes).await?,
+                    Some(_) => read_gguf_header(&repository, name, bytes, how).await?,
                     None => vec![(0, read_header(&repository, name, bytes).await?)],
                 };
                 let (path, shown) = (folder.join(name), folder.join(name));
@@ -265,6 +278,11 @@ impl CloudCheckpoint {
         PartReader { from: self, pieces: pieces(part, range), reader: None }
     }
 
+    /// A range of the weight file with this number.
+    pub(super) fn stream(&self, file: usize, range: Range<u64>) -> Reader {
+        self.repository.stream(&self.weight_files[file], range)
+    }
+
     /// Bytes of a file that is not weights. Those of a GGUF model are made from its header.
     ///
     /// # Errors
@@ -310,18 +328,27 @@ async fn read_header(repository: &Repository, name: &str, bytes: u64) -> Result<
     Ok(header)
 }
 
-/// Reads what it takes to open a GGUF file, as pieces with their offsets. Its header does not say how long it is.
-async fn read_gguf_header(repository: &Repository, name: &str, bytes: u64) -> Result<Vec<(u64, Vec<u8>)>, CloudError> {
-    let (mut prefix, mut end) = (Vec::new(), bytes.min(HEADER_BYTES));
+/// Reads what it takes to open a GGUF file, as pieces with their offsets.
+async fn read_gguf_header(
+    repository: &Repository,
+    name: &str,
+    bytes: u64,
+    how: HeaderRead,
+) -> Result<Vec<(u64, Vec<u8>)>, CloudError> {
+    let (mut prefix, mut end) = (Vec::new(), 0);
+    let mut exact_reads = 0..if how == HeaderRead::Exact { EXACT_READS_MAX } else { 0 };
     let small_ranges = loop {
-        let start = prefix.len() as u64;
-        prefix.extend_from_slice(&repository.read(name, start..end).await?);
         let parsed;
         (parsed, prefix) =
             run_blocking(move || (Header::parse(&prefix, bytes).map(|header| header.small_ranges()), prefix)).await;
         match parsed {
             Ok(ranges) => break ranges,
-            Err(HeaderError::Incomplete { needed }) if end < bytes => end = needed.max(end + end / 2).min(bytes),
+            Err(HeaderError::Incomplete { needed }) if end < bytes => {
+                let ahead = if exact_reads.next().is_some() { 0 } else { HEADER_BYTES.max(end + end / 2) };
+                end = needed.max(ahead).min(bytes);
+                let more = repository.read(name, prefix.len() as u64..end).await?;
+                prefix.extend_from_slice(&more);
+            }
             // Opening the file reports what is wrong with it.
             Err(_) => break Vec::new(),
         }
@@ -343,7 +370,7 @@ fn write_sparse(path: &Path, pieces: &[(u64, Vec<u8>)], bytes: u64) -> io::Resul
 
 /// Where some bytes of a part's exact blob are.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Piece {
+pub(super) enum Piece {
     /// In the blob's own header, which is made here.
     Header(Bytes),
     /// In a weight file.
@@ -351,7 +378,7 @@ enum Piece {
 }
 
 /// The pieces of `range`, as few as possible.
-fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
+pub(super) fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
     let header = Bytes::from(part.header());
     let mut pieces = VecDeque::new();
     let mut at = header.len() as u64;
@@ -398,7 +425,7 @@ impl PartReader<'_> {
                 None => return Ok(None),
                 Some(Piece::Header(bytes)) => return Ok(Some(bytes)),
                 Some(Piece::File { file, bytes }) => {
-                    self.reader = Some(self.from.repository.stream(&self.from.weight_files[file], bytes));
+                    self.reader = Some(self.from.stream(file, bytes));
                 }
             }
         }

@@ -2,11 +2,13 @@
 //!
 //! Owns [`CloudModels`]: the checkpoints that this node has opened there, and which blobs of which model it could read from each.
 //! [`checkpoint`] reads one of them, [`seen`] knows what has changed there. Invariants: a checkpoint is opened once, however many read it;
-//! only exact blobs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
+//! only exact blobs, rungs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
 //! nothing: the download does.
 
 pub mod checkpoint;
 mod copy;
+mod ranges;
+mod rungs;
 mod seen;
 pub mod standalone;
 
@@ -14,17 +16,19 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
-use coel_cloud::{Cloud, Environment, Limits, Location, Waits};
+use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Waits};
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
-use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest};
+use coel_store::internal::{Ladder, Rung};
+use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest, ModelId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
-use checkpoint::{CloudCheckpoint, CloudError, is_model_file};
+use checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
 use coel_base::system::run_blocking;
 use coel_placement::ids;
 use coel_transfer::link::ChunkReader;
@@ -46,16 +50,27 @@ struct Client {
     /// Or why there is none.
     cloud: Result<Cloud, String>,
     opened: Mutex<HashMap<Location, Opening>>,
+    /// When each rung was last refused, and why.
+    refusals: Mutex<HashMap<Location, (Instant, String)>>,
+}
+
+impl Client {
+    fn new(cloud: Result<Cloud, Problem>) -> Arc<Self> {
+        let (opened, refusals) = Default::default();
+        Arc::new(Self { cloud: cloud.map_err(|problem| problem.to_string()), opened, refusals })
+    }
 }
 
 struct Inner {
     /// Where headers and notes are kept.
     folder: PathBuf,
     /// Where the registered models came from, by [`origin_key`].
-    origins: Mutex<HashMap<blake3::Hash, Arc<CloudModel>>>,
+    origins: Mutex<HashMap<blake3::Hash, Vec<Arc<CloudModel>>>>,
     /// Where people said to read for now.
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
+    /// The rungs that were pulled through this node, each with its model and the client of that command.
+    pulled_with: Mutex<HashMap<Location, (ModelId, Arc<Client>)>>,
 }
 
 type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
@@ -64,6 +79,7 @@ type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
 struct CloudModel {
     client: Arc<Client>,
     location: Location,
+    is_rung: bool,
     blobs: HashMap<BlobId, Origin>,
 }
 
@@ -77,22 +93,22 @@ enum Origin {
 impl CloudModels {
     /// The cloud as this process's environment describes it. Headers and notes are kept in `folder`.
     pub fn new(folder: PathBuf) -> Self {
-        let cloud = Cloud::new(Environment::of_process(), Limits::default()).map_err(|problem| problem.to_string());
+        let cloud = Cloud::new(Environment::of_process(), Limits::default());
         // Headers of earlier runs: they are read again when they are needed.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
-        let (origins, places, borrowed) = Default::default();
-        let node = Arc::new(Inner { folder, origins, places, borrowed });
-        Self { node, client: Arc::new(Client { cloud, opened: Mutex::default() }) }
+        let (origins, places, borrowed, pulled_with) = Default::default();
+        let node = Arc::new(Inner { folder, origins, places, borrowed, pulled_with });
+        Self { node, client: Client::new(cloud) }
     }
 
-    /// The same for one command, whose variables override the node's. They are forgotten when the command ends.
+    /// The same for one command, whose variables override the node's. They are forgotten when the command ends,
+    /// except for [a ladder that it has pulled](Self::keep_credentials).
     pub(crate) fn for_command(&self, variables: &Environment) -> Self {
         let cloud = match &self.client.cloud {
             Ok(cloud) => cloud.for_command(variables),
             Err(_) => Cloud::new(variables.clone(), Limits::default()),
         };
-        let client = Client { cloud: cloud.map_err(|problem| problem.to_string()), opened: Mutex::default() };
-        Self { node: self.node.clone(), client: Arc::new(client) }
+        Self { node: self.node.clone(), client: Client::new(cloud) }
     }
 
     /// Bytes that this node has received from the cloud.
@@ -110,6 +126,10 @@ impl CloudModels {
     /// # Errors
     /// [`CloudError`].
     pub async fn open(&self, location: &Location) -> Result<Arc<CloudCheckpoint>, CloudError> {
+        self.open_by(location, HeaderRead::Ahead).await
+    }
+
+    async fn open_by(&self, location: &Location, how: HeaderRead) -> Result<Arc<CloudCheckpoint>, CloudError> {
         // Whoever wants the same one waits for it, and nobody else.
         let cell = self.opened().entry(location.clone()).or_default().clone();
         let opened = cell.get_or_try_init(|| async {
@@ -119,7 +139,9 @@ impl CloudModels {
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
             // A folder of its own: somebody may still read the one before.
             let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
-            Ok::<_, CloudError>(Arc::new(CloudCheckpoint::open_temporary(repository, folder, is_model_file).await?))
+            Ok::<_, CloudError>(Arc::new(
+                CloudCheckpoint::open_temporary(repository, folder, is_model_file, how).await?,
+            ))
         });
         opened.await.cloned()
     }
@@ -143,26 +165,37 @@ impl CloudModels {
 
     /// Notes where a registered model came from. Its blobs can be read from there from now on.
     pub fn serve_from(&self, location: Location, manifest: &Manifest) {
-        let model = Arc::new(CloudModel::new(self.client.clone(), location, manifest));
-        self.origins().insert(origin_key(manifest), model);
+        self.set_origins(Some(location), manifest, None);
+    }
+
+    /// Like [`Self::serve_from`], also for the recorded ranges of each rung. `manifest` is the registered one.
+    pub(crate) fn set_origins(&self, source: Option<Location>, manifest: &Manifest, ladder: Option<&Ladder>) {
+        let rungs = ladder.into_iter().flat_map(Ladder::iter).filter(|(_, it)| !it.is_registered || source.is_none());
+        let rungs = rungs.filter_map(|(_, rung)| Some((rung.location.as_ref()?.parse().ok()?, Some(rung))));
+        let files = rungs.chain(source.clone().map(|source| (source, None)));
+        let models = files.map(|(at, rung)| CloudModel::new(self.client.clone(), at, manifest, rung));
+        let models: Vec<_> = models.map(|model| Arc::new(CloudModel { is_rung: ladder.is_some(), ..model })).collect();
+        if !models.is_empty() {
+            self.origins().insert(origin_key(manifest), models);
+        }
     }
 
     /// Forgets where a removed model came from.
     pub(crate) fn forget_origin(&self, manifest: &Manifest) {
-        let model = self.origins().remove(&origin_key(manifest));
-        if let Some(model) = model {
+        let models = self.origins().remove(&origin_key(manifest));
+        for model in models.unwrap_or_default() {
             self.opened().remove(&model.location);
         }
     }
 
-    fn origins(&self) -> MutexGuard<'_, HashMap<blake3::Hash, Arc<CloudModel>>> {
+    fn origins(&self) -> MutexGuard<'_, HashMap<blake3::Hash, Vec<Arc<CloudModel>>>> {
         self.node.origins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The model's blobs can be read from another place too, until this is dropped.
     pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
         let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
-        self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest)));
+        self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest, None)));
         BorrowedCloud { cloud: self.clone(), place }
     }
 
@@ -172,7 +205,7 @@ impl CloudModels {
 
     async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, String> {
         let models: Vec<_> = match place {
-            Place::ORIGIN => self.origins().values().cloned().collect(),
+            Place::ORIGIN => self.origins().values().flatten().cloned().collect(),
             place => self.places().get(&place).cloned().into_iter().collect(),
         };
         let mut read = Ok(None);
@@ -197,7 +230,11 @@ impl CloudModels {
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
         let end = start + entry.chunk_bytes(chunk).ok_or("the blob has no such chunk")? as u64;
         let cloud = Self { client: model.client.clone(), node: self.node.clone() };
-        let checkpoint = cloud.open(&model.location).await.map_err(|error| error.to_string())?;
+        let cloud = if model.is_rung { cloud.for_rung(&model.location) } else { cloud };
+        let checkpoint = match model.is_rung {
+            true => cloud.open_rung(&model.location).await?,
+            false => cloud.open(&model.location).await.map_err(|error| error.to_string())?,
+        };
         let read = match origin {
             Origin::File(name) => checkpoint.read_file(name, start..end).await,
             Origin::Part(kind) => {
@@ -207,7 +244,7 @@ impl CloudModels {
         };
         read.map_err(|error| {
             cloud.forget(&model.location);
-            error.to_string()
+            if model.is_rung { cloud.explain(&model.location, &error) } else { error.to_string() }
         })
     }
 }
@@ -218,14 +255,17 @@ fn origin_key(manifest: &Manifest) -> blake3::Hash {
 }
 
 impl CloudModel {
-    fn new(client: Arc<Client>, location: Location, manifest: &Manifest) -> Self {
-        let files = manifest.files.iter().map(|file| (file.blob.id, Origin::File(file.name.clone())));
-        let part = |kind, exact: &BlobEntry| (exact.id, Origin::Part(kind));
-        let trunk = manifest.trunk.iter();
-        let trunk = trunk.map(|trunk| part(PartKind::Trunk { name: trunk.name.clone() }, &trunk.slices.exact));
-        let experts = manifest.experts.iter();
-        let experts = experts.map(|(id, slices)| part(PartKind::Expert(ids::to_model(*id)), &slices.exact));
-        Self { client, location, blobs: files.chain(trunk).chain(experts).collect() }
+    /// The blobs of `manifest`, or those that are recorded of another `rung` of its model.
+    fn new(client: Arc<Client>, location: Location, manifest: &Manifest, rung: Option<&Rung>) -> Self {
+        let rung = rung.filter(|rung| !rung.is_registered);
+        let files = manifest.files.iter().filter(|_| rung.is_none());
+        let files = files.map(|file| (file.blob.id, Origin::File(file.name.clone())));
+        let trunk = manifest.trunk.iter().map(|trunk| PartKind::Trunk { name: trunk.name.clone() });
+        let kinds = trunk.chain(manifest.experts.keys().map(|id| PartKind::Expert(ids::to_model(*id))));
+        let parts = (0..).zip(kinds.zip(manifest.slices())).filter_map(|(index, (kind, slices))| {
+            Some((rung.map_or(Some(&slices.exact), |rung| rung.recorded(index))?.id, Origin::Part(kind)))
+        });
+        Self { client, location, is_rung: false, blobs: files.chain(parts).collect() }
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use coel_cloud::{Cloud, Environment, Limits, Location, Wait, Waits};
 use coel_model::weights::checkpoint::INDEX;
 
-use super::checkpoint::{CloudCheckpoint, CloudError};
+use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
 use super::copy;
 
 /// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the result is
@@ -20,7 +20,13 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
     let folder = std::env::temp_dir().join(format!("coel-headers-{:016x}", rand::random::<u64>()));
     let open = async {
         let repository = cloud.open(location).await?;
-        CloudCheckpoint::open_temporary(repository, folder, |name| ["config.json", INDEX].contains(&name)).await
+        CloudCheckpoint::open_temporary(
+            repository,
+            folder,
+            |name| ["config.json", INDEX].contains(&name),
+            HeaderRead::Ahead,
+        )
+        .await
     };
     showing(cloud.waits(), open).await
 }

@@ -50,6 +50,8 @@ impl Copies<'_> {
         let Some(placement) = self.placement else { return false };
         let held = match &part.name {
             PartName::File(_) => placement.trunk_ready.contains(&node).then_some(Precision::Exact),
+            // A node serves a lower rung until the one that it offers has arrived.
+            PartName::Trunk(_) if part.has_rungs() => None,
             PartName::Trunk(_) => {
                 let offer = self.others.get(&node).and_then(Option::as_ref);
                 offer.and_then(|offer| offer.trunk).filter(|_| placement.trunk_ready.contains(&node))
@@ -74,26 +76,29 @@ pub(crate) struct Holders<'a> {
 impl Holders<'_> {
     /// The other members that have the slice.
     pub fn of(&self, part: &ModelPart<'_>, slice: Slice) -> BTreeSet<NodeId> {
-        let Some(stages) = self.stages.as_ref().filter(|_| !matches!(part.name, PartName::Expert(_))) else {
+        let Some(stages) =
+            self.stages.as_ref().filter(|_| !matches!(part.name, PartName::Expert(_)) && !part.has_rungs())
+        else {
             return self.copies.of(part, slice);
         };
         let runs = |node: &NodeId| stages.get(node).is_some_and(|share| share.has(part, slice));
         self.copies.others.keys().copied().filter(|node| runs(node) || self.copies.offers(*node, part, slice)).collect()
     }
 
-    /// The cheapest way to get the slice to a node that has the blobs that are `here`.
-    pub fn way(&self, part: &ModelPart<'_>, slice: Slice, here: impl Fn(&BlobEntry) -> bool) -> Way {
-        let has = |wanted: Slice| part.blobs.iter().any(|(slice, blob)| *slice == wanted && here(blob));
+    /// The cheapest way to get the slice to a node that has the blobs that are `here`, and may be able to read it in the `cloud`.
+    pub fn way(&self, part: &ModelPart<'_>, slice: Slice, cloud: bool, here: impl Fn(&BlobEntry) -> bool) -> Way {
+        let has = |wanted: Slice| part.blob(wanted).is_some_and(&here);
+        let (origin, _) = part.origin(slice);
         if has(slice) {
             return Way::Here;
         }
-        if slice != Slice::Exact && has(Slice::Exact) {
+        if slice != origin && has(origin) {
             return Way::Made;
         }
-        let sources = [slice, Slice::Exact].map(|slice| self.of(part, slice));
+        let sources = [slice, origin].map(|slice| self.of(part, slice));
         match sources.into_iter().find(|nodes| !nodes.is_empty()) {
             Some(nodes) => Way::Fetched(nodes),
-            None if self.copies.cloud => Way::Cloud,
+            None if cloud => Way::Cloud,
             None => Way::Lost,
         }
     }
@@ -117,11 +122,10 @@ pub enum Way {
 impl Way {
     /// Bytes that come over the network; `None` where the slice cannot be had.
     pub fn fetched_bytes(&self, part: &ModelPart<'_>, slice: Slice) -> Option<u64> {
-        let bytes = |wanted: Slice| part.blobs.iter().find(|(slice, _)| *slice == wanted).map(|(_, blob)| blob.bytes);
         match self {
             Self::Here | Self::Made => Some(0),
-            Self::Fetched(_) => bytes(slice),
-            Self::Cloud => bytes(Slice::Exact),
+            Self::Fetched(_) => part.blob(slice).map(|blob| blob.bytes),
+            Self::Cloud => Some(part.origin(slice).1.bytes),
             Self::Lost => None,
         }
     }
@@ -141,6 +145,7 @@ pub(super) mod tests {
     use coel_store::{Epoch, Manifest, Replica};
 
     use super::super::parts::tests::{id, manifest};
+    use super::super::ranges::tests::three_rungs;
     use super::*;
     use crate::budget::Holdings;
 
@@ -226,5 +231,15 @@ pub(super) mod tests {
         assert_eq!(ways, [Way::Fetched(nodes([3])), Way::Fetched(nodes([3]))], "peers come first");
         copies.others.clear();
         assert_eq!(Way::to(part, Slice::Refine, |_| false, &copies).fetched_bytes(part, Slice::Refine), Some(16));
+    }
+
+    #[test]
+    fn no_rung_is_made_from_another() {
+        let (manifest, placement) = (three_rungs().0, placement());
+        let others = others(&manifest, &["layer.0 highest"]);
+        let copies = Copies { model: MODEL, placement: Some(&placement), others, cloud: true };
+        let part = &ModelPart::all(&manifest)[1];
+        let way = Way::to(part, Slice::Refine, |blob| blob.id == id("layer.0 highest"), &copies);
+        assert_eq!((way.fetched_bytes(part, Slice::Refine), way), (Some("layer.0 middle".len() as u64), Way::Cloud));
     }
 }

@@ -1,19 +1,23 @@
-//! Which blobs of other models may make room on a full disk. Pure.
+//! Which blobs may make room on a full disk. Pure.
 //!
 //! A blob goes only if another live node has it, or has exact weights to make it from. A model that runs on this node also
 //! keeps what the node is assigned. Two nodes may each count on the other; promises then let only one of them delete its copy.
+//! A ladder's [disposable] ranges need no other copy.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use coel_store::internal::Ladder;
 use coel_store::{BlobId, Manifest, NodeId};
 
 use super::parts::ModelPart;
+use super::ranges::disposable;
 use super::share::Share;
 
 /// A registered model, as it concerns one node's disk.
 pub(crate) struct Tenant<'a> {
     pub manifest: &'a Manifest,
+    pub ladder: Option<&'a Ladder>,
     /// What stays whoever else has it.
     pub needed: Share,
     /// Orders the tenants from the least recently used.
@@ -27,6 +31,10 @@ pub(crate) struct Evictable {
     pub bytes: u64,
     /// The nodes to rely on, each with the blob that it has: this one, or its exact weights.
     pub copies: Vec<(NodeId, BlobId)>,
+    /// Whether it may go without relying on any node.
+    pub is_disposable: bool,
+    /// Whether it is the lowest rung of a part that is needed at a higher one. Only its own model may evict it.
+    pub is_fallback: bool,
 }
 
 /// The `files` that every tenant which lists them can do without, those of the least recently used first.
@@ -37,22 +45,38 @@ pub(crate) fn evictable(
     held: &BTreeMap<NodeId, BTreeSet<BlobId>>,
 ) -> Vec<Evictable> {
     // Of each blob: its latest use, and the copies that all of its tenants accept.
-    let mut judged: BTreeMap<BlobId, (u64, Vec<(NodeId, BlobId)>)> = BTreeMap::new();
+    let mut judged: BTreeMap<BlobId, (u64, Evictable)> = BTreeMap::new();
     for tenant in tenants {
+        let disposable = disposable(tenant.manifest, tenant.ladder, &tenant.needed);
         for part in ModelPart::all(tenant.manifest) {
             for (slice, blob) in part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id)) {
-                let copy = |has: &BTreeSet<BlobId>| [blob.id, part.exact().id].into_iter().find(|id| has.contains(id));
+                let (id, origin) = (blob.id, part.origin(*slice).1.id);
+                let copy = |has: &BTreeSet<BlobId>| [id, origin].into_iter().find(|id| has.contains(id));
                 let holders = held.iter().filter(|_| !tenant.needed.has(&part, *slice));
                 let copies: Vec<_> = holders.filter_map(|(other, has)| Some((*other, copy(has)?))).collect();
-                let (used_at, accepted) = judged.entry(blob.id).or_insert_with(|| (0, copies.clone()));
+                let first = || {
+                    (
+                        0,
+                        Evictable {
+                            id,
+                            bytes: files[&id],
+                            copies: copies.clone(),
+                            is_disposable: true,
+                            is_fallback: false,
+                        },
+                    )
+                };
+                let (used_at, accepted) = judged.entry(id).or_insert_with(first);
                 *used_at = tenant.used_at.max(*used_at);
-                accepted.retain(|copy| copies.contains(copy));
+                accepted.copies.retain(|copy| copies.contains(copy));
+                accepted.is_disposable &= disposable.contains(&id);
+                accepted.is_fallback |= tenant.needed.keeps(&part, *slice);
             }
         }
     }
-    let mut spare: Vec<_> = judged.into_iter().filter(|(_, (_, copies))| !copies.is_empty()).collect();
-    spare.sort_by_key(|(id, (used_at, _))| (*used_at, Reverse(files[id]), *id));
-    spare.into_iter().map(|(id, (_, copies))| Evictable { id, bytes: files[&id], copies }).collect()
+    let mut spare: Vec<_> = judged.into_values().filter(|(_, it)| it.is_disposable || !it.copies.is_empty()).collect();
+    spare.sort_by_key(|(used_at, it)| (it.is_fallback, *used_at, it.copies.is_empty(), Reverse(it.bytes), it.id));
+    spare.into_iter().map(|(_, blob)| blob).collect()
 }
 
 #[cfg(test)]
@@ -60,6 +84,7 @@ mod tests {
     use coel_store::Precision;
 
     use super::super::parts::tests::{id, manifest};
+    use super::super::ranges::tests::three_rungs;
     use super::*;
 
     const NAMES: [&str; 4] = ["config.json exact", "0.0 base", "0.1 base", "1.0 exact"];
@@ -68,7 +93,7 @@ mod tests {
     fn tenant<'a>(manifest: &'a Manifest, experts: &[&str], used_at: u64) -> Tenant<'a> {
         let mut needed = Share::files(manifest);
         needed.add_experts(experts.iter().map(|name| (name.parse().unwrap(), Precision::Q4)));
-        Tenant { manifest, needed, used_at }
+        Tenant { manifest, ladder: None, needed, used_at }
     }
 
     /// What may go of [`NAMES`] while another node has `theirs`.
@@ -94,5 +119,21 @@ mod tests {
         part.experts.retain(|expert, _| expert.layer == 0);
         let tenants = [tenant(&whole, &[], 3), tenant(&part, &["0.0"], 4)];
         assert_eq!(going(&tenants, &NAMES), ["1.0 exact", "0.1 base"]);
+    }
+
+    #[test]
+    fn a_ladder_gives_up_cloud_ranges_but_no_last_copy_of_its_lowest_rung() {
+        let (manifest, ladder) = three_rungs();
+        let mut own = Tenant { ladder: Some(&ladder), ..tenant(&manifest, &[], 0) };
+        own.needed.add_experts([("0.0".parse().unwrap(), Precision::Exact)]);
+        let files = ["head", "0.0 low", "0.0 middle", "0.0 highest", "0.1 low", "1.0 low"].map(|it| (id(it), 1)).into();
+        let held = [(NodeId(2), ["0.0 low", "0.1 highest", "1.0 low"].map(id).into())].into();
+        let going = |tenants| {
+            Vec::from_iter(evictable(tenants, &files, &held).iter().map(|it| (it.id, it.is_disposable, it.is_fallback)))
+        };
+        let tenants = [own, tenant(&manifest, &[], 0)];
+        let (unused, fallback) = ((id("1.0 low"), false, false), (id("0.0 low"), false, true));
+        assert_eq!(going(&tenants[..1]), [unused, (id("0.0 middle"), true, false), fallback]);
+        assert_eq!(going(&tenants), [unused, fallback], "another model cannot download the range again");
     }
 }

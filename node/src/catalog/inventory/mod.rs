@@ -7,6 +7,7 @@
 pub mod copies;
 pub(crate) mod eviction;
 pub mod parts;
+pub(crate) mod ranges;
 pub(crate) mod replicas;
 pub(crate) mod share;
 pub mod spare;

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use coel_store::internal::Nesting;
 use coel_store::{BlobEntry, ExpertId, Holdings, Manifest, Precision, Slice, Slices};
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +38,7 @@ pub struct ModelPart<'a> {
     pub name: PartName,
     /// Its place among the experts, or among the parts of the trunk.
     pub index: usize,
-    /// Its blobs, the exact one first. That is all a file has.
+    /// Its blobs, the exact one first. That is all a file has. A ladder's part lists its rungs instead, the lowest first.
     pub blobs: Vec<(Slice, &'a BlobEntry)>,
 }
 
@@ -48,7 +49,11 @@ impl<'a> ModelPart<'a> {
             let exact = std::iter::once((Slice::Exact, &slices.exact));
             let base = slices.base.iter().map(|blob| (Slice::Base, blob));
             let refine = slices.refine.iter().map(|blob| (Slice::Refine, blob));
-            Self { name, index, blobs: exact.chain(base).chain(refine).collect() }
+            let blobs = match Nesting::of(manifest) {
+                Nesting::Nested => exact.chain(base).chain(refine).collect(),
+                Nesting::Separate => base.chain(refine).chain(exact).collect(),
+            };
+            Self { name, index, blobs }
         };
         let file = |file: &'a coel_store::FileEntry| {
             let name = PartName::File(file.name.clone());
@@ -73,14 +78,52 @@ impl<'a> ModelPart<'a> {
 
     /// Its exact blob.
     pub fn exact(&self) -> &'a BlobEntry {
-        self.blobs[0].1
+        self.blob(Slice::Exact).unwrap_or(self.blobs[0].1)
+    }
+
+    pub(crate) fn blob(&self, slice: Slice) -> Option<&'a BlobEntry> {
+        self.blobs.iter().find_map(|(one, blob)| (*one == slice).then_some(*blob))
+    }
+
+    /// Whether its blobs are the rungs of a ladder. Their order tells, because this released type cannot gain a field.
+    pub(crate) fn has_rungs(&self) -> bool {
+        matches!(self.blobs.first(), Some((Slice::Base, _)))
+    }
+
+    /// The blob from which a slice can be made: the exact one, or for a rung only itself.
+    pub(crate) fn origin(&self, slice: Slice) -> (Slice, &'a BlobEntry) {
+        self.blob(slice).filter(|_| self.has_rungs()).map_or((Slice::Exact, self.exact()), |blob| (slice, blob))
     }
 
     /// The slices that a node needs to hold the part at this precision, or exactly where it has no other.
     pub fn at(&self, precision: Precision) -> impl Iterator<Item = (Slice, &'a BlobEntry)> {
-        let precision = if self.blobs.len() > 1 { precision } else { Precision::Exact };
-        self.blobs.iter().copied().filter(move |(slice, _)| slice.is_part_of(precision))
+        let precision = if self.blob(slice_of(precision)).is_some() { precision } else { Precision::Exact };
+        let nesting = if self.has_rungs() { Nesting::Separate } else { Nesting::Nested };
+        self.blobs.iter().copied().filter(move |(slice, _)| nesting.needs(*slice, precision))
     }
+}
+
+/// The precision that a slice completes, which is the slot of a ladder's rung.
+pub(crate) fn slot_of(slice: Slice) -> Precision {
+    match slice {
+        Slice::Base => Precision::Q4,
+        Slice::Refine => Precision::Q8,
+        Slice::Exact => Precision::Exact,
+    }
+}
+
+/// The inverse of [`slot_of`].
+pub(crate) fn slice_of(slot: Precision) -> Slice {
+    match slot {
+        Precision::Q4 => Slice::Base,
+        Precision::Q8 => Slice::Refine,
+        Precision::Exact => Slice::Exact,
+    }
+}
+
+/// The precision at which a node stores parts that it does not serve: exact, or a ladder's lowest rung.
+pub(crate) fn stored_precision(manifest: &Manifest) -> Precision {
+    if Nesting::of(manifest).derives() { Precision::Exact } else { Precision::Q4 }
 }
 
 /// How people call a slice.
@@ -130,7 +173,7 @@ impl Selection {
     }
 
     /// The parts that are meant, each with the precision at which it is wanted: the one that is asked for, or else that of the
-    /// placement, or else exact.
+    /// placement, or else the [stored one](stored_precision).
     ///
     /// # Errors
     /// In words, where the model has no such expert or layer.
@@ -144,7 +187,7 @@ impl Selection {
         let is_meant = |part: &ModelPart<'a>| self.includes(&part.name, assigned.precision(&part.name).is_some());
         let parts = ModelPart::all(manifest).into_iter().filter(is_meant);
         let precise = |part: ModelPart<'a>| {
-            let precision = precision.or(assigned.precision(&part.name)).unwrap_or(Precision::Exact);
+            let precision = precision.or(assigned.precision(&part.name)).unwrap_or(stored_precision(manifest));
             (part, precision)
         };
         Ok(parts.map(precise).collect())
@@ -205,6 +248,7 @@ pub(super) mod tests {
     use coel_store::manifest::FORMAT;
     use coel_store::{BlobId, FileEntry, PartEntry};
 
+    use super::super::ranges::tests::{ladder, three_rungs};
     use super::*;
 
     fn blob(name: &str, bytes: u64) -> BlobEntry {
@@ -276,5 +320,18 @@ pub(super) mod tests {
         let expert = refused(Selection::These { experts: vec!["1.2".parse().unwrap()], layers: vec![] });
         assert!(expert.contains("no expert 1.2") && expert.contains("last one is 1.1"), "{expert}");
         assert!(refused(Selection::These { experts: vec![], layers: vec![2] }).ends_with("2; the last one is 1"));
+    }
+
+    #[test]
+    fn a_rung_is_one_blob_and_the_lowest_is_the_default() {
+        let blobs = |manifest: Manifest, precision| {
+            let one = Selection::These { experts: vec!["0.1".parse().unwrap()], layers: vec![] };
+            let (part, precision) = one.choose_for(&manifest, &Share::files(&manifest), precision).unwrap().remove(0);
+            assert_eq!(part.exact().id, id("0.1 highest"));
+            Vec::from_iter(part.at(precision).map(|(_, blob)| blob.id))
+        };
+        assert_eq!(blobs(three_rungs().0, None), [id("0.1 low")]);
+        assert_eq!(blobs(three_rungs().0, Some(Precision::Q8)), [id("0.1 middle")]);
+        assert_eq!(blobs(ladder(&["low", "highest"], |_| ()).0, Some(Precision::Q8)), [id("0.1 highest")]);
     }
 }

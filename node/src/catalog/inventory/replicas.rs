@@ -2,6 +2,8 @@
 //!
 //! Every node makes this plan from the same adverts and fetches its own share. A disk that is switched off counts with what it
 //! has and is given nothing. Progress only raises a disk's rank, so a plan stays the same while it is carried out.
+//!
+//! Of a ladder, only the lowest rung is counted and copied.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +105,7 @@ pub(crate) struct ModelPlan {
 pub(crate) struct Plan {
     /// Without the models whose copies cannot be counted.
     pub models: BTreeMap<ModelId, ModelPlan>,
-    /// Of the node's own blobs.
+    /// Of the node's own blobs, and of all higher rungs.
     pub worth: BTreeMap<BlobId, Worth>,
 }
 
@@ -145,6 +147,10 @@ fn bit(slice: Slice) -> Held {
         Slice::Base => 2,
         Slice::Refine => 4,
     }
+}
+
+fn is_counted(part: &ModelPart<'_>, slice: Slice) -> bool {
+    !part.has_rungs() || slice == Slice::Base
 }
 
 /// The blobs that `held` lacks for a copy of `part` at a precision. Exact weights stand for every precision.
@@ -209,7 +215,7 @@ impl<'a> Table<'a> {
                 PartName::Trunk(_) => Bounds::AUTO,
                 PartName::Expert(_) => model.bounds,
             };
-            let slices = || part.blobs.iter().map(|(slice, _)| *slice);
+            let slices = || part.blobs.iter().map(|(slice, _)| *slice).filter(|slice| is_counted(&part, *slice));
             let of = |contents: &Contents| slices().filter(|slice| contents.has(&part, *slice)).map(bit).sum::<Held>();
             let held: Vec<Held> = contents.iter().map(|contents| contents.map_or(0, of)).collect();
             if let Some(existing) = best(&part, held.iter().fold(0, |all, one| all | one)) {
@@ -327,7 +333,8 @@ impl<'a> Table<'a> {
             } else {
                 Worth::Surplus
             };
-            let here = row.part.blobs.iter().filter(|(slice, _)| held & bit(*slice) != 0);
+            let here =
+                row.part.blobs.iter().filter(|(slice, _)| held & bit(*slice) != 0 || !is_counted(&row.part, *slice));
             worths.extend(
                 here.map(|(slice, blob)| (blob.id, if copy & bit(*slice) == 0 { Worth::Extra } else { worth })),
             );

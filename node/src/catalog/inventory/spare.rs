@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{BlobId, Manifest, Slice};
+use coel_store::{BlobId, Manifest};
 
 use super::copies::Holders;
 use super::parts::ModelPart;
@@ -56,10 +56,11 @@ pub(crate) fn judge_for(
     let mut verdicts: BTreeMap<BlobId, Verdict> = BTreeMap::from([(BlobId(others.copies.model.0), Verdict::Needed)]);
     for part in ModelPart::all(manifest) {
         for &(slice, blob) in &part.blobs {
-            let verdict = if needs.has(&part, slice) {
+            let (origin, origin_blob) = part.origin(slice);
+            let verdict = if needs.keeps(&part, slice) {
                 Verdict::Needed
-            } else if (slice != Slice::Exact && whole.contains(&part.exact().id))
-                || [slice, Slice::Exact].into_iter().any(|slice| !others.of(&part, slice).is_empty())
+            } else if (slice != origin && whole.contains(&origin_blob.id))
+                || [slice, origin].into_iter().any(|slice| !others.of(&part, slice).is_empty())
             {
                 Verdict::Elsewhere
             } else {
@@ -100,6 +101,7 @@ mod tests {
     use super::super::copies::Copies;
     use super::super::copies::tests::{MODEL, others, placement};
     use super::super::parts::tests::{assigned, id, manifest};
+    use super::super::ranges::tests::three_rungs;
     use super::super::share::tests::spec;
     use super::*;
 
@@ -203,5 +205,16 @@ mod tests {
             files.iter_mut().for_each(|file| file.is_whole = false);
         };
         assert_eq!(dropped(begun, 0), ["0.0 refine"]);
+    }
+
+    #[test]
+    fn the_lowest_rung_stays_beside_a_higher_one() {
+        let (manifest, _) = three_rungs();
+        let others = others(&manifest, &["0.0 low", "0.1 highest", "1.0 low"]);
+        let copies = Copies { model: MODEL, placement: None, others, cloud: true };
+        let needs = Share::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
+        let files = ["0.0 low", "0.0 highest", "0.1 low", "0.1 highest", "1.0 low"].map(file);
+        let judged = judge_for(&manifest, &needs, &Holders { copies, stages: None }, false, &files);
+        assert_eq!(spare(&judged, 0), ["0.1 highest", "1.0 low"].map(file));
     }
 }

@@ -19,7 +19,7 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
         ("aliases", &|model| model.aliases.join(", ")),
         ("memory shares", &shares),
         ("requests", &requests),
-        ("weights", &|model| model.source_type.clone().unwrap_or_default()),
+        ("weights", &|model| model.rungs.list().or_else(|| model.source_type.clone()).unwrap_or_default()),
         ("size", &|model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
         ("id", &|model| model.id.clone()),
     ];

@@ -3,8 +3,9 @@
 use std::io::{self, Write};
 
 use super::{age, ago, line, narrow, table};
+use crate::base::rung_names::RungNames;
 use crate::config::Size;
-use crate::monitor::status::{FullStatus, ModelState, NodeStatus};
+use crate::monitor::status::{Counts, FullStatus, ModelState, NodeStatus};
 
 /// A table of the members, with each one's part of the selected model.
 pub fn list(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
@@ -28,18 +29,22 @@ fn part(status: &FullStatus, node: &NodeStatus) -> String {
     if status.model.is_none() || status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
         return "-".into();
     }
-    let deployment = &status.extra.deployment;
+    let (deployment, rungs) = (&status.extra.deployment, &status.extra.placement.rungs);
     let stages: Vec<_> = deployment.stages_of(node.node_id).map(|stage| stage.hop.layers_text()).collect();
-    let layers = match node.trunk {
+    let layers = match node.trunk.map(|trunk| rungs.name(trunk)) {
         _ if deployment.entry_only.contains(&node.node_id) => Some("no layers".into()),
         Some(trunk) if stages.is_empty() => Some(format!("all layers ({trunk})")),
         Some(trunk) => Some(format!("layers {} ({trunk})", stages.join(", "))),
         None => None,
     };
+    let Counts { q4, q8, exact } = node.precisions;
     let experts = match (node.experts_ready, node.experts) {
         (_, 0) => None,
+        (ready, all) if ready < all && !rungs.is_empty() && q4 + q8 + exact == all => {
+            Some(format!("{} experts, {} changing rung", node.precisions.text(rungs), all - ready))
+        }
         (ready, all) if ready < all => Some(format!("{ready} of {all} experts ready")),
-        _ => Some(format!("{} experts", node.precisions)),
+        _ => Some(format!("{} experts", node.precisions.text(rungs))),
     };
     let paged = node.paged_bytes.filter(|bytes| *bytes > 0).map(|bytes| format!("pages {} from disk", Size(bytes)));
     [layers, experts, paged].into_iter().flatten().reduce(|all, one| format!("{all}; {one}")).unwrap_or("-".into())
@@ -52,7 +57,7 @@ fn memory(node: &NodeStatus) -> Option<String> {
 }
 
 /// Labelled lines on a member's role and budgets, and on what was measured of it and when.
-pub fn details(out: &mut impl Write, node: &NodeStatus) -> io::Result<()> {
+pub fn details(out: &mut impl Write, node: &NodeStatus, rungs: &RungNames) -> io::Result<()> {
     let aged = |fact: Option<String>, seconds: Option<f64>| {
         fact.map(|fact| fact + &seconds.map(|seconds| format!(" ({} ago)", age(seconds))).unwrap_or_default())
     };
@@ -68,7 +73,7 @@ pub fn details(out: &mut impl Write, node: &NodeStatus) -> io::Result<()> {
         ("node", Some(format!("{}: id {}, {role}", node.name, node.node_id))),
         ("version", node.version.clone()),
         ("budgets", aged(memory(node).map(|memory| format!("memory {memory}{disk}")), node.ages.budgets_s)),
-        ("experts", experts.map(|bytes| format!("{} ({})", node.precisions, Size(bytes)))),
+        ("experts", experts.map(|bytes| format!("{} ({})", node.precisions.text(rungs), Size(bytes)))),
         ("usable", aged(load, node.ages.load_s)),
         ("speed", aged(speed, node.ages.speed_s)),
         ("latency", aged(node.rtt_ms.map(|rtt| format!("{rtt:.1} ms round trip")), node.ages.rtt_s)),

@@ -2,13 +2,15 @@
 
 use std::io::Write;
 
-use coel_store::{NodeId, NodeLabels};
+use coel_store::{NodeId, NodeLabels, Precision};
 use comfy_table::ColumnConstraint;
 
 use super::table;
+use crate::base::rung_names::RungNames;
 use crate::cli::Failure;
 use crate::cli::console::{single_line, stdout};
 use crate::config::Size;
+use crate::monitor::status::Counts;
 use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
 
 /// Replaces the names in a mesh's plan with the labels of its members.
@@ -35,9 +37,9 @@ pub(crate) fn label_machines(machines: &mut [Machine]) {
 }
 
 /// `coel plan` for people.
-pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
+pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     if proposal.layers == 0 {
-        return dense_proposal(proposal);
+        return dense_proposal(proposal, rungs);
     }
     let mut header = vec![
         "node",
@@ -105,12 +107,17 @@ pub fn proposal(proposal: &Proposal) -> Result<(), Failure> {
             proposal.others_answer_s() * 1e3
         )?;
     }
-    alternatives_and_problem(&mut out, proposal)
+    conclusions(&mut out, proposal, rungs)
 }
 
-fn alternatives_and_problem(out: &mut impl Write, proposal: &Proposal) -> Result<(), Failure> {
+/// The lines below the tables: a ladder's rungs, the alternatives and any problem.
+fn conclusions(out: &mut impl Write, proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
+    if !rungs.is_empty() && !proposal.replicas.is_empty() {
+        let best = proposal.replicas.values().filter_map(|hosts| hosts.values().copied().max());
+        writeln!(out, "The experts would be {}.", Counts::of(best).text(rungs))?;
+    }
     for alternative in &proposal.alternatives {
-        writeln!(out, "{}", describe_alternative(alternative, proposal))?;
+        writeln!(out, "{}", describe_alternative(alternative, proposal, rungs))?;
     }
     if let Some(problem) = &proposal.problem {
         writeln!(out, "problem   {problem}")?;
@@ -119,7 +126,7 @@ fn alternatives_and_problem(out: &mut impl Write, proposal: &Proposal) -> Result
 }
 
 /// `coel plan` for a model that is split by layers: what each node would hold, then the route of its requests.
-pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan) -> Result<(), Failure> {
+pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
     let layers = |stage: &StagePlan| format!("{}-{}", stage.layers[0], stage.layers[1].saturating_sub(1));
     let device = |stage: &StagePlan| {
         let has_several = pipeline.stages.iter().any(|other| other.node == stage.node && other.device > 0);
@@ -133,7 +140,7 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan) -> R
         vec![
             home.name.clone(),
             own(&layers),
-            own(&|stage| stage.trunk.to_string()),
+            own(&|stage| rungs.name(stage.trunk).to_owned()),
             home.planned.experts.to_string(),
             Size(home.fetch_bytes).to_string(),
             Size(home.free_bytes).to_string(),
@@ -168,11 +175,11 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan) -> R
         "The model is split by layers (--split {}). Speeds are predicted for one request with a prompt of {} tokens.",
         pipeline.split, pipeline.prompt_tokens
     )?;
-    alternatives_and_problem(&mut out, proposal)
+    conclusions(&mut out, proposal, rungs)
 }
 
 /// `coel plan` for a dense model, which has nothing to place.
-fn dense_proposal(proposal: &Proposal) -> Result<(), Failure> {
+fn dense_proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     let rate = |tokens_s: Option<f64>| tokens_s.map_or("-".into(), |tokens_s| format!("{tokens_s:.1}"));
     let rows = proposal.homes.iter().map(|home| {
         let Share { tokens_s, prompt_tokens_s, .. } = home.planned;
@@ -184,16 +191,16 @@ fn dense_proposal(proposal: &Proposal) -> Result<(), Failure> {
         out,
         "The model is dense: each node holds all of it, and requests go to the best copy. Speeds are predicted for one request per node."
     )?;
-    alternatives_and_problem(&mut out, proposal)
+    conclusions(&mut out, proposal, rungs)
 }
 
 /// What it would bring.
-fn describe_alternative(alternative: &Alternative, proposal: &Proposal) -> String {
+fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &RungNames) -> String {
     let name = |node| proposal.homes.iter().find(|home| home.node == node).map_or("a node", |home| home.name.as_str());
     let what = match alternative.change {
         Change::Memory(node) => format!("1 GiB more on {}", name(node)),
         Change::Node(like) => format!("Another node like {}", name(like)),
-        Change::Precision(precisions) => format!("Experts at {precisions} (`coel model precision {precisions}`)"),
+        Change::Precision(bounds) => format!("Experts at {0} (`coel model precision {0}`)", rungs.bounds_text(bounds)),
     };
     let (now, then) = (proposal.outlook, alternative.outlook);
     let mut brings = Vec::new();
@@ -202,7 +209,8 @@ fn describe_alternative(alternative: &Alternative, proposal: &Proposal) -> Strin
         brings.push(format!("{:.1} tokens/s on average instead of {now}", then.tokens_s));
     }
     if (then.exact - now.exact).abs() >= 0.005 {
-        brings.push(format!("{:.0} % of the experts exact instead of {:.0} %", then.exact * 100.0, now.exact * 100.0));
+        let best = if rungs.is_empty() { "exact".into() } else { format!("at {}", rungs.name(Precision::Exact)) };
+        brings.push(format!("{:.0} % of the experts {best} instead of {:.0} %", then.exact * 100.0, now.exact * 100.0));
     }
     match brings.is_empty() {
         true if proposal.problem.is_some() => format!("{what} would not be enough."),

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use coel_store::NodeId;
 
 use super::narrow;
+use crate::base::rung_names::RungNames;
 use crate::cli::console::single_line;
 use crate::monitor::status::{DeploymentStatus, HopStatus, StageStatus};
 
@@ -41,11 +42,12 @@ pub(super) fn summary<'a>(
 }
 
 /// The table of stages, if there are any.
-pub(super) fn list(out: &mut impl Write, deployment: &DeploymentStatus) -> io::Result<()> {
+pub(super) fn list(out: &mut impl Write, deployment: &DeploymentStatus, rungs: &RungNames) -> io::Result<()> {
     if deployment.stages.is_empty() {
         return Ok(());
     }
     let rows = deployment.stages.iter().map(|StageStatus { hop, trunk, trunk_wanted, state, kv_tokens }| {
+        let (trunk, trunk_wanted) = (rungs.name(*trunk), rungs.name(*trunk_wanted));
         vec![
             hop.layers_text(),
             hop.name.clone(),

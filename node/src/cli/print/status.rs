@@ -11,7 +11,7 @@ use super::{line, models, nodes, stages};
 use crate::config::Size;
 use crate::mesh::now_ms;
 use crate::mesh::progress::without_progress;
-use crate::monitor::status::{FullStatus, ModelState, ModelSummary, StatusDetails};
+use crate::monitor::status::{FullStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
 
 /// `coel status` for people.
 pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
@@ -29,11 +29,12 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     }
     nodes::list(&mut out, status)?;
     if verbose {
+        let rungs = &status.extra.placement.rungs;
         wrapped(&mut out, |out| internals(out, status))?;
-        stages::list(&mut out, &status.extra.deployment)?;
+        stages::list(&mut out, &status.extra.deployment, rungs)?;
         for node in &status.nodes {
             writeln!(out)?;
-            wrapped(&mut out, |out| nodes::details(out, node))?;
+            wrapped(&mut out, |out| nodes::details(out, node, rungs))?;
         }
     }
     Ok(String::from_utf8_lossy(&out).into_owned())
@@ -157,8 +158,12 @@ fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         let cost = measured.map(|kl| format!("KL {kl:.1e} nats on this model if every expert is remote"));
         writeln!(out, "wire      {}: {}", own.wire.mode, cost.as_deref().unwrap_or("not calibrated for this model"))?;
     }
+    if let Some(LadderStatus { experts, bits_per_weight }) = status.extra.ladder {
+        let experts = line(&experts.text(&placement.rungs));
+        writeln!(out, "ladder    experts at {bits_per_weight:.2} bits per weight: {experts}")?;
+    }
     if placement.precision_frozen || (status.precisions, status.preference) != (Bounds::AUTO, Preference::Exact) {
-        let set = super::precisions(status.precisions, status.preference);
+        let set = super::precisions(status.precisions, status.preference, &placement.rungs);
         writeln!(out, "precision {set}{}", if placement.precision_frozen { ", frozen" } else { "" })?;
     }
     Ok(())
@@ -174,7 +179,7 @@ fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     writeln!(out, "mesh      {}", line(&status.mesh))?;
     let leader = status.leader.map_or("no leader".into(), |node| format!("leader {}", line(&name_of(status, node))));
     writeln!(out, "log       {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
-    super::source_type(out, placement.source_type.as_deref())?;
+    super::source_type(out, placement.source_type.as_deref(), &placement.rungs)?;
     stages::summary(out, deployment, status.node_id, |node| name_of(status, node))?;
     let (replicas, flips) = (status.replicas_min, status.flips_last_hour);
     if has_experts(status) {

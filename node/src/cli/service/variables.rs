@@ -7,16 +7,25 @@ use coel_cloud::Environment;
 
 /// Prefixes of the variables of coel itself, and of GPU drivers and loaders.
 const PREFIXES: [&str; 7] = ["COEL_", "CUDA_", "NVIDIA_", "VK_", "MESA_VK_", "CUBECL_", "WGPU_"];
-/// Where libraries and certificates are found, and what is logged.
-const NAMES: [&str; 7] =
-    ["LD_LIBRARY_PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "SSL_CERT_FILE", "SSL_CERT_DIR", "RUST_LOG", "RUST_BACKTRACE"];
+/// Where libraries, Ollama's models and certificates are found, and what is logged.
+const NAMES: [&str; 8] = [
+    "LD_LIBRARY_PATH",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "OLLAMA_MODELS",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "RUST_LOG",
+    "RUST_BACKTRACE",
+];
 /// The unit names the data folder, a member needs no invite, and systemd sets the home folder of the service's user.
 const LEFT_OUT: [&str; 3] = ["COEL_DATA", "COEL_INVITE", "HOME"];
 /// A name with one of these words holds a secret, unless it holds a path.
 const SECRET_WORDS: [&str; 9] =
     ["TOKEN", "KEY", "SECRET", "PASSWORD", "PASSWD", "CREDENTIALS", "AUTH", "AUTHORIZATION", "SAS"];
 /// Last words of names that hold a path.
-const PATH_WORDS: [&str; 9] = ["HOME", "CACHE", "PATH", "FILE", "DIR", "PREFIX", "ENV", "FILES", "FILENAMES"];
+const PATH_WORDS: [&str; 10] =
+    ["HOME", "CACHE", "PATH", "FILE", "DIR", "PREFIX", "ENV", "FILES", "FILENAMES", "MODELS"];
 /// Variables that hold paths separated by colons.
 const PATH_LISTS: [&str; 5] =
     ["LD_LIBRARY_PATH", "SSL_CERT_DIR", "VK_DRIVER_FILES", "VK_ADD_DRIVER_FILES", "VK_ICD_FILENAMES"];

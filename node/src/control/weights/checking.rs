@@ -31,9 +31,9 @@ enum Use<'a> {
 /// In words, where the index cannot be read.
 pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result<Report, String> {
     let (stock, looking) = (stocks.any(), stocks.clone());
-    let (held, others, adapters) = run_blocking(move || {
+    let (held, others, ranges, adapters) = run_blocking(move || {
         let adapters = looking.models.iter().map(|(stock, shares)| shares.adapters(stock).names);
-        (looking.any().blobs.list(), looking.others(), adapters.collect::<Vec<_>>())
+        (looking.any().blobs.list(), looking.others(), looking.disposable(), adapters.collect::<Vec<_>>())
     })
     .await;
     let parts: Vec<_> = stocks.models.iter().map(|(stock, _)| ModelPart::all(&stock.manifest)).collect();
@@ -56,7 +56,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
             let named = |part: String| Step { did, part, slice: None, bytes, note: None };
             match known {
                 Some((stock, Use::Part(part, slice, _))) => {
-                    stocks.labelled(stock, Step::of(did, &part.name, slice, bytes))
+                    stocks.labelled(stock, Step::of(did, stock, &part.name, slice, bytes))
                 }
                 Some((stock, Use::Adapter(name))) => stocks.labelled(stock, named(name.into())),
                 Some((stock, Use::Manifest)) => stocks.labelled(stock, named("the manifest".into())),
@@ -74,7 +74,9 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
                     // The node sees to it by itself, as where a peer finds it. Where too many wait, the next check says so again.
                     let _ = running.complain.try_send(id);
                 }
-                if repair {
+                if repair && ranges.contains(&id) && !others.has(&id) && drop_range(stock, id).await {
+                    talk.did(step(Did::Dropped).because("it is not in use, and the cloud has it")).await;
+                } else if repair {
                     let repaired = match known {
                         Some((stock, Use::Part(part, slice, entry))) => replace(stock, part, slice, entry).await,
                         Some((stock, Use::Adapter(_))) => replace_adapter(stock, id, bytes).await,
@@ -149,6 +151,13 @@ async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
     }
 }
 
+/// Deletes a damaged range that need not be replaced. Returns whether it is gone.
+async fn drop_range(stock: &Stock, id: BlobId) -> bool {
+    let blobs = stock.blobs.clone();
+    let dropped = run_blocking(move || blobs.discard(&id)).await;
+    dropped.inspect(|()| stock.running.iter().for_each(|running| running.fetcher.forget(&id))).is_ok()
+}
+
 /// Replaces a damaged blob of the model.
 async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &BlobEntry) -> Result<(), String> {
     if let Some(running) = &stock.running {
@@ -162,7 +171,7 @@ async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &Blob
             }
         };
     }
-    let Some((kind, slices)) = stock.slices(&part.name).filter(|_| slice != Slice::Exact) else {
+    let Some((kind, slices)) = stock.slices(&part.name).filter(|_| slice != part.origin(slice).0) else {
         return Err(needs_peers(stock));
     };
     let (blobs, slices) = (stock.blobs.clone(), slices.clone());

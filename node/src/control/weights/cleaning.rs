@@ -1,9 +1,10 @@
 //! Drops weights that the placement does not need here. Which, [`spare`] decides for each model, and a blob that several share
 //! gets the verdict that is most in its favor. A copy goes only if as many other nodes as `coel model replicas` says have verified theirs.
+//! Unused ranges of a ladder's higher cloud rungs need no other copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{BlobError, BlobId, Blobs, NodeId, Slice};
+use coel_store::{BlobError, BlobId, Blobs, NodeId};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -11,6 +12,7 @@ use super::stock::Stock;
 use super::{Did, Report, Shares, Step, Stocks, Talk};
 use crate::base::ids;
 use crate::base::system::run_blocking;
+use crate::catalog::blob_users::UsedBlobs;
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::Worth;
 use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for, spare};
@@ -53,7 +55,7 @@ pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk:
         }
     }
     let step = |did, file: WeightFile| match names.get(&file.id) {
-        Some((stock, part, slice)) => stocks.labelled(stock, Step::of(did, part, *slice, file.bytes)),
+        Some((stock, part, slice)) => stocks.labelled(stock, Step::of(did, stock, part, *slice, file.bytes)),
         None => Step { did, part: file.id.to_string(), slice: None, bytes: file.bytes, note: None },
     };
     let mut replica_bytes = needed_bytes(&judged) - placed_bytes;
@@ -159,7 +161,7 @@ async fn made_here(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> 
     let (stock, wanted) = (stock.clone(), blobs.clone());
     run_blocking(move || {
         let mut found = BTreeSet::new();
-        for part in ModelPart::all(&stock.manifest) {
+        for part in ModelPart::all(&stock.manifest).into_iter().filter(|part| !part.has_rungs()) {
             let exact = part.exact().id;
             let slices = part.blobs.iter().map(|(_, blob)| blob.id).filter(|id| *id != exact && wanted.contains(id));
             let slices: Vec<BlobId> = slices.collect();
@@ -186,8 +188,9 @@ async fn verified_elsewhere(
     let copies = shares.holders(stock);
     for part in ModelPart::all(&stock.manifest) {
         for (slice, blob) in part.blobs.iter().filter(|(_, blob)| blobs.contains(&blob.id)) {
-            let exact = copies.of(&part, Slice::Exact).into_iter().map(|node| (node, part.exact().id));
-            let same = if *slice == Slice::Exact { BTreeSet::new() } else { copies.of(&part, *slice) };
+            let (origin, origin_blob) = part.origin(*slice);
+            let exact = copies.of(&part, origin).into_iter().map(|node| (node, origin_blob.id));
+            let same = if *slice == origin { BTreeSet::new() } else { copies.of(&part, *slice) };
             let same = same.into_iter().map(|node| (node, blob.id));
             keepers.entry(blob.id).or_default().extend(exact.chain(same));
         }
@@ -229,7 +232,7 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
     // In this order: when an import ends, the log lists its model.
     let importing =
         running.as_ref().is_some_and(|running| running.imports.is_running() || running.view.lacks_any_slices());
-    let others = stocks.others();
+    let (others, disposable, mut ranges) = (stocks.others(), stocks.disposable(), UsedBlobs::default());
     let (mut verdicts, mut has_unknown) = (BTreeMap::new(), importing || others.unknown.is_some());
     for (stock, shares) in &stocks.models {
         let (mut holders, adapters) = (shares.holders(stock), shares.adapters(stock));
@@ -246,13 +249,19 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
         verdicts.extend(adapters.names.keys().map(|id| (*id, Verdict::Needed)));
         let (manifests, details) = (stock.manifests(), &stock.state.record(stock.model).details);
         verdicts.extend(manifests.keys().map(|id| (*id, Verdict::Needed)));
+        // A rung may have been added since the task began.
+        let now = stock.running.as_ref().map_or_else(|| stock.state.clone(), |running| running.view.mesh());
+        ranges.add_ladder(now.record(stock.model).details.ladder.as_deref());
         let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
         has_unknown |= adapters.has_unknown || details.awaits_slices() || lacks_attached;
     }
     let verdict = |file: &WeightFile| match verdicts.get(&file.id) {
         _ if others.has(&file.id) => Verdict::Needed,
+        Some(_) if disposable.contains(&file.id) => Verdict::Useless,
         Some(verdict) => *verdict,
-        None if has_unknown => Verdict::Needed,
+        None if has_unknown || [&others, &ranges].iter().any(|used| used.may_have(&file.id, file.bytes)) => {
+            Verdict::Needed
+        }
         None => Verdict::Useless,
     };
     let mut judged: Vec<_> = files.iter().map(|file| (*file, verdict(file))).collect();

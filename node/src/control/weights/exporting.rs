@@ -20,12 +20,12 @@ use coel_model::weights::input::{self, target};
 use coel_model::weights::matrix::DType;
 use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, part_kinds};
-use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Slice, free_disk_bytes, replace_file};
+use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_bytes, replace_file};
 
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Talk};
 use crate::base::system::run_blocking;
-use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
 
@@ -41,6 +41,8 @@ const TURN_LIMIT: Duration = Duration::from_secs(30);
 /// # Errors
 /// In words: what is missing, or why the folder cannot be written; the same export goes on from there.
 pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> Result<Report, String> {
+    // The configuration describes the registered file, so that is the rung of a ladder that is written.
+    let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
     // Before anything is fetched.
     run_blocking(move || target::check_folder(&folder)).await.map_err(|error| with_remedy(&error))?;
@@ -64,7 +66,13 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         }
     };
     run_blocking(move || target.finish(&files)).await?;
-    Ok(talk.report(None))
+    let outcome = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
+    Ok(Report { outcome, ..talk.report(None) })
+}
+
+/// The precision that is written.
+fn exported(stock: &Stock) -> Precision {
+    stock.ladder().map_or(Precision::Exact, |ladder| ladder.registered())
 }
 
 /// The files that describe the model, with `config.json` as the last one.
@@ -102,10 +110,11 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), Strin
         return Ok(());
     }
     Err(format!(
-        "{count} of {} parts ({}) are not stored here at exact precision; start the node and export again: it \
+        "{count} of {} parts ({}) are not stored here at {} precision; start the node and export again: it \
          fetches them from its peers (`coel up --data {}`)",
         weights.len(),
         Size(bytes),
+        stock.rung_names().name(exported(stock)),
         stock.data.display()
     ))
 }
@@ -248,7 +257,7 @@ async fn write_weights(
             }
         }
         done += entry.bytes;
-        talk.did(Step::of(Did::Written, &part.name, Slice::Exact, entry.bytes)).await;
+        talk.did(Step::of(Did::Written, stock, &part.name, slice_of(exported(stock)), entry.bytes)).await;
     }
     Ok(true)
 }

@@ -16,7 +16,7 @@ use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Shares, Step, Talk, count};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Way;
-use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of, slot_of};
 use crate::config::Size;
 use crate::mesh::disk::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
@@ -43,9 +43,18 @@ pub(super) async fn fetch(
     if disk.lacks(needed) && disk.space_for(Some(stock.model)).await >= needed {
         disk.make_room(Some(stock.model), needed).await;
     }
+    if stock.ladder().is_some() && disk.lacks(needed) {
+        make_room_in_ladder(stock, shares, chosen, &disk, needed).await;
+    }
     let free = free_disk_bytes(&stock.data).unwrap_or(u64::MAX).saturating_sub(Blobs::RESERVE_BYTES);
     check_room(needed, stock.blobs.usage().room_bytes(), free)?;
 
+    let first_read = download_pending(stock, chosen, &from, talk).await?;
+    let manifest = if first_read.is_empty() { stock.manifest.clone() } else { running.latest().manifest.clone() };
+    let stock = &Stock { manifest, ..stock.clone() };
+    let all: BTreeMap<_, _> =
+        ModelPart::all(&stock.manifest).into_iter().map(|part| (part.name.clone(), part)).collect();
+    let chosen = &Vec::from_iter(chosen.iter().map(|(part, precision)| (all[&part.name].clone(), *precision)));
     let meter = Meter {
         running,
         from: &from,
@@ -56,7 +65,7 @@ pub(super) async fn fetch(
     };
     let mut each = Vec::new();
     for (part, precision) in chosen {
-        each.push(get(stock, running, part, *precision, &from, &meter));
+        each.push(get(stock, running, part, *precision, first_read.contains(&part.name), &meter));
     }
     let mut parts = stream::iter(each).buffer_unordered(FETCHES_MAX);
     let (mut faults, mut tick) = (Vec::new(), interval(TICK));
@@ -78,6 +87,64 @@ pub(super) async fn fetch(
         format!("{failed} could not be fetched: {first}. Progress is saved; run the same command again to resume{also}")
     });
     Ok(Report { fault, ..report })
+}
+
+/// Evicts a ladder's disposable ranges, unless the chosen ones are disposable too.
+async fn make_room_in_ladder(
+    stock: &Stock,
+    shares: &Shares,
+    chosen: &[(ModelPart<'_>, Precision)],
+    disk: &Disk,
+    bytes: u64,
+) {
+    let (model, disposable) = (stock.model, stock.disposable(&shares.needed(stock)));
+    let mut wanted = chosen.iter().flat_map(|(part, precision)| part.at(*precision));
+    if wanted.all(|(_, blob)| !blob.is_pending() && !disposable.contains(&blob.id)) {
+        disk.evict(move |other| other == model, bytes, |blob| disposable.contains(&blob.id)).await;
+    }
+}
+
+/// Downloads and records the chosen ranges that no node has read yet, if the cloud may be used. Returns their parts.
+async fn download_pending(
+    stock: &Stock,
+    chosen: &[(ModelPart<'_>, Precision)],
+    from: &Sources,
+    talk: &Talk,
+) -> Result<BTreeSet<PartName>, String> {
+    let (running, mut names, mut ranges, mut total) = (stock.running()?, BTreeSet::new(), Vec::new(), 0);
+    for (part, precision) in chosen {
+        for (slice, blob) in part.at(*precision) {
+            if blob.is_pending() && from.cloud_of(stock, part, slice).is_some() {
+                names.insert(part.name.clone());
+                ranges.extend(stock.slices(&part.name).map(|(kind, _)| (kind, *precision)));
+                total += blob.bytes;
+            }
+        }
+    }
+    let Some(hosting) = running.hosting.as_ref().filter(|_| total > 0) else { return Ok(BTreeSet::new()) };
+    let (before, mut tick) = (hosting.cloud.bytes_read(), interval(TICK));
+    let mut recording = Box::pin(hosting.record_ranges(&ranges));
+    loop {
+        tokio::select! {
+            recorded = &mut recording => {
+                let resume = |error| format!("{error}. Progress is saved; run the same command again to resume");
+                return recorded.map(|_| names).map_err(resume);
+            }
+            _ = tick.tick() => talk.progress("downloading", total.min(hosting.cloud.bytes_read() - before), total),
+        }
+    }
+}
+
+/// Why a range without a hash was not fetched.
+fn why_pending(stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> String {
+    let (name, rungs) = (&part.name, stock.rung_names());
+    let rung = rungs.name(slot_of(slice));
+    match stock.source_of(part, slice) {
+        Some(source) => format!(
+            "no node has downloaded {name} at {rung} yet; `coel weights fetch --precision {rung}` reads {source}"
+        ),
+        None => format!("the node that imported {rung} has not hashed {name} yet"),
+    }
 }
 
 /// Has the mesh serve the experts among them at this precision, before it makes others more exact. Says what follows, if something does.
@@ -112,11 +179,10 @@ pub async fn prefer(
                 .into(),
         ));
     }
+    let rungs = stock.rung_names();
+    let bounds = rungs.bounds_text(state.precision().bounds);
     if !state.precision().bounds.has(precision) {
-        return Ok(Some(format!(
-            "the mesh keeps serving experts at {}, as set by `coel model precision`",
-            state.precision().bounds
-        )));
+        return Ok(Some(format!("the mesh keeps serving experts at {bounds}, as set by `coel model precision`")));
     }
     if state.precision().preference == Preference::Speed {
         return Ok(Some(
@@ -127,13 +193,13 @@ pub async fn prefer(
     }
     let count = experts.len();
     let proposed = view.propose(Command::Prefer { experts, precision }).await;
+    let precision = rungs.name(precision);
     proposed.map_err(|error| {
         format!("everything is on the disk, but the mesh does not serve it at {precision}: {error}")
     })?;
     Ok(Some(format!(
         "the mesh frees memory to serve {count} of these experts at {precision}, before others; `coel model \
-         precision {}` undoes that",
-        state.precision().bounds
+         precision {bounds}` undoes that"
     )))
 }
 
@@ -143,10 +209,10 @@ async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> R
     let wanted: Vec<_> = wanted.map(|(_, blob)| (blob.id, blob.bytes)).collect();
     let blobs = stock.blobs.clone();
     run_blocking(move || {
-        let missing: BTreeSet<_> = wanted.into_iter().filter(|(id, _)| !blobs.has(id)).collect();
+        let missing: BTreeMap<_, _> = wanted.into_iter().filter(|(id, _)| !blobs.has(id)).collect();
         let begun = blobs.files().map_err(|error| error.to_string())?;
-        let begun: u64 = begun.iter().filter(|(id, _)| missing.iter().any(|(one, _)| one == id)).map(|(_, n)| n).sum();
-        Ok(missing.iter().map(|(_, bytes)| bytes).sum::<u64>().saturating_sub(begun))
+        let begun: u64 = begun.iter().filter(|(id, _)| missing.contains_key(id)).map(|(_, n)| n).sum();
+        Ok(missing.values().sum::<u64>().saturating_sub(begun))
     })
     .await
 }
@@ -169,15 +235,16 @@ fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), String>
 
 /// What is being done, for the progress: from whom the missing slices may come.
 fn what(stock: &Stock, shares: &Shares, chosen: &[(ModelPart<'_>, Precision)], from: &Sources) -> String {
-    let mut holders = shares.holders(stock);
-    holders.copies.cloud = from.cloud.is_some();
-    let missing = chosen.iter().flat_map(|(part, precision)| part.at(*precision).map(move |(slice, _)| (part, slice)));
-    let ways = missing.map(|(part, slice)| holders.way(part, slice, |blob| stock.blobs.has(&blob.id)));
-    let ways: Vec<_> = ways.filter(|way| !matches!(way, Way::Here | Way::Made)).collect();
-    let nodes = ways.iter().flat_map(Way::sources).filter(|node| from.only.is_none_or(|only| only == *node));
-    let nodes = nodes.collect::<BTreeSet<_>>().into_iter().map(|node| stock.name(node));
-    let names: Vec<_> =
-        nodes.chain(from.cloud.iter().filter(|_| ways.contains(&Way::Cloud)).map(|cloud| cloud.name.clone())).collect();
+    let (holders, mut nodes, mut clouds) = (shares.holders(stock), BTreeSet::new(), BTreeSet::new());
+    for (part, precision) in chosen {
+        for (slice, _) in part.at(*precision) {
+            let cloud = from.cloud_of(stock, part, slice);
+            let way = holders.way(part, slice, cloud.is_some(), |blob| stock.blobs.has(&blob.id));
+            nodes.extend(way.sources().filter(|node| from.only.is_none_or(|only| only == *node)));
+            clouds.extend(cloud.filter(|_| way == Way::Cloud).map(|cloud| cloud.name));
+        }
+    }
+    let names: Vec<_> = nodes.into_iter().map(|node| stock.name(node)).chain(clouds).collect();
     if names.is_empty() { "checking".into() } else { format!("fetching from {}", names.join(", ")) }
 }
 
@@ -213,26 +280,31 @@ impl Meter<'_> {
     }
 }
 
-/// Gets one part to the disk.
+/// Gets one part to the disk. With `is_first_read`, this task may just have downloaded it.
 async fn get(
     stock: &Stock,
     running: &Running,
     part: &ModelPart<'_>,
     precision: Precision,
-    from: &Sources,
+    is_first_read: bool,
     meter: &Meter<'_>,
 ) -> Result<(), String> {
-    let _claim = running.parts.claim(&part.exact().id).await;
+    let _claim = running.parts.claim(&part.origin(slice_of(precision)).1.id).await;
     let (what, mut missing) = (part.name.to_string(), Vec::new());
     for (slice, entry) in part.at(precision) {
-        let step = |did| Step::of(did, &part.name, slice, entry.bytes);
+        let step = |did| Step::of(did, stock, &part.name, slice, entry.bytes);
+        if entry.is_pending() {
+            let why = why_pending(stock, part, slice);
+            meter.did(step(Did::Failed).because(&why), entry.id).await;
+            return Err(why);
+        }
         // A damaged one is removed, and then it is missing.
         let held = match running.parts.has(entry).await {
             true => running.fetcher.held(&what, entry, Blobs::verify).await,
             false => Ok(None),
         };
         match held {
-            Ok(Some(())) => meter.did(step(Did::Verified), entry.id).await,
+            Ok(Some(())) => meter.did(step(if is_first_read { Did::Fetched } else { Did::Verified }), entry.id).await,
             Ok(None) => missing.push((slice, entry)),
             Err(error) => {
                 meter.did(step(Did::Failed).because(&error), entry.id).await;
@@ -244,10 +316,10 @@ async fn get(
         return Ok(());
     }
     let is_sliced_here =
-        missing.iter().all(|(slice, _)| *slice != Slice::Exact) && running.parts.has(part.exact()).await;
-    let brought = running.bring(stock, part, &missing, from).await;
+        missing.iter().all(|(slice, _)| *slice != part.origin(*slice).0) && running.parts.has(part.exact()).await;
+    let brought = running.bring(stock, part, &missing, meter.from).await;
     for (slice, entry) in missing {
-        let step = |did| Step::of(did, &part.name, slice, entry.bytes);
+        let step = |did| Step::of(did, stock, &part.name, slice, entry.bytes);
         let step = match &brought {
             Ok(()) if is_sliced_here => step(Did::Made),
             Ok(()) => step(Did::Fetched),

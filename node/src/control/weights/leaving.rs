@@ -10,7 +10,9 @@ use super::pushing::{PARTS_MAX, push_parts};
 use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
+use crate::catalog::imports::rungs_path;
 use crate::catalog::inventory::parts::ModelPart;
+use crate::catalog::inventory::share::Share;
 use crate::config::Size;
 use crate::control::commands::CommandHandles;
 use crate::control::handover::last_copies;
@@ -22,7 +24,8 @@ const ATTEMPTS: usize = 3;
 /// Copies each part of the model that no peer has at as high a precision.
 ///
 /// # Errors
-/// In words, where a part cannot be copied, even if the model was pulled: its source may be gone.
+/// In words, where a part cannot be copied, even if the model was pulled: its source may be gone. Only a ladder's
+/// disposable ranges are left behind if no peer takes them.
 pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let importer = &node.importer;
     let (model, blobs, registry) = (node.view.mesh().default, importer.blobs.clone(), importer.registry.clone());
@@ -31,38 +34,67 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
         return Ok(());
     }
     let stock = Stock::of(node).await?;
+    check_hashed(&stock)?;
     let ids = Vec::from_iter(stock.manifest.blobs().map(|blob| blob.id).collect::<BTreeSet<_>>());
     let disk = Disk::new(node.view.clone(), importer.registry.clone(), stock.blobs.clone(), importer.fetcher.clone());
     let (blobs, all, parts, name) =
         (stock.blobs.clone(), ids.clone(), ModelPart::all(&stock.manifest), stock.model_name());
     let here: BTreeSet<_> = run_blocking(move || all.into_iter().filter(|id| blobs.has(id)).collect()).await;
+    let is_leaving = stock.state.members.get(&node.view.node()).is_some_and(|member| member.leaving);
+    let mut optional = &here & &stock.disposable(&Share::files(&stock.manifest));
+    let here = &here - &optional;
     let (mut attempts, mut fault) = (0..ATTEMPTS, None);
     let last = loop {
         let mut held = disk.held_by_peers(&ids).await;
         // A peer that begins to leave after this entry finds these copies on its disk, and hands them on.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
         held.retain(|peer, _| node.view.mesh().members.get(peer).is_some_and(|member| !member.leaving));
-        let last = last_copies(&parts, &here, &held.values().flatten().copied().collect());
+        // Those that have most of the model already come first.
+        let mut peers: Vec<_> = held.keys().copied().collect();
+        peers.sort_by_key(|peer| std::cmp::Reverse(held[peer].len()));
+        let elsewhere = held.into_values().flatten().collect();
+        let last = last_copies(&parts, &here, &elsewhere);
+        // Only once the peers have taken over, so that these ranges get the space that is left.
+        if last.is_empty() && is_leaving && !optional.is_empty() {
+            let ranges = last_copies(&parts, &std::mem::take(&mut optional), &elsewhere);
+            if let Err(why) = spread(&stock, &peers, &ranges).await {
+                info!(model = name, why, "some ranges of higher rungs were not handed over; the cloud has them");
+            }
+            continue;
+        }
         if last.is_empty() || fault.is_some() || attempts.next().is_none() {
             break last;
         }
         info!(model = name, parts = last.len(), "handing over weights that no other node has");
-        // Those that have most of the model already come first.
-        let mut peers: Vec<_> = held.keys().copied().collect();
-        peers.sort_by_key(|peer| std::cmp::Reverse(held[peer].len()));
         fault = spread(&stock, &peers, &last).await.err();
     };
     let Some(best) = last.iter().map(|(_, precision)| precision).max() else { return Ok(()) };
+    let rungs = stock.rung_names();
+    let best = rungs.name(*best);
     let why = fault.unwrap_or_else(|| "the other nodes do not keep them".into());
     let bytes = last.iter().flat_map(|(index, at)| parts[*index as usize].at(*at)).map(|(_, blob)| blob.bytes).sum();
     Err(format!(
         "only this node has some weights of model '{name}' ({} of its {} parts, {}, up to {best} precision), and they cannot be \
          copied to another one ({why}). Free some disk there, remove the model with `coel model rm`, or give those weights up \
          by running `coel kick` for this node on another one",
-        last.len(),
+        last.chunk_by(|a, b| a.0 == b.0).count(),
         parts.len(),
         Size(bytes)
     ))
+}
+
+/// Refuses while a rung that was imported here has ranges without a hash, which no peer can fetch.
+fn check_hashed(stock: &Stock) -> Result<(), String> {
+    let mut rungs = stock.ladder().into_iter().flat_map(|ladder| ladder.iter());
+    match rungs.find(|(_, rung)| rung.location.is_none() && rung.pending().next().is_some()) {
+        Some((_, rung)) if rungs_path(&stock.data, stock.model).exists() => Err(format!(
+            "rung {} of model '{}' is not fully hashed yet, so it cannot be handed over. Try again once `coel status` no longer \
+             shows that, or give the rung up by running `coel kick` for this node on another one",
+            rung.name,
+            stock.model_name()
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Gives the parts away in halves, until a peer has room for each.

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{BlobId, NodeId, Precision, Slice};
+use coel_store::{BlobId, NodeId, Slice};
 use serde::{Deserialize, Serialize};
 
 use super::Shares;
 use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::{Holders, Way};
-use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name};
+use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
 use crate::catalog::inventory::share::Share;
 use crate::monitor::status::SingleCopy;
 
@@ -78,16 +78,24 @@ struct FullRow {
     /// Whether only one disk has its part at the needed precision.
     #[serde(default)]
     single_copy: bool,
+    /// The type of the ladder's file that it is a range of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rung: Option<String>,
+    /// Whether no node has read that range yet, so that `blob` is a placeholder.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pending: bool,
 }
 
 impl FullListing {
-    /// The listing with labels in place of names, so that nodes of one name are neither confused nor grouped.
+    /// The listing with labels in place of names, so that nodes of one name are neither confused nor grouped, and with
+    /// rungs in place of slices.
     pub(crate) fn labelled(mut self) -> Listing {
         let relabel = |(node, name): (&NodeId, &mut String)| {
             self.labels.get(node).into_iter().for_each(|label| name.clone_from(label));
         };
         self.node_id.iter().zip([&mut self.node]).for_each(relabel);
-        for FullRow { row, other_ids, from_ids, .. } in &mut self.slices {
+        for FullRow { row, other_ids, from_ids, rung, .. } in &mut self.slices {
+            rung.iter().for_each(|rung| row.slice.clone_from(rung));
             other_ids.iter().zip(&mut row.others).chain(from_ids.iter().zip(&mut row.from)).for_each(relabel);
         }
         Listing { model: self.model, node: self.node, slices: self.slices.into_iter().map(|full| full.row).collect() }
@@ -143,7 +151,7 @@ impl<'a> Rows<'a> {
         let (holders, own) = (shares.holders(stock), shares.own(stock));
         let other = subject.filter(|subject| Some(*subject) != stock.node).map(|node| {
             let offer = holders.copies.others.get(&node).and_then(Option::as_ref);
-            let trunk = offer.and_then(|offer| offer.trunk).unwrap_or(Precision::Exact);
+            let trunk = offer.and_then(|offer| offer.trunk).unwrap_or(stored_precision(&stock.manifest));
             (node, shares.assigned(stock, node, trunk))
         });
         let census = stock.running.as_ref().map(|running| running.view.census()).unwrap_or_default();
@@ -164,8 +172,9 @@ impl<'a> Rows<'a> {
 
     fn row(&self, part: &ModelPart<'_>, slice: Slice) -> FullRow {
         let blobs = &self.stock.blobs;
-        let (_, blob) = part.blobs.iter().find(|(one, _)| *one == slice).expect("a slice of this part");
-        let way = self.holders.way(part, slice, |blob| blobs.has(&blob.id));
+        let blob = part.blob(slice).expect("a slice of this part");
+        let cloud = self.stock.source_of(part, slice).filter(|_| self.stock.running.is_some());
+        let way = self.holders.way(part, slice, cloud.is_some(), |blob| blobs.has(&blob.id));
         let here = way == Way::Here;
         let names = |nodes: &[NodeId]| nodes.iter().map(|&node| name(self.stock, node)).collect();
         let other_ids: Vec<_> = self.holders.of(part, slice).into_iter().collect();
@@ -181,11 +190,19 @@ impl<'a> Rows<'a> {
             others: names(&other_ids),
             fetch_bytes: way.fetched_bytes(part, slice),
             from: match &way {
-                Way::Cloud => self.stock.source().cloned().into_iter().collect(),
+                Way::Cloud => cloud.cloned().into_iter().collect(),
                 _ => names(&from_ids),
             },
         };
-        FullRow { row, other_ids, from_ids, single_copy: self.single.contains(&part.name) }
+        let rung = self.stock.rung(&part.name, slice).map(|rung| rung.name.clone());
+        FullRow {
+            row,
+            other_ids,
+            from_ids,
+            single_copy: self.single.contains(&part.name),
+            rung,
+            pending: blob.is_pending(),
+        }
     }
 }
 

@@ -37,6 +37,7 @@ use tokio::sync::mpsc;
 
 use super::Reply;
 use super::commands::CommandHandles;
+use crate::base::rung_names::RungNames;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::deployment::Deployments;
@@ -169,7 +170,7 @@ pub struct Step {
     pub did: Did,
     /// To which part of the model; the blob's id where it is of none.
     pub part: String,
-    /// To which of its slices.
+    /// To which of its slices. For a ladder, a space and the rung's name follow.
     pub slice: Option<String>,
     /// The blob's length.
     pub bytes: u64,
@@ -180,9 +181,15 @@ pub struct Step {
 
 impl Step {
     /// A step with a slice of a part.
-    fn of(did: Did, part: &PartName, slice: Slice, bytes: u64) -> Self {
-        let slice = (!matches!(part, PartName::File(_))).then(|| slice_name(slice).to_owned());
+    fn of(did: Did, stock: &stock::Stock, part: &PartName, slice: Slice, bytes: u64) -> Self {
+        let rung = stock.rung(part, slice).map(|rung| format!(" {}", rung.name)).unwrap_or_default();
+        let slice = (!matches!(part, PartName::File(_))).then(|| format!("{}{rung}", slice_name(slice)));
         Self { did, part: part.to_string(), slice, bytes, note: None }
+    }
+
+    /// The names of the slice and of its rung, if the model is a ladder.
+    pub(crate) fn slice_and_rung(&self) -> Option<(&str, &str)> {
+        self.slice.as_ref()?.split_once(' ')
     }
 
     fn because(self, note: impl ToString) -> Self {
@@ -260,11 +267,6 @@ pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> Re
     run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
 
-/// Does the task on the model that `node` is scoped to.
-pub(crate) async fn run_only(node: &CommandHandles, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
-    run_one(&stock_for(node, &task, talk).await?, task, talk).await
-}
-
 /// The weights of the model that `node` is scoped to, once it has the slices that the task lists, moves or deletes.
 async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<stock::Stock, String> {
     let (waits, is_required) = match task {
@@ -283,17 +285,26 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<st
     stock::Stock::of(node).await
 }
 
-/// Does a task that names no model: `verify` and `gc` on all of them, the others on the default one.
-pub(crate) async fn run_all(
+/// Does a task on the model that is `asked` for. Without one, `verify` and `gc` cover all models, and the others the default one.
+pub(crate) async fn run_named(
     node: &CommandHandles,
     deployments: &Deployments,
+    asked: Option<&str>,
     task: Task,
     talk: &Talk,
 ) -> Result<serde_json::Value, String> {
     let mut stocks = Vec::new();
-    for deployment in if task.covers_disk() { deployments.all() } else { vec![deployments.default()] } {
-        stocks
-            .push(stock_for(&node.scoped(&deployment), &task, talk).await.map(|stock| (stock, Deployment::default())));
+    let chosen = match asked {
+        Some(_) => vec![deployments.find(asked)?],
+        None if task.covers_disk() => deployments.all(),
+        None => vec![deployments.default()],
+    };
+    for deployment in chosen {
+        let mut stock = stock_for(&node.scoped(&deployment), &task, talk).await;
+        if let Ok(stock::Stock { running: Some(running), .. }) = &mut stock {
+            running.hosting = Some(deployment.hosting());
+        }
+        stocks.push(stock.map(|stock| (stock, Deployment::default())));
     }
     run_on(&Stocks::new(stocks).await?, task, talk).await
 }
@@ -333,6 +344,9 @@ async fn until_removed(stock: &stock::Stock) -> String {
 /// Tasks that do not [cover the disk](Task::covers_disk) are given one model.
 async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
     let (stock, shares) = &stocks.models[0];
+    if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {
+        precision_named(&stock.rung_names(), precision.name())?;
+    }
     let report = match task {
         Task::Ls { which, missing, node } => {
             let listing = listing::list(stock, shares.clone(), which, missing, node.as_deref()).await?;
@@ -359,6 +373,13 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     let skipped = stocks.skipped.as_ref().map(|why| format!("a model was left out: {why}"));
     let report = Report { fault: report.fault.or(skipped), ..report };
     serde_json::to_value(report).map_err(|error| error.to_string())
+}
+
+/// The precision that `--precision` means: a rung's type in any case, or `q4`, `q8` or `exact`.
+pub(crate) fn precision_named(rungs: &RungNames, name: &str) -> Result<Precision, String> {
+    let Some(list) = rungs.list() else { return name.parse::<Precision>().map_err(|error| error.to_string()) };
+    let one = rungs.parse(name).ok().filter(|bounds| bounds.lowest() == bounds.highest());
+    one.map(Bounds::lowest).ok_or_else(|| format!("the model has no rung '{name}'; its rungs are {list}"))
 }
 
 /// `of` blobs as people read it.

@@ -18,8 +18,8 @@ use crate::base::system::run_blocking;
 use crate::catalog::cloud::{BorrowedCloud, CloudModels};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
-use crate::catalog::registry::ModelMeta;
-use crate::deployment::hosting::{Loaded, PartStore, WantedPart};
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
+use crate::deployment::hosting::{HostingHandles, Loaded, PartStore, WantedPart};
 use crate::mesh::{MeshView, OwnOffer};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
@@ -35,6 +35,8 @@ pub struct Sources {
     pub only: Option<NodeId>,
     /// The cloud, for what no peer has.
     pub cloud: Option<BlobSource>,
+    /// Whether a ladder's rungs may be read at their own locations.
+    reads_rungs: bool,
     /// The place there that was given, read for as long as this is there.
     _borrowed: Option<BorrowedCloud>,
     /// Since when nothing has come and a peer has not answered.
@@ -45,7 +47,16 @@ impl Sources {
     fn new(only: Option<NodeId>, cloud: Option<(Place, String)>, borrowed: Option<BorrowedCloud>) -> Self {
         let likelihood = Likelihood::Cloud;
         let cloud = cloud.map(|(place, name)| BlobSource { source: Source::Cloud(place), name, likelihood });
-        Self { only, cloud, _borrowed: borrowed, silent: Mutex::default() }
+        Self { only, cloud, reads_rungs: false, _borrowed: borrowed, silent: Mutex::default() }
+    }
+
+    /// Where in the cloud a slice or its exact weights may be read. A given location replaces only a ladder's registered file.
+    pub(super) fn cloud_of(&self, stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> Option<BlobSource> {
+        let is_registered = !part.has_rungs() || stock.rung(&part.name, slice).is_some_and(|rung| rung.is_registered);
+        self.cloud.clone().filter(|_| is_registered).or_else(|| {
+            let name = stock.source_of(part, slice).filter(|_| self.reads_rungs)?.clone();
+            Some(BlobSource { source: Source::Cloud(Place::ORIGIN), name, likelihood: Likelihood::Cloud })
+        })
     }
 
     /// Whether to try again after this fault: a peer that has not answered may be back in a moment.
@@ -90,6 +101,9 @@ pub struct Running {
     pub cloud: CloudModels,
     /// Has a blob looked at that was found damaged.
     pub complain: mpsc::Sender<BlobId>,
+    pub(super) registry: ModelRegistry,
+    /// Downloads the ranges of a ladder that have no hash yet. Pushes have none, since they never read the cloud.
+    pub(super) hosting: Option<HostingHandles>,
 }
 
 impl Running {
@@ -101,7 +115,7 @@ impl Running {
         Ok(match from {
             FetchFrom::Anyone => {
                 let origin = stock.source().map(|source| (Place::ORIGIN, source.clone()));
-                Sources::new(None, origin, None)
+                Sources { reads_rungs: true, ..Sources::new(None, origin, None) }
             }
             FetchFrom::Peers => Sources::new(None, None, None),
             FetchFrom::Node(called) => match stock.member(&called)? {
@@ -112,8 +126,8 @@ impl Running {
             },
             FetchFrom::Cloud(location) => {
                 let name = location.to_string();
-                let borrowed = self.cloud.borrow_from(location, &stock.manifest);
-                Sources::new(None, Some((borrowed.place, name)), Some(borrowed))
+                let borrowed = self.cloud.borrow_from(location, &*stock.stored_manifest()?);
+                Sources { reads_rungs: true, ..Sources::new(None, Some((borrowed.place, name)), Some(borrowed)) }
             }
         })
     }
@@ -130,20 +144,22 @@ impl Running {
         missing: &[(Slice, &BlobEntry)],
         from: &Sources,
     ) -> Result<(), FetchError> {
+        let Some(&(slice, _)) = missing.first() else { return Ok(()) };
+        let source = from.cloud_of(stock, part, slice);
         loop {
             let others: Vec<_> = self.view.members_there().into_iter().map(|(peer, _)| peer).collect();
-            let claim = match from.cloud {
-                Some(_) => self.fetcher.claim_cloud(part.exact().id, &others).await,
+            let claim = match source {
+                Some(_) => self.fetcher.claim_cloud(part.origin(slice).1.id, &others).await,
                 None => None,
             };
-            let cloud = from.cloud.as_ref().filter(|_| claim.is_some());
+            let cloud = source.as_ref().filter(|_| claim.is_some());
             match self.try_to_bring(stock, part, missing, from.only, cloud).await {
                 Ok(()) => {
                     *from.silent() = None;
                     return Ok(());
                 }
                 // Another node reads it for both.
-                Err(fault) if from.cloud.is_some() && cloud.is_none() && fault.blob().is_some() => sleep(RETRY).await,
+                Err(fault) if source.is_some() && cloud.is_none() && fault.blob().is_some() => sleep(RETRY).await,
                 Err(fault) if from.may_come_back(&fault, &stock.state) => sleep(RETRY).await,
                 Err(fault) => return Err(fault),
             }
@@ -167,12 +183,13 @@ impl Running {
             };
             let mut sources = self.view.blob_peers(&state, stock.model, expert);
             sources.retain(|known| only.is_none_or(|only| known.source == Source::Peer(only)));
-            sources.extend(cloud.cloned().filter(|_| slice == Slice::Exact));
+            sources.extend(cloud.cloned().filter(|_| slice == part.origin(slice).0));
             sources
         };
         match stock.slices(&part.name) {
             Some((kind, slices)) => {
-                let wanted = WantedPart::of(part.name.to_string(), kind, slices, Precision::Exact);
+                let wanted =
+                    WantedPart::of(part.name.to_string(), kind, slices, Precision::Exact).in_model(&stock.manifest);
                 self.parts.bring(&wanted, missing, &sources, Priority::Finer).await
             }
             None => {
@@ -184,9 +201,14 @@ impl Running {
         }
     }
 
+    /// The model with the hashes that have been recorded by now.
+    pub(super) fn latest(&self) -> Arc<ModelMeta> {
+        self.registry.get(self.meta.id).unwrap_or_else(|| self.meta.clone())
+    }
+
     /// Tells the mesh what lies here now.
     pub async fn offer_inventory(&self) {
-        let (fetcher, meta) = (self.fetcher.clone(), self.meta.clone());
+        let (fetcher, meta) = (self.fetcher.clone(), self.latest());
         let (complete, holds) = run_blocking(move || fetcher.inventory(meta.id, &meta.manifest)).await;
         self.offer.set_inventory(self.meta.id, complete, holds);
     }

@@ -3,19 +3,23 @@
 //! Owns [`Stock`]: one node's disk, and what is known of the model and of the mesh. Invariant: a stock without a running node knows what
 //! the log said when the node stopped, and asks nobody.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_model::weights::parts::PartKind;
-use coel_store::internal::MeshState;
-use coel_store::{BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices};
+use coel_store::internal::{Ladder, MeshState, Nesting, Rung};
+use coel_store::{BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slice, Slices};
 
 use super::running::Running;
 
 use crate::base::ids;
+use crate::base::rung_names::RungNames;
+use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
-use crate::catalog::inventory::parts::{Assigned, PartName};
+use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, stored_precision};
+use crate::catalog::inventory::ranges::disposable;
+use crate::catalog::inventory::share::Share;
 use crate::control::commands::{CommandHandles, find_member};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
@@ -62,6 +66,8 @@ impl Stock {
             imports: importer.imports.clone(),
             cloud: importer.cloud.clone(),
             complain: node.complain.clone(),
+            registry: importer.registry.clone(),
+            hosting: None,
         };
         Ok(Self {
             data: importer.data.clone(),
@@ -74,10 +80,47 @@ impl Stock {
         })
     }
 
+    pub(super) fn ladder(&self) -> Option<&Ladder> {
+        self.state.record(self.model).details.ladder.as_deref()
+    }
+
+    pub(super) fn rung_names(&self) -> RungNames {
+        RungNames::of(&self.state.record(self.model).details.rungs())
+    }
+
+    /// The rung that a slice belongs to, if it is one of a ladder's weights.
+    pub(super) fn rung(&self, part: &PartName, slice: Slice) -> Option<&Rung> {
+        self.ladder().filter(|_| !matches!(part, PartName::File(_)))?.rung(slot_of(slice))
+    }
+
+    /// Where in the cloud a slice, or the weights to make it from, can be read.
+    pub(super) fn source_of(&self, part: &ModelPart<'_>, slice: Slice) -> Option<&String> {
+        match self.rung(&part.name, slice).filter(|_| part.has_rungs()) {
+            Some(rung) => rung.location.as_ref().or(self.source().filter(|_| rung.is_registered)),
+            None => self.source(),
+        }
+    }
+
+    /// The ranges that a node which `needs` this share may delete without another copy.
+    pub(super) fn disposable(&self, needs: &Share) -> BTreeSet<BlobId> {
+        disposable(&self.manifest, self.ladder(), needs)
+    }
+
+    /// The manifest as it is stored, which for a ladder is that of the registered file.
+    pub(super) fn stored_manifest(&self) -> Result<Arc<Manifest>, String> {
+        let stored = match &self.running {
+            _ if Nesting::of(&self.manifest) == Nesting::Nested => Some(self.manifest.clone()),
+            Some(running) => running.registry.registered(self.model).map(|file| file.manifest.clone()),
+            None => manifest_of(self.model, None, &self.blobs, None),
+        };
+        stored.ok_or_else(|| format!("the manifest of '{}' is no longer on this node", self.model_name()))
+    }
+
     /// The model's manifests, encoded: that of its source, and the attached one. A model of an earlier release has only one.
     pub(super) fn manifests(&self) -> BTreeMap<BlobId, Vec<u8>> {
-        let source = self.manifest.source().encode().ok().filter(|(_, id)| *id == self.model);
-        source.into_iter().chain(self.manifest.encode()).map(|(bytes, id)| (BlobId(id.0), bytes)).collect()
+        let Ok(manifest) = self.stored_manifest() else { return BTreeMap::new() };
+        let source = manifest.source().encode().ok().filter(|(_, id)| *id == self.model);
+        source.into_iter().chain(manifest.encode()).map(|(bytes, id)| (BlobId(id.0), bytes)).collect()
     }
 
     /// The model's name, or its id where no log knows it.
@@ -102,23 +145,28 @@ impl Stock {
     /// What this node is to have if it runs all layers: what the placement gives to it, or everything, where it only stores
     /// weights.
     pub fn assigned(&self) -> Assigned {
+        let (nesting, default) = (Nesting::of(&self.manifest), stored_precision(&self.manifest));
         if self.running.as_ref().is_some_and(|running| running.offer.get().store_only) {
             let has = |blob: &BlobEntry| self.blobs.has(&blob.id);
             // Where nobody had exact weights any more, it has the slices.
             let stored = |slices: &Slices| match &slices.base {
-                Some(base) if has(base) && !has(&slices.exact) => Precision::Q8,
-                _ => Precision::Exact,
+                Some(base) if nesting.derives() && has(base) && !has(&slices.exact) => Precision::Q8,
+                _ => default,
             };
             let experts = self.manifest.experts.iter().map(|(expert, slices)| (*expert, stored(slices))).collect();
-            return Assigned { experts, trunk: Precision::Exact };
+            return Assigned { experts, trunk: default };
         }
         let here = |precision: &Precision| {
-            let parts = self.manifest.trunk.iter().filter_map(|part| part.slices.at(part.slices.nearest(*precision).0));
+            let parts = self
+                .manifest
+                .trunk
+                .iter()
+                .filter_map(|part| nesting.blobs(&part.slices, nesting.nearest(&part.slices, *precision).0));
             parts.flatten().all(|(_, blob)| self.blobs.has(&blob.id))
         };
         let offered = self.running.as_ref().and_then(|running| running.offer.trunk());
         // A stopped node's folder does not say how the trunk was held; it shows what there is of it.
-        let trunk = offered.or_else(|| Precision::ALL.into_iter().rev().find(here)).unwrap_or(Precision::Exact);
+        let trunk = offered.or_else(|| Precision::ALL.into_iter().rev().find(here)).unwrap_or(default);
         Assigned { experts: self.node.map(|node| self.placed(node)).unwrap_or_default(), trunk }
     }
 

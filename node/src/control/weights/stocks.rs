@@ -1,11 +1,12 @@
 //! The models that a task covers, and the blobs of the others, which it must leave alone.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use coel_store::internal::MeshState;
 use coel_store::internal::Recovery;
-use coel_store::{Blobs, Deployment, Log, Manifest, ModelId};
+use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId};
 use tracing::warn;
 
 use super::stock::NO_MODEL;
@@ -105,7 +106,7 @@ impl Stocks {
     /// The blobs of the models that the task does not cover. Reads files.
     pub fn others(&self) -> UsedBlobs {
         let Stock { data, blobs, running, .. } = self.any();
-        let read = |id| (id, Unregistered::read(data, id).ok().and_then(|model| model.details.attached));
+        let read = |id| (id, Unregistered::read(data, id).map(|model| model.details).unwrap_or_default());
         let unregistered: Vec<_> = unregistered::ids(data).into_iter().map(read).collect();
         let live = running.as_ref().map(|running| running.view.unscoped().mesh());
         let (mut models, log) = match live.or_else(|| self.logged.clone()) {
@@ -114,11 +115,24 @@ impl Stocks {
                 (models_on_disk(blobs).into_iter().map(|model| (model.id, model.attached)).collect(), Arc::default())
             }
         };
-        models.extend(unregistered);
+        models.extend(unregistered.iter().map(|(id, details)| (*id, details.attached)));
         models.retain(|(id, _)| self.models.iter().all(|(stock, _)| stock.model != *id));
         // An attached manifest that the log does not name counts as a model of its own.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
-        UsedBlobs::of(others, &log, blobs, None)
+        let mut used = UsedBlobs::of(others, &log, blobs, None);
+        unregistered.iter().for_each(|(_, details)| used.add_ladder(details.ladder.as_deref()));
+        used
+    }
+
+    /// The ranges that are disposable for each of these models that lists them.
+    pub fn disposable(&self) -> BTreeSet<BlobId> {
+        let (mut all, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        for (stock, shares) in &self.models {
+            let own = stock.disposable(&shares.needed(stock));
+            kept.extend(stock.manifest.blobs().map(|blob| blob.id).filter(|id| !own.contains(id)));
+            all.extend(own);
+        }
+        &all - &kept
     }
 
     /// A step with a part of `stock`'s model, which it names if there are several.
@@ -134,11 +148,13 @@ impl Stocks {
 fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
     if let Some(default) = log.default {
         let others = log.models.keys().copied().filter(|id| *id != default);
-        return [default]
-            .into_iter()
-            .chain(others)
-            .map(|id| (id, manifest_of(id, log.record(id).details.attached, blobs, None)))
-            .collect();
+        let manifest = |id| {
+            let details = &log.record(id).details;
+            let stored = manifest_of(id, details.attached, blobs, None)?;
+            let ladder = details.ladder.as_ref().filter(|ladder| ladder.fits(&stored));
+            Some(ladder.map(|ladder| Arc::new(ladder.combine(&stored))).unwrap_or(stored))
+        };
+        return [default].into_iter().chain(others).map(|id| (id, manifest(id))).collect();
     }
     let mut found = models_on_disk(blobs);
     found.sort_by_cached_key(|OnDisk { id, manifest, .. }| {

@@ -28,6 +28,7 @@ use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::nn::sums::ExpertSums;
 use coel_model::serve::expert_source::{ExpertOutputs, Share};
+use coel_store::internal::Nesting;
 use coel_store::{ExpertId, ModelId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 
@@ -201,6 +202,7 @@ pub struct LayerCall {
     differences: [bool; 2],
     /// Hosts that have the experts exactly, whatever the placement says.
     exact: BTreeSet<NodeId>,
+    nesting: Nesting,
     sums: ExpertSums,
     shares: Vec<Share>,
 }
@@ -222,6 +224,7 @@ impl LayerCall {
             requests: CallRequests::default(),
             differences: [false; 2],
             exact: BTreeSet::new(),
+            nesting: Nesting::Nested,
             call,
             model,
             replicas,
@@ -247,6 +250,11 @@ impl LayerCall {
     /// The same, not started yet, with the requests of its rows and the fusion that applies on any link and on a slow one.
     pub(super) fn with_requests(self, requests: CallRequests, reductions: [Reduction; 2]) -> Self {
         Self { requests, differences: reductions.map(Reduction::sends_differences), ..self }
+    }
+
+    /// The same, not started yet. A ladder's lower rungs are not slices, and need the rows as they are.
+    pub(super) fn with_nesting(self, nesting: Nesting) -> Self {
+        Self { nesting, ..self }
     }
 
     /// The requests of an open attempt's rows.
@@ -438,7 +446,9 @@ impl LayerCall {
         let precision =
             |expert| self.replicas.of(expert).find(|(node, _)| *node == host).map(|(_, precision)| precision);
         let is_sliced = |expert| precision(expert).is_some_and(|precision| precision != Precision::Exact);
-        !self.exact.contains(&host) && assignment.pairs.iter().all(|pair| is_sliced(pair.expert))
+        self.nesting == Nesting::Nested
+            && !self.exact.contains(&host)
+            && assignment.pairs.iter().all(|pair| is_sliced(pair.expert))
     }
 
     /// Whether other live nodes could compute every pair of the assignment.

@@ -159,6 +159,7 @@ async fn drive(
     let mut mesh = ReplicaWatch::new(&handles.view, loaded, layer, experts);
     let requests = CallRequests::of(&call, reply.requests(), reply.adapters());
     let call = LayerCall::new(model.meta.id, call, mesh.replicas_to_ask(arrangement))
+        .with_nesting(model.meta.sizes.rungs().nesting())
         .rounded(handles.view.resolve_wire(handles.wire))
         .with_requests(requests, handles.view.resolve_lossy(handles.wire));
     let mut running = Running { call, hosts };

@@ -19,6 +19,7 @@ mod prompt;
 mod score;
 mod usage;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use coel_api::service::{
 use coel_model::internal::lenient_sequence;
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
+use coel_store::Precision;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{Instrument, info_span};
@@ -37,6 +39,7 @@ use super::Admitter;
 use super::gate::OwnGate;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
+use crate::base::rung_names::{RungNames, source_type};
 #[doc(hidden)]
 pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
@@ -169,7 +172,13 @@ impl Requests {
     /// The type of a model's source, if that is quantized.
     pub fn source_type(&self, model: &str) -> Option<String> {
         let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
-        meta.sizes.spec().quantization().map(Into::into)
+        source_type(&meta.sizes)
+    }
+
+    /// The rung that each precision stands for, if the model is a ladder.
+    pub fn rungs(&self, model: &str) -> BTreeMap<Precision, String> {
+        let meta = self.node.view.mesh().find(model).and_then(|id| self.node.view.model_meta(id));
+        meta.map(|meta| RungNames::of(meta.sizes.rungs()).0).unwrap_or_default()
     }
 
     /// How many tokens a prompt has, even if they do not fit.

@@ -11,11 +11,12 @@ use coel_model::weights::internal::Resident;
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::PartBlobs;
-use coel_store::internal::MeshState;
-use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, PartEntry, Precision, Slice, Slices};
+use coel_model::weights::tensors::Tensors;
+use coel_store::internal::{MeshState, Nesting};
+use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, PartEntry, Precision, Slice, Slices};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use tokio::sync::{Mutex, MutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tracing::{debug, info, warn};
 
 use super::roles::Role;
@@ -33,8 +34,9 @@ pub struct WantedPart<'a> {
     pub what: String,
     /// The expert, if it is one.
     pub expert: Option<ExpertId>,
-    kind: PartKind,
+    pub(crate) kind: PartKind,
     slices: &'a Slices,
+    nesting: Nesting,
     pub precision: Precision,
 }
 
@@ -45,7 +47,12 @@ impl<'a> WantedPart<'a> {
             PartKind::Expert(expert) => Some(ids::to_store(expert)),
             PartKind::Trunk { .. } => None,
         };
-        Self { what, expert, kind, slices, precision }
+        Self { what, expert, kind, slices, nesting: Nesting::Nested, precision }
+    }
+
+    /// The same part as one of `manifest`, whose precisions may be the rungs of a ladder.
+    pub(crate) fn in_model(self, manifest: &Manifest) -> Self {
+        Self { nesting: Nesting::of(manifest), ..self }
     }
 
     /// An expert.
@@ -57,7 +64,7 @@ impl<'a> WantedPart<'a> {
         let Some(slices) = meta.manifest.experts.get(&expert) else {
             return Err(HostingError::load(what, "the manifest does not list it"));
         };
-        Ok(Self::of(what, PartKind::Expert(ids::to_model(expert)), slices, precision))
+        Ok(Self::of(what, PartKind::Expert(ids::to_model(expert)), slices, precision).in_model(&meta.manifest))
     }
 
     /// A part of the trunk, at `precision` or exactly where it has no slices.
@@ -69,35 +76,42 @@ impl<'a> WantedPart<'a> {
 
     /// The same part at another precision.
     pub(super) fn at(&self, precision: Precision) -> Self {
-        Self { what: self.what.clone(), expert: self.expert, kind: self.kind.clone(), slices: self.slices, precision }
+        Self { what: self.what.clone(), kind: self.kind.clone(), precision, ..*self }
+    }
+
+    /// Tells the engine which rung `tensors` are from. Their types do not show that.
+    pub(super) fn label(&self, tensors: Tensors) -> Tensors {
+        if self.nesting.derives() { tensors } else { tensors.labelled(ids::to_model_precision(self.precision)) }
     }
 
     /// Its blobs, the base before its refine slice.
     pub fn blobs(&self) -> Result<Vec<(Slice, &'a BlobEntry)>, HostingError> {
         let why = || format!("the model has no slices for {}", self.precision);
-        self.slices.at(self.precision).ok_or_else(|| HostingError::load(&self.what, why()))
+        self.nesting.blobs(self.slices, self.precision).ok_or_else(|| HostingError::load(&self.what, why()))
     }
 }
 
 /// The parts of the trunk that `role` loads.
 pub(super) fn trunk_parts<'a>(meta: &'a ModelMeta, role: &Role, precision: Precision) -> Vec<WantedPart<'a>> {
     let needed = meta.manifest.trunk.iter().filter(|part| role.needs(meta.sizes.spec(), &part.name));
-    needed.map(|part| WantedPart::trunk(part, precision)).collect()
+    needed.map(|part| WantedPart::trunk(part, precision).in_model(&meta.manifest)).collect()
 }
 
 impl HostingHandles {
-    /// The blobs of a part that was just [held](Self::hold), verified.
+    /// The tensors of a part that was just [held](Self::hold), verified and labelled with its precision.
     pub(super) async fn get(
         &self,
         wanted: &WantedPart<'_>,
         state: &MeshState,
         meta: &ModelMeta,
-    ) -> Result<PartBlobs, HostingError> {
+    ) -> Result<Tensors, HostingError> {
         // Not on the heap: what is dropped later, by another thread, has to go back to the system for --memory to be hard.
         let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Resident::new);
         let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
-        Ok(PartBlobs { main: read.next().ok_or_else(none)?, refine: read.next() })
+        let blobs = PartBlobs { main: read.next().ok_or_else(none)?, refine: read.next() };
+        let tensors = Tensors::parse_part(blobs, &wanted.what).map_err(|why| HostingError::load(&wanted.what, why))?;
+        Ok(wanted.label(tensors))
     }
 
     /// What `read` makes of each blob of a part that was just held. A blob that turns out to be damaged is replaced, once.
@@ -170,7 +184,8 @@ impl HostingHandles {
         meta: &ModelMeta,
         priority: Priority,
     ) -> Result<(), HostingError> {
-        let _claim = self.parts.claim(&wanted.slices.exact.id).await;
+        let rung = wanted.blobs()?.pop().filter(|_| !wanted.nesting.derives());
+        let _claim = self.parts.claim(&rung.map_or(wanted.slices.exact.id, |(_, blob)| blob.id)).await;
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for (slice, entry) in wanted.blobs()? {
             if !self.parts.has(entry).await {
@@ -210,6 +225,8 @@ pub struct PartStore {
     slicing: Arc<Mutex<()>>,
     /// Held while a model is copied into the room that the disk has left.
     storing: Arc<Mutex<()>>,
+    /// Held while a batch of pending ranges is downloaded and recorded.
+    recording: Arc<Mutex<()>>,
     /// By exact blobs: read-locked while somebody gets one to keep it, write-locked while one is here for a moment only.
     claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,
 }
@@ -227,7 +244,8 @@ fn awaits_peer(fault: &FetchError, sources: &[BlobSource], priority: Priority) -
 impl PartStore {
     /// Parts in `blobs`, and those that `fetcher` brings there.
     pub fn new(blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
-        Self { blobs, fetcher, slicing: Arc::default(), storing: Arc::default(), claims: Arc::default() }
+        let (slicing, storing, recording, claims) = Default::default();
+        Self { blobs, fetcher, slicing, storing, recording, claims }
     }
 
     /// Waits for the part that is being sliced. Slicing goes on when its task is cancelled.
@@ -238,6 +256,11 @@ impl PartStore {
     /// Makes models take turns to fill the disk, so that they do not count on the same free space.
     pub(super) async fn storing_turn(&self) -> MutexGuard<'_, ()> {
         self.storing.lock().await
+    }
+
+    /// Makes this node's downloads of pending ranges take turns, so that no two read the same one.
+    pub(super) async fn recording_turn(&self) -> OwnedMutexGuard<()> {
+        self.recording.clone().lock_owned().await
     }
 
     fn claims(&self, exact: &BlobId) -> Arc<RwLock<()>> {
@@ -269,7 +292,7 @@ impl PartStore {
         sources: SourcesOf<'_>,
         priority: Priority,
     ) -> Result<(), FetchError> {
-        if self.has(&wanted.slices.exact).await && self.make(wanted, missing).await {
+        if wanted.nesting.derives() && self.has(&wanted.slices.exact).await && self.make(wanted, missing).await {
             return Ok(());
         }
         // Together: a peer that has to make the slices makes both at once.
@@ -288,6 +311,7 @@ impl PartStore {
         // The cloud has exact weights only, and they have what it takes.
         let is_lost = matches!(fault, FetchError::NoSource { .. } | FetchError::Lost { .. });
         let is_made = is_lost
+            && wanted.nesting.derives()
             && failed.iter().all(|(slice, _)| *slice != Slice::Exact)
             && self.fetch(wanted, Slice::Exact, &wanted.slices.exact, sources, priority).await.is_ok()
             && self.make(wanted, &failed).await;

@@ -241,8 +241,9 @@ impl Request {
         let needed = sizes.fixed_bytes_with(kv_tokens, kv, trunk) + budget.scratch_bytes;
         (needed > available).then(|| {
             format!(
-                "the model does not fit: its trunk at {trunk} ({}), a KV cache of {kv_tokens} tokens ({}) and buffers need {}, \
+                "the model does not fit: its trunk at {} ({}), a KV cache of {kv_tokens} tokens ({}) and buffers need {}, \
                  and {} of the GPU's memory is available",
+                sizes.rungs().name(trunk),
                 Size(sizes.trunk_bytes(trunk)),
                 Size(sizes.kv_bytes(kv_tokens, kv)),
                 Size(needed),

@@ -139,7 +139,7 @@ impl HostingHandles {
         slice: Slice,
         blob: &BlobEntry,
     ) -> Result<(), String> {
-        let _claim = self.parts.claim(&part.exact().id).await;
+        let _claim = self.parts.claim(&part.origin(slice).1.id).await;
         if self.parts.has(blob).await {
             return Ok(());
         }

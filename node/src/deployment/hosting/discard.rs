@@ -3,6 +3,8 @@
 //! Owns [`to_discard`]. Invariants: no blob goes that this node serves or was assigned, that another node is to fetch (or to slice) while
 //! nobody else serves it, or that every member needs; blobs that others have go before last copies. It sees ids and lengths and does not
 //! delete anything. A pending layout counts like the present one, and the last copy of a trunk part never goes.
+//!
+//! The caller leaves a ladder's blobs to [eviction](crate::mesh::disk), because the placement does not tell which rungs a disk has.
 
 use std::collections::{BTreeMap, BTreeSet};
 

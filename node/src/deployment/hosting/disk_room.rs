@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coel_store::{BlobError, Precision};
+use coel_model::budget::inventory::range_needs;
+use coel_model::weights::parts::PartKind;
+use coel_store::internal::Nesting;
+use coel_store::{BlobError, ModelId, Precision};
 use tracing::{info, warn};
 
 use super::HostingHandles;
@@ -12,6 +15,8 @@ use super::discard::{DiskView, to_discard};
 use super::machine::short_members;
 use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::run_blocking;
+use crate::catalog::blob_users::UsedBlobs;
+use crate::catalog::inventory::eviction::Evictable;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::census::Census;
@@ -59,19 +64,56 @@ impl HostingHandles {
         }
         let (model, census) = (meta.id, self.view.take_census().await);
         self.discard_own(meta, bytes, true, census.clone()).await;
-        disk.evict(move |other| other != model, bytes, |id| !census.is_replica(&id)).await;
+        let is_protected = |blob: &Evictable| blob.is_fallback || census.is_replica(&blob.id);
+        if meta.sizes.is_ladder() {
+            self.evict_own(meta, bytes, |blob| !is_protected(blob)).await;
+        }
+        disk.evict(move |other| other != model, bytes, |blob| !is_protected(blob)).await;
+        // Plans respect --disk but not a full file system, and a higher rung is not worth a copy of the lowest one.
+        if meta.sizes.is_ladder()
+            && self.blobs.usage().room_bytes().is_none_or(|room| room > bytes)
+            && self.only_raises(model)
+        {
+            return;
+        }
         // What a load needs comes before replicas, and last copies do too.
         self.discard_own(meta, bytes, true, Arc::default()).await;
         disk.make_room(Some(model), bytes).await;
-        let mut served = BTreeSet::new();
-        for (expert, precision) in self.loaded.held().iter() {
-            let blobs = meta.manifest.experts.get(expert).and_then(|slices| slices.at(*precision));
-            served.extend(blobs.into_iter().flatten().map(|(_, blob)| blob.id));
-        }
-        disk.evict(move |other| other == model, bytes, |id| census.is_replica(&id) && !served.contains(&id)).await;
+        self.evict_own(meta, bytes, is_protected).await;
         if !spares_last_copies {
             self.discard_own(meta, bytes, false, Arc::default()).await;
         }
+    }
+
+    /// Whether all that is assigned to this node is loaded, and none of its experts has to step down.
+    fn only_raises(&self, model: ModelId) -> bool {
+        let (state, held, progress) = (self.view.mesh(), self.loaded.held(), self.loaded.progress());
+        let mut placed = state.placement_of(model).into_iter().flat_map(|placement| placement.of(self.view.node()));
+        state.deployment(model).pending.is_none()
+            && progress.bytes_held >= progress.bytes_assigned
+            && placed.all(|(expert, replica)| held.get(&expert).is_some_and(|at| *at <= replica.precision))
+    }
+
+    /// Evicts those spare blobs of this model that `may_go` and are not served.
+    async fn evict_own(&self, meta: &ModelMeta, bytes: u64, may_go: impl Fn(&Evictable) -> bool) {
+        let manifest = self.registry.get(meta.id).as_deref().unwrap_or(meta).manifest.clone();
+        let (model, nesting, mut served) = (meta.id, Nesting::of(&manifest), BTreeSet::new());
+        for (expert, precision) in self.loaded.held().iter() {
+            let blobs = manifest.experts.get(expert).and_then(|slices| nesting.blobs(slices, *precision));
+            served.extend(blobs.into_iter().flatten().map(|(_, blob)| blob.id));
+        }
+        // A ladder's trunk is loaded at a lower rung until the planned one has arrived.
+        for (_, stage) in self.loaded.stages().into_iter().filter(|_| !nesting.derives()) {
+            let (spec, layers) = (meta.sizes.spec(), stage.engine.layers());
+            let parts = manifest
+                .trunk
+                .iter()
+                .filter(|part| range_needs(spec, &layers, &PartKind::Trunk { name: part.name.clone() }));
+            served.extend(
+                parts.filter_map(|part| nesting.blobs(&part.slices, stage.trunk)).flatten().map(|(_, blob)| blob.id),
+            );
+        }
+        self.disk().evict(move |other| other == model, bytes, |blob| may_go(blob) && !served.contains(&blob.id)).await;
     }
 
     /// Discards blobs of this model, and of none, except for the replicas of `census`.
@@ -114,9 +156,14 @@ impl HostingHandles {
                 importing: importing || is_slicing || adapters.has_unknown || others.unknown.is_some(),
                 under_pressure: under_pressure || is_unsliced || view.is_forked() || others.unknown.is_some(),
             };
-            // A blob that this model shares with an idle one may go if peers have it.
-            let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).filter(|_| disk.under_pressure).collect();
-            files.retain(|(id, _)| !others.has(id) || (own.contains(id) && !running.has(id)));
+            // A blob that this model shares with an idle one may go if peers have it. A ladder's are only evicted.
+            let own: BTreeSet<_> = manifest.blobs().map(|blob| blob.id).collect();
+            let (ladder, mut ranges) = (state.record(model).details.ladder.as_deref(), UsedBlobs::default());
+            ranges.add_ladder(ladder);
+            files.retain(|(id, bytes)| match own.contains(id) {
+                true => ladder.is_none() && (!others.has(id) || (disk.under_pressure && !running.has(id))),
+                false => !others.may_have(id, *bytes) && !ranges.may_have(id, *bytes),
+            });
             files.retain(|(id, _)| !blobs.is_promised(id) && !blobs.is_pinned(id) && !adapters.names.contains_key(id));
             files.retain(|(id, _)| !census.is_replica(id));
             files.retain(|(id, _)| state.record(model).details.attached.is_none_or(|it| it.id.0 != id.0));

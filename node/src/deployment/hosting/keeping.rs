@@ -40,7 +40,8 @@ impl HostingHandles {
         let (mut log, mut pause) = (self.view.watch_mesh(), RETRY);
         let described = |log: &MeshState| {
             let source = log.registration(model).map(|registered| registered.source.clone());
-            (source, log.record(model).details.files.clone(), log.record(model).details.attached)
+            let details = &log.record(model).details;
+            (source, details.files.clone(), details.attached, details.ladder.clone())
         };
         loop {
             let seen = described(&log.borrow_and_update());

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, Rungs};
 use coel_store::{ExpertId, NodeId, Precision, RunningStage};
 use tokio::sync::watch;
 
@@ -157,6 +157,8 @@ pub(super) struct Remembered {
     /// What was measured of each device, by its position in `--device`.
     pub speeds: BTreeMap<u8, Benchmark>,
     pub trunk: Option<LastTrunk>,
+    /// What the precisions in both stand for.
+    pub rungs: Rungs,
 }
 
 impl WeakLoaded {

@@ -3,7 +3,7 @@
 //!
 //! The pure [`machine`] decides roles, budgets, the trunk's precision, the KV pool and paging. The [`driver`] carries its actions out.
 //! Each loaded model has one of each, and the [`broker`] keeps their memory within the node's budget. The weights for a change of
-//! layout are downloaded beforehand ([`prefetch`]).
+//! layout are downloaded beforehand ([`prefetch`]). A ladder's [`ranges`] get their hashes at their first download.
 //!
 //! Invariants: nothing is held unverified, and loading never waits for the log.
 
@@ -28,6 +28,7 @@ pub(crate) mod machine;
 pub(crate) mod on_disk;
 pub(crate) mod predictor;
 mod prefetch;
+mod ranges;
 pub mod repair;
 pub(crate) mod reservations;
 mod slicing;
@@ -180,10 +181,17 @@ impl HostingHandles {
             ));
         }
         let meta = self.registry.obtain(id, registered, &self.view.blob_sources(&state, id, None)).await?;
-        if let Some(location) = registered.source.as_ref().and_then(|source| source.parse().ok()) {
-            self.cloud.serve_from(location, &meta.manifest);
+        if let Some(file) = self.registry.registered(id) {
+            let source = registered.source.as_ref().and_then(|source| source.parse().ok());
+            self.cloud.set_origins(source, &file.manifest, self.view.mesh().record(id).details.ladder.as_deref());
         }
         Ok(Some(meta))
+    }
+
+    /// The view's model as the registry has it now.
+    fn meta(&self) -> Result<Arc<ModelMeta>, HostingError> {
+        let known = self.view.mesh().default.and_then(|id| self.registry.get(id));
+        known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
     }
 
     /// The verified bytes that have arrived of a blob.

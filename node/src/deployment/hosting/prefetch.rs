@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use coel_placement::internal::Sources;
 use coel_store::{Layout, ModelId, Pending, Precision, Update};
 use coel_transfer::sources::Priority;
 use futures::{StreamExt, stream};
@@ -75,14 +76,20 @@ impl HostingHandles {
         }
     }
 
-    /// This node's parts of `layout`, the trunk first.
+    /// This node's parts of `layout`, the trunk first. Those of a ladder are at the rungs that it will load first.
     fn parts_of<'a>(&self, meta: &'a ModelMeta, layout: &Layout) -> Result<Vec<WantedPart<'a>>, HostingError> {
-        let own = self.view.node();
+        let (own, facts) = (self.view.node(), self.view.plan_facts());
+        let sources = Sources::of(&facts);
         let stages = layout.stages.iter().filter(|(slot, _)| slot.node == own);
         let stages = stages.map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
         let whole = self.offer.trunk().filter(|_| layout.stages.is_empty()).map(|trunk| (Role::Whole, trunk));
-        let trunk = stages.chain(whole).flat_map(|(role, precision)| trunk_parts(meta, &role, precision));
-        let experts = layout.replicas.iter().filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&own)?)));
+        let trunk = stages
+            .chain(whole)
+            .flat_map(|(role, at)| trunk_parts(meta, &role, sources.first_trunk(&role.layers(meta.sizes.spec()), at)));
+        let experts = layout
+            .replicas
+            .iter()
+            .filter_map(|(expert, hosts)| Some((*expert, sources.first_expert(*expert, *hosts.get(&own)?))));
         trunk.map(Ok).chain(experts.map(|(expert, precision)| WantedPart::expert(meta, expert, precision))).collect()
     }
 
@@ -93,8 +100,8 @@ impl HostingHandles {
         if lowest.is_some_and(|lowest| lowest != Precision::Exact) {
             self.view.until_sliced(meta.id).await.map_err(|why| HostingError::load("the next layout", why))?;
         }
-        let latest = self.registry.get(meta.id);
-        let meta = latest.as_deref().unwrap_or(meta);
+        let parts: Vec<_> = self.parts_of(meta, layout)?.into_iter().map(|part| (part.kind, part.precision)).collect();
+        let meta = &*self.record_ranges(&parts).await?;
         let mut missing = Vec::new();
         for part in self.parts_of(meta, layout)? {
             let mut bytes = 0;

@@ -14,6 +14,7 @@ use tracing::{debug, info, warn};
 use super::blobs::{PartStore, WantedPart};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::mesh::MeshView;
 use coel_transfer::fetch::Fetcher;
@@ -89,7 +90,7 @@ impl RepairHandles {
         is_done
     }
 
-    /// Checks a blob and repairs it. Returns whether it is whole in the end.
+    /// Checks a blob and repairs it, or deletes it if it is [disposable]. Returns whether nothing is left to do.
     async fn repair(&self, meta: &ModelMeta, blob: BlobId) -> bool {
         let parts = ModelPart::all(&meta.manifest);
         let found = parts.iter().find_map(|part| {
@@ -117,16 +118,26 @@ impl RepairHandles {
         }
         let view = self.view.for_model(meta.id);
         let state = view.mesh();
+        let ladder = state.record(meta.id).details.ladder.as_deref();
+        if ladder.is_some() && disposable(&meta.manifest, ladder, &view.assigned_share(&state, meta)).contains(&blob) {
+            let dropped = self.fetcher.held(&what, entry, |blobs, entry| blobs.discard(&entry.id)).await;
+            return dropped.inspect(|_| self.fetcher.forget(&blob)).is_ok();
+        }
         let expert = if let PartName::Expert(expert) = name { Some(*expert) } else { None };
-        let sources = |slice| view.blob_sources(&state, meta.id, expert.map(|expert| (expert, slice)));
         let trunk = |name: &String| meta.manifest.trunk.iter().find(|part| part.name == *name);
         let wanted = match name {
             PartName::File(_) => None,
-            PartName::Trunk(name) => trunk(name).map(|part| WantedPart::trunk(part, Precision::Exact)),
+            PartName::Trunk(name) => {
+                trunk(name).map(|part| WantedPart::trunk(part, Precision::Exact).in_model(&meta.manifest))
+            }
             PartName::Expert(expert) => WantedPart::expert(meta, *expert, Precision::Exact).ok(),
         };
-        let repaired = match wanted {
-            Some(wanted) => self.parts.bring(&wanted, &[(slice, entry)], &sources, Priority::Placed).await,
+        let sources = |slice| match wanted.as_ref().filter(|_| meta.sizes.is_ladder()) {
+            Some(wanted) => view.part_sources(&state, meta, &wanted.kind, slice),
+            None => view.blob_sources(&state, meta.id, expert.map(|expert| (expert, slice))),
+        };
+        let repaired = match &wanted {
+            Some(wanted) => self.parts.bring(wanted, &[(slice, entry)], &sources, Priority::Placed).await,
             None => self.fetcher.replace(&what, entry, &sources(slice), Priority::Placed).await,
         };
         match repaired {

@@ -1,18 +1,19 @@
 //! A node that only stores weights: it keeps each model exactly, as much of it as its disk budget holds, and computes nothing.
 //!
 //! Exact weights come first, because any slice can be made of them. Where no peer has them any more, slices are kept. Invariant: what is
-//! rarest among the other members is fetched first, so that a small disk is of the greatest use.
+//! rarest among the other members is fetched first, so that a small disk is of the greatest use. Of a ladder it keeps the lowest rung.
 
 use std::cmp::Reverse;
 
 use coel_store::internal::MeshState;
-use coel_store::{BlobEntry, Precision, Slice};
+use coel_store::{BlobEntry, Precision};
 use futures::{StreamExt, stream};
 use tokio::time::sleep;
 use tracing::debug;
 
 use super::blobs::WantedPart;
 use super::{COUNT_PERIOD, HostingError, HostingHandles};
+use crate::catalog::inventory::parts::{slice_of, stored_precision};
 use crate::catalog::registry::ModelMeta;
 use crate::catalog::work::TRANSFERRING;
 use crate::config::Size;
@@ -24,39 +25,38 @@ impl HostingHandles {
     pub(super) async fn store(&self) -> Result<(), HostingError> {
         let (Some(meta), state) = (self.obtain().await?, &self.view.mesh()) else { return Ok(()) };
         self.take_inventory(&meta).await;
-        let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, Precision::Exact)));
-        let experts = meta.manifest.experts.keys().map(|&expert| WantedPart::expert(&meta, expert, Precision::Exact));
+        let stored = stored_precision(&meta.manifest);
+        let trunk = meta.manifest.trunk.iter().map(|part| Ok(WantedPart::trunk(part, stored).in_model(&meta.manifest)));
+        let experts = meta.manifest.experts.keys().map(|&expert| WantedPart::expert(&meta, expert, stored));
         let mut missing = Vec::new();
         let (mut all, mut here) = (0, 0);
         for part in trunk.chain(experts) {
             let part = part?;
-            let exact = part.blobs()?.into_iter().map(|(_, entry)| entry).next();
-            let Some(exact) = exact else { continue };
-            all += exact.bytes;
-            if self.parts.has(exact).await {
-                here += exact.bytes;
+            let Some((_, blob)) = part.blobs()?.pop() else { continue };
+            all += blob.bytes;
+            if self.parts.has(blob).await {
+                here += blob.bytes;
             } else {
-                missing.push((self.others_with(state, &meta, &part), part, exact));
+                missing.push((self.others_with(state, &meta, &part), part, blob));
             }
         }
         self.loaded.set_bytes(all, here);
-        missing.sort_by_key(|(others, _, exact)| (*others, Reverse(exact.bytes)));
+        missing.sort_by_key(|(others, _, blob)| (*others, Reverse(blob.bytes)));
         let is_bounded = self.blobs.usage().budget_bytes.is_some() && !missing.is_empty();
         let _turn = if is_bounded { Some(self.parts.storing_turn().await) } else { None };
         let mut room = self.blobs.usage().room_bytes().unwrap_or(u64::MAX);
-        missing.retain(|(_, _, exact)| {
-            let fits = exact.bytes <= room;
-            room -= if fits { exact.bytes } else { 0 };
+        missing.retain(|(_, _, blob)| {
+            let fits = blob.bytes <= room;
+            room -= if fits { blob.bytes } else { 0 };
             fits
         });
         if missing.is_empty() {
             return Ok(());
         }
-        let bytes: u64 = missing.iter().map(|(_, _, exact)| exact.bytes).sum();
+        let bytes: u64 = missing.iter().map(|(_, _, blob)| blob.bytes).sum();
         debug!(parts = missing.len(), bytes = %Size(bytes), "storing weights for the other nodes");
-        let coming: Vec<_> = missing.iter().map(|(_, _, exact)| exact.id).collect();
-        let fetches: Vec<_> =
-            missing.into_iter().map(|(_, part, exact)| self.copy(state, &meta, part, exact)).collect();
+        let coming: Vec<_> = missing.iter().map(|(_, _, blob)| blob.id).collect();
+        let fetches: Vec<_> = missing.into_iter().map(|(_, part, blob)| self.copy(state, &meta, part, blob)).collect();
         let count = async {
             let task = self.imports.background(meta.id);
             loop {
@@ -75,23 +75,27 @@ impl HostingHandles {
         copied.into_iter().collect()
     }
 
-    /// How many other members are known to have the part exactly.
+    /// How many other members are known to have the part at its precision.
     fn others_with(&self, state: &MeshState, meta: &ModelMeta, part: &WantedPart<'_>) -> usize {
-        let sources = self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, Slice::Exact)));
+        let sources =
+            self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice_of(part.precision))));
         sources.iter().filter(|source| source.likelihood <= Likelihood::Complete).count()
     }
 
-    /// Gets a part's exact weights here, or its slices where nobody has more.
+    /// Gets a part's blob here, or its slices if nobody has the exact weights.
     async fn copy(
         &self,
         state: &MeshState,
         meta: &ModelMeta,
         part: WantedPart<'_>,
-        exact: &BlobEntry,
+        blob: &BlobEntry,
     ) -> Result<(), HostingError> {
-        let sources = |slice| self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice)));
-        match self.parts.bring(&part, &[(Slice::Exact, exact)], &sources, Priority::Finer).await {
-            Err(error @ (FetchError::NoSource { .. } | FetchError::Lost { .. })) => {
+        let sources = |slice| match meta.sizes.is_ladder() {
+            true => self.view.part_sources(state, meta, &part.kind, slice),
+            false => self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice))),
+        };
+        match self.parts.bring(&part, &[(slice_of(part.precision), blob)], &sources, Priority::Finer).await {
+            Err(error @ (FetchError::NoSource { .. } | FetchError::Lost { .. })) if !meta.sizes.is_ladder() => {
                 let sliced = part.at(Precision::Q8);
                 let Ok(slices) = sliced.blobs() else { return Err(error.into()) };
                 Ok(self.parts.bring(&sliced, &slices, &sources, Priority::Finer).await?)

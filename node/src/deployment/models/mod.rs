@@ -166,5 +166,10 @@ fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
         let named = ModelInfo::find(&models, Some(asked)).and_then(|found| state.find(&found.id));
         named.or_else(|| prefixed.next().filter(|_| prefixed.count() == 0).map(|(_, model)| model))
     };
-    state.find(asked).or_else(default).or_else(similar)
+    // A model is named without the Hub's address that it was pulled by.
+    let pulled = || {
+        let location = asked.parse::<coel_cloud::Location>().ok()?.to_string();
+        state.find(location.strip_prefix("hf://")?)
+    };
+    state.find(asked).or_else(default).or_else(similar).or_else(pulled)
 }

@@ -6,6 +6,7 @@ use coel_store::{NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::Deployments;
+use crate::base::rung_names::{RungNames, source_type};
 use crate::deployment::Deployment;
 use crate::placement::{Counts, Residence};
 
@@ -83,9 +84,12 @@ pub struct ModelSummary {
     pub waiting_for: Option<String>,
     /// A fault that waiting does not fix, or why it cannot be loaded.
     pub problem: Option<String>,
-    /// The type of a quantized source, such as `Q4_K_M`.
+    /// The type of a quantized source, such as `Q4_K_M`, or `Q2_K..Q8_0` for a ladder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_type: Option<String>,
+    /// The rungs of a ladder.
+    #[serde(skip_serializing_if = "RungNames::is_empty")]
+    pub(crate) rungs: RungNames,
     /// The size of its weights as imported, once its manifest is on this node.
     pub size_bytes: Option<u64>,
     /// The memory that it uses on this node.
@@ -191,7 +195,8 @@ impl Deployment {
             state,
             waiting_for: (state == ModelState::Loading).then(|| self.readiness.of_loaded().waiting_for).flatten(),
             problem,
-            source_type: meta.as_ref().and_then(|meta| meta.sizes.spec().quantization().map(Into::into)),
+            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)),
+            rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
             size_bytes: self.size_bytes(),
             memory_bytes: self.loaded.ledger_bytes(),
             share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
@@ -213,7 +218,7 @@ impl Deployment {
         }
     }
 
-    /// The size of the weights as imported.
+    /// The size of the weights as imported, or of a ladder's highest rung.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
         let sizes = self.view.model_meta(self.model?)?.sizes.clone();
         Some(sizes.trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))

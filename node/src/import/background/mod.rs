@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::give_way;
-use coel_store::{Attachment, ModelId, Preparation, Update};
+use coel_store::{Attachment, ModelId, Preparation};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info, warn};
@@ -18,7 +18,7 @@ use tracing::{debug, info, warn};
 use self::pace::{Pace, worker};
 use super::registration::{make_room, put_manifest};
 use super::workspace::{Borrow, OnNode, Workspace};
-use super::{Importer, calibration, slices};
+use super::{Importer, calibration, ladder, slices};
 use crate::base::beat;
 use crate::base::system::{resident_bytes, trim_heap, yield_to_everybody};
 use crate::catalog::registry::ModelMeta;
@@ -64,7 +64,11 @@ impl Background {
     }
 
     /// Runs until the node stops.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        tokio::join!(ladder::hashing::run(self.importer.clone()), self.prepare());
+    }
+
+    async fn prepare(mut self) {
         let (mut log, mut known) = (self.importer.view.watch_mesh(), self.importer.registry.subscribe());
         loop {
             let open = self.open();
@@ -120,19 +124,7 @@ impl Background {
     }
 
     fn observe(&self) {
-        let Importer { view, imports, .. } = &self.importer;
-        let (mut loads, mut has_requests) = (imports.progress().map(|import| import.done), false);
-        for (&model, record) in &view.mesh().models {
-            let members = Vec::from_iter(view.members_of(model).into_values());
-            has_requests |= members.iter().any(|member| member.is_in_use);
-            let is_loading = members.iter().any(|member| member.bytes_held < member.bytes_assigned)
-                || ((record.resident.is_some() || record.wish.is_some())
-                    && !members.iter().any(|member| member.is_ready));
-            if is_loading {
-                loads =
-                    Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
-            }
-        }
+        let (loads, has_requests) = activity(&self.importer);
         self.pace.send_modify(|pace| pace.observe(loads, has_requests, Instant::now()));
     }
 
@@ -144,6 +136,8 @@ impl Background {
         // Slices that are attached are made again only if no member has their manifest.
         let sources = view.blob_peers(&state, model, None);
         let meta = registry.obtain(model, &record.registration, &sources).await.map_err(|error| error.to_string())?;
+        // A ladder is calibrated on its registered file.
+        let meta = registry.registered(model).unwrap_or(meta);
         let Some(preparation) = self.open().remove(&job) else { return Ok(()) };
         self.observe();
         let (importer, _stop) = self.importer.guarded();
@@ -168,7 +162,7 @@ impl Background {
                 ended = &mut outcome => break ended.map_err(|_| "its thread has panicked")??,
                 Ok(()) = advances.changed(), if has_problem() => {
                     // Commands that need the slices wait again instead of failing.
-                    let _ = self.attach(model, Attachment::Problem(None)).await;
+                    let _ = self.importer.attach(model, Attachment::Problem(None)).await;
                 }
                 Ok(()) = log.changed() => {}
                 () = beat::sleep(PERIOD) => {}
@@ -179,7 +173,7 @@ impl Background {
             }
             self.observe();
         };
-        while let Err(why) = self.attach(model, attachment.clone()).await {
+        while let Err(why) = self.importer.attach(model, attachment.clone()).await {
             // A result is worth keeping through an election.
             if view.leader().is_some() || view.is_local() {
                 return Err(why);
@@ -192,12 +186,6 @@ impl Background {
             Attachment::Manifest { manifest, .. } => info!(model, manifest = %manifest.id, "sliced"),
             _ => info!(model, "calibrated"),
         }
-        Ok(())
-    }
-
-    async fn attach(&self, model: ModelId, attachment: Attachment) -> Result<(), String> {
-        self.importer.view.update_or_local(Update::Attach { model, attachment }).await?;
-        self.importer.view.catch_up().await;
         Ok(())
     }
 
@@ -215,10 +203,42 @@ impl Background {
         let problem: String = problem.chars().take(Preparation::PROBLEM_BYTES_MAX / 4).collect();
         if preparation.problem.as_ref() != Some(&problem) {
             warn!("{problem}");
-            if let Err(why) = self.attach(model, Attachment::Problem(Some(problem))).await {
+            if let Err(why) = self.importer.attach(model, Attachment::Problem(Some(problem))).await {
                 debug!(why, "cannot report a failure of background work");
             }
         }
+    }
+}
+
+/// The progress of the mesh's loads, if any, and whether it has requests.
+fn activity(importer: &Importer) -> (Option<u64>, bool) {
+    let Importer { view, imports, .. } = importer;
+    let (mut loads, mut has_requests) = (imports.progress().map(|import| import.done), false);
+    for (&model, record) in &view.mesh().models {
+        let members = Vec::from_iter(view.members_of(model).into_values());
+        has_requests |= members.iter().any(|member| member.is_in_use);
+        let is_ready = members.iter().any(|member| member.is_ready);
+        // A ladder that serves is raised only after this work.
+        let is_raising = is_ready && record.details.ladder.is_some();
+        let is_loading = (!is_raising && members.iter().any(|member| member.bytes_held < member.bytes_assigned))
+            || ((record.resident.is_some() || record.wish.is_some()) && !is_ready);
+        if is_loading {
+            loads = Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
+        }
+    }
+    (loads, has_requests)
+}
+
+/// Waits while a model is imported or loaded, unless that has stalled.
+pub(super) async fn until_loaded(importer: &Importer) {
+    let mut pace = Pace::default();
+    loop {
+        let now = Instant::now();
+        pace.observe(activity(importer).0, false, now);
+        if !pace.rests(Duration::ZERO, now, now) {
+            return;
+        }
+        beat::sleep(PERIOD).await;
     }
 }
 

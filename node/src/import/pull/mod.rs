@@ -15,12 +15,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coel_cloud::{Location, Wait};
+use coel_cloud::Location;
 use coel_gossip::{Frame, FrameStream, Handle, OpenError, PeerId};
 use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::part_slices::part_bytes;
-use coel_store::Slices;
 use coel_store::internal::Rounded;
+use coel_store::{ModelId, Slices};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -30,8 +30,10 @@ use tracing::{info, instrument, warn};
 
 use super::admission::{Application, Known};
 use super::files::Files;
+use super::registration::{answer_to, update_extra_files};
 use super::source::default_name;
-use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, load_text, read_files, register};
+use super::turn::Turn;
+use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, ladder, load_text, read_files, register};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::mesh::updates::UpdateError;
@@ -79,28 +81,45 @@ pub(crate) async fn pull_until(
     location: &Location,
     name: Option<String>,
     until: Until,
-    mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
+    progress: impl FnMut(&str, u64, u64) + Send + 'static,
 ) -> Result<ModelInfo, String> {
-    let turn =
-        importer.imports.begin(&location.to_string(), |same| progress(&same.what, same.done, same.total)).await?;
+    let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
     let checkpoint = importer.cloud.open(location).await.map_err(|error| error.to_string())?;
-    let show = |same: &ImportProgress| {
-        turn.set(&same.what, same.done, same.total);
-        progress(&same.what, same.done, same.total);
-    };
+    let show = |same: &ImportProgress| turn.set(&same.what, same.done, same.total);
     importer.imports.while_helping(&checkpoint.location().to_string(), show).await;
     let _tracker = importer.blobs.track();
-    // Other machines have other folders.
-    let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
     let called = name.clone().or_else(|| default_name(location.folder()?));
     let called = called.unwrap_or_else(|| location.model_name());
     // The member that this node has just helped may have registered the model.
     importer.view.catch_up().await;
-    let application = Application::new(importer, name.clone(), called.clone()).await;
-    // Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
-    let is_meant = |model: &Known| name.as_ref().is_none_or(|name| *name == model.name);
+    let mut application = Application::new(importer, name.clone(), called).await;
+    application.locate(importer, location, &checkpoint);
+    let model = match location.is_ladder() {
+        true => Box::pin(ladder::pull(importer, location, checkpoint, application, until, turn)).await?,
+        false => pull_checkpoint(importer, location, checkpoint, application, until, turn).await?,
+    };
+    if name.is_none() && location.is_on_hub() {
+        answer_to(importer, &model, location.to_string().trim_start_matches("hf://")).await;
+    }
+    Ok(model)
+}
+
+/// Pulls and registers the checkpoint that `location` has led to.
+pub(super) async fn pull_checkpoint(
+    importer: &Importer,
+    location: &Location,
+    checkpoint: Arc<CloudCheckpoint>,
+    mut application: Application,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    // Other machines have other folders.
+    let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
+    let is_changed = application.note_version(importer, &checkpoint);
+    let is_predecessor = |model: &Known| Some(model.meta.id) == application.provenance.replaces;
+    let is_meant = |model: &Known| application.may_mean(model) && !is_changed;
     let state = importer.view.mesh();
     let is_from_there = |model: &&Known| {
         let registered = state.registration(model.meta.id);
@@ -111,8 +130,12 @@ pub(crate) async fn pull_until(
         until == Until::Servable || !(details.awaits_slices() || details.awaits_calibration())
     };
     let is_pinned = checkpoint.location().is_pinned();
-    if let Some(model) =
-        application.known.iter().filter(is_from_there).filter(is_enough).find(|model| is_pinned || is_meant(model))
+    if let Some(model) = application
+        .known
+        .iter()
+        .filter(is_from_there)
+        .filter(is_enough)
+        .find(|model| is_pinned || (is_meant(model) && !is_predecessor(model)))
     {
         return present(importer, model);
     }
@@ -123,24 +146,32 @@ pub(crate) async fn pull_until(
     let text = text.map_err(|error| format!("{location}: {error}"))?;
     for model in candidates.iter().filter(|model| is_meant(model) && is_enough(model)) {
         let (fetcher, meta) = (importer.fetcher.clone(), model.meta.clone());
-        if importer.view.others(meta.id).1 || run_blocking(move || fetcher.inventory(meta.id, &meta.manifest).0).await {
+        if is_from_there(&model)
+            || importer.view.others(meta.id).1
+            || run_blocking(move || fetcher.inventory(meta.id, &meta.manifest).0).await
+        {
+            if is_predecessor(model) {
+                update_extra_files(importer, model.meta.id, &files).await?;
+            }
             return present(importer, model);
         }
     }
     application.check_name(importer, &candidates)?;
     let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
     if candidates.is_empty() {
+        let advice = match application.ladder {
+            None => ladder::listing::suggestion(importer, location, &checkpoint).await,
+            Some(_) => None,
+        };
         let (importer, checkpoint, application) = (importer.clone(), checkpoint.clone(), application.clone());
-        run_blocking(move || application.check_new(&importer, checkpoint.headers(), is_cached)).await?;
+        match (run_blocking(move || application.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
+            (Err(why), Some(advice)) => return Err(format!("{why}. {advice}")),
+            (Ok(()), Some(advice)) => turn.note(&advice),
+            (checked, None) => checked?,
+        }
     }
     checkpoint.check_head().await.map_err(|error| error.to_string())?;
-    let shown = turn.clone();
-    let mut progress = move |what: &str, done, total| {
-        if !Wait::is_message(what) {
-            shown.set(what, done, total);
-        }
-        progress(what, done, total);
-    };
+    let mut progress = turn.progress();
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");
     let mut what = if is_cached { "reading cached weights, bytes" } else { "pulling weights, bytes" }.to_owned();
     if let Some(file) = checkpoint.location().gguf().filter(|file| location.gguf() != Some(file)) {
@@ -153,11 +184,11 @@ pub(crate) async fn pull_until(
     }
     let mut lanes = Lanes::open(importer, &checkpoint).await?;
     let needed_bytes = lanes.needed_bytes(&checkpoint);
-    if candidates.is_empty() {
-        lanes.check_space(&called, needed_bytes)?;
+    if candidates.is_empty() || is_changed {
+        lanes.check_space(&application.called, needed_bytes)?;
     }
     importer.disk().make_room(None, needed_bytes).await;
-    if until == Until::Servable && candidates.is_empty() {
+    if (until == Until::Servable || application.ladder.is_some()) && candidates.is_empty() {
         lanes.skip_slices_if_alone();
     }
     // A checkpoint that is whole in the cache is hashed in place, as by an import.
@@ -187,9 +218,35 @@ pub(crate) async fn pull_until(
     let (mut assembled, _ahead) = assembled.await.map_err(|why| format!("{location}: {why}"))?;
     assembled.model.source = source;
     // Members keep what they pulled for as long as they help; then the mesh knows what it is.
-    let registered = register(importer, assembled).await;
+    let registered = register(importer, assembled, turn).await;
     drop(lanes);
     registered
+}
+
+/// Pulls all of a further rung of `model`. Members keep their parts until the lanes are dropped.
+pub(super) async fn pull_rung(
+    importer: &Importer,
+    checkpoint: &Arc<CloudCheckpoint>,
+    model: ModelId,
+    rung: &str,
+    turn: &Turn,
+) -> Result<(Vec<Slices>, Lanes), String> {
+    let mut lanes = Lanes::open(importer, checkpoint).await?;
+    let needed_bytes = lanes.needed_bytes(checkpoint);
+    lanes.check_space(&checkpoint.location().model_name(), needed_bytes)?;
+    importer.disk().make_room(Some(model), needed_bytes).await;
+    lanes.skip_slices_if_alone();
+    let pulled = lanes.pull(checkpoint, &format!("pulling weights of {rung}, bytes"), &mut turn.progress()).await?;
+    Ok((pulled.into_iter().map(|(slices, _)| slices).collect(), lanes))
+}
+
+/// Whether `model` was pulled from this very file, or looks like it.
+pub(super) async fn is_file_of(importer: &Importer, file: &CloudCheckpoint, model: &Known) -> Result<bool, String> {
+    let source = importer.view.mesh().record(model.meta.id).registration.source.clone();
+    if file.location().is_pinned() && source == Some(file.location().to_string()) {
+        return Ok(true);
+    }
+    Ok(model.has_files(&read_files(file.headers())?) && is_like(file, &model.meta.manifest).await?)
 }
 
 /// The registered model that has the files of the checkpoint at `location`, and samples of its weights. Changes nothing.
@@ -217,7 +274,7 @@ async fn candidates(
 }
 
 /// The answer to a pull of a model that the mesh has, unless that is being removed.
-fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
+pub(super) fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
     let (log, id) = (importer.view.mesh(), model.meta.id);
     if !log.models.contains_key(&id) {
         return Err("the mesh has just removed this model; pull it again".into());
@@ -244,7 +301,7 @@ enum Report {
 }
 
 /// Who pulls parts: this node and members that help, each several at once.
-struct Lanes {
+pub(super) struct Lanes {
     idle: Vec<Lane>,
     /// Members that have not answered yet whether they help.
     greetings: FuturesUnordered<BoxFuture<'static, (String, Greeted)>>,

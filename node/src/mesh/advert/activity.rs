@@ -30,6 +30,9 @@ pub(crate) struct Progress {
     pub bytes_held: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// Why it cannot load the higher rungs of a ladder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stall: Option<String>,
 }
 
 /// What this node's [`Demand`] for a model follows from. It changes with events only, never with time.

@@ -270,7 +270,18 @@ impl OwnOffer {
     /// Sets how far this node is with the weights that it was assigned.
     pub(crate) fn set_progress(&self, bytes_assigned: u64, bytes_held: u64, problem: Option<&str>) {
         let problem = problem.map(|problem| abridged(problem, PROBLEM_CHARS_MAX).into_owned());
-        self.change_activity(|activity| activity.progress = Progress { bytes_assigned, bytes_held, problem });
+        self.change_activity(|it| {
+            it.progress = Progress { bytes_assigned, bytes_held, problem, stall: it.progress.stall.take() }
+        });
+    }
+
+    /// Sets why this node cannot load the higher rungs of a ladder.
+    pub(crate) fn set_stall(&self, why: Option<&str>) {
+        let why = why.map(|why| abridged(why, PROBLEM_CHARS_MAX).into_owned());
+        let is_news = self.rest().activity.progress.stall != why;
+        if is_news {
+            self.change_activity(|activity| activity.progress.stall = why);
+        }
     }
 
     /// Sets the memory that each device needs for the model beyond its ledger.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_placement::internal::{PlanFacts, Prospects, ResidencyFacts};
-use coel_store::internal::{MeshState, mesh_state, show_fork};
+use coel_store::internal::{MeshState, Nesting, mesh_state, show_fork};
 use coel_store::{Command, Holdings, ModelId, NodeId, Outcome, ProposeError, Slice, Update, UpdateRefusal, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
@@ -124,9 +124,13 @@ impl MeshView {
             for (node, (_, advert)) in self.adverts(Some(*id)) {
                 let lists = advert.and_then(|advert| advert.offer.holds.clone().zip(advert.disk?.lost));
                 let Some((holds, lost)) = lists else { continue };
+                let middle_rung = (Nesting::of(manifest) == Nesting::Separate).then_some(Slice::Refine);
                 let is_whole = |parts: usize, has: fn(&Holdings, usize, Slice) -> bool| {
                     (0..parts).all(|part| {
-                        [Slice::Exact, Slice::Base].into_iter().any(|it| has(&holds, part, it) && !has(&lost, part, it))
+                        [Slice::Exact, Slice::Base]
+                            .into_iter()
+                            .chain(middle_rung)
+                            .any(|it| has(&holds, part, it) && !has(&lost, part, it))
                     })
                 };
                 if !is_whole(manifest.trunk.len(), Holdings::has_trunk)

@@ -48,6 +48,7 @@ impl MeshView {
         apply(&mut next, self.node(), &update).map_err(|refusal| UpdateError::Refused(refusal).to_string())?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
         let pending = match &update {
+            Update::RegisterModel { details, .. } if details.replaces().is_some() => return Err(refusal()),
             // A model that the log lists is stored too: the mesh may have removed it meanwhile.
             Update::RegisterModel { id, .. } | Update::Attach { model: id, .. } => {
                 if agreed.models.get(id).is_some_and(|known| known.details.files != next.record(*id).details.files) {

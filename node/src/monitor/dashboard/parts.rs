@@ -3,7 +3,7 @@
 //! | part | what it says |
 //! |---|---|
 //! | `health` | which node speaks, who leads, whether requests are served, the replica and precision settings |
-//! | `words` | the names of model, machines and devices, warnings, what is waited for, `moves` with names; for key holders only |
+//! | `words` | the names of model, rungs, machines and devices, warnings, what is waited for, `moves` with names; for key holders only |
 //! | `models` | every model with its state, and the progress of imports, loads and background work; for key holders only |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens a second, round trips |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
@@ -109,6 +109,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
     let words = json!({
         "devices": devices,
         "model": state.default_model().map(|(_, model)| &model.name),
+        "rungs": details.rungs,
         "names": labels,
         "warnings": warnings,
         "moves": moves(state, &labels),

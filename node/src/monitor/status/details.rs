@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{MoveStatus, budget_bytes};
 use crate::base::ids;
+use crate::base::rung_names::{RungNames, source_type};
 use crate::config::Size;
 use crate::mesh::MeshView;
 
@@ -30,8 +31,12 @@ pub struct PlacementDetails {
     /// Replicas changed since the mesh was created, by cause.
     pub move_totals: BTreeMap<String, u64>,
     /// The type of a model that was quantized before it was imported, such as `Q4_K_M`. Exact weights have this type.
+    /// For a ladder it is a range, such as `Q2_K..Q8_0`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_type: Option<String>,
+    /// The rungs of a ladder.
+    #[serde(skip_serializing_if = "RungNames::is_empty")]
+    pub(crate) rungs: RungNames,
 }
 
 impl Default for PlacementDetails {
@@ -43,6 +48,7 @@ impl Default for PlacementDetails {
             moves: Vec::new(),
             move_totals: BTreeMap::new(),
             source_type: None,
+            rungs: RungNames::default(),
         }
     }
 }
@@ -94,6 +100,7 @@ impl PlacementDetails {
         let (state, facts, peers, down) = (view.mesh(), view.plan_facts(), view.peers(), view.down());
 
         let served = state.default;
+        let meta = served.and_then(|model| view.model_meta(model));
         let stages = served.map(|model| &state.deployment(model).stages);
         let members = state.members.iter().filter(|(node, _)| !down.contains(node));
         let allowances = members.filter_map(|(&node, member)| {
@@ -118,7 +125,8 @@ impl PlacementDetails {
             replicas_wanted: state.settings.replicas(),
             precision_frozen: served.is_some_and(|model| state.record(model).precision.frozen.is_some()),
             allowances: allowances.collect(),
-            source_type: served.and_then(|model| Some(view.model_meta(model)?.sizes.spec().quantization()?.to_owned())),
+            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)),
+            rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
             moves: state.default_record().moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
             move_totals: state.move_totals.iter().map(|(cause, total)| (cause.name().to_owned(), *total)).collect(),
         }

@@ -8,6 +8,7 @@ mod details;
 mod devices;
 mod extended;
 mod labels;
+mod ladder;
 mod lag;
 mod metrics;
 mod models;
@@ -33,12 +34,14 @@ pub use details::{NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
 pub use extended::Extended;
+pub(crate) use ladder::LadderStatus;
 pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
 pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
 pub use report::StatusView;
 pub(crate) use single_copies::SingleCopy;
 
+use crate::base::rung_names::RungNames;
 use crate::base::system::Allowance;
 use crate::catalog::imports::ImportProgress;
 use crate::mesh::progress::WorkStatus;
@@ -83,6 +86,9 @@ pub struct StatusDetails {
     /// The imports, loads and background work of all members.
     #[serde(default)]
     pub(crate) progress: Vec<WorkStatus>,
+    /// The rungs that are in use, if the selected model is a ladder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ladder: Option<LadderStatus>,
     /// The longest request of each model, by id. For text output only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) context_tokens: BTreeMap<String, usize>,
@@ -259,14 +265,19 @@ pub struct Counts {
 /// `12 q4, 30 exact`, or `-` for none.
 impl std::fmt::Display for Counts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let each = [(self.q4, Precision::Q4), (self.q8, Precision::Q8), (self.exact, Precision::Exact)];
-        let each = each.iter().filter(|(count, _)| *count > 0).map(|(count, precision)| format!("{count} {precision}"));
-        let text = each.collect::<Vec<_>>().join(", ");
-        f.write_str(if text.is_empty() { "-" } else { &text })
+        f.write_str(&self.text(&RungNames::default()))
     }
 }
 
 impl Counts {
+    /// The text of `Display`, with the names of a ladder's rungs.
+    pub(crate) fn text(&self, rungs: &RungNames) -> String {
+        let each = [(self.q4, Precision::Q4), (self.q8, Precision::Q8), (self.exact, Precision::Exact)];
+        let each =
+            each.iter().filter(|(count, _)| *count > 0).map(|(count, at)| format!("{count} {}", rungs.name(*at)));
+        each.reduce(|all, one| format!("{all}, {one}")).unwrap_or_else(|| "-".into())
+    }
+
     /// Counts these.
     pub fn of(precisions: impl Iterator<Item = Precision>) -> Self {
         precisions.fold(Self::default(), |mut counts, precision| {

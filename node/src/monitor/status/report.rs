@@ -92,6 +92,7 @@ impl StatusView {
                 local: self.view.is_local(),
                 single_copies: super::SingleCopy::all(&self.view),
                 progress: self.view.work(),
+                ladder: super::LadderStatus::of(&self.view),
                 context_tokens: BTreeMap::new(),
             },
         }
@@ -191,6 +192,7 @@ impl StatusView {
             .chain(exclusion)
             .chain(self.view.local_warnings())
             .chain(self.view.preparation_problems())
+            .chain(super::ladder::stalls(&self.view, state))
             .chain(others)
             .chain(super::lag::lagging(&self.view, state))
             .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))
@@ -211,6 +213,10 @@ impl StatusView {
             let mut status = self.member(node_id, member, view, allowed_bytes, placement, meta.as_deref());
             let (offer, devices) = (self.view.offer_of(node_id, view), facts.stage_offers.get(&node_id));
             status.memory_budget_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
+            // An offer names the rung that a ladder's trunk is still being raised to.
+            let own =
+                self.loaded.whole().filter(|own| node_id == self.view.node() && !own.meta.sizes.rungs().is_empty());
+            status.trunk = own.map(|own| own.trunk).or(status.trunk);
             if !deployment.stages.is_empty() {
                 status.trunk = deployment.stages_of(node_id).map(|stage| stage.trunk).min();
                 let known = placement.zip(meta.as_deref()).zip(offer);

@@ -69,7 +69,9 @@ impl SingleCopy {
                     "copies stay within --disk and leave 20 % of a disk free, and a client takes none without --disk";
                 (true, format!("No other node has room: {limits}"))
             };
-            let lower = plan.survives_at.map(|at| format!(", apart from a copy at {at}")).unwrap_or_default();
+            let rungs = view.model_meta(model.id).map(|meta| meta.sizes.rungs().clone()).unwrap_or_default();
+            let lower =
+                plan.survives_at.map(|at| format!(", apart from a copy at {}", rungs.name(at))).unwrap_or_default();
             let message = format!("{what} exists only once, on {}{lower}. {next}", held_by.join(" or "));
             all.push(Self { id: model.id.to_string(), name, parts, bytes, held_by, copying_to, stalled, message });
         }

@@ -78,6 +78,19 @@ async fn a_file_is_resolved_once_without_a_range_and_again_when_its_url_expires(
 }
 
 #[tokio::test]
+async fn more_ranges_than_the_hub_allows_requests_cost_one_resolve() {
+    let setup = Setup::new().await;
+    let repository = setup.open(&[]).await.unwrap();
+    for start in 0..3001 {
+        repository.read(WEIGHTS, start..start + 1).await.unwrap();
+    }
+    assert_eq!(setup.hub.requests().iter().filter(|it| !it.is_for_weights).count(), 2, "the listing and the resolve");
+
+    setup.hub.misbehave([Fault::Status(429, vec![("ratelimit", "\"resolvers\";r=0;t=86400".into())])]);
+    assert_eq!(repository.read(WEIGHTS, 0..1).await.unwrap_err().retry_after().unwrap().as_secs(), 86_400);
+}
+
+#[tokio::test]
 async fn a_download_has_the_standard_layout_and_is_not_repeated() {
     let setup = Setup::new().await;
     fs::create_dir(setup.served.path().join("nested")).unwrap();

@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 /// Most aliases of all models together.
 pub(super) const ALIASES_MAX: usize = 256;
+/// Room for the longest path and a name.
+const PLACE_BYTES_MAX: usize = 8192;
 /// Most wire precisions with a measured cost.
 const WIRE_PRECISIONS_MAX: usize = 16;
 /// Most values in a per-expert table of one model, which then takes at most 640 KiB of a snapshot.
@@ -31,18 +33,31 @@ pub(super) fn register(
         staying(state, id)?;
     }
     check(model, details)?;
+    details.ladder.iter().try_for_each(|ladder| ladder.check()).map_err(UpdateRefusal::Ladder)?;
     if let Some(record) = state.models.get_mut(&id) {
-        return Ok(register_again(Arc::make_mut(record), id, model, details)?);
+        register_again(Arc::make_mut(record), id, model, details)?;
+        return details.ladder.iter().try_for_each(|ladder| super::ladder::set(state, id, ladder));
+    }
+    let replaced = details.replaces().filter(|old| announces && state.named(&model.name) == Some(*old));
+    if let Some(old) = replaced {
+        staying(state, old)?;
     }
     if origin.is_some() {
-        at_most("models of the mesh", state.models.len() + 1, MODELS_MAX)?;
+        at_most("models of the mesh", state.models.len() + usize::from(replaced.is_none()), MODELS_MAX)?;
     }
-    if let Some(other) = state.named(&model.name).or(state.aliases.get(&model.name).copied()) {
+    if let Some(other) = state.named(&model.name).or(state.aliases.get(&model.name).copied())
+        && replaced.is_none()
+    {
         return Err(Refusal::NameTaken { name: model.name.clone(), id: other }.into());
     }
     let mut record = Arc::unwrap_or_clone(std::mem::take(&mut state.template));
-    (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details.clone()));
-    if state.default.is_none() {
+    let mut details = details.without_hashes();
+    details.drop_replaced_slices();
+    details.provenance.iter_mut().for_each(|it| it.replaces = replaced);
+    (record.registration, record.details) = (Arc::new(model.clone()), Arc::new(details));
+    if let Some(old) = replaced {
+        super::replacement::hand_over(state, old, id, &mut record);
+    } else if state.default.is_none() {
         (state.default, record.resident) = (Some(id), Some(Resident::new(state.loads, None)));
     } else if announces {
         record.wish = Some(Wish::Added);
@@ -54,6 +69,11 @@ pub(super) fn register(
 
 fn check(model: &Model, details: &ModelDetails) -> Result<(), Refusal> {
     check_details(details)?;
+    at_most(
+        "bytes of the model's source",
+        details.provenance.as_ref().map_or(0, |it| it.place.len()),
+        PLACE_BYTES_MAX,
+    )?;
     check_gate_energy(model, &details.gate_energy)?;
     at_most("bytes of the model's name", model.name.len(), NAME_BYTES_MAX)?;
     at_most("layers of the model", model.popularity.len(), usize::from(u16::MAX))?;
@@ -79,7 +99,9 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
             preparation.filter(|it| !it.is_urgent).for_each(|it| (it.is_urgent, it.problem) = (true, None))
         }
         Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
+        Attachment::Ladder(_) | Attachment::Ranges(_) => unreachable!("these decode into changes of their own"),
     }
+    details.drop_replaced_slices();
     check_details(&details)?;
     record.details = Arc::new(details);
     Ok(())

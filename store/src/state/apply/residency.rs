@@ -137,8 +137,10 @@ fn remove(state: &mut MeshState, id: ModelId) {
         adapters: record.deployment.adapters.values().flatten().map(|version| version.manifest).collect(),
         freed: BTreeSet::new(),
         attached: record.details.attached,
+        ladder: record.details.ladder.clone(),
     };
     state.removed.insert(id, removed);
+    super::ladder::trim_removed(state);
     let oldest = state.removed.iter().min_by_key(|(_, removed)| removed.number).map(|(id, _)| *id);
     if let Some(oldest) = oldest.filter(|_| state.removed.len() > REMOVED_MAX) {
         state.removed.remove(&oldest);

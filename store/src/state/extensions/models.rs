@@ -1,9 +1,11 @@
 //! The values that say which models are loaded, draining or removed.
 
 use crate::ids::{BlobId, ModelId, NodeId};
+use crate::ladder::Ladder;
 use crate::state::attachments::AttachedManifest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The bytes of each node's memory budget that a model may use. A node that is absent has none.
 pub type Shares = BTreeMap<NodeId, u64>;
@@ -73,6 +75,10 @@ pub struct Removed {
     /// The manifest of its further precisions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<AttachedManifest>,
+    /// Its ladder, while the state has room for it.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ladder: Option<Arc<Ladder>>,
 }
 
 impl Removed {

@@ -28,7 +28,6 @@ const SAMPLE_TOKENS: usize = 64;
 /// The exact model, and the slices that were made of it.
 pub(super) struct Evaluator {
     folder: ModelFolder,
-    options: LocalOptions,
     dir: Box<Path>,
     exact: LocalModel,
     slices: BTreeMap<(ExpertId, Precision), Tensors>,
@@ -45,9 +44,7 @@ pub(super) struct Scores {
 impl Evaluator {
     pub fn open(dir: &Path) -> Result<Self> {
         let folder = ModelFolder::open(dir).with_context(|| format!("cannot open the model in {}", dir.display()))?;
-        let options = LocalOptions { device: Device::Cpu, kv_tokens: Some(WINDOW_TOKENS), ..LocalOptions::default() };
-        let exact = LocalModel::open_with(dir, &options)?;
-        Ok(Self { folder, options, dir: dir.into(), exact, slices: BTreeMap::new() })
+        Ok(Self { folder, dir: dir.into(), exact: open(dir)?, slices: BTreeMap::new() })
     }
 
     pub fn sizes(&self) -> ModelSizes {
@@ -78,13 +75,10 @@ impl Evaluator {
         let vocab = self.folder.config().vocab_size;
         let mut samples = Vec::new();
         for window in tokens.chunks(WINDOW_TOKENS) {
-            let logits = |model: &LocalModel| {
-                anyhow::Ok(block_on(model.engine.open_session(window.len())?.advance(window, Want::All))?.logits)
-            };
-            let (exact, first) = (logits(&self.exact)?, samples.len());
+            let (exact, first) = (logits(&self.exact, window)?, samples.len());
             samples.resize(first + window.len().div_ceil(SAMPLE_TOKENS), [0.0; 3]);
             for (index, model) in models.iter().enumerate() {
-                for (row, (exact, other)) in exact.chunks(vocab).zip(logits(model)?.chunks(vocab)).enumerate() {
+                for (row, (exact, other)) in exact.chunks(vocab).zip(logits(model, window)?.chunks(vocab)).enumerate() {
                     samples[first + row / SAMPLE_TOKENS][index] += divergence(exact, other);
                 }
             }
@@ -94,7 +88,7 @@ impl Evaluator {
 
     /// The model with each expert at the precision that `home` computes with: its own replica's, or else the highest.
     fn as_served(&mut self, replicas: &Assignment, home: NodeId) -> Result<LocalModel> {
-        let model = LocalModel::open_with(&self.dir, &self.options)?;
+        let model = open(&self.dir)?;
         for (&expert, nodes) in replicas {
             let precision = nodes.get(&home).or(nodes.values().max()).context("an expert has no replica")?;
             let id = ids::to_model(expert);
@@ -137,8 +131,19 @@ impl Scores {
     }
 }
 
+/// Loads a model on the CPU, with a KV cache for one window.
+pub(in crate::bench) fn open(path: &Path) -> Result<LocalModel> {
+    let options = LocalOptions { device: Device::Cpu, kv_tokens: Some(WINDOW_TOKENS), ..LocalOptions::default() };
+    Ok(LocalModel::open_with(path, &options)?)
+}
+
+/// The logits after every token of a window.
+pub(in crate::bench) fn logits(model: &LocalModel, window: &[u32]) -> Result<Vec<f32>> {
+    Ok(block_on(model.engine.open_session(window.len())?.advance(window, Want::All))?.logits)
+}
+
 /// KL divergence of the distribution with the logits `other` from that with the logits `exact`.
-fn divergence(exact: &[f32], other: &[f32]) -> f64 {
+pub(in crate::bench) fn divergence(exact: &[f32], other: &[f32]) -> f64 {
     let log_sum = |logits: &[f32]| {
         let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         f64::from(max) + logits.iter().map(|logit| f64::from((logit - max).exp())).sum::<f64>().ln()

@@ -6,32 +6,51 @@
 // The loops index several arrays at once and unroll to registers.
 #![allow(clippy::needless_range_loop)]
 
+use std::mem::MaybeUninit;
+
 use coel_weights::packed::{Encoding, FP4_LEVELS, IQ4_LEVELS};
 
-use super::vector::{Rows, Vector};
+use super::vector::{Rows, Vector, each};
 
 /// Runs of four columns in a group.
 pub(super) const QUADS: usize = 8;
 
+/// Q2_K: levels of at most 12, with an integer scale and minimum for each half of a group.
+pub(super) const TWO_BITS: u8 = 2;
 /// Levels below 16. The width of the levels decides how many products fit in a 16-bit sum.
 pub(super) const FOUR_BITS: u8 = 4;
 /// Levels below 32.
 pub(super) const FIVE_BITS: u8 = 5;
-/// Q6_K and Q3_K: levels below 64, with a scale for each half of a group.
+/// Levels below 64 that are stored plus 32, with a scale for each half of a group.
 pub(super) const SIX_BITS: u8 = 6;
+/// The same for the IQ2 levels, which are stored plus 64.
+pub(super) const SEVEN_BITS: u8 = 7;
 pub(super) const EIGHT_BITS: u8 = 8;
+/// Marks six or seven bits whose halves have the same scale.
+pub(super) const WHOLE: u8 = 16;
+pub(super) const SIX_BITS_WHOLE: u8 = SIX_BITS | WHOLE;
+pub(super) const SEVEN_BITS_WHOLE: u8 = SEVEN_BITS | WHOLE;
 
 /// One group of 32 columns of several rows.
 #[derive(Clone, Copy)]
-pub(super) struct Cell<V> {
+pub(super) struct Cell<V: Copy> {
     /// Unsigned bytes, four columns in each lane.
     pub(super) levels: [V; QUADS],
-    /// The scale and the offset; at [`SIX_BITS`], the two scales.
+    /// The scale and the offset. At [`SIX_BITS`] and [`SEVEN_BITS`] the two scales, and at [`TWO_BITS`] the units of `codes`.
     pub(super) constants: [V; 2],
+    /// Only at [`TWO_BITS`], as 16-bit pairs: the first half's scale twice, the second's twice, and the two minimums.
+    pub(super) codes: MaybeUninit<[V; 3]>,
+}
+
+impl<V: Copy> Cell<V> {
+    #[inline(always)]
+    pub(super) fn new(levels: [V; QUADS], constants: [V; 2]) -> Self {
+        Self { levels, constants, codes: MaybeUninit::uninit() }
+    }
 }
 
 /// Takes the cells of a block in ascending order.
-pub(super) trait Sink<V> {
+pub(super) trait Sink<V: Copy> {
     /// # Safety
     /// As [`Vector`].
     unsafe fn put<const BITS: u8>(&mut self, cell: Cell<V>);
@@ -72,23 +91,26 @@ macro_rules! formats {
     )*};
 }
 
+pub(super) use formats;
+
 formats! {
     Q40, Q4_0, FOUR_BITS, |block, put| {
         put!(centered(nibbles(block.at(2)), V::words(block)[0].widen_f16(), 8.0))
     }
 
+    Q41, Q4_1, FOUR_BITS, |block, put| {
+        let units = V::words(block)[0];
+        put!(Cell::new(nibbles(block.at(4)), [units.widen_f16(), units.shr(16).widen_f16()]))
+    }
+
     Q50, Q5_0, FIVE_BITS, |block, put| {
-        let [first, second, ..] = V::words(block);
-        let mut levels = nibbles::<V>(block.at(6));
-        for quad in 0..QUADS {
-            // The fifth bits are bytes 2 to 5. Move the quad's four to the top of a byte, copy that byte to the whole
-            // lane, and keep one bit in each copy.
-            let (word, byte) = if quad < 4 { (first, 2 + quad / 2) } else { (second, quad / 2 - 2) };
-            let indices = V::repeat([0, 0, 0, 0, 4, 4, 4, 4, 8, 8, 8, 8, 12, 12, 12, 12]).or(bytes(byte as u8));
-            let copies = word.shl(if quad % 2 == 0 { 4 } else { 0 }).shuffle(indices);
-            levels[quad] = levels[quad].or(copies.and(V::splat(0x8040_2010)).min_bytes(bytes(16)));
-        }
-        put!(centered(levels, first.widen_f16(), 16.0))
+        let head = V::words(block);
+        put!(centered(five_bits(block, head, 2), head[0].widen_f16(), 16.0))
+    }
+
+    Q51, Q5_1, FIVE_BITS, |block, put| {
+        let head = V::words(block);
+        put!(Cell::new(five_bits(block, head, 4), [head[0].widen_f16(), head[0].shr(16).widen_f16()]))
     }
 
     Q80, Q8_0, EIGHT_BITS, |block, put| {
@@ -100,14 +122,14 @@ formats! {
     }
 
     Iq4Nl, IQ4_NL, EIGHT_BITS, |block, put| {
-        put!(centered(look_up(block.at(2), IQ4_UNSIGNED), V::words(block)[0].widen_f16(), 128.0))
+        put!(centered(translate(nibbles(block.at(2)), IQ4_UNSIGNED), V::words(block)[0].widen_f16(), 128.0))
     }
 
     Mxfp4, MXFP4, FIVE_BITS, |block, put| {
         // 2^(code - 128). Codes 0 and 1 give subnormals, whose bits are the second operand of `max`.
         let code = V::words(block)[0].and(V::splat(255));
         let scale = code.add(V::splat(u32::MAX)).shl(23).max(code.add(V::splat(1)).shl(21));
-        put!(centered(look_up(block.at(1), FP4_UNSIGNED), scale, 12.0))
+        put!(centered(translate(nibbles(block.at(1)), FP4_UNSIGNED), scale, 12.0))
     }
 
     Iq4Xs, IQ4_XS, EIGHT_BITS, |block, put| {
@@ -116,29 +138,39 @@ formats! {
         for group in 0..8 {
             let code = low.and(V::splat(15)).or(high.and(V::splat(0x30))).add(V::splat(-32i32 as u32));
             (low, high) = (low.shr(4), high.shr(2));
-            put!(centered(look_up(block.at(8 + 16 * group), IQ4_UNSIGNED), unit.times(code.float()), 128.0));
+            put!(centered(translate(nibbles(block.at(8 + 16 * group)), IQ4_UNSIGNED), unit.times(code.float()), 128.0));
+        }
+    }
+
+    Q2K, Q2_K, TWO_BITS, |block, put| {
+        let (units, codes) = (V::words(block.at(68))[3], V::words(block));
+        let (unit, offset) = (units.widen_f16(), units.shr(16).widen_f16().xor(V::splat(1 << 31)));
+        // Odd groups save a shift by keeping four times their levels, with a quarter of the unit.
+        let units = [unit, unit.times(V::splat(0.25f32.to_bits()))];
+        for half in 0..2 {
+            let words = V::eight_words(block.at(16 + 32 * half));
+            each!(group in 0 1 2 3 => {
+                let (codes, at) = (codes[2 * half + group / 2], group as i8 % 2 * 2);
+                let (scales, minimums) = (codes.and(bytes(15)), codes.shr(4).and(bytes(15)));
+                let (first, second) = (pick(scales, [at, -1, at, -1]), pick(scales, [at + 1, -1, at + 1, -1]));
+                put!(Cell {
+                    levels: field(words, group as i32 / 2 * 4, 3 << at),
+                    constants: [units[group % 2], offset],
+                    codes: MaybeUninit::new([first, second, pick(minimums, [at, -1, at + 1, -1])]),
+                })
+            });
         }
     }
 
     Q3K, Q3_K, SIX_BITS, |block, put| {
-        let (unit, [_, first, second, top]) = (V::words(block.at(94))[3].shr(16).widen_f16(), V::words(block.at(92)));
-        let mut codes = [first, second, first.shr(4), second.shr(4)];
-        for (codes, shift) in codes.iter_mut().zip([0, 2, 4, 6]) {
-            // Six bits less 32, as signed bytes.
-            *codes = codes.and(bytes(15)).or(top.shr(shift).shl(4).and(bytes(0x30))).add(bytes(96)).xor(bytes(128));
-        }
-        let high = V::eight_words(block);
+        let ((unit, codes), mut high) = (half_scales::<V, Self>(block), V::eight_words(block));
         for half in 0..2 {
             let low = V::eight_words(block.at(32 + 32 * half));
-            for group in 4 * half..4 * half + 4 {
-                // The third bit stands for 4, and levels are stored plus 32 like those of Q6_K.
-                let mut rest = field(high, group as i32, 1);
-                for rest in &mut rest {
-                    *rest = rest.shl(2).add(bytes(28));
-                }
-                let codes = codes[group / 2].shr(16 * (group as u32 % 2));
-                put!(six_bits(field(low, 2 * (group as i32 % 4), 3), rest, unit, codes));
-            }
+            each!(group in 0 1 2 3 => {
+                let codes = codes[2 * half + group / 2].shr(16 * (group as u32 % 2));
+                put!(six_bits(field(low, 2 * group as i32 - 3, 0x18), field(high, group as i32 - 5, 0x20), unit, codes));
+            });
+            high = field(high, 4, 15);
         }
     }
 
@@ -146,8 +178,8 @@ formats! {
         let mut scales = KScales::<V>::read(block);
         for pair in 0..4 {
             let both = V::eight_words(block.at(16 + 32 * pair));
-            put!(Cell { levels: field(both, 0, 15), constants: scales.next() });
-            put!(Cell { levels: field(both, 4, 15), constants: scales.next() });
+            put!(Cell::new(field(both, 0, 15), scales.next()));
+            put!(Cell::new(field(both, 4, 15), scales.next()));
             scales.end_pair(pair);
         }
     }
@@ -156,8 +188,8 @@ formats! {
         let (mut scales, mut high) = (KScales::<V>::read(block), V::eight_words(block.at(16)));
         for pair in 0..4 {
             let both = V::eight_words(block.at(48 + 32 * pair));
-            put!(Cell { levels: join(field(both, 0, 15), field(high, -4, 16)), constants: scales.next() });
-            put!(Cell { levels: join(field(both, 4, 15), field(high, -3, 16)), constants: scales.next() });
+            put!(Cell::new(join(field(both, 0, 15), field(high, -4, 16)), scales.next()));
+            put!(Cell::new(join(field(both, 4, 15), field(high, -3, 16)), scales.next()));
             scales.end_pair(pair);
             for high in &mut high {
                 *high = high.shr(2);
@@ -166,7 +198,7 @@ formats! {
     }
 
     Q6K, Q6_K, SIX_BITS, |block, put| {
-        let (unit, codes) = (V::words(block.at(194))[3].shr(16).widen_f16(), V::words(block.at(192)));
+        let (unit, codes) = half_scales::<V, Self>(block);
         for half in 0..2 {
             let (high, first) = (V::eight_words(block.at(128 + 32 * half)), V::eight_words(block.at(64 * half)));
             let (early, late) = (codes[2 * half], codes[2 * half + 1]);
@@ -189,6 +221,25 @@ const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
         at += 1;
     }
     table
+}
+
+/// The unit and the sixteen signed scale codes of Q3_K or Q6_K. Q3_K's unit is for eight times its levels, which are
+/// then stored plus 32 like those of Q6_K.
+#[inline(always)]
+pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4]) {
+    // SAFETY: the caller's promises.
+    unsafe {
+        if const { matches!(F::ENCODING, Encoding::Q6_K) } {
+            return (V::words(block.at(194))[3].shr(16).widen_f16(), V::words(block.at(192)));
+        }
+        let (unit, [_, first, second, top]) = (V::words(block.at(94))[3].shr(16).widen_f16(), V::words(block.at(92)));
+        let mut codes = [first, second, first.shr(4), second.shr(4)];
+        for (codes, shift) in codes.iter_mut().zip([0, 2, 4, 6]) {
+            // Six bits less 32, as signed bytes.
+            *codes = codes.and(bytes(15)).or(top.shr(shift).shl(4).and(bytes(0x30))).add(bytes(96)).xor(bytes(128));
+        }
+        (unit.times(V::splat(0.125f32.to_bits())), codes)
+    }
 }
 
 /// The 6-bit scales and minimums of Q4_K and Q5_K.
@@ -238,9 +289,9 @@ impl<V: Vector> KScales<V> {
 
 /// The cell of a type whose value is `scale * (level - zero)`.
 #[inline(always)]
-unsafe fn centered<V: Vector>(levels: [V; QUADS], scale: V, zero: f32) -> Cell<V> {
+pub(super) unsafe fn centered<V: Vector>(levels: [V; QUADS], scale: V, zero: f32) -> Cell<V> {
     // SAFETY: the caller enables the instruction set.
-    Cell { levels, constants: [scale, unsafe { scale.times(V::splat((-zero).to_bits())) }] }
+    Cell::new(levels, [scale, unsafe { scale.times(V::splat((-zero).to_bits())) }])
 }
 
 /// A cell of [`SIX_BITS`], whose two signed scale codes are the low bytes of `codes`.
@@ -249,13 +300,13 @@ unsafe fn six_bits<V: Vector>(low: [V; QUADS], high: [V; QUADS], unit: V, codes:
     // SAFETY: the caller enables the instruction set.
     unsafe {
         let (first, second) = (codes.shl(24).shr_signed(24), codes.shl(16).shr_signed(24));
-        Cell { levels: join(low, high), constants: [unit.times(first.float()), unit.times(second.float())] }
+        Cell::new(join(low, high), [unit.times(first.float()), unit.times(second.float())])
     }
 }
 
 /// `byte` in every byte.
 #[inline(always)]
-unsafe fn bytes<V: Vector>(byte: u8) -> V {
+pub(super) unsafe fn bytes<V: Vector>(byte: u8) -> V {
     // SAFETY: the caller enables the instruction set.
     unsafe { V::splat(u32::from_ne_bytes([byte; 4])) }
 }
@@ -290,15 +341,36 @@ unsafe fn nibbles<V: Vector>(rows: Rows) -> [V; QUADS] {
     }
 }
 
-/// [`nibbles`] as indices into `table`.
+/// Replaces each level, which is below 16, with its entry of `table`.
 #[inline(always)]
-unsafe fn look_up<V: Vector>(rows: Rows, table: [u8; 16]) -> [V; QUADS] {
+pub(super) unsafe fn translate<V: Vector>(mut levels: [V; QUADS], table: [u8; 16]) -> [V; QUADS] {
+    for level in &mut levels {
+        // SAFETY: the caller enables the instruction set.
+        *level = unsafe { V::repeat(table).shuffle(*level) };
+    }
+    levels
+}
+
+/// The levels of Q5_0 and Q5_1, whose fifth bits start at byte `at` of the block, before the nibbles.
+#[inline(always)]
+unsafe fn five_bits<V: Vector>(block: Rows, head: [V; 4], at: usize) -> [V; QUADS] {
     // SAFETY: the caller's promises.
     unsafe {
-        let mut levels = nibbles(rows);
-        for level in &mut levels {
-            *level = V::repeat(table).shuffle(*level);
+        let mut levels = nibbles::<V>(block.at(at + 4));
+        for quad in 0..QUADS {
+            // Move the quad's four bits to the top of a byte, copy that byte to the whole lane, and keep one bit in each copy.
+            let byte = at + quad / 2;
+            let copies = pick(head[byte / 4].shl(if quad % 2 == 0 { 4 } else { 0 }), [byte as i8 % 4; 4]);
+            levels[quad] = levels[quad].or(copies.and(V::splat(0x8040_2010)).min_bytes(bytes(16)));
         }
         levels
     }
+}
+
+/// Byte `j` of each lane becomes byte `from[j]` of that lane, or zero for -1.
+#[inline(always)]
+pub(super) unsafe fn pick<V: Vector>(word: V, from: [i8; 4]) -> V {
+    let from = u32::from_le_bytes([from[0] as u8, from[1] as u8, from[2] as u8, from[3] as u8]);
+    // SAFETY: the caller enables the instruction set.
+    unsafe { word.shuffle(V::repeat([0, 0, 0, 0, 4, 4, 4, 4, 8, 8, 8, 8, 12, 12, 12, 12]).or(V::splat(from))) }
 }

@@ -13,10 +13,14 @@ use coel_weights::slices::{BLOCK_ROWS, GROUP};
 
 use super::{
     Block, Sums, View,
-    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, SIX_BITS, Sink, field},
+    formats::{Cell, EIGHT_BITS, FIVE_BITS, Format, SEVEN_BITS, SIX_BITS, Sink, TWO_BITS, WHOLE, field},
     vector::{Dot, Rows, Vector},
 };
-use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
+use crate::cpu::{
+    activations::{Group, NarrowOffsets},
+    isa::fetch_far,
+    stripe::STREAMS,
+};
 
 /// Groups that are unpacked at a time: two blocks of the largest types.
 pub(super) const CHUNK: usize = 16;
@@ -33,7 +37,7 @@ macro_rules! kernel {
 
             use super::*;
             use crate::cpu::packed::{
-                Block, Sums, View,
+                Block, Sums, View, codebook_formats,
                 formats::{self, Format},
                 loops::{self, CHUNK, Chunk, Prefetch},
             };
@@ -44,12 +48,22 @@ macro_rules! kernel {
             pub(in crate::cpu::packed) unsafe fn block(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
                 let typed = match block.encoding {
                     Encoding::Q4_0 => typed::<formats::Q40>,
+                    Encoding::Q4_1 => typed::<formats::Q41>,
                     Encoding::Q5_0 => typed::<formats::Q50>,
+                    Encoding::Q5_1 => typed::<formats::Q51>,
                     Encoding::Q8_0 => typed::<formats::Q80>,
+                    Encoding::Q2_K => typed::<formats::Q2K>,
                     Encoding::Q3_K => typed::<formats::Q3K>,
                     Encoding::Q4_K => typed::<formats::Q4K>,
                     Encoding::Q5_K => typed::<formats::Q5K>,
                     Encoding::Q6_K => typed::<formats::Q6K>,
+                    Encoding::IQ1_S => typed::<codebook_formats::Iq1S>,
+                    Encoding::IQ1_M => typed::<codebook_formats::Iq1M>,
+                    Encoding::IQ2_XXS => typed::<codebook_formats::Iq2Xxs>,
+                    Encoding::IQ2_XS => typed::<codebook_formats::Iq2Xs>,
+                    Encoding::IQ2_S => typed::<codebook_formats::Iq2S>,
+                    Encoding::IQ3_XXS => typed::<codebook_formats::Iq3Xxs>,
+                    Encoding::IQ3_S => typed::<codebook_formats::Iq3S>,
                     Encoding::IQ4_NL => typed::<formats::Iq4Nl>,
                     Encoding::IQ4_XS => typed::<formats::Iq4Xs>,
                     Encoding::MXFP4 => typed::<formats::Mxfp4>,
@@ -68,9 +82,13 @@ macro_rules! kernel {
                         return loops::single::<$dot, F>(block, x, *row, sums);
                     }
                     let multiply = match F::BITS {
+                        formats::TWO_BITS => multiply::<{ formats::TWO_BITS }>,
                         formats::FOUR_BITS => multiply::<{ formats::FOUR_BITS }>,
                         formats::FIVE_BITS => multiply::<{ formats::FIVE_BITS }>,
                         formats::SIX_BITS => multiply::<{ formats::SIX_BITS }>,
+                        formats::SEVEN_BITS => multiply::<{ formats::SEVEN_BITS }>,
+                        formats::SIX_BITS_WHOLE => multiply::<{ formats::SIX_BITS_WHOLE }>,
+                        formats::SEVEN_BITS_WHOLE => multiply::<{ formats::SEVEN_BITS_WHOLE }>,
                         _ => multiply::<{ formats::EIGHT_BITS }>,
                     };
                     sums.fill([0.0; BLOCK_ROWS]);
@@ -216,7 +234,7 @@ pub(super) unsafe fn unpack<V: Vector, F: Format, const P: usize>(
     groups: Range<usize>,
     chunk: &mut Chunk<V, P>,
 ) {
-    struct Store<'a, V, const P: usize> {
+    struct Store<'a, V: Copy, const P: usize> {
         chunk: &'a mut Chunk<V, P>,
         group: usize,
         part: usize,
@@ -252,7 +270,7 @@ pub(super) unsafe fn multiply<D: Dot, const BITS: u8, const P: usize, const R: u
 ) {
     // With 256-bit vectors a group does not fit in the sixteen registers, so there is no gain in keeping it for all tiles,
     // unless it has to be converted.
-    if D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) {
+    if const { D::Vector::LANES == 8 && !(BITS == EIGHT_BITS && (D::NARROW || D::SIGNED)) } {
         const { assert!(R <= 4) };
         for (rows, sums) in rows.chunks(R).zip(sums.chunks_mut(R)) {
             // SAFETY: the caller's promises.
@@ -302,7 +320,7 @@ unsafe fn multiply_tile<D: Dot, const BITS: u8, const P: usize, const R: usize>(
         for (cells, group) in chunk.iter().zip(groups) {
             if prefetch.step > 0 {
                 // Half a group of a block has 32 bytes for each bit of a level, and its scales.
-                prefetch.advance_in(usize::from(BITS) / 2 + 1);
+                prefetch.advance_in(usize::from(BITS & !WHOLE) / 2 + 1);
             }
             let cells = &*cells.as_ptr().cast();
             Operand::<D, BITS, P> { cells, high: cells }.add_to(inputs(x, group, &rows), &mut tile);
@@ -383,21 +401,24 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         // SAFETY: the caller enables the instruction set.
         unsafe {
             let mut dots = [[D::Vector::splat(0); P]; R];
-            if BITS == SIX_BITS {
+            // Constant conditions keep the other widths' code from being generated at all.
+            if const { BITS == TWO_BITS } {
+                return self.add_coded_to(x, sums);
+            } else if const { matches!(BITS & !WHOLE, SIX_BITS | SEVEN_BITS) } {
                 return self.add_halves_to(x, sums);
-            } else if BITS == EIGHT_BITS && D::SIGNED {
+            } else if const { BITS == EIGHT_BITS && D::SIGNED } {
                 for r in 0..R {
-                    dots[r] = [D::Vector::splat((-4 * (x[r].offsets[0] + x[r].offsets[1])) as u32); P];
+                    dots[r] = [D::Vector::splat((-4 * (x[r].halves.offsets[0] + x[r].halves.offsets[1])) as u32); P];
                 }
             }
-            // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32, two below 64.
-            if BITS == FIVE_BITS && D::NARROW {
+            // A narrow sum holds 32767 / (2 * 127) = 129 in levels: eight quads below 16, four below 32.
+            if const { BITS == FIVE_BITS && D::NARROW } {
                 Self::add_quads::<R, 0, 4>(self.cells, 1, x, &mut dots);
                 Self::add_quads::<R, 4, 8>(self.cells, 1, x, &mut dots);
             } else {
                 Self::add_quads::<R, 0, 8>(self.cells, 1, x, &mut dots);
             }
-            if BITS == EIGHT_BITS && D::NARROW {
+            if const { BITS == EIGHT_BITS && D::NARROW } {
                 Self::add_quads::<R, 0, 8>(self.high, 16, x, &mut dots);
             }
             for r in 0..R {
@@ -411,25 +432,109 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
         }
     }
 
-    /// The arithmetic of one group of [`SIX_BITS`].
+    /// The arithmetic of one group of [`TWO_BITS`].
+    #[inline(always)]
+    unsafe fn add_coded_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
+        // SAFETY: the caller enables the instruction set, and these cells have codes.
+        unsafe {
+            let zeros = [[D::Vector::splat(0); P]; R];
+            let (first, second) =
+                (Self::sum::<R, 0, 4>(self.cells, x, zeros), Self::sum::<R, 4, 8>(self.cells, x, zeros));
+            // A wide sum of half a group fits in the low 16 bits of its lane.
+            let mask = D::Vector::splat(if D::NARROW { u32::MAX } else { 0xFFFF });
+            for r in 0..R {
+                for part in 0..P {
+                    let ([unit, offset], codes) = (self.cells[part].constants, self.cells[part].codes.assume_init());
+                    let dot =
+                        first[r][part].dot_pairs(codes[0].and(mask)).add(second[r][part].dot_pairs(codes[1].and(mask)));
+                    let minimum = codes[2].dot_pairs(D::Vector::splat(x[r].halves.sums));
+                    let both = dot.float().times(unit).add_product(minimum.float(), offset);
+                    sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
+                }
+            }
+        }
+    }
+
+    /// The arithmetic of one group of [`SIX_BITS`] or [`SEVEN_BITS`].
     #[inline(always)]
     unsafe fn add_halves_to<const R: usize>(&self, x: [Group<'_>; R], sums: &mut Tile<D, P, R>) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
-            let (mut first, mut second) = (*sums, *sums);
-            for r in 0..R {
-                first[r] = [D::Vector::splat(x[r].offsets[0] as u32); P];
-                second[r] = [D::Vector::splat(x[r].offsets[1] as u32); P];
+            let flags = || x.iter().fold(0, |flags, x| flags | x.narrow.seven_bits[0]);
+            if const { BITS & !WHOLE == SEVEN_BITS && D::NARROW } && flags() & NarrowOffsets::CAN_OVERFLOW != 0 {
+                return self.scale_halves(self.half_by_quads(0, x), self.half_by_quads(1, x), x, sums);
             }
-            Self::add_quads::<R, 0, 2>(self.cells, 1, x, &mut first);
-            Self::add_quads::<R, 2, 4>(self.cells, 1, x, &mut first);
-            Self::add_quads::<R, 4, 6>(self.cells, 1, x, &mut second);
-            Self::add_quads::<R, 6, 8>(self.cells, 1, x, &mut second);
+            self.scale_halves(self.half::<R, 0, 4>(x), self.half::<R, 4, 8>(x), x, sums);
+        }
+    }
+
+    /// The dot products of the signed levels in quads `FROM..TO`, which are half of a group.
+    ///
+    /// A narrow sum may wrap around on the way if its result fits. At six bits it does: 8 * 32 * 127 is below 2^15.
+    #[inline(always)]
+    unsafe fn half<const R: usize, const FROM: usize, const TO: usize>(&self, x: [Group<'_>; R]) -> Tile<D, P, R> {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let mut dots = [[D::Vector::splat(0); P]; R];
+            for r in 0..R {
+                let offset = match (D::NARROW, BITS & !WHOLE == SEVEN_BITS) {
+                    (true, false) => D::Vector::splat(x[r].narrow.six_bits[FROM / 4]),
+                    // Volatile, because a broadcast from memory is cheaper than one from the register that held the flag.
+                    (true, true) => D::Vector::splat((&raw const x[r].narrow.seven_bits[FROM / 4]).read_volatile()),
+                    (false, doubled) => D::Vector::splat(x[r].halves.offsets[FROM / 4] as u32).shl(doubled.into()),
+                };
+                dots[r] = [offset; P];
+            }
+            dots = Self::sum::<R, FROM, TO>(self.cells, x, dots);
+            if D::NARROW {
+                for dot in dots.as_flattened_mut() {
+                    *dot = dot.dot_pairs(D::Vector::splat(0x1_0001));
+                }
+            }
+            dots
+        }
+    }
+
+    /// [`Self::half`] for [`SEVEN_BITS`], with narrow sums of a single quad.
+    #[inline(always)]
+    unsafe fn half_by_quads<const R: usize>(&self, half: usize, x: [Group<'_>; R]) -> Tile<D, P, R> {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
+            let zero = D::Vector::splat(0);
+            let mut dots = [[zero; P]; R];
+            for r in 0..R {
+                dots[r] = [D::Vector::splat(x[r].halves.offsets[half] as u32).shl(1); P];
+                for quad in 4 * half..4 * half + 4 {
+                    let values = D::values(x[r].values, quad);
+                    for part in 0..P {
+                        let sums = D::add(zero, self.cells[part].levels[quad], values, quad);
+                        dots[r][part] = dots[r][part].add(sums.dot_pairs(D::Vector::splat(0x1_0001)));
+                    }
+                }
+            }
+            dots
+        }
+    }
+
+    #[inline(always)]
+    unsafe fn scale_halves<const R: usize>(
+        &self,
+        first: Tile<D, P, R>,
+        second: Tile<D, P, R>,
+        x: [Group<'_>; R],
+        sums: &mut Tile<D, P, R>,
+    ) {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
             for r in 0..R {
                 for part in 0..P {
-                    let scales = self.cells[part].constants;
-                    let both = first[r][part].float().times(scales[0]).add_product(second[r][part].float(), scales[1]);
-                    sums[r][part] = sums[r][part].add_product(both, D::Vector::splat(x[r].scale.step.to_bits()));
+                    let (scales, step) = (self.cells[part].constants, D::Vector::splat(x[r].scale.step.to_bits()));
+                    let (first, second, sum) = (first[r][part], second[r][part], &mut sums[r][part]);
+                    *sum = if const { BITS & WHOLE != 0 } {
+                        sum.add_product(first.add(second).float(), scales[0].times(step))
+                    } else {
+                        sum.add_product(first.float().times(scales[0]).add_product(second.float(), scales[1]), step)
+                    };
                 }
             }
         }
@@ -439,13 +544,32 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
     #[inline(always)]
     unsafe fn add_quads<const R: usize, const FROM: usize, const TO: usize>(
         cells: &[Cell<D::Vector>; P],
-        factor: i16,
+        factor: u32,
         x: [Group<'_>; R],
         dots: &mut Tile<D, P, R>,
     ) {
         // SAFETY: the caller enables the instruction set.
         unsafe {
-            let mut sums = if D::NARROW { [[D::Vector::splat(0); P]; R] } else { *dots };
+            let sums =
+                Self::sum::<R, FROM, TO>(cells, x, if D::NARROW { [[D::Vector::splat(0); P]; R] } else { *dots });
+            for r in 0..R {
+                for part in 0..P {
+                    let (sums, factor) = (sums[r][part], D::Vector::splat(factor * 0x1_0001));
+                    dots[r][part] = if D::NARROW { dots[r][part].add(sums.dot_pairs(factor)) } else { sums };
+                }
+            }
+        }
+    }
+
+    /// `sums` plus the products of quads `FROM..TO`, as narrow or wide as `D` keeps them.
+    #[inline(always)]
+    unsafe fn sum<const R: usize, const FROM: usize, const TO: usize>(
+        cells: &[Cell<D::Vector>; P],
+        x: [Group<'_>; R],
+        mut sums: Tile<D, P, R>,
+    ) -> Tile<D, P, R> {
+        // SAFETY: the caller enables the instruction set.
+        unsafe {
             // The compiler would not unroll a loop of this size.
             macro_rules! quads {
                 ($($quad:literal)*) => {$(
@@ -460,12 +584,7 @@ impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
                 )*};
             }
             quads!(0 1 2 3 4 5 6 7);
-            for r in 0..R {
-                for part in 0..P {
-                    let sums = sums[r][part];
-                    dots[r][part] = if D::NARROW { dots[r][part].add(D::widen(sums, factor)) } else { sums };
-                }
-            }
         }
+        sums
     }
 }

@@ -10,10 +10,21 @@
 //! acc = fma(o, d * sum, acc)     where o = -m, or -z * s in a type without minimums
 //! ```
 //!
-//! Q6_K and Q3_K have a scale for each half of a group. With `D0` and `D1` the dot products of the signed levels, they do
+//! IQ2_XXS and IQ3_XXS have `z = 0` and omit the second line. In IQ1_S and the IQ3 types every `level + z` is even, and
+//! the first line uses `D / 2` and `2 * s`.
+//!
+//! Q3_K, Q6_K and the other codebook types are scaled by halves of a group. With `D0` and `D1` the dot products of the
+//! signed levels, they do
 //!
 //! ```text
 //! acc = fma(fma(D1, s1, D0 * s0), d, acc)
+//! ```
+//!
+//! Q2_K's halves have the scales `u * c` and the minimums `v * n`, for integers `c` and `n`. With `S0` and `S1` the sums of
+//! the activations' values, it does
+//!
+//! ```text
+//! acc = fma(fma(n0 * S0 + n1 * S1, -v, (c0 * D0 + c1 * D1) * u), d, acc)
 //! ```
 //!
 //! The dot products are below 2^24, so they convert exactly. No result depends on the batch or the instruction set.
@@ -29,6 +40,8 @@ use super::{
     stripe::{Rows, Stripe},
 };
 
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod codebook_formats;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod formats;
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
@@ -100,6 +113,7 @@ fn kernel(isa: Isa, encoding: Option<Encoding>, rows: usize) -> Kernel {
         Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => x86::avx512::block,
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 => match (encoding, rows) {
+            (Some(Encoding::Q3_K), 1) => row_major::q3_k,
             (Some(Encoding::Q4_K), 1) => row_major::q4_k,
             (Some(Encoding::Q6_K), 1) => row_major::q6_k,
             _ => x86::avx2::block,

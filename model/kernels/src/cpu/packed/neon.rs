@@ -45,6 +45,10 @@ impl Vector for uint32x4_t {
         fn add(self, other: Self) = vaddq_u32(self, other);
         fn max(self, other: Self) =
             vreinterpretq_u32_s32(vmaxq_s32(vreinterpretq_s32_u32(self), vreinterpretq_s32_u32(other)));
+        fn dot_pairs(self, other: Self) = {
+            let (a, b) = (vreinterpretq_s16_u32(self), vreinterpretq_s16_u32(other));
+            vreinterpretq_u32_s32(vpaddq_s32(vmull_s16(vget_low_s16(a), vget_low_s16(b)), vmull_high_s16(a, b)))
+        };
         fn float(self) = vreinterpretq_u32_f32(vcvtq_f32_s32(vreinterpretq_s32_u32(self)));
         fn widen_f16(self) = {
             let wide;

@@ -1,4 +1,4 @@
-//! AVX2 kernels for one input row and the two types of a Q4_K_M file.
+//! AVX2 kernels for one input row and Q3_K, Q4_K or Q6_K.
 //!
 //! With sixteen registers and no VNNI, the shared loops are bound by instructions rather than by memory. These kernels multiply
 //! the levels as they are stored and transpose the partial sums, which takes fewer. The float arithmetic is the same.
@@ -9,24 +9,17 @@ use coel_weights::packed::Encoding;
 
 use super::{
     AHEAD_BYTES_MIN, Block, Sums, View,
-    formats::{KScales, field},
-    vector::{Rows, Vector},
+    formats::{Format, KScales, Q3K, Q6K, field, half_scales},
+    vector::{Rows, Vector, each},
     x86::load,
 };
 use crate::cpu::{activations::Group, isa::fetch_far, stripe::STREAMS};
 
 type V = __m256i;
 
-/// Evaluates `$body` for each index. The compiler would not unroll loops of this size.
-macro_rules! each {
-    ($name:ident in $($index:literal)* => $body:expr) => {
-        [$({ let $name: usize = $index; $body }),*]
-    };
-}
-
 /// Defines a [`Kernel`](super::Kernel) for one row from a function that adds one block of eight matrix rows to their sums.
 macro_rules! kernel {
-    ($name:ident, $encoding:ident, $add:ident) => {
+    ($name:ident, $encoding:ident, $add:expr) => {
         #[target_feature(enable = "avx2,fma,f16c")]
         pub(super) unsafe fn $name(block: Block, x: View<'_>, rows: &[u32], sums: &mut [Sums]) {
             // Aligns the stack frame, so that no spilled vector crosses a cache line.
@@ -52,8 +45,9 @@ macro_rules! kernel {
     };
 }
 
+kernel!(q3_k, Q3_K, add_halves::<Q3K>);
 kernel!(q4_k, Q4_K, add_q4_k);
-kernel!(q6_k, Q6_K, add_q6_k);
+kernel!(q6_k, Q6_K, add_halves::<Q6K>);
 
 /// The remaining groups of the input row.
 #[derive(Clone, Copy)]
@@ -145,28 +139,28 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
     }
 }
 
+/// Q3_K or Q6_K.
 #[inline(always)]
-unsafe fn add_q6_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) -> V {
+unsafe fn add_halves<F: Format>(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) -> V {
     // SAFETY: the caller enables the instruction set, and every read ends within the block.
     unsafe {
-        let (unit, codes) = (V::words(block.at(194))[3].shr(16).widen_f16(), V::words(block.at(192)));
+        let (unit, codes) = half_scales::<V, F>(block);
         each!(half in 0 1 => {
             let x = [input.next(), input.next(), input.next(), input.next()];
             let dots = each!(quad in 0 1 => {
                 let folded = each!(pair in 0 1 => {
                     let line = 4 * half + 2 * quad + pair;
-                    if line < 7 {
+                    if 64 * line < F::ENCODING.block_bytes() * V::LANES / STREAMS {
                         prefetch(ahead, line);
                     }
                     let products = each!(row in 0 1 => {
                         let row = 4 * quad + 2 * pair + row;
-                        let low: [V; 2] = load(block.at(64 * half), row);
-                        let high: V = load(block.at(128 + 32 * half), row);
-                        each!(group in 0 1 2 3 => {
-                            let [low] = field([low[group % 2]], group as i32 / 2 * 4, 15);
-                            let [high] = field([high], 2 * group as i32 - 4, 0x30);
-                            _mm256_maddubs_epi16(low.or(high), x[group].0)
-                        })
+                        let levels = if const { matches!(F::ENCODING, Encoding::Q3_K) } {
+                            q3_k_levels(block, row, half)
+                        } else {
+                            q6_k_levels(block, row, half)
+                        };
+                        each!(group in 0 1 2 3 => _mm256_maddubs_epi16(levels[group], x[group].0))
                     });
                     // Four products of a level below 64 fit in 16 bits.
                     each!(group in 0 1 2 3 => widen(pin(fold([products[0][group], products[1][group]]))))
@@ -181,12 +175,36 @@ unsafe fn add_q6_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
                 let dots = [_mm256_permute2x128_si256::<0x20>(a, b), _mm256_permute2x128_si256::<0x31>(a, b)];
                 let [first, second] = each!(side in 0 1 => {
                     let code = codes[2 * half + group / 2].shl(24 - 8 * (group % 2 * 2 + side) as u32).shr_signed(24);
-                    (dots[side].add(V::splat(x.offsets[side] as u32)).float(), unit.times(code.float()))
+                    (dots[side].add(V::splat(x.halves.offsets[side] as u32)).float(), unit.times(code.float()))
                 });
                 let both = first.0.times(first.1).add_product(second.0, second.1);
                 sum = pin(sum.add_product(both, V::splat(x.scale.step.to_bits())));
             });
         });
         sum
+    }
+}
+
+/// Four groups of one row, times eight as [`half_scales`] expects.
+#[inline(always)]
+unsafe fn q3_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
+    // SAFETY: the caller's promises.
+    unsafe {
+        let (low, high): (V, V) = (load(block.at(32 + 32 * half), row), load(block, row));
+        each!(group in 0 1 2 3 => {
+            field([low], 2 * group as i32 - 3, 0x18)[0].or(field([high], (4 * half + group) as i32 - 5, 0x20)[0])
+        })
+    }
+}
+
+/// Four groups of one row.
+#[inline(always)]
+unsafe fn q6_k_levels(block: Rows, row: usize, half: usize) -> [V; 4] {
+    // SAFETY: the caller's promises.
+    unsafe {
+        let (low, high): ([V; 2], V) = (load(block.at(64 * half), row), load(block.at(128 + 32 * half), row));
+        each!(group in 0 1 2 3 => {
+            field([low[group % 2]], group as i32 / 2 * 4, 15)[0].or(field([high], 2 * group as i32 - 4, 0x30)[0])
+        })
     }
 }

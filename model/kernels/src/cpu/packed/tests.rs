@@ -93,14 +93,54 @@ fn extreme_levels_and_scales_give_the_portable_bits() {
             // Keep these rows' scales finite.
             for block in row.chunks_mut(size).filter(|_| fill > 1) {
                 match encoding {
-                    Encoding::Q3_K | Encoding::Q6_K => block[size - 1] = 0x20,
+                    Encoding::Q3_K | Encoding::Q6_K | Encoding::IQ1_M => block[size - 1] = 0x20,
+                    Encoding::Q2_K => (block[81], block[83]) = (0x20, 0x20),
                     Encoding::MXFP4 => block[0] = 120,
-                    Encoding::Q4_K | Encoding::Q5_K => (block[1], block[3]) = (0x20, 0x20),
+                    Encoding::Q4_1 | Encoding::Q5_1 | Encoding::Q4_K | Encoding::Q5_K => {
+                        (block[1], block[3]) = (0x20, 0x20)
+                    }
                     _ => block[1] = 0x20,
                 }
             }
         }
         check_same_bits(&Matrix::packed(bytes.into(), encoding, ROWS, cols).unwrap());
+    }
+}
+
+/// The largest IQ2 and IQ3 levels with the signs of the values, which grow past the limit of a narrow sum.
+#[test]
+fn narrow_sums_are_split_before_they_overflow() {
+    let value = |at: usize| if at.is_multiple_of(32) { 127.0 } else { (at / 256) as f32 };
+    let (mut x, all) = (Quantized::default(), Vec::from_iter(0..128));
+    let (values, mut reference) = (Vec::from_iter((0..128 * 256).map(value)), Quantized::default());
+    x.fill(&mut Pool::new(1), Isa::best(), &values, 256);
+    for isa in Isa::available() {
+        reference.fill(&mut Pool::new(1), isa, &values, 256);
+        assert!(format!("{x:?}") == format!("{reference:?}"), "{} quantizes differently", isa.name());
+    }
+    for encoding in [Encoding::IQ2_XXS, Encoding::IQ2_S, Encoding::IQ3_XXS] {
+        // Each row repeats one of the codebook's last entries.
+        let block = |row: usize| {
+            let mut block = vec![0; encoding.block_bytes()];
+            let entry = 255 - row as u8;
+            block[1] = 0x20;
+            match encoding {
+                Encoding::IQ2_XXS => block[2..].chunks_mut(8).for_each(|group| group[..4].fill(entry)),
+                Encoding::IQ3_XXS => block[2..66].fill(entry),
+                _ => {
+                    block[2..34].fill(entry);
+                    block[66..74].fill(255);
+                }
+            }
+            block
+        };
+        let matrix = Matrix::packed(Vec::from_iter((0..ROWS).flat_map(block)).into(), encoding, ROWS, 256).unwrap();
+        for rows in all.chunks(1).chain([&all[..]]) {
+            let expected = product(portable::block, &matrix, &x, rows);
+            for (name, kernel) in kernels(&matrix, rows.len()) {
+                assert!(product(kernel, &matrix, &x, rows) == expected, "{encoding}, {name}, {rows:?}");
+            }
+        }
     }
 }
 

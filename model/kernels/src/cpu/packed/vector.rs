@@ -19,10 +19,24 @@ pub(super) trait Vector: Copy {
         let ([a, b, c, d], [e, f, g, h]) = unsafe { (Self::words(rows), Self::words(rows.at(16))) };
         [a, b, c, d, e, f, g, h]
     }
+    /// In each lane, the entry of `table` whose index is that lane's `field`th `I`. The table must have it.
+    #[inline(always)]
+    unsafe fn gather<I: Copy + Into<usize>>(&self, field: usize, table: &[u32]) -> Self {
+        let mut entries = *self;
+        for lane in 0..Self::LANES {
+            // SAFETY: a vector is `LANES` words, and the caller vouches for the indices. The read is volatile because a
+            // load is cheaper than extracting the index from a register.
+            unsafe {
+                let index = (&raw const *self).cast::<u32>().add(lane).cast::<I>().add(field).read_volatile();
+                (&raw mut entries).cast::<u32>().add(lane).write(*table.as_ptr().add(index.into()));
+            }
+        }
+        entries
+    }
     unsafe fn splat(value: u32) -> Self;
     /// `bytes` in every run of four lanes.
     unsafe fn repeat(bytes: [u8; 16]) -> Self;
-    /// For each byte of `indices`, which is below 16, that byte of the same run of four lanes.
+    /// For each byte of `indices`, that byte of the same run of four lanes. An index is below 16, or 255 to give zero.
     unsafe fn shuffle(self, indices: Self) -> Self;
     unsafe fn min_bytes(self, other: Self) -> Self;
     unsafe fn and(self, other: Self) -> Self;
@@ -33,6 +47,8 @@ pub(super) trait Vector: Copy {
     unsafe fn shr_signed(self, bits: u32) -> Self;
     unsafe fn add(self, other: Self) -> Self;
     unsafe fn max(self, other: Self) -> Self;
+    /// The dot product of each lane's two signed 16-bit halves.
+    unsafe fn dot_pairs(self, other: Self) -> Self;
     /// Converts signed integers to f32.
     unsafe fn float(self) -> Self;
     /// Converts the f16 in the low half of each lane to f32.
@@ -54,7 +70,14 @@ macro_rules! methods {
     )*};
 }
 
-pub(super) use methods;
+/// Evaluates `$body` for each index. The compiler would not unroll loops of this size.
+macro_rules! each {
+    ($name:ident in $($index:literal)* => $body:expr) => {
+        [$({ let $name: usize = $index; $body }),*]
+    };
+}
+
+pub(super) use {each, methods};
 
 /// An instruction set's way to add the products of four unsigned levels and four signed values to each lane.
 ///
@@ -63,7 +86,7 @@ pub(super) use methods;
 pub(super) trait Dot {
     type Vector: Vector;
 
-    /// Whether [`Self::add`] keeps two 16-bit sums in a lane, which [`Self::widen`] must combine before they overflow.
+    /// Whether [`Self::add`] keeps two 16-bit sums in a lane, which [`Vector::dot_pairs`] must combine before they overflow.
     const NARROW: bool = false;
     /// Whether levels are read as signed bytes.
     const SIGNED: bool = false;
@@ -72,9 +95,4 @@ pub(super) trait Dot {
     unsafe fn values(group: &Values, quad: usize) -> Self::Vector;
 
     unsafe fn add(sums: Self::Vector, levels: Self::Vector, values: Self::Vector, quad: usize) -> Self::Vector;
-
-    /// `factor` times the total of a lane's two narrow sums.
-    unsafe fn widen(_sums: Self::Vector, _factor: i16) -> Self::Vector {
-        unreachable!("the sums have 32 bits")
-    }
 }

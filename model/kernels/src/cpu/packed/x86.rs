@@ -61,6 +61,7 @@ impl Vector for __m256i {
         fn shr_signed(self, bits: u32) = _mm256_srav_epi32(self, Self::splat(bits));
         fn add(self, other: Self) = _mm256_add_epi32(self, other);
         fn max(self, other: Self) = _mm256_max_epi32(self, other);
+        fn dot_pairs(self, other: Self) = _mm256_madd_epi16(self, other);
         fn float(self) = _mm256_castps_si256(_mm256_cvtepi32_ps(self));
         fn widen_f16(self) = {
             let halves = self.shuffle(Self::repeat([0, 1, 4, 5, 8, 9, 12, 13, 0, 1, 4, 5, 8, 9, 12, 13]));
@@ -138,6 +139,7 @@ impl Vector for __m512i {
         fn shr_signed(self, bits: u32) = _mm512_srav_epi32(self, Self::splat(bits));
         fn add(self, other: Self) = _mm512_add_epi32(self, other);
         fn max(self, other: Self) = _mm512_max_epi32(self, other);
+        fn dot_pairs(self, other: Self) = _mm512_madd_epi16(self, other);
         fn float(self) = _mm512_castps_si512(_mm512_cvtepi32_ps(self));
         fn widen_f16(self) = _mm512_castps_si512(_mm512_cvtph_ps(_mm512_cvtepi32_epi16(self)));
         fn times(self, other: Self) =
@@ -159,7 +161,7 @@ unsafe fn broadcast<V: Vector>(group: &Values, quad: usize) -> V {
 
 /// Implements [`Dot`] with `vpmaddubsw`, or with `vpdpbusd`.
 macro_rules! dot {
-    ($name:ident, $vector:ty, $features:literal, $register:ident, $products:ident, $add:ident, $widen:ident) => {
+    ($name:ident, $vector:ty, $features:literal, $register:ident, $products:ident, $add:ident) => {
         pub(super) struct $name;
 
         impl Dot for $name {
@@ -179,12 +181,6 @@ macro_rules! dot {
                 // SAFETY: no instruction. It keeps the compiler from delaying the additions, which would spill products.
                 unsafe { asm!("/* {} */", inout($register) sums, options(nomem, nostack, preserves_flags)) };
                 sums
-            }
-
-            #[inline(always)]
-            unsafe fn widen(sums: $vector, factor: i16) -> $vector {
-                // SAFETY: the caller enables the instruction set.
-                unsafe { $widen(sums, <$vector>::splat(factor as u32 * 0x1_0001)) }
             }
         }
     };
@@ -209,8 +205,8 @@ macro_rules! dot {
     };
 }
 
-dot!(Avx2, __m256i, "avx2", ymm_reg, _mm256_maddubs_epi16, _mm256_add_epi16, _mm256_madd_epi16);
-dot!(Avx512, __m512i, "avx512f,avx512bw", zmm_reg, _mm512_maddubs_epi16, _mm512_add_epi16, _mm512_madd_epi16);
+dot!(Avx2, __m256i, "avx2", ymm_reg, _mm256_maddubs_epi16, _mm256_add_epi16);
+dot!(Avx512, __m512i, "avx512f,avx512bw", zmm_reg, _mm512_maddubs_epi16, _mm512_add_epi16);
 dot!(AvxVnni, __m256i, _mm256_dpbusd_avx_epi32);
 dot!(Avx512Vnni, __m512i, _mm512_dpbusd_epi32);
 

@@ -12,7 +12,6 @@ use coel_kernels::{
 use coel_weights::{
     config::{self, Experts, Shared},
     layout::Role,
-    slices::Precision,
 };
 
 use super::{
@@ -50,7 +49,6 @@ pub(crate) struct SharedExpert {
     pub(crate) expert: DeviceExpert,
     /// Of its weights.
     pub(crate) bytes: u64,
-    pub(crate) precision: Precision,
     join: Join,
 }
 
@@ -79,9 +77,9 @@ impl SharedExpert {
             _ => Join::Added,
         };
         let block = [Role::Gate, Role::Up, Role::Down].map(|role| loader.weight(role));
-        let (bytes, precision) = (block.iter().map(|weight| weight.bytes() as u64).sum(), block[0].precision());
+        let bytes = block.iter().map(|weight| weight.bytes() as u64).sum();
         let [gate, up, down] = block;
-        Self { expert: loader.kernels.expert(Gated { gate, up, down }), bytes, precision, join }
+        Self { expert: loader.kernels.expert(Gated { gate, up, down }), bytes, join }
     }
 
     /// Whether it reads the same rows as the routed experts, so that one call can compute them all.

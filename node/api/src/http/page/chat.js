@@ -112,7 +112,7 @@ function summary(usage, ms, finish) {
   if (!usage) return "";
   const tokens = usage.completion_tokens, said = [`${tokens} tokens`];
   if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} tokens/s`);
-  if (usage.coel?.precisions) said.push(usage.coel.precisions.join(" and "));
+  if (usage.coel?.precisions) said.push(usage.coel.precisions.map((precision) => usage.coel.rungs?.[precision] ?? precision).join(" and "));
   if (finish === "length") said.push("token limit reached");
   const { route = [], failovers } = usage.coel ?? {};
   if (route.length > 1) said.push(`via ${route.map(({ node, layers }) => `${inline(node)} ${layerRange(layers)}`).join(" → ")}`);

@@ -17,7 +17,12 @@ const canvas = document.querySelector("#experts canvas");
 const brush = canvas.getContext("2d");
 let mesh, selected, cell = 1, columns = 1, cursor;
 
-const by = () => BY[document.querySelector("#experts input:checked").value];
+/** The selected colouring. A ladder's rungs replace the precisions in its legend. */
+function by() {
+  const chosen = BY[document.querySelector("#experts input:checked").value];
+  const steps = Object.entries(BITS).map(([precision, bits]) => [mesh.words.rungs?.[precision], bits / 16]).filter(([name]) => name);
+  return chosen === BY.bits && steps.length ? { ...chosen, steps } : chosen;
+}
 
 export function showExperts(newMesh, newSelected) {
   [mesh, selected] = [newMesh, newSelected];
@@ -68,7 +73,7 @@ function tell() {
 }
 
 function describe({ layer, index, use, replicas }) {
-  const places = replicas.map(({ machine, precision, tier }) => `${machine.name} (${precision}${PLACE[tier]})`);
+  const places = replicas.map(({ machine, precision, tier }) => `${machine.name} (${mesh.rung(precision)}${PLACE[tier]})`);
   const often = use === undefined ? "" : `; usage ${(use / 10).toFixed(1)}× average`;
   return `Layer ${layer}, expert ${index}: on ${list(places) || "no node"}${often}`;
 }

@@ -41,7 +41,7 @@ function fillRow(row, machine, mesh, isSelected) {
   const used = machine.memory && Object.values(machine.memory).reduce((a, b) => a + b, 0);
   text.textContent = `${used === null ? "" : `${bytes(used)} of `}${machine.memory_budget === null ? "–" : bytes(machine.memory_budget)}`;
   if (!mesh.experts.length) renew(experts, "–");
-  else renew(experts, String(machine.ready), element("small", {}, machine.ready < machine.placed ? `of ${machine.placed}` : span(machine.held)));
+  else renew(experts, String(machine.ready), element("small", {}, machine.ready < machine.placed ? `of ${machine.placed}` : span(mesh, machine.held)));
   speed.textContent = machine.tokens_s?.toFixed(1) ?? "–";
   const ms = between(mesh, mesh.self, machine.id);
   far.textContent = machine.id === mesh.self ? "" : ms === undefined ? "–" : milliseconds(ms);
@@ -55,16 +55,16 @@ function showMemory(mesh, selected) {
   const used = Object.entries(KINDS).map(([kind, label]) => [kind, label, sum(({ memory }) => memory[kind] ?? 0)]).filter(([, , size]) => size);
   const free = sum(({ memory_budget: budget }) => budget) - used.reduce((sum, [, , size]) => sum + size, 0);
   const rows = [...used, ["free", "free", Math.max(0, free)]].map(([kind, label, size]) => row(kind, label, bytes(size)));
-  if (selected !== undefined && machines.length) rows.push(row("none", "precision", precisions(machines[0].held)));
+  if (selected !== undefined && machines.length) rows.push(row("none", "precision", precisions(mesh, machines[0].held)));
   const [caption, body] = document.querySelector("#memory").children;
   caption.textContent = `Memory of ${selected === undefined ? "all nodes" : mesh.name(selected)}`;
   renew(body, ...rows);
 }
 
 /** "exact", or "q4 to exact" */
-function span(held) {
+function span(mesh, held) {
   const present = ["q4", "q8", "exact"].filter((precision) => held[precision]);
-  return [...new Set([present.at(0), present.at(-1)])].filter(Boolean).join(" to ");
+  return [...new Set([present.at(0), present.at(-1)])].filter(Boolean).map(mesh.rung).join(" to ");
 }
 
 function showGraph(mesh, selected, select) {

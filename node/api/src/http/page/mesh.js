@@ -44,6 +44,7 @@ export function read(parts) {
     words,
     models: parts.models,
     name,
+    rung: (precision) => words.rungs?.[precision] ?? precision,
     machines: [...machines.values()],
     layers,
     experts,
@@ -61,9 +62,9 @@ export function shortLabels(mesh, width, font) {
 }
 
 /** "12 q4, 30 exact" */
-export function precisions(held) {
+export function precisions(mesh, held) {
   const present = ["exact", "q8", "q4"].filter((precision) => held[precision]);
-  return present.map((precision) => `${held[precision]} ${precision}`).join(", ") || "none";
+  return present.map((precision) => `${held[precision]} ${mesh.rung(precision)}`).join(", ") || "none";
 }
 
 /** Milliseconds between two machines that are there, as either of them measured. */

@@ -24,14 +24,14 @@ export function showRoute(mesh, selected) {
   section.querySelector("h2 small").textContent = `${count(layers, "layer")}${stages.length ? ` in ${count(stages.length, "stage")}` : ""}, --split ${mesh.deployment.split}`;
   renew(section.querySelector(".path"), ...path(mesh, label));
   const running = stages.length ? stages : route.map((hop) => ({ ...hop, state: "running" }));
-  renew(section.querySelector(".lanes.now"), ...lanes(running, route, layers, shortLabel, selected));
+  renew(section.querySelector(".lanes.now"), ...lanes(mesh, running, route, layers, shortLabel, selected));
   section.querySelector(".next").hidden = !pending;
   if (pending) {
     const next = pending.stages.map((hop) => ({ ...hop, state: pending.fetched.includes(hop.node) ? "downloaded" : "downloading" }));
     const waiting = pending.waiting.length ? `waiting for ${list(pending.waiting.map(mesh.name))}` : "about to start";
     const progress = `downloaded by ${pending.fetched.length} of ${count(pending.fetched.length + pending.waiting.length, "node")}, ${waiting}`;
     section.querySelector("h3 small").textContent = next.length ? progress : `all layers on each node; ${progress}`;
-    renew(section.querySelector(".next .lanes"), ...lanes(next, [], layers, shortLabel, selected));
+    renew(section.querySelector(".next .lanes"), ...lanes(mesh, next, [], layers, shortLabel, selected));
   }
   const one = entryOnly.length === 1;
   section.querySelector(".note").textContent = entryOnly.length ? `${list(entryOnly.map(mesh.name))} ${one ? "takes requests but runs" : "take requests but run"} no layers.` : "";
@@ -52,7 +52,7 @@ function path(mesh, label) {
 }
 
 /** A row for each stage, with a bar over its layers. Those of the route come first, joined by lines. */
-function lanes(stages, route, layers, label, selected) {
+function lanes(mesh, stages, route, layers, label, selected) {
   const used = stages.filter((stage) => route.some((hop) => isSame(hop, stage)));
   return [...used, ...stages.filter((stage) => !used.includes(stage))].map((stage, row) => {
     const [start, end] = stage.layers;
@@ -62,7 +62,7 @@ function lanes(stages, route, layers, label, selected) {
     const track = element("span", { class: "track" }, bar);
     track.style.setProperty("--layers", layers);
     if (row + 1 < used.length) track.appendChild(element("i")).style.left = `${(100 * end) / layers}%`;
-    const trunk = stage.trunk === stage.trunk_wanted ? stage.trunk : `${stage.trunk} → ${stage.trunk_wanted}`;
+    const trunk = [...new Set([stage.trunk, stage.trunk_wanted])].map(mesh.rung).join(" → ");
     const said = element("small", { class: state }, [state === "used" ? "on the route" : state, trunk].filter(Boolean).join(", "));
     return element("li", { class: selected === undefined || selected === stage.node ? undefined : "other" }, element("b", {}, ...label(stage)), " ", track, " ", said);
   });

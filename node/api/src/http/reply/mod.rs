@@ -16,10 +16,12 @@ mod openai;
 mod reasoning;
 mod responses;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sequence::{Emitted, FinishReason};
+use coel_store::Precision;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -56,6 +58,8 @@ pub(super) struct Accepted {
     pub prefixes: Vec<String>,
     /// The type of the model's source, if that is quantized.
     pub source_type: Option<String>,
+    /// The type that each precision stands for, if the model is a ladder.
+    pub rungs: BTreeMap<Precision, String>,
 }
 
 /// A reply in one dialect. Events of its answers go in; the whole comes out, or chunks do.

@@ -108,6 +108,8 @@ impl Completion {
         let reasoning = (self.head.shape == Shape::Chat).then_some(reasoning);
         let mut counts = UsageCounts::new(self.usage.clone(), reasoning, self.route.clone());
         counts.coel.source_type.clone_from(&self.accepted.source_type);
+        counts.coel.rungs.clone_from(&self.accepted.rungs);
+        counts.coel.rungs.retain(|precision, _| self.usage.precisions.contains(precision));
         UsageField::Counts(counts.into())
     }
 

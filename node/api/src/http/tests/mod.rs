@@ -72,6 +72,7 @@ struct Script {
     overview: watch::Sender<Arc<Overview>>,
     route: Option<RouteUsage>,
     source_type: Option<String>,
+    rungs: BTreeMap<Precision, String>,
     nodes: Vec<NodeApi>,
     default: Option<String>,
     aliases: BTreeMap<String, String>,
@@ -105,6 +106,7 @@ impl Default for Script {
             overview: watch::Sender::default(),
             route: None,
             source_type: None,
+            rungs: BTreeMap::new(),
             nodes: Vec::new(),
             default: None,
             aliases: BTreeMap::new(),
@@ -164,6 +166,10 @@ impl Service for Script {
     fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
         self.unloaded.send_modify(|unloaded| unloaded.push(model.into()));
         async { Ok(()) }.boxed()
+    }
+
+    fn rungs(&self, _model: &str) -> BTreeMap<Precision, String> {
+        self.rungs.clone()
     }
 
     fn source_type(&self, _model: &str) -> Option<String> {

@@ -29,6 +29,16 @@ async fn usage_and_the_models_name_the_type_of_a_quantized_source() {
 }
 
 #[tokio::test]
+async fn the_models_list_a_ladders_rungs_and_usage_those_that_took_part() {
+    let rungs = json!({"q4": "Q2_K", "q8": "Q4_K_M", "exact": "Q8_0"});
+    let server =
+        Server::start(Script { rungs: serde_json::from_value(rungs.clone()).unwrap(), ..Script::default() }).await;
+    let reply = json_of(server.post(CHAT, &chat_body(json!({}))).await).await;
+    assert_eq!(reply["usage"]["coel"]["rungs"], json!({"q8": "Q4_K_M", "exact": "Q8_0"}));
+    assert_eq!(json_of(server.get("/v1/models").await).await["data"][0]["coel"]["rungs"], rungs);
+}
+
+#[tokio::test]
 async fn other_nodes_need_the_key_and_loopback_addresses_a_local_client() {
     let nodes = [("near", "127.0.0.1:1"), ("far", "[fd00::2]:2")];
     let nodes = nodes.map(|(name, address)| NodeApi::new(name.into(), address.parse().unwrap())).into();

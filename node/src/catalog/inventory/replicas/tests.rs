@@ -4,6 +4,7 @@ use rand::{Rng, SeedableRng};
 use super::super::copies::tests::MODEL;
 use super::super::parts::slice_name;
 use super::super::parts::tests::{id, manifest};
+use super::super::ranges::tests::three_rungs;
 use super::*;
 
 /// The model takes 99 bytes exactly, 57 at Q8 and 33 at Q4.
@@ -118,6 +119,22 @@ fn experts_are_copied_within_the_precision_bounds() {
         let mut facts = mesh([whole(), disk(room, &[])]);
         facts.models[0].bounds = Bounds::only(only);
         assert_eq!(settle(&mut facts), [0, fetched]);
+    }
+}
+
+#[test]
+fn only_the_lowest_rung_of_a_ladder_is_copied_and_protected() {
+    for bounds in [Bounds::AUTO, Bounds::only(Precision::Exact)] {
+        let manifest = Arc::new(three_rungs().0);
+        let all = MemberDisk { models: [(MODEL, Contents::Everything)].into(), ..whole() };
+        let mut facts = mesh([all, disk(AMPLE, &["exact", "0.0 base"])]);
+        facts.models = vec![Stored { id: MODEL, manifest, bounds }];
+        let second = seen_by(&facts, 1);
+        assert_eq!(second.fetch, [1, 2, 3, 5, 6, 7].map(|part| (part, Slice::Base)));
+        assert_eq!((second.single.len(), second.survives_at), (6, None));
+        let worth = plan(&facts, NodeId(0)).worth;
+        let worths = ["0.0 low", "head", "0.0 highest"].map(|name| worth[&id(name)]);
+        assert_eq!(worths, [Worth::Replica, Worth::Replica, Worth::Extra]);
     }
 }
 

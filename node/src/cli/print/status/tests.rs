@@ -54,6 +54,25 @@ fn a_machine_that_is_needed_is_named_and_its_cause_is_given_once() {
 }
 
 #[test]
+fn a_ladder_is_described_by_the_types_of_its_rungs() {
+    let (mut document, experts) = (document("qwen", "attic"), json!({"q4": 3, "q8": 0, "exact": 1}));
+    document["rungs"] = json!({"q4": "Q2_K", "q8": "Q4_K_M", "exact": "Q8_0"});
+    document["ladder"] = json!({"experts": experts, "bits_per_weight": 4.094});
+    document["precisions"] = "..q8".into();
+    document["nodes"][0]["precisions"] = experts;
+    for field in ["experts", "experts_ready", "expert_bytes"] {
+        document["nodes"][0][field] = 4.into();
+    }
+    document["deployment"] = json!({"stages": [{"node": 1, "name": "desk", "device": 0, "layers": [0, 24], "trunk": "q4",
+                                                "trunk_wanted": "q8", "state": "running"}]});
+    let text = text(&document, true);
+    for expected in ["4.09 bits per weight: 3 Q2_K, 1 Q8_0", "precision ..Q4_K_M", "(Q4_K_M)", "Q2_K → Q4_K_M"] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+    assert!(!["q4", "q8", "exact"].iter().any(|slot| text.contains(slot)), "{text}");
+}
+
+#[test]
 fn a_dense_model_reports_no_experts_in_any_state() {
     let mut document = document("qwen", "attic");
     document["awaited"] = json!([2]);

@@ -345,6 +345,9 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_has_them_exactly_by_now
     };
     let mut home = home(&[&[0]], &[]);
     home.replicas.holders.insert(0, [(NodeId(2), Precision::Q8)].into());
+    let mut ladder = LayerCall::new(MODEL, call.clone(), home.replicas.clone()).with_nesting(Nesting::Separate);
+    let effects = ladder.handle(CallInput::Start, &mut HostTable::default(), home.now, &mut home.rng);
+    assert_eq!(format(&effects).1, RowFormat::F32, "a rung is not a slice");
     let mut home = Home { machine: LayerCall::new(MODEL, call, home.replicas.clone()), ..home };
     let (attempt, sent) = format(&home.handle(CallInput::Start));
     assert_eq!(sent, RowFormat::Quantized);

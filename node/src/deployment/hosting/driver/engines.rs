@@ -8,6 +8,7 @@ use coel_model::serve::device::{self, Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::serve::setup::EngineSetup;
+use coel_model::weights::tensors::Tensors;
 use coel_store::{Precision, RunningStage, Stage};
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -215,8 +216,8 @@ impl Driver {
 
     /// The old trunk is freed before the new one is read, so the budget holds throughout.
     pub(super) async fn load_trunk(&self, index: u8, trunk: Precision) -> Result<(), Stop> {
+        let model = self.with_trunk(index, trunk).await?;
         let (before, loaded) = (self.engine(index), &self.node.loaded);
-        let model = Hosted { trunk, ..before.clone() };
         if self.is_serving(index) {
             model.engine.unload_trunk().await.map_err(|error| HostingError::load("the trunk", error))?;
             loaded.set_model(model.clone());
@@ -251,9 +252,11 @@ impl Driver {
         if self.is_serving(model.device) {
             reserved.hand_over();
         }
-        engine.load_trunk(trunk).await.map_err(|error| engine_fault(engine.device(), error))?;
+        let trunk = Tensors::merge(trunk).map_err(|error| HostingError::load("the trunk", error))?;
+        engine.load_trunk_tensors(trunk).await.map_err(|error| engine_fault(engine.device(), error))?;
         run_blocking(trim_heap).await;
         let name = state.registration(meta.id).map(|model| model.name.as_str());
+        let precision = meta.sizes.rungs().name(*precision);
         info!(model = name, device = engine.class(), trunk = %Size(bytes), %precision, "trunk loaded");
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::engine::EngineError;
 use coel_model::weights::tensors::Tensors;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Blobs, ExpertId, Precision};
 use coel_transfer::exact::mapped_tensors;
 use futures::future::{join_all, try_join_all};
@@ -36,21 +36,31 @@ async fn engine_drop(model: &Hosted, expert: ExpertId) -> Result<(), HostingErro
 }
 
 impl Driver {
-    /// An expert that fails does not hold up the others.
+    /// Loads the likeliest experts first. One that fails does not hold up the others.
     pub(super) async fn load_experts(
+        &self,
+        index: u8,
+        loads: Vec<ExpertLoad>,
+        budget: &ExpertBudget,
+    ) -> Result<(), Stop> {
+        let (state, model) = (self.node.view.mesh(), self.engine(index).meta.id);
+        let paged: BTreeSet<_> = loads.iter().filter(|load| load.is_paged).map(|load| load.expert).collect();
+        let mut order: Vec<_> = loads.iter().map(|load| (load.expert, load.precision)).collect();
+        let counts = state.registration(model).map(|registered| registered.popularity.clone());
+        steps::likeliest_first(&mut order, &self.node.traffic.uses(), &Popularity::new(counts.unwrap_or_default()));
+        let load = |(expert, precision)| ExpertLoad { expert, precision, is_paged: paged.contains(&expert) };
+        self.load_in_batches(index, order.into_iter().map(load).collect(), budget).await
+    }
+
+    /// Loads experts whose hashes `model` has.
+    pub(super) async fn load_known(
         &self,
         model: &Hosted,
         loads: Vec<ExpertLoad>,
         budget: &ExpertBudget,
     ) -> Result<(), Stop> {
         let state = self.node.view.mesh();
-        let paged: BTreeSet<_> = loads.iter().filter(|load| load.is_paged).map(|load| load.expert).collect();
-        let mut order: Vec<_> = loads.iter().map(|load| (load.expert, load.precision)).collect();
-        let counts = state.registration(model.meta.id).map(|registered| registered.popularity.clone());
-        steps::likeliest_first(&mut order, &self.node.traffic.uses(), &Popularity::new(counts.unwrap_or_default()));
-        let each = order.into_iter().map(|(expert, precision)| {
-            self.load_expert(&state, model, ExpertLoad { expert, precision, is_paged: paged.contains(&expert) }, budget)
-        });
+        let each = loads.into_iter().map(|load| self.load_expert(&state, model, load, budget));
         let loaded: Vec<_> = stream::iter(each).buffer_unordered(self.node.fetches_max()).collect().await;
         run_blocking(trim_heap).await;
         // Of several errors always the same one, so that it is logged once.
@@ -113,9 +123,9 @@ impl Driver {
             None if exchanging.is_some() && fits() => reservations.take_anyway(bytes),
             None => return Err(no_room().into()),
         };
-        let blobs = node.get(&wanted, state, meta).await?;
+        let tensors = node.get(&wanted, state, meta).await?;
         reserved.hand_over();
-        engine.load_expert(ids::to_model(expert), blobs).await.map_err(|error| match error {
+        engine.load_expert_tensors(ids::to_model(expert), tensors).await.map_err(|error| match error {
             EngineError::Fault(DeviceFault::Full { .. }) => {
                 self.interrupt.send_replace(true);
                 Stop::Device(Fault::DeviceFull, HostingError::load(&wanted.what, error).to_string())
@@ -148,7 +158,8 @@ impl Driver {
         let (blobs, manifest) = (self.node.blobs.clone(), model.meta.manifest.clone());
         let is_gone = move |expert: &ExpertId| {
             let slices = manifest.experts.get(expert).zip(held.get(expert));
-            let mut needed = slices.and_then(|(slices, precision)| slices.at(*precision)).into_iter().flatten();
+            let mut needed =
+                slices.and_then(|(slices, at)| Nesting::of(&manifest).blobs(slices, *at)).into_iter().flatten();
             needed.any(|(_, blob)| !blobs.has(&blob.id))
         };
         let gone: Vec<_> = run_blocking(move || paged.iter().copied().filter(is_gone).collect()).await;
@@ -214,7 +225,7 @@ impl Driver {
         let mut mapped =
             wanted.blobs()?.into_iter().map(|(_, entry)| mapped_tensors(&self.node.blobs, entry, &wanted.what));
         let main = mapped.next().unwrap_or_else(|| Err("it has no blobs".into())).map_err(failed)?;
-        let Some(refine) = mapped.next() else { return Ok(main) };
+        let Some(refine) = mapped.next() else { return Ok(wanted.label(main)) };
         main.with_refine(refine.map_err(failed)?).map_err(|error| failed(error.to_string()))
     }
 }

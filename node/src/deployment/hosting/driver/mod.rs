@@ -3,6 +3,7 @@
 mod engines;
 mod experts;
 mod progress;
+mod rungs;
 mod speed;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
 use super::broker::Lease;
+use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, HostingHandles, Settings};
 use crate::base::{beat, scale};
@@ -47,6 +49,8 @@ struct Driver {
     disk: Mutex<()>,
     /// What has been read of the trunk that is being loaded.
     trunk_bytes_read: AtomicU64,
+    /// Cancelled when hosting ends, for the tasks that outlast an action.
+    ended: CancellationToken,
 }
 
 /// Why an action did not complete.
@@ -64,30 +68,52 @@ impl From<HostingError> for Stop {
 
 /// Hosts the view's model within its share of the node. After `stop` it frees all that it holds, and may then be called again.
 pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: CancellationToken) {
+    let mut next = Some(settings);
+    while let Some(settings) = next {
+        next = run_with_rungs(node.clone(), settings, &stop).await;
+    }
+}
+
+/// Returns the settings if hosting has to start over, because the model's precisions now stand for other files.
+async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &CancellationToken) -> Option<Settings> {
+    let state = node.view.mesh();
+    let (model, details) = (state.default, state.default_record().details.clone());
+    drop(state);
+    if let Some(model) = model.filter(|_| details.ladder.is_some()) {
+        stop.run_until_cancelled(node.registry.refresh(model)).await?;
+    }
+    if node.loaded.remembered().rungs != details.rungs() {
+        node.loaded.remember(|known| *known = Remembered { rungs: details.rungs(), ..Remembered::default() });
+    }
     let devices = settings.devices.iter().copied().zip(settings.broker.devices()).collect();
     let is_store_only = node.offer.get().store_only;
     let setup = Setup { request: settings.request, devices, split: settings.split, is_store_only };
-    let (interrupt, waiting, started, exchange, disk, trunk_bytes_read) = Default::default();
+    let (interrupt, waiting, started, exchange, disk, trunk_bytes_read, ended) = Default::default();
     let (lease, loads) = (settings.broker.lease(), Semaphore::new(LOADS_MAX));
-    let driver = Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk, trunk_bytes_read };
+    let driver =
+        Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk, trunk_bytes_read, ended };
+    let _ends = driver.ended.clone().drop_guard();
     let HostingHandles { loaded, offer, .. } = &driver.node;
     let machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
     let machine = Arc::new(Mutex::new(machine));
-    tokio::select! {
+    let starts_over = tokio::select! {
         biased;
-        () = stop.cancelled() => {}
-        () = driver.drive(&machine) => {}
+        () = stop.cancelled() => false,
+        true = driver.until_other_rungs(details.ladder.as_deref()) => true,
+        () = driver.drive(&machine) => false,
         never = driver.node.prefetch(), if !is_store_only => match never {},
-    }
+    };
     let last_trunk = machine.lock().await.last_trunk();
     loaded.remember(|known| known.trunk = last_trunk);
     offer.withdraw();
+    offer.set_stall(None);
     driver.stop_engines().await;
     loaded.adapters().evict_unused(0);
     loaded.set_budgets(Vec::new());
     loaded.set_share_bytes(0);
     loaded.set_bytes(0, 0);
     loaded.set_problem(None);
+    (starts_over && !stop.is_cancelled()).then_some(driver.settings)
 }
 
 impl Driver {
@@ -128,6 +154,10 @@ impl Driver {
                 })
                 .await;
             loaded.set_moving(action.experts());
+            // That of an earlier pass is shown until this one ends or downloads something.
+            if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
+                offer.set_stall(machine.stall());
+            }
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
             let is_pressed = || *offer.allowance().borrow() != Allowance::default();
@@ -169,8 +199,7 @@ impl Driver {
     }
 
     fn meta(&self) -> Result<Arc<ModelMeta>, HostingError> {
-        let known = self.node.view.mesh().default.and_then(|id| self.node.registry.get(id));
-        known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
+        self.node.meta()
     }
 
     /// Waits for the model's slices if the action reads any.
@@ -231,7 +260,7 @@ impl Driver {
             }
             Action::SetKvPool(index, tokens) => self.set_kv_pool(index, tokens).await?,
             Action::FlushPrefixCache(index) => self.flush_prefix_cache(index).await,
-            Action::FetchTrunk(index, trunk) => self.fetch_trunk(&Hosted { trunk, ..self.engine(index) }).await?,
+            Action::FetchTrunk(index, trunk) => self.fetch_trunk(&self.with_trunk(index, trunk).await?).await?,
             Action::LoadTrunk(index, trunk) => self.load_trunk(index, trunk).await?,
             Action::Drop(index, experts) => self.drop_experts(&self.engine(index), &experts).await?,
             Action::DropMissing(index) => self.drop_missing(&self.engine(index)).await?,
@@ -248,9 +277,7 @@ impl Driver {
                 self.begin_paging(&self.engine(index), &experts, &budget).await?
             }
             Action::SetCache(index, bytes) => experts::set_cache(&self.engine(index), bytes).await?,
-            Action::Load(index, loads, budget) => {
-                self.counting(self.load_experts(&self.engine(index), loads, &budget)).await?
-            }
+            Action::Load(index, loads, budget) => self.counting(self.load_experts(index, loads, &budget)).await?,
             Action::RestoreFiles(_) if node.take_inventory(&self.meta()?).await.is_intact() => {}
             Action::RestoreFiles(index) => self.interruptible(node.restore_files(&self.engine(index))).await??,
             Action::Announce(index) => self.announce(index),

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use coel_store::BlobEntry;
+use coel_store::{BlobEntry, Precision};
 use tokio::time::sleep;
 
 use super::super::blobs::{WantedPart, trunk_parts};
@@ -32,6 +32,7 @@ impl Driver {
     pub(super) async fn counting<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let task = self.meta().ok().map(|meta| self.node.imports.foreground(meta.id));
+        let is_ladder = self.meta().is_ok_and(|meta| meta.sizes.is_ladder());
         self.trunk_bytes_read.store(0, Ordering::Relaxed);
         let (Count { here: before, mut arrived, .. }, mut pause) = (self.count(), COUNT_PERIOD);
         loop {
@@ -47,7 +48,7 @@ impl Driver {
             let is_transferring =
                 std::mem::replace(&mut arrived, count.arrived) < count.arrived || count.has_partial_blob;
             let (what, done) = if is_transferring { (TRANSFERRING, count.here) } else { (LOADING, count.loaded) };
-            if let Some(task) = &task {
+            if let Some(task) = task.as_ref().filter(|_| !is_ladder || count.loaded < count.all) {
                 task.set(what, done, count.all);
             }
             // An earlier failure is no problem while weights arrive.
@@ -90,8 +91,15 @@ impl Driver {
         let mut unsliced = 0;
         for (expert, precision) in &steps::assigned_to(&node.view.mesh(), meta.id, node.view.node()).unwrap_or_default()
         {
+            // A ladder has loaded once it serves at any rung. Raising it is background work.
+            let precision = if meta.sizes.is_ladder() { held.get(expert).unwrap_or(&Precision::Q4) } else { precision };
             let is_held = held.get(expert) == Some(precision);
-            match meta.manifest.experts.get(expert).and_then(|slices| slices.at(*precision)) {
+            match meta
+                .manifest
+                .experts
+                .get(expert)
+                .and_then(|slices| meta.sizes.rungs().nesting().blobs(slices, *precision))
+            {
                 Some(blobs) => blobs.into_iter().for_each(|(_, blob)| add(blob, is_held, is_held)),
                 None => unsliced += meta.sizes.expert_bytes(*expert, *precision),
             }

@@ -25,17 +25,22 @@ pub(super) enum DeviceStep {
     LoadExperts,
     EndPaging,
     Announce,
+    RaiseTrunk,
+    RaiseExperts,
 }
 
 use DeviceStep as S;
 
 impl DeviceStep {
-    /// The phases of a pass. Every device frees memory before any downloads. A larger trunk and KV pool are optional, so they come last.
-    pub const PASS: [&[Self]; 4] = [
+    /// The phases of a pass. Every device frees memory before any downloads. A larger trunk, a larger KV pool and
+    /// higher rungs are optional, so they come last.
+    pub const PASS: [&[Self]; 6] = [
         &[S::FirstTrunk],
         &[S::DropUnassigned, S::FitKvPool, S::FlushPrefixCache, S::PageExcess(usize::MAX)],
         &[S::ReconsiderTrunk(Ordering::Less), S::FitKvPool, S::SwapTrunk, S::BeginPaging, S::LoadExperts, S::EndPaging],
         &[S::ReconsiderTrunk(Ordering::Greater), S::FitKvPool, S::SwapTrunk, S::Announce],
+        &[S::RaiseTrunk],
+        &[S::RaiseExperts],
     ];
     /// What frees memory for another model.
     pub const SHRINK: &[Self] =
@@ -134,6 +139,8 @@ impl<'a> DeviceView<'a> {
             S::LoadExperts => self.load_experts(),
             S::EndPaging => self.end_paging(),
             S::Announce => vec![Action::Announce(self.index)],
+            S::RaiseTrunk => self.raise_trunk(),
+            S::RaiseExperts => self.raise_experts(),
         };
         (actions, None)
     }

@@ -145,7 +145,15 @@ impl Machine {
             _ => None,
         };
         match (action, engine, fault) {
+            (Action::FetchTrunk(..) | Action::Load(..), ..) if self.is_raising && fault != Fault::DeviceFull => {
+                warn!(error = why, "cannot load a higher rung yet; serving from the lower one");
+                self.stall.get_or_insert(why);
+                if matches!(action, Action::Load(..)) {
+                    self.actions = rest;
+                }
+            }
             (Action::FetchTrunk(_, precision), ..) => {
+                let precision = self.around.facts.state.default_record().details.rungs().name(*precision).to_owned();
                 warn!(error = why, %precision, "the trunk cannot be fetched at this precision; keeping the present one");
             }
             (Action::Load(..) | Action::RestoreFiles(_), ..) => {

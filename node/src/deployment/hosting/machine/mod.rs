@@ -15,6 +15,7 @@ mod kv_pool;
 mod limit;
 mod paging;
 mod protocol;
+mod raising;
 pub(crate) mod reports;
 mod resize;
 pub(super) mod roles;
@@ -35,6 +36,7 @@ use self::device::{DeviceStep, DeviceView};
 pub(super) use self::limit::short_members;
 use self::limit::{Limit, Tracker};
 pub use self::protocol::*;
+use self::raising::Calibration;
 pub use self::reports::Holding;
 use self::resize::Allotment;
 pub use self::roles::Role;
@@ -82,6 +84,8 @@ struct Goal {
     placement: (Epoch, Limit),
     /// The log's changes, the members that the mesh plans without, and each member's memory.
     mesh: (u64, BTreeSet<NodeId>, Vec<Option<u64>>),
+    /// Whether a ladder's placement is expected to change with its calibration.
+    is_provisional: bool,
 }
 
 /// The state of hosting.
@@ -92,6 +96,7 @@ pub struct Machine {
     now: Instant,
     down_since: Since,
     tracker: Tracker,
+    calibration: Calibration,
     /// The goal as last observed, and that of the present pass.
     latest: Goal,
     goal: Goal,
@@ -101,6 +106,10 @@ pub struct Machine {
     /// The device of the latest step that concerned one, and whether its engine was serving then.
     device: u8,
     is_device_serving: bool,
+    /// Whether that step raises rungs.
+    is_raising: bool,
+    /// Why the present pass could not raise a rung.
+    stall: Option<String>,
     /// The latest allotment that the lease has covered.
     allotment: Allotment,
     survey: Option<Survey>,
@@ -140,6 +149,7 @@ impl Machine {
             now,
             down_since: Since::default(),
             tracker: Tracker::default(),
+            calibration: Calibration::default(),
             latest: Goal::default(),
             goal: Goal::default(),
             steps: VecDeque::new(),
@@ -147,6 +157,8 @@ impl Machine {
             running: None,
             device: 0,
             is_device_serving: false,
+            is_raising: false,
+            stall: None,
             allotment: Allotment::default(),
             survey: None,
             offered: None,
@@ -171,6 +183,11 @@ impl Machine {
         self.last_trunk.clone()
     }
 
+    /// Why the present pass could not raise a rung. This is not a problem: the model serves from the lower one.
+    pub(crate) fn stall(&self) -> Option<&str> {
+        self.stall.as_deref()
+    }
+
     /// Takes note of the surroundings. Returns whether the running action is to be abandoned.
     pub fn observe(&mut self, around: Surroundings, now: Instant) -> bool {
         (self.around, self.now) = (around, now);
@@ -186,9 +203,10 @@ impl Machine {
         self.latest = Goal {
             allotment: self.leasable_allotment(),
             is_restart_due: self.is_restart_due(),
-            trunks: self.roles.iter().map(|role| self.obtainable_trunk(role, &absent)).collect(),
+            trunks: self.roles.iter().map(|role| self.loadable_trunk(role, &absent)).collect(),
             placement: (facts.state.epoch(), limit),
             mesh: (self.around.log_changes, gone, memories.collect()),
+            is_provisional: self.calibration.observe(facts, now),
         };
         let (latest, goal) = (&self.latest, &self.goal);
         match self.running {
@@ -276,7 +294,7 @@ impl Machine {
 
     fn begin_pass(&mut self, engines: &[EngineState]) {
         use Step::{Finish, FollowPlacement, FollowShare, Offer, SettleLease, StartEngines};
-        (self.goal, self.fault) = (self.latest.clone(), None);
+        (self.goal, self.fault, self.stall) = (self.latest.clone(), None, None);
         self.continue_with([]);
         match self.goal.allotment.clone() {
             _ if self.setup.is_store_only => {
@@ -337,6 +355,7 @@ impl Machine {
         if let Some(device) = DeviceView::new(self, model, engines, index, &assigned) {
             let (actions, then) = device.decide(step);
             (self.device, self.is_device_serving) = (index, device.engine.is_serving);
+            self.is_raising = matches!(step, DeviceStep::RaiseTrunk | DeviceStep::RaiseExperts);
             self.actions.extend(actions);
             self.do_first(then.map(|step| Step::Device(index, step)));
         }

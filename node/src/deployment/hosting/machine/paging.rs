@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use coel_store::{ExpertId, Precision};
 use tracing::info;
 
-use super::super::{ENGINE_JOBS, steps};
+use super::super::{ENGINE_JOBS, HeldExperts, steps};
 use super::victims::{Assigned, to_page};
 use super::{Action, DeviceStep, DeviceView, EngineState, ExpertBudget, ExpertLoad};
 use crate::config::Size;
@@ -45,7 +45,7 @@ impl DeviceView<'_> {
     }
 
     /// Whether the placement counts on the device paging.
-    fn pages_all(&self) -> bool {
+    pub fn pages_all(&self) -> bool {
         self.limits.disk_bytes.is_some() && self.engine.bytes_of(self.assigned) > self.expert_room()
     }
 
@@ -63,7 +63,7 @@ impl DeviceView<'_> {
 
     /// The experts that exceed the budget or the limit. `None` while the leader still has time to move them, and the device loads
     /// nothing that takes more memory.
-    fn excess(&self) -> Option<BTreeSet<ExpertId>> {
+    pub fn excess(&self) -> Option<BTreeSet<ExpertId>> {
         let (EngineState { sizes, trunk, held, paged, .. }, facts) = (self.engine, &self.machine.around.facts);
         let (limit, in_budget) = (self.machine.limit(), self.room_if_over_budget());
         let room = sizes.expert_room(&self.allowed(), *trunk).min(in_budget.unwrap_or(u64::MAX));
@@ -157,12 +157,29 @@ impl DeviceView<'_> {
         actions
     }
 
+    /// The rungs at which a ladder's assigned experts serve until they are [raised](super::raising).
+    fn first_rungs(&self) -> HeldExperts {
+        let sources = self.machine.sources();
+        let each = self.assigned.iter().map(|(&expert, &target)| {
+            let kept = self.engine.held.get(&expert).copied().filter(|now| *now <= target);
+            (expert, kept.unwrap_or_else(|| sources.first_expert(expert, target)))
+        });
+        each.collect()
+    }
+
     /// Loads what becomes smaller, and then the rest.
     pub fn load_experts(&self) -> Vec<Action> {
         let (EngineState { held, paged, .. }, excess, pages_all) = (self.engine, self.excess(), self.pages_all());
         let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));
-        let [smaller, larger] = steps::to_load(self.assigned, held, |it| paged.contains(it) == is_paged(it));
-        let batches = [smaller].into_iter().chain(excess.is_some().then_some(larger)).filter(|batch| !batch.is_empty());
+        let first = self.machine.is_ladder().then(|| self.first_rungs());
+        let [smaller, larger] =
+            steps::to_load(first.as_ref().unwrap_or(self.assigned), held, |it| paged.contains(it) == is_paged(it));
+        self.loads([smaller, if excess.is_some() { larger } else { Vec::new() }], is_paged)
+    }
+
+    /// One action for each batch that has experts.
+    pub fn loads(&self, batches: [Vec<(ExpertId, Precision)>; 2], is_paged: impl Fn(&ExpertId) -> bool) -> Vec<Action> {
+        let batches = batches.into_iter().filter(|batch| !batch.is_empty());
         let load = |(expert, precision)| ExpertLoad { expert, precision, is_paged: is_paged(&expert) };
         batches
             .map(|batch| Action::Load(self.index, batch.into_iter().map(load).collect(), self.expert_budget()))

@@ -104,6 +104,10 @@ impl Machine {
     /// The budget and the trunk with which the engine goes on, if it can do so within the survey's budget.
     fn keep_engine(&self, engine: &EngineState, survey: &Survey) -> Option<(Budget, Precision)> {
         let EngineState { index, sizes, trunk, kv_tokens: pool, .. } = engine;
+        // Memory was divided for the offered trunk, which a ladder may not have reached yet.
+        let target =
+            self.offered.as_ref().and_then(|it| it.trunk).filter(|_| sizes.is_ladder() && engine.role == Role::Whole);
+        let trunk = &target.map_or(*trunk, |target| target.max(*trunk));
         let (now, next) = (self.budget(*index), survey.budgets[usize::from(*index)]);
         let best = if engine.role == Role::Whole { survey.whole.clone().ok()? } else { *trunk };
         if best != *trunk && self.offered.as_ref()?.is_trunk_fixed {

@@ -187,7 +187,8 @@ impl Machine {
     /// The precision of the whole trunk within `budget` and beside a pool of `kv_tokens`, or why it does not fit.
     fn whole_trunk(&self, model: &ModelFacts, budget: &Budget, kv_tokens: usize) -> Result<Precision, String> {
         let (Surroundings { facts, .. }, sizes, limits) = (&self.around, &model.sizes, budget.net());
-        let explain = |short| if self.split() == Split::Experts { sizes.explain(&short) } else { short.to_string() };
+        let explain =
+            |short| if self.split() == Split::Experts { sizes.explain(&short) } else { sizes.describe(&short) };
         let ((flag, fixed_bytes_max), disk_bytes) = (limits.fixed_budget(), self.disk_bytes(model));
         sizes.check_memory(self.name(), &limits).map_err(|short| match budget.scratch_bytes {
             0 => explain(short),

@@ -2,6 +2,8 @@
 //!
 //! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap once the
 //! assigned experts fit beside it. A stage takes its precision from the log instead of offering one.
+//!
+//! With a ladder, the offer is a target whatever can be obtained, and the loaded trunk is [raised](super::raising) towards it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -31,18 +33,30 @@ impl Machine {
         best.filter(|best| *best >= sizes.trunk_bounds(&self.setup.request.limits).lowest())
     }
 
-    /// The best trunk for `role` that the cloud or the members other than `absent` have.
+    /// The best trunk for `role` that the cloud or the members other than `absent` have. A ladder's is not limited.
     pub(super) fn obtainable_trunk(&self, role: &Role, absent: &BTreeSet<NodeId>) -> Option<Precision> {
         let facts = &self.around.facts;
-        if facts.state.registration(facts.model.as_ref()?.id)?.source.is_some() && !self.is_cloud_failing() {
+        let is_in_cloud = facts.state.registration(facts.model.as_ref()?.id)?.source.is_some();
+        if self.is_ladder() || (is_in_cloud && !self.keeps_failing()) {
             return Some(Precision::Exact);
         }
         let present = facts.members.iter().filter(|(node, _)| !absent.contains(node));
         self.trunk_among(role, &present.map(|(_, member)| member.offer.as_deref()).collect::<Vec<_>>())
     }
 
+    /// The same, but of a ladder the best rung that can be loaded at once.
+    pub(super) fn loadable_trunk(&self, role: &Role, absent: &BTreeSet<NodeId>) -> Option<Precision> {
+        self.first_rung(role, Precision::Exact).or_else(|| self.obtainable_trunk(role, absent))
+    }
+
+    /// The rung at which the trunk of `role` serves until it is raised to `target`; `None` without a ladder.
+    fn first_rung(&self, role: &Role, target: Precision) -> Option<Precision> {
+        let sizes = &self.around.facts.model.as_ref()?.sizes;
+        sizes.is_ladder().then(|| self.sources().first_trunk(&role.layers(sizes.spec()), target))
+    }
+
     /// Whether passes keep failing, as they do when the machine is offline. What the members have is then better than waiting.
-    fn is_cloud_failing(&self) -> bool {
+    fn keeps_failing(&self) -> bool {
         self.failures.0 >= super::FAILURES_MAX
     }
 
@@ -60,12 +74,16 @@ impl DeviceView<'_> {
 
     /// The best trunk that can be fetched now, up to `most`.
     fn fetchable(&self, most: Precision) -> Precision {
-        self.machine.latest.trunks.get(usize::from(self.index)).copied().flatten().map_or(most, |best| best.min(most))
+        let best = self.machine.latest.trunks.get(usize::from(self.index)).copied().flatten();
+        self.machine.first_rung(&self.engine.role, most).or(best).map_or(most, |best| best.min(most))
     }
 
     pub fn first_trunk(&self) -> Vec<Action> {
         if self.engine.is_serving {
             return Vec::new();
+        }
+        if let Some(rung) = self.machine.first_rung(&self.engine.role, self.wanted_trunk().min(self.engine.trunk)) {
+            return vec![Action::LoadTrunk(self.index, rung)];
         }
         let trunk = self.fetchable(self.wanted_trunk().min(self.engine.trunk));
         let offer = self.machine.offer_trunk(trunk).filter(|_| self.engine.role == Role::Whole);
@@ -86,13 +104,18 @@ impl DeviceView<'_> {
             if is_trunk_fixed { offered } else { facts.own_trunk(&limits, machine.split(), machine.gone())? };
         let best = machine.obtainable_trunk(&Role::Whole, machine.gone()).max(is_whole.then_some(self.engine.trunk));
         let wanted = Some(suited.min(best.unwrap_or(offered))).filter(|wanted| wanted.cmp(&offered) == direction)?;
-        Some(is_whole.then_some(Action::FetchTrunk(0, wanted)).into_iter().chain(machine.offer_trunk(wanted)).collect())
+        let fetch = (is_whole && !machine.is_ladder()).then_some(Action::FetchTrunk(0, wanted));
+        Some(fetch.into_iter().chain(machine.offer_trunk(wanted)).collect())
     }
 
     /// Swaps in the trunk that the mesh plans with, if it differs and fits. Reloads one that a failed swap has freed.
     pub fn swap_trunk(&self) -> Vec<Action> {
         let (engine, index, planned) = (self.engine, self.index, self.wanted_trunk());
-        let wanted = self.fetchable(planned).max(planned.min(engine.trunk));
+        let wanted = match self.machine.is_ladder() {
+            true if planned < engine.trunk => self.fetchable(planned),
+            true => engine.trunk,
+            false => self.fetchable(planned).max(planned.min(engine.trunk)),
+        };
         match wanted.cmp(&engine.trunk) {
             _ if engine.role == Role::NoLayers => Vec::new(),
             _ if engine.ledger.trunk_bytes == 0 => vec![Action::LoadTrunk(index, wanted.min(engine.trunk))],
@@ -103,7 +126,7 @@ impl DeviceView<'_> {
     }
 
     /// Whether a larger trunk fits beside the experts, now and as assigned. If not, a later placement makes room.
-    fn has_room_for(&self, trunk: Precision) -> bool {
+    pub fn has_room_for(&self, trunk: Precision) -> bool {
         let (EngineState { sizes, ledger, cache_bytes, .. }, limits) = (self.engine, &self.allowed());
         *cache_bytes == 0
             && self.peak_expert_bytes() <= sizes.expert_room(limits, trunk)

@@ -488,3 +488,40 @@ fn random_updates_keep_the_models_apart() {
     }
     assert!(removals > 40, "{removals}");
 }
+
+#[test]
+fn a_new_version_takes_the_place_of_a_model_in_a_full_mesh() {
+    use crate::internal::{Provenance, gather};
+    let replace = |id, old| {
+        let provenance = Some(Provenance { replaces: Some(old), ..Provenance::default() }.into());
+        Update::RegisterModel { id, model: model("a"), details: ModelDetails { provenance, ..ModelDetails::default() } }
+    };
+    let mut mesh = Mesh::of(&[A]);
+    let others = (1..MODELS_MAX as u8).map(|nth| register(ModelId([100 + nth; 32]), &nth.to_string()));
+    let versions = vec![AdapterVersion::new(BlobId([3; 32]), 1, 1, 0)];
+    let settings = [
+        Update::Alias { name: "daily".into(), model: Some(A) },
+        Update::Pin { model: A, pinned: true },
+        Update::Context { model: A, tokens: 99 },
+        Update::Command { model: A, command: only_q4() },
+        Update::Adapter { model: A, name: "facts".into(), expect: Vec::new(), versions },
+    ];
+    others.chain(settings).for_each(|update| mesh.update(update).unwrap());
+    assert!(mesh.update(replace(B, ModelId([101; 32]))).is_err(), "the name is another model's");
+    let before = gather(&mesh.state, &mesh.extensions).record(A).clone();
+    mesh.update(replace(B, A)).unwrap();
+    assert!(mesh.update(replace(C, A)).is_err(), "the first of two updates wins");
+
+    let mut state = gather(&mesh.state, &mesh.extensions);
+    assert_eq!([A, B].map(|id| state.record(id).wish), [Some(Wish::Remove), Some(Wish::Load)]);
+    let drain = ResidencyChange { draining: [A].into(), ..state.unchanged_residency() };
+    let remove = ResidencyChange { expect: drain.expect + 1, remove: [A].into(), ..ResidencyChange::default() };
+    for change in [drain, remove] {
+        state.apply_update(&Update::Reside(change), by(LEADER)).unwrap();
+        assert_eq!([state.find("a"), state.find("daily"), state.default, state.successor(A)], [Some(B); 4]);
+    }
+    let new = state.record(B);
+    assert_eq!((new.pinned, &new.precision, &new.deployment), (true, &before.precision, &before.deployment));
+    state.apply_update(&replace(A, B), by(FOLLOWER)).unwrap();
+    assert_eq!([A, B].map(|id| state.successor(id)), [None, Some(A)], "the publisher has gone back");
+}

@@ -1,6 +1,6 @@
 //! The JSON of OpenAI's chats and completions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coel_model::nn::rounding::WireMode;
 use coel_store::Precision;
@@ -114,7 +114,10 @@ pub struct CoelUsage {
     pub rows_local: u64,
     pub rows_remote: u64,
     pub precisions: BTreeSet<Precision>,
-    /// What `exact` stands for, if the source is quantized.
+    /// The type of each of these, if the model is a ladder.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub rungs: BTreeMap<Precision, String>,
+    /// The type of a quantized source.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_type: Option<String>,
     pub other_classes: Vec<String>,
@@ -149,6 +152,7 @@ impl UsageCounts {
                 rows_local,
                 rows_remote,
                 precisions,
+                rungs: BTreeMap::new(),
                 source_type: None,
                 other_classes,
                 batch_invariant,

@@ -1,0 +1,126 @@
+//! Decodes the IQ1, IQ2 and IQ3 types, whose blocks hold indices into a codebook.
+//!
+//! A codebook entry has the levels of eight columns, or four in IQ3. A weight's code is its level in the low seven bits, and a
+//! sign bit from the block. That is the sign of the level in IQ2 and IQ3, and of an offset of 1/8 in IQ1.
+
+use cubecl::prelude::*;
+
+use super::numbers::{byte, half_to_f32, signed, spread_nibble, word};
+
+/// These continue the encodings of [`packed`](super::packed).
+pub const IQ1_S: usize = 14;
+pub const IQ1_M: usize = 15;
+pub const IQ2_XXS: usize = 16;
+pub const IQ2_XS: usize = 17;
+pub const IQ2_S: usize = 18;
+pub const IQ3_XXS: usize = 19;
+pub const IQ3_S: usize = 20;
+
+/// The number that `code` stands for, before scaling.
+#[cube]
+pub fn level(encoding: usize, code: u32) -> f32 {
+    let level = signed(code << 1u32) * 0.5f32;
+    let sign = 1.0f32 - 2.0f32 * f32::cast_from(code >> 7u32);
+    select(encoding <= IQ1_M, level + 0.125f32 * sign, level * sign)
+}
+
+/// Sets the top bit of each byte of seven signs so that its parity is even.
+#[cube]
+fn with_parity(signs: u32) -> u32 {
+    let fours = signs ^ (signs >> 4u32);
+    let twos = fours ^ (fours >> 2u32);
+    signs | (((twos ^ (twos >> 1u32)) & 0x0101_0101u32) << 7u32)
+}
+
+/// Writes the codes of group `group` of the block at byte `block`, one per byte, and the scales and offsets of its two halves.
+/// Word `encoding` of `codebooks` says where that encoding's codebook begins.
+#[cube]
+pub fn decode(
+    words: &SharedMemory<u32>,
+    codebooks: &Array<u32>,
+    block: usize,
+    group: usize,
+    encoding: usize,
+    codes: &mut Array<u32>,
+    constants: &mut Array<f32>,
+) {
+    let g = group as u32;
+    let mut scale = word(words, block) & 0xFFFFu32;
+    // Index i has its low bits in byte `low + i * low_step`, and the others from bit `i * high_step` of `high` on.
+    let mut low = block + 2usize + 8usize * group;
+    let low_step = select(encoding == IQ2_XS, 2usize, 1usize);
+    let mut high = 0u32;
+    let mut high_step = 1u32;
+    let mut high_mask = 1u32;
+    // A bit for each column.
+    let mut signs = 0u32;
+    // A nibble n for each half, whose scale is multiplied by `(2 * n + 1) * unit`.
+    let mut factors = 0u32;
+    let mut unit = 1.0f32;
+    if encoding == IQ1_S {
+        low = block + 2usize + 4usize * group;
+        high = word(words, block + 34usize + 2usize * group);
+        high_step = 3u32;
+        high_mask = 7u32;
+        signs = ((high >> 15u32) & 1u32) * 0xFFFF_FFFFu32;
+        factors = ((high >> 12u32) & 7u32) * 0x11u32;
+    } else if encoding == IQ1_M {
+        low = block + 4usize * group;
+        high = word(words, block + 32usize + 2usize * group);
+        high_step = 4u32;
+        high_mask = 7u32;
+        scale = 0u32;
+        for index in 0..4u32 {
+            signs |= (((high >> (4u32 * index + 3u32)) & 1u32) * 0xFFu32) << (8u32 * index);
+            // The block's scale is in the top nibbles of the four 16-bit fields of factors.
+            scale |= (byte(words, block + 49usize + 2usize * index as usize) >> 4u32) << (4u32 * index);
+        }
+        let both = word(words, block + 48usize + 2usize * (group / 2usize)) >> (6u32 * (g % 2u32));
+        factors = (both & 7u32) | ((both << 1u32) & 0x70u32);
+    } else if encoding == IQ2_XXS || encoding == IQ3_XXS {
+        let rest = word(words, select(encoding == IQ2_XXS, low + 4usize, block + 66usize + 4usize * group));
+        for index in 0..4u32 {
+            signs |= ((rest >> (7u32 * index)) & 0x7Fu32) << (8u32 * index);
+        }
+        signs = with_parity(signs);
+        factors = (rest >> 28u32) * 0x11u32;
+        unit = select(encoding == IQ2_XXS, 0.125f32, 0.25f32);
+    } else if encoding == IQ2_XS {
+        for index in 0..4u32 {
+            high |= byte(words, low + 1usize + 2usize * index as usize) << (8u32 * index);
+        }
+        high_step = 8u32;
+        signs = with_parity((high >> 1u32) & 0x7F7F_7F7Fu32);
+        factors = byte(words, block + 66usize + group);
+        unit = 0.125f32;
+    } else if encoding == IQ2_S {
+        low = block + 2usize + 4usize * group;
+        high = byte(words, block + 66usize + group);
+        high_step = 2u32;
+        high_mask = 3u32;
+        signs = word(words, low + 32usize);
+        factors = byte(words, block + 74usize + group);
+        unit = 0.125f32;
+    } else if encoding == IQ3_S {
+        high = byte(words, block + 66usize + group);
+        signs = word(words, block + 74usize + 4usize * group);
+        factors = ((word(words, block + 106usize) >> (4u32 * g)) & 15u32) * 0x11u32;
+    }
+    // 1 if an entry has two words.
+    let wide = select(encoding < IQ3_XXS, 1u32, 0u32);
+    let start = codebooks[encoding];
+    #[unroll]
+    for part in 0..8usize {
+        let entry = select(encoding < IQ3_XXS, comptime!(part as u32 / 2), comptime!(part as u32));
+        let top = (high >> (entry * high_step)) & high_mask;
+        let index = byte(words, low + entry as usize * low_step) | (top << 8u32);
+        let levels = codebooks[(start + (index << wide) + (wide & comptime!(part as u32))) as usize];
+        codes[part] = (levels & 0x7F7F_7F7Fu32) | (spread_nibble(signs >> comptime!(4 * part as u32)) << 7u32);
+    }
+    let step = half_to_f32(scale) * unit;
+    #[unroll]
+    for half in 0..2usize {
+        constants[half] = step * f32::cast_from(2u32 * ((factors >> comptime!(4 * half as u32)) & 15u32) + 1u32);
+        constants[half + 2usize] = 0.0f32;
+    }
+}

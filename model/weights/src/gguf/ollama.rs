@@ -1,0 +1,182 @@
+//! Translates the header of a file from Ollama's converters into llama.cpp's conventions. No weight changes.
+//!
+//! The differences are those in Ollama's `llama/compat` and `convert`. Invariant: a header that can be read as it is stays
+//! untouched, so its model keeps its id.
+
+use serde_json::json;
+
+use super::{
+    Metadata,
+    table::{Table, layer_of},
+};
+
+const ARCHITECTURE: &str = "general.architecture";
+const PRE_TOKENIZER: &str = "tokenizer.ggml.pre";
+const TOKENS: &str = "tokenizer.ggml.tokens";
+/// Only Ollama writes this key.
+const END_IDS: &str = "tokenizer.ggml.eos_token_ids";
+/// Prefixes of the vision and audio towers, their projectors and the draft head, which Ollama keeps in the model's file.
+const UNUSED: [&str; 5] = ["v.", "a.", "mm.", "model.vision_tower.", "mtp."];
+
+struct Family {
+    /// Ollama's name of the architecture, and llama.cpp's.
+    architecture: (&'static str, &'static str),
+    /// The same for tensors, after `blk.N.`.
+    tensors: &'static [(&'static str, &'static str)],
+    fix_keys: fn(&mut Metadata, &Table) -> Result<(), String>,
+    /// A token that `template` needs.
+    marker: &'static str,
+    template: &'static str,
+}
+
+static FAMILIES: [Family; 4] = [
+    Family {
+        architecture: ("gptoss", "gpt-oss"),
+        tensors: &[
+            ("attn_out.weight", "attn_output.weight"),
+            ("attn_out.bias", "attn_output.bias"),
+            ("attn_sinks", "attn_sinks.weight"),
+            ("ffn_norm.weight", "post_attention_norm.weight"),
+        ],
+        fix_keys: gpt_oss,
+        marker: "<|channel|>",
+        template: include_str!("ollama/gpt-oss.jinja"),
+    },
+    Family {
+        architecture: ("qwen35moe", "qwen35moe"),
+        tensors: &[("ssm_dt", "ssm_dt.bias")],
+        fix_keys: qwen3_5,
+        marker: "<|im_start|>",
+        template: include_str!("ollama/qwen3_5.jinja"),
+    },
+    Family {
+        architecture: ("gemma4", "gemma4"),
+        tensors: &[("ffn_gate_inp.per_expert_scale", "ffn_down_exps.scale")],
+        fix_keys: gemma4,
+        marker: "<|turn>",
+        template: include_str!("ollama/gemma4.jinja"),
+    },
+    Family {
+        architecture: ("glm4moelite", "deepseek2"),
+        tensors: &[],
+        fix_keys: glm,
+        marker: "[gMASK]",
+        template: include_str!("ollama/glm.jinja"),
+    },
+];
+
+/// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template: the result is
+/// then a `chat_template.json`, which is not part of the model's id.
+pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, String> {
+    let found = metadata.string(ARCHITECTURE)?.unwrap_or_default();
+    let Some(family) = FAMILIES.iter().find(|one| one.architecture.0 == found || one.architecture.1 == found) else {
+        return Ok(None);
+    };
+    let (theirs, usual) = family.architecture;
+    let is_translated = found == theirs && (fix_tensors(table, family.tensors) || theirs != usual);
+    if is_translated {
+        let prefix = format!("{theirs}.");
+        let renamed =
+            |(key, value): (&str, &super::Value)| Some((key.strip_prefix(&prefix)?.to_owned(), value.clone()));
+        for (key, value) in metadata.iter().filter_map(renamed).collect::<Vec<_>>() {
+            metadata.insert(format!("{usual}.{key}"), value);
+        }
+        metadata.insert(ARCHITECTURE, usual);
+        (family.fix_keys)(metadata, table)?;
+        fix_tokens(metadata)?;
+    }
+    let needs_template = (is_translated || metadata.get(END_IDS).is_some())
+        && metadata.string("tokenizer.chat_template")?.is_none_or(str::is_empty)
+        && metadata.strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == family.marker);
+    Ok(needs_template.then(|| json!({"chat_template": family.template}).to_string().into()))
+}
+
+/// Drops the unused tensors and renames others. Returns whether there were any.
+fn fix_tensors(table: &mut Table, names: &[(&str, &str)]) -> bool {
+    let count = table.tensors.len();
+    table.tensors.retain(|name, _| !UNUSED.iter().any(|prefix| name.starts_with(prefix)));
+    let rename = |old: &String| {
+        let (layer, rest) = layer_of(old)?;
+        let (_, new) = names.iter().find(|(theirs, _)| *theirs == rest)?;
+        Some((old.clone(), format!("blk.{layer}.{new}")))
+    };
+    let renames: Vec<_> = table.tensors.keys().filter_map(rename).collect();
+    for (old, new) in &renames {
+        // A file with both names is refused later, for the tensor that is left over.
+        if !table.has(new)
+            && let Some((shard, mut tensor)) = table.tensors.remove(old)
+        {
+            tensor.name.clone_from(new);
+            table.tensors.insert(new.clone(), (shard, tensor));
+        }
+    }
+    table.tensors.len() < count || !renames.is_empty()
+}
+
+fn fix_tokens(metadata: &mut Metadata) -> Result<(), String> {
+    const TYPES: &str = "tokenizer.ggml.token_type";
+    const UNUSED_TYPE: i32 = 5;
+    let keys = ["eos", "eot", "eom"].map(|name| format!("tokenizer.ggml.{name}_token_id"));
+    let mut ends = metadata.integers(END_IDS)?.unwrap_or_default();
+    ends.retain(|id| keys.iter().all(|key| metadata.integer(key) != Ok(Some(*id))));
+    let free: Vec<_> = keys.iter().filter(|key| metadata.get(key).is_none()).collect();
+    for (key, id) in free.into_iter().zip(ends.into_iter().filter_map(|id| u32::try_from(id).ok())) {
+        metadata.insert(key, id);
+    }
+    // Ollama pads the vocabulary with user-defined tokens, which a prompt could spell.
+    if let (Some(tokens), Some(types)) = (metadata.strings(TOKENS)?, metadata.integers(TYPES)?) {
+        let real = tokens.len() - tokens.iter().rev().take_while(|token| token.starts_with("[PAD")).count();
+        let types = types.into_iter().enumerate().map(|(id, kind)| if id < real { kind as i32 } else { UNUSED_TYPE });
+        metadata.insert(TYPES, types.collect::<Vec<_>>());
+    }
+    Ok(())
+}
+
+fn gpt_oss(metadata: &mut Metadata, table: &Table) -> Result<(), String> {
+    const SCALING: &str = "gpt-oss.rope.scaling.type";
+    if table.any_layer_has("ffn_gate_up_exps.weight") || table.any_layer_has("ffn_gate_up_exps.bias") {
+        return Err("it is an early Ollama file with interleaved gate and up rows; update it with `ollama pull`".into());
+    }
+    if metadata.get(SCALING).is_none() {
+        metadata.insert(SCALING, "yarn");
+    }
+    metadata.insert(PRE_TOKENIZER, "gpt-4o");
+    Ok(())
+}
+
+fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
+    const KV_HEADS: &str = "qwen35moe.attention.head_count_kv";
+    const REORDERED: &str = "qwen35moe.ssm.v_head_reordered";
+    if metadata.boolean(REORDERED)? == Some(false) {
+        return Err(format!("metadata key {REORDERED} is false, and coel reads value heads only in llama.cpp's order"));
+    }
+    // Recurrent layers have 0 KV heads.
+    if let Ok(Some(heads)) = metadata.integers(KV_HEADS)
+        && heads.contains(&0)
+    {
+        let recurrent: Vec<_> = heads.iter().map(|count| *count == 0).collect();
+        metadata.insert("qwen35moe.attention.recurrent_layers", recurrent);
+        metadata.insert(KV_HEADS, heads.iter().filter_map(|count| u32::try_from(*count).ok()).max().unwrap_or(0));
+    }
+    Ok(())
+}
+
+/// The tokenizer is labelled as SentencePiece, but its scores are only the ids.
+fn gemma4(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
+    const MODEL: &str = "tokenizer.ggml.model";
+    if metadata.string(MODEL)? == Some("llama") {
+        metadata.insert(MODEL, "gemma4");
+    }
+    Ok(())
+}
+
+/// A head's sizes are under the plain keys, and those of the cached row under `_mla`: the reverse of llama.cpp.
+fn glm(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
+    metadata.remove("deepseek2.attention.key_length_mla");
+    metadata.remove("deepseek2.attention.value_length_mla");
+    metadata.insert(PRE_TOKENIZER, "glm4");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

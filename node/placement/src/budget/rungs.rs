@@ -1,0 +1,49 @@
+//! The sizes of a model whose precisions are the rungs of a ladder.
+
+use coel_store::Precision;
+use coel_store::internal::Rungs;
+
+use super::ModelSizes;
+
+impl ModelSizes {
+    /// The same sizes with the names, errors and sources of the rungs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_rungs(self, rungs: Rungs) -> Self {
+        Self { rungs, ..self }
+    }
+
+    /// What the precisions stand for.
+    #[doc(hidden)]
+    pub fn rungs(&self) -> &Rungs {
+        &self.rungs
+    }
+
+    /// Whether each precision is a file of its own.
+    #[doc(hidden)]
+    pub fn is_ladder(&self) -> bool {
+        !self.rungs.is_empty()
+    }
+
+    /// Whether it is a ladder of two rungs, which leaves the `Q8` slot empty.
+    pub(crate) fn lacks_middle_rung(&self) -> bool {
+        self.is_ladder() && self.rungs.get(Precision::Q8).is_none()
+    }
+
+    /// The bytes of the lowest rung that stay on disk beside a trunk and all experts at these precisions.
+    pub(crate) fn fallback_bytes(&self, trunk: Precision, experts: Precision) -> u64 {
+        let kept = |at: Precision, bytes| if self.is_ladder() && at > Precision::Q4 { bytes } else { 0 };
+        kept(trunk, self.trunk_bytes(Precision::Q4)) + kept(experts, self.experts_bytes(Precision::Q4))
+    }
+
+    /// The bytes of weights that a disk of `disk_bytes` may be assigned, if it also keeps `fallback_bytes` of the lowest rung.
+    /// A raise adds only the difference to the assignment, but the whole higher blob to the disk.
+    pub(crate) fn assignable_bytes(&self, disk_bytes: u64, fallback_bytes: u64) -> u64 {
+        let Some(spare) = disk_bytes.checked_sub(fallback_bytes).filter(|_| self.is_ladder()) else {
+            return disk_bytes;
+        };
+        let [lowest, next] =
+            [Precision::Q4, Precision::Q8].map(|at| (self.trunk_bytes(at) + self.experts_bytes(at)) as f64);
+        spare.max(fallback_bytes.saturating_add((spare as f64 * (1.0 - lowest / next)) as u64))
+    }
+}

@@ -1,0 +1,48 @@
+//! Notices that a ladder's planned rungs have stopped arriving from the cloud, so that plans use the rungs on disks instead.
+//!
+//! Nodes keep trying the downloads that remain planned, and the first to arrive ends the stall.
+
+use std::time::{Duration, Instant};
+
+use coel_store::{ExpertId, Precision};
+
+use super::HOUR;
+use crate::facts::inputs::PlanFacts;
+use crate::facts::sources::Sources;
+
+/// A node tries a failed download four times in this period.
+const STALLED_AFTER: Duration = Duration::from_secs(120);
+
+/// The progress of the downloads that the placement needs.
+#[derive(Debug, Default)]
+pub(super) struct Stall {
+    awaited: Vec<(ExpertId, Precision)>,
+    /// Since when they have been failing.
+    since: Option<Instant>,
+    pub is_stalled: bool,
+}
+
+impl Stall {
+    /// Takes note of changed facts. It looks at every replica.
+    pub fn observe(&mut self, facts: &PlanFacts, now: Instant) {
+        let Some((downloads, placed)) = Sources::of(facts).downloads().zip(facts.state.placement()) else { return };
+        // A replica is reported ready before its blob is listed.
+        let is_missing = |&(expert, rung): &(ExpertId, Precision)| {
+            placed.hosts(expert).all(|(_, ready)| ready != rung) && downloads.is_needed(expert, rung)
+        };
+        if !self.awaited.iter().all(is_missing) {
+            *self = Self::default();
+        }
+        let up = facts.up();
+        let serving = up.iter().flat_map(|node| placed.of(*node)).filter(|(_, replica)| replica.ready.is_some());
+        self.awaited = serving.map(|(expert, replica)| (expert, replica.precision)).filter(is_missing).collect();
+        let is_timed = self.is_stalled || (facts.cannot_raise && !self.awaited.is_empty());
+        self.since = is_timed.then(|| self.since.unwrap_or(now));
+    }
+
+    /// Lets time pass. If no download is left that could end a stall, the cloud is planned with again after an hour.
+    pub fn advance(&mut self, now: Instant) {
+        self.since.take_if(|since| self.awaited.is_empty() && now >= *since + HOUR);
+        self.is_stalled = self.since.is_some_and(|since| now >= since + STALLED_AFTER);
+    }
+}

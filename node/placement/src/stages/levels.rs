@@ -1,0 +1,102 @@
+//! The order in which a model's trunk and experts gain precision, and what each step is expected to lose.
+//!
+//! Slices have a fixed order, because each precision has 256 times less error than the one below. The files of a ladder are
+//! closer together, and the coldest experts are better left at the lowest one until the trunk has reached the highest. Their
+//! levels are therefore the Pareto front of bytes and expected loss. It follows the calibration, so traffic swaps no trunk.
+
+use coel_store::Precision;
+
+use crate::budget::ModelSizes;
+use crate::experts::loss::{ASSUMED, ExpectedLoss, RungErrors, trunk_weight};
+use crate::experts::upgrade::ranked_steps;
+
+/// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
+pub(super) const FILL_MAX: f64 = 2.0;
+/// The fills from one file of a ladder to the next.
+const FILLS: u32 = 64;
+
+/// The steps of one model. Arrays are in the order of [`Precision::ALL`].
+#[derive(Debug)]
+pub(super) struct Levels {
+    /// The trunk and the fill of each step, from the lowest to the best.
+    pub order: Vec<(Precision, f64)>,
+    /// The weight error of the experts and of the trunk at each precision.
+    pub errors: RungErrors,
+    expert_bytes: [f64; 3],
+    /// [`Self::effective_fill`] at each fill of a ladder.
+    effective: Vec<f64>,
+}
+
+impl Levels {
+    pub fn new(sizes: &ModelSizes, loss: &ExpectedLoss) -> Self {
+        let mut expert_bytes = Precision::ALL.map(|precision| sizes.experts_bytes(precision) as f64);
+        let Some(errors) = RungErrors::of(sizes.rungs()) else {
+            let q8 = (0..=16).map(|step| (Precision::Q8, f64::from(step) / 16.0));
+            let exact = (8..=16).map(|step| (Precision::Exact, f64::from(step) / 8.0));
+            let order = [(Precision::Q4, 0.0)].into_iter().chain(q8).chain(exact).collect();
+            let sliced = [ASSUMED.q4, ASSUMED.q8, 0.0].map(f64::from);
+            let errors = RungErrors { experts: sliced, trunk: sliced };
+            return Self { order, errors, expert_bytes, effective: Vec::new() };
+        };
+        if sizes.lacks_middle_rung() {
+            expert_bytes[1] = expert_bytes[0];
+        }
+        let mut levels = Self { order: Vec::new(), errors, expert_bytes, effective: Vec::new() };
+        let curve = levels.error_curve(sizes, &loss.for_trunks(sizes));
+        let [low, middle, high] = errors.experts;
+        let effective = curve.iter().map(|&(_, error)| match error > middle {
+            true => (low - error) / (low - middle),
+            false => 1.0 + (middle - error) / (middle - high),
+        });
+        (levels.order, levels.effective) = (levels.front(sizes, &curve), effective.collect());
+        levels
+    }
+
+    /// The bytes of all experts at `fill`.
+    pub fn expert_bytes(&self, fill: f64) -> u64 {
+        let (low, high) = (self.expert_bytes[fill.floor() as usize], self.expert_bytes[fill.ceil() as usize]);
+        (low + fill.fract() * (high - low)) as u64
+    }
+
+    /// The fill at which randomly chosen experts would lose as little as the planner's choice does at `fill`.
+    pub fn effective_fill(&self, fill: f64) -> f64 {
+        self.effective.get((fill * f64::from(FILLS)) as usize).copied().filter(|_| fill < FILL_MAX).unwrap_or(fill)
+    }
+
+    /// Each fill with the experts' error once its bytes are spent greedily, weighted by their importance.
+    fn error_curve(&self, sizes: &ModelSizes, loss: &ExpectedLoss) -> Vec<(f64, f64)> {
+        let mut steps =
+            ranked_steps(sizes.experts(), loss, Precision::Q4..=Precision::Exact, |_| 1).into_iter().peekable();
+        let total: f64 = sizes.experts().keys().map(|expert| loss.of(*expert, Precision::Q4)).sum();
+        let ([low, _, high], mut spent, mut saved) = (self.errors.experts, self.expert_bytes(0.0), 0.0);
+        let each = (0..=2 * FILLS).map(|step| f64::from(step) / f64::from(FILLS)).map(|fill| {
+            while let Some((bytes, density)) = steps.next_if(|(bytes, _)| spent + bytes <= self.expert_bytes(fill)) {
+                (spent, saved) = (spent + bytes, saved + bytes as f64 * density / total);
+            }
+            (fill, (low * (1.0 - saved)).max(high))
+        });
+        each.collect()
+    }
+
+    /// The levels that lose less than every smaller one. The trunk never falls along them, but the fill does where it rises.
+    fn front(&self, sizes: &ModelSizes, curve: &[(f64, f64)]) -> Vec<(Precision, f64)> {
+        let mut points = Vec::new();
+        for (trunk, _) in sizes.rungs().iter() {
+            let (bytes, loss) = (sizes.trunk_bytes(trunk), trunk_weight(sizes) * self.errors.trunk[trunk as usize]);
+            points.extend(
+                curve.iter().map(|&(fill, error)| (bytes + self.expert_bytes(fill), loss + error, trunk, fill)),
+            );
+        }
+        points.sort_by_key(|(bytes, ..)| *bytes);
+        let (mut order, mut least) = (Vec::<(Precision, f64)>::new(), f64::MAX);
+        for (_, loss, trunk, fill) in points {
+            if loss < least && order.last().is_none_or(|(below, _)| *below <= trunk) {
+                order.push((trunk, fill));
+                least = loss;
+            }
+        }
+        order.push((Precision::Exact, FILL_MAX));
+        order.dedup();
+        order
+    }
+}

@@ -1,0 +1,103 @@
+//! Opens the files of a ladder, whose download goes on after the command that pulled it.
+//!
+//! That command's credentials stay in this process's memory, and are used for these files only.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use coel_cloud::{Location, Problem};
+use coel_store::ModelId;
+
+use super::CloudModels;
+use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
+
+/// How long a refusal stands for further attempts. Otherwise each expert would cost a rate-limited request.
+const REFUSAL_AGE: Duration = Duration::from_secs(10);
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl CloudModels {
+    /// Makes the node read this rung of `model` with the endpoints and credentials of `self`.
+    pub(crate) fn keep_credentials(&self, model: ModelId, rung: Location) {
+        lock(&self.node.pulled_with).insert(rung, (model, self.client.clone()));
+    }
+
+    pub(crate) fn forget_credentials(&self, model: ModelId) {
+        lock(&self.node.pulled_with).retain(|_, (owner, _)| *owner != model);
+    }
+
+    /// The client that reads this rung.
+    pub(crate) fn for_rung(&self, rung: &Location) -> Self {
+        let client = lock(&self.node.pulled_with).get(rung).map_or(&self.client, |(_, client)| client).clone();
+        Self { node: self.node.clone(), client }
+    }
+
+    /// Like [`Self::open`], but reads no weights along with the header, because a peer may have them.
+    pub(crate) async fn open_rung(&self, rung: &Location) -> Result<Arc<CloudCheckpoint>, String> {
+        if let Some((_, why)) = lock(&self.client.refusals).get(rung).filter(|(at, _)| at.elapsed() < REFUSAL_AGE) {
+            return Err(why.clone());
+        }
+        self.open_by(rung, HeaderRead::Exact).await.map_err(|error| match error {
+            CloudError::Cloud(error) => self.explain(rung, &error),
+            error => error.to_string(),
+        })
+    }
+
+    /// Why a rung cannot be read, and what to do. A refusal is remembered for a moment.
+    pub(crate) fn explain(&self, rung: &Location, error: &coel_cloud::Error) -> String {
+        let problem @ (Problem::Gated | Problem::Denied { .. }) = error.problem() else { return error.to_string() };
+        let credentials = if rung.is_on_hub() { "HF_TOKEN" } else { "credentials" };
+        let why = format!(
+            "{problem}; repeat the pull with {credentials} on that node, or restart the node with {credentials}"
+        );
+        // The next attempt reads the token file again.
+        self.opened().remove(rung);
+        lock(&self.client.refusals).insert(rung.clone(), (Instant::now(), why.clone()));
+        why
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use coel_cloud::Environment;
+    use coel_cloud::testing::{COMMIT, Hub};
+    use coel_model::weights::gguf::Header;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_rung_opens_with_the_token_of_its_pull_and_costs_only_its_header() {
+        let served = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf");
+        let (hub, dir) = (Hub::start("coel/tiny", &served).await.unwrap(), tempfile::tempdir().unwrap());
+        hub.require_token("command");
+        let process = CloudModels::new(dir.path().into());
+        let [node, command] = ["node", "command"].map(|token| {
+            let variables =
+                [("HF_ENDPOINT", hub.endpoint()), ("HF_TOKEN", token.into()), ("HF_HUB_OFFLINE", "0".into())];
+            process.for_command(&Environment::new(variables))
+        });
+        let [rung, other] =
+            ["granite-moe", "other"].map(|it| format!("coel/tiny@{COMMIT}:{it}.gguf").parse::<Location>().unwrap());
+        let refusal = async |at: &Location| node.for_rung(at).open_rung(at).await.err();
+        for _ in 0..100 {
+            assert!(refusal(&rung).await.unwrap().contains("repeat the pull with HF_TOKEN"));
+        }
+        assert_eq!(hub.requests().len(), 1);
+
+        let model = ModelId([1; 32]);
+        command.keep_credentials(model, rung.clone());
+        assert_eq!(refusal(&rung).await, None);
+        let file = std::fs::read(served.join("granite-moe.gguf")).unwrap();
+        let header_bytes = Header::parse(&file, file.len() as u64).unwrap().bytes;
+        let ranges = Vec::from_iter(hub.requests().into_iter().filter_map(|mut it| it.headers.remove("range")));
+        assert!(ranges.len() < 50 && ranges.last().unwrap().ends_with(&format!("-{}", header_bytes - 1)), "{ranges:?}");
+
+        assert!(refusal(&other).await.unwrap().contains("denied"));
+        node.forget_credentials(model);
+        assert!(refusal(&rung).await.unwrap().contains("denied"));
+    }
+}

@@ -1,0 +1,97 @@
+//! Loads parts of a ladder whose hashes may not be known yet, and notices when the ladder gets other rungs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_model::weights::parts::PartKind;
+use coel_store::Precision;
+use coel_store::internal::{Ladder, MeshState};
+use tokio::time::timeout;
+
+use super::super::blobs::trunk_parts;
+use super::super::machine::{ExpertBudget, ExpertLoad};
+use super::super::ranges::pending;
+use super::{Driver, Hosted, HostingError, Stop};
+use crate::base::ids;
+
+const DOWNLOADING: &str = "downloading further precisions, bytes";
+/// How long running requests may finish on the old rungs. After that they continue on the new engines.
+const OLD_RUNGS_MAX: Duration = Duration::from_secs(60);
+
+impl Driver {
+    /// A batch that has begun outlasts an interruption. Otherwise a peer would download the same ranges again.
+    async fn record_batch(&self, parts: Vec<(PartKind, Precision)>) -> Result<(), Stop> {
+        if parts.is_empty() {
+            return Ok(());
+        }
+        let (node, ended) = (self.node.clone(), self.ended.clone());
+        let turn = self.interruptible(node.parts.recording_turn()).await?;
+        let batch = tokio::spawn(async move { ended.run_until_cancelled(node.record_batch(&parts, turn)).await });
+        let recorded = self.interruptible(batch).await?.map_err(|error| HostingError::load("a new range", error))?;
+        recorded.ok_or(Stop::Interrupted)??;
+        self.node.offer.set_stall(None);
+        Ok(())
+    }
+
+    /// The engine as it would be with this trunk, whose pending ranges are downloaded first.
+    pub(super) async fn with_trunk(&self, index: u8, trunk: Precision) -> Result<Hosted, Stop> {
+        let (task, mut total) = (self.node.imports.background(self.engine(index).meta.id), 0);
+        loop {
+            let model = Hosted { trunk, ..self.engine(index) };
+            let kinds = trunk_parts(&model.meta, &model.role, trunk).into_iter().map(|part| part.kind);
+            let (lengths, parts): (Vec<u64>, Vec<_>) =
+                kinds.filter_map(|kind| Some((pending(&model.meta, &kind, trunk)?.entry.bytes, (kind, trunk)))).unzip();
+            let left = lengths.iter().sum::<u64>();
+            if left == 0 {
+                return Ok(model);
+            }
+            total = left.max(total);
+            task.set(DOWNLOADING, total - left, total);
+            self.record_batch(parts).await?;
+        }
+    }
+
+    /// Loads the experts whose hashes are known while the next batch of the others is downloaded.
+    pub(super) async fn load_in_batches(
+        &self,
+        index: u8,
+        mut loads: Vec<ExpertLoad>,
+        budget: &ExpertBudget,
+    ) -> Result<(), Stop> {
+        let kind = |load: &ExpertLoad| PartKind::Expert(ids::to_model(load.expert));
+        let (task, mut total) = (self.node.imports.background(self.engine(index).meta.id), 0);
+        let (mut loaded, mut recorded) = (Ok(()), Ok(()));
+        while !loads.is_empty() {
+            let model = self.engine(index);
+            let bytes = |load: &ExpertLoad| Some(pending(&model.meta, &kind(load), load.precision)?.entry.bytes);
+            let known: Vec<_> = loads.extract_if(.., |load| bytes(load).is_none()).collect();
+            // After a failure, only what has arrived is still loaded.
+            loads.retain(|_| recorded.is_ok());
+            let left = loads.iter().filter_map(bytes).sum::<u64>();
+            total = left.max(total);
+            if left > 0 {
+                task.set(DOWNLOADING, total - left, total);
+            }
+            let parts = loads.iter().map(|load| (kind(load), load.precision)).collect();
+            match tokio::join!(self.load_known(&model, known, budget), self.record_batch(parts)) {
+                (Err(stop @ (Stop::Device(..) | Stop::Interrupted)), _) | (_, Err(stop @ Stop::Interrupted)) => {
+                    return Err(stop);
+                }
+                (load, record) => (loaded, recorded) = (loaded.and(load), recorded.and(record)),
+            }
+        }
+        recorded.and(loaded)
+    }
+
+    /// Waits until the rungs are other files than those of `ladder`, and the running requests have ended. The new load number
+    /// does not suffice: a node that leaves local mode keeps its engines. Returns `false` if the log stops.
+    pub(super) async fn until_other_rungs(&self, ladder: Option<&Ladder>) -> bool {
+        let differs = |state: &Arc<MeshState>| match (&state.default_record().details.ladder, ladder) {
+            (Some(now), Some(then)) => !now.has_same_files(then),
+            (now, then) => state.default.is_some() && now.is_some() != then.is_some(),
+        };
+        let is_running = self.node.view.watch_mesh().wait_for(differs).await.is_ok();
+        let _ = timeout(OLD_RUNGS_MAX, self.node.loaded.kv_holds().until_present_ended()).await;
+        is_running
+    }
+}

@@ -1,0 +1,153 @@
+//! Which quantizations of a repository become rungs. Pure; files are given smallest first, and chosen by index.
+
+use std::collections::BTreeSet;
+
+/// A file must be this much larger than another to be worth a rung beside it.
+const STEP_MIN: f64 = 1.1;
+/// With a middle rung this much larger than the memory, most experts use it and the rest stay on the lowest.
+const MIDDLE_OVER_MEMORY: f64 = 1.1;
+/// The share of the memory that the lowest rung may fill. The rest is for raising the trunk and popular experts.
+const LOWEST_SHARE: f64 = 0.85;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Offered<'a> {
+    pub tag: &'a str,
+    pub bytes: u64,
+}
+
+impl Offered<'_> {
+    /// The nominal bits of a quantized type that coel reads, and a factor for how well it uses its bytes.
+    fn kind(&self) -> Option<(u32, f64)> {
+        let tag = self.tag.to_ascii_uppercase();
+        let (family, rest) = tag.trim_start_matches("UD-").split_once(|c: char| c.is_ascii_digit())?;
+        let bits = tag.chars().find_map(|c| c.to_digit(10))?;
+        let merit = match (family, bits, rest) {
+            ("Q", 8, "_0") | ("Q", 2..=6, "_K" | "_K_M" | "_K_XL") => 1.0,
+            ("Q", 2..=6, "_K_S" | "_K_L") | ("IQ", 1..=4, "_XXS" | "_XS" | "_S" | "_M" | "_NL") => 0.93,
+            ("Q", 4 | 5, "_0" | "_1") | ("MXFP", 4, "" | "_MOE") => 0.85,
+            _ => return None,
+        };
+        Some((bits, merit))
+    }
+
+    fn is_well_below(&self, other: &Self) -> bool {
+        self.bytes as f64 * STEP_MIN <= other.bytes as f64
+    }
+}
+
+/// The mesh's memory for weights.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Memory {
+    pub total_bytes: u64,
+    /// On the largest node alone, or on all others if they have more.
+    pub reduced_bytes: u64,
+}
+
+impl Memory {
+    /// From the nodes' budgets and what a model needs beside its weights.
+    pub fn new(budgets: &[u64], overhead_bytes: u64) -> Self {
+        let total = budgets.iter().fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
+        let largest = budgets.iter().copied().max().unwrap_or(0);
+        let [total_bytes, reduced_bytes] =
+            [total, largest.max(total - largest)].map(|bytes| bytes.saturating_sub(overhead_bytes));
+        Self { total_bytes, reduced_bytes }
+    }
+}
+
+/// The readable file with the highest `score`, which is given the file and its bits.
+fn best(files: &[Offered], score: impl Fn(&Offered, u32) -> Option<f64>) -> Option<usize> {
+    let scored = files.iter().enumerate().filter_map(|(index, file)| {
+        let (bits, merit) = file.kind()?;
+        Some((index, score(file, bits)? * merit))
+    });
+    scored.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
+}
+
+/// The lowest rung for this memory; `None` if no file fits. One-bit files are the last resort.
+pub(super) fn lowest(files: &[Offered], memory: Memory) -> Option<usize> {
+    let is_safe = |file: &Offered| file.bytes as f64 <= memory.reduced_bytes as f64 * LOWEST_SHARE;
+    let fits = |file: &Offered| file.bytes <= memory.total_bytes;
+    best(files, |file, bits| ((2..=4).contains(&bits) && is_safe(file)).then_some(file.bytes as f64))
+        .or_else(|| best(files, |file, bits| (bits >= 2 && fits(file)).then(|| 1.0 / file.bytes as f64)))
+        .or_else(|| best(files, |file, _| fits(file).then_some(file.bytes as f64)))
+}
+
+/// The file between the ends of `rungs` that is nearest to their geometric mean, or to `bytes_max` if that is less.
+fn middle(files: &[Offered], rungs: &BTreeSet<usize>, bytes_max: f64) -> Option<usize> {
+    let (low, high) = (files[*rungs.first()?], files[*rungs.last()?]);
+    let target = (low.bytes as f64 * high.bytes as f64).sqrt().min(bytes_max).max(low.bytes as f64);
+    best(files, |file, _| {
+        let ratio = file.bytes as f64 / target;
+        (low.is_well_below(file) && file.is_well_below(&high)).then(|| ratio.min(1.0 / ratio))
+    })
+}
+
+/// `rungs` with the first and the last file, and a middle one if that makes at most `slots`.
+pub(super) fn of_range(files: &[Offered], mut rungs: BTreeSet<usize>, slots: usize) -> BTreeSet<usize> {
+    rungs.extend((0..files.len()).filter(|index| [0, files.len() - 1].contains(index)));
+    rungs.extend(middle(files, &rungs, f64::INFINITY).filter(|_| rungs.len() < slots));
+    rungs
+}
+
+/// `rungs` with those that suit the memory, up to `slots`. The top does not depend on it: unused ranges cost nothing, and
+/// nodes may join.
+pub(super) fn of_memory(
+    files: &[Offered],
+    mut rungs: BTreeSet<usize>,
+    slots: usize,
+    memory: Memory,
+) -> BTreeSet<usize> {
+    let mut readable = (0..files.len()).filter(|index| files[*index].kind().is_some());
+    let low = lowest(files, memory).or_else(|| readable.clone().next());
+    let low = low.filter(|low| rungs.first().is_none_or(|first| files[*low].is_well_below(&files[*first])));
+    rungs.extend(low.filter(|_| rungs.len() < slots));
+    let high = readable.next_back();
+    let high = high.filter(|high| rungs.last().is_none_or(|last| files[*last].is_well_below(&files[*high])));
+    rungs.extend(high.filter(|_| rungs.len() < slots));
+    let bytes_max = memory.total_bytes as f64 * MIDDLE_OVER_MEMORY;
+    rungs.extend(middle(files, &rungs, bytes_max).filter(|_| rungs.len() < slots));
+    rungs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn files() -> Vec<Offered<'static>> {
+        let tags = "TQ1_0 UD-IQ1_S IQ2_XXS Q2_K Q3_K_M IQ4_XS Q4_0 Q4_K_M Q4_0_8_8 Q4_1 Q5_K_M Q6_K Q8_0 BF16";
+        let sizes = [70, 80, 100, 113, 147, 164, 174, 186, 191, 192, 217, 251, 325, 611];
+        tags.split(' ').zip(sizes).map(|(tag, bytes)| Offered { tag, bytes }).collect()
+    }
+
+    fn tags(files: &[Offered], rungs: BTreeSet<usize>) -> String {
+        Vec::from_iter(rungs.into_iter().map(|index| files[index].tag)).join(" ")
+    }
+
+    #[test]
+    fn a_range_gets_an_efficient_middle_unless_it_has_one() {
+        let all = files();
+        let range = |files: &[Offered], kept: &[usize], slots| {
+            tags(files, of_range(files, kept.iter().copied().collect(), slots))
+        };
+        assert_eq!(range(&all[3..13], &[], 3), "Q2_K Q4_K_M Q8_0");
+        assert_eq!(range(&all[3..13], &[8], 3), "Q2_K Q6_K Q8_0");
+        assert_eq!(range(&all[3..13], &[], 2), "Q2_K Q8_0");
+        assert_eq!(range(&all[5..8], &[], 3), "IQ4_XS Q4_K_M");
+        assert_eq!(range(&all[7..], &[], 3), "Q4_K_M Q8_0 BF16");
+    }
+
+    #[test]
+    fn auto_starts_at_a_rung_that_outlasts_the_smaller_node() {
+        let files = files();
+        let auto = |budgets: &[u64], kept: &[usize]| {
+            tags(&files, of_memory(&files, kept.iter().copied().collect(), 3, Memory::new(budgets, 10)))
+        };
+        assert_eq!(auto(&[160, 80], &[]), "Q2_K Q4_K_M Q8_0");
+        assert_eq!(auto(&[1000], &[]), "Q4_K_M Q6_K Q8_0");
+        assert_eq!(auto(&[70, 70], &[]), "IQ2_XXS Q3_K_M Q8_0");
+        assert_eq!(auto(&[95], &[]), "UD-IQ1_S IQ2_XXS Q8_0");
+        assert_eq!(auto(&[160], &[10]), "Q2_K Q5_K_M Q8_0");
+        assert_eq!(auto(&[95], &[3, 7, 12]), "Q2_K Q4_K_M Q8_0");
+        assert_eq!(lowest(&files, Memory::new(&[85], 10)), None);
+    }
+}

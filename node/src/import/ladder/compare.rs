@@ -1,0 +1,194 @@
+//! Whether GGUF files hold the same model, and how far each is from the true weights. Pure.
+//!
+//! The same elements are decoded from every file. Quantized ones may differ by what their types explain. Norms and routers
+//! are stored as floats and must be equal, which tells fine-tunes apart that quantization noise would hide.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::packed::Encoding;
+use coel_model::weights::parts::{Part, TensorRange};
+use serde_json::Value;
+
+/// A whole number of blocks of every type.
+const SAMPLE_ELEMENTS: u64 = 4096;
+const SAMPLES_PER_GROUP: usize = 10;
+/// The relative squared distance of equal floats: converters may round computed values differently.
+const SAME_FLOATS: f64 = 1e-10;
+/// The same for different float types, which is the worst rounding of BF16.
+const ROUNDED_FLOATS: f64 = 2e-5;
+/// Multiples of the nominal distance for the median of a group, and for all of its samples but one. Outliers among the
+/// weights and importance matrices both raise the plain error.
+const MEDIAN_EXCESS_MAX: f64 = 4.0;
+const EXCESS_MAX: f64 = 16.0;
+/// Unrelated weights are at a distance of 2, whatever their types allow.
+const DISTANCE_MAX: f64 = 1.0;
+/// The mean square of weights that vanish because a block's F16 scale underflows.
+const UNDERFLOW: f64 = 1e-8;
+
+/// Checks everything but the weights' values. Chat templates and sampling defaults may differ.
+pub(super) fn check_headers(files: [&Checkpoint; 2], parts: [&[Part]; 2]) -> Result<(), String> {
+    let file = |name: &str| {
+        files.map(|file| file.generated_files().iter().find(|made| made.0 == name).map_or(&[][..], |made| &made.1))
+    };
+    let [one, other] = file("config.json").map(|text| {
+        let mut config: serde_json::Map<_, _> = serde_json::from_slice(text).unwrap_or_default();
+        config.remove("dtype");
+        if let Some(Value::Object(gguf)) = config.get_mut("gguf") {
+            gguf.remove("type");
+        }
+        config
+    });
+    if let Some(key) = one.keys().chain(other.keys()).find(|key| one.get(*key) != other.get(*key)) {
+        let [one, other] = [&one, &other].map(|config| config.get(key).map_or("absent".into(), Value::to_string));
+        return Err(format!("{key} is {one:.100} in the first and {other:.100} in the second"));
+    }
+    if matches!(file("tokenizer.json"), [one, other] if one != other) {
+        return Err("their tokenizers differ".into());
+    }
+    let [one, other] = parts.map(|parts| {
+        parts.iter().flat_map(|part| part.tensors.iter().map(move |it| (&part.kind, it.plain_name(), &it.shape)))
+    });
+    if one.eq(other) { Ok(()) } else { Err("their tensors have different names or shapes".into()) }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Group {
+    Experts,
+    Trunk,
+    /// Floats in every file, such as routers.
+    FloatMatrices,
+    FloatVectors,
+}
+
+/// Consecutive elements of one tensor.
+#[derive(Debug, Clone)]
+pub(super) struct Sample {
+    pub part: usize,
+    tensor: usize,
+    elements: Range<u64>,
+    group: Group,
+}
+
+fn elements(tensor: &TensorRange) -> u64 {
+    tensor.shape.iter().map(|side| *side as u64).product()
+}
+
+/// The relative mean squared error of a type on normally distributed weights: 6 dB per stored bit.
+fn nominal_error(tensor: &TensorRange) -> f64 {
+    let bits = 8.0 * tensor.bytes as f64 / elements(tensor) as f64;
+    let has_wide_minimum = matches!(tensor.encoding(), Some(Encoding::Q4_1 | Encoding::Q5_1));
+    (if has_wide_minimum { 6.0 } else { 3.0 }) * 0.25f64.powf(bits)
+}
+
+impl Sample {
+    /// The samples for `files`, whose headers agree.
+    pub fn choose(files: &[&[Part]]) -> Vec<Self> {
+        let mut groups: [Vec<Self>; 4] = Default::default();
+        for (part, own) in files[0].iter().enumerate() {
+            for (tensor, range) in own.tensors.iter().enumerate() {
+                let group = match files.iter().any(|parts| parts[part].tensors[tensor].is_packed()) {
+                    true if own.expert().is_some() => Group::Experts,
+                    true => Group::Trunk,
+                    false if range.shape.len() > 1 => Group::FloatMatrices,
+                    false => Group::FloatVectors,
+                };
+                let start = elements(range) / SAMPLE_ELEMENTS / 2 * SAMPLE_ELEMENTS;
+                let elements = start..elements(range).min(start + SAMPLE_ELEMENTS);
+                groups[group as usize].push(Self { part, tensor, elements, group });
+            }
+        }
+        // Steps of the golden ratio cover the layers evenly, and do not keep hitting one kind of tensor.
+        let spread = |all: &Vec<Self>| {
+            let at = |step: usize| ((step as f64 * 0.618_034).fract() * all.len() as f64) as usize;
+            let indices: BTreeSet<_> = (1..=SAMPLES_PER_GROUP).map(at).collect();
+            Vec::from_iter(indices.into_iter().filter_map(|index| all.get(index).cloned()))
+        };
+        groups.iter().flat_map(spread).collect()
+    }
+
+    fn tensor<'a>(&self, parts: &'a [Part]) -> &'a TensorRange {
+        &parts[self.part].tensors[self.tensor]
+    }
+
+    /// Where it is in its part's blob.
+    pub fn range(&self, parts: &[Part]) -> Range<u64> {
+        let (part, tensor) = (&parts[self.part], self.tensor(parts));
+        let start = part.header().len() as u64 + part.tensors[..self.tensor].iter().map(|it| it.bytes).sum::<u64>();
+        let (cols, bytes) =
+            tensor.encoding().map_or((1, tensor.dtype.size()), |it| (it.block_cols(), it.block_bytes()));
+        let at = |element: u64| start + element / cols as u64 * bytes as u64;
+        at(self.elements.start)..at(self.elements.end)
+    }
+
+    /// The values of the bytes of [`Self::range`].
+    pub fn decode(&self, parts: &[Part], bytes: &[u8]) -> Vec<f32> {
+        let (tensor, mut values) = (self.tensor(parts), vec![0.0; (self.elements.end - self.elements.start) as usize]);
+        match tensor.encoding() {
+            Some(encoding) => encoding.decode(bytes, &mut values),
+            None => tensor.dtype.widen(bytes, &mut values),
+        }
+        values.into_iter().map(|value| if value.is_finite() { value } else { 0.0 }).collect()
+    }
+}
+
+/// A file and the values of each sample.
+pub(super) struct Sampled<'a> {
+    pub parts: &'a [Part],
+    pub values: Vec<Vec<f32>>,
+}
+
+/// The squared difference, less `tolerance` for each element, over the mean energy of both.
+fn distance(one: &[f32], other: &[f32], tolerance: f64) -> f64 {
+    let pairs = one.iter().zip(other).map(|(a, b)| (f64::from(*a), f64::from(*b)));
+    let difference: f64 = pairs.clone().map(|(a, b)| (a - b).powi(2) - tolerance).sum();
+    if difference > 0.0 { difference / pairs.map(|(a, b)| (a * a + b * b) / 2.0).sum::<f64>() } else { 0.0 }
+}
+
+fn median(mut values: Vec<f64>) -> Option<f64> {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len().checked_sub(1)? / 2).copied()
+}
+
+/// Names a tensor that shows that two files were made from different weights.
+pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) -> Result<(), String> {
+    for group in [Group::FloatMatrices, Group::FloatVectors, Group::Experts, Group::Trunk] {
+        let (mut excesses, mut outliers, mut worst) = (Vec::new(), 0, (0.0, ""));
+        for (index, sample) in samples.iter().enumerate().filter(|(_, sample)| sample.group == group) {
+            let (a, b) = (sample.tensor(one.parts), sample.tensor(other.parts));
+            let is_packed = a.is_packed() || b.is_packed();
+            let found = distance(&one.values[index], &other.values[index], if is_packed { UNDERFLOW } else { 0.0 });
+            if is_packed {
+                let excess = found / (nominal_error(a) + nominal_error(b));
+                outliers += usize::from(excess > EXCESS_MAX || found > DISTANCE_MAX);
+                excesses.push(excess);
+                worst = if excess > worst.0 { (excess, a.plain_name()) } else { worst };
+            } else if found > if a.dtype == b.dtype { SAME_FLOATS } else { ROUNDED_FLOATS } {
+                return Err(format!("the unquantized tensor {} differs, as it does between fine-tunes", a.name));
+            }
+        }
+        if outliers > 1 || median(excesses).is_some_and(|excess| excess > MEDIAN_EXCESS_MAX) {
+            return Err(format!("tensor {} differs by more than quantization explains", worst.1));
+        }
+    }
+    Ok(())
+}
+
+/// The relative mean squared errors of a file's experts and of its trunk. The headers give the nominal error of its mix of
+/// types, and the distances to the finer types of `top` correct that.
+pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32; 2] {
+    let [experts, trunk] = [Group::Experts, Group::Trunk].map(|group| {
+        let parts = file.parts.iter().filter(|part| part.expert().is_some() == (group == Group::Experts));
+        let tensors = parts.flat_map(|part| &part.tensors);
+        let count: u64 = tensors.clone().map(elements).sum();
+        let sum: f64 = tensors.map(|tensor| elements(tensor) as f64 * nominal_error(tensor)).sum();
+        let ratios = samples.iter().enumerate().filter_map(|(index, sample)| {
+            let [own, finer] = [file, top].map(|it| nominal_error(sample.tensor(it.parts)));
+            let is_telling = sample.group == group && sample.tensor(file.parts).is_packed() && finer < own;
+            is_telling.then(|| distance(&file.values[index], &top.values[index], 0.0) / (own + finer))
+        });
+        (count > 0).then(|| (sum / count as f64 * median(ratios.collect()).unwrap_or(1.0)) as f32)
+    });
+    [experts.or(trunk), trunk].map(Option::unwrap_or_default)
+}

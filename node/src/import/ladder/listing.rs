@@ -1,0 +1,178 @@
+//! Applies [`choice`] to a repository and to this mesh: resolves a range or `auto`, and suggests a range.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coel_cloud::{Location, Quantization};
+use coel_model::weights::folder::ModelFolder;
+use coel_store::internal::{Ladder, Rounded};
+use coel_store::{BlobEntry, BlobId, Precision, Slices};
+
+use super::choice::{self, Memory, Offered};
+use super::files::{compare, lengths};
+use crate::base::system::run_blocking;
+use crate::budget::{Limits, ModelSizes};
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::cloud::standalone;
+use crate::import::Importer;
+use crate::import::admission::{Application, Known};
+use crate::import::files::Files;
+use crate::import::pull::is_file_of;
+use crate::import::registration::describe;
+use crate::placement::Liveness;
+
+/// The file of a registered model, to which the other files are added.
+pub(super) struct Anchor {
+    pub model: Known,
+    pub location: Location,
+}
+
+fn offered(listed: &[Quantization]) -> Vec<Offered<'_>> {
+    listed.iter().map(|file| Offered { tag: &file.tag, bytes: file.bytes }).collect()
+}
+
+/// What a file has beside its parts, mainly the tokenizer. It is about the same in all quantizations.
+fn header_bytes(file: &CloudCheckpoint) -> i128 {
+    let whole: u64 = file.files().iter().map(|file| file.bytes).sum();
+    i128::from(whole) - i128::from(lengths(file.parts()).iter().sum::<u64>())
+}
+
+/// How large a quantization of this model may be to fit the live members.
+async fn memory(importer: &Importer, file: &Arc<CloudCheckpoint>) -> Memory {
+    let Importer { view, limits, .. } = importer;
+    let mut others = view.model_inputs().nodes;
+    others.retain(|node, facts| *node != view.node() && facts.liveness != Liveness::Down);
+    let budgets = others.values().filter_map(|facts| Some(facts.budget?.memory_bytes));
+    // A node that has just started has not advertised its budget.
+    let own = view.budget_of(view.node()).unwrap_or(limits.memory_bytes);
+    let budgets = Vec::from_iter(budgets.chain([own]));
+    memory_of(&budgets, limits, file).await
+}
+
+/// The same for nodes with these `budgets`, and the KV cache of `limits`.
+async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>) -> Memory {
+    let file = file.clone();
+    let sizes = move || (ModelSizes::of_folder(&ModelFolder::Checkpoint(file.headers().clone())), header_bytes(&file));
+    let (sizes, header_bytes) = run_blocking(sizes).await;
+    let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, Precision::Exact);
+    let overhead = (fixed - sizes.trunk_bytes(Precision::Exact)).saturating_sub(header_bytes.max(0) as u64);
+    Memory::new(budgets, overhead)
+}
+
+/// The listed files that `location` means, among them those that are `kept`.
+fn choose(
+    location: &Location,
+    listed: &[Quantization],
+    kept: BTreeSet<usize>,
+    slots: usize,
+    memory: Memory,
+) -> BTreeSet<usize> {
+    match location.gguf().unwrap_or_default().split("..").count() {
+        1 => choice::of_memory(&offered(listed), kept, slots, memory),
+        2 => choice::of_range(&offered(listed), kept, slots),
+        _ => (0..listed.len()).collect(),
+    }
+}
+
+/// The one listed file that `model` could be, given another file of the repository.
+fn suspect(importer: &Importer, model: &Known, listed: &[Quantization], other: &CloudCheckpoint) -> Option<usize> {
+    let manifest = &model.meta.manifest;
+    let (name, tokenizer) = other.headers().generated_files().iter().find(|(name, _)| name == "tokenizer.json")?;
+    if manifest.slices().count() != other.parts().len() || manifest.file(name)?.id != BlobId::of(tokenizer) {
+        return None;
+    }
+    let source = importer.view.mesh().registration(model.meta.id)?.source.clone();
+    let source = source.and_then(|source| source.parse::<Location>().ok());
+    let named = listed.iter().position(|file| source.as_ref().is_some_and(|it| it.gguf() == file.location.gguf()));
+    let bytes = i128::from(manifest.slices().map(|slices| slices.exact.bytes).sum::<u64>()) + header_bytes(other);
+    let (gap, nearest) = listed.iter().map(|file| (i128::from(file.bytes) - bytes).abs()).zip(0..).min()?;
+    named.or((gap <= bytes / 20).then_some(nearest))
+}
+
+async fn open(
+    importer: &Importer,
+    first: &Arc<CloudCheckpoint>,
+    location: &Location,
+) -> Result<Arc<CloudCheckpoint>, String> {
+    if location == first.location() {
+        return Ok(first.clone());
+    }
+    importer.cloud.open(location).await.map_err(|error| error.to_string())
+}
+
+/// Opens the files that `location` means, at the commit of `first`, which is one of the repository's files. A registered
+/// model's file among them is always chosen, and so are its rungs.
+pub(super) async fn resolve(
+    importer: &Importer,
+    location: &Location,
+    first: &Arc<CloudCheckpoint>,
+    application: &Application,
+) -> Result<(Vec<Arc<CloudCheckpoint>>, Option<Anchor>), String> {
+    let listed = first.repository().quantizations().await.map_err(|error| error.to_string())?;
+    let (mut anchor, mut kept, mut slots) = (None, BTreeSet::new(), Ladder::RUNGS_MAX);
+    for model in application.extensible(importer) {
+        let Some(index) = suspect(importer, &model, &listed, first) else { continue };
+        let file = open(importer, first, &listed[index].location).await?;
+        if is_file_of(importer, &file, &model).await? {
+            kept.insert(index);
+            let ladder = importer.view.mesh().record(model.meta.id).details.ladder.clone();
+            for (_, rung) in ladder.iter().flat_map(|ladder| ladder.iter()).filter(|(_, rung)| !rung.is_registered) {
+                match listed.iter().position(|file| file.tag.eq_ignore_ascii_case(&rung.name)) {
+                    Some(index) => _ = kept.insert(index),
+                    None => slots -= 1,
+                }
+            }
+            anchor = Some(Anchor { model, location: file.location().clone() });
+            break;
+        }
+    }
+    let chosen = choose(location, &listed, kept, slots, memory(importer, first).await);
+    let mut files = Vec::new();
+    for index in chosen {
+        files.push(open(importer, first, &listed[index].location).await?);
+    }
+    Ok((files, anchor))
+}
+
+/// The sizes of the model that a pull of a range or `auto` would give a new mesh of these `machines`. Needs no node.
+pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> Result<ModelSizes, String> {
+    let open =
+        async |location: &Location| standalone::headers(location).await.map(Arc::new).map_err(|it| it.to_string());
+    let first = open(location).await?;
+    let listed = first.repository().quantizations().await.map_err(|error| error.to_string())?;
+    let budgets = Vec::from_iter(machines.iter().map(|limits| limits.memory_bytes));
+    let memory = memory_of(&budgets, machines.first().ok_or("there are no machines")?, &first).await;
+    let mut opened = Vec::new();
+    for index in choose(location, &listed, BTreeSet::new(), Ladder::RUNGS_MAX, memory) {
+        let file = &listed[index].location;
+        opened.push(if file == first.location() { first.clone() } else { open(file).await? });
+    }
+    if opened.len() < 2 {
+        return Ok(ModelSizes::of_folder(&ModelFolder::Checkpoint(opened.pop().unwrap_or(first).headers().clone())));
+    }
+    let mut files = compare(opened).await?;
+    files[0].rung.is_registered = true;
+    let ladder = Ladder::new(files.iter().map(|file| file.rung.clone()).collect())?;
+    let (spec, parts) = (files[0].checkpoint.headers().spec(), files[0].checkpoint.parts());
+    let unhashed =
+        lengths(parts).into_iter().map(|bytes| Slices::exact_only(BlobEntry { bytes, ..BlobEntry::default() }));
+    let lowest = describe(spec.family().name(), &Files::new(), parts, unhashed.collect());
+    Ok(ModelSizes::of_spec(&ladder.combine(&lowest), 0, spec).with_rungs(ladder.rungs()))
+}
+
+/// A sentence with the ladder to pull instead, if `file` is larger than the mesh's memory and a smaller one is not.
+pub async fn suggestion(importer: &Importer, asked: &Location, file: &Arc<CloudCheckpoint>) -> Option<String> {
+    if !asked.is_on_hub() || asked.is_ladder() || !file.headers().is_gguf() {
+        return None;
+    }
+    let (listed, memory) = (file.repository().quantizations().await.ok()?, memory(importer, file).await);
+    let high = listed.iter().find(|it| it.location == *file.location() && it.bytes > memory.total_bytes)?;
+    let low = &listed[choice::lowest(&offered(&listed), memory)?];
+    let asked = asked.to_string();
+    let repository = asked.trim_start_matches("hf://").split(':').next()?;
+    let (bytes, free, low, high) = (Rounded::Up(high.bytes), Rounded::Down(memory.total_bytes), &low.tag, &high.tag);
+    Some(format!(
+        "{high} has {bytes}, and the mesh has {free} of memory for weights. The ladder {repository}:{low}..{high} fits: it \
+         starts at {low} and raises as many experts as memory allows"
+    ))
+}

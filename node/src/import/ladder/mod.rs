@@ -1,0 +1,231 @@
+//! Registers several GGUF files of one model as its precisions, or adds them to the model that one of them is.
+//!
+//! One file is imported or pulled like any checkpoint. Invariants: every rung was compared with that file, and the lowest
+//! rung is whole on the mesh's disks before the log lists it. See `docs/design/ladder.md`.
+
+mod choice;
+mod compare;
+mod files;
+pub(super) mod hashing;
+pub(super) mod listing;
+pub(super) mod note;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coel_api::service::ModelInfo;
+use coel_cloud::Location;
+use coel_store::internal::{Ladder, MeshState, Rounded, Rung};
+use coel_store::{Attachment, ModelId, Precision};
+
+use self::files::RungFile;
+use self::listing::Anchor;
+use self::note::{LocalFile, Note};
+use super::admission::Application;
+use super::pull::{is_file_of, present, pull_checkpoint, pull_rung};
+use super::turn::Turn;
+use super::{Importer, Until, default_name, import_checkpoint};
+use crate::base::system::run_blocking;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+
+/// Imports two or more local files.
+pub(super) async fn import(
+    importer: &Importer,
+    paths: Vec<PathBuf>,
+    name: Option<String>,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    if paths.len() > Ladder::RUNGS_MAX {
+        return Err(format!("a ladder has at most {} files, not {}", Ladder::RUNGS_MAX, paths.len()));
+    }
+    let mut opened = Vec::new();
+    for location in paths.into_iter().map(Location::from) {
+        importer.cloud.forget(&location);
+        opened.push(importer.cloud.open(&location).await.map_err(|error| error.to_string())?);
+        importer.cloud.forget(&location);
+    }
+    let files = compare(opened, turn).await?;
+    let called = name.clone().unwrap_or_else(|| {
+        let lowest = files[0].checkpoint.location().folder().and_then(default_name).unwrap_or_default();
+        let has_tag = lowest.to_ascii_uppercase().ends_with(&files[0].rung.name);
+        if has_tag { format!("{lowest}..{}", files[files.len() - 1].rung.name) } else { lowest }
+    });
+    let (mut application, mut anchor) = (Application::new(importer, name, called).await, None);
+    for path in files.iter().filter_map(|file| file.checkpoint.location().folder()) {
+        application.locate_path(importer, path);
+    }
+    for model in application.extensible(importer) {
+        for file in &files {
+            if anchor.is_none() && is_file_of(importer, &file.checkpoint, &model).await? {
+                anchor = Some(Anchor { model: model.clone(), location: file.checkpoint.location().clone() });
+            }
+        }
+    }
+    add(importer, files, anchor, application, until, turn).await
+}
+
+/// Pulls a range or `auto`. `first` is the file that `location` opens.
+pub(super) async fn pull(
+    importer: &Importer,
+    location: &Location,
+    first: Arc<CloudCheckpoint>,
+    application: Application,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    let (mut opened, anchor) = listing::resolve(importer, location, &first, &application).await?;
+    if opened.len() < 2 {
+        let only = opened.pop().unwrap_or(first);
+        let file = only.location().gguf().unwrap_or_default();
+        turn.note(&format!("no other quantization is worth a rung, so {file} is pulled alone"));
+        return Box::pin(pull_checkpoint(importer, location, only, application, until, turn)).await;
+    }
+    add(importer, compare(opened, turn).await?, anchor, application, until, turn).await
+}
+
+async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<RungFile>, String> {
+    turn.set("comparing samples of the files", 0, 0);
+    files::compare(opened).await
+}
+
+/// Registers the anchor's file or else the lowest one, and makes the others its rungs.
+async fn add(
+    importer: &Importer,
+    mut files: Vec<RungFile>,
+    anchor: Option<Anchor>,
+    mut application: Application,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    let is_anchor = |file: &RungFile| anchor.as_ref().is_some_and(|it| it.location == *file.checkpoint.location());
+    let (index, before) = (files.iter().position(is_anchor).unwrap_or(0), importer.view.mesh());
+    files[index].rung.is_registered = true;
+    let known = anchor.as_ref().and_then(|it| before.record(it.model.meta.id).details.ladder.clone());
+    let ladder = merge(known.as_deref(), files.iter().map(|file| file.rung.clone()).collect())?;
+    let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
+    let name = anchor.as_ref().map_or(&application.called, |it| &it.model.name);
+    turn.note(&format!("the rungs of {name} are {}", rungs.join(", ")));
+    application.has_rungs = true;
+    application.ladder = anchor.is_none().then(|| Arc::new(ladder));
+
+    let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());
+    let model = match (location.folder(), &anchor) {
+        // Also for a registered file, which may have moved.
+        (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), application, until, turn)).await?,
+        (None, Some(anchor)) if until == Until::Servable => present(importer, &anchor.model)?,
+        (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, application, until, turn)).await?,
+    };
+    let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
+    Box::pin(extend(importer, id, files, &before, until, turn)).await?;
+    Ok(model)
+}
+
+/// The `known` rungs as they are, and the `named` ones that are new.
+fn merge(known: Option<&Ladder>, named: Vec<Rung>) -> Result<Ladder, String> {
+    let mut rungs: Vec<_> = known.into_iter().flat_map(Ladder::iter).map(|(_, rung)| rung.clone()).collect();
+    for rung in named {
+        match rungs.iter().find(|old| old.name == rung.name || (old.is_registered && rung.is_registered)) {
+            Some(old) if old.lengths() != rung.lengths() => return Err(hashing::other_file(old)),
+            Some(_) => {}
+            None => rungs.push(rung),
+        }
+    }
+    if rungs.len() > Ladder::RUNGS_MAX {
+        let names = Vec::from_iter(rungs.iter().map(|rung| rung.name.as_str())).join(", ");
+        return Err(format!(
+            "the registered model would have the rungs {names}, but a ladder has at most {}; to choose others, remove the \
+             model with `coel model rm` first",
+            Ladder::RUNGS_MAX
+        ));
+    }
+    Ladder::new(rungs)
+}
+
+/// Gives a registered model the rungs that it lacks. `before` is the state from before this command.
+async fn extend(
+    importer: &Importer,
+    model: ModelId,
+    files: Vec<RungFile>,
+    before: &MeshState,
+    until: Until,
+    turn: &Turn,
+) -> Result<(), String> {
+    importer.view.catch_up().await;
+    let state = importer.view.mesh();
+    let (record, mut named) = (state.record(model), Vec::from_iter(files.iter().map(|file| file.rung.clone())));
+    for rung in named.iter_mut().filter(|rung| rung.is_registered) {
+        rung.location.clone_from(&record.registration.source);
+    }
+    let (ladder, data) = (merge(record.details.ladder.as_deref(), named)?, importer.data.clone());
+    // The log may name an earlier commit of the same file.
+    for location in ladder.iter().filter_map(|(_, rung)| rung.location.as_ref()?.parse::<Location>().ok()) {
+        let mut online =
+            files.iter().filter(|it| it.rung.location.is_some() && !it.checkpoint.repository().is_offline());
+        if online.any(|file| file.checkpoint.location().without_revision() == location.without_revision()) {
+            importer.cloud.keep_credentials(model, location);
+        }
+    }
+    let mut note = run_blocking(move || Note::read(&data, model)).await;
+    note.rungs = ladder.without_hashes().iter().map(|(_, rung)| rung.clone()).collect();
+
+    let mut whole = Vec::new();
+    for file in &files {
+        // A rung keeps the source that it was added with.
+        let is_own = |rung: &Rung| (&rung.name, &rung.location) == (&file.rung.name, &file.rung.location);
+        let Some((slot, rung)) = ladder.iter().find(|(_, rung)| !rung.is_registered && is_own(rung)) else { continue };
+        let is_lowest = slot == Precision::Q4;
+        if let Some(path) = file.checkpoint.location().folder().map(PathBuf::from) {
+            let local = run_blocking(move || LocalFile::open(&path).map(|(local, _)| local)).await?;
+            note.files.insert(rung.name.clone(), local.clone());
+            // The log cannot tell the background that a known rung's file has moved.
+            let is_known = before.record(model).details.ladder.as_ref().is_some_and(|it| it.slot_of(rung).is_some());
+            if is_lowest || is_known || until == Until::Complete {
+                whole.push((rung, hashing::hash(importer, model, rung, local, turn.progress()).await?, None));
+            }
+        } else if is_lowest && rung.pending().next().is_some() {
+            let (blobs, helpers) = pull_rung(importer, &file.checkpoint, model, &rung.name, turn).await?;
+            whole.push((rung, blobs, Some(helpers)));
+        }
+    }
+    // An attachment replaces the whole list.
+    let now = importer.view.mesh().record(model).details.rungs();
+    if now != record.details.rungs() {
+        return Err("another node has changed the model's rungs meanwhile; repeat the command".into());
+    }
+    let data = importer.data.clone();
+    run_blocking(move || note.write(&data, model)).await?;
+    if now != ladder.rungs() {
+        importer.attach(model, Attachment::Ladder(ladder.without_hashes())).await?;
+    }
+    for (rung, blobs, _helpers) in whole {
+        hashing::record(importer, model, rung, blobs).await?;
+        importer.view.until_applied_everywhere().await;
+    }
+    importer.registry.refresh(model).await;
+    importer.view.until_applied_everywhere().await;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first is the registered one.
+    fn rungs(each: &[(&str, u64)]) -> Vec<Rung> {
+        let mut rungs: Vec<_> = each.iter().map(|(name, bytes)| Rung::new(*name, vec![*bytes])).collect();
+        rungs[0].is_registered = true;
+        rungs
+    }
+
+    #[test]
+    fn rungs_are_only_ever_added() {
+        let two = merge(None, rungs(&[("Q4_0", 4), ("Q8_0", 8)])).unwrap();
+        let three = merge(Some(&two), rungs(&[("RENAMED", 4), ("Q2_K", 2)])).unwrap();
+        assert_eq!(Vec::from_iter(three.iter().map(|(_, rung)| rung.name.as_str())), ["Q2_K", "Q4_0", "Q8_0"]);
+        let with = |rung| merge(Some(&three), rungs(&[("Q4_0", 4), rung]));
+        assert_eq!(with(("Q8_0", 8)).unwrap(), three);
+        assert!(with(("Q8_0", 9)).unwrap_err().contains("Q8_0 is another file"));
+        assert!(with(("Q6_K", 6)).unwrap_err().contains("at most 3"));
+    }
+}

@@ -1,0 +1,100 @@
+//! What the importing node keeps of a ladder beside the log: the paths of local rungs, and the rungs for a restore.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::slicing::source::SourceFiles;
+use coel_store::internal::{Ladder, Rung};
+use coel_store::{Manifest, ModelId, cbor, replace_file};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use crate::catalog::imports::rungs_path;
+
+/// That of a log entry, which holds the same rungs.
+const BYTES_MAX: usize = 4 << 20;
+
+/// A GGUF file on this machine, as it was when it was compared.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LocalFile {
+    path: PathBuf,
+    /// The paths, lengths and times of its shards.
+    origin: String,
+}
+
+impl LocalFile {
+    pub fn open(path: &Path) -> Result<(Self, Checkpoint), String> {
+        let checkpoint = Checkpoint::open(path).map_err(|error| error.to_string())?;
+        let shards = SourceFiles::open(checkpoint.weight_files()).map_err(|error| error.to_string())?;
+        Ok((Self { path: path.to_owned(), origin: shards.origin().to_string() }, checkpoint))
+    }
+
+    /// Fails if the file has changed, since it could be another model now.
+    pub fn reopen(&self) -> Result<Checkpoint, String> {
+        let (now, checkpoint) = Self::open(&self.path)?;
+        (now == *self).then_some(checkpoint).ok_or_else(|| format!("{} has changed", self.path.display()))
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Note {
+    /// Without hashes.
+    pub rungs: Vec<Rung>,
+    /// By the rung's name.
+    pub files: BTreeMap<String, LocalFile>,
+}
+
+impl Note {
+    /// Empty if there is none, or if it is damaged.
+    pub fn read(data: &Path, model: ModelId) -> Self {
+        let path = rungs_path(data, model);
+        let read = std::fs::read(&path).and_then(|bytes| cbor::from_slice(&bytes, BYTES_MAX).map_err(io::Error::other));
+        if let Some(error) = read.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            warn!("{}: {error}; import the model's files again", path.display());
+        }
+        read.unwrap_or_default()
+    }
+
+    pub fn write(&self, data: &Path, model: ModelId) -> Result<(), String> {
+        let path = rungs_path(data, model);
+        let written = cbor::to_vec(self).map_err(io::Error::other).and_then(|bytes| replace_file(&path, &bytes));
+        written.map_err(|error| format!("{}: {error}", path.display()))
+    }
+}
+
+/// The ladder of a model whose log is lost, without the rungs whose files are gone. Blocks.
+pub fn restored(data: &Path, model: ModelId, manifest: &Manifest) -> Option<Ladder> {
+    let Note { mut rungs, files } = Note::read(data, model);
+    let is_here = |rung: &Rung| files.get(&rung.name).is_some_and(|file| file.reopen().is_ok());
+    for rung in rungs.extract_if(.., |rung| !(rung.is_registered || rung.location.is_some() || is_here(rung))) {
+        warn!(rung = rung.name, "a rung is not restored, because its file is missing or has changed");
+    }
+    Ladder::new(rungs).ok().filter(|ladder| ladder.fits(manifest))
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{BlobEntry, PartEntry, Slices};
+
+    use super::*;
+
+    #[test]
+    fn a_restore_drops_the_rung_whose_file_has_changed() {
+        let (dir, model) = (tempfile::tempdir().unwrap(), ModelId([1; 32]));
+        let (data, path) = (dir.path(), dir.path().join("b.gguf"));
+        std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/../model/tests/gguf/granite-moe.gguf"), &path).unwrap();
+        let mut manifest = crate::import::registration::describe("any", &BTreeMap::new(), &[], Vec::new());
+        manifest.trunk.push(PartEntry { name: "head".into(), slices: Slices::exact_only(BlobEntry::of(b"a")) });
+        let names = || restored(data, model, &manifest).map(|it| String::from_iter(it.iter().map(|it| &*it.1.name)));
+        assert_eq!(names(), None);
+
+        let mut rungs = Vec::from([("A", 1), ("B", 2), ("C", 3)].map(|(name, bytes)| Rung::new(name, vec![bytes])));
+        (rungs[0].is_registered, rungs[2].location) = (true, Some("hf://org/name:c.gguf".into()));
+        Note { rungs, files: [("B".into(), LocalFile::open(&path).unwrap().0)].into() }.write(data, model).unwrap();
+        assert_eq!(names().unwrap(), "ABC");
+        std::fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(names().unwrap(), "AC");
+    }
+}

@@ -1,0 +1,177 @@
+//! Finds a model in Ollama's local store, which is only read.
+//!
+//! `manifests/HOST/NAMESPACE/MODEL/TAG` lists a model's layers, and `blobs/sha256-HASH` holds each. One is a GGUF file.
+
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use coel_model::weights::input::{fault, json, path::clean};
+use serde::Deserialize;
+
+/// Without `OLLAMA_MODELS`: the user's store, and that of the Linux service.
+const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
+const REGISTRY: &str = "registry.ollama.ai";
+/// A manifest has about 200 bytes per layer.
+const MANIFEST_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Deserialize)]
+struct Manifest {
+    layers: Option<Vec<Layer>>,
+}
+
+#[derive(Deserialize)]
+struct Layer {
+    #[serde(rename = "mediaType")]
+    media_type: String,
+    digest: String,
+}
+
+/// A model in a store.
+#[derive(Debug, Clone)]
+pub(crate) struct OllamaModel {
+    /// Its path stays the same when Ollama updates the model, so this is what a node is asked to import.
+    pub manifest: PathBuf,
+    /// The GGUF file.
+    pub file: PathBuf,
+    store: PathBuf,
+}
+
+impl OllamaModel {
+    /// The model `[[HOST/]NAMESPACE/]MODEL[:TAG]`; `None` if no store has that name.
+    pub fn find(name: &str) -> Result<Option<Self>, String> {
+        match std::env::var_os("OLLAMA_MODELS").and_then(|store| clean(store).ok()) {
+            Some(store) => find_in([store], name),
+            None => find_in(STORES.iter().filter_map(|store| clean(store).ok()), name),
+        }
+    }
+
+    /// The model whose manifest is at `path`; `None` for any other path.
+    pub fn at(path: &Path) -> Result<Option<Self>, String> {
+        let store = path.ancestors().nth(4).filter(|dir| dir.ends_with("manifests")).and_then(Path::parent);
+        let store = store.filter(|store| path.is_file() && store.join("blobs").is_dir());
+        store.map(|store| Self::read(store.into(), path.into())).transpose()
+    }
+
+    fn read(store: PathBuf, manifest: PathBuf) -> Result<Self, String> {
+        Ok(Self { file: weights(&store, &manifest)?, manifest, store })
+    }
+
+    /// The model that has this name in the same store.
+    pub fn sibling(&self, name: &str) -> Option<Self> {
+        find_in([self.store.clone()], name).ok()?
+    }
+
+    pub fn has_name(&self, name: &str) -> bool {
+        self.sibling(name).is_some_and(|named| named.manifest == self.manifest)
+    }
+}
+
+fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Option<OllamaModel>, String> {
+    let (path, tag) = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((name, "latest"));
+    let parts = match path.split('/').collect::<Vec<_>>()[..] {
+        [model] => [REGISTRY, "library", model, tag],
+        [namespace, model] => [REGISTRY, namespace, model, tag],
+        [host, namespace, model] => [host, namespace, model, tag],
+        _ => return Ok(None),
+    };
+    // Any other form may be a mistyped path or a Hub name, for which an unreadable store is not the cause.
+    let is_ollamas_form = name.contains(':') && !name.contains('/');
+    let mut result = Ok(None);
+    for store in stores {
+        let manifests = store.join("manifests");
+        match parts.iter().try_fold(manifests.clone(), |folder, part| child(&folder, part)) {
+            Ok(manifest) => {
+                return OllamaModel::read(store, manifest)
+                    .map(Some)
+                    .map_err(|why| format!("Ollama's model {name}: {why}"));
+            }
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && is_ollamas_form => {
+                result =
+                    Err(format!("cannot look for {name} in Ollama's store: {}", fault::explain(&manifests, &error)));
+            }
+            Err(_) => {}
+        }
+    }
+    result
+}
+
+/// The entry of `folder` with this name in any case, as in Ollama. A listing has no `..`, so no name leaves the store.
+fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
+    let matching = fs::read_dir(folder)?.flatten().filter(|entry| entry.file_name().eq_ignore_ascii_case(name));
+    Ok(matching.max_by_key(|entry| entry.file_name() == name).ok_or(ErrorKind::NotFound)?.path())
+}
+
+fn weights(store: &Path, manifest: &Path) -> Result<PathBuf, String> {
+    let mut bytes = Vec::new();
+    let read = fs::File::open(manifest).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| fault::explain(manifest, &error))?;
+    let Manifest { layers } = json::parse(&bytes).map_err(|error| format!("{}: {error}", manifest.display()))?;
+    let digests = |kind: &str| -> Vec<&str> {
+        let is_wanted = |layer: &&Layer| layer.media_type.strip_prefix("application/vnd.ollama.image.") == Some(kind);
+        layers.iter().flatten().filter(is_wanted).map(|layer| layer.digest.as_str()).collect()
+    };
+    if !digests("adapter").is_empty() {
+        return Err("it has an ADAPTER, which coel would not apply; name its base model".into());
+    }
+    let [digest] = digests("model")[..] else {
+        return Err("it is not a single GGUF file; cloud and MLX models cannot be read".into());
+    };
+    let hash = digest.strip_prefix("sha256:").filter(|hash| hash.len() == 64);
+    let hash = hash.filter(|hash| hash.bytes().all(|digit| digit.is_ascii_hexdigit()));
+    let blob = store.join(format!("blobs/sha256-{}", hash.ok_or("its manifest has an invalid digest")?));
+    match blob.try_exists() {
+        Ok(false) => Err(format!("{} is missing; fetch it with `ollama pull`", blob.display())),
+        _ => Ok(blob),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_name_leads_to_its_blob_or_to_the_cause() {
+        let store = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: String| {
+            let path = store.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, text).unwrap();
+            path
+        };
+        let add = |name: &str, layers: &[(&str, &str)]| {
+            let layer = |(kind, hash): &(&str, &str)| json!({"mediaType": format!("application/vnd.ollama.image.{kind}"), "digest": format!("sha256:{hash}")});
+            write(
+                &format!("manifests/{name}"),
+                json!({"layers": Vec::from_iter(layers.iter().map(layer))}).to_string(),
+            );
+        };
+        let find = |name: &str| find_in([store.path().join("absent"), store.path().to_owned()], name);
+        let (hash, other) = (&*"1f".repeat(32), &*"2e".repeat(32));
+        let blob = write(&format!("blobs/sha256-{hash}"), "GGUF".into());
+        for (manifest, name) in [
+            ("registry.ollama.ai/library/gpt-oss/20b", "GPT-OSS:20b"),
+            ("registry.ollama.ai/me/mine/latest", "me/mine"),
+            ("hf.co/org/name/Q8_0", "hf.co/org/name:q8_0"),
+        ] {
+            add(manifest, &[("license", other), ("model", hash)]);
+            assert_eq!(find(name).unwrap().unwrap().file, blob, "{name}");
+            let model = OllamaModel::at(&store.path().join("manifests").join(manifest)).unwrap().unwrap();
+            assert!(model.has_name(name) && model.has_name("me/mine:latest") == (name == "me/mine"), "{name}");
+        }
+        for name in ["gpt-oss", "gpt-oss:120b", "org/name:Q8_0", "hf://me/mine", "me/..:me", "/me/mine", ""] {
+            assert!(find(name).unwrap().is_none(), "{name}");
+        }
+        for (layers, cause) in [
+            (vec![], "not a single GGUF file"),
+            (vec![("model", hash), ("adapter", other)], "ADAPTER"),
+            (vec![("model", "../x")], "invalid digest"),
+            (vec![("model", other)], "is missing"),
+        ] {
+            add("registry.ollama.ai/library/bad/latest", &layers);
+            assert!(find("bad").unwrap_err().contains(cause), "{cause}");
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The import that runs on this node, and whom it reports its progress to.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use coel_cloud::Wait;
+
+use crate::catalog::imports::{ImportGuard, Imports};
+use crate::catalog::work::NOTE;
+
+type Listener = dyn FnMut(&str, u64, u64) + Send;
+
+/// No other import starts until every clone is dropped, including those on other threads.
+#[derive(Clone)]
+pub(super) struct Turn {
+    guard: Arc<ImportGuard>,
+    listener: Arc<Mutex<Listener>>,
+}
+
+impl Turn {
+    /// See [`Imports::begin`].
+    pub async fn begin(
+        imports: &Imports,
+        source: &str,
+        mut listener: impl FnMut(&str, u64, u64) + Send + 'static,
+    ) -> Result<Self, String> {
+        let guard = imports.begin(source, |same| listener(&same.what, same.done, same.total)).await?;
+        Ok(Self { guard, listener: Arc::new(Mutex::new(listener)) })
+    }
+
+    /// Reports a step to the command and in the node's status.
+    pub fn set(&self, what: &str, done: u64, total: u64) {
+        if !Wait::is_message(what) && !what.starts_with(NOTE) {
+            self.guard.set(what, done, total);
+        }
+        self.listener.lock().unwrap_or_else(PoisonError::into_inner)(what, done, total);
+    }
+
+    /// [`Self::set`] as a closure.
+    pub fn progress(&self) -> impl FnMut(&str, u64, u64) + Send + use<> {
+        let turn = self.clone();
+        move |what, done, total| turn.set(what, done, total)
+    }
+
+    /// Has the command print a sentence.
+    pub fn note(&self, text: &str) {
+        self.set(&format!("{NOTE}{text}."), 0, 0);
+    }
+}

@@ -1,0 +1,356 @@
+//! A precision ladder: two or three GGUF files of one model, used as its precisions.
+//!
+//! The rungs take the [`Precision`] slots by size: `Q4`, `Q8` if there are three, and `Exact`. One is the file whose manifest
+//! is registered. Of the others, the log has each part's length, and its hashes once a node has read it.
+//!
+//! Parts are numbered as in [`Manifest::slices`]: the trunk, then the experts.
+
+use crate::ids::BlobId;
+use crate::manifest::{BLOB_BYTES_MAX, BlobEntry, COMBINED_FORMAT, Manifest, Nesting};
+use crate::precision::Precision;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The relative mean squared weight error at which a quantized expert's `Loss::q4` is stated.
+pub const REFERENCE_ERROR: f32 = 0.006;
+const NAME_BYTES_MAX: usize = 64;
+const LOCATION_BYTES_MAX: usize = 4096;
+/// The lengths of three rungs then fit into a log entry.
+const PARTS_MAX: usize = 1 << 17;
+/// Recorded entries are shared between clones in pages of this many parts.
+const PAGE_PARTS: u32 = 64;
+
+/// One file of a ladder. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Rung {
+    /// Its quantization, such as `Q4_K_M`.
+    pub name: String,
+    /// Its pinned location, in the form of `Model::source`. `None` for a local file.
+    pub location: Option<String>,
+    /// The relative mean squared error of its experts' weights.
+    pub error: f32,
+    /// The same for its trunk.
+    pub trunk_error: f32,
+    /// Whether the model's manifest lists this file's blobs.
+    pub is_registered: bool,
+    lengths: Arc<Vec<u64>>,
+    pages: BTreeMap<u32, Arc<BTreeMap<u32, BlobEntry>>>,
+}
+
+impl Rung {
+    /// A local, unregistered rung whose parts have blobs of these lengths.
+    pub fn new(name: impl Into<String>, lengths: Vec<u64>) -> Self {
+        let (name, lengths, pages) = (name.into(), Arc::new(lengths), BTreeMap::new());
+        Self { name, location: None, error: 0.0, trunk_error: 0.0, is_registered: false, lengths, pages }
+    }
+
+    /// The length of each part's blob.
+    pub fn lengths(&self) -> &[u64] {
+        &self.lengths
+    }
+
+    /// The length of all parts together.
+    pub fn bytes(&self) -> u64 {
+        self.lengths.iter().fold(0, |sum, bytes| sum.saturating_add(*bytes))
+    }
+
+    /// Identifies the file, whichever slot it has. It hashes the name, the location and all lengths.
+    pub fn key(&self) -> BlobId {
+        let mut bytes = format!("{}\0{}\0", self.name, self.location.as_deref().unwrap_or_default()).into_bytes();
+        bytes.extend(self.lengths.iter().flat_map(|length| length.to_le_bytes()));
+        BlobId::of(&bytes)
+    }
+
+    /// A part's entry, if it has been recorded. Those of the registered rung are in the manifest instead.
+    pub fn recorded(&self, part: u32) -> Option<&BlobEntry> {
+        self.pages.get(&(part / PAGE_PARTS))?.get(&part)
+    }
+
+    /// The parts whose hashes are unknown.
+    pub fn pending(&self) -> impl Iterator<Item = u32> {
+        let parts = if self.is_registered { 0 } else { self.lengths.len() as u32 };
+        (0..parts).filter(|part| self.recorded(*part).is_none())
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&u32, &BlobEntry)> {
+        self.pages.values().flat_map(|page| page.iter())
+    }
+
+    fn is_same_file(&self, other: &Self) -> bool {
+        (self.is_registered && other.is_registered)
+            || (&self.name, &self.location, &self.lengths) == (&other.name, &other.location, &other.lengths)
+    }
+
+    fn check_entry(&self, part: u32, entry: &BlobEntry) -> Result<(), String> {
+        if self.is_registered || self.lengths.get(part as usize) != Some(&entry.bytes) {
+            return Err(format!("rung {} has no range {part} of {} bytes to record", self.name, entry.bytes));
+        }
+        entry.check().map_err(|error| error.to_string())
+    }
+
+    fn check(&self, parts: usize) -> Result<(), String> {
+        let name = &self.name;
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(format!("a rung's name must be 1 to {NAME_BYTES_MAX} ASCII characters without spaces"));
+        }
+        if self.location.as_ref().is_some_and(|location| location.len() > LOCATION_BYTES_MAX) {
+            return Err(format!("the location of rung {name} is longer than {LOCATION_BYTES_MAX} bytes"));
+        }
+        if let Some(error) = [self.error, self.trunk_error].iter().find(|error| !error.is_finite() || **error < 0.0) {
+            return Err(format!("rung {name} has a weight error of {error}"));
+        }
+        if self.lengths.len() != parts {
+            return Err(format!("rung {name} has {} parts, but the lowest rung has {parts}", self.lengths.len()));
+        }
+        if let Some(bytes) = self.lengths.iter().find(|bytes| !(1..=BLOB_BYTES_MAX).contains(*bytes)) {
+            return Err(format!("rung {name} has a part of {bytes} bytes"));
+        }
+        self.entries().try_for_each(|(part, entry)| self.check_entry(*part, entry))
+    }
+}
+
+/// A batch of hashes for one rung.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ranges {
+    /// The rung's [key](Rung::key).
+    pub rung: BlobId,
+    /// The entries by part.
+    pub entries: BTreeMap<u32, BlobEntry>,
+}
+
+impl Ranges {
+    /// A quarter of the longest log entry.
+    const BATCH_BYTES: usize = 1 << 20;
+
+    /// Divides entries into batches that each fit into a log entry.
+    pub fn batches(rung: BlobId, entries: impl IntoIterator<Item = (u32, BlobEntry)>) -> Vec<Self> {
+        let (mut entries, mut batches) = (entries.into_iter().peekable(), Vec::new());
+        while entries.peek().is_some() {
+            let (mut batch, mut bytes) = (Self { rung, entries: BTreeMap::new() }, 0);
+            while let Some((part, entry)) = entries.next_if(|_| bytes < Self::BATCH_BYTES) {
+                bytes += encoded_bytes(&entry);
+                batch.entries.insert(part, entry);
+            }
+            batches.push(batch);
+        }
+        batches
+    }
+}
+
+fn encoded_bytes(entry: &BlobEntry) -> usize {
+    80 + 32 * entry.chunks.len()
+}
+
+/// The rungs of a model, smallest first. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Ladder {
+    rungs: Vec<Rung>,
+}
+
+// Errors are finite. With `Eq`, an `Arc` compares pointers first.
+impl Eq for Ladder {}
+
+/// The slots of a ladder of this many rungs.
+fn slots(rungs: usize) -> impl Iterator<Item = Precision> {
+    Precision::ALL.into_iter().filter(move |slot| rungs > 2 || *slot != Precision::Q8)
+}
+
+impl Ladder {
+    /// The most rungs.
+    pub const RUNGS_MAX: usize = Precision::ALL.len();
+
+    /// Sorts the rungs by size and checks them. Exactly one must be registered.
+    pub fn new(mut rungs: Vec<Rung>) -> Result<Self, String> {
+        rungs.sort_by_key(Rung::bytes);
+        let ladder = Self { rungs };
+        ladder.check().map(|()| ladder)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let rungs = &self.rungs;
+        if !(2..=Self::RUNGS_MAX).contains(&rungs.len()) {
+            return Err(format!("a ladder has 2 or {} rungs, not {}", Self::RUNGS_MAX, rungs.len()));
+        }
+        let parts = rungs[0].lengths.len();
+        if !(1..=PARTS_MAX).contains(&parts) {
+            return Err(format!("a rung has 1 to {PARTS_MAX} parts, not {parts}"));
+        }
+        for (index, rung) in rungs.iter().enumerate() {
+            rung.check(parts)?;
+            if rungs[..index].iter().any(|lower| lower.name.eq_ignore_ascii_case(&rung.name)) {
+                return Err(format!("two rungs are named {}", rung.name));
+            }
+        }
+        if rungs.iter().filter(|rung| rung.is_registered).count() != 1 {
+            return Err("exactly one rung must be the model's registered file".into());
+        }
+        if rungs.is_sorted_by_key(Rung::bytes) { Ok(()) } else { Err("the rungs are not ordered by size".into()) }
+    }
+
+    /// Each rung with its slot, smallest first.
+    pub fn iter(&self) -> impl Iterator<Item = (Precision, &Rung)> {
+        slots(self.rungs.len()).zip(&self.rungs)
+    }
+
+    /// The rung in this slot.
+    pub fn rung(&self, slot: Precision) -> Option<&Rung> {
+        self.iter().find_map(|(at, rung)| (at == slot).then_some(rung))
+    }
+
+    /// The slot of the registered file.
+    pub fn registered(&self) -> Precision {
+        self.iter().find(|(_, rung)| rung.is_registered).map_or(Precision::Exact, |(slot, _)| slot)
+    }
+
+    /// The slot of the same file as `rung`, which may be from another version of the ladder.
+    pub fn slot_of(&self, rung: &Rung) -> Option<Precision> {
+        self.iter().find_map(|(slot, own)| own.is_same_file(rung).then_some(slot))
+    }
+
+    /// Whether each slot has the same file in both.
+    pub fn has_same_files(&self, other: &Self) -> bool {
+        self.rungs.len() == other.rungs.len() && self.rungs.iter().zip(&other.rungs).all(|(a, b)| a.is_same_file(b))
+    }
+
+    /// The summary for planning and display.
+    pub fn rungs(&self) -> Rungs {
+        Rungs::new(self.rungs.iter().map(|rung| RungSummary {
+            name: rung.name.clone(),
+            error: rung.error,
+            trunk_error: rung.trunk_error,
+            is_in_cloud: rung.location.is_some(),
+        }))
+    }
+
+    /// Whether the registered rung has the parts of this manifest.
+    pub fn fits(&self, registered: &Manifest) -> bool {
+        let lengths = registered.slices().map(|slices| &slices.exact.bytes);
+        self.rung(self.registered()).is_some_and(|rung| lengths.eq(rung.lengths()))
+    }
+
+    /// The manifest of all rungs, given the `registered` one, which the ladder must [fit](Self::fits). Parts that are not
+    /// recorded yet are [pending](BlobEntry::is_pending). The result cannot be encoded.
+    pub fn combine(&self, registered: &Manifest) -> Manifest {
+        let ids: Vec<u8> = registered.blobs().flat_map(|blob| blob.id.0).collect();
+        let mut combined = Manifest { format: COMBINED_FORMAT, ..registered.source() };
+        for (slot, rung) in self.iter() {
+            let seed = *blake3::keyed_hash(&rung.key().0, &ids).as_bytes();
+            let parts = combined.slices_mut().zip(registered.slices()).zip(rung.lengths());
+            for (part, ((slices, own), &bytes)) in (0u32..).zip(parts) {
+                let known = if rung.is_registered { Some(&own.exact) } else { rung.recorded(part) };
+                let entry = known.cloned().unwrap_or_else(|| {
+                    let mut id = seed;
+                    id[..4].copy_from_slice(&part.to_le_bytes());
+                    BlobEntry { id: BlobId(id), bytes, chunks: Vec::new() }
+                });
+                match slot {
+                    Precision::Q4 => slices.base = Some(entry),
+                    Precision::Q8 => slices.refine = Some(entry),
+                    Precision::Exact => slices.exact = entry,
+                }
+            }
+        }
+        combined
+    }
+
+    /// Records the entries of parts that have none yet. After an error, nothing has changed.
+    pub fn record(&mut self, ranges: &Ranges) -> Result<(), String> {
+        let rung = self.rungs.iter_mut().find(|rung| rung.key() == ranges.rung);
+        let rung = rung.ok_or("the hashes are of a file that is not a rung of the model")?;
+        ranges.entries.iter().try_for_each(|(part, entry)| rung.check_entry(*part, entry))?;
+        for (&part, entry) in &ranges.entries {
+            if rung.recorded(part).is_none() {
+                Arc::make_mut(rung.pages.entry(part / PAGE_PARTS).or_default()).insert(part, entry.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// The same rungs with no hashes recorded. The log ignores the hashes in a proposed ladder.
+    #[must_use]
+    pub fn without_hashes(&self) -> Self {
+        self.with_hashes_of(None)
+    }
+
+    /// The same rungs, with the hashes that `known` has of their files.
+    pub(crate) fn with_hashes_of(&self, known: Option<&Self>) -> Self {
+        let pages = |rung| Some(known?.rung(known?.slot_of(rung)?)?.pages.clone());
+        let rungs = self.rungs.iter().map(|rung| Rung { pages: pages(rung).unwrap_or_default(), ..rung.clone() });
+        Self { rungs: rungs.collect() }
+    }
+
+    /// The hashes that it has and `known` lacks, of the files that both have.
+    pub fn hashes_beyond(&self, known: &Self) -> Vec<Ranges> {
+        let shared = self.rungs.iter().filter_map(|rung| Some((rung, known.rung(known.slot_of(rung)?)?)));
+        let batches = shared.flat_map(|(own, known)| {
+            let new = own.entries().filter(|(part, _)| known.recorded(**part).is_none());
+            Ranges::batches(own.key(), new.map(|(part, entry)| (*part, entry.clone())))
+        });
+        batches.collect()
+    }
+
+    /// About what it takes in a snapshot.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        let entries = self.rungs.iter().flat_map(Rung::entries).map(|(_, entry)| encoded_bytes(entry));
+        entries.chain(self.rungs.iter().map(|rung| 5 * rung.lengths.len())).sum()
+    }
+}
+
+/// A [`Rung`] without its parts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct RungSummary {
+    pub name: String,
+    pub error: f32,
+    pub trunk_error: f32,
+    /// Whether any node can download its ranges.
+    pub is_in_cloud: bool,
+}
+
+// Errors are finite.
+impl Eq for RungSummary {}
+
+/// What a model's precision slots stand for. The default is a model without a ladder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rungs(Arc<[RungSummary]>);
+
+impl Rungs {
+    /// Two or three rungs, smallest first.
+    pub fn new(rungs: impl IntoIterator<Item = RungSummary>) -> Self {
+        Self(rungs.into_iter().collect())
+    }
+
+    /// Whether the model has no ladder.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Each rung with its slot, smallest first.
+    pub fn iter(&self) -> impl Iterator<Item = (Precision, &RungSummary)> {
+        slots(self.0.len()).zip(self.0.iter())
+    }
+
+    /// The rung in this slot.
+    pub fn get(&self, slot: Precision) -> Option<&RungSummary> {
+        self.iter().find_map(|(at, rung)| (at == slot).then_some(rung))
+    }
+
+    /// The name of the rung in this slot, or else the slot's own.
+    pub fn name(&self, slot: Precision) -> &str {
+        self.get(slot).map_or(slot.name(), |rung| &rung.name)
+    }
+
+    /// The slot of the rung with this name, in any case. `q4`, `q8` and `exact` name their slots, unless these are empty.
+    pub fn find(&self, name: &str) -> Option<Precision> {
+        let named = self.iter().find_map(|(slot, rung)| rung.name.eq_ignore_ascii_case(name).then_some(slot));
+        named.or_else(|| name.parse().ok().filter(|slot| self.is_empty() || self.get(*slot).is_some()))
+    }
+
+    /// How the model's blobs make up its precisions.
+    pub fn nesting(&self) -> Nesting {
+        if self.is_empty() { Nesting::Nested } else { Nesting::Separate }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

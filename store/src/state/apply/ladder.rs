@@ -1,0 +1,148 @@
+//! The steps that set a model's rungs and record their hashes.
+
+use super::deployment::drop_reports;
+use super::{Step, at_most};
+use crate::ids::ModelId;
+use crate::ladder::{Ladder, Ranges};
+use crate::precision::{Bounds, Precision};
+use crate::state::command::Refusal;
+use crate::state::extensions::UpdateRefusal;
+use crate::state::mesh::{MeshState, ModelRecord};
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+/// The most that all ladders take of a 64 MiB snapshot. It holds the hashes of about 700 GB of weights.
+const LADDERS_BYTES_MAX: usize = 24 << 20;
+
+/// Sets the rungs. Other files change the meaning of the slots, so the model is then loaded again.
+pub(super) fn set(state: &mut MeshState, id: ModelId, ladder: &Ladder) -> Step<()> {
+    ladder.check().map_err(UpdateRefusal::Ladder)?;
+    let record = Arc::make_mut(state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?);
+    let details = Arc::make_mut(&mut record.details);
+    let old = details.ladder.take();
+    details.ladder = Some(Arc::new(ladder.with_hashes_of(old.as_deref())));
+    details.drop_replaced_slices();
+    if old.as_ref().is_none_or(|old| !old.has_same_files(ladder)) {
+        renumber(record, old.as_deref(), ladder);
+        state.revision += 1;
+        if let Some(resident) = &mut record.resident {
+            state.loads += 1;
+            resident.load = state.loads;
+        }
+    }
+    Ok(())
+}
+
+/// Makes every precision in `record` name the same file as before, or the lowest rung if that file is gone.
+fn renumber(record: &mut ModelRecord, old: Option<&Ladder>, new: &Ladder) {
+    let moved = Precision::ALL.map(|slot| match old {
+        Some(old) => old.rung(slot).and_then(|rung| new.slot_of(rung)),
+        None => (slot == Precision::Exact).then(|| new.registered()),
+    });
+    drop_reports(record, |_| true);
+    let ModelRecord { placement, deployment, precision, .. } = record;
+    placement.iter_mut().for_each(|placement| placement.epoch = placement.epoch.next());
+    let hosts = placement.iter_mut().flat_map(|placement| placement.replicas.values_mut());
+    let replicas = hosts.flat_map(|hosts| hosts.values_mut()).map(|replica| &mut replica.precision);
+    let trunks = deployment.stages.values_mut().map(|stage| &mut stage.trunk);
+    let settings = precision.frozen.iter_mut().chain([&mut precision.preferred]).flat_map(|it| it.values_mut());
+    for slot in replicas.chain(trunks).chain(settings) {
+        *slot = moved[*slot as usize].unwrap_or(Precision::Q4);
+    }
+    // An open end stays open, so that it includes a new rung.
+    let end = |slot: Precision, open| moved[slot as usize].filter(|_| slot != open).unwrap_or(open);
+    let (lowest, highest) = (precision.bounds.lowest(), precision.bounds.highest());
+    precision.bounds = Bounds::new(end(lowest, Precision::Q4), end(highest, Precision::Exact)).unwrap_or_default();
+}
+
+pub(super) fn record(state: &mut MeshState, id: ModelId, ranges: &Ranges) -> Step<()> {
+    let all_bytes = registered_bytes(state);
+    let record = state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?;
+    let known = record.details.ladder.as_deref().ok_or_else(|| UpdateRefusal::Ladder("the model has none".into()))?;
+    let mut ladder = known.clone();
+    ladder.record(ranges).map_err(UpdateRefusal::Ladder)?;
+    let added = ladder.encoded_bytes() - known.encoded_bytes();
+    if added > 0 {
+        at_most("bytes of the hashes of all ladders", all_bytes + added, LADDERS_BYTES_MAX)?;
+        Arc::make_mut(&mut Arc::make_mut(record).details).ladder = Some(Arc::new(ladder));
+        trim_removed(state);
+    }
+    Ok(())
+}
+
+fn registered_bytes(state: &MeshState) -> usize {
+    state.models.values().filter_map(|record| record.details.ladder.as_deref()).map(Ladder::encoded_bytes).sum()
+}
+
+/// Keeps the ladders of the latest removals, as far as the registered ones leave room.
+pub(super) fn trim_removed(state: &mut MeshState) {
+    let mut bytes = registered_bytes(state);
+    let mut removals: Vec<_> = state.removed.values_mut().collect();
+    removals.sort_by_key(|removed| Reverse(removed.number));
+    for removed in removals {
+        bytes += removed.ladder.as_deref().map_or(0, Ladder::encoded_bytes);
+        removed.ladder.take_if(|_| bytes > LADDERS_BYTES_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Epoch, ExpertId, MeshId, NodeId, Peer};
+    use crate::ladder::tests::{ladder, ranges};
+    use crate::state::attachments::{Attachment, Preparation};
+    use crate::state::extensions::Update;
+    use crate::state::{Model, ModelDetails, Placement, Replica};
+    use Precision::{Exact, Q4, Q8};
+
+    const MODEL: ModelId = ModelId([1; 32]);
+
+    fn register(state: &mut MeshState, ladder: Option<Ladder>) {
+        let preparation = Some(Preparation::new(NodeId(1), &[Some([5, 4])]).into());
+        let details = ModelDetails { ladder: ladder.map(Arc::new), preparation, ..ModelDetails::default() };
+        state.apply_update(&Update::RegisterModel { id: MODEL, model: Model::default(), details }, None).unwrap();
+    }
+
+    fn attach(state: &mut MeshState, attachment: Attachment) -> Step {
+        state.apply_update(&Update::Attach { model: MODEL, attachment }, None)
+    }
+
+    #[test]
+    fn replicas_follow_their_file_to_its_new_slot_and_hashes_reload_nothing() {
+        let (mut state, expert, node) = (MeshState::default(), ExpertId::new(0, 0), NodeId(1));
+        register(&mut state, None);
+        let replicas = [(expert, [(node, Replica { precision: Exact, ready: Some(Exact) })].into())].into();
+        let record = state.default_record_mut();
+        record.placement = Some(Placement { epoch: Epoch(1), model: MODEL, replicas, trunk_ready: [node].into() });
+        record.precision.frozen = Some([(expert, Exact)].into());
+        for (attachment, slot, load) in [
+            (Attachment::Ladder(ladder(&[4, 8])), Q4, 1),
+            (Attachment::Ranges(ranges(8, 1, 7)), Q4, 1),
+            (Attachment::Ladder(ladder(&[4, 8])), Q4, 1),
+            (Attachment::Ladder(ladder(&[2, 4, 8])), Q8, 2),
+        ] {
+            attach(&mut state, attachment).unwrap();
+            let record = state.record(MODEL);
+            assert_eq!(record.placement.as_ref().unwrap().replicas[&expert][&node], Replica::wanted(slot));
+            assert_eq!(record.precision.frozen, Some([(expert, slot)].into()));
+            assert_eq!((record.resident.as_ref().unwrap().load, record.epoch()), (load, Epoch(1 + load)));
+            assert!(record.precision.bounds == Bounds::AUTO && !record.details.awaits_slices());
+        }
+    }
+
+    #[test]
+    fn hashes_outlast_registrations_snapshots_and_recovery() {
+        let mut state = MeshState::default();
+        register(&mut state, Some(ladder(&[4, 8])));
+        attach(&mut state, Attachment::Ranges(ranges(8, 1, 7))).unwrap();
+        let before = state.clone();
+        assert!(attach(&mut state, Attachment::Ranges(ranges(6, 1, 7))).is_err());
+        assert_eq!(state, before);
+        register(&mut state, Some(ladder(&[4, 8, 16])));
+        register(&mut state, None);
+        state.recover(NodeId(1), Peer(vec![1]), MeshId([2; 16]));
+        let read: MeshState = crate::cbor::from_slice(&crate::cbor::to_vec(&state).unwrap(), 1 << 20).unwrap();
+        let details = &read.record(MODEL).details;
+        assert!(details.ladder.as_ref().unwrap().rung(Q8).unwrap().pending().eq([0, 2]) && !details.awaits_slices());
+    }
+}

@@ -1,0 +1,41 @@
+//! The step that lets a new version of a model take the place of the registered one.
+
+use super::deployment::drop_reports;
+use super::registration::same_shape;
+use crate::ids::ModelId;
+use crate::state::extensions::Wish;
+use crate::state::mesh::{MeshState, ModelRecord};
+use crate::state::{ModelDetails, Placement};
+use std::mem::take;
+use std::sync::Arc;
+
+/// Gives `new` what users have set on `old_id`, which is then removed like any model. That keeps its adapters until then,
+/// for its running requests.
+pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new: &mut ModelRecord) {
+    let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
+    Arc::make_mut(&mut old.registration).name = format!("replaced-{}", &old_id.to_string()[..12]);
+    new.wish = match old.wish.replace(Wish::Remove) {
+        Some(Wish::Unload) => None,
+        wish => wish.or(old.resident.as_ref().map(|_| Wish::Load)),
+    };
+    new.pinned = take(&mut old.pinned);
+    new.deployment.adapters.clone_from(&old.deployment.adapters);
+    new.deployment.context_floor = old.deployment.context_floor;
+    new.precision.preference = old.precision.preference;
+    let rungs = |details: &ModelDetails| Vec::from_iter(details.rungs().iter().map(|(_, rung)| rung.name.clone()));
+    if rungs(&old.details) == rungs(&new.details) {
+        new.precision.bounds = old.precision.bounds;
+        if same_shape(&old.registration.popularity, &new.registration.popularity)
+            && (old.details.attached.is_none() || new.details.attached.is_some())
+        {
+            // Planning starts from the old layout, so nodes tend to get the blobs that they have.
+            new.precision.clone_from(&old.precision);
+            new.routing.clone_from(&old.routing);
+            new.placement = old.placement.clone().map(|placement| Placement { model: id, ..placement });
+            new.deployment.stages.clone_from(&old.deployment.stages);
+            drop_reports(new, |_| true);
+        }
+    }
+    state.aliases.values_mut().chain(&mut state.default).filter(|it| **it == old_id).for_each(|it| *it = id);
+    state.revision += 1;
+}

@@ -1,0 +1,87 @@
+//! Counts the bytes that a mesh downloaded more than once, and judges a run. Pure.
+
+use std::ops::Range;
+
+use anyhow::{Result, ensure};
+use coel_cloud::testing::Request;
+
+use super::files::Files;
+
+/// The Hub's lowest limit on a client of models: anonymous API calls in five minutes. It allows 3,000 resolves.
+const HUB_REQUESTS_MAX: usize = 500;
+
+/// Fails a run that misses a requirement. `hub_requests` are those that do not go to the CDN.
+pub(super) fn judge(failures: &[String], repeated_bytes: u64, hub_requests: usize) -> Result<()> {
+    ensure!(failures.is_empty(), "a request failed: {}", failures[0]);
+    ensure!(repeated_bytes == 0, "{repeated_bytes} bytes of weights were fetched from the hub again");
+    ensure!(hub_requests <= HUB_REQUESTS_MAX, "{hub_requests} rate-limited requests exceed {HUB_REQUESTS_MAX}");
+    Ok(())
+}
+
+/// The bytes of weights in `requests` that some node had downloaded before. The requests are those after the pull, so the mesh
+/// starts with the lowest rung.
+pub(super) fn repeated_bytes(files: &Files, requests: &[Request]) -> u64 {
+    let each = files.rungs.iter().enumerate().map(|(index, rung)| {
+        let name = rung.path.file_name().unwrap_or_default().to_string_lossy();
+        let weights = rung.file_bytes.saturating_sub(files.bytes(&files.only(index)))..rung.file_bytes;
+        let reads = requests.iter().filter(|it| is_download(it, &name));
+        let ranges = reads.map(|read| asked(read.headers.get("range").map_or("", String::as_str), &weights));
+        overlap(ranges.chain((index == 0).then(|| weights.clone())).collect())
+    });
+    each.sum()
+}
+
+fn is_download(request: &Request, file: &str) -> bool {
+    request.is_for_weights && request.path.contains(&format!("/{file}?"))
+}
+
+/// The part of `within` that a Range header asks for.
+fn asked(header: &str, within: &Range<u64>) -> Range<u64> {
+    let (first, last) = header.trim_start_matches("bytes=").split_once('-').unwrap_or_default();
+    let (start, end) = (first.parse().unwrap_or(0), last.parse().map_or(u64::MAX, |last: u64| last.saturating_add(1)));
+    within.start.max(start)..within.end.min(end)
+}
+
+/// The total length of `ranges`, less that of their union.
+fn overlap(mut ranges: Vec<Range<u64>>) -> u64 {
+    ranges.sort_by_key(|range| range.start);
+    let (mut covered, mut repeated) = (0, 0);
+    for range in ranges {
+        repeated += range.end.min(covered).saturating_sub(range.start);
+        covered = range.end.max(covered);
+    }
+    repeated
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_cloud::testing::Hub;
+    use coel_cloud::{Cloud, Environment, Limits};
+
+    use super::*;
+
+    #[test]
+    fn a_failed_request_a_repeated_byte_or_too_many_requests_fail_the_run() {
+        judge(&[], 0, 500).unwrap();
+        assert!([judge(&["503".into()], 0, 0), judge(&[], 1, 0), judge(&[], 0, 501)].iter().all(Result::is_err));
+    }
+
+    #[tokio::test]
+    async fn a_read_from_the_hub_is_one_download() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.gguf"), "GGUF").unwrap();
+        let hub = Hub::start("coel/a", dir.path()).await.unwrap();
+        let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
+        cloud.open(&"coel/a".parse().unwrap()).await.unwrap().read("a.gguf", 0..4).await.unwrap();
+        let downloads = |file| hub.requests().iter().filter(|it| is_download(it, file)).count();
+        assert_eq!(["a.gguf", "b.gguf"].map(downloads), [1, 0]);
+    }
+
+    #[test]
+    fn every_further_download_of_a_weight_counts() {
+        let repeated = |headers: &[&str]| overlap(headers.iter().map(|header| asked(header, &(10..100))).collect());
+        assert_eq!(repeated(&["bytes=0-4", "bytes=0-9", "bytes=20-29", "bytes=10-19", "bytes=30-"]), 0);
+        assert_eq!(repeated(&["bytes=20-29", "bytes=25-39", "bytes=26-26"]), 6);
+        assert_eq!(repeated(&["", "bytes=90-"]), 10);
+    }
+}

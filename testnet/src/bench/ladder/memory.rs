@@ -1,0 +1,82 @@
+//! KL against memory: one node serves the ladder in budgets between those of the single files.
+
+use std::io::Write;
+
+use anyhow::Result;
+
+use super::observer::Observer;
+use super::quality::Reference;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::{NodeSpec, Start};
+use crate::laboratory::plot::{Plot, Series};
+use crate::progress::Progress;
+
+/// The KV cache is fixed, so that budgets differ by the weights alone.
+const KV_TOKENS: usize = 1024;
+const TEXTS: [&str; 4] = ["chat", "code", "encyclopedia", "speeches"];
+const TOKENS_PER_TEXT: usize = 512;
+
+/// Prints the figures and returns their plot.
+pub(super) async fn run(mesh: &mut Mesh, mut observer: Observer<'_>, reference: &Reference<'_>) -> Result<String> {
+    let (files, mut progress) = (observer.files, Progress::new());
+    let singles = files.rungs.len();
+    let mut names: Vec<_> = files.rungs.iter().map(|rung| rung.tag.clone()).collect();
+    let mut mixes: Vec<_> = (0..singles).map(|rung| files.only(rung)).collect();
+    // Each budget is the mean of two files' budgets. In the smallest and the largest, the ladder is that file.
+    let pairs: Vec<_> = (1..2 * (singles - 1)).map(|step| (step / 2, step.div_ceil(2))).collect();
+    for &(lower, upper) in &pairs {
+        let name = match lower == upper {
+            true => format!("ladder at the bytes of {}", names[lower]),
+            false => format!("ladder halfway from {} to {}", names[lower], names[upper]),
+        };
+        progress.step(format!("serving the {name}"));
+        let memory_bytes =
+            files.rungs[lower].memory_bytes(KV_TOKENS).midpoint(files.rungs[upper].memory_bytes(KV_TOKENS));
+        if mesh.nodes().is_empty() {
+            mesh.create(NodeSpec { kv_tokens: KV_TOKENS, ..observer.node(1, memory_bytes) }).await?;
+            observer.pull(mesh).await?;
+        } else {
+            mesh.node(0).set_memory(memory_bytes);
+            mesh.node(0).start(&Start::Again).await?;
+        }
+        let mix = observer.settle(mesh).await?.mix.expect("a settled mesh serves");
+        mesh.node(0).stop().await;
+        progress.done(&files.describe(&mix));
+        mixes.push(mix);
+        names.push(name);
+    }
+
+    progress.step("scoring held-out text");
+    let texts = TEXTS.iter().map(|name| Ok(reference.text(name, TOKENS_PER_TEXT)?.1));
+    let tokens = texts.collect::<Result<Vec<_>>>()?.concat();
+    let kl = tokio::task::block_in_place(|| reference.score(&mixes, &tokens))?;
+    progress.done(&format!("scored {} tokens", tokens.len()));
+
+    let (mut out, point) = (std::io::stdout(), |row: usize| (files.bytes(&mixes[row]) as f64 / 1e6, kl[row]));
+    writeln!(out, "{:<40} {:>9} {:>6} {:>9}", "weights", "MB", "bits", "KL")?;
+    for (row, name) in names.iter().enumerate() {
+        writeln!(out, "{name:<40} {:>9.1} {:>6.2} {:>9.5}", point(row).0, files.bits_per_weight(&mixes[row]), kl[row])?;
+    }
+    for (row, &(lower, _)) in (singles..).zip(&pairs) {
+        writeln!(out, "{}: KL over that of {}: {:.2}", names[row], names[lower], kl[row] / kl[lower])?;
+    }
+
+    let ladder: Vec<_> = [0].into_iter().chain(singles..mixes.len()).chain([singles - 1]).map(point).collect();
+    // Memory beyond one file's size is of no use until the next file fits.
+    let stairs = (1..singles).flat_map(|rung| [point(rung - 1), (point(rung).0, kl[rung - 1]), point(rung)]);
+    let single = "the largest single file that fits";
+    let series = [
+        ("ladder", ladder.clone(), true),
+        ("ladder", ladder, false),
+        (single, stairs.collect(), true),
+        (single, (0..singles).map(point).collect(), false),
+    ];
+    let plot = Plot {
+        title: "KL divergence against memory".into(),
+        x: "weights, MB".into(),
+        y: "KL, nats".into(),
+        series: series.map(|(name, points, is_line)| Series { name: name.into(), points, is_line }).into(),
+        marks: (0..singles).map(|rung| (point(rung).0, names[rung].clone())).collect(),
+    };
+    Ok(plot.svg())
+}

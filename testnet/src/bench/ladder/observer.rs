@@ -1,0 +1,177 @@
+//! Samples the rungs that a mesh serves and the bytes that it fetches, and waits until they stop changing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use coel_cloud::testing::Hub;
+use coel_model::nn::wire_costs::WireCosts;
+use coel_model::weights::parts::PartKind;
+use coel_node::control::Request;
+use coel_node::ids;
+use coel_node::service::ModelInfo;
+use coel_node::status::{FullStatus, StageState, expert_key};
+use coel_store::{NodeId, Precision};
+
+use super::files::{Files, Mix};
+use crate::bench::shift::QUIET;
+use crate::cluster::client::Client;
+use crate::cluster::mesh::Mesh;
+use crate::cluster::node::NodeSpec;
+
+pub(super) const REPOSITORY: &str = "coel/ladder-GGUF";
+const PERIOD: Duration = Duration::from_millis(500);
+/// A mesh that fetches nothing for this long and has not settled is stuck.
+const STALL_LIMIT: Duration = Duration::from_secs(300);
+
+/// The mesh at one moment.
+#[derive(Clone)]
+pub(super) struct Sample {
+    pub at_s: f64,
+    /// What a request to the first node would be computed with; `None` while it would wait.
+    pub mix: Option<Mix>,
+    /// Totals since the start.
+    pub cloud_bytes: u64,
+    pub peer_bytes: u64,
+    /// The sizes of the ranges above the lowest rung that some node has loaded: now, and at any time so far.
+    pub used_bytes: u64,
+    pub ever_used_bytes: u64,
+}
+
+pub(super) struct Observer<'a> {
+    pub files: &'a Files,
+    pub hub: &'a Hub,
+    pub samples: Vec<Sample>,
+    start: Instant,
+    /// What each node has sent to peers. One that has left keeps its last figure.
+    peer_bytes: BTreeMap<usize, u64>,
+    ever_used: BTreeSet<(usize, usize)>,
+}
+
+impl<'a> Observer<'a> {
+    pub fn new(files: &'a Files, hub: &'a Hub) -> Self {
+        let (samples, peer_bytes, ever_used) = Default::default();
+        Self { files, hub, samples, start: Instant::now(), peer_bytes, ever_used }
+    }
+
+    pub fn now_s(&self) -> f64 {
+        self.start.elapsed().as_secs_f64()
+    }
+
+    /// A node that uses the hub.
+    pub fn node(&self, number: usize, memory_bytes: u64) -> NodeSpec {
+        let env = vec![("HF_ENDPOINT".into(), self.hub.endpoint().into())];
+        NodeSpec { name: format!("node-{number}"), memory_bytes, env, ..NodeSpec::default() }
+    }
+
+    /// Pulls the ladder as a user does, and returns its id. A bare `Request::Pull` would wait for the calibration.
+    pub async fn pull(&mut self, mesh: &Mesh) -> Result<String> {
+        let tags: Vec<_> = self.files.rungs.iter().map(|rung| rung.tag.as_str()).collect();
+        let ladder = format!("{REPOSITORY}:{}", tags.join(".."));
+        let mut pull =
+            tokio::process::Command::from(mesh.launcher().coel(["model", "pull", &ladder, "--json", "--data"]));
+        pull.arg(mesh.nodes()[0].data()).kill_on_drop(true);
+        let output = self.during(mesh, async { Ok(pull.output().await?) }).await?;
+        ensure!(output.status.success(), "the pull failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(serde_json::from_slice::<ModelInfo>(&output.stdout)?.id)
+    }
+
+    /// Samples until `work` is done.
+    pub async fn during<T>(&mut self, mesh: &Mesh, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        loop {
+            self.sample(mesh).await?;
+            if let Ok(outcome) = tokio::time::timeout(PERIOD, &mut work).await {
+                return outcome;
+            }
+        }
+    }
+
+    /// Samples until the model is calibrated, everything is loaded as planned, and nothing has changed for a while.
+    pub async fn settle(&mut self, mesh: &Mesh) -> Result<Sample> {
+        let (mut last, mut since) = (None, Instant::now());
+        loop {
+            let (sample, status) = self.sample(mesh).await?;
+            let waits_for = waits_for(&status).or_else(|| sample.mix.is_none().then(|| "a route".into()));
+            let state = Some((sample.mix.clone(), sample.cloud_bytes, sample.peer_bytes, waits_for.is_some()));
+            if state != last {
+                (last, since) = (state, Instant::now());
+            }
+            match waits_for {
+                None if since.elapsed() > QUIET => return Ok(sample),
+                Some(what) if since.elapsed() > STALL_LIMIT => bail!("the mesh is stuck waiting for {what}"),
+                _ => tokio::time::sleep(PERIOD).await,
+            }
+        }
+    }
+
+    async fn sample(&mut self, mesh: &Mesh) -> Result<(Sample, FullStatus)> {
+        let (status, files): (FullStatus, _) = (mesh.nodes()[0].ask(&Request::Status, |_, _, _| ()).await?, self.files);
+        for (index, node) in mesh.nodes().iter().enumerate() {
+            if let Ok(client) = Client::of(node)
+                && let Ok(metrics) = client.metrics().await
+            {
+                self.peer_bytes.insert(index, metrics.get("coel_weights_sent_bytes_total")? as u64);
+            }
+        }
+        let parts: Vec<_> = files.parts.iter().map(|kind| self.holders(&status, kind)).collect();
+        let used = parts
+            .iter()
+            .enumerate()
+            .flat_map(|(part, (_, holders))| holders.values().map(move |at| (part, files.rung_at(*at))));
+        let used: BTreeSet<_> = used.filter(|(_, rung)| *rung > 0).collect();
+        self.ever_used.extend(&used);
+        // A stage uses its own copy, or else the highest.
+        let served = parts.iter().map(|(layer, holders)| {
+            let hop = status.extra.deployment.route.iter().find(|hop| hop.range().contains(layer))?;
+            Some(files.rung_at(*holders.get(&hop.node).or(holders.values().max())?))
+        });
+        let sample = Sample {
+            at_s: self.now_s(),
+            mix: served.collect(),
+            cloud_bytes: self.hub.bytes_sent(),
+            peer_bytes: self.peer_bytes.values().sum(),
+            used_bytes: files.range_bytes(used),
+            ever_used_bytes: files.range_bytes(self.ever_used.iter().copied()),
+        };
+        self.samples.push(sample.clone());
+        Ok((sample, status))
+    }
+
+    /// The layer that a part is computed with, and the nodes that have it loaded.
+    fn holders(&self, status: &FullStatus, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
+        let config = self.files.rungs[0].sizes.spec().config();
+        let last = config.num_hidden_layers as u16 - 1;
+        let layers = match kind {
+            PartKind::Expert(id) => {
+                let replicas = status.placement.get(&expert_key(ids::to_store(*id))).into_iter().flatten();
+                return (id.layer, replicas.filter_map(|replica| Some((replica.node, replica.serves?))).collect());
+            }
+            // A tied table is on both ends, and matters most as the head.
+            PartKind::Trunk { name } if name == "embeddings" => [if config.tie_word_embeddings { last } else { 0 }, 0],
+            PartKind::Trunk { name } => [name.strip_prefix("layer.").and_then(|it| it.parse().ok()).unwrap_or(last); 2],
+        };
+        let stages = &status.extra.deployment.stages;
+        if stages.is_empty() {
+            return (layers[0], status.nodes.iter().filter_map(|node| Some((node.node_id, node.trunk?))).collect());
+        }
+        let running = stages.iter().filter(|stage| stage.state == StageState::Running);
+        let holding = running.filter(|stage| layers.iter().any(|layer| stage.hop.range().contains(layer)));
+        (layers[0], holding.map(|stage| (stage.hop.node, stage.trunk)).collect())
+    }
+}
+
+/// What the mesh has yet to finish.
+fn waits_for(status: &FullStatus) -> Option<String> {
+    let deployment = &status.extra.deployment;
+    let replicas = status.placement.values().flatten().filter(|replica| !replica.ready).count();
+    let stages = deployment.stages.iter().filter(|it| it.state != StageState::Running || it.trunk != it.trunk_wanted);
+    let open = [
+        (!status.readiness.ready, format!("readiness ({})", status.readiness)),
+        (status.extra.own.wire.costs == WireCosts::assumed().to_map(), "the calibration".into()),
+        (deployment.pending.is_some(), "a pending layout".into()),
+        (stages.count() > 0, "the trunk of a stage".into()),
+        (replicas > 0, format!("{replicas} replica(s)")),
+    ];
+    open.into_iter().find_map(|(is_open, what)| is_open.then_some(what))
+}

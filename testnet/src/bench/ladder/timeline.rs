@@ -1,0 +1,182 @@
+//! Two nodes serve the ladder, a third joins, traffic shifts to code, and the third leaves.
+
+use std::cell::Cell;
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::Result;
+use coel_model::kernels::kv::KvPrecision;
+use coel_node::config::{KV_TOKENS, Size};
+use coel_node::control::Request;
+use serde_json::{Value, json};
+
+use super::cloud::{judge, repeated_bytes};
+use super::files::Files;
+use super::observer::{Observer, Sample};
+use super::quality::Reference;
+use crate::ask;
+use crate::bench::shift::{PROMPT_TOKENS, prompt, until_up};
+use crate::cluster::mesh::Mesh;
+use crate::laboratory::plot::{self, Plot, Series};
+use crate::progress::Progress;
+
+/// The context that a node reserves if a quarter of its memory holds it.
+const CONTEXT_TOKENS: usize = 32_768;
+const HELD_OUT_TOKENS: usize = 1024;
+/// Long requests that shift the routing counts.
+const SHIFT_REQUESTS: usize = 24;
+/// The length of a completion, and of the prompts that are sent during a join or a leave.
+const SHORT_TOKENS: usize = 8;
+/// Leaves some CPU time for transfers.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Requests to the two nodes that stay.
+struct Traffic {
+    apis: [String; 2],
+    model: String,
+    sent: usize,
+    failures: Vec<String>,
+}
+
+impl Traffic {
+    async fn send(&mut self, text: &[u32], prompt_tokens: usize) {
+        let (url, prompt) = (format!("{}/v1/completions", self.apis[self.sent % 2]), prompt(text, self.sent));
+        let body = json!({"model": self.model, "prompt": prompt[..prompt_tokens], "max_tokens": SHORT_TOKENS, "temperature": 0});
+        self.sent += 1;
+        self.failures.extend(ask::stream(&url, body, |_| ()).await.err().map(|error| error.to_string()));
+    }
+
+    /// Sends short requests until `work` is done, and lets the last one finish.
+    async fn during<T>(&mut self, text: &[u32], work: impl Future<Output = T>) -> T {
+        let is_done = Cell::new(false);
+        let requests = async {
+            while !is_done.get() {
+                self.send(text, SHORT_TOKENS).await;
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        let work = async {
+            let outcome = work.await;
+            is_done.set(true);
+            outcome
+        };
+        tokio::join!(requests, work).1
+    }
+}
+
+/// A budget in which two nodes hold weights halfway between the two smallest files, beside their default KV caches.
+fn memory_bytes(files: &Files) -> u64 {
+    let [lowest, next] = [0, 1].map(|rung| files.bytes(&files.only(rung)));
+    let half_kv_bytes = |tokens| files.rungs[0].sizes.kv_bytes(tokens, KvPrecision::default()) / 2;
+    let bytes = lowest.midpoint(next) / 2 + files.rungs[0].memory_bytes(0).saturating_sub(lowest);
+    bytes + (bytes / 3).clamp(half_kv_bytes(KV_TOKENS), half_kv_bytes(CONTEXT_TOKENS))
+}
+
+/// Prints the figures. Returns their plot, and whether the run meets the requirements.
+pub(super) async fn run(
+    mesh: &mut Mesh,
+    mut observer: Observer<'_>,
+    reference: &Reference<'_>,
+) -> Result<(String, Result<()>)> {
+    let (files, mut progress) = (observer.files, Progress::new());
+    let ((prose, _), (code, held_out)) = (reference.text("encyclopedia", 0)?, reference.text("code", HELD_OUT_TOKENS)?);
+    let (memory_bytes, mut marks, mut states) = (memory_bytes(files), Vec::new(), Vec::new());
+    let mut reached = |name: &'static str, sample: Sample, progress: &mut Progress| {
+        progress.done(&files.describe(sample.mix.as_deref().unwrap_or_default()));
+        states.push((name, sample));
+    };
+
+    progress.step(format!("two nodes of {} pull the ladder", Size(memory_bytes)));
+    mesh.create(observer.node(1, memory_bytes)).await?;
+    let invite = mesh.invite(2).await?;
+    mesh.join(vec![observer.node(2, memory_bytes)], &invite).await?;
+    until_up(mesh).await?;
+    let model = observer.pull(mesh).await?;
+    let pull_requests = observer.hub.requests().len();
+    reached("two nodes", observer.settle(mesh).await?, &mut progress);
+    let apis = [mesh.nodes()[0].api()?, mesh.nodes()[1].api()?];
+    let mut traffic = Traffic { apis, model, sent: 0, failures: Vec::new() };
+
+    progress.step("a third node joins");
+    marks.push((observer.now_s(), "a third node joins".into()));
+    let join = async {
+        mesh.join(vec![observer.node(3, memory_bytes)], &invite).await?;
+        observer.settle(mesh).await
+    };
+    reached("three nodes", traffic.during(&prose, join).await?, &mut progress);
+
+    progress.step("traffic shifts to code");
+    marks.push((observer.now_s(), "traffic shifts to code".into()));
+    let shift = async {
+        for _ in 0..SHIFT_REQUESTS {
+            traffic.send(&code, PROMPT_TOKENS).await;
+        }
+        Ok(())
+    };
+    observer.during(mesh, shift).await?;
+    reached("after the shift", observer.settle(mesh).await?, &mut progress);
+
+    progress.step("the third node leaves");
+    marks.push((observer.now_s(), "the third node leaves".into()));
+    let leave = async {
+        observer.during(mesh, mesh.nodes()[2].ask::<Value>(&Request::Leave, |_, _, _| ())).await?;
+        observer.settle(mesh).await
+    };
+    reached("two nodes again", traffic.during(&code, leave).await?, &mut progress);
+
+    progress.step("scoring held-out code");
+    let first = observer.samples.iter().find(|sample| sample.mix.is_some()).expect("a settled mesh serves");
+    states.insert(0, ("first served", first.clone()));
+    let mixes: Vec<_> = states.iter().filter_map(|(_, sample)| sample.mix.clone()).collect();
+    let kl = tokio::task::block_in_place(|| reference.score(&mixes, &held_out))?;
+    progress.done(&format!("scored {} tokens", held_out.len()));
+
+    print(files, &states, &kl)?;
+    let (mut out, requests) = (std::io::stdout(), observer.hub.requests());
+    let repeated = repeated_bytes(files, &requests[pull_requests..]);
+    let limited = requests.iter().filter(|request| !request.is_for_weights).count();
+    writeln!(out, "cloud bytes for ranges that a node had fetched before: {repeated}")?;
+    writeln!(out, "requests to the hub: {limited} rate-limited, and {} to its CDN", requests.len() - limited)?;
+    writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
+    let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
+    Ok((plot, judge(&traffic.failures, repeated, limited)))
+}
+
+fn print(files: &Files, states: &[(&str, Sample)], kl: &[f64]) -> Result<()> {
+    let mut out = std::io::stdout();
+    writeln!(out, "state                 s   bits        KL  peers, MB  cloud, MB  over in use  over ever used")?;
+    for ((name, sample), kl) in states.iter().zip(kl) {
+        let (at_s, bits) = (sample.at_s, files.bits_per_weight(sample.mix.as_deref().unwrap_or_default()));
+        let [peers, cloud] = [sample.peer_bytes, sample.cloud_bytes].map(|bytes| bytes as f64 / 1e6);
+        let [now, ever] = [sample.used_bytes, sample.ever_used_bytes]
+            .map(|bytes| sample.cloud_bytes as f64 / (files.rungs[0].file_bytes + bytes) as f64);
+        writeln!(
+            out,
+            "{name:<16} {at_s:>6.0} {bits:>6.2} {kl:>9.5} {peers:>10.1} {cloud:>10.1} {now:>12.3} {ever:>15.3}"
+        )?;
+    }
+    Ok(writeln!(out, "The ratios are cloud bytes over the lowest rung plus the higher ranges in use, or ever used.")?)
+}
+
+fn chart(observer: &Observer<'_>, kl: Vec<(f64, f64)>, marks: &[(f64, String)]) -> String {
+    let line = |name: &str, value: &dyn Fn(&Sample) -> Option<f64>| {
+        let points = observer.samples.iter().filter_map(|sample| Some((sample.at_s, value(sample)?)));
+        Series { name: name.into(), points: points.collect(), is_line: true }
+    };
+    let bits = line("trunk and experts, as served", &|it| Some(observer.files.bits_per_weight(it.mix.as_ref()?)));
+    let kl = Series { name: "when first served, and once settled".into(), points: kl, is_line: false };
+    let peers = line("from peers", &|it| Some(it.peer_bytes as f64 / 1e6));
+    let cloud = line("from the cloud", &|it| Some(it.cloud_bytes as f64 / 1e6));
+    let panel = |title: &str, series| Plot {
+        title: title.into(),
+        x: "s".into(),
+        y: String::new(),
+        series,
+        marks: marks.into(),
+    };
+    plot::stack(&[
+        panel("bits per weight", vec![bits]),
+        panel("KL on held-out code, nats", vec![kl]),
+        panel("weights fetched, MB", vec![peers, cloud]),
+    ])
+}

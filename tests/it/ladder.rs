@@ -1,0 +1,172 @@
+//! Ladders of GGUF files that are made from the bundled model: pulled from a mock Hub on loopback, and imported.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use coel_cloud::testing::Hub;
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::gguf::Writer;
+use coel_model::weights::packed::Encoding;
+use coel_node::budget::ModelSizes;
+use coel_node::config::KV_TOKENS;
+use coel_node::status::Status;
+use coel_store::Precision::{self, Exact, Q4, Q8};
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
+use serde_json::{Value, json};
+
+use crate::support::{QUESTION, coel_at, fixture, launcher, lone_node, post, run, turn, unloaded, until};
+
+const REPOSITORY: &str = "coel/tiny-GGUF";
+
+/// The bundled model in this encoding, or else as BF16.
+fn converted(encoding: Option<Encoding>) -> Writer {
+    Checkpoint::open(&fixture()).unwrap().to_gguf(|_, _| encoding).unwrap()
+}
+
+fn write(dir: &Path, name: &str, file: &Writer) -> PathBuf {
+    let path = dir.join(name);
+    file.write(&path).unwrap();
+    path
+}
+
+fn two_rungs(dir: &Path) -> [PathBuf; 2] {
+    [Encoding::Q4_0, Encoding::Q8_0].map(|it| write(dir, &format!("tiny-{it}.gguf"), &converted(Some(it))))
+}
+
+async fn json_of(data: &Path, args: &[&str]) -> Value {
+    serde_json::from_str(coel_at(data, [args, &["--json"]].concat()).await.printed()).unwrap()
+}
+
+/// The share of the experts whose best ready replica is at `rung`; 0 while the model is not served.
+fn share(status: &Status, rung: Precision) -> f64 {
+    let best = status.placement.values().map(|replicas| replicas.iter().filter_map(|it| it.serves).max());
+    best.filter(|best| status.readiness.ready && *best == Some(rung)).count() as f64
+        / status.placement.len().max(1) as f64
+}
+
+/// Checks the first node's answer, and returns the rungs that took part.
+async fn ask(mesh: &Mesh) -> Value {
+    let body = json!({"messages": [{"role": "user", "content": QUESTION}], "max_tokens": 12, "temperature": 0});
+    let (code, reply) =
+        post(&format!("{}/v1/chat/completions", mesh.nodes()[0].api().unwrap()), body.to_string()).await;
+    assert!(code == 200 && reply["choices"].to_string().contains("Paris"), "{code} {reply}");
+    reply["usage"]["coel"]["rungs"].clone()
+}
+
+/// A hub with two rungs, and a node that uses it.
+async fn published(folder: &Path) -> (Hub, NodeSpec) {
+    let [low, high] = two_rungs(folder).map(|file| ModelSizes::of_folder(&ModelFolder::open(&file).unwrap()));
+    let hub = Hub::start(REPOSITORY, folder).await.unwrap();
+    // Whichever trunk a node takes, it can raise some of the experts and not all.
+    let memory_bytes =
+        high.fixed_bytes(KV_TOKENS, Exact) + (3 * low.experts_bytes(Exact) + high.experts_bytes(Exact)) / 4;
+    let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
+    (hub, NodeSpec { memory_bytes, env, ..NodeSpec::default() })
+}
+
+#[tokio::test]
+async fn a_gated_ladder_rises_with_the_token_of_its_pull_and_status_names_a_node_that_has_none() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let (hub, spec) = published(folder.path()).await;
+    hub.require_token("hf_command");
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let a = mesh.create(NodeSpec { name: "a".into(), ..spec.clone() }).await.unwrap().data();
+    let mut pull = unloaded(["model", "pull", &format!("{REPOSITORY}:Q4_0..Q8_0"), "--data"]);
+    pull.arg(a).env("HF_TOKEN", "hf_command");
+    run(pull).await.printed();
+    until(&mut mesh, 0, "the higher rung serves", |status| share(status, Exact) > 0.1).await;
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![NodeSpec { name: "b".into(), memory_bytes: 4 * spec.memory_bytes, ..spec }], &invite).await.unwrap();
+    let is_advice = |it: &String| it.starts_with("b serves") && it.contains("repeat the pull with HF_TOKEN");
+    until(&mut mesh, 0, "a says why b does not rise", |status| status.warnings.iter().any(is_advice)).await;
+    ask(&mesh).await;
+    let found = Command::new("grep").args(["-rl", "hf_command"]).arg(mesh.folder()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&found.stdout), "", "logs and data folders");
+}
+
+#[tokio::test]
+async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_when_it_leaves() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let (hub, spec) = published(folder.path()).await;
+    let node = |name: &str| NodeSpec { name: name.into(), ..spec.clone() };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let a = mesh.create(node("a")).await.unwrap().data();
+
+    let pulled = json_of(&a, &["model", "pull", &format!("{REPOSITORY}:Q4_0..Q8_0")]).await;
+    until(&mut mesh, 0, "both rungs serve", |status| share(status, Q4) > 0.1 && share(status, Exact) > 0.1).await;
+    assert_eq!(ask(&mesh).await, json!({"q4": "Q4_0", "exact": "Q8_0"}));
+    let ladder = &json_of(&a, &["status"]).await["ladder"];
+    assert!((4.7..8.4).contains(&ladder["bits_per_weight"].as_f64().unwrap()), "{ladder}");
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![node("b")], &invite).await.unwrap();
+    ask(&mesh).await;
+    until(&mut mesh, 0, "the experts step up", |status| share(status, Exact) > 0.9).await;
+    ask(&mesh).await;
+
+    let limited = Vec::from_iter(hub.requests().into_iter().filter(|request| !request.is_for_weights));
+    assert!(limited.len() <= 10, "a listing and a resolve for each opening of a file: {limited:#?}");
+    drop(hub);
+    coel_at(&mesh.nodes()[1].data(), ["leave"]).await.printed();
+    ask(&mesh).await;
+    let status = until(&mut mesh, 0, "they step down", |it| it.nodes.len() == 1 && share(it, Q4) > 0.1).await;
+    assert_eq!(pulled["id"], status.model.unwrap().id);
+}
+
+#[tokio::test]
+async fn described_machines_are_planned_with_all_rungs() {
+    let folder = tempfile::tempdir().unwrap();
+    two_rungs(folder.path());
+    let (hub, nodes) = (Hub::start(REPOSITORY, folder.path()).await.unwrap(), folder.path().join("nodes.toml"));
+    std::fs::write(&nodes, "[[node]]\nname = 'desk'\nmemory = '1GiB'").unwrap();
+    let mut plan =
+        unloaded(["plan", "--nodes", nodes.to_str().unwrap(), "--model", &format!("{REPOSITORY}:Q4_0..Q8_0")]);
+    plan.env("HF_ENDPOINT", hub.endpoint()).env("HF_HUB_CACHE", folder.path().join("cache"));
+    let ended = run(plan).await;
+    assert!(["144 Q8_0", "a ladder of Q4_0, Q8_0"].iter().all(|text| ended.printed().contains(text)), "{ended:?}");
+}
+
+#[tokio::test]
+async fn an_imported_ladder_takes_a_further_rung_and_refuses_a_fine_tune() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let [low, middle] = two_rungs(folder.path());
+    let mut file = converted(None);
+    let high = write(folder.path(), "tiny-BF16.gguf", &file);
+    // The same shapes and tokenizer, but every sixteenth weight of the matrices has the opposite sign.
+    for tensor in file.tensors.iter_mut().filter(|tensor| tensor.shape.len() > 1) {
+        tensor.bytes.iter_mut().skip(1).step_by(32).for_each(|byte| *byte ^= 0x80);
+    }
+    let tuned = write(folder.path(), "tuned-BF16.gguf", &file);
+    let [low, middle, high, tuned] = [&low, &middle, &high, &tuned].map(|path| path.to_str().unwrap());
+    let mut mesh = lone_node().await;
+    let data = mesh.nodes()[0].data();
+
+    let imported = json_of(&data, &["model", "import", middle, low]).await;
+    until(&mut mesh, 0, "the higher rung serves", |status| share(status, Exact) == 1.0).await;
+    assert_eq!(ask(&mesh).await["exact"], "Q8_0");
+    coel_at(&data, ["model", "precision", "BF16"]).await.refused(2, &["BF16", "Q4_0, Q8_0"]);
+
+    coel_at(&data, ["model", "import", low, middle, tuned]).await.refused(1, &["tuned-BF16.gguf"]);
+    assert_eq!(json_of(&data, &["model", "import", low, middle, high]).await["id"], imported["id"]);
+    ask(&mesh).await;
+    let models = json_of(&data, &["model", "ls"]).await;
+    assert_eq!(
+        (&models[0]["rungs"], &models[1]),
+        (&json!({"q4": "Q4_0", "q8": "Q8_0", "exact": "BF16"}), &Value::Null)
+    );
+
+    coel_at(&data, ["model", "precision", "q8_0"]).await.printed();
+    until(&mut mesh, 0, "the middle rung serves", |status| share(status, Q8) == 1.0).await;
+    assert_eq!(ask(&mesh).await["q8"], "Q8_0");
+    assert_eq!(coel_at(&data, ["model", "precision", "--freeze"]).await.printed(), "Q8_0 (frozen)");
+    for command in ["status", "plan"] {
+        let ended = coel_at(&data, [command]).await;
+        assert!(ended.printed().contains("144 Q8_0"), "{ended:?}");
+    }
+}
