@@ -3,13 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coel_store::Blobs;
-use coel_store::internal::spare_room_bytes;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, skip, spec, turn, until};
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, has_disk_for_replicas, launcher, spec, turn, until};
 use crate::weights::ls;
 
 /// Waits until the `single_copies` of a node's status are as `wanted`.
@@ -34,9 +32,8 @@ async fn is_whole(data: &Path) -> bool {
 #[tokio::test]
 async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     let _turn = turn().await;
-    let probe = tempfile::tempdir().unwrap();
-    if spare_room_bytes(&Blobs::open(probe.path()).unwrap()) < 1 << 30 {
-        return skip("COEL_REQUIRE_DISK", "replicas need 20 % and 1 GiB free on the temporary folder's disk");
+    if !has_disk_for_replicas() {
+        return;
     }
     let other = Copy::new();
     other.edit_weights(|header, data| {
