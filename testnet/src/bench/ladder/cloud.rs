@@ -9,12 +9,23 @@ use super::files::Files;
 
 /// The Hub's lowest limit on a client of models: anonymous API calls in five minutes. It allows 3,000 resolves.
 const HUB_REQUESTS_MAX: usize = 500;
+/// Cloud bytes over the bytes used. Headers, samples and spot checks take about 1 %.
+const OVERHEAD_MAX: f64 = 1.05;
 
 /// Fails a run that misses a requirement. `hub_requests` are those that do not go to the CDN.
 pub(super) fn judge(failures: &[String], repeated_bytes: u64, hub_requests: usize) -> Result<()> {
     ensure!(failures.is_empty(), "a request failed: {}", failures[0]);
     ensure!(repeated_bytes == 0, "{repeated_bytes} bytes of weights were fetched from the hub again");
     ensure!(hub_requests <= HUB_REQUESTS_MAX, "{hub_requests} rate-limited requests exceed {HUB_REQUESTS_MAX}");
+    Ok(())
+}
+
+/// Fails a run whose bits per weight did not follow the machines, or that downloaded what it did not use. `bits` are those when
+/// first served, on two nodes, after the join and after the leave.
+pub(super) fn judge_rungs(bits: [f64; 4], overhead: f64) -> Result<()> {
+    let [first, two, three, last] = bits;
+    ensure!(first < two && two < three && last < three, "bits per weight did not follow the memory: {bits:.2?}");
+    ensure!(overhead <= OVERHEAD_MAX, "the mesh downloaded {overhead:.3} times the bytes that it used");
     Ok(())
 }
 
@@ -64,6 +75,15 @@ mod tests {
     fn a_failed_request_a_repeated_byte_or_too_many_requests_fail_the_run() {
         judge(&[], 0, 500).unwrap();
         assert!([judge(&["503".into()], 0, 0), judge(&[], 1, 0), judge(&[], 0, 501)].iter().all(Result::is_err));
+    }
+
+    #[test]
+    fn constant_precision_or_unused_downloads_fail_the_run() {
+        judge_rungs([3.0, 4.0, 5.0, 4.0], 1.02).unwrap();
+        assert!(judge_rungs([3.0, 4.0, 5.0, 4.0], 1.06).is_err());
+        for bits in [[3.0, 3.0, 5.0, 3.0], [3.0, 4.0, 4.0, 3.0], [3.0, 4.0, 5.0, 5.0]] {
+            assert!(judge_rungs(bits, 1.0).is_err(), "{bits:?}");
+        }
     }
 
     #[tokio::test]

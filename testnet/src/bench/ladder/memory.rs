@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::observer::Observer;
 use super::quality::Reference;
@@ -16,8 +16,12 @@ const KV_TOKENS: usize = 1024;
 const TEXTS: [&str; 4] = ["chat", "code", "encyclopedia", "speeches"];
 const TOKENS_PER_TEXT: usize = 512;
 
-/// Prints the figures and returns their plot.
-pub(super) async fn run(mesh: &mut Mesh, mut observer: Observer<'_>, reference: &Reference<'_>) -> Result<String> {
+/// Prints the figures. Returns their plot, and whether they meet the requirements.
+pub(super) async fn run(
+    mesh: &mut Mesh,
+    mut observer: Observer<'_>,
+    reference: &Reference<'_>,
+) -> Result<(String, Result<()>)> {
     let (files, mut progress) = (observer.files, Progress::new());
     let singles = files.rungs.len();
     let mut names: Vec<_> = files.rungs.iter().map(|rung| rung.tag.clone()).collect();
@@ -78,5 +82,11 @@ pub(super) async fn run(mesh: &mut Mesh, mut observer: Observer<'_>, reference: 
         series: series.map(|(name, points, is_line)| Series { name: name.into(), points, is_line }).into(),
         marks: (0..singles).map(|rung| (point(rung).0, names[rung].clone())).collect(),
     };
-    Ok(plot.svg())
+    let verdict = (singles..).zip(&pairs).try_for_each(|(row, &(lower, upper))| {
+        let (name, ratio, most) = (&names[row], kl[row] / kl[lower], if lower == upper { 1.0 } else { 0.5 });
+        ensure!(ratio <= most, "the {name} has {ratio:.2} times the KL of {}, more than {most}", names[lower]);
+        ensure!(point(row).0 <= point(lower).0.midpoint(point(upper).0), "the {name} exceeds that size");
+        Ok(())
+    });
+    Ok((plot.svg(), verdict))
 }

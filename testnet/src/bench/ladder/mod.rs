@@ -56,7 +56,7 @@ impl Ladder {
     /// Runs the parts and prints their figures.
     ///
     /// # Errors
-    /// Unreadable inputs, a failed request, a range that was fetched twice, or a mesh that does not settle.
+    /// Unreadable inputs, a figure that misses its requirement, or a mesh that does not settle.
     pub(crate) async fn run(&self, launcher: &Launcher) -> Result<()> {
         let files = Files::open(&self.rungs)?;
         let reference = match &self.reference {
@@ -73,9 +73,7 @@ impl Ladder {
             let hub = Hub::start(REPOSITORY, &self.rungs).await?;
             let observer = Observer::new(&files, &hub);
             let (name, outcome) = match part {
-                Part::Memory => {
-                    ("ladder-memory.svg", memory::run(&mut mesh, observer, &reference).await.map(|it| (it, Ok(()))))
-                }
+                Part::Memory => ("ladder-memory.svg", memory::run(&mut mesh, observer, &reference).await),
                 Part::Timeline => ("ladder-timeline.svg", timeline::run(&mut mesh, observer, &reference).await),
             };
             let outcome = outcome.and_then(|(plot, verdict)| {

@@ -10,7 +10,7 @@ use coel_node::config::{KV_TOKENS, Size};
 use coel_node::control::Request;
 use serde_json::{Value, json};
 
-use super::cloud::{judge, repeated_bytes};
+use super::cloud::{judge, judge_rungs, repeated_bytes};
 use super::files::Files;
 use super::observer::{Observer, Sample};
 use super::quality::Reference;
@@ -139,7 +139,16 @@ pub(super) async fn run(
     writeln!(out, "requests to the hub: {limited} rate-limited, and {} to its CDN", requests.len() - limited)?;
     writeln!(out, "failed requests: {} of {}", traffic.failures.len(), traffic.sent)?;
     let plot = chart(&observer, states.iter().map(|(_, sample)| sample.at_s).zip(kl).collect(), &marks);
-    Ok((plot, judge(&traffic.failures, repeated, limited)))
+    let bits = [0, 1, 2, 4].map(|state| files.bits_per_weight(&mixes[state]));
+    // Once rungs have changed, earlier downloads are no longer in use.
+    let overhead = cloud_ratios(files, &states[1].1)[0].max(cloud_ratios(files, &states[4].1)[1]);
+    Ok((plot, judge(&traffic.failures, repeated, limited).and(judge_rungs(bits, overhead))))
+}
+
+/// Cloud bytes over the lowest rung plus the higher ranges in use, and plus those ever used.
+fn cloud_ratios(files: &Files, sample: &Sample) -> [f64; 2] {
+    [sample.used_bytes, sample.ever_used_bytes]
+        .map(|bytes| sample.cloud_bytes as f64 / (files.rungs[0].file_bytes + bytes) as f64)
 }
 
 fn print(files: &Files, states: &[(&str, Sample)], kl: &[f64]) -> Result<()> {
@@ -148,8 +157,7 @@ fn print(files: &Files, states: &[(&str, Sample)], kl: &[f64]) -> Result<()> {
     for ((name, sample), kl) in states.iter().zip(kl) {
         let (at_s, bits) = (sample.at_s, files.bits_per_weight(sample.mix.as_deref().unwrap_or_default()));
         let [peers, cloud] = [sample.peer_bytes, sample.cloud_bytes].map(|bytes| bytes as f64 / 1e6);
-        let [now, ever] = [sample.used_bytes, sample.ever_used_bytes]
-            .map(|bytes| sample.cloud_bytes as f64 / (files.rungs[0].file_bytes + bytes) as f64);
+        let [now, ever] = cloud_ratios(files, sample);
         writeln!(
             out,
             "{name:<16} {at_s:>6.0} {bits:>6.2} {kl:>9.5} {peers:>10.1} {cloud:>10.1} {now:>12.3} {ever:>15.3}"
