@@ -375,6 +375,41 @@ fn the_modules_of_a_node_import_only_lower_levels() {
     }
 }
 
+/// The modules of `model/src/serve` by layer. Each imports only those before it.
+const SERVE: [(&str, &str); 6] = [
+    (
+        "types",
+        "ledger routed slots block_on ids device_name setup options lineage expert_source error results requests",
+    ),
+    ("pools", "pages state_pool pools saved_rows"),
+    ("admission", "admission"),
+    ("scheduler", "scheduler"),
+    ("worker", "busy recent pace watchdog state jobs drivers batch executor remote_calls batches yielding worker"),
+    ("engine", "session stage device scratch engine"),
+];
+
+#[test]
+fn the_modules_of_the_engine_import_only_earlier_ones() {
+    let order = SERVE.iter().flat_map(|(layer, modules)| modules.split(' ').map(move |module| (module, layer)));
+    let order: Vec<_> = order.collect();
+    let rank = |name: &str| {
+        order.iter().position(|(module, _)| *module == name).unwrap_or_else(|| panic!("serve::{name} is in no layer"))
+    };
+    for (path, text) in sources("model/src/serve") {
+        let inner = path.strip_prefix(root().join("model/src/serve")).unwrap().with_extension("");
+        let parts: Vec<_> = inner.iter().map(|part| part.to_str().unwrap()).filter(|part| *part != "mod").collect();
+        if parts.is_empty() || parts.iter().any(|part| part.contains("tests")) {
+            continue;
+        }
+        let (code, own) = (code(&text), rank(parts[0]));
+        for prefix in ["serve::".to_owned(), "super::".repeat(parts.len())] {
+            for other in code.split(&prefix).skip(1).flat_map(heads).filter(|other| !other.is_empty()) {
+                assert!(rank(&other) <= own, "{:?} imports {:?}, which is above it", order[own], order[rank(&other)]);
+            }
+        }
+    }
+}
+
 /// The features of every dependency of the selected packages on this platform, along these edges, as `cargo tree`
 /// resolves them.
 fn features(selection: &[&str], edges: &str) -> BTreeMap<String, BTreeSet<String>> {

@@ -26,11 +26,12 @@
 use std::{collections::BTreeMap, mem};
 
 use super::{
-    jobs::{Origin, Terms},
+    ids::{RequestId, SessionId},
     lineage::Lineage,
     pages::{Pages, pages_for},
     pools::{Found, Pools, Shortage, Tables},
-    scheduler::{RequestId, SessionId},
+    requests::Terms,
+    results::Origin,
     state_pool::Forks,
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};

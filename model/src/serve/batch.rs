@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{
     expert_source::{Arrangement, ExpertOutputs, SourceError},
-    jobs::{Advanced, Routes},
+    results::{Advanced, Routes},
     scheduler::{ScheduledChunk, SessionId},
 };
 use crate::{

@@ -19,12 +19,12 @@ use super::{
     batch::{BatchEntry, InFlightBatch},
     error::EngineError,
     executor::Executor,
-    jobs::{Advance, Advanced, JobReply, Resume, Routes},
+    jobs::JobReply,
     lineage::Lineage,
+    requests::{Advance, Resume, SessionOptions},
+    results::{Advanced, Ran, Resumed, Routes},
     saved_rows::SavedRows,
     scheduler::{Decision, Limits, RequestId, ScheduledChunk, Scheduler, SessionId},
-    session::SessionOptions,
-    stage::{Ran, Resumed},
     state::{Activity, EngineState},
 };
 use crate::{

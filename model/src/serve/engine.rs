@@ -29,8 +29,10 @@ pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, options:
 use super::{
     device::{self, Device},
     expert_source::ExpertSource,
-    jobs::{Computed, Job, JobQueue, Reconfiguration, RemoteCall, Terms},
-    scheduler::SessionId,
+    ids::SessionId,
+    jobs::{Job, JobQueue, Reconfiguration},
+    requests::{RemoteCall, Terms},
+    results::Computed,
     session::{Session, SessionOptions},
     setup::EngineSetup,
     stage::StageSession,

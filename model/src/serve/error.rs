@@ -6,7 +6,7 @@ use coel_weights::{error::LoadError, layout::ExpertId, memory::ReadError};
 use crate::{
     nn::batch::DecodeError,
     offload::OffloadError,
-    serve::{device::DeviceError, expert_source::SourceError},
+    serve::{device_name::DeviceError, expert_source::SourceError},
 };
 
 /// Why an engine refused or failed a job.

@@ -1,24 +1,17 @@
 //! An engine: one device, the thread that owns it, and the handles on it.
 //!
-//! | room | what it owns |
-//! |---|---|
-//! | [`engine`], [`session`] | the handles that callers hold |
-//! | [`setup`], [`stage`] | which executor and layers; a session on one stage of a pipeline |
-//! | `jobs`, `state` | what goes to the compute thread, and what handles share with it |
-//! | `worker` | the compute thread: takes jobs, survives panics |
-//! | `batches` | requests of sessions, from their start to their answer |
-//! | [`admission`], [`scheduler`] | which sessions have pages; which rows form the next batch |
-//! | `saved_rows`, `lineage` | a stage's output rows; what computed them |
-//! | `pools`, `state_pool` | the pages of full attention and of each sliding window; the slots of recurrent layers |
-//! | `remote_calls` | expert calls of peers |
-//! | `executor` | all tensors of the device: runs a batch through a layer |
-//! | `batch` | a batch in flight: plain state |
-//! | `busy` | whether the compute thread has worked lately |
-//! | [`routed`] | how much sessions have used each expert |
-//! | `pace`, [`recent`] | how fast experts are computed at work; a mean of the latest calls |
-//! | [`device`], [`pages`], [`ledger`], [`expert_source`] | which device; whose pages, and the prefix cache; what is counted; where to turn for other experts |
+//! A module imports only those before it in this table. `tests/it/tidy.rs` has the exact order.
 //!
-//! Calls go one way: engine → worker → batches → executor → batch.
+//! | Layer | Modules | Responsibility |
+//! |---|---|---|
+//! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `results`, `requests` | plain values |
+//! | pools | [`pages`], `state_pool`, `pools`, `saved_rows` | KV pages, the prefix cache, recurrent state, a stage's output rows |
+//! | admission | [`admission`] | which sessions have pages |
+//! | scheduler | [`scheduler`] | which rows form the next batch |
+//! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
+//! | | `drivers`, `batch`, `executor` | the device and its tensors; one layer of a batch |
+//! | | `remote_calls`, `batches`, `yielding`, `worker` | the compute thread, and the requests that it has open |
+//! | engine | [`session`], [`stage`], [`device`], [`scratch`], [`engine`] | the handles that callers hold; selecting a device |
 
 pub mod admission;
 mod batch;
@@ -26,10 +19,13 @@ mod batches;
 pub mod block_on;
 mod busy;
 pub mod device;
+mod device_name;
+pub(crate) mod drivers;
 pub mod engine;
 mod error;
 mod executor;
 pub mod expert_source;
+mod ids;
 mod jobs;
 mod lineage;
 mod options;
@@ -38,6 +34,8 @@ pub mod pages;
 mod pools;
 pub mod recent;
 mod remote_calls;
+mod requests;
+mod results;
 mod saved_rows;
 pub mod scheduler;
 pub mod scratch;
@@ -52,7 +50,7 @@ mod yielding;
 
 pub use coel_common::{ledger, routed, slots};
 
-pub use self::jobs::{Advanced, Origin, Routes};
+pub use self::results::{Advanced, Origin, Routes};
 
 /// `count` consecutive seeds, starting at `COEL_SEED` or 0.
 #[cfg(test)]

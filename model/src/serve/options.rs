@@ -1,8 +1,9 @@
 //! How an engine is set up.
 
+use coel_common::PAGE_TOKENS;
 use coel_kernels::kv::KvPrecision;
 
-use crate::{nn::batch::CHUNK_ROWS, offload::predict::Predictor, serve::pages::PAGE_TOKENS};
+use crate::{nn::batch::CHUNK_ROWS, offload::predict::Predictor};
 
 /// How an engine is set up.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use std::{iter, ops::Range};
 use coel_common::slots::StateSlots;
 
 use super::{
-    jobs::Origin,
     pages::{PageTable, Pages},
+    results::Origin,
     state_pool::{Forks, StatePool, StateTable},
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};

@@ -4,30 +4,16 @@
 //! every call is answered once, and its outputs are in the call's order, however its experts came. At most
 //! [`PENDING_MAX`] wait; whoever feeds the compute thread then waits too.
 
-use std::collections::BTreeSet;
-
-use coel_weights::slices::Precision;
-
 use super::{
     error::EngineError,
-    executor::Executor,
-    jobs::{Computed, JOBS_MAX, JobReply, RemoteCall},
+    executor::{Executor, PendingCall},
+    jobs::{JOBS_MAX, JobReply},
+    requests::RemoteCall,
+    results::Computed,
 };
-use crate::offload::{cpu::CpuOffload, disk::ClaimId};
 
 /// Calls that may wait at once: as many again as may wait for the compute thread.
 const PENDING_MAX: usize = JOBS_MAX;
-
-/// A call that was begun: plain state.
-pub(super) struct PendingCall {
-    pub(super) call: RemoteCall,
-    /// Pins experts that are on disk, if some are.
-    pub(super) claim: Option<ClaimId>,
-    /// Of each expert of the call, its outputs once it was computed.
-    pub(super) outputs: Vec<Option<Vec<f32>>>,
-    /// Precisions of experts that the CPU computed beside a GPU.
-    pub(super) on_cpu: BTreeSet<Precision>,
-}
 
 #[derive(Default)]
 pub(super) struct RemoteCalls(Vec<(PendingCall, JobReply<Computed>)>);
@@ -78,18 +64,6 @@ impl RemoteCalls {
         for (_, reply) in std::mem::take(&mut self.0) {
             answer(reply, Err(error()));
         }
-    }
-}
-
-impl PendingCall {
-    fn finish(self) -> Computed {
-        let names: Vec<_> = self.on_cpu.iter().map(|precision| precision.name()).collect();
-        let cpu_class = (!names.is_empty()).then(|| format!("{}/{}", CpuOffload::class(), names.join("+")));
-        // As a rule the first has them all, and nothing is copied.
-        let mut parts = self.outputs.into_iter().flatten();
-        let mut outputs = parts.next().unwrap_or_default();
-        parts.for_each(|part| outputs.extend(part));
-        Computed { outputs, cpu_class }
     }
 }
 

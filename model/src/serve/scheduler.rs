@@ -25,6 +25,7 @@ use std::{
 };
 
 use self::pipeline::Pipeline;
+pub use super::ids::{RequestId, SessionId};
 
 mod pipeline;
 
@@ -36,14 +37,6 @@ const SHARE_MIN: usize = 16;
 /// bounds. The lower is what handing a token over takes on a busy machine, the upper what nobody notices.
 const PATIENCE_MIN: Duration = Duration::from_millis(1);
 const PATIENCE_MAX: Duration = Duration::from_millis(10);
-
-/// A sequence with a cache of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SessionId(pub u64);
-
-/// One request of a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RequestId(pub u64);
 
 /// How large batches may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

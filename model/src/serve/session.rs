@@ -4,79 +4,19 @@
 //! thread's, which may take the pages and compute the same again later. The invariant: an advance that fails or is
 //! cancelled leaves the session as it was.
 
-use std::sync::Arc;
-
+pub use super::requests::{PromptTreatment, SessionOptions};
 use super::{
     error::EngineError,
-    jobs::{Advance, Advanced, Job, JobQueue, Routes, Terms},
+    ids::SessionId,
+    jobs::{Job, JobQueue},
     lineage::Lineage,
-    scheduler::SessionId,
+    requests::{Advance, Terms},
+    results::{Advanced, Routes},
 };
 use crate::{
     lossy::{ReducedPrompt, ReducedRows},
-    nn::{
-        adapter::RowAdapter,
-        batch::{DecodeError, Want, check_tokens},
-        cost_gate::CostGate,
-    },
+    nn::batch::{DecodeError, Want, check_tokens},
 };
-
-/// Which rows of a session's prompt were [fused and pruned](crate::lossy), if any.
-#[derive(Clone, Copy, Debug)]
-pub struct PromptTreatment(Option<ReducedPrompt>);
-
-/// How a session is computed, for its whole life.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct SessionOptions {
-    /// `None` is the base model.
-    pub adapter: RowAdapter,
-    /// Replaces the router's choice of experts.
-    pub(super) gate: Option<Arc<CostGate>>,
-    /// A session sets this when its prompt arrives.
-    pub(super) prompt: Option<ReducedPrompt>,
-    is_uncached: bool,
-    continues: Option<PromptTreatment>,
-}
-
-impl SessionOptions {
-    #[must_use]
-    pub fn with_adapter(mut self, adapter: RowAdapter) -> Self {
-        self.adapter = adapter;
-        self
-    }
-
-    /// `gate` must have been fitted for the engine's model.
-    #[must_use]
-    pub fn with_gate(mut self, gate: Option<Arc<CostGate>>) -> Self {
-        self.gate = gate;
-        self
-    }
-
-    /// The session recomputes the tokens of an `earlier` one, reply included, and reduces only the rows that it did.
-    #[must_use]
-    pub fn continuing(mut self, earlier: Option<PromptTreatment>) -> Self {
-        self.continues = earlier;
-        self
-    }
-
-    /// The session neither reads nor fills the prefix cache, so background work does not evict what requests left there.
-    #[must_use]
-    pub(crate) fn uncached(mut self) -> Self {
-        self.is_uncached = true;
-        self
-    }
-
-    /// What keys the pages of a session whose input has the lineage `upstream`. The defaults leave it unchanged.
-    pub(super) fn lineage(&self, upstream: Lineage) -> Lineage {
-        if self.is_uncached {
-            return Lineage::UNCACHEABLE;
-        }
-        let upstream = self.prompt.map_or(upstream, |prompt| upstream.under(&prompt.reduction));
-        let upstream = self.gate.as_ref().map_or(upstream, |gate| upstream.under(gate));
-        self.adapter.as_ref().map_or(upstream, |adapter| upstream.under(&adapter.version()))
-    }
-}
 
 /// One sequence. Dropping it frees its pages, at the end of the batch it is in if it is in one.
 #[derive(Debug)]

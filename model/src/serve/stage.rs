@@ -6,12 +6,15 @@
 
 use std::ops::Range;
 
-pub use super::lineage::Lineage;
 use super::{
     error::EngineError,
-    jobs::{Advance, Advanced, Job, JobQueue, Origin, Resume, Routes, Terms},
-    scheduler::SessionId,
-    session::SessionOptions,
+    ids::SessionId,
+    jobs::{Job, JobQueue},
+    requests::{Advance, Resume, SessionOptions, Terms},
+};
+pub use super::{
+    lineage::Lineage,
+    results::{Ran, Resumed},
 };
 use crate::nn::batch::{DecodeError, Want, check_tokens};
 
@@ -24,35 +27,6 @@ pub enum StageError {
     Evicted,
     #[error(transparent)]
     Engine(#[from] EngineError),
-}
-
-/// The result of [`StageSession::resume`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Resumed {
-    /// The number of leading tokens that the stage need not compute.
-    pub held: usize,
-    /// How many of them were just found in the prefix cache.
-    pub cached: usize,
-    /// Of the held rows or, if there are none, of those that the stage would compute now.
-    pub lineage: Lineage,
-    /// What computed the held rows, as far as it is known.
-    pub origin: Origin,
-}
-
-/// The result of [`StageSession::run`].
-#[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub struct Ran {
-    /// It has logits only on the last stage.
-    pub advanced: Advanced,
-    /// `[tokens, hidden_size]`, or nothing on the last stage.
-    pub rows: Vec<f32>,
-    /// Of all rows that the session has returned or held since it was resumed.
-    pub lineage: Lineage,
-    /// The chosen experts, if the run had a single token.
-    pub routes: Routes,
-    pub(super) reduced: crate::lossy::ReducedRows,
 }
 
 /// One sequence on one stage. Dropping it frees its pages.

@@ -26,12 +26,12 @@ use super::{
     busy::Busy,
     error::EngineError,
     expert_source::{Arrangement, ExpertSource},
+    ids::SessionId,
     lineage::{Lineage, hash},
     options::EngineOptions,
     pace::Pace,
     pages::pages_for,
     routed::RoutedRows,
-    scheduler::SessionId,
     setup::EngineSetup,
     watchdog::Watchdog,
 };

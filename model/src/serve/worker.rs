@@ -33,7 +33,8 @@ use tokio::sync::mpsc::{self, error::TryRecvError};
 use super::{
     batches::{Batches, Turn},
     block_on::{block_on, block_until},
-    device::{Device, open_with, probe::work_limit, retire_this_thread},
+    device_name::Device,
+    drivers::{open_with, retire_this_thread, work_limit},
     error::EngineError,
     executor::Executor,
     jobs::{JOBS_MAX, Job, JobReply, Reconfiguration},

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coel_kernels::cpu::{CpuKernels, isa::Isa};
 
-use super::{device::Device, executor::Executor, setup::ExecutorKind, state::EngineState};
+use super::{device_name::Device, executor::Executor, setup::ExecutorKind, state::EngineState};
 use crate::system::guest::Guest;
 
 /// Jobs wait during a pause, and some have deadlines.

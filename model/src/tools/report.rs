@@ -14,6 +14,7 @@ pub use self::{
 use crate::{
     serve::{
         device::{self, Device, probe, self_check::Comparison},
+        drivers,
         engine::Engine,
         setup::ExecutorKind,
     },
@@ -120,9 +121,9 @@ impl DeviceReport {
 
 /// The GPUs that the drivers list, and `wanted` even if it is a software device.
 fn gpus(wanted: Device, works: bool) -> Vec<Gpu> {
-    let mut all = probe::gpus();
+    let mut all = drivers::gpus();
     if all.iter().all(|(device, _)| *device != wanted) {
-        all.extend(probe::probe(wanted).ok().map(|info| (wanted, info)));
+        all.extend(drivers::probe(wanted).ok().map(|info| (wanted, info)));
     }
     let described = all.into_iter().map(|(device, info)| {
         let memory = (works && device == wanted).then(|| device::memory(device)).flatten();

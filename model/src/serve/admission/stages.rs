@@ -7,7 +7,7 @@
 use std::mem;
 
 use super::{Admission, Found, Origin, RequestId, Sequence, SessionId, Tail};
-use crate::serve::{jobs::Resume, lineage::Lineage};
+use crate::serve::{lineage::Lineage, requests::Resume};
 
 /// An engine's place in a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use coel_gpu::hardware::{GpuKind, Unavailable};
 
 use super::Device;
-use crate::serve::setup::ExecutorKind;
+use crate::serve::{drivers::supports, setup::ExecutorKind};
 
 /// An integrated GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
 const SPEEDUP_MIN: f64 = 1.1;
@@ -79,16 +79,6 @@ impl Selection {
             }
         }
         false
-    }
-}
-
-/// Why an executor cannot use a device, whatever the machine.
-pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), String> {
-    match (executor, device) {
-        (ExecutorKind::Burn, Device::Vulkan(_)) => {
-            Err("the burn executor runs only on CUDA and the CPU, and Vulkan needs --executor tuned".into())
-        }
-        _ => Ok(()),
     }
 }
 

@@ -1,16 +1,8 @@
-//! Asks this machine's drivers about their GPUs. Every wait is bounded, and each question is asked once per process.
+//! Tests and measures this machine's GPUs, to select a device. Each is tested once per process.
 
-use std::{
-    sync::{Mutex, OnceLock, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
-use coel_gpu::{
-    cuda,
-    hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable},
-    reclaim::reclaim,
-    vulkan,
-};
+use coel_gpu::hardware::{GpuKind, Unavailable};
 use coel_kernels::{
     DynKernels,
     speed::{ExpertSpeed, TokenExperts},
@@ -19,84 +11,14 @@ use coel_weights::{matrix::DType, slices::Precision};
 
 use super::{
     Device, DeviceError,
-    choice::{Cause, Machine, Selection, choose, supports},
-    open_with, retire_this_thread,
+    choice::{Cause, Machine, Selection, choose},
     self_check::{self, SelfCheck},
 };
 use crate::serve::{
+    drivers::{Answers, cuda_gpus, open_with, probe, retire_this_thread, supports, vulkan_gpus, work_limit},
     setup::ExecutorKind,
-    watchdog::{PROBE_LIMIT, WORK_LIMIT, limit, within},
+    watchdog::{PROBE_LIMIT, limit, within},
 };
-
-/// A software renderer can take many minutes for one batch.
-const SOFTWARE_LIMIT: Duration = Duration::from_secs(3600);
-
-/// Answers that were found once. A caller waits while another finds one.
-struct Answers<K, V>(Mutex<Vec<(K, V)>>);
-
-impl<K: PartialEq, V: Clone> Answers<K, V> {
-    const fn new() -> Self {
-        Self(Mutex::new(Vec::new()))
-    }
-
-    fn get(&self, key: K, find: impl FnOnce() -> V) -> V {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, answer)) = answers.iter().find(|(known, _)| *known == key) {
-            return answer.clone();
-        }
-        let answer = find();
-        answers.push((key, answer.clone()));
-        answer
-    }
-}
-
-fn ask_driver<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-    within(limit(PROBE_LIMIT)?, call)
-}
-
-type Listing = Result<Vec<GpuInfo>, Unavailable>;
-
-fn list(known: &OnceLock<Listing>, gpus: fn() -> Listing) -> Listing {
-    known.get_or_init(|| ask_driver(gpus).unwrap_or_else(|why| Err(Unavailable::new(why, true)))).clone()
-}
-
-fn cuda_gpus() -> Listing {
-    static KNOWN: OnceLock<Listing> = OnceLock::new();
-    list(&KNOWN, cuda::gpus)
-}
-
-fn vulkan_gpus() -> Listing {
-    static KNOWN: OnceLock<Listing> = OnceLock::new();
-    list(&KNOWN, vulkan::gpus)
-}
-
-/// Every GPU that a driver lists, usable or not. A card appears once for CUDA and once for Vulkan.
-pub(crate) fn gpus() -> Vec<(Device, GpuInfo)> {
-    let cuda = (0..).map(Device::Cuda).zip(cuda_gpus().unwrap_or_default());
-    cuda.chain((0..).map(Device::Vulkan).zip(vulkan_gpus().unwrap_or_default())).collect()
-}
-
-/// What a GPU is, provided that it exists and that kernels can be compiled for it.
-pub(crate) fn probe(device: Device) -> Result<GpuInfo, String> {
-    static KNOWN: Answers<Device, Result<GpuInfo, String>> = Answers::new();
-    KNOWN.get(device, || match device {
-        Device::Cuda(index) => {
-            let mut gpus = cuda_gpus().map_err(|unavailable| unavailable.reason)?;
-            ask_driver(move || cuda::probe(index))??;
-            Ok(gpus.swap_remove(index))
-        }
-        Device::Vulkan(number) => ask_driver(move || vulkan::describe(number))?,
-        _ => Err("it is not a GPU".into()),
-    })
-}
-
-/// How long one step of work on a GPU may take. Other devices have no limit.
-pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, String> {
-    if device.gpu().is_none() {
-        return Ok(None);
-    }
-    limit(if probe(device)?.kind == GpuKind::Software { SOFTWARE_LIMIT } else { WORK_LIMIT }).map(Some)
-}
 
 /// Probes a GPU and runs the self-check on it. The error says why the self-check could not run to its end.
 pub(crate) fn examine(device: Device, executor: ExecutorKind) -> Result<SelfCheck, String> {
@@ -177,26 +99,4 @@ fn logged(selection: Selection) -> Selection {
         tracing::warn!("computing on {0}; --device {0} selects it without these warnings", selection.device);
     }
     selection
-}
-
-/// The memory of a resolved GPU now, after that of ended engines has been freed. `None` for other devices, and if the driver
-/// does not report it or does not respond.
-pub fn memory(device: Device) -> Option<DeviceMemory> {
-    /// Asking these again would leave another thread behind each time.
-    static UNRESPONSIVE: Mutex<Vec<Device>> = Mutex::new(Vec::new());
-    let unresponsive = || UNRESPONSIVE.lock().unwrap_or_else(PoisonError::into_inner);
-    let gpu = device.gpu().filter(|_| probe(device).is_ok() && !unresponsive().contains(&device))?;
-    let read = within(work_limit(device).ok()??, move || {
-        reclaim(gpu);
-        match device {
-            Device::Cuda(index) => cuda::memory(index),
-            Device::Vulkan(number) => vulkan::memory(number),
-            _ => None,
-        }
-    });
-    read.unwrap_or_else(|why| {
-        tracing::warn!("cannot read the free memory of {device}: {why}");
-        unresponsive().push(device);
-        None
-    })
 }

@@ -20,12 +20,18 @@ use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Device, open_with, probe::work_limit};
+use super::Device;
 use crate::{
     nn::batch::Want,
     serve::{
-        engine::{Engine, EngineError, EngineOptions, block_on},
-        jobs::{Advanced, JobQueue},
+        block_on::block_on,
+        drivers::{open_with, work_limit},
+        error::EngineError,
+        ids::SessionId,
+        jobs::{Job, JobQueue},
+        options::EngineOptions,
+        results::Advanced,
+        session::{Session, SessionOptions},
         setup::{EngineSetup, ExecutorKind},
         state::EngineState,
         worker,
@@ -235,19 +241,19 @@ impl Model {
         let setup = EngineSetup::default().with_executor(executor);
         let (queue, jobs) = JobQueue::new(Arc::new(EngineState::new(self.spec.clone(), options, setup)));
         let (open, limit) = (move || open_with(device, executor, 1), work_limit(device).map_err(EngineError::Start)?);
-        let (class, thread) = worker::start_with(device, open, limit, queue.state.clone(), jobs)?;
-        let outputs = block_on(self.compute(Engine::new(queue, device, &class)))?;
+        let (_, thread) = worker::start_with(device, open, limit, queue.state.clone(), jobs)?;
+        let outputs = block_on(self.compute(queue))?;
         // The thread has answered everything, so it is not hung.
         let _ = thread.join();
         Ok(outputs)
     }
 
-    async fn compute(&self, engine: Engine) -> Result<Outputs, EngineError> {
-        engine.load_trunk_tensors(self.trunk.clone()).await?;
+    async fn compute(&self, queue: JobQueue) -> Result<Outputs, EngineError> {
+        queue.ask(|reply| Job::LoadTrunk { tensors: self.trunk.clone(), embedding_on_disk: false, reply }).await?;
         for (id, tensors) in &self.experts {
-            engine.load_expert_tensors(*id, tensors.clone()).await?;
+            queue.ask(|reply| Job::LoadExpert { id: *id, tensors: tensors.clone(), reply }).await?;
         }
-        let mut session = engine.open_session(PROMPT_TOKENS as usize + 2)?;
+        let mut session = Session::new(queue, SessionId(0), PROMPT_TOKENS as usize + 2, SessionOptions::default());
         let prompt: Vec<u32> = (0..PROMPT_TOKENS).map(|index| 23 * index + 1).collect();
         let prefill = vec![session.advance(&prompt, Want::All).await?];
         Ok([prefill, vec![session.advance(&[6], Want::Last).await?, session.advance(&[11], Want::Top(1)).await?]])

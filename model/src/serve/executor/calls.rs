@@ -10,13 +10,37 @@ use std::{
 };
 
 use coel_kernels::DeviceWork;
-use coel_weights::layout::ExpertId;
+use coel_weights::{layout::ExpertId, slices::Precision};
 
 use super::Executor;
 use crate::{
     nn::{blocks::gated, codec::RowFormat},
-    serve::{error::EngineError, jobs::RemoteCall, remote_calls::PendingCall},
+    offload::{cpu::CpuOffload, disk::ClaimId},
+    serve::{error::EngineError, requests::RemoteCall, results::Computed},
 };
+
+/// A call that was begun: plain state.
+pub(crate) struct PendingCall {
+    call: RemoteCall,
+    /// Pins experts that are on disk, if some are.
+    claim: Option<ClaimId>,
+    /// Of each expert of the call, its outputs once it was computed.
+    outputs: Vec<Option<Vec<f32>>>,
+    /// Precisions of experts that the CPU computed beside a GPU.
+    on_cpu: BTreeSet<Precision>,
+}
+
+impl PendingCall {
+    pub(crate) fn finish(self) -> Computed {
+        let names: Vec<_> = self.on_cpu.iter().map(|precision| precision.name()).collect();
+        let cpu_class = (!names.is_empty()).then(|| format!("{}/{}", CpuOffload::class(), names.join("+")));
+        // As a rule the first has them all, and nothing is copied.
+        let mut parts = self.outputs.into_iter().flatten();
+        let mut outputs = parts.next().unwrap_or_default();
+        parts.for_each(|part| outputs.extend(part));
+        Computed { outputs, cpu_class }
+    }
+}
 
 impl Executor {
     /// Takes a call whose experts are all held.

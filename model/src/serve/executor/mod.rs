@@ -29,6 +29,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 
+pub(super) use self::calls::PendingCall;
 use super::{error::EngineError, pace::Work, state::EngineState};
 use crate::{
     budget::footprint::measured_blocks,

@@ -34,7 +34,9 @@ use crate::{
     serve::{
         engine::{Engine, EngineOptions},
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource, Share, SourceError},
-        jobs::{Advanced, JobQueue, RemoteCall, Routes},
+        jobs::JobQueue,
+        requests::RemoteCall,
+        results::{Advanced, Routes},
         session::Session,
         setup::EngineSetup,
     },

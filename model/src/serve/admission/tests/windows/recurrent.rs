@@ -1,7 +1,7 @@
 //! Which recurrent states survive. [`World`] checks that every chunk reads the state of its own past.
 
 use super::*;
-use crate::serve::jobs::Resume;
+use crate::serve::requests::Resume;
 
 /// With the twelve slots of a node's smallest pool.
 fn world() -> World {

@@ -1,0 +1,75 @@
+//! The names of devices, as users write them.
+
+use std::{fmt, str::FromStr};
+
+use coel_gpu::reclaim::Gpu;
+
+/// The device asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Device {
+    /// The first that works of CUDA, a real GPU through Vulkan, and the CPU.
+    #[default]
+    Auto,
+    Cpu,
+    /// The CUDA device of this number.
+    Cuda(usize),
+    /// The Vulkan device of this number, as the drivers list them. A software one only if it is asked for.
+    Vulkan(usize),
+    /// A stand-in for a machine that reads so many megabytes and does so many million operations in a second. Its answers mean
+    /// nothing. For measurements of a mesh; people are not told of it.
+    Emulated {
+        mb_s: u32,
+        mflop_s: u32,
+    },
+}
+
+/// Why a device cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeviceError {
+    #[error("{0:?} is not a device; expected auto, cpu, cuda:N or vulkan:N")]
+    Unknown(String),
+    #[error("{device} cannot be used: {missing}; --device cpu works without it")]
+    Missing { device: Device, missing: String },
+}
+
+impl FromStr for Device {
+    type Err = DeviceError;
+
+    fn from_str(text: &str) -> Result<Self, DeviceError> {
+        let unknown = || DeviceError::Unknown(text.to_owned());
+        match text.split_once(':') {
+            None if text == "auto" => Ok(Device::Auto),
+            None if text == "cpu" => Ok(Device::Cpu),
+            Some(("cuda", number)) => Ok(Device::Cuda(number.parse().map_err(|_| unknown())?)),
+            Some(("vulkan", number)) => Ok(Device::Vulkan(number.parse().map_err(|_| unknown())?)),
+            Some(("emulated", speed)) => {
+                let (mb_s, mflop_s) = speed.split_once(':').ok_or_else(unknown)?;
+                let number = |text: &str| text.parse().ok().filter(|number| *number > 0).ok_or_else(unknown);
+                Ok(Device::Emulated { mb_s: number(mb_s)?, mflop_s: number(mflop_s)? })
+            }
+            _ => Err(unknown()),
+        }
+    }
+}
+
+impl fmt::Display for Device {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Device::Auto => f.write_str("auto"),
+            Device::Cpu => f.write_str("cpu"),
+            Device::Cuda(number) => write!(f, "cuda:{number}"),
+            Device::Vulkan(number) => write!(f, "vulkan:{number}"),
+            Device::Emulated { mb_s, mflop_s } => write!(f, "emulated:{mb_s}:{mflop_s}"),
+        }
+    }
+}
+
+impl Device {
+    pub(crate) fn gpu(self) -> Option<Gpu> {
+        match self {
+            Device::Cuda(index) => Some(Gpu::Cuda(index)),
+            Device::Vulkan(number) => Some(Gpu::Vulkan(number)),
+            Device::Auto | Device::Cpu | Device::Emulated { .. } => None,
+        }
+    }
+}

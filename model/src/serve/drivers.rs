@@ -1,0 +1,161 @@
+//! Asks this machine's drivers about their GPUs, and opens devices. Every wait for an answer is bounded.
+
+use std::{
+    sync::{Mutex, OnceLock, PoisonError},
+    time::Duration,
+};
+
+#[cfg(feature = "gpu")]
+use coel_gpu::kernels::{TensorCores, on_cuda, on_vulkan};
+use coel_gpu::{
+    cuda,
+    hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable},
+    reclaim, vulkan,
+};
+use coel_kernels::{
+    DynKernels,
+    cpu::{CpuKernels, isa::Isa},
+    emulated::EmulatedKernels,
+};
+
+use super::{
+    device_name::Device,
+    setup::ExecutorKind,
+    watchdog::{PROBE_LIMIT, WORK_LIMIT, limit, within},
+};
+
+/// A software renderer can take many minutes for one batch.
+const SOFTWARE_LIMIT: Duration = Duration::from_secs(3600);
+
+/// Answers that were found once. A caller waits while another finds one.
+pub(super) struct Answers<K, V>(Mutex<Vec<(K, V)>>);
+
+impl<K: PartialEq, V: Clone> Answers<K, V> {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(Vec::new()))
+    }
+
+    pub(super) fn get(&self, key: K, find: impl FnOnce() -> V) -> V {
+        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, answer)) = answers.iter().find(|(known, _)| *known == key) {
+            return answer.clone();
+        }
+        let answer = find();
+        answers.push((key, answer.clone()));
+        answer
+    }
+}
+
+fn ask_driver<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+    within(limit(PROBE_LIMIT)?, call)
+}
+
+type Listing = Result<Vec<GpuInfo>, Unavailable>;
+
+fn list(known: &OnceLock<Listing>, gpus: fn() -> Listing) -> Listing {
+    known.get_or_init(|| ask_driver(gpus).unwrap_or_else(|why| Err(Unavailable::new(why, true)))).clone()
+}
+
+pub(super) fn cuda_gpus() -> Listing {
+    static KNOWN: OnceLock<Listing> = OnceLock::new();
+    list(&KNOWN, cuda::gpus)
+}
+
+pub(super) fn vulkan_gpus() -> Listing {
+    static KNOWN: OnceLock<Listing> = OnceLock::new();
+    list(&KNOWN, vulkan::gpus)
+}
+
+/// Every GPU that a driver lists, usable or not. A card appears once for CUDA and once for Vulkan.
+pub(crate) fn gpus() -> Vec<(Device, GpuInfo)> {
+    let cuda = (0..).map(Device::Cuda).zip(cuda_gpus().unwrap_or_default());
+    cuda.chain((0..).map(Device::Vulkan).zip(vulkan_gpus().unwrap_or_default())).collect()
+}
+
+/// What a GPU is, provided that it exists and that kernels can be compiled for it.
+pub(crate) fn probe(device: Device) -> Result<GpuInfo, String> {
+    static KNOWN: Answers<Device, Result<GpuInfo, String>> = Answers::new();
+    KNOWN.get(device, || match device {
+        Device::Cuda(index) => {
+            let mut gpus = cuda_gpus().map_err(|unavailable| unavailable.reason)?;
+            ask_driver(move || cuda::probe(index))??;
+            Ok(gpus.swap_remove(index))
+        }
+        Device::Vulkan(number) => ask_driver(move || vulkan::describe(number))?,
+        _ => Err("it is not a GPU".into()),
+    })
+}
+
+/// How long one step of work on a GPU may take. Other devices have no limit.
+pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, String> {
+    if device.gpu().is_none() {
+        return Ok(None);
+    }
+    limit(if probe(device)?.kind == GpuKind::Software { SOFTWARE_LIMIT } else { WORK_LIMIT }).map(Some)
+}
+
+/// Why an executor cannot use a device, whatever the machine.
+pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), String> {
+    match (executor, device) {
+        (ExecutorKind::Burn, Device::Vulkan(_)) => {
+            Err("the burn executor runs only on CUDA and the CPU, and Vulkan needs --executor tuned".into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The kernels of `executor` on a [selected](super::device::select) device. On the CPU they use `threads` threads, or one for each core if that
+/// is 0. An emulated device computes nothing, and ignores the executor.
+///
+/// # Errors
+/// Why the device does not open.
+pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Result<Box<dyn DynKernels>, String> {
+    supports(executor, device)?;
+    if let Some(gpu) = device.gpu() {
+        probe(device)?;
+        reclaim::reclaim(gpu);
+        reclaim::reuse_stream(gpu);
+    }
+    Ok(match (device, executor) {
+        #[cfg(feature = "gpu")]
+        (Device::Cuda(index), ExecutorKind::Tuned) => on_cuda(index, TensorCores::Auto),
+        #[cfg(feature = "gpu")]
+        (Device::Cuda(index), ExecutorKind::Burn) => cuda::with_kernel_cache(index, || coel_burn::on_cuda(index)),
+        #[cfg(feature = "gpu")]
+        (Device::Vulkan(number), _) => on_vulkan(vulkan::open(number)?, TensorCores::Auto),
+        #[cfg(not(feature = "gpu"))]
+        (Device::Cuda(_) | Device::Vulkan(_), _) => return Err(coel_gpu::internal::CPU_ONLY.into()),
+        (Device::Emulated { mb_s, mflop_s }, _) => {
+            Box::new(EmulatedKernels::new(f64::from(mb_s) * 1e6, f64::from(mflop_s) * 1e6))
+        }
+        (Device::Cpu | Device::Auto, ExecutorKind::Tuned) => Box::new(CpuKernels::new(Isa::best(), threads)),
+        (Device::Cpu | Device::Auto, ExecutorKind::Burn) => coel_burn::on_cpu(threads),
+    })
+}
+
+/// Notes that this thread has dropped everything that it had on `device`. The next [`memory`] or [`open_with`] frees it.
+pub(crate) fn retire_this_thread(device: Device) {
+    device.gpu().into_iter().for_each(reclaim::retire_this_thread);
+}
+
+/// The memory of a resolved GPU now, after that of ended engines has been freed. `None` for other devices, and if the driver
+/// does not report it or does not respond.
+pub fn memory(device: Device) -> Option<DeviceMemory> {
+    /// Asking these again would leave another thread behind each time.
+    static UNRESPONSIVE: Mutex<Vec<Device>> = Mutex::new(Vec::new());
+    let unresponsive = || UNRESPONSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+    let gpu = device.gpu().filter(|_| probe(device).is_ok() && !unresponsive().contains(&device))?;
+    let read = within(work_limit(device).ok()??, move || {
+        reclaim::reclaim(gpu);
+        match device {
+            Device::Cuda(index) => cuda::memory(index),
+            Device::Vulkan(number) => vulkan::memory(number),
+            _ => None,
+        }
+    });
+    read.unwrap_or_else(|why| {
+        tracing::warn!("cannot read the free memory of {device}: {why}");
+        unresponsive().push(device);
+        None
+    })
+}

@@ -1,0 +1,123 @@
+//! What sessions and peers ask of an engine.
+
+use std::sync::Arc;
+
+use coel_kernels::low_rank::GatedPairs;
+
+use super::{ids::SessionId, lineage::Lineage};
+use crate::{
+    lossy::ReducedPrompt,
+    nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
+};
+
+/// Which rows of a session's prompt were [fused and pruned](crate::lossy), if any.
+#[derive(Clone, Copy, Debug)]
+pub struct PromptTreatment(pub(super) Option<ReducedPrompt>);
+
+/// How a session is computed, for its whole life.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct SessionOptions {
+    /// `None` is the base model.
+    pub adapter: RowAdapter,
+    /// Replaces the router's choice of experts.
+    pub(super) gate: Option<Arc<CostGate>>,
+    /// A session sets this when its prompt arrives.
+    pub(super) prompt: Option<ReducedPrompt>,
+    is_uncached: bool,
+    pub(super) continues: Option<PromptTreatment>,
+}
+
+impl SessionOptions {
+    #[must_use]
+    pub fn with_adapter(mut self, adapter: RowAdapter) -> Self {
+        self.adapter = adapter;
+        self
+    }
+
+    /// `gate` must have been fitted for the engine's model.
+    #[must_use]
+    pub fn with_gate(mut self, gate: Option<Arc<CostGate>>) -> Self {
+        self.gate = gate;
+        self
+    }
+
+    /// The session recomputes the tokens of an `earlier` one, reply included, and reduces only the rows that it did.
+    #[must_use]
+    pub fn continuing(mut self, earlier: Option<PromptTreatment>) -> Self {
+        self.continues = earlier;
+        self
+    }
+
+    /// The session neither reads nor fills the prefix cache, so background work does not evict what requests left there.
+    #[must_use]
+    pub(crate) fn uncached(mut self) -> Self {
+        self.is_uncached = true;
+        self
+    }
+
+    /// What keys the pages of a session whose input has the lineage `upstream`. The defaults leave it unchanged.
+    pub(super) fn lineage(&self, upstream: Lineage) -> Lineage {
+        if self.is_uncached {
+            return Lineage::UNCACHEABLE;
+        }
+        let upstream = self.prompt.map_or(upstream, |prompt| upstream.under(&prompt.reduction));
+        let upstream = self.gate.as_ref().map_or(upstream, |gate| upstream.under(gate));
+        self.adapter.as_ref().map_or(upstream, |adapter| upstream.under(&adapter.version()))
+    }
+}
+
+/// What a stage knows about the rest of a request's route.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    /// Lower is older. Sessions of equal priority are ordered by their ids.
+    pub(crate) priority: u64,
+    /// Of the input, and of the [options](SessionOptions::lineage) that it is computed with.
+    pub(crate) upstream: Lineage,
+    /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning stop there, and would go on in a
+    /// longer prompt of the same tokens.
+    pub(crate) cache_end: Option<usize>,
+}
+
+impl Terms {
+    /// For a session that runs on one engine.
+    pub(crate) const LOCAL: Self = Self { priority: 0, upstream: Lineage::TOKENS, cache_end: None };
+}
+
+/// Tokens of which a session is to keep or find as many as it can.
+pub(crate) struct Resume {
+    pub(crate) session: SessionId,
+    pub(crate) capacity: usize,
+    pub(crate) terms: Terms,
+    pub(crate) tokens: Vec<u32>,
+}
+
+/// Tokens to be appended to a session.
+pub(crate) struct Advance {
+    pub(crate) session: SessionId,
+    /// Most tokens the session can come to.
+    pub(crate) capacity: usize,
+    pub(crate) terms: Terms,
+    pub(crate) options: SessionOptions,
+    /// Tokens that the session has.
+    pub(crate) past: usize,
+    pub(crate) tokens: Vec<u32>,
+    /// A row for each token, where the engine does not have the model's first layer.
+    pub(crate) rows: Option<Vec<f32>>,
+    pub(crate) want: Want,
+    /// Whether the routes are to be told.
+    pub(crate) watch: bool,
+}
+
+/// Experts of one layer to be computed for somebody else's rows.
+pub(crate) struct RemoteCall {
+    pub(crate) layer: u16,
+    /// `[n, hidden]`
+    pub(crate) rows: Vec<f32>,
+    /// How they travelled: exact experts must not compute on [quantized](RowFormat::Quantized) ones.
+    pub(crate) format: RowFormat,
+    /// Experts, each with its rows.
+    pub(crate) experts: Vec<(u16, Vec<u32>)>,
+    /// The low-rank terms of each of `experts`. It may be empty if none has any.
+    pub(crate) terms: Vec<Option<Arc<GatedPairs>>>,
+}
