@@ -1,16 +1,22 @@
 //! The generation loop: forward pass, token mask, sampling and output, repeated until a sequence ends.
 //!
 //! The local tools and the node both call [`generate`]. What differs between them is behind two traits: a [`Driver`] runs the
-//! forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled.
+//! forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled. With speculation, a pass is a window
+//! of drafts that yields several tokens. They go through the same code one by one, so stop strings and parsers see no difference.
 //!
 //! The loop needs no async runtime, and its future is `Send` if the driver's futures are. To cancel a generation, drop its future.
+
+pub(crate) mod rounds;
+
+use std::ops::Range;
 
 use crate::{
     nn::batch::Want,
     serve::Advanced,
+    speculation::{DraftCounts, Speculation, Verifier, Window},
     text::{
-        grammar::Allowed,
-        query::Query,
+        grammar::{Allowed, Constraint},
+        query::{Query, Verdict},
         sampling::Choice,
         sequence::{Emitted, FinishReason, Sequence, SequenceError},
     },
@@ -44,6 +50,30 @@ pub trait Driver {
         async { Ok(None) }
     }
 
+    /// Describes the backend if it can verify drafts now. A driver that ever does must implement `verify` and `keep`.
+    #[doc(hidden)]
+    fn verifier(&mut self) -> Option<Verifier> {
+        None
+    }
+
+    /// Starts further `windows` of `tokens`, and returns the verdict on the oldest unanswered one. A window or step that does not
+    /// continue the unanswered ones cancels them. `None` means what it does for [`try_advance`](Self::try_advance).
+    #[doc(hidden)]
+    fn verify(
+        &mut self,
+        _tokens: &[u32],
+        _windows: Vec<Window>,
+    ) -> impl Future<Output = Result<Option<Verdict>, Self::Error>> {
+        async { Ok(None) }
+    }
+
+    /// The `window` that was just answered begins with `tokens`, which are final. An ordinary step continues after them.
+    /// `counts` are those since the last call.
+    #[doc(hidden)]
+    fn keep(&mut self, _window: Range<usize>, _tokens: &[u32], _counts: DraftCounts) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// Receives each token as soon as it is sampled, including the last.
     fn emit(&mut self, emitted: Emitted) -> impl Future<Output = Result<(), Self::Error>>;
 
@@ -70,6 +100,12 @@ pub trait Guide<E>: Send + 'static {
     /// Whether the next token is reasoning that restricted text has to follow. Stop strings do not apply to it.
     fn is_reasoning(&self) -> bool {
         false
+    }
+
+    /// The constraint whose masks [`allowed`](Self::allowed) returns. A guide that is not free needs one for speculation.
+    #[doc(hidden)]
+    fn constraint(&self) -> Option<&Constraint> {
+        None
     }
 
     /// Advances past the sampled token.
@@ -102,79 +138,14 @@ impl<E> Guide<E> for Unguided {
 /// The first error of the driver, the guide or the sampler. No token is emitted after it.
 pub async fn generate<D: Driver, G: Guide<D::Error>>(
     driver: &mut D,
-    mut sequence: Sequence,
-    mut guide: G,
-    mut prefilled: Option<Vec<f32>>,
+    sequence: Sequence,
+    guide: G,
+    prefilled: Option<Vec<f32>>,
 ) -> Result<(Sequence, FinishReason), D::Error> {
-    let is_free = guide.is_free();
-    let want = sequence.top().filter(|_| is_free).map_or(Want::Last, Want::Top);
-    loop {
-        let mut mask = match is_free {
-            true => Mask::Ready(guide, None),
-            false => Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed)))),
-        };
-        let next = loop {
-            if let Some(logits) = prefilled.take() {
-                break Next::Logits(Advanced { logits, ..Advanced::default() });
-            }
-            let next = if driver.samples_remotely() {
-                let (masked, allowed) = mask.wait().await?;
-                let query = sequence.query(allowed.clone());
-                mask = Mask::Ready(masked, allowed);
-                driver.sample(sequence.next_input(), &query).await?.map(Next::Chosen)
-            } else {
-                driver.try_advance(sequence.next_input(), want).await?.map(Next::Logits)
-            };
-            match next {
-                Some(next) => break next,
-                None => driver.between_tokens(&mut sequence).await?,
-            }
-        };
-        let (mut masked, allowed) = mask.wait().await?;
-        let is_trivial = is_free && matches!(next, Next::Chosen(_));
-        sequence.suspend_stops(masked.is_reasoning());
-        let sample = move || {
-            let emitted = match next {
-                Next::Chosen(choice) => sequence.accept_choice(choice)?,
-                Next::Logits(Advanced { logits, shortlist: Some(shortlist), .. }) => {
-                    sequence.accept_among(&logits, &shortlist)?
-                }
-                Next::Logits(Advanced { logits, .. }) => sequence.accept_allowed(&logits, allowed.as_ref())?,
-            };
-            masked.accept(&emitted)?;
-            Ok::<_, D::Error>((sequence, masked, emitted))
-        };
-        let emitted;
-        (sequence, guide, emitted) = if is_trivial { sample()? } else { D::spawn(sample).await? };
-        let finish = emitted.finish;
-        driver.emit(emitted).await?;
-        if let Some(reason) = finish {
-            return Ok((sequence, reason));
-        }
-        driver.between_tokens(&mut sequence).await?;
-    }
+    rounds::generate_speculating(driver, sequence, guide, prefilled, Speculation::off()).await
 }
 
-/// What a forward pass yields.
-enum Next {
-    Logits(Advanced),
-    Chosen(Choice),
-}
-
-/// Where the guide is during a forward pass. A free one skips the trip to another thread.
-enum Mask<G, F> {
-    Ready(G, Option<Allowed>),
-    Pending(F),
-}
-
-impl<G, E, F: Future<Output = Result<(G, Option<Allowed>), E>>> Mask<G, F> {
-    async fn wait(self) -> F::Output {
-        match self {
-            Self::Ready(guide, allowed) => Ok((guide, allowed)),
-            Self::Pending(pending) => pending.await,
-        }
-    }
-}
-
+#[cfg(test)]
+mod speed_tests;
 #[cfg(test)]
 mod tests;

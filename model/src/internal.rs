@@ -6,12 +6,16 @@ use std::sync::Arc;
 use coel_adapters::ChatFormat;
 use coel_weights::config::ModelConfig;
 
+pub use crate::generation::rounds::generate_speculating;
+pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
+pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default};
 pub use crate::text::chat::replacement::{read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
 use crate::text::model::{TextError, TextModel};
-use crate::text::sequence::{GenerateParams, Sequence, SequenceError};
+use crate::text::sequence::{Emitted, GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
+use crate::tools::generate::{Generation, LocalError, LocalModel};
 pub use crate::tools::survey::noise::REFERENCE_ERROR;
 
 /// The model with other chat templates and their end token. The error says why they cannot be used.
@@ -49,7 +53,27 @@ pub fn lenient_sequence(
     Sequence::lenient(prompt_tokens, params, context_len, tokenizer)
 }
 
+/// Like [`LocalModel::run`], which does not speculate.
+pub fn run_speculating(
+    model: &LocalModel,
+    sequence: Sequence,
+    speculation: Speculation,
+    show: impl FnMut(&Emitted),
+) -> Result<(Generation, DraftCounts), LocalError> {
+    model.complete(&mut model.engine.open_session(sequence.tokens_max())?, sequence, None, speculation, show)
+}
+
 /// The share of the engine's latest benchmark for which it waited for a CPU.
 pub fn benchmark_wait_share(engine: &crate::serve::engine::Engine) -> f64 {
     engine.benchmark_wait_share()
+}
+
+/// Opens a local model with its MTP layer, if it has one that fits beside it.
+pub fn open_with_mtp(
+    dir: &std::path::Path,
+    options: &crate::tools::local::LocalOptions,
+    executor: crate::serve::setup::ExecutorKind,
+    adapter: crate::nn::adapter::RowAdapter,
+) -> Result<LocalModel, LocalError> {
+    LocalModel::load(dir, options, executor, None, adapter, true)
 }

@@ -12,12 +12,13 @@
 //! | [`serve`] | an engine: the compute thread, sessions, batches, and experts for peers |
 //! | [`budget`] | what a model takes, and what fits a memory budget |
 //! | [`text`] | tokenizer, chat template, sampling, and a sequence's text |
+//! | `speculation` | drafters, and the sizes of the windows that verify their drafts |
 //! | [`generation`] | the loop that runs a sequence on an engine, for the local tools and the node |
 //! | [`gate`] | fits a gate that avoids slow expert hosts, under a KL budget |
 //! | [`system`] | system calls: priority, memory of the machine and of this process |
 //! | [`tools`] | a whole model on one machine: generate, evaluate, measure, survey, synthesise |
 //!
-//! Arrows: `tools` → `generation` → `serve` → `offload`, `lossy` → `nn` → `gpu` → `kernels` → `weights`; `text` needs `weights` and, for
+//! Arrows: `tools` → `generation` → `speculation` → `serve` → `offload`, `lossy` → `nn` → `gpu` → `kernels` → `weights`; `text` needs `weights` and, for
 //! its queries, the plain types of `nn` and `serve`; `budget` needs `weights` and the size of a batch.
 //!
 //! Deliberately absent: networking, async runtimes, and any knowledge that an expert may be elsewhere.
@@ -35,6 +36,7 @@ pub mod lossy;
 pub mod nn;
 pub mod offload;
 pub mod serve;
+mod speculation;
 pub mod system;
 pub mod text;
 pub mod tools;

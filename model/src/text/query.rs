@@ -2,6 +2,9 @@
 //!
 //! A [`Query`] has no state: the sampler's position in its random stream is the number of tokens after the prompt. It yields the
 //! token that a local [`Sequence`](super::sequence::Sequence) would choose, so a request can change sides at any token.
+//! For the same reason, sampling each row of a window of drafts yields the tokens that decoding them one by one would.
+
+use std::time::Duration;
 
 use super::{
     grammar::Allowed,
@@ -10,14 +13,17 @@ use super::{
 };
 use crate::{
     nn::batch::{CHUNK_ROWS, Want},
-    serve::Advanced,
+    serve::{Advanced, verify::Verify},
 };
 
 mod wire;
 
 pub use wire::{ANSWER_BYTES_MAX, QUERY_BYTES_MAX};
 
-/// The logits of one [`Query::Score`].
+/// The most rows that one query may sample, and the most drafts that it may ask for.
+pub const WINDOW_ROWS_MAX: usize = 16;
+
+/// The logits of one query.
 const LOGITS_BYTES_MAX: usize = 32 << 20;
 
 /// The most rows that one [`Query::Score`] may have.
@@ -47,7 +53,7 @@ fn malformed<T>(why: impl Into<String>) -> Result<T, QueryError> {
 pub enum Query {
     /// The prompt continues.
     Nothing,
-    /// Choose the next token.
+    /// Choose the next token, or the token after each row of a window.
     Sample(SampleQuery),
     /// Report how likely each of `targets` was, with the `top` likeliest tokens. Each row has one target: the token after it.
     Score { targets: Vec<u32>, top: usize },
@@ -59,8 +65,10 @@ pub struct SampleQuery {
     params: SamplingParams,
     penalty_window: Option<usize>,
     prompt_tokens: usize,
-    allowed: Option<Allowed>,
+    /// One for each sampled row, and at least one.
+    masks: Vec<Option<Allowed>>,
     logprobs: Option<usize>,
+    proposals: usize,
 }
 
 /// The result of a [`Query`].
@@ -71,22 +79,93 @@ pub enum Answer {
     Token(Choice),
     /// One for each target.
     Scores(Vec<Logprobs>),
+    /// For a query that samples several rows or asks for drafts.
+    Window(Verdict),
+}
+
+/// The tokens that were sampled from a window.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Verdict {
+    /// One for each row, up to the first that differs from the next row's token.
+    pub choices: Vec<Choice>,
+    /// Drafts of the model's MTP layer that follow the last choice, with their probabilities. Whoever has the session adds them.
+    pub proposed: Vec<(u32, f32)>,
+    /// How long those drafts took.
+    pub proposing: Duration,
+}
+
+impl Answer {
+    /// The sampled tokens, if it answers a [`Query::Sample`].
+    pub fn into_verdict(self) -> Option<Verdict> {
+        match self {
+            Self::Token(choice) => Some(Verdict { choices: vec![choice], ..Verdict::default() }),
+            Self::Window(verdict) => Some(verdict),
+            Self::Nothing | Self::Scores(_) => None,
+        }
+    }
 }
 
 impl SampleQuery {
     /// How many of the largest logits decide, unless all are needed.
     fn top(&self) -> Option<usize> {
-        self.params.top().filter(|_| self.allowed.is_none() && self.logprobs.is_none())
+        self.params.top().filter(|_| self.masks.iter().all(Option::is_none) && self.logprobs.is_none())
     }
 
-    fn choose(&self, tokens: &[u32], advanced: &Advanced) -> Result<Choice, QueryError> {
+    fn is_window(&self) -> bool {
+        self.masks.len() > 1 || self.proposals > 0
+    }
+
+    /// `rows` has the logits after each of the last `tokens`.
+    fn answer(&self, tokens: &[u32], rows: &[Advanced]) -> Result<Answer, QueryError> {
+        let (count, wanted) = (rows.len(), self.masks.len());
+        let Some(first) = (tokens.len() + 1).checked_sub(count).filter(|_| count == wanted) else {
+            return malformed(format!("{count} rows of logits and {} tokens for a window of {wanted}", tokens.len()));
+        };
+        if !self.is_window() {
+            return self.choose(tokens, &rows[0], self.masks[0].as_ref()).map(Answer::Token);
+        }
+        let mut verdict = Verdict::default();
+        for ((end, row), mask) in (first..).zip(rows).zip(&self.masks) {
+            let choice = match self.choose(&tokens[..end], row, mask.as_ref()) {
+                // The reply may end before this row. If it does not, the row is sampled again and fails then.
+                Err(QueryError::Sampling(_)) if end > first => break,
+                choice => choice?,
+            };
+            let is_accepted = tokens.get(end) == Some(&choice.token);
+            verdict.choices.push(choice);
+            if !is_accepted {
+                break;
+            }
+        }
+        Ok(Answer::Window(verdict))
+    }
+
+    fn check_choices(&self, choices: &[Choice], vocab: usize) -> Result<(), QueryError> {
+        if !(1..=self.masks.len()).contains(&choices.len()) {
+            return malformed(format!("{} tokens for a window of {}", choices.len(), self.masks.len()));
+        }
+        choices.iter().zip(&self.masks).try_for_each(|(Choice { token, logprobs }, mask)| {
+            check_tokens([*token], vocab)?;
+            if mask.as_ref().is_some_and(|allowed| !allowed.contains(*token as usize)) {
+                return malformed(format!("token {token} is not allowed by the grammar"));
+            }
+            match (logprobs, self.logprobs) {
+                (None, None) => Ok(()),
+                (Some(logprobs), Some(top)) => check_logprobs(logprobs, top, vocab),
+                _ => malformed("log-probabilities are missing, or were not requested"),
+            }
+        })
+    }
+
+    fn choose(&self, tokens: &[u32], advanced: &Advanced, mask: Option<&Allowed>) -> Result<Choice, QueryError> {
         let Some((prompt, completion)) = tokens.split_at_checked(self.prompt_tokens) else {
             return malformed(format!("a prompt of {} tokens in a sequence of {}", self.prompt_tokens, tokens.len()));
         };
         let mut sampler = Sampler::new(self.params.clone()).with_penalty_window(self.penalty_window);
         sampler.seek(completion.len());
         Ok(match &advanced.shortlist {
-            None => sampler.pick(&advanced.logits, prompt, completion, self.allowed.as_ref(), self.logprobs)?,
+            None => sampler.pick(&advanced.logits, prompt, completion, mask, self.logprobs)?,
             Some(shortlist) if self.top().is_some() && shortlist.len() == advanced.logits.len() => {
                 sampler.pick_among(&advanced.logits, shortlist)?
             }
@@ -103,21 +182,47 @@ impl Query {
         allowed: Option<Allowed>,
         logprobs: Option<usize>,
     ) -> Self {
-        Self::sample_with(&Sampler::new(params), prompt_tokens, allowed, logprobs)
+        Self::sample_with(&Sampler::new(params), prompt_tokens, vec![allowed], logprobs, 0)
     }
 
-    /// Like [`sample`](Self::sample), with all settings of `sampler`.
+    /// Like [`sample`](Self::sample), with all settings of `sampler`, and for as many rows as there are `masks`.
     pub(super) fn sample_with(
         sampler: &Sampler,
         prompt_tokens: usize,
-        allowed: Option<Allowed>,
+        masks: Vec<Option<Allowed>>,
         logprobs: Option<usize>,
+        proposals: usize,
     ) -> Self {
         let (params, penalty_window) = (sampler.params().clone(), sampler.penalty_window());
-        Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, allowed, logprobs })
+        Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, masks, logprobs, proposals })
     }
 
-    /// The logits that [`answer`](Self::answer) needs.
+    /// How many of a run's last rows it needs the logits of.
+    pub fn rows(&self) -> usize {
+        match self {
+            Self::Nothing => 0,
+            Self::Sample(sample) => sample.masks.len(),
+            Self::Score { targets, .. } => targets.len(),
+        }
+    }
+
+    /// The most drafts that it wants in [`Verdict::proposed`].
+    pub fn proposals(&self) -> usize {
+        if let Self::Sample(sample) = self { sample.proposals } else { 0 }
+    }
+
+    /// The position and the token that proposed drafts follow, if any are wanted. The window ended at `sequence_len`.
+    pub fn proposal_point(&self, sequence_len: usize, verdict: &Verdict) -> Option<(usize, u32)> {
+        let last = verdict.choices.last().filter(|_| self.proposals() > 0)?;
+        Some((sequence_len.checked_sub(self.rows())? + verdict.choices.len(), last.token))
+    }
+
+    /// What a session computes for [`answer_rows`](Self::answer_rows), if the first `verified` tokens are final.
+    pub fn verify(&self, verified: usize) -> Verify {
+        Verify::new(verified, self.rows(), if let Self::Sample(sample) = self { sample.top() } else { None })
+    }
+
+    /// The logits that [`answer`](Self::answer) needs. A window needs them for each of its rows.
     pub fn want(&self) -> Want {
         match self {
             Self::Nothing => Want::Nothing,
@@ -129,8 +234,13 @@ impl Query {
     /// Checks the query against a run of `rows` rows. Call it before the run: it bounds the memory of the logits.
     pub fn check(&self, rows: usize, vocab: usize) -> Result<(), QueryError> {
         self.validate()?;
-        let Self::Score { targets, .. } = self else { return Ok(()) };
-        let (count, most) = (targets.len(), score_rows_max(vocab));
+        let (count, most) = (self.rows(), score_rows_max(vocab));
+        let Self::Score { targets, .. } = self else {
+            if count > rows.clamp(1, most) {
+                return malformed(format!("a window of {count} in a run of {rows} rows; the limit is {most}"));
+            }
+            return Ok(());
+        };
         if count != rows || count > most {
             return malformed(format!("{count} targets for {rows} rows; each row needs one, and {most} are the most"));
         }
@@ -139,11 +249,17 @@ impl Query {
 
     /// Answers from the logits of a run, after which the sequence consists of `sequence_tokens`.
     pub fn answer(&self, sequence_tokens: &[u32], advanced: &Advanced) -> Result<Answer, QueryError> {
+        self.answer_rows(sequence_tokens, std::slice::from_ref(advanced))
+    }
+
+    /// Like [`answer`](Self::answer), from the logits of each sampled row.
+    pub fn answer_rows(&self, sequence_tokens: &[u32], sampled: &[Advanced]) -> Result<Answer, QueryError> {
         self.validate()?;
         match self {
             Self::Nothing => Ok(Answer::Nothing),
-            Self::Sample(sample) => sample.choose(sequence_tokens, advanced).map(Answer::Token),
+            Self::Sample(sample) => sample.answer(sequence_tokens, sampled),
             Self::Score { targets, top } => {
+                let [advanced] = sampled else { return malformed("a window cannot be scored") };
                 let (values, rows) = (advanced.logits.len(), targets.len());
                 if values == 0 || !values.is_multiple_of(rows) {
                     return malformed(format!("{values} logits for {rows} targets"));
@@ -158,25 +274,19 @@ impl Query {
 
     /// Checks that a peer's `answer` could be the answer to this query.
     pub fn check_answer(&self, answer: &Answer, vocab: usize) -> Result<(), QueryError> {
-        let check_logprobs = |logprobs: &Logprobs, top: usize| match logprobs.top.len() {
-            count if count > top => malformed(format!("{count} alternatives, but {top} were requested")),
-            _ => check_tokens(logprobs.top.iter().map(|(token, _)| *token), vocab),
-        };
         match (self, answer) {
             (Self::Nothing, Answer::Nothing) => Ok(()),
-            (Self::Sample(sample), Answer::Token(Choice { token, logprobs })) => {
-                check_tokens([*token], vocab)?;
-                if sample.allowed.as_ref().is_some_and(|allowed| !allowed.contains(*token as usize)) {
-                    return malformed(format!("token {token} is not allowed by the grammar"));
-                }
-                match (logprobs, sample.logprobs) {
-                    (None, None) => Ok(()),
-                    (Some(logprobs), Some(top)) => check_logprobs(logprobs, top),
-                    _ => malformed("log-probabilities are missing, or were not requested"),
-                }
+            (Self::Sample(sample), Answer::Token(choice)) if !sample.is_window() => {
+                sample.check_choices(std::slice::from_ref(choice), vocab)
+            }
+            (Self::Sample(sample), Answer::Window(Verdict { choices, proposed, .. }))
+                if sample.is_window() && proposed.len() <= sample.proposals =>
+            {
+                check_tokens(proposed.iter().map(|(token, _)| *token), vocab)?;
+                sample.check_choices(choices, vocab)
             }
             (Self::Score { targets, top }, Answer::Scores(scores)) if scores.len() == targets.len() => {
-                scores.iter().try_for_each(|logprobs| check_logprobs(logprobs, *top))
+                scores.iter().try_for_each(|logprobs| check_logprobs(logprobs, *top, vocab))
             }
             _ => malformed("the answer is not of the query's kind or length"),
         }
@@ -194,6 +304,13 @@ impl Query {
             return Err(ParamError::new("top_logprobs", top, "between 0 and 20").into());
         }
         Ok(())
+    }
+}
+
+fn check_logprobs(logprobs: &Logprobs, top: usize, vocab: usize) -> Result<(), QueryError> {
+    match logprobs.top.len() {
+        count if count > top => malformed(format!("{count} alternatives, but {top} were requested")),
+        _ => check_tokens(logprobs.top.iter().map(|(token, _)| *token), vocab),
     }
 }
 

@@ -274,7 +274,12 @@ impl Sequence {
 
     /// The query that chooses the next token elsewhere, as [`accept_allowed`](Self::accept_allowed) would here.
     pub fn query(&self, allowed: Option<Allowed>) -> Query {
-        Query::sample_with(&self.sampler, self.prompt_tokens, allowed, self.logprobs)
+        self.window_query(vec![allowed], 0)
+    }
+
+    /// The query that samples one row for each of `masks`, which must not be empty, and asks for `proposals` drafts.
+    pub(crate) fn window_query(&self, masks: Vec<Option<Allowed>>, proposals: usize) -> Query {
+        Query::sample_with(&self.sampler, self.prompt_tokens, masks, self.logprobs, proposals)
     }
 
     /// Like [`accept`](Self::accept), with the answer to [`query`](Self::query).

@@ -2,15 +2,21 @@
 //!
 //! Runs the [generation loop](crate::generation) on a [`LocalModel`] and blocks until it ends.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 pub use crate::tools::local::{LocalError, LocalModel, LocalOptions};
 use crate::{
-    generation::{Driver, Unguided, generate},
+    generation::{Driver, Unguided, rounds::generate_speculating},
     nn::batch::Want,
-    serve::{Advanced, engine::block_on, session::Session},
+    serve::{
+        Advanced,
+        engine::{Engine, EngineError, block_on},
+        session::Session,
+    },
+    speculation::{DraftCounts, Speculation, Verifier, Window},
     text::{
         chat::Message,
+        query::{QueryError, Verdict},
         sequence::{Emitted, FinishReason, GenerateParams, Sequence, Usage},
     },
 };
@@ -56,28 +62,35 @@ impl LocalModel {
 
     /// Runs a sequence that the caller has set up; `show` sees every step as it happens.
     pub fn run(&self, sequence: Sequence, show: impl FnMut(&Emitted)) -> Result<Generation, LocalError> {
-        complete(&mut self.engine.open_session(sequence.tokens_max())?, sequence, None, show)
+        let mut session = self.engine.open_session(sequence.tokens_max())?;
+        Ok(self.complete(&mut session, sequence, None, Speculation::off(), show)?.0)
+    }
+
+    /// Runs `sequence` to its end on `session`, which is empty or, with the logits `prefilled`, holds the prompt.
+    pub(crate) fn complete(
+        &self,
+        session: &mut Session,
+        sequence: Sequence,
+        prefilled: Option<Vec<f32>>,
+        speculation: Speculation,
+        show: impl FnMut(&Emitted),
+    ) -> Result<(Generation, DraftCounts), LocalError> {
+        let (text, classes, counts) = Default::default();
+        let mut driver = LocalDriver { engine: &self.engine, session, show, text, classes, counts };
+        let (sequence, finish) =
+            block_on(generate_speculating(&mut driver, sequence, Unguided, prefilled, speculation))?;
+        let (tokens, other_classes) = (sequence.completion().to_vec(), driver.classes.into_iter().collect());
+        Ok((Generation { text: driver.text, tokens, finish, usage: sequence.usage(), other_classes }, driver.counts))
     }
 }
 
-/// Runs `sequence` to its end on `session`, which is empty or, with the logits `prefilled`, holds the prompt.
-pub(crate) fn complete(
-    session: &mut Session,
-    sequence: Sequence,
-    prefilled: Option<Vec<f32>>,
-    show: impl FnMut(&Emitted),
-) -> Result<Generation, LocalError> {
-    let mut driver = LocalDriver { session, show, text: String::new(), classes: BTreeSet::new() };
-    let (sequence, finish) = block_on(generate(&mut driver, sequence, Unguided, prefilled))?;
-    let (tokens, other_classes) = (sequence.completion().to_vec(), driver.classes.into_iter().collect());
-    Ok(Generation { text: driver.text, tokens, finish, usage: sequence.usage(), other_classes })
-}
-
 struct LocalDriver<'a, F> {
+    engine: &'a Engine,
     session: &'a mut Session,
     show: F,
     text: String,
     classes: BTreeSet<String>,
+    counts: DraftCounts,
 }
 
 impl<F: FnMut(&Emitted)> Driver for LocalDriver<'_, F> {
@@ -87,6 +100,29 @@ impl<F: FnMut(&Emitted)> Driver for LocalDriver<'_, F> {
         let mut advanced = self.session.advance(tokens, want).await?;
         self.classes.extend(advanced.classes.drain(..));
         Ok(advanced)
+    }
+
+    fn verifier(&mut self) -> Option<Verifier> {
+        Verifier::of_session(self.engine, self.session)
+    }
+
+    async fn verify(&mut self, tokens: &[u32], mut windows: Vec<Window>) -> Result<Option<Verdict>, LocalError> {
+        let window = windows.pop().expect("a session is given one window at a time");
+        let (position, verify) = (window.positions.start, window.query.verify(window.verified));
+        let step = self.session.verify(position, &tokens[position..], verify).await?;
+        self.classes.extend(step.ran.advanced.classes);
+        let mut verdict = window.judge(tokens, &step.sampled).map_err(|error| match error {
+            QueryError::Sampling(error) => LocalError::Sequence(error.into()),
+            error => EngineError::Call(error.to_string()).into(),
+        })?;
+        window.propose(self.session, &mut verdict).await;
+        Ok(Some(verdict))
+    }
+
+    fn keep(&mut self, window: Range<usize>, tokens: &[u32], counts: DraftCounts) -> Result<(), LocalError> {
+        self.counts += counts;
+        self.session.confirm(window.start + tokens.len());
+        Ok(self.session.truncate(window.start + tokens.len())?)
     }
 
     async fn emit(&mut self, emitted: Emitted) -> Result<(), LocalError> {

@@ -8,6 +8,7 @@ mod cpu_offload;
 mod decoding;
 mod dense_folders;
 mod disk_offload;
+mod drafts;
 mod engines;
 mod families;
 mod folders;
@@ -15,12 +16,14 @@ mod gguf;
 mod gpu;
 mod hybrid;
 mod ladder;
+mod mtp;
 mod part_blobs;
 mod published;
 mod routers;
 mod routing;
 mod several_gpus;
 mod slices;
+mod speculation;
 mod stages;
 #[path = "../../kernels/tests/it/support.rs"]
 #[allow(dead_code)]

@@ -167,7 +167,7 @@ impl Allowed {
     }
 
     #[inline]
-    pub(in crate::text) fn contains(&self, token: usize) -> bool {
+    pub(crate) fn contains(&self, token: usize) -> bool {
         token < self.0.len() && self.0.get(token)
     }
 

@@ -53,11 +53,62 @@ fn a_query_chooses_what_a_local_sampler_chooses_at_every_step() {
             let allowed = [None, Some(0.02), Some(0.5), Some(0.98)][step % 4].map(|share| mask(&mut random, share));
             let (advanced, logprobs) = (logits(&mut random, 1), [None, Some(0), Some(20)][step % 3]);
             let expected = local.pick(&advanced.logits, &tokens[..150], &tokens[150..], allowed.as_ref(), logprobs);
-            let (expected, query) = (expected.unwrap(), Query::sample_with(&local, 150, allowed, logprobs));
+            let (expected, query) = (expected.unwrap(), Query::sample_with(&local, 150, vec![allowed], logprobs, 0));
             assert_eq!(ask(&query, &tokens, &advanced, 1), Answer::Token(expected.clone()), "{params:?} at {step}");
             tokens.push(expected.token);
         }
     }
+}
+
+#[test]
+fn a_window_chooses_what_single_steps_choose_up_to_its_first_wrong_draft() {
+    let mut random = ChaCha8Rng::seed_from_u64(5);
+    for (index, params) in each_option().into_iter().enumerate() {
+        let mut local = Sampler::new(params).with_penalty_window([None, Some(3)][index % 2]);
+        let rows: Vec<_> = (0..6).map(|_| logits(&mut random, 1)).collect();
+        let masks: Vec<_> = (0..6).map(|row| (row != 2).then(|| mask(&mut random, 0.01))).collect();
+        let (mut tokens, mut expected) = (vec![7, 8], Vec::new());
+        for (row, mask) in rows.iter().zip(&masks) {
+            expected.push(local.pick(&row.logits, &tokens[..2], &tokens[2..], mask.as_ref(), Some(2)).unwrap());
+            tokens.extend(expected.last().map(|choice| choice.token));
+        }
+        let query = Query::sample_with(&local, 2, masks, Some(2), 1);
+        assert_eq!(Query::decode(&query.encode()).unwrap(), query);
+        for kept in 1..=6 {
+            let mut drafted = tokens.clone();
+            drafted[1 + kept] += 1;
+            let verdict = query.answer_rows(&drafted[..7], &rows).unwrap().into_verdict().unwrap();
+            assert_eq!(verdict.choices, expected[..kept]);
+            assert_eq!(query.proposal_point(7, &verdict), Some((1 + kept, tokens[1 + kept])));
+            let proposing = Duration::from_millis(3);
+            let answer = Answer::Window(Verdict { proposed: vec![(300, 0.5)], proposing, ..verdict });
+            assert_eq!(Answer::decode(&answer.encode()).unwrap(), answer);
+            query.check_answer(&answer, VOCAB).unwrap();
+        }
+    }
+}
+
+#[test]
+fn bad_windows_and_verdicts_are_refused_by_name() {
+    let window = |masks, drafts| Query::sample_with(&Sampler::new(SamplingParams::greedy()), 1, masks, None, drafts);
+    check_refused(Query::decode(&window(vec![None; 17], 0).encode()), "further rows is 16");
+    check_refused(Query::decode(&window(vec![None], 17).encode()), "number of drafts is 17");
+    check_refused(Query::decode(&[4, 0, 0, 0]), "no sampling parameters");
+    check_refused(window(vec![None; 9], 0).check(9, 1 << 20), "the limit is 8");
+
+    let mut random = ChaCha8Rng::seed_from_u64(6);
+    let query = window(vec![None, Some(mask(&mut random, 0.0))], 1);
+    check_refused(query.check(1, VOCAB), "a window of 2 in a run of 1");
+    check_refused(query.answer(&[1, 2], &logits(&mut random, 1)), "1 rows of logits");
+    let check = |tokens: &[u32], proposed: &[(u32, f32)]| {
+        let choices = tokens.iter().map(|&token| Choice { token, logprobs: None }).collect();
+        query.check_answer(&Answer::Window(Verdict { choices, proposed: proposed.into(), ..Verdict::default() }), VOCAB)
+    };
+    check_refused(check(&[], &[]), "0 tokens for a window of 2");
+    check_refused(check(&[7; 3], &[]), "3 tokens for a window of 2");
+    check_refused(check(&[7, 8], &[]), "token 8 is not allowed");
+    check_refused(check(&[8, 7], &[(301, 0.5)]), "token 301 is outside");
+    check_refused(check(&[8, 7], &[(1, 0.5); 2]), "kind or length");
 }
 
 #[test]
@@ -127,6 +178,7 @@ fn damaged_bytes_never_panic() {
     for (params, share) in each_option().into_iter().zip([0.0, 0.02, 0.5, 0.98].into_iter().cycle()) {
         queries.push(Query::sample(params, 1, Some(mask(&mut random, share)), Some(2)));
     }
+    queries.push(Query::sample_with(&Sampler::new(SamplingParams::default()), 1, vec![None], Some(1), 2));
     for query in queries {
         for bytes in [query.encode(), query.answer(&[1, 2], &advanced).unwrap().encode()] {
             for _ in 0..300 {

@@ -6,16 +6,19 @@
 //! | 1 | six floats, top-k, seed, biases, prompt length, logprobs + 1 or 0, mask | token, then 0, or 1 and its logprobs |
 //! | 2 | top, targets | list of logprobs |
 //! | 3 | penalty window, then as for tag 1 | unused: the answer has tag 1 |
+//! | 4 | drafts wanted, list of masks for the rows after the first, then a query with tag 1 or 3 | list of tokens as for tag 1, list of drafts with probabilities, microseconds of drafting |
 //!
 //! A mask is 0 if absent. Otherwise it is a form, its length in tokens, and a bitset or the gaps between the allowed or the
 //! forbidden tokens, whichever is likely shortest. Decoding checks every length before it allocates.
 
+use std::time::Duration;
+
 use super::{
     Allowed, Answer, CHUNK_ROWS, Choice, LOGPROBS_MAX, Logprobs, Query, QueryError, SampleQuery, SamplingParams,
-    malformed,
+    Verdict, WINDOW_ROWS_MAX, malformed,
 };
 
-/// Enough for a mask and a bias for every token of the largest vocabularies.
+/// Enough for a window's masks and a bias for every token of the largest vocabularies.
 pub const QUERY_BYTES_MAX: usize = 4 << 20;
 /// Enough for the scores of a whole batch.
 pub const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -26,6 +29,7 @@ const NOTHING: usize = 0;
 const TOKEN: usize = 1;
 const SCORES: usize = 2;
 const WINDOWED_TOKEN: usize = 3;
+const WINDOW: usize = 4;
 
 const NO_MASK: usize = 0;
 const BITSET: usize = 1;
@@ -37,13 +41,21 @@ impl Query {
         let mut out = Writer::default();
         match self {
             Self::Nothing => out.size(NOTHING),
-            Self::Sample(SampleQuery { params, penalty_window, prompt_tokens, allowed, logprobs }) => {
+            Self::Sample(
+                sample @ SampleQuery { params, penalty_window, prompt_tokens, masks, logprobs, proposals },
+            ) => {
+                if sample.is_window() {
+                    out.size(WINDOW);
+                    out.size(*proposals);
+                    out.size(masks.len() - 1);
+                    masks[1..].iter().for_each(|mask| out.mask(mask.as_ref()));
+                }
                 out.size(if penalty_window.is_some() { WINDOWED_TOKEN } else { TOKEN });
                 penalty_window.iter().for_each(|tokens| out.size(*tokens));
                 out.params(params);
                 out.size(*prompt_tokens);
                 out.size(logprobs.map_or(0, |top| top.saturating_add(1)));
-                out.mask(allowed.as_ref());
+                out.mask(masks[0].as_ref());
             }
             Self::Score { targets, top } => {
                 out.size(SCORES);
@@ -58,16 +70,26 @@ impl Query {
     /// Reads a peer's bytes, and checks the ranges of all parameters.
     pub fn decode(bytes: &[u8]) -> Result<Self, QueryError> {
         let mut input = Reader::new(bytes, QUERY_BYTES_MAX)?;
-        let query = match input.size("kind", WINDOWED_TOKEN)? {
+        let (mut kind, mut proposals, mut later_masks) = (input.size("kind", WINDOW)?, 0, Vec::new());
+        if kind == WINDOW {
+            proposals = input.size("number of drafts", WINDOW_ROWS_MAX)?;
+            later_masks = input.list("number of further rows", WINDOW_ROWS_MAX - 1, Reader::mask)?;
+            kind = input.size("kind", WINDOWED_TOKEN)?;
+            if matches!(kind, NOTHING | SCORES) {
+                return malformed("a window has no sampling parameters");
+            }
+        }
+        let query = match kind {
             NOTHING => Self::Nothing,
-            kind @ (TOKEN | WINDOWED_TOKEN) => Self::Sample(SampleQuery {
+            TOKEN | WINDOWED_TOKEN => Self::Sample(SampleQuery {
                 penalty_window: (kind == WINDOWED_TOKEN)
                     .then(|| input.size("penalty window", usize::MAX))
                     .transpose()?,
                 params: input.params()?,
                 prompt_tokens: input.size("prompt length", usize::MAX)?,
                 logprobs: input.size("number of alternatives", usize::MAX)?.checked_sub(1),
-                allowed: input.mask()?,
+                masks: std::iter::once(input.mask()?).chain(later_masks).collect(),
+                proposals,
             }),
             _ => Self::Score {
                 top: input.size("number of alternatives", usize::MAX)?,
@@ -84,11 +106,16 @@ impl Answer {
         let mut out = Writer::default();
         match self {
             Self::Nothing => out.size(NOTHING),
-            Self::Token(Choice { token, logprobs }) => {
+            Self::Token(choice) => {
                 out.size(TOKEN);
-                out.integer((*token).into());
-                out.size(logprobs.is_some().into());
-                logprobs.iter().for_each(|logprobs| out.logprobs(logprobs));
+                out.choice(choice);
+            }
+            Self::Window(Verdict { choices, proposed, proposing }) => {
+                out.size(WINDOW);
+                out.size(choices.len());
+                choices.iter().for_each(|choice| out.choice(choice));
+                out.pairs(proposed.iter().copied());
+                out.integer(proposing.as_micros() as u64);
             }
             Self::Scores(scores) => {
                 out.size(SCORES);
@@ -102,13 +129,16 @@ impl Answer {
     /// Reads a peer's bytes. [`Query::check_answer`] checks the result against its query.
     pub fn decode(bytes: &[u8]) -> Result<Self, QueryError> {
         let mut input = Reader::new(bytes, ANSWER_BYTES_MAX)?;
-        let answer = match input.size("kind", SCORES)? {
+        let answer = match input.size("kind", WINDOW)? {
             NOTHING => Self::Nothing,
-            TOKEN => Self::Token(Choice {
-                token: input.token()?,
-                logprobs: input.list("logprobs flag", 1, Reader::logprobs)?.pop(),
+            TOKEN => Self::Token(input.choice()?),
+            SCORES => Self::Scores(input.list("number of scores", CHUNK_ROWS, Reader::logprobs)?),
+            WINDOW => Self::Window(Verdict {
+                choices: input.list("number of tokens", WINDOW_ROWS_MAX, Reader::choice)?,
+                proposed: input.list("number of drafts", WINDOW_ROWS_MAX, Reader::pair)?,
+                proposing: Duration::from_micros(input.integer()?),
             }),
-            _ => Self::Scores(input.list("number of scores", CHUNK_ROWS, Reader::logprobs)?),
+            kind => return malformed(format!("no answer is of kind {kind}")),
         };
         input.end().map(|()| answer)
     }
@@ -180,6 +210,12 @@ impl Writer {
             self.size(token - next);
             next = token + 1;
         }
+    }
+
+    fn choice(&mut self, Choice { token, logprobs }: &Choice) {
+        self.integer((*token).into());
+        self.size(logprobs.is_some().into());
+        logprobs.iter().for_each(|logprobs| self.logprobs(logprobs));
     }
 
     fn logprobs(&mut self, logprobs: &Logprobs) {
@@ -290,6 +326,10 @@ impl<'a> Reader<'a> {
             next = token + 1;
         }
         Ok(Some(mask))
+    }
+
+    fn choice(&mut self) -> Result<Choice, QueryError> {
+        Ok(Choice { token: self.token()?, logprobs: self.list("logprobs flag", 1, Self::logprobs)?.pop() })
     }
 
     fn logprobs(&mut self) -> Result<Logprobs, QueryError> {

@@ -8,14 +8,12 @@ use super::{EvalError, LocalModel, ROWS_AT_ONCE};
 use crate::{
     nn::batch::Want,
     serve::{engine::block_on, session::Session},
+    speculation::Speculation,
     text::{
         sampling::SamplingParams,
         sequence::{GenerateParams, Sequence},
     },
-    tools::{
-        generate::complete,
-        text_file::{self, failed},
-    },
+    tools::text_file::{self, failed},
 };
 use coel_weights::{
     input::fault,
@@ -128,7 +126,7 @@ fn continue_greedily(
     }
     let params = GenerateParams { sampling: SamplingParams::greedy(), ignore_eos: true, ..GenerateParams::default() };
     let sequence = Sequence::new(prompt.to_vec(), params, prompt.len() + expected.len(), model.text.tokenizer.clone())?;
-    let chosen = complete(session, sequence, Some(logits), |_| {})?.tokens;
+    let chosen = model.complete(session, sequence, Some(logits), Speculation::off(), |_| {})?.0.tokens;
     Ok(chosen.iter().zip(expected).filter(|(chosen, expected)| chosen == expected).count())
 }
 

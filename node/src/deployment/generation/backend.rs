@@ -5,12 +5,13 @@
 //! themselves.
 
 use coel_api::service::ServiceError;
+use coel_model::internal::Verifier;
 use coel_model::nn::batch::{DecodeError, Want};
-use coel_model::nn::router::Route;
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
 use coel_model::serve::expert_source::SourceError;
 use coel_model::serve::session::{Session, SessionOptions};
+use coel_model::serve::verify::Verify;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::Sequence;
 use coel_store::Slot;
@@ -22,7 +23,7 @@ use super::{Counted, internal};
 use crate::base::system::run_blocking;
 use crate::deployment::experts::wait::wait;
 use crate::deployment::hosting::LoadedModel;
-use crate::deployment::stages::{self, StageClient, StageFailure};
+use crate::deployment::stages::{self, StageClient, StageFailure, StageReply};
 
 /// How often one advance is retried because an expert was dropped under it.
 const DROPPED_RETRIES_MAX: usize = 64;
@@ -34,18 +35,37 @@ pub(super) enum Backend {
 }
 
 pub(super) struct Local {
-    model: LoadedModel,
-    session: Session,
+    pub model: LoadedModel,
+    pub session: Session,
     /// Makes the session known to the router, if that chose it.
-    client: Option<StageClient>,
+    pub client: Option<StageClient>,
 }
 
 pub(super) struct Staged {
-    client: StageClient,
-    /// The tokens that the stages were given.
-    position: usize,
+    pub client: StageClient,
+    /// The final tokens that the stages have computed.
+    pub position: usize,
+    /// Whether the last of them came in a window, so that the stages do not know yet that they are final.
+    pub is_unconfirmed: bool,
+    /// As of the latest reply.
+    pub verifier: Option<Verifier>,
     /// The client's failovers that are already counted.
     failovers: u32,
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if self.is_unconfirmed {
+            self.client.confirm(self.position);
+        }
+    }
+}
+
+/// What a local session does with some tokens.
+#[derive(Clone, Copy)]
+pub(super) enum Step {
+    Final(Want),
+    Window(Verify),
 }
 
 impl Completion {
@@ -80,7 +100,7 @@ impl Completion {
         }
         let no_stages = || ServiceError::NotReady("this node does not run all layers; ask another one".into());
         let client = client.or_else(place).ok_or_else(no_stages)?;
-        Ok(Backend::Staged(Staged { client, position: 0, failovers: 0 }))
+        Ok(Backend::Staged(Staged { client, position: 0, is_unconfirmed: false, verifier: None, failovers: 0 }))
     }
 
     /// Whether hosting has shut down the engine of `model`, or is about to.
@@ -96,7 +116,7 @@ impl Completion {
         query: Query,
     ) -> Result<Option<Answer>, ServiceError> {
         let local = match backend {
-            Backend::Staged(staged) => return self.ask_stages(staged, tokens, &query).await,
+            Backend::Staged(staged) => return self.ask_stages(staged, tokens, query).await,
             Backend::Local(local) => local,
         };
         let Some(advanced) = self.advance(local, tokens, query.want()).await? else { return Ok(None) };
@@ -108,38 +128,73 @@ impl Completion {
         &mut self,
         staged: &mut Staged,
         tokens: &[u32],
-        query: &Query,
+        query: Query,
     ) -> Result<Option<Answer>, ServiceError> {
-        let outdone = staged.client.outdone.clone();
-        let advance = staged.client.advance(staged.position, tokens, query);
-        let Some(reply) = outdone.run_until_cancelled(advance).await else { return Ok(None) };
-        let reply = reply.map_err(|failure| stage_error(failure, staged.position + tokens.len()))?;
-        staged.position += tokens.len();
-        self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
-        self.count_staged(&reply);
+        let end = staged.position + tokens.len();
+        staged.client.send(staged.position, tokens, None, query);
+        let Some(reply) = self.receive(staged, end).await? else { return Ok(None) };
+        (staged.position, staged.is_unconfirmed) = (end, false);
+        self.count_rows(reply.cached_tokens, reply.pairs_local, reply.pairs_remote);
         Ok(Some(reply.answer))
     }
 
-    /// Advances a local session, and waits for experts whose hosts are away. `None` if it must be opened again.
+    /// The next reply of stages that were sent `tokens` in all. `None` if the backend must be opened again.
+    pub(super) async fn receive(
+        &mut self,
+        staged: &mut Staged,
+        tokens: usize,
+    ) -> Result<Option<StageReply>, ServiceError> {
+        let outdone = staged.client.outdone.clone();
+        let reply = match outdone.run_until_cancelled(staged.client.receive()).await {
+            None => return Ok(None),
+            Some(Err(StageFailure::DraftsRefused)) => {
+                self.failovers += 1;
+                return Ok(None);
+            }
+            Some(reply) => reply.map_err(|failure| stage_error(failure, tokens))?,
+        };
+        self.failovers += reply.failovers.saturating_sub(std::mem::replace(&mut staged.failovers, reply.failovers));
+        self.count_staged(&reply);
+        staged.verifier = reply.is_batch_invariant.then(|| Verifier {
+            stages: Some((reply.compute, reply.slowest)),
+            ..Verifier::new(self.meta.sizes.spec(), reply.route.kv_tokens, reply.load, reply.has_mtp)
+        });
+        Ok(Some(reply))
+    }
+
+    /// Advances a local session by final tokens. `None` if it must be opened again.
     pub(super) async fn advance(
         &mut self,
-        Local { model, session, client }: &mut Local,
+        local: &mut Local,
         tokens: &[u32],
         want: Want,
     ) -> Result<Option<Advanced>, ServiceError> {
+        let position = local.session.used();
+        let Some((advanced, _)) = self.step(local, tokens, Step::Final(want)).await? else { return Ok(None) };
+        local.client.iter().for_each(|client| client.note_computed(position, tokens));
+        self.count_rows(advanced.cached_tokens, advanced.pairs_here, advanced.pairs_elsewhere);
+        Ok(Some(advanced))
+    }
+
+    /// Appends `tokens` to a local session, and waits for experts whose hosts are away. A window also returns the logits of each row.
+    pub(super) async fn step(
+        &mut self,
+        Local { model, session, client }: &mut Local,
+        tokens: &[u32],
+        step: Step,
+    ) -> Result<Option<(Advanced, Vec<Advanced>)>, ServiceError> {
         let mut drops = 0..DROPPED_RETRIES_MAX;
         let (position, outdone) = (session.used(), client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default());
         loop {
-            let Some(result) = outdone.run_until_cancelled(self.advance_once(session, tokens, want)).await else {
+            let Some(result) = outdone.run_until_cancelled(self.step_once(session, tokens, step)).await else {
                 return Ok(None);
             };
             let (layer, experts, why) = match result {
-                Ok(advanced) => {
-                    client.iter().for_each(|client| client.note_computed(position, tokens));
+                Ok((advanced, sampled)) => {
                     self.count_local(model, &advanced);
                     self.count_reduced(session.reduced());
                     self.treatment.get_or_insert(session.prompt_treatment());
-                    return Ok(Some(advanced));
+                    return Ok(Some((advanced, sampled)));
                 }
                 Err(_) if self.is_retired(model) => {
                     info!("the layout is changing; continuing on the new one");
@@ -151,7 +206,8 @@ impl Completion {
                 // A paged expert was dropped while the batch waited for it. The next attempt calls another replica.
                 Err(EngineError::NotHeld(_)) if drops.next().is_some() => continue,
                 Err(EngineError::TooLong { .. } | EngineError::Decode(DecodeError::CacheFull { .. }))
-                    if self.node.context(&self.meta) >= Some(self.prompt.tokens().max(position + tokens.len())) =>
+                    if matches!(step, Step::Window(_))
+                        || self.node.context(&self.meta) >= Some(self.prompt.tokens().max(position + tokens.len())) =>
                 {
                     info!("the request has outgrown this node's KV cache; continuing on a larger one");
                     self.failovers += 1;
@@ -169,18 +225,25 @@ impl Completion {
         }
     }
 
-    /// Notes which experts a written token needs. A prompt takes few rounds for many tokens, and does not count.
-    async fn advance_once(&self, session: &mut Session, tokens: &[u32], want: Want) -> Result<Advanced, EngineError> {
-        if tokens.len() > 1 {
-            return session.advance(tokens, want).await;
-        }
-        let (advanced, routes) = session.advance_watched(tokens, want).await?;
-        let chosen = |row: &Vec<Route>| row.iter().map(|route| route.expert).collect();
-        let layers = (0u16..).zip(&routes).filter_map(|(layer, rows)| Some((layer, rows.first()?)));
-        self.node
-            .traffic
-            .note(&layers.filter(|(_, row)| !row.is_empty()).map(|(layer, row)| (layer, chosen(row))).collect());
-        Ok(advanced)
+    async fn step_once(
+        &self,
+        session: &mut Session,
+        tokens: &[u32],
+        step: Step,
+    ) -> Result<(Advanced, Vec<Advanced>), EngineError> {
+        Ok(match step {
+            Step::Window(verify) => {
+                let verified = session.verify(session.used(), tokens, verify).await?;
+                (verified.ran.advanced, verified.sampled)
+            }
+            // A prompt takes few rounds for many tokens, and does not count as traffic.
+            Step::Final(want) if tokens.len() > 1 => (session.advance(tokens, want).await?, Vec::new()),
+            Step::Final(want) => {
+                let (advanced, routes) = session.advance_watched(tokens, want).await?;
+                self.node.traffic.note_routes(&routes);
+                (advanced, Vec::new())
+            }
+        })
     }
 }
 

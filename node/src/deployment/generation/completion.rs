@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use coel_api::service::{Event, PromptUsage, RouteStage, RouteUsage, ServiceError, Usage};
 use coel_model::gate::CostGate;
-use coel_model::generation;
+use coel_model::internal::{DraftCounts, generate_speculating};
 use coel_model::lossy::ReducedRows;
 use coel_model::serve::Advanced;
 use coel_model::serve::session::PromptTreatment;
@@ -63,6 +63,7 @@ pub(super) struct Completion {
     pub reduced: Option<ReducedRows>,
     /// Of the first local session. Later ones are opened with it.
     pub treatment: Option<PromptTreatment>,
+    pub drafts: DraftCounts,
 }
 
 /// Why a completion ends early.
@@ -135,8 +136,9 @@ impl Completion {
             return self.finish(FinishReason::Length, sequence.usage()).await;
         }
         let gate = Some(self.node.gate.clone()).filter(|_| self.adapter.is_none());
+        let speculation = self.speculation();
         let mut driver = NodeDriver::new(self, queue, place);
-        let (sequence, reason) = generation::generate(&mut driver, sequence, guide, None).await?;
+        let (sequence, reason) = generate_speculating(&mut driver, sequence, guide, None, speculation).await?;
         if let Some(gate) = gate {
             gate.record(sequence.tokens());
         }
@@ -153,15 +155,15 @@ impl Completion {
         let route = self.route.get_or_init(|| {
             let mut route = RouteUsage::new(stages.collect(), self.failovers).with_reduced(self.reduced);
             route.adapter = self.adapter.as_ref().map(|adapter| adapter.usage.clone());
+            (route.drafted_tokens, route.accepted_tokens) = (self.drafts.drafted as u64, self.drafts.accepted as u64);
             route
         });
         info!(completion_tokens, rows_local = usage.rows_local, rows_remote = usage.rows_remote, %route, "request finished");
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
     }
 
-    /// Counts an advance of a local session.
+    /// Notes what took part in an advance of a local session.
     pub fn count_local(&mut self, model: &LoadedModel, advanced: &Advanced) {
-        self.count_rows(advanced.cached_tokens, advanced.pairs_here, advanced.pairs_elsewhere);
         let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| ids::to_store_precision(p)).collect();
         // The trunk may have been replaced since the session was opened.
         let trunk = self.node.loaded.whole().map_or(model.trunk, |now| now.trunk.min(model.trunk));
@@ -176,9 +178,8 @@ impl Completion {
         self.node.metrics.rows_pruned.inc_by(rows.pruned);
     }
 
-    /// Counts an advance of the stages.
+    /// Notes what took part in an advance of the stages.
     pub fn count_staged(&mut self, reply: &StageReply) {
-        self.count_rows(reply.cached_tokens, reply.pairs_local, reply.pairs_remote);
         if self.own_class.is_none() {
             self.own_class = self.node.loaded.model().map(|model| model.class(&[Precision::Exact].into()));
         }
@@ -186,7 +187,7 @@ impl Completion {
         self.hops = reply.route.hops.iter().map(|hop| (hop.slot, hop.layers.clone())).collect();
     }
 
-    fn count_rows(&mut self, cached_tokens: usize, local: u64, remote: u64) {
+    pub fn count_rows(&mut self, cached_tokens: usize, local: u64, remote: u64) {
         // Only hits on the prompt count, not those of a resumed completion on its own tokens.
         if !self.has_emitted {
             self.usage.cached_tokens = (self.usage.cached_tokens + cached_tokens).min(self.prompt.tokens());

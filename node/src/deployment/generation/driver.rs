@@ -1,10 +1,13 @@
 //! The node's hooks into the generation loop: the backend, events and backpressure.
 
+use std::ops::Range;
+
 use coel_api::service::Event;
 use coel_model::generation::Driver;
+use coel_model::internal::{DraftCounts, Verifier, Window};
 use coel_model::nn::batch::Want;
 use coel_model::serve::Advanced;
-use coel_model::text::query::{Answer, Query};
+use coel_model::text::query::{Answer, Query, Verdict};
 use coel_model::text::sampling::Choice;
 use coel_model::text::sequence::{self, Emitted, FinishReason, Sequence};
 
@@ -12,6 +15,7 @@ use super::backend::Backend;
 use super::completion::{Completion, End};
 use super::place::Place;
 use super::prompt::THOUGHTS_BEGIN;
+use super::windows::Pairs;
 use super::{Queue, internal};
 
 const HAS_PLACE: &str = "the loop ends if no place is taken again";
@@ -23,11 +27,13 @@ pub(super) struct NodeDriver<'a> {
     place: Option<Place<'a>>,
     /// Whether the backend must be opened again before the next token.
     is_lost: bool,
+    /// Of the latest window. Only those of its final rows are counted.
+    pairs: Pairs,
 }
 
 impl<'a> NodeDriver<'a> {
     pub fn new(completion: &'a mut Completion, queue: &'a Queue, place: Place<'a>) -> Self {
-        Self { completion, queue, place: Some(place), is_lost: false }
+        Self { completion, queue, place: Some(place), is_lost: false, pairs: Pairs::default() }
     }
 
     /// Sends the last event, then frees the place.
@@ -60,7 +66,7 @@ impl Driver for NodeDriver<'_> {
         let Backend::Staged(staged) = &mut self.place.as_mut().expect(HAS_PLACE).backend else {
             return Err(internal(&"a local session is sampled locally").into());
         };
-        match self.completion.ask_stages(staged, tokens, query).await? {
+        match self.completion.ask_stages(staged, tokens, query.clone()).await? {
             Some(Answer::Token(choice)) => Ok(Some(choice)),
             None => {
                 self.is_lost = true;
@@ -68,6 +74,28 @@ impl Driver for NodeDriver<'_> {
             }
             Some(_) => Err(internal(&"the last stage returned no token").into()),
         }
+    }
+
+    fn verifier(&mut self) -> Option<Verifier> {
+        match &self.place.as_ref().expect(HAS_PLACE).backend {
+            Backend::Local(local) => Verifier::of_session(&local.model.engine, &local.session),
+            Backend::Staged(staged) => staged.verifier,
+        }
+    }
+
+    async fn verify(&mut self, tokens: &[u32], windows: Vec<Window>) -> Result<Option<Verdict>, End> {
+        let verified = match &mut self.place.as_mut().expect(HAS_PLACE).backend {
+            Backend::Local(local) => self.completion.verify_locally(local, tokens, windows).await?,
+            Backend::Staged(staged) => self.completion.verify_on_stages(staged, tokens, windows).await?,
+        };
+        let (verdict, pairs) = verified.unzip();
+        (self.is_lost, self.pairs) = (verdict.is_none(), pairs.unwrap_or_default());
+        Ok(verdict)
+    }
+
+    fn keep(&mut self, window: Range<usize>, tokens: &[u32], counts: DraftCounts) -> Result<(), End> {
+        self.completion.count_window(self.pairs.share(tokens.len(), window.len()), counts);
+        Ok(self.completion.keep(&mut self.place.as_mut().expect(HAS_PLACE).backend, window.start, tokens)?)
     }
 
     async fn emit(&mut self, mut emitted: Emitted) -> Result<(), End> {

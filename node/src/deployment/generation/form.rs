@@ -82,6 +82,10 @@ impl generation::Guide<End> for Guide {
         self.constraint.as_ref().is_some_and(Constraint::is_reasoning)
     }
 
+    fn constraint(&self) -> Option<&Constraint> {
+        self.constraint.as_ref()
+    }
+
     fn accept(&mut self, emitted: &Emitted) -> Result<(), End> {
         let Some(constraint) = &mut self.constraint else { return Ok(()) };
         Ok(constraint.accept(emitted.token).map_err(|error| fault(self.param, &error))?)

@@ -18,6 +18,7 @@ mod place;
 mod prompt;
 mod score;
 mod usage;
+mod windows;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use coel_api::service::{
     AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, SubmitOptions, TracedAnswer,
     Usage, take_final_message, take_prefill,
 };
-use coel_model::internal::lenient_sequence;
+use coel_model::internal::{DraftCounts, DraftModel, lenient_sequence};
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
 use coel_store::Precision;
@@ -106,6 +107,10 @@ pub(crate) struct RequestHandles {
     pub kv_tokens: usize,
     /// Whether that was left to the default, so that the pool grows into free memory.
     pub grows_kv: bool,
+    /// Whether replies are decoded with drafts.
+    pub speculates: bool,
+    /// Drafts for the models that have its vocabulary.
+    pub draft: Option<DraftModel>,
 }
 
 /// What generations wait for.
@@ -364,6 +369,7 @@ impl Requests {
                 failovers: 0,
                 reduced: None,
                 treatment: None,
+                drafts: DraftCounts::default(),
             };
             let span = info_span!("request", prompt_tokens = sequence.prompt().len());
             let admitted = admitted.split(1).expect("there is one for each answer");

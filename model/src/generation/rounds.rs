@@ -1,0 +1,144 @@
+//! The body of the generation loop. A round is one forward pass, either an ordinary step or a window, and the tokens that it yields.
+
+use super::{Driver, Guide};
+use crate::{
+    nn::batch::Want,
+    serve::Advanced,
+    speculation::{Masks, Speculation},
+    text::{
+        grammar::Allowed,
+        sampling::Choice,
+        sequence::{Emitted, FinishReason, Sequence, SequenceError},
+    },
+};
+
+/// Like [`generate`](super::generate), which emits the same tokens.
+pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
+    driver: &mut D,
+    mut sequence: Sequence,
+    mut guide: G,
+    mut prefilled: Option<Vec<f32>>,
+    mut speculation: Speculation,
+) -> Result<(Sequence, FinishReason), D::Error> {
+    let (is_free, mut ahead) = (guide.is_free(), Masks::new(None));
+    loop {
+        let mut windows = Vec::new();
+        if speculation.is_on() {
+            let rows = speculation.plan(&sequence, driver.verifier()).await;
+            let mut masks = vec![None; rows.len()];
+            if !is_free && !rows.is_empty() {
+                if speculation.is_idle() {
+                    ahead = Masks::new(guide.constraint().cloned());
+                }
+                (masks, ahead) = D::spawn(move || (ahead.extend(&rows), ahead)).await;
+            }
+            windows = speculation.send(&sequence, masks);
+        }
+        let oldest = speculation.oldest();
+        let yielded = if oldest.is_some() {
+            let verdict = driver.verify(speculation.tokens(), windows).await?;
+            verdict.map(|verdict| speculation.receive(verdict).into_iter().map(Next::Chosen).collect())
+        } else {
+            let next;
+            (guide, next) = step(driver, &mut sequence, guide, is_free, prefilled.take(), &mut speculation).await?;
+            Some(vec![next])
+        };
+        let Some(yielded) = yielded else {
+            speculation.restart();
+            driver.between_tokens(&mut sequence).await?;
+            continue;
+        };
+        for next in yielded {
+            let is_trivial = is_free && matches!(next, Next::Chosen(_));
+            let sample = move || accept(&mut sequence, &mut guide, next).map(|emitted| (sequence, guide, emitted));
+            let emitted;
+            (sequence, guide, emitted) = if is_trivial { sample()? } else { D::spawn(sample).await? };
+            speculation.accept(emitted.token);
+            driver.emit(emitted).await?;
+            if sequence.finish().is_some() {
+                break;
+            }
+        }
+        if let Some(window) = oldest {
+            let kept = &sequence.tokens()[window.start..sequence.tokens().len() - 1];
+            driver.keep(window, kept, speculation.take_counts())?;
+        }
+        if let Some(reason) = sequence.finish() {
+            return Ok((sequence, reason));
+        }
+        driver.between_tokens(&mut sequence).await?;
+    }
+}
+
+/// Computes the sequence's next input without drafts. If it is sampled here, the mask is computed meanwhile.
+async fn step<D: Driver, G: Guide<D::Error>>(
+    driver: &mut D,
+    sequence: &mut Sequence,
+    mut guide: G,
+    is_free: bool,
+    mut prefilled: Option<Vec<f32>>,
+    speculation: &mut Speculation,
+) -> Result<(G, Next), D::Error> {
+    let want = sequence.top().filter(|_| is_free).map_or(Want::Last, Want::Top);
+    let mut mask = match is_free {
+        true => Mask::Ready(guide, None),
+        false => Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed)))),
+    };
+    let advanced = loop {
+        if let Some(logits) = prefilled.take() {
+            break Advanced { logits, ..Advanced::default() };
+        }
+        if driver.samples_remotely() {
+            let (guide, allowed) = mask.wait().await?;
+            let query = sequence.query(allowed.clone());
+            if let Some(choice) = driver.sample(sequence.next_input(), &query).await? {
+                return Ok((guide, Next::Chosen(choice)));
+            }
+            mask = Mask::Ready(guide, allowed);
+        } else if let Some(advanced) = driver.try_advance(sequence.next_input(), want).await? {
+            break advanced;
+        }
+        speculation.restart();
+        driver.between_tokens(sequence).await?;
+    };
+    let (guide, allowed) = mask.wait().await?;
+    Ok((guide, Next::Logits(advanced, allowed)))
+}
+
+fn accept<E: From<SequenceError>>(
+    sequence: &mut Sequence,
+    guide: &mut impl Guide<E>,
+    next: Next,
+) -> Result<Emitted, E> {
+    sequence.suspend_stops(guide.is_reasoning());
+    let emitted = match next {
+        Next::Chosen(choice) => sequence.accept_choice(choice)?,
+        Next::Logits(Advanced { logits, shortlist: Some(shortlist), .. }, _) => {
+            sequence.accept_among(&logits, &shortlist)?
+        }
+        Next::Logits(Advanced { logits, .. }, allowed) => sequence.accept_allowed(&logits, allowed.as_ref())?,
+    };
+    guide.accept(&emitted)?;
+    Ok(emitted)
+}
+
+/// What a forward pass yields for one token.
+enum Next {
+    Logits(Advanced, Option<Allowed>),
+    Chosen(Choice),
+}
+
+/// Where the guide is during a forward pass. A free one skips the trip to another thread.
+enum Mask<G, F> {
+    Ready(G, Option<Allowed>),
+    Pending(F),
+}
+
+impl<G, E, F: Future<Output = Result<(G, Option<Allowed>), E>>> Mask<G, F> {
+    async fn wait(self) -> F::Output {
+        match self {
+            Self::Ready(guide, allowed) => Ok((guide, allowed)),
+            Self::Pending(pending) => pending.await,
+        }
+    }
+}

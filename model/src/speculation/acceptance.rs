@@ -1,0 +1,120 @@
+//! How often a drafter is right, and whether one that takes time is worth asking. Pure.
+
+use super::costs::{Costs, Median};
+
+/// How far one draft moves the correction of the log-odds, and the range of that.
+const BIAS_RATE: f32 = 0.2;
+const BIAS_RANGE: (f32, f32) = (-8.0, 3.0);
+/// The hit rate is a running mean. It starts as if from the first number of drafts, and spans at most the second.
+const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
+const HIT_RATE_ASSUMED: f32 = 0.7;
+/// The most drafts that a model is asked for at once.
+const DRAFTS_MAX: usize = 8;
+/// A drafter that does not pay gets this many calls between pauses. The first includes catching up with the sequence.
+const TRIAL_CALLS: usize = 4;
+/// The first pause. Each further one is twice as long.
+const PAUSE_TOKENS: usize = 48;
+
+/// The record of one drafter in one completion.
+pub(super) struct Acceptance {
+    /// Added to the log-odds that the drafter states.
+    bias: f32,
+    hit_rate: f32,
+    drafts: f32,
+    /// Seconds per draft.
+    drafting: Median,
+    /// Calls after which it did not pay, less those after which it did.
+    losses: usize,
+    paused_until: usize,
+}
+
+impl Default for Acceptance {
+    fn default() -> Self {
+        Self {
+            bias: 0.0,
+            hit_rate: HIT_RATE_ASSUMED,
+            drafts: HIT_RATE_DRAFTS.0,
+            drafting: Median::default(),
+            losses: 0,
+            paused_until: 0,
+        }
+    }
+}
+
+impl Acceptance {
+    /// The probability that a draft is accepted if those before it are. `stated` is the drafter's own, and may be any value.
+    pub fn chance(&self, stated: f32) -> f32 {
+        let stated = if stated > 0.001 { stated.min(0.995) } else { 0.001 };
+        stated / (stated + (1.0 - stated) * (-self.bias).exp())
+    }
+
+    pub fn note_draft(&mut self, stated: f32, is_right: bool) {
+        let hit = f32::from(is_right);
+        self.bias = (self.bias + BIAS_RATE * (hit - self.chance(stated))).clamp(BIAS_RANGE.0, BIAS_RANGE.1);
+        self.drafts = (self.drafts + 1.0).min(HIT_RATE_DRAFTS.1);
+        self.hit_rate += (hit - self.hit_rate) / self.drafts;
+    }
+
+    /// A call at `position` has made `drafts` in `seconds`.
+    pub fn note_call(&mut self, costs: Costs, position: usize, drafts: usize, seconds: f32) {
+        self.drafting.add(seconds / drafts.max(1) as f32);
+        if drafts == 0 {
+            self.note_draft(0.0, false);
+        }
+        if self.profitable_drafts(costs) > 0 {
+            self.losses = self.losses.saturating_sub(1);
+            return;
+        }
+        self.losses += 1;
+        if self.losses.is_multiple_of(TRIAL_CALLS) {
+            self.paused_until = position + (PAUSE_TOKENS << (self.losses / TRIAL_CALLS - 1).min(16));
+        }
+    }
+
+    /// How many drafts to ask for at `position`.
+    pub fn wanted(&self, costs: Costs, position: usize) -> usize {
+        self.profitable_drafts(costs).max(usize::from(position >= self.paused_until))
+    }
+
+    fn profitable_drafts(&self, costs: Costs) -> usize {
+        costs.serial().best_rows(&[self.hit_rate; DRAFTS_MAX], DRAFTS_MAX + 1, self.drafting.get().unwrap_or(0.0)) - 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::speculation::costs::tests::measured;
+
+    #[test]
+    fn a_stated_probability_is_corrected_to_the_measured_one() {
+        for stated in [0.05, 0.99, 7.0] {
+            let mut record = Acceptance::default();
+            (0..200).for_each(|index| record.note_draft(stated, index % 2 == 0));
+            assert!((record.chance(stated) - 0.5).abs() < 0.05, "{stated}");
+            assert!(record.chance(f32::NAN) < 0.05);
+        }
+    }
+
+    /// At how many of 1,000 positions a drafter is asked. Its first call is slow.
+    fn calls(seconds: f32, is_right: impl Fn(usize) -> bool) -> usize {
+        let (costs, mut record) = (measured(0.4, 0.0).costs(1, false).unwrap(), Acceptance::default());
+        let is_asked = |position: &usize| {
+            let is_asked = record.wanted(costs, *position) > 0;
+            if is_asked {
+                record.note_call(costs, *position, 1, if *position == 0 { 100.0 } else { seconds });
+                record.note_draft(0.9, is_right(*position));
+            }
+            is_asked
+        };
+        (0..1000).filter(is_asked).count()
+    }
+
+    #[test]
+    fn a_wrong_or_slow_drafter_is_paused_and_comes_back_if_it_improves() {
+        assert_eq!(calls(0.1, |_| true), 1000);
+        assert!(calls(0.1, |_| false) < 30);
+        assert!(calls(1.0, |_| true) < 30);
+        assert!(calls(0.1, |position| position > 30) > 800);
+    }
+}

@@ -1,0 +1,218 @@
+//! What a window costs, from measured passes, and the size that yields the most tokens per second. Pure; times are in seconds.
+
+use std::collections::VecDeque;
+
+/// The cost of a second row over that of the first, until it is measured. This is about right for a small MoE model on a CPU.
+const SLOPE_ASSUMED: f32 = 0.4;
+const SLOPE_MIN: f32 = 0.02;
+/// Later rows cost less, because they share experts with earlier ones.
+const ROWS_EXPONENT: f32 = 0.8;
+/// Beyond this slope, rows evidently share little, and each pays the excess in full.
+const SLOPE_SHARED: f32 = 0.5;
+/// After this many single rows, a high slope is measured again on two rows. Otherwise a slow spell would end speculation for good.
+const PROBE_PASSES: usize = 32;
+/// What cancelling a stale window costs, in steps. A guess: stages stop at the end of a layer.
+const CANCEL_STEPS: f32 = 0.1;
+/// The work that is kept in flight, over what would just keep the slowest stage busy.
+const FILL: f32 = 1.25;
+
+/// The lower median of the latest samples. Delays are outliers in one direction only.
+#[derive(Default)]
+pub(super) struct Median(VecDeque<f32>);
+
+impl Median {
+    const SAMPLES: usize = 7;
+
+    pub fn add(&mut self, sample: f32) {
+        self.0.truncate(Self::SAMPLES - 1);
+        self.0.push_front(sample);
+    }
+
+    pub fn get(&self) -> Option<f32> {
+        let mut sorted: Vec<_> = self.0.iter().copied().collect();
+        sorted.sort_unstable_by(f32::total_cmp);
+        sorted.get(sorted.len().saturating_sub(1) / 2).copied()
+    }
+}
+
+/// One measured forward pass.
+#[derive(Clone, Copy)]
+pub(super) struct Pass {
+    pub rows: usize,
+    /// Summed over the stages.
+    pub compute: f32,
+    /// Of the slowest stage.
+    pub slowest: f32,
+    /// From sending to the answer, unless it waited behind another window.
+    pub latency: Option<f32>,
+}
+
+/// The recent passes of one completion on one backend.
+#[derive(Default)]
+pub(super) struct Measurements {
+    step: Median,
+    slope: Median,
+    link: Median,
+    share: Median,
+    single_passes: usize,
+    /// Under which the steps were measured.
+    load: usize,
+}
+
+/// The cost of `rows` over that of one.
+fn relative_cost(slope: f32, rows: usize) -> f32 {
+    let (further, shared) = ((rows - 1) as f32, slope.min(SLOPE_SHARED));
+    1.0 + shared * further.powf(ROWS_EXPONENT) + (slope - shared) * further
+}
+
+/// The inverse of [`relative_cost`], for two or more rows.
+fn slope_of(cost: f32, rows: usize) -> f32 {
+    let shared = relative_cost(SLOPE_SHARED, rows);
+    SLOPE_SHARED * (cost.min(shared) - 1.0) / (shared - 1.0) + (cost - shared).max(0.0) / (rows - 1) as f32
+}
+
+impl Measurements {
+    pub fn add(&mut self, pass: Pass, load: usize) {
+        if std::mem::replace(&mut self.load, load) != load {
+            self.step = Median::default();
+        }
+        let compute = pass.compute.max(1e-9);
+        self.share.add((pass.slowest / compute).clamp(0.05, 1.0));
+        if pass.rows == 1 {
+            if let Some(latency) = pass.latency {
+                self.link.add((latency - compute).max(0.0));
+            }
+            self.step.add(compute);
+            self.single_passes += 1;
+            // With this as the first sample, one slow window changes nothing.
+            if self.slope.0.is_empty() {
+                self.slope.add(SLOPE_ASSUMED);
+            }
+        } else if let Some(step) = self.step.get().filter(|_| load <= 1) {
+            // Rows also take time on slow links, and a stage cannot compute a window ahead as it can a single step.
+            let cost = pass.latency.zip(self.link.get()).map_or(compute, |(latency, link)| compute.max(latency - link));
+            self.slope.add(slope_of(cost / step, pass.rows).max(SLOPE_MIN));
+            self.single_passes = 0;
+        }
+    }
+
+    /// `None` until a single row has been measured. With `overlaps`, a window can be sent before the previous one is answered.
+    pub fn costs(&self, load: usize, overlaps: bool) -> Option<Costs> {
+        let (step, slope, link, share) = (self.step.get()?, self.slope.get()?, self.link.get()?, self.share.get()?);
+        let is_probe = slope > 2.0 * SLOPE_ASSUMED && self.single_passes >= PROBE_PASSES && load <= 1;
+        let (slope, rows_max) = if is_probe { (SLOPE_ASSUMED, 2) } else { (slope, usize::MAX) };
+        // Other requests use the time that a stage would be idle.
+        Some(Costs { step, slope, rows_max, link, share, load: load.max(1), overlaps: overlaps && load <= 1 })
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Costs {
+    /// The compute time of a single row, in the batches that it currently shares.
+    step: f32,
+    slope: f32,
+    rows_max: usize,
+    /// The time of a pass in which no stage computes it.
+    link: f32,
+    /// The slowest stage's share of the compute time.
+    share: f32,
+    /// Sessions on the busiest engine, this one included.
+    load: usize,
+    overlaps: bool,
+}
+
+impl Costs {
+    /// For a window that no other will follow.
+    pub fn serial(self) -> Self {
+        Self { overlaps: false, ..self }
+    }
+
+    /// Further rows delay every session of the batch, and are charged for all of them.
+    fn compute(&self, rows: usize) -> f32 {
+        let batch = |rows| relative_cost(self.slope, rows);
+        self.step * (1.0 + self.load as f32 * (batch(self.load + rows - 1) / batch(self.load) - 1.0))
+    }
+
+    /// The part of a window's latency that a following window overlaps.
+    fn overlapped(&self, rows: usize) -> f32 {
+        if self.overlaps { (1.0 - self.share) * self.compute(rows) + self.link } else { 0.0 }
+    }
+
+    /// The best number of rows for a window whose first row is followed by drafts with these `chances`. Each draft that is yet to be
+    /// made takes the time `drafting`.
+    pub fn best_rows(&self, chances: &[f32], rows_max: usize, drafting: f32) -> usize {
+        let (mut best, mut tokens, mut reach) = ((0.0, 1), 0.0, 1.0);
+        for (rows, chance) in (1..=rows_max.min(self.rows_max)).zip(chances.iter().chain(&[0.0])) {
+            tokens += reach;
+            reach *= chance;
+            let time = self.compute(rows) + self.link + drafting * (rows - 1) as f32 - reach * self.overlapped(rows);
+            if tokens / time > best.0 {
+                best = (tokens / time, rows);
+            }
+        }
+        best.1
+    }
+
+    /// Whether to send a window behind those with the rows `in_flight`, if it is valid with the probability `reach`.
+    pub fn may_follow(&self, in_flight: &[usize], reach: f32) -> bool {
+        let queued: f32 = in_flight.iter().map(|rows| self.share * self.compute(*rows)).sum();
+        let would_idle = in_flight.first().is_none_or(|oldest| queued <= FILL * (self.compute(*oldest) + self.link));
+        would_idle && reach * self.overlapped(1) >= CANCEL_STEPS * self.step
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    fn pass(rows: usize, compute: f32, link: f32) -> Pass {
+        Pass { rows, compute, slowest: compute / 2.0, latency: Some(compute + link) }
+    }
+
+    /// Two equal stages, on which a step takes 1 and a second row `slope` more.
+    pub fn measured(slope: f32, link: f32) -> Measurements {
+        let mut measurements = Measurements::default();
+        measurements.add(pass(1, 1.0, link), 1);
+        (0..3).for_each(|_| measurements.add(pass(2, 1.0 + slope, link), 1));
+        measurements
+    }
+
+    fn rows(measurements: &Measurements, load: usize, chance: f32) -> usize {
+        measurements.costs(load, false).unwrap().best_rows(&[chance; 20], 16, 0.0)
+    }
+
+    #[test]
+    fn windows_grow_with_acceptance_and_latency_and_shrink_with_cost_and_load() {
+        let mut cpu = measured(0.4, 0.0);
+        assert_eq!([0.3, 0.7, 0.99].map(|chance| rows(&cpu, 1, chance)), [1, 3, 16]);
+        assert_eq!(rows(&measured(0.4, 1.0), 1, 0.3), 2);
+        assert_eq!(rows(&measured(0.9, 0.0), 1, 0.7), 1);
+        assert_eq!([1, 4].map(|load| rows(&cpu, load, 0.45)), [2, 1]);
+        cpu.add(pass(2, 3.0, 0.0), 2);
+        assert!(cpu.costs(2, false).is_none(), "a step is measured again under another load");
+    }
+
+    #[test]
+    fn an_outlier_is_ignored_and_a_slow_spell_is_forgotten() {
+        let mut measurements = measured(0.4, 0.0);
+        measurements.add(pass(2, 100.0, 0.0), 1);
+        assert_eq!(rows(&measurements, 1, 0.99), 16);
+        (0..7).for_each(|_| measurements.add(pass(2, 100.0, 0.0), 1));
+        assert_eq!(rows(&measurements, 1, 0.99), 1);
+        for _ in 0..4 {
+            (0..PROBE_PASSES).for_each(|_| measurements.add(pass(1, 1.0, 0.0), 1));
+            assert_eq!(rows(&measurements, 1, 0.99), 2);
+            measurements.add(pass(2, 1.4, 0.0), 1);
+        }
+        assert_eq!(rows(&measurements, 1, 0.99), 16);
+    }
+
+    #[test]
+    fn windows_follow_until_the_route_is_full_unless_it_is_shared_or_they_are_unlikely() {
+        let depth = |link, load, reach| {
+            let costs = measured(0.4, link).costs(load, true).unwrap();
+            (1..20).find(|count| !costs.may_follow(&vec![1; *count], reach)).unwrap()
+        };
+        assert_eq!([depth(0.0, 1, 0.9), depth(2.0, 1, 0.9), depth(2.0, 2, 0.9), depth(0.0, 1, 0.1)], [3, 8, 1, 1]);
+    }
+}

@@ -1,0 +1,46 @@
+//! The interface of all drafters, and the one whose drafts come from the model's own MTP layer.
+
+use std::{future::ready, pin::Pin};
+
+/// Tokens, each with its probability given those before it.
+pub type Drafting<'a> = Pin<Box<dyn Future<Output = Vec<(u32, f32)>> + Send + 'a>>;
+
+#[derive(Clone, Copy, Debug)]
+pub struct DraftRequest<'a> {
+    /// The prompt, the reply and the drafts in flight.
+    pub tokens: &'a [u32],
+    /// So many of them are the same in every later request.
+    pub verified: usize,
+    /// The most drafts wanted.
+    pub count: usize,
+    /// Drafting stops once the product of the probabilities is below this.
+    pub floor: f32,
+}
+
+/// Guesses the next tokens of one completion. It may go unasked for many tokens.
+pub trait Drafter: Send {
+    /// A drafter that fails returns nothing.
+    fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a>;
+
+    /// Receives the drafts that the backend proposed for `position` and after.
+    fn offer(&mut self, _position: usize, _proposed: Vec<(u32, f32)>) {}
+}
+
+/// The MTP layer runs where the hidden rows are, so its drafts arrive with the previous window's verdict.
+#[derive(Default)]
+pub(super) struct Mtp {
+    position: usize,
+    proposed: Vec<(u32, f32)>,
+}
+
+impl Drafter for Mtp {
+    fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a> {
+        let Self { position, mut proposed } = std::mem::take(self);
+        proposed.truncate(if position == request.tokens.len() { request.count } else { 0 });
+        Box::pin(ready(proposed))
+    }
+
+    fn offer(&mut self, position: usize, proposed: Vec<(u32, f32)>) {
+        *self = Self { position, proposed };
+    }
+}

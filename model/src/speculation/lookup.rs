@@ -1,0 +1,130 @@
+//! Suffix lookup: drafts what followed earlier occurrences of the sequence's last tokens.
+//!
+//! Occurrences vote on each token, and a longer match has more weight. Hash chains find them, so the work for a draft does not grow
+//! with the context.
+
+use std::future::ready;
+
+use super::drafter::{DraftRequest, Drafter, Drafting};
+
+/// The tokens in the keys of each index. The long key finds a passage that later occurrences of the short one would hide.
+const KEY_TOKENS: [usize; 2] = [2, 6];
+const BUCKET_BITS: u32 = 14;
+/// How many of a bucket's latest entries are compared.
+const CHAIN_MAX: usize = 48;
+/// A longer match is no better evidence.
+const MATCH_MAX: usize = 64;
+/// A lone match of this length is right half of the time.
+const EVEN_MATCH: f32 = 3.0;
+
+#[derive(Default)]
+pub(super) struct Lookup {
+    indexes: [Index; 2],
+}
+
+/// Positions by the hash of the tokens before them. Position 0 ends a chain.
+#[derive(Default)]
+struct Index {
+    latest: Vec<u32>,
+    /// For each position, the one before it in its bucket.
+    previous: Vec<u32>,
+}
+
+/// The `length` tokens before `position` equal the last ones.
+struct Match {
+    position: usize,
+    length: usize,
+}
+
+fn bucket(tokens: &[u32], key_tokens: usize) -> usize {
+    let mix = |hash: u64, token: &u32| (hash ^ u64::from(*token)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (tokens.iter().rev().take(key_tokens).fold(0, mix) >> (u64::BITS - BUCKET_BITS)) as usize
+}
+
+impl Lookup {
+    /// The latest first.
+    fn matches(&mut self, tokens: &[u32], verified: usize) -> Vec<Match> {
+        let mut positions = Vec::new();
+        for (Index { latest, previous }, key_tokens) in self.indexes.iter_mut().zip(KEY_TOKENS) {
+            latest.resize(1 << BUCKET_BITS, 0);
+            for position in previous.len()..verified {
+                previous.push(std::mem::replace(&mut latest[bucket(&tokens[..position], key_tokens)], position as u32));
+            }
+            let first = latest[bucket(tokens, key_tokens)];
+            let chain = std::iter::successors(Some(first), |position| previous.get(*position as usize).copied());
+            positions.extend(chain.take_while(|position| *position > 0).take(CHAIN_MAX).map(|it| it as usize));
+        }
+        positions.sort_unstable();
+        positions.dedup();
+        let measured = positions.into_iter().rev().map(|position| {
+            let pairs = tokens[..position].iter().rev().zip(tokens.iter().rev());
+            Match { position, length: pairs.take(MATCH_MAX).take_while(|(then, now)| then == now).count() }
+        });
+        measured.filter(|found| found.length >= KEY_TOKENS[0]).collect()
+    }
+}
+
+impl Drafter for Lookup {
+    fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a> {
+        let DraftRequest { tokens, verified, count, floor } = request;
+        let mut matches = self.matches(tokens, verified);
+        let (mut drafts, mut votes, mut product) = (Vec::<(u32, f32)>::new(), Vec::<(u32, f32)>::new(), 1.0);
+        while drafts.len() < count && product >= floor {
+            // A repeating passage runs on into the drafts.
+            let next = |found: &Match| {
+                let position = found.position + drafts.len();
+                tokens.get(position).copied().unwrap_or_else(|| drafts[position - tokens.len()].0)
+            };
+            // A token that no match predicts has weight 1.
+            let mut total = 1.0;
+            for found in &matches {
+                let length = (found.length + drafts.len()).min(MATCH_MAX) as f32 / EVEN_MATCH;
+                let (token, weight) = (next(found), length * length.sqrt());
+                total += weight;
+                match votes.iter_mut().find(|vote| vote.0 == token) {
+                    Some(vote) => vote.1 += weight,
+                    None => votes.push((token, weight)),
+                }
+            }
+            let Some((token, weight)) = votes.drain(..).min_by(|a, b| b.1.total_cmp(&a.1)) else { break };
+            matches.retain(|found| next(found) == token);
+            drafts.push((token, weight / total));
+            product *= weight / total;
+        }
+        Box::pin(ready(drafts))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::serve::engine::block_on;
+
+    fn draft(lookup: &mut Lookup, verified: &str, in_flight: &str) -> String {
+        let tokens: Vec<_> = verified.bytes().chain(in_flight.bytes()).map(u32::from).collect();
+        let request = DraftRequest { tokens: &tokens, verified: verified.len(), count: 5, floor: 0.0 };
+        block_on(lookup.draft(request)).iter().map(|(token, _)| char::from(*token as u8)).collect()
+    }
+
+    #[test]
+    fn the_longest_match_wins_and_then_the_latest() {
+        let hidden = format!("a long passage.12345{} a long passage.", "e.x e.y e.z ".repeat(CHAIN_MAX));
+        for (text, expected) in [
+            ("a", ""),
+            ("abcdef", ""),
+            ("xyzab12345 ab67890 xyzab", "12345"),
+            ("ab12345-ab67890+ab", "67890"),
+            ("abab", "ababa"),
+            (hidden.as_str(), "12345"),
+        ] {
+            assert_eq!(draft(&mut Lookup::default(), text, ""), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn drafts_in_flight_are_continued_but_not_indexed() {
+        let mut lookup = Lookup::default();
+        assert_eq!(draft(&mut lookup, "abcdefghij ab", "cde"), "fghij");
+        assert_eq!(draft(&mut lookup, "abcdefghij abXY12345XY", ""), "12345");
+    }
+}

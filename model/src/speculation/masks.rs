@@ -1,0 +1,34 @@
+//! A grammar mask for each row in flight, from a copy of the reply's constraint that runs ahead over the drafts.
+
+use crate::text::grammar::{Allowed, Constraint};
+
+pub(crate) struct Masks {
+    /// `None` after a failure. If the reply gets that far, its own constraint reports it.
+    constraint: Option<Constraint>,
+    /// Of the latest row. There is none before the first row, whose token the constraint has accepted already.
+    latest: Option<Allowed>,
+}
+
+impl Masks {
+    pub fn new(constraint: Option<Constraint>) -> Self {
+        Self { constraint, latest: None }
+    }
+
+    /// The masks of further rows with these tokens, up to the first token that the grammar forbids.
+    pub fn extend(&mut self, tokens: &[u32]) -> Vec<Option<Allowed>> {
+        tokens.iter().map_while(|token| self.push(*token)).map(Some).collect()
+    }
+
+    fn push(&mut self, token: u32) -> Option<Allowed> {
+        if self.latest.as_ref().is_some_and(|mask| !mask.contains(token as usize)) {
+            return None;
+        }
+        let mut constraint = self.constraint.take()?;
+        if self.latest.is_some() {
+            constraint.accept(token).ok()?;
+        }
+        self.latest = Some(constraint.allowed().ok()?);
+        self.constraint = Some(constraint);
+        self.latest.clone()
+    }
+}

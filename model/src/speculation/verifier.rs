@@ -1,0 +1,67 @@
+//! What the generation loop and a backend tell each other about windows.
+
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
+
+use coel_weights::config::ModelSpec;
+
+use crate::{
+    serve::{Advanced, engine::Engine, session::Session, verify::unverified_rows_max},
+    text::query::{Query, QueryError, Verdict},
+};
+
+/// The current state of a backend that is batch-invariant, and so can verify drafts.
+#[derive(Clone, Copy, Debug)]
+pub struct Verifier {
+    pub vocab: usize,
+    /// The most drafts in flight, which its sessions share.
+    pub unverified_max: usize,
+    /// The most positions that it holds.
+    pub capacity: usize,
+    /// Sessions on its busiest engine, this one included.
+    pub load: usize,
+    pub has_mtp: bool,
+    /// If it takes several windows at a time: the compute time of its latest pass on all stages, and on the slowest.
+    pub stages: Option<(Duration, Duration)>,
+}
+
+impl Verifier {
+    /// One that takes a window at a time.
+    pub fn new(spec: &ModelSpec, capacity: usize, load: usize, has_mtp: bool) -> Self {
+        let (vocab, unverified_max) = (spec.config().vocab_size, unverified_rows_max(spec));
+        Self { vocab, unverified_max, capacity, load, has_mtp, stages: None }
+    }
+
+    pub fn of_session(engine: &Engine, session: &Session) -> Option<Self> {
+        let capacity = session.capacity().min(engine.kv_tokens());
+        let verifier = || Self::new(engine.spec(), capacity, engine.active_sessions(), engine.has_mtp());
+        engine.is_batch_invariant().then(verifier)
+    }
+}
+
+/// Rows that are computed in one pass, and all sampled.
+#[derive(Clone, Debug)]
+pub struct Window {
+    pub positions: Range<usize>,
+    /// So many of the sequence's first tokens are final.
+    pub verified: usize,
+    pub query: Query,
+}
+
+impl Window {
+    /// Samples from the logits of its rows. `tokens` is the sequence, up to the window's end or further.
+    pub fn judge(&self, tokens: &[u32], sampled: &[Advanced]) -> Result<Verdict, QueryError> {
+        let answer = self.query.answer_rows(&tokens[..self.positions.end], sampled)?;
+        Ok(answer.into_verdict().expect("a window's query samples"))
+    }
+
+    /// Adds the MTP drafts that the query asks for, from the session that has just computed the window.
+    pub async fn propose(&self, session: &mut Session, verdict: &mut Verdict) {
+        let Some((position, token)) = self.query.proposal_point(self.positions.end, verdict) else { return };
+        let began = Instant::now();
+        verdict.proposed = session.propose(position, token, self.query.proposals()).await;
+        verdict.proposing = began.elapsed();
+    }
+}

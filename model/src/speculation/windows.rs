@@ -1,0 +1,327 @@
+//! The windows of one completion: what to send next, and what a verdict leaves in flight.
+//!
+//! Windows in flight are contiguous. The oldest starts with the last verified token, and all other rows are drafts. The first row of
+//! a later window is checked against the last sample of the window before it.
+
+use std::{
+    collections::VecDeque,
+    ops::{AddAssign, Range},
+    time::{Duration, Instant},
+};
+
+use super::{
+    acceptance::Acceptance,
+    costs::{Costs, Measurements, Pass},
+    drafter::{DraftRequest, Drafter, Mtp},
+    lookup::Lookup,
+    verifier::{Verifier, Window},
+};
+use crate::text::{
+    grammar::Allowed,
+    query::{Verdict, WINDOW_ROWS_MAX, score_rows_max},
+    sampling::Choice,
+    sequence::Sequence,
+};
+
+/// Enough to fill a few stages behind slow links.
+const WINDOWS_MAX: usize = 8;
+/// With more sessions, a batch already shares its weights, and a draft costs about as much as a token.
+const LOAD_MAX: usize = 4;
+/// If lookup is this likely to have the next token, no model is asked.
+const CONFIDENT: f32 = 0.75;
+/// Drafting stops below these probabilities. Lookup costs next to nothing.
+const FLOORS: [f32; 2] = [0.05, 0.3];
+/// The indices of the drafters. The model is a draft model or the MTP layer.
+const LOOKUP: usize = 0;
+const MODEL: usize = 1;
+
+/// Drafts that were sent for verification, cancelled ones included, and those that became tokens of the reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DraftCounts {
+    pub drafted: usize,
+    pub accepted: usize,
+}
+
+impl AddAssign for DraftCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.drafted += other.drafted;
+        self.accepted += other.accepted;
+    }
+}
+
+/// A draft that follows the verified tokens.
+#[derive(Clone, Copy)]
+struct Guess {
+    token: u32,
+    /// The drafter's probability.
+    stated: f32,
+    drafter: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Shape {
+    rows: usize,
+    /// MTP drafts that its verdict should carry. They follow its last sample, so no window follows it.
+    proposals: usize,
+}
+
+/// The pass that is being timed.
+struct Timed {
+    rows: usize,
+    /// `None` if it was sent behind another.
+    sent_at: Option<Instant>,
+    proposing: Duration,
+}
+
+/// The speculation of one completion.
+pub struct Speculation {
+    is_on: bool,
+    uses_mtp: bool,
+    clock: fn() -> Instant,
+    drafters: [Box<dyn Drafter>; 2],
+    records: [Acceptance; 2],
+    measurements: Measurements,
+    /// As of the latest plan, if that could speculate.
+    costs: Option<Costs>,
+    timed: Option<Timed>,
+    /// The `verified` tokens, then the drafts in flight.
+    tokens: Vec<u32>,
+    verified: usize,
+    /// The drafts in flight, then those that were not worth sending. Samples score both kinds.
+    guesses: VecDeque<Guess>,
+    in_flight: VecDeque<Shape>,
+    planned: Vec<Shape>,
+    counts: DraftCounts,
+}
+
+impl Speculation {
+    pub fn off() -> Self {
+        Self { is_on: false, ..Self::on() }
+    }
+
+    /// With suffix lookup, and the MTP layer if the backend has one.
+    pub fn on() -> Self {
+        Self {
+            is_on: true,
+            uses_mtp: true,
+            clock: Instant::now,
+            drafters: [Box::new(Lookup::default()), Box::new(Mtp::default())],
+            records: Default::default(),
+            measurements: Measurements::default(),
+            costs: None,
+            timed: None,
+            tokens: Vec::new(),
+            verified: 0,
+            guesses: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            planned: Vec::new(),
+            counts: DraftCounts::default(),
+        }
+    }
+
+    /// `drafter` takes the place of the MTP layer.
+    #[must_use]
+    pub fn with_drafter(mut self, drafter: Box<dyn Drafter>) -> Self {
+        (self.drafters[MODEL], self.uses_mtp) = (drafter, false);
+        self
+    }
+
+    /// Passes and drafters are timed with `clock`. With a simulated one, the same request has the same windows.
+    #[must_use]
+    pub fn with_clock(self, clock: fn() -> Instant) -> Self {
+        Self { clock, ..self }
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    /// Whether no window is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    /// The positions of the oldest window in flight.
+    pub(crate) fn oldest(&self) -> Option<Range<usize>> {
+        self.in_flight.front().map(|oldest| self.verified - 1..self.verified - 1 + oldest.rows)
+    }
+
+    /// The verified tokens, then the drafts in flight. It is current after a [`plan`](Self::plan).
+    pub(crate) fn tokens(&self) -> &[u32] {
+        &self.tokens
+    }
+
+    /// Since the last call.
+    pub(crate) fn take_counts(&mut self) -> DraftCounts {
+        std::mem::take(&mut self.counts)
+    }
+
+    /// The backend was replaced. Its windows are lost, and the next one has other costs.
+    pub(crate) fn restart(&mut self) {
+        self.in_flight.clear();
+        self.guesses.clear();
+        self.tokens.truncate(self.verified);
+        (self.timed, self.measurements) = Default::default();
+    }
+
+    fn drafts_in_flight(&self) -> usize {
+        self.tokens.len() - self.verified
+    }
+
+    fn chance(&self, guess: &Guess) -> f32 {
+        self.records[guess.drafter].chance(guess.stated)
+    }
+
+    /// Drafts and sizes further windows, and returns the tokens of their rows. [`send`](Self::send) must follow.
+    pub(crate) async fn plan(&mut self, sequence: &Sequence, verifier: Option<Verifier>) -> Vec<u32> {
+        self.tokens.extend(sequence.tokens().get(self.tokens.len()..).unwrap_or_default());
+        (self.verified, self.costs) = (sequence.tokens().len(), None);
+        if !is_decoding(sequence) {
+            self.restart();
+        }
+        self.guesses.truncate(self.drafts_in_flight());
+        let Some(verifier) = verifier else { return Vec::new() };
+        self.measure(&verifier);
+        let costs = self.measurements.costs(verifier.load, verifier.stages.is_some());
+        self.costs = costs.filter(|_| verifier.load <= LOAD_MAX);
+        let Some(costs) = self.costs.filter(|costs| self.may_send(*costs, self.guesses.len())) else {
+            return Vec::new();
+        };
+        // The last token of a reply is never computed.
+        let end = verifier.capacity.min(sequence.tokens_max() - 1);
+        let room = end.saturating_sub(self.verified).min(verifier.unverified_max / verifier.load.max(1));
+        if room <= self.guesses.len() {
+            return Vec::new();
+        }
+        // One more than can be sent tells whether the last window would be continued.
+        let count = if verifier.stages.is_some() { room } else { room.min(WINDOW_ROWS_MAX) } + 1 - self.guesses.len();
+        let guesses = self.draft(costs, count).await;
+        let is_usable = |it: &Guess| (it.token as usize) < verifier.vocab && !sequence.tokenizer().is_eos(it.token);
+        self.guesses.extend(guesses.into_iter().take_while(is_usable));
+        let drafts = self.split(costs, &verifier, room);
+        if self.is_idle() && matches!(self.planned[..], [Shape { rows: 1, proposals: 0 }]) {
+            return Vec::new();
+        }
+        let first = self.tokens.last().copied().filter(|_| self.is_idle());
+        first.into_iter().chain(self.guesses.range(drafts).map(|guess| guess.token)).collect()
+    }
+
+    fn measure(&mut self, verifier: &Verifier) {
+        let Some(Timed { rows, sent_at, proposing }) = self.timed.take() else { return };
+        let latency = sent_at.map(|sent_at| (self.clock)() - sent_at);
+        let Some((compute, slowest)) = verifier.stages.or(latency.zip(latency)) else { return };
+        let net = |time: Duration| time.saturating_sub(proposing).as_secs_f32();
+        let pass = Pass { rows, compute: net(compute), slowest: net(slowest), latency: latency.map(net) };
+        self.measurements.add(pass, verifier.load);
+    }
+
+    /// Whether to send another window, which is valid if the first `guesses` are right.
+    fn may_send(&self, costs: Costs, guesses: usize) -> bool {
+        let windows = || self.in_flight.iter().chain(&self.planned);
+        let Some(last) = windows().next_back() else { return true };
+        let rows: Vec<_> = windows().map(|window| window.rows).collect();
+        let reach = self.guesses.range(..guesses).map(|guess| self.chance(guess)).product();
+        last.proposals == 0 && rows.len() < WINDOWS_MAX && costs.may_follow(&rows, reach)
+    }
+
+    /// The drafts of lookup or of the model, whichever promise more tokens.
+    async fn draft(&mut self, costs: Costs, count: usize) -> Vec<Guess> {
+        let found = self.ask(LOOKUP, count).await;
+        let wanted = if self.uses_mtp { count } else { self.records[MODEL].wanted(costs, self.verified).min(count) };
+        if wanted == 0 || found.first().is_some_and(|guess| self.chance(guess) >= CONFIDENT) {
+            return found;
+        }
+        let began = (self.clock)();
+        let made = self.ask(MODEL, wanted).await;
+        if !self.uses_mtp {
+            self.records[MODEL].note_call(costs, self.verified, made.len(), ((self.clock)() - began).as_secs_f32());
+        }
+        let expected = |all: &[Guess]| all.iter().rfold(0.0, |later, guess| self.chance(guess) * (1.0 + later));
+        if expected(&made) > expected(&found) { made } else { found }
+    }
+
+    async fn ask(&mut self, drafter: usize, count: usize) -> Vec<Guess> {
+        let request = DraftRequest { tokens: &self.tokens, verified: self.verified, count, floor: FLOORS[drafter] };
+        let drafts = self.drafters[drafter].draft(request).await;
+        drafts.into_iter().take(count).map(|(token, stated)| Guess { token, stated, drafter }).collect()
+    }
+
+    /// Plans windows over the first `room` guesses, and returns which guesses they add.
+    fn split(&mut self, costs: Costs, verifier: &Verifier, room: usize) -> Range<usize> {
+        let chances: Vec<_> = self.guesses.iter().map(|guess| self.chance(guess)).collect();
+        let (room, rows_max) = (room.min(chances.len()), score_rows_max(verifier.vocab).min(WINDOW_ROWS_MAX));
+        let has_mtp = self.uses_mtp && verifier.has_mtp;
+        let proposals = if has_mtp { self.records[MODEL].wanted(costs, self.verified) } else { 0 };
+        let is_proposed = has_mtp && self.guesses.back().is_some_and(|guess| guess.drafter == MODEL);
+        let costs = if is_proposed { costs.serial() } else { costs };
+        // The guesses that are covered, and those up to and including the next window's first row.
+        let mut covered = self.drafts_in_flight();
+        let mut begun = covered + usize::from(!self.is_idle());
+        while begun <= room && self.may_send(costs, begun) {
+            let rows = costs.best_rows(&chances[begun..], rows_max.min(room - begun + 1), 0.0);
+            (covered, begun) = (begun + rows - 1, begun + rows);
+            let lookup_continues = !is_proposed && chances.get(covered).is_some_and(|chance| *chance >= CONFIDENT);
+            self.planned.push(Shape { rows, proposals: if lookup_continues { 0 } else { proposals } });
+        }
+        self.drafts_in_flight()..covered
+    }
+
+    /// Puts the planned rows in flight, as far as they have `masks`. If it stays idle, the caller runs an ordinary step.
+    pub(crate) fn send(&mut self, sequence: &Sequence, masks: Vec<Option<Allowed>>) -> Vec<Window> {
+        let sent_at = self.is_idle().then(self.clock);
+        let (mut masks, mut windows) = (masks.into_iter(), Vec::new());
+        for Shape { rows, proposals } in std::mem::take(&mut self.planned) {
+            let rows = rows.min(masks.len());
+            if rows == 0 {
+                break;
+            }
+            let (sent, drafts) = (self.drafts_in_flight(), rows - usize::from(self.is_idle()));
+            self.tokens.extend(self.guesses.range(sent..sent + drafts).map(|guess| guess.token));
+            self.counts.drafted += drafts;
+            self.in_flight.push_back(Shape { rows, proposals });
+            let query = sequence.window_query(masks.by_ref().take(rows).collect(), proposals);
+            let positions = self.tokens.len() - rows..self.tokens.len();
+            windows.push(Window { positions, verified: self.verified, query });
+        }
+        let rows = self.in_flight.front().map_or(1, |oldest| oldest.rows);
+        self.timed = is_decoding(sequence).then_some(Timed { rows, sent_at, proposing: Duration::ZERO });
+        windows
+    }
+
+    /// Takes the verdict on the oldest window, and returns the next tokens of the reply.
+    pub(crate) fn receive(&mut self, verdict: Verdict) -> Vec<Choice> {
+        let Verdict { mut choices, proposed, proposing } = verdict;
+        let Shape { rows, proposals } = self.in_flight.pop_front().expect("a verdict answers a window");
+        let drafts = choices.iter().zip(&self.tokens[self.verified..]);
+        let right = drafts.take_while(|(choice, draft)| choice.token == **draft).count().min(rows);
+        choices.truncate(rows.min(right + 1));
+        if right < rows {
+            self.in_flight.clear();
+            self.tokens.truncate(self.verified + right);
+        }
+        if let Some(timed) = &mut self.timed {
+            timed.proposing = proposing;
+        }
+        if let Some(costs) = self.costs.filter(|_| proposals > 0) {
+            self.records[MODEL].note_call(costs, self.verified, proposed.len(), proposing.as_secs_f32());
+            self.drafters[MODEL].offer(self.verified + choices.len(), proposed);
+        }
+        choices
+    }
+
+    /// Notes the next token of the reply, from a verdict or from an ordinary step.
+    pub(crate) fn accept(&mut self, token: u32) {
+        if let Some(guess) = self.guesses.pop_front() {
+            self.records[guess.drafter].note_draft(guess.stated, guess.token == token);
+        }
+        if self.drafts_in_flight() > 0 {
+            self.counts.accepted += 1;
+            self.verified += 1;
+        }
+    }
+}
+
+/// Whether the backend lacks only the latest token of the reply.
+fn is_decoding(sequence: &Sequence) -> bool {
+    sequence.next_input().len() == 1 && !sequence.completion().is_empty()
+}

@@ -1,0 +1,90 @@
+//! Verifies a completion's drafts on its backend, and counts the rows that became final.
+
+use coel_api::service::ServiceError;
+use coel_model::internal::{DraftCounts, Speculation, Window};
+use coel_model::text::query::Verdict;
+
+use super::backend::{Backend, Local, Staged, Step};
+use super::completion::Completion;
+use super::internal;
+use crate::base::system::run_blocking;
+
+/// The (row, expert) pairs of a window.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Pairs {
+    local: u64,
+    remote: u64,
+}
+
+impl Pairs {
+    /// Those of `kept` of its `rows`. The sum is exact, and the split is that of the whole window.
+    pub fn share(self, kept: usize, rows: usize) -> Self {
+        let share = |pairs: u64| pairs.saturating_mul(kept as u64) / rows as u64;
+        let local = share(self.local);
+        Self { local, remote: share(self.local.saturating_add(self.remote)) - local }
+    }
+}
+
+impl Completion {
+    pub(super) fn speculation(&self) -> Speculation {
+        if !self.node.speculates {
+            return Speculation::off();
+        }
+        let drafter = self.node.draft.as_ref().and_then(|draft| draft.drafter(&self.meta.text.tokenizer));
+        drafter.map_or_else(Speculation::on, |drafter| Speculation::on().with_drafter(drafter))
+    }
+
+    /// `None` if the backend must be opened again.
+    pub(super) async fn verify_locally(
+        &mut self,
+        local: &mut Local,
+        tokens: &[u32],
+        mut windows: Vec<Window>,
+    ) -> Result<Option<(Verdict, Pairs)>, ServiceError> {
+        let window = windows.pop().expect("a session is given one window at a time");
+        let (rows, step) = (&tokens[window.positions.clone()], Step::Window(window.query.verify(window.verified)));
+        let Some((advanced, sampled)) = self.step(local, rows, step).await? else { return Ok(None) };
+        let tokens = tokens.to_vec();
+        let (verdict, window) = run_blocking(move || (window.judge(&tokens, &sampled), window)).await;
+        let mut verdict = verdict.map_err(|error| internal(&error))?;
+        window.propose(&mut local.session, &mut verdict).await;
+        Ok(Some((verdict, Pairs { local: advanced.pairs_here, remote: advanced.pairs_elsewhere })))
+    }
+
+    /// Sends further `windows`, and waits for the oldest. `None` if the backend must be opened again.
+    pub(super) async fn verify_on_stages(
+        &mut self,
+        staged: &mut Staged,
+        tokens: &[u32],
+        windows: Vec<Window>,
+    ) -> Result<Option<(Verdict, Pairs)>, ServiceError> {
+        for Window { positions, verified, query } in windows {
+            staged.client.send(positions.start, &tokens[positions], Some(verified), query);
+        }
+        let Some(reply) = self.receive(staged, tokens.len()).await? else { return Ok(None) };
+        let verdict = reply.answer.into_verdict().ok_or_else(|| internal(&"the last stage returned no token"))?;
+        Ok(Some((verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote })))
+    }
+
+    /// The rows of `tokens` at `position` are final, and an ordinary step continues after them.
+    pub(super) fn keep(&self, backend: &mut Backend, position: usize, tokens: &[u32]) -> Result<(), ServiceError> {
+        let end = position + tokens.len();
+        match backend {
+            Backend::Staged(staged) => (staged.position, staged.is_unconfirmed) = (end, true),
+            Backend::Local(local) => {
+                local.session.confirm(end);
+                local.session.truncate(end).map_err(|error| internal(&error))?;
+                local.client.iter().for_each(|client| client.note_computed(position, tokens));
+                self.node.traffic.note_routes(&local.session.take_decoded_routes());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn count_window(&mut self, kept: Pairs, drafts: DraftCounts) {
+        self.count_rows(0, kept.local, kept.remote);
+        self.drafts += drafts;
+        self.node.metrics.tokens_drafted.inc_by(drafts.drafted as u64);
+        self.node.metrics.tokens_accepted.inc_by(drafts.accepted as u64);
+    }
+}
