@@ -379,13 +379,13 @@ fn the_modules_of_a_node_import_only_lower_levels() {
 const SERVE: [(&str, &str); 6] = [
     (
         "types",
-        "ledger routed slots block_on ids device_name setup options lineage expert_source error results requests",
+        "ledger routed slots block_on ids device_name setup options lineage expert_source error results verify requests",
     ),
     ("pools", "pages state_pool pools saved_rows"),
     ("admission", "admission"),
-    ("scheduler", "scheduler"),
+    ("scheduler", "scheduler load"),
     ("worker", "busy recent pace watchdog state jobs drivers batch executor remote_calls batches yielding worker"),
-    ("engine", "session stage device scratch engine"),
+    ("engine", "route_log session stage device scratch engine"),
 ];
 
 #[test]

@@ -12,7 +12,11 @@ use coel_weights::{
     matrix::DType,
 };
 
-use crate::{PAGE_TOKENS, slots::StateSlots, window::Window};
+use crate::{
+    PAGE_TOKENS,
+    slots::{JOURNAL_ROWS, StateSlots},
+    window::Window,
+};
 
 /// Byte counts of one model at one element type.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +33,7 @@ pub struct Footprint {
     saved_row_bytes: u64,
     /// f32 values held per row while a chunk is computed.
     row_values: u64,
-    /// f32 values held once: one widened block of weight rows and one row of logits.
+    /// f32 values held once: one widened block of weight rows, one row of logits, and the journal of recurrent layers.
     fixed_values: u64,
 }
 
@@ -74,6 +78,8 @@ impl Footprint {
         // Outputs of a row's experts; then their sums, in f64, begun here and elsewhere, or else rows under way.
         let outputs = (4 + top_k + top_k.max(4)) * d;
         let feed_forward = outputs + 3 * widest + most(&|layer| Some(layer.experts()?.count));
+        let recurrent = layers.iter().filter_map(LayerSpec::delta_net);
+        let journal_row: usize = recurrent.map(|net| net.conv_width() + net.value_width() + 2 * net.value_heads).sum();
         let element_bytes = config.dtype.size() as u64;
         Self {
             trunk_bytes: trunk * element_bytes,
@@ -83,6 +89,7 @@ impl Footprint {
             saved_row_bytes: if saves_rows { 4 * d } else { 0 },
             row_values: 2 * d + attention.max(feed_forward),
             fixed_values: 8 * d.max(widest).max(queries)
+                + (JOURNAL_ROWS * journal_row) as u64
                 + 2 * config.vocab_size as u64
                 + config.max_position_embeddings as u64,
         }

@@ -11,6 +11,9 @@ const LARGE_TOKENS: usize = 8192;
 /// A node runs no more requests at once.
 const SESSIONS_MAX: usize = 32;
 
+/// The most rows whose inputs a recurrent layer keeps, to replay them after a draft is rejected: one verified token and its drafts.
+pub const JOURNAL_ROWS: usize = 33;
+
 /// The state slots of an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateSlots {

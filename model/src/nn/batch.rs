@@ -10,7 +10,10 @@ use std::sync::Arc;
 use coel_kernels::{DeviceRows, angles::Angles, routing::Routes};
 use coel_weights::{config::ModelConfig, memory::ReadError};
 
-use super::{adapter::BatchAdapters, cost_gate::CostGate, kv_cache::WindowPages, router::Route, sums::SumStep};
+use super::{
+    adapter::BatchAdapters, cost_gate::CostGate, journal::Journaled, kv_cache::WindowPages, router::Route,
+    sums::SumStep,
+};
 
 pub use coel_common::CHUNK_ROWS;
 
@@ -121,6 +124,8 @@ pub struct Batch {
     pub(crate) adapters: BatchAdapters,
     /// The gate of each chunk, or nothing.
     pub(super) gates: Vec<Option<Arc<CostGate>>>,
+    /// For each chunk, or nothing.
+    pub(crate) journals: Vec<Option<Journaled>>,
     pub(super) layer: usize,
     /// After attention: what the layer's output is added to, `[n, d]`.
     pub(super) residual: DeviceRows,
@@ -139,7 +144,7 @@ pub struct Batch {
     pub(super) steps: Vec<SumStep>,
     /// The largest k, if every chunk needs only its top k logits.
     pub(crate) top: Option<usize>,
-    /// For each chunk the tokens that its logits belong to, where the device has made shortlists.
+    /// For each wanted row, the tokens that its logits belong to, where the device has made shortlists.
     pub(crate) shortlists: Vec<Vec<u32>>,
 }
 
@@ -159,6 +164,7 @@ impl Batch {
             angles,
             adapters: BatchAdapters::default(),
             gates: Vec::new(),
+            journals: Vec::new(),
             layer,
             residual,
             normed,

@@ -11,7 +11,7 @@
 //! shared expert, then the residual. No row's bits depend on the others of its batch. Misuse is an error
 //! that leaves everything as it was.
 
-use std::iter::repeat_n;
+use std::{iter::repeat_n, ops::Range};
 
 use coel_kernels::{DeviceExpert, DeviceRows, DeviceWork, DynKernels};
 use coel_weights::{
@@ -27,6 +27,7 @@ use super::{
     blocks::{ExpertResults, Sequences, Stream, gated},
     cost_gate::CostGate,
     expert_call::{ExpertCall, Pair},
+    journal::{Journal, state_span},
     outputs::{LayerOutputs, PendingOutputs, PendingShared, Weighted},
     router::{GateBias, Route},
     sums::{ExpertSums, SumStep},
@@ -203,8 +204,26 @@ impl ForwardContext<'_> {
     fn mix_sequences(&mut self, batch: &Batch) -> Stream {
         let (cache, slot, spans) = self.cache.layer(batch.layer, &batch.chunks, &batch.windows);
         let adapted = batch.adapters.of_layer(batch.layer);
-        let sequences = Sequences { cache, slot, spans: &spans, angles: &batch.angles, adapted: &adapted };
+        let sequences = Sequences {
+            cache,
+            slot,
+            spans: &spans,
+            angles: &batch.angles,
+            adapted: &adapted,
+            journals: &batch.journals,
+        };
         self.trunk.blocks.mix(self.kernels, batch.layer, stream(batch), sequences)
+    }
+
+    /// Takes the state of all recurrent layers through the journaled `positions`, from the first of `slots` to the second.
+    pub(crate) fn replay(&mut self, journal: &Journal, positions: Range<usize>, slots: [u32; 2]) {
+        let fused = self.trunk.blocks.fused().expect("only the tuned executor takes drafts");
+        for layer in self.trunk.range() {
+            let Some(net) = fused.delta_net(layer) else { continue };
+            let (cache, slot, _) = self.cache.layer(layer, &[], &[]);
+            let inputs = journal.read(self.kernels, layer, positions.clone());
+            net.recur(self.kernels, cache, slot, &[state_span(positions.clone(), slots)], inputs);
+        }
     }
 
     /// Chooses the experts of the rows: on the device where it can, and no gate bias applies.

@@ -3,13 +3,11 @@
 //! Nothing here changes a result. Rows that go through the next layer's attention leave keys, values or recurrent state where the
 //! real rows will write their own before anything reads them.
 
-use coel_kernels::DeviceRows;
-
 use super::{
     batch::{Batch, SequenceChunk},
     blocks::Stream,
     forward::{ForwardContext, stream},
-    outputs::LayerOutputs,
+    outputs::{LayerOutputs, download_all},
     router::Route,
 };
 
@@ -57,7 +55,7 @@ impl ForwardContext<'_> {
             }
         }
         let (layers, logits): (Vec<_>, Vec<_>) = logits.into_iter().unzip();
-        let mut later = self.download_all(logits);
+        let mut later = download_all(self.kernels, logits);
         for (layer, logits) in layers.into_iter().zip(&mut later) {
             let (selector, experts) = (self.trunk.selector(layer), logits.len() / batch.rows());
             logits.chunks_exact_mut(experts).for_each(|row| selector.preferences(row));
@@ -69,16 +67,8 @@ impl ForwardContext<'_> {
     fn go_ahead(&mut self, batch: &Batch, stream: Stream) -> Batch {
         let chunks = batch.chunks.iter().map(|chunk| SequenceChunk { wanted: 0, ..chunk.clone() }).collect();
         let mut ahead = Batch::new(chunks, batch.windows.clone(), batch.angles.clone(), batch.layer + 1, stream);
-        ahead.adapters = batch.adapters.clone();
+        (ahead.adapters, ahead.journals) = (batch.adapters.clone(), batch.journals.clone());
         self.compute_layers(&mut ahead);
         ahead
-    }
-
-    /// One round trip on a GPU.
-    fn download_all(&mut self, all: Vec<DeviceRows>) -> Vec<Vec<f32>> {
-        match self.kernels.routing() {
-            Some(routing) => routing.read(&Vec::from_iter(&all))().iter().map(|values| values.to_vec()).collect(),
-            None => all.into_iter().map(|rows| self.kernels.download(rows)).collect(),
-        }
     }
 }

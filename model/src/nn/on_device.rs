@@ -90,15 +90,14 @@ impl ForwardContext<'_> {
         }
     }
 
-    /// For each chunk, the `logits` of a shortlist. `None` where the batch needs all, or the device makes no shortlists.
+    /// For each chunk, the `logits` of its rows' shortlists. `None` where the batch needs all, or the device makes no shortlists.
     pub(super) fn read_shortlists(&mut self, batch: &mut Batch, logits: &DeviceRows) -> Option<Vec<Vec<f32>>> {
         let shortlists = self.kernels.routing()?.shortlist(logits, batch.top?)?;
         let words = self.begin_read(batch, [&shortlists.words])(batch).remove(0);
-        let mut rows = shortlists.rows(&words);
-        let chunks = batch.chunks.iter().map(|chunk| rows.by_ref().take(chunk.wanted).last().unwrap_or_default());
-        let (tokens, logits) = chunks.unzip();
+        let (tokens, logits): (Vec<_>, Vec<_>) = shortlists.rows(&words).unzip();
         batch.shortlists = tokens;
-        Some(logits)
+        let mut rows = logits.into_iter();
+        Some(batch.chunks.iter().map(|chunk| rows.by_ref().take(chunk.wanted).flatten().collect()).collect())
     }
 
     /// Begins to read `rows`. The routes of the layers that the batch has passed come in the same round trip.

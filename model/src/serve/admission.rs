@@ -18,6 +18,8 @@
 //!
 //! With recurrent layers, a session also needs slots to enter, and keeps them as long as its pages (`state_pool`).
 //!
+//! Nothing that cannot be undone happens to the rows of unverified tokens (`drafts`).
+//!
 //! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself (`stages`).
 //!
 //! Invariants: a page is written by one session, and not once it is cached; a session keeps its pages while a batch has
@@ -32,10 +34,11 @@ use super::{
     pools::{Found, Pools, Shortage, Tables},
     requests::Terms,
     results::Origin,
-    state_pool::Forks,
+    state_pool::{Forks, Pass},
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
+mod drafts;
 mod stages;
 
 pub(crate) use stages::{Held, Role};
@@ -96,8 +99,7 @@ struct Pending {
     /// What the request says, until the session takes it.
     said: Option<(usize, Vec<u32>)>,
     past: usize,
-    upstream: Lineage,
-    cache_end: Option<usize>,
+    terms: Terms,
     every_row: bool,
     started: bool,
     /// Started at least once.
@@ -129,6 +131,8 @@ struct Sequence {
     upstream: Lineage,
     /// See [`Terms::cache_end`].
     cache_end: Option<usize>,
+    /// See [`Terms::floor`].
+    floor: Option<usize>,
     /// It has only the cached pages that it was resumed with, and has yet to enter.
     only_cached: bool,
     tokens: Vec<u32>,
@@ -157,7 +161,28 @@ impl Sequence {
 
     /// How many of its first `tokens` positions may be on cached pages.
     fn cacheable(&self, tokens: usize) -> usize {
-        self.cache_end.map_or(tokens, |end| end.min(tokens))
+        self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
+    }
+
+    /// How many of its tokens its request need not compute.
+    fn reusable(&self) -> usize {
+        match &self.request {
+            Some(request) if request.every_row => request.past,
+            request => self.tokens.len() - request.as_ref().map_or(1, |request| request.terms.sampled.max(1)),
+        }
+    }
+
+    /// Caches the pages that have become full and final.
+    fn cache_pages(&mut self, pages: &mut Pools) {
+        let (Tail::Of(arrangement, origin), page_tokens) = (&self.tail, pages.page_tokens()) else { return };
+        for index in self.arrangements.len()..self.cacheable(self.stored) / page_tokens {
+            let tokens = &self.tokens[index * page_tokens..][..page_tokens];
+            pages.cache(&mut self.table, index, *arrangement, tokens, origin.clone());
+            self.arrangements.push(*arrangement);
+        }
+        if self.stored == self.arrangements.len() * page_tokens {
+            self.tail = Tail::Empty;
+        }
     }
 
     fn forks(&self) -> Forks {
@@ -225,23 +250,14 @@ impl Admission {
         self.ask_with(request, Terms::LOCAL);
     }
 
-    pub(crate) fn ask_with(&mut self, request: Request, Terms { priority, upstream, cache_end }: Terms) {
+    pub(crate) fn ask_with(&mut self, request: Request, terms: Terms) {
         let Request { id, session, capacity, past, tokens, every_row } = request;
         assert!(!tokens.is_empty() && past + tokens.len() <= capacity, "a request has tokens, and room for them");
         let sequence = self.sequences.entry(session).or_default();
-        (sequence.capacity, sequence.priority) = (capacity, priority);
+        (sequence.capacity, sequence.priority) = (capacity, terms.priority);
         let said = Some((past, tokens));
-        sequence.request = Some(Pending {
-            id,
-            said,
-            past,
-            upstream,
-            cache_end,
-            every_row,
-            started: false,
-            begun: false,
-            outgrew_shared: false,
-        });
+        sequence.request =
+            Some(Pending { id, said, past, terms, every_row, started: false, begun: false, outgrew_shared: false });
         self.changed = true;
     }
 
@@ -340,6 +356,11 @@ impl Admission {
     /// How many of a session's next `rows` a batch should take. Recurrent state can be saved only where a chunk ends.
     pub(crate) fn chunk_rows(&self, session: SessionId, rows: usize) -> usize {
         let sequence = &self.sequences[&session];
+        let rows = match sequence.floor.filter(|_| sequence.table.has_state()) {
+            Some(floor) if sequence.stored >= floor => return rows,
+            Some(floor) => rows.min(floor - sequence.stored),
+            None => rows,
+        };
         let is_scored = sequence.request.as_ref().is_some_and(|request| request.every_row);
         if is_scored || sequence.upstream == Lineage::UNCACHEABLE || sequence.tail == Tail::Mixed {
             return rows;
@@ -353,8 +374,10 @@ impl Admission {
         let sequence = self.sequences.get_mut(&session).expect("a session with a request");
         sequence.in_batch = true;
         let (past, end) = (sequence.stored, sequence.stored + rows);
-        let (tokens, forks) = (sequence.tokens[past..end].to_vec(), sequence.forks());
-        self.pages.begin(&mut sequence.table, past..end, forks);
+        let has_drafts = sequence.floor.is_some_and(|floor| end > floor);
+        let pass = if has_drafts { Pass::Tentative } else { Pass::Final(sequence.forks()) };
+        self.pages.begin(&mut sequence.table, past..end, pass);
+        let tokens = sequence.tokens[past..end].to_vec();
         Rows { tokens, past, pages: sequence.table.pages().to_vec(), last: end == sequence.tokens.len() }
     }
 
@@ -407,23 +430,14 @@ impl Admission {
             }
             _ => Tail::Mixed,
         };
-        let page_tokens = self.pages.page_tokens();
-        if let Tail::Of(arrangement, origin) = &sequence.tail {
-            for index in sequence.arrangements.len()..sequence.cacheable(sequence.stored) / page_tokens {
-                let tokens = &sequence.tokens[index * page_tokens..][..page_tokens];
-                self.pages.cache(&mut sequence.table, index, *arrangement, tokens, origin.clone());
-                sequence.arrangements.push(*arrangement);
-            }
-            if sequence.stored.is_multiple_of(page_tokens) {
-                sequence.tail = Tail::Empty;
-            }
-        }
-        self.pages.commit(&mut sequence.table, sequence.stored);
+        sequence.cache_pages(&mut self.pages);
+        self.pages.end(&mut sequence.table, sequence.stored);
+        let settled = sequence.settled();
         if sequence.stored == sequence.tokens.len() {
             // The window slides with the next request, so that rows of this batch can be rolled back for free.
             sequence.request.take_if(|request| request.started);
         } else if let Some(request) = sequence.request.as_mut().filter(|request| request.started)
-            && self.pages.slide(&mut sequence.table, sequence.stored)
+            && self.pages.slide(&mut sequence.table, settled)
         {
             request.started = self.pages.grow(&mut sequence.table, 0).is_ok();
             self.note_release();
@@ -443,6 +457,7 @@ impl Admission {
 
     fn remove(&mut self, session: SessionId) {
         if let Some(mut sequence) = self.sequences.remove(&session) {
+            sequence.cache_pages(&mut self.pages);
             self.pages.cut(&mut sequence.table, 0);
             self.note_release();
         }
@@ -458,8 +473,10 @@ impl Admission {
     fn take_tokens(&mut self, sequence: &mut Sequence) {
         let Some(request) = &mut sequence.request else { return };
         let Some((past, tokens)) = request.said.take() else { return };
-        (sequence.upstream, sequence.cache_end) = (request.upstream, request.cache_end);
+        let Terms { upstream, cache_end, floor, .. } = request.terms;
+        (sequence.upstream, sequence.cache_end, sequence.floor) = (upstream, cache_end, floor);
         self.truncate(sequence, past);
+        sequence.cache_pages(&mut self.pages);
         sequence.tokens.extend(tokens);
     }
 
@@ -483,10 +500,7 @@ impl Admission {
     /// Whether most of what a session lacks is computed for another one at the moment, and will be cached.
     fn is_being_computed(&self, sequence: &Sequence) -> bool {
         let page_tokens = self.pages.page_tokens();
-        let reusable = match &sequence.request {
-            Some(request) if request.every_row => request.past,
-            _ => sequence.tokens.len() - 1,
-        };
+        let reusable = sequence.reusable();
         let computing = |other: &&Sequence| {
             let wants_pages = |request: &Pending| request.started && !request.every_row;
             let is_alike = other.upstream == sequence.upstream && other.upstream != Lineage::UNCACHEABLE;
@@ -519,7 +533,7 @@ impl Admission {
             sequence.shortage = Some(Shortage::Window);
             return None;
         }
-        let reusable = sequence.cacheable(if request.every_row { request.past } else { length - 1 });
+        let reusable = sequence.cacheable(sequence.reusable());
         let (key, is_resumed) = (sequence.upstream.page_key(arrangement), sequence.has_pages());
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
         let Found { tables: mut table, origin, matching } = match is_resumed {
@@ -550,7 +564,8 @@ impl Admission {
     /// Gives a session that has pages those that it needs besides; whether it has them now.
     fn go_on(&mut self, id: SessionId, sequence: &mut Sequence, stop: &mut Vec<RequestId>) -> bool {
         let needed = pages_for(sequence.tokens.len(), self.pages.page_tokens());
-        if self.pages.slide(&mut sequence.table, sequence.stored) {
+        let settled = sequence.settled();
+        if self.pages.slide(&mut sequence.table, settled) {
             self.note_release();
         }
         let rank = (sequence.priority, id);

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use super::{
     expert_source::{Arrangement, ExpertOutputs, SourceError},
     results::{Advanced, Routes},
+    routed::RoutedRows,
     scheduler::{ScheduledChunk, SessionId},
 };
 use crate::{
@@ -30,7 +31,9 @@ use crate::{
 pub(super) struct BatchEntry {
     pub(super) chunk: ScheduledChunk,
     pub(super) session: SessionId,
-    watch: bool,
+    pub(super) watch: bool,
+    /// Its last so many rows are unverified.
+    pub(super) drafts: usize,
     /// Some expert was not computed by its usual host.
     pub(super) has_fallback: bool,
     pub(super) advanced: Advanced,
@@ -40,9 +43,9 @@ pub(super) struct BatchEntry {
 }
 
 impl BatchEntry {
-    pub(super) fn new(chunk: ScheduledChunk, session: SessionId, watch: bool, prompt: Option<ReducedPrompt>) -> Self {
+    pub(super) fn new(chunk: ScheduledChunk, session: SessionId, prompt: Option<ReducedPrompt>) -> Self {
         let (advanced, routes, reduced) = Default::default();
-        Self { chunk, session, watch, has_fallback: false, advanced, routes, prompt, reduced }
+        Self { chunk, session, watch: false, drafts: 0, has_fallback: false, advanced, routes, prompt, reduced }
     }
 }
 
@@ -57,6 +60,14 @@ pub(super) fn each_route(
         for route in rows.by_ref().take(entry.chunk.rows).flatten() {
             each(entry, route);
         }
+    }
+}
+
+/// Counts a layer's routes, except those of drafts. Their sessions count them once they are accepted.
+pub(super) fn count_routes(entries: &[BatchEntry], layer: u16, mut routes: &[Vec<Route>], counts: &mut RoutedRows) {
+    for entry in entries {
+        counts.add(layer, &routes[..entry.chunk.rows - entry.drafts]);
+        routes = &routes[entry.chunk.rows..];
     }
 }
 
@@ -170,8 +181,8 @@ impl InFlightBatch {
     /// or for all rows.
     pub(super) fn take_recall(&mut self, all_rows: bool) -> LayerRecall {
         let prediction = std::mem::take(&mut self.prediction);
-        let rows = self.entries.iter().map(|entry| entry.chunk.rows);
-        let decoding: Vec<bool> = rows.flat_map(|rows| std::iter::repeat_n(rows == 1, rows)).collect();
+        let rows = self.entries.iter().map(|entry| (entry.chunk.rows <= entry.drafts + 1, entry.chunk.rows));
+        let decoding: Vec<bool> = rows.flat_map(|(decodes, rows)| std::iter::repeat_n(decodes, rows)).collect();
         prediction.recall(usize::from(self.batch.layer()), self.batch.routes(), |row| all_rows || decoding[row])
     }
 

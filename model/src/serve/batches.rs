@@ -9,7 +9,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
@@ -21,17 +21,20 @@ use super::{
     executor::Executor,
     jobs::JobReply,
     lineage::Lineage,
-    requests::{Advance, Resume, SessionOptions},
-    results::{Advanced, Ran, Resumed, Routes},
+    load::Load,
+    requests::{Advance, Resume, SessionOptions, StepKind, Terms},
+    results::{Advanced, Resumed, Routes},
     saved_rows::SavedRows,
     scheduler::{Decision, Limits, RequestId, ScheduledChunk, Scheduler, SessionId},
     state::{Activity, EngineState},
+    verify::Verified,
 };
 use crate::{
-    lossy::{ReducedPrompt, ReducedRows},
+    lossy::ReducedPrompt,
     nn::{
         adapter::BatchAdapters,
         batch::{BatchInput, CHUNK_ROWS, SequenceChunk, Want},
+        journal::{Journal, Journaled},
     },
 };
 
@@ -64,14 +67,11 @@ struct OpenRequest {
     past: usize,
     /// Position after its last token.
     end: usize,
-    want: Want,
-    watch: bool,
+    kind: StepKind,
     /// The input, `[end - past, hidden_size]`, unless the engine takes tokens.
     rows: Option<Vec<f32>>,
-    reply: JobReply<Option<Ran>>,
-    advanced: Advanced,
-    routes: Routes,
-    reduced: ReducedRows,
+    reply: JobReply<Option<Verified>>,
+    result: Verified,
 }
 
 pub(super) struct Batches {
@@ -90,6 +90,9 @@ pub(super) struct Batches {
     saved_rows: Option<SavedRows>,
     /// Since when nothing has run while an idle session blocked a request.
     blocked_since: Option<Instant>,
+    /// Of the sessions that have drafts in recurrent layers.
+    journals: BTreeMap<SessionId, Journal>,
+    load: Load,
 }
 
 impl Batches {
@@ -114,17 +117,19 @@ impl Batches {
             resumes: Vec::new(),
             saved_rows: (!state.has_head()).then(|| SavedRows::new(state.config.hidden_size, options.page_tokens)),
             blocked_since: None,
+            journals: BTreeMap::new(),
+            load: Load::default(),
             state,
         }
     }
 
     /// Takes a request.
-    pub(super) fn ask(&mut self, advance: Advance, reply: JobReply<Option<Ran>>) {
+    pub(super) fn ask(&mut self, advance: Advance, reply: JobReply<Option<Verified>>) {
         // Its session may have been dropped, and would never be closed again.
         if reply.is_closed() {
             return;
         }
-        let Advance { session, capacity, terms, options, past, tokens, rows, want, watch } = advance;
+        let Advance { session, capacity, terms, options, past, tokens, rows, kind } = advance;
         let (end, limit) = (past + tokens.len(), self.admission.kv_tokens());
         if end > limit {
             let _ = reply.send(Err(EngineError::TooLong { wanted: end, limit }));
@@ -134,13 +139,11 @@ impl Batches {
         self.next_id += 1;
         // It has come back, and may have to wait for pages.
         self.scheduler.gone(session);
-        let every_row = watch || want == Want::All;
+        let every_row = matches!(kind, StepKind::Final { want, watch } if watch || want == Want::All);
+        let terms = Terms { floor: kind.floor(end), sampled: kind.sampled(tokens.len()), ..terms };
         self.admission.ask_with(Request { id, session, capacity, past, tokens, every_row }, terms);
-        let (advanced, routes, reduced) = Default::default();
-        self.requests.insert(
-            id,
-            OpenRequest { session, options, past, end, want, watch, rows, reply, advanced, routes, reduced },
-        );
+        self.requests
+            .insert(id, OpenRequest { session, options, past, end, kind, rows, reply, result: Verified::default() });
     }
 
     /// Takes a request to resume a session. The next turn answers it.
@@ -172,10 +175,17 @@ impl Batches {
         Some((rows.unwrap_or_default(), self.state.lineage(key)))
     }
 
-    /// The session was dropped.
-    pub(super) fn gone(&mut self, session: SessionId) {
+    /// A session's pages, if it holds `positions`.
+    pub(super) fn pages(&self, session: SessionId, positions: usize) -> Option<&[u32]> {
+        Some(self.admission.stored(session, positions)?.0)
+    }
+
+    /// The session was dropped, with `verified` final rows.
+    pub(super) fn gone(&mut self, session: SessionId, verified: usize) {
         self.scheduler.gone(session);
-        self.admission.close(session);
+        self.admission.close_verified(session, verified);
+        self.load.close(session);
+        self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
     }
 
     /// Tells who waits, and who has the pages.
@@ -198,6 +208,7 @@ impl Batches {
             match executor.step(&mut batch) {
                 Ok(None) => self.in_flight.push_back(batch),
                 Ok(Some(logits)) => {
+                    executor.update_mtp(&batch.batch);
                     executor.end(&mut batch);
                     self.complete(executor, batch, logits, clock());
                 }
@@ -217,6 +228,7 @@ impl Batches {
         }
         self.scheduler.set_pipeline(self.state.pipeline_depth(), self.state.layers().start == 0);
         self.admit(executor);
+        self.journals.retain(|session, _| self.admission.journal_start(*session).is_some());
         match self.scheduler.next(clock()) {
             Decision::Run(mut chunks) => {
                 self.blocked_since = None;
@@ -307,8 +319,9 @@ impl Batches {
         self.scheduler.cancel(id);
         // Every row that is asked for is computed again.
         if let Some(request) = self.requests.get_mut(&id) {
-            request.advanced.logits.clear();
-            request.routes.clear();
+            request.result.ran.advanced.logits.clear();
+            request.result.ran.routes.clear();
+            request.result.sampled.clear();
         }
     }
 
@@ -322,11 +335,17 @@ impl Batches {
             }
         }
         for Start { request: id, session, rows, cached, origin } in changes.start {
-            let prompt = self.requests.get(&id).and_then(|request| request.options.prompt);
-            self.scheduler.submit_in_multiples(id, session, rows, prompt.map_or(1, ReducedPrompt::chunk_multiple));
+            let request = self.requests.get(&id);
+            // After a preemption, the drafts follow rows that are recomputed like a prompt.
+            if request.is_some_and(|it| it.kind.floor(it.end).is_some_and(|floor| it.end - rows >= floor)) {
+                self.scheduler.submit_drafts(id, session, rows);
+            } else {
+                let prompt = request.and_then(|request| request.options.prompt);
+                self.scheduler.submit_in_multiples(id, session, rows, prompt.map_or(1, ReducedPrompt::chunk_multiple));
+            }
             if let Some(request) = self.requests.get_mut(&id) {
-                request.advanced.cached_tokens += cached;
-                request.advanced.add_origin(&origin);
+                request.result.ran.advanced.cached_tokens += cached;
+                request.result.ran.advanced.add_origin(&origin);
                 executor.state().count(|activity| activity.cached_tokens += cached as u64);
             }
         }
@@ -356,33 +375,45 @@ impl Batches {
         });
     }
 
+    /// Commits the recurrent state after a session's accepted drafts.
+    fn accept(&mut self, executor: &mut Executor, session: SessionId) -> Result<(), EngineError> {
+        let Some(journal) = self.journals.get(&session) else { return Ok(()) };
+        self.admission.accept(session, |rows, slots| executor.replay(journal, rows, slots))
+    }
+
     fn launch(&mut self, executor: &mut Executor, scheduled: &[ScheduledChunk], clock: &dyn Fn() -> Instant) {
         let (since, arrangement) = (clock(), executor.state().arrangement());
-        let (mut chunks, mut entries, mut top) = (Vec::new(), Vec::new(), Some(0));
+        self.load.begin_batch(self.requests.values().map(|request| request.session));
+        self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
+        let requests = scheduled.iter().map(|chunk| (*chunk, &self.requests[&chunk.request]));
+        let mut entries: Vec<_> =
+            requests.map(|(chunk, request)| BatchEntry::new(chunk, request.session, request.options.prompt)).collect();
+        if let Err(error) = entries.iter().try_for_each(|entry| self.accept(executor, entry.session)) {
+            return self.fail(entries, error);
+        }
+        let (mut chunks, mut journals, mut top) = (Vec::new(), Vec::new(), Some(0));
         let (mut hidden, width) = (None::<Vec<f32>>, self.state.config.hidden_size);
         let (mut adapters, mut gates) = (BatchAdapters::default(), Vec::new());
-        for chunk in scheduled {
-            let OpenRequest { session, past: first, want, watch, ref rows, ref options, .. } =
+        for (chunk, entry) in scheduled.iter().zip(&mut entries) {
+            let OpenRequest { session, past: first, end, kind, ref rows, ref options, .. } =
                 self.requests[&chunk.request];
             adapters.push(chunk.rows, &options.adapter);
             gates.push(options.gate.clone());
-            let Rows { tokens, past, pages, last } = self.admission.take_rows(session, chunk.rows);
+            let Rows { tokens, past, pages, .. } = self.admission.take_rows(session, chunk.rows);
             if let Some(rows) = rows {
                 hidden.get_or_insert_default().extend_from_slice(&rows[(past - first) * width..][..chunk.rows * width]);
             }
-            let wanted = match want {
-                _ if self.saved_rows.is_some() => tokens.len(),
-                Want::Last | Want::Top(_) if !last => 0,
-                // Not of rows of earlier requests that are computed again: whoever asked has bounded its own.
-                want => want.of((past + tokens.len()).saturating_sub(first).min(tokens.len())),
-            };
-            top = match want {
-                _ if wanted == 0 => top,
-                Want::Top(count) => top.map(|others| count.max(others)),
-                _ => None,
-            };
+            let rows_from = |position: usize| (past + chunk.rows).saturating_sub(position).min(chunk.rows);
+            let wanted =
+                if self.saved_rows.is_some() { chunk.rows } else { rows_from(end - kind.sampled(end - first)) };
+            if wanted > 0 {
+                top = top.zip(kind.top()).map(|(others, count)| count.max(others));
+            }
+            (entry.watch, entry.drafts) =
+                (rows_from(kind.first_watched(first, end)) > 0, rows_from(kind.verified(end)));
             chunks.push(SequenceChunk { tokens, past, pages, wanted });
-            entries.push(BatchEntry::new(*chunk, session, watch, options.prompt));
+            let journaled = |start| Journaled { journal: self.journals.entry(session).or_default().clone(), start };
+            journals.push(self.admission.journal_start(session).map(journaled));
         }
         executor.state().count(|activity| {
             activity.batches += 1;
@@ -390,7 +421,7 @@ impl Batches {
             activity.rows += scheduled.iter().map(|chunk| chunk.rows as u64).sum::<u64>();
         });
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
-        match executor.begin(BatchInput { chunks, windows, hidden, adapters, gates }) {
+        match executor.begin(BatchInput { chunks, windows, hidden, adapters, gates }, journals) {
             Ok(mut batch) => {
                 batch.top = top;
                 self.in_flight.push_back(InFlightBatch::new(batch, entries, since, arrangement));
@@ -405,37 +436,28 @@ impl Batches {
         let sessions: Vec<SessionId> = batch.entries.iter().map(|entry| entry.session).collect();
         let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
         for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
-            let shortlist = shortlists.next().filter(|_| chunk.wanted > 0);
+            let shortlists: Vec<_> = shortlists.by_ref().take(chunk.wanted).collect();
             let by = (same && !entry.has_fallback).then(|| (batch.arrangement.id, entry.advanced.origin()));
             if let Some(saved) = &mut self.saved_rows {
                 saved.write(&chunk.pages, chunk.past, &std::mem::take(&mut logits));
             }
             self.admission.computed(entry.session, entry.chunk.rows, by);
             if let Some(request) = self.requests.get_mut(&entry.chunk.request) {
-                // Rows of earlier requests that had to be computed again.
-                let again = request.past.saturating_sub(chunk.past).min(entry.chunk.rows);
-                request.advanced.add(&entry.advanced);
-                request.reduced += entry.reduced;
-                request.advanced.shortlist = shortlist;
-                match request.advanced.logits.is_empty() {
-                    true => request.advanced.logits = logits,
-                    false => request.advanced.logits.append(&mut logits),
-                }
-                add_routes(&mut request.routes, &entry.routes, again);
+                let unwatched = request.kind.first_watched(request.past, request.end).saturating_sub(chunk.past);
+                let ran = &mut request.result.ran;
+                ran.advanced.add(&entry.advanced);
+                ran.reduced += entry.reduced;
+                add_routes(&mut ran.routes, &entry.routes, unwatched);
+                request.add_logits(logits, shortlists, self.state.config.vocab_size);
             }
         }
         for id in self.scheduler.completed(&chunks, now, took) {
-            if let Some(OpenRequest { session, past, end, reply, advanced, routes, reduced, .. }) =
-                self.requests.remove(&id)
-            {
-                let ran = self.saved(session, past..end).map(|(rows, lineage)| Ran {
-                    advanced,
-                    rows,
-                    lineage,
-                    routes,
-                    reduced,
+            if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
+                let result = self.saved(session, past..end).map(|saved| {
+                    (result.ran.rows, result.ran.lineage) = saved;
+                    result
                 });
-                let _ = reply.send(Ok(ran));
+                let _ = reply.send(Ok(result));
             }
         }
         // A request that found no window pages for its next rows starts again when it has them.
@@ -458,6 +480,26 @@ impl Batches {
 }
 
 impl OpenRequest {
+    /// Adds the logits of a chunk's rows: `vocab` for each, or those of its shortlist if there are `shortlists`.
+    fn add_logits(&mut self, mut logits: Vec<f32>, mut shortlists: Vec<Vec<u32>>, vocab: usize) {
+        if let StepKind::Final { .. } = self.kind {
+            let advanced = &mut self.result.ran.advanced;
+            advanced.shortlist = shortlists.pop();
+            match advanced.logits.is_empty() {
+                true => advanced.logits = logits,
+                false => advanced.logits.append(&mut logits),
+            }
+            return;
+        }
+        let (mut shortlists, mut rest) = (shortlists.into_iter(), logits.as_slice());
+        while !rest.is_empty() {
+            let shortlist = shortlists.next();
+            let row;
+            (row, rest) = rest.split_at(shortlist.as_ref().map_or(vocab, Vec::len));
+            self.result.sampled.push(Advanced { logits: row.to_vec(), shortlist, ..Advanced::default() });
+        }
+    }
+
     /// Whoever asked may have gone.
     fn fail(self, error: EngineError) {
         let _ = self.reply.send(Err(error));

@@ -241,7 +241,7 @@ impl Engine {
             let promoted_bytes = stats.device.bytes - stats.device.on_disk_bytes;
             let cpu_offload_bytes = expert_bytes.saturating_sub(promoted_bytes) + disk_cache_bytes_reserved;
             Ledger {
-                trunk_bytes: accounts.trunk_bytes.unwrap_or(0),
+                trunk_bytes: accounts.trunk_bytes.unwrap_or(0) + accounts.mtp_bytes,
                 expert_bytes,
                 disk_cache_bytes_reserved,
                 disk_cache_bytes_promoted: stats.device.on_disk_bytes,
@@ -263,8 +263,19 @@ impl Engine {
         self.queue.state.busy.is_busy(Instant::now())
     }
 
+    /// Whether verifying drafts gives the logits that single steps would. It does not on burn, or with a wire format that depends
+    /// on the call. Under CPU offload, an expert's last bits depend on the device that has it, with or without drafts.
+    pub fn is_batch_invariant(&self) -> bool {
+        self.queue.state.is_batch_invariant()
+    }
+
+    /// The number of open sessions that had a request during the last few batches.
+    pub fn active_sessions(&self) -> usize {
+        self.queue.state.active_sessions.load(Ordering::Relaxed)
+    }
+
     /// Returns and resets the routing counts of this engine's sessions. Prefill and decode both count, with or without an adapter.
-    /// Tokens found in the prefix cache and expert calls of peers do not.
+    /// Tokens found in the prefix cache, drafts that were not accepted, and expert calls of peers do not.
     pub fn take_routed_rows(&self) -> super::routed::RoutedRows {
         let empty = super::routed::RoutedRows::new(self.config());
         self.queue.state.routed(|routed| std::mem::replace(routed, empty))
@@ -326,6 +337,25 @@ impl Engine {
     /// new trunk. Expert calls are served meanwhile.
     pub async fn unload_trunk(&self) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::UnloadTrunk, reply }).await
+    }
+
+    /// Loads or frees the MTP layer, which the ledger counts with the trunk. An engine without the model's first layer also needs
+    /// the embedding table in `tensors`. Unloading the trunk or resizing the KV pool frees the layer too.
+    #[doc(hidden)]
+    pub async fn set_mtp(&self, tensors: Option<Tensors>) -> Result<(), EngineError> {
+        self.queue.ask(|reply| Job::SetMtp { tensors, reply }).await
+    }
+
+    /// Whether sessions can propose drafts.
+    #[doc(hidden)]
+    pub fn has_mtp(&self) -> bool {
+        self.queue.state.has_mtp()
+    }
+
+    /// What an MTP layer takes besides its tensors; `None` if this engine cannot use one.
+    #[doc(hidden)]
+    pub fn mtp_cache_bytes(&self) -> Option<u64> {
+        self.queue.state.mtp_plan().map(|(spec, pool)| pool.mtp_bytes(&spec))
     }
 
     /// Tokens that the KV pool holds.

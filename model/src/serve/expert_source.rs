@@ -26,6 +26,11 @@ pub trait ExpertSource: Send + Sync {
     fn reduction(&self) -> Reduction {
         Reduction::OFF
     }
+
+    /// Whether a row travels with the same precision in any call. Drafts are verified only if so.
+    fn is_batch_invariant(&self) -> bool {
+        true
+    }
 }
 
 /// How experts are computed: two that are equal compute every row alike.

@@ -14,8 +14,9 @@ use super::{
     ids::SessionId,
     lineage::Lineage,
     requests::{Advance, RemoteCall, Resume},
-    results::{Computed, Ran, Resumed},
+    results::{Computed, Resumed},
     state::EngineState,
+    verify::Verified,
 };
 
 /// Jobs that may wait for the compute thread. Each may hold a chunk of rows, so the number bounds memory too.
@@ -55,7 +56,7 @@ pub(crate) enum Job {
     /// The reply is `None` if the session was evicted.
     Advance {
         advance: Advance,
-        reply: JobReply<Option<Ran>>,
+        reply: JobReply<Option<Verified>>,
     },
     Resume {
         resume: Resume,
@@ -66,6 +67,17 @@ pub(crate) enum Job {
         session: SessionId,
         positions: Range<usize>,
         reply: JobReply<Option<(Vec<f32>, Lineage)>>,
+    },
+    SetMtp {
+        tensors: Option<Tensors>,
+        reply: JobReply<()>,
+    },
+    Propose {
+        session: SessionId,
+        held: usize,
+        token: u32,
+        count: usize,
+        reply: JobReply<Vec<(u32, f32)>>,
     },
     /// Which experts are in the memory of the device.
     ListOnDevice {
@@ -114,14 +126,22 @@ impl JobQueue {
         self.state.watchdog.unless_hung(asked).await.unwrap_or_else(|| Err(self.state.stopped()))
     }
 
+    /// Drafts of the MTP layer; none on any failure.
+    pub(crate) async fn propose(&self, session: SessionId, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
+        if !self.state.has_mtp() || token as usize >= self.state.config.vocab_size {
+            return Vec::new();
+        }
+        self.ask(|reply| Job::Propose { session, held, token, count, reply }).await.unwrap_or_default()
+    }
+
     /// Has the thread look around. A full queue needs no nudge: the thread looks before every turn.
     pub(crate) fn wake(&self) {
         let _ = self.jobs.try_send(Job::Wake);
     }
 
-    /// Frees the pages of a session whose handle is dropped.
-    pub(crate) fn close_session(&self, session: SessionId) {
-        self.state.session_closed(session);
+    /// Frees the pages of a session whose handle is dropped. Its first `verified` rows may be cached.
+    pub(crate) fn close_session(&self, session: SessionId, verified: usize) {
+        self.state.session_closed(session, verified);
         self.wake();
     }
 

@@ -4,14 +4,14 @@
 //!
 //! | Layer | Modules | Responsibility |
 //! |---|---|---|
-//! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `results`, `requests` | plain values |
+//! | types | `ids`, `device_name`, [`setup`], `options`, `lineage`, [`expert_source`], `error`, `results`, [`verify`], `requests` | plain values |
 //! | pools | [`pages`], `state_pool`, `pools`, `saved_rows` | KV pages, the prefix cache, recurrent state, a stage's output rows |
 //! | admission | [`admission`] | which sessions have pages |
-//! | scheduler | [`scheduler`] | which rows form the next batch |
+//! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
 //! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
 //! | | `drivers`, `batch`, `executor` | the device and its tensors; one layer of a batch |
 //! | | `remote_calls`, `batches`, `yielding`, `worker` | the compute thread, and the requests that it has open |
-//! | engine | [`session`], [`stage`], [`device`], [`scratch`], [`engine`] | the handles that callers hold; selecting a device |
+//! | engine | `route_log`, [`session`], [`stage`], [`device`], [`scratch`], [`engine`] | the handles that callers hold; selecting a device |
 
 pub mod admission;
 mod batch;
@@ -28,6 +28,7 @@ pub mod expert_source;
 mod ids;
 mod jobs;
 mod lineage;
+mod load;
 mod options;
 mod pace;
 pub mod pages;
@@ -36,6 +37,7 @@ pub mod recent;
 mod remote_calls;
 mod requests;
 mod results;
+mod route_log;
 mod saved_rows;
 pub mod scheduler;
 pub mod scratch;
@@ -44,6 +46,7 @@ pub mod setup;
 pub mod stage;
 mod state;
 mod state_pool;
+pub mod verify;
 mod watchdog;
 mod worker;
 mod yielding;

@@ -12,7 +12,7 @@ use coel_common::slots::StateSlots;
 use super::{
     pages::{PageTable, Pages},
     results::Origin,
-    state_pool::{Forks, StatePool, StateTable},
+    state_pool::{Forks, Pass, StatePool, StateTable},
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
@@ -47,6 +47,15 @@ impl Tables {
     /// The pages in the full pool.
     pub(super) fn pages(&self) -> &[u32] {
         self.full.pages()
+    }
+
+    pub(super) fn has_state(&self) -> bool {
+        self.state.is_some()
+    }
+
+    /// See [`StateTable::journal_start`].
+    pub(super) fn journal_start(&self) -> Option<usize> {
+        self.state.as_ref()?.journal_start()
     }
 
     pub(super) fn window_pages(&self) -> WindowPages {
@@ -219,14 +228,40 @@ impl Pools {
     }
 
     /// A batch is about to compute the session's `rows`.
-    pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, forks: Forks) {
+    pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, pass: Pass) {
         if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
-            pool.begin(table, rows, forks, |key| self.full.is_current(key));
+            pool.begin(table, rows, pass, |key| self.full.is_current(key));
         }
     }
 
     /// The session's batch has computed its rows up to `position`, and its pages are [cached](Self::cache) as far as they can be.
-    pub(super) fn commit(&mut self, tables: &mut Tables, position: usize) {
+    pub(super) fn end(&mut self, tables: &mut Tables, position: usize) {
+        if tables.state.as_mut().is_some_and(|table| !table.end_tentative(position)) {
+            self.commit(tables, position);
+        }
+    }
+
+    /// Commits the recurrent state after the journaled rows up to `end`. `replay` takes rows from one slot to another.
+    pub(super) fn accept<E>(
+        &mut self,
+        tables: &mut Tables,
+        end: usize,
+        mut replay: impl FnMut(Range<usize>, [u32; 2]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        // The state at the end of a page becomes a snapshot.
+        for end in [end - end % self.page_tokens(), end] {
+            let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) else { break };
+            let Some(start) = table.journal_start().filter(|start| *start < end) else { continue };
+            if !table.has_written(end) {
+                pool.begin(table, start..end, Pass::Replay, |key| self.full.is_current(key));
+                replay(start..end, table.slots())?;
+            }
+            self.commit(tables, end);
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, tables: &mut Tables, position: usize) {
         let page_tokens = self.page_tokens();
         if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
             let last = (position - 1) / page_tokens;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coel_kernels::low_rank::GatedPairs;
 
-use super::{ids::SessionId, lineage::Lineage};
+use super::{ids::SessionId, lineage::Lineage, verify::Verify};
 use crate::{
     lossy::ReducedPrompt,
     nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
@@ -67,7 +67,7 @@ impl SessionOptions {
     }
 }
 
-/// What a stage knows about the rest of a request's route.
+/// What admission needs to know about a request, besides its tokens.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
     /// Lower is older. Sessions of equal priority are ordered by their ids.
@@ -77,11 +77,16 @@ pub(crate) struct Terms {
     /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning stop there, and would go on in a
     /// longer prompt of the same tokens.
     pub(crate) cache_end: Option<usize>,
+    /// See [`Verify::floor`]. The prefix cache, sliding windows and committed recurrent state stay behind it.
+    pub(crate) floor: Option<usize>,
+    /// The last so many rows are computed even if they are cached. The last one always is.
+    pub(crate) sampled: usize,
 }
 
 impl Terms {
     /// For a session that runs on one engine.
-    pub(crate) const LOCAL: Self = Self { priority: 0, upstream: Lineage::TOKENS, cache_end: None };
+    pub(crate) const LOCAL: Self =
+        Self { priority: 0, upstream: Lineage::TOKENS, cache_end: None, floor: None, sampled: 0 };
 }
 
 /// Tokens of which a session is to keep or find as many as it can.
@@ -104,9 +109,62 @@ pub(crate) struct Advance {
     pub(crate) tokens: Vec<u32>,
     /// A row for each token, where the engine does not have the model's first layer.
     pub(crate) rows: Option<Vec<f32>>,
-    pub(crate) want: Want,
-    /// Whether the routes are to be told.
-    pub(crate) watch: bool,
+    pub(crate) kind: StepKind,
+}
+
+/// What an [`Advance`] returns, and whether its tokens are final.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StepKind {
+    /// With `watch`, the routes of all rows are returned.
+    Final {
+        want: Want,
+        watch: bool,
+    },
+    Verify(Verify),
+}
+
+impl StepKind {
+    /// The number of final tokens, for a step up to `end`.
+    pub(super) fn verified(self, end: usize) -> usize {
+        match self {
+            Self::Final { .. } => end,
+            Self::Verify(verify) => verify.verified.min(end),
+        }
+    }
+
+    /// See [`Verify::floor`].
+    pub(super) fn floor(self, end: usize) -> Option<usize> {
+        match self {
+            Self::Final { .. } => None,
+            Self::Verify(verify) => verify.floor(end),
+        }
+    }
+
+    /// How many of the last `rows` yield logits.
+    pub(super) fn sampled(self, rows: usize) -> usize {
+        match self {
+            Self::Final { want, .. } => want.of(rows),
+            Self::Verify(verify) => verify.sampled,
+        }
+    }
+
+    /// How many of each row's largest logits suffice.
+    pub(super) fn top(self) -> Option<usize> {
+        match self {
+            Self::Final { want: Want::Top(count), .. } => Some(count),
+            Self::Final { .. } => None,
+            Self::Verify(verify) => verify.top,
+        }
+    }
+
+    /// The first position of a step over `past..end` whose routes are returned.
+    pub(super) fn first_watched(self, past: usize, end: usize) -> usize {
+        match self {
+            Self::Final { watch: true, .. } => past,
+            Self::Final { .. } => end,
+            Self::Verify(_) => self.verified(end).saturating_sub(1).max(past),
+        }
+    }
 }
 
 /// Experts of one layer to be computed for somebody else's rows.

@@ -29,7 +29,7 @@ pub use super::ids::{RequestId, SessionId};
 
 mod pipeline;
 
-/// Requests of at most so many rows are taken whole and first: a token, or a few that were guessed.
+/// Requests of at most so many rows are taken whole and first, as are windows of drafts.
 const FEW_ROWS: usize = 8;
 /// Prompts get no smaller share than this while more is wanted: below it a batch reads all weights for next to nothing.
 const SHARE_MIN: usize = 16;
@@ -77,6 +77,13 @@ struct QueuedRequest {
     alone: bool,
     /// Each of its chunks but the last has a multiple of so many rows.
     multiple: usize,
+    has_drafts: bool,
+}
+
+impl QueuedRequest {
+    fn is_decode(&self) -> bool {
+        self.has_drafts || self.rows <= FEW_ROWS
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +110,7 @@ impl Limits {
     /// Shares a batch of at most `room` rows out among `ready`, which are in the order of service.
     fn fill(&self, room: usize, ready: &[QueuedRequest]) -> Vec<ScheduledChunk> {
         let (few, long): (Vec<&QueuedRequest>, Vec<&QueuedRequest>) =
-            ready.iter().partition(|request| request.rows <= FEW_ROWS);
+            ready.iter().partition(|request| request.is_decode());
         let prompt_room = if long.is_empty() { 0 } else { room.saturating_sub(self.decode_rows_kept) };
         let beside = prompt_room.min(self.prompt_rows_beside);
         let mut chunks = Vec::new();
@@ -207,9 +214,18 @@ impl Scheduler {
 
     /// Like [`submit`](Self::submit), for rows that may be cut only after a `multiple` of them, which a batch must hold.
     pub(crate) fn submit_in_multiples(&mut self, id: RequestId, session: SessionId, rows: usize, multiple: usize) {
-        assert!(rows > 0, "a request has rows");
-        self.gone(session);
-        self.waiting.push(QueuedRequest { id, session, rows, alone: false, multiple });
+        self.enqueue(QueuedRequest { id, session, rows, alone: false, multiple, has_drafts: false });
+    }
+
+    /// Like [`submit`](Self::submit), for a window of drafts. It counts as decoding, whatever its length.
+    pub(crate) fn submit_drafts(&mut self, id: RequestId, session: SessionId, rows: usize) {
+        self.enqueue(QueuedRequest { id, session, rows, alone: false, multiple: 1, has_drafts: true });
+    }
+
+    fn enqueue(&mut self, request: QueuedRequest) {
+        assert!(request.rows > 0, "a request has rows");
+        self.gone(request.session);
+        self.waiting.push(request);
     }
 
     /// Nobody wants the request any more. If it is in a batch its session stays busy until the batch has ended.
@@ -271,8 +287,11 @@ impl Scheduler {
     /// A batch that took `took` has ended well. Returns the requests that are done.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let patience = (took / 2).clamp(PATIENCE_MIN, PATIENCE_MAX);
-        if let Some(pipeline) = &mut self.pipeline {
-            pipeline.completed(chunks, now, took);
+        let mut prompts = self.in_flight.iter().filter(|it| it.chunk.rows > FEW_ROWS && !it.request.has_drafts);
+        if let Some(pipeline) = &mut self.pipeline
+            && !prompts.any(|prompt| chunks.contains(&prompt.chunk))
+        {
+            pipeline.decoded(now, took);
         }
         let mut done = Vec::new();
         for (chunk, request) in self.take_out(chunks) {

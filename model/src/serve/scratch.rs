@@ -9,6 +9,7 @@ use coel_weights::{
 use super::{
     device::{self, Device},
     setup::ExecutorKind,
+    slots::JOURNAL_ROWS,
 };
 use crate::{
     budget::{
@@ -92,6 +93,8 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     let mut buffers = vec![input(config.hidden_size); ROW_BUFFERS];
     buffers.extend([per_row(2 * width), input(width), per_row(outputs * config.hidden_size)]);
     buffers.push(floats(LOGIT_ROWS * config.vocab_size));
+    let recurrent = spec.layers().iter().filter_map(|layer| layer.delta_net());
+    buffers.extend(recurrent.map(|net| floats(JOURNAL_ROWS * (net.conv_width() + net.value_width()))));
     let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
     let partial = |heads: usize, kv_heads: usize, values: usize| {
         // The rows that fill groups of eight queries are computed together, even beyond the bound.

@@ -10,8 +10,10 @@ use super::{
     ids::SessionId,
     jobs::{Job, JobQueue},
     lineage::Lineage,
-    requests::{Advance, Terms},
+    requests::{Advance, StepKind, Terms},
     results::{Advanced, Routes},
+    route_log::RouteLog,
+    verify::{Verified, Verify},
 };
 use crate::{
     lossy::{ReducedPrompt, ReducedRows},
@@ -27,11 +29,12 @@ pub struct Session {
     options: SessionOptions,
     used: usize,
     reduced: ReducedRows,
+    routes: RouteLog,
 }
 
 impl Session {
     pub(crate) fn new(queue: JobQueue, id: SessionId, capacity: usize, options: SessionOptions) -> Self {
-        Self { queue, id, capacity, options, used: 0, reduced: ReducedRows::default() }
+        Self { queue, id, capacity, options, used: 0, reduced: ReducedRows::default(), routes: RouteLog::default() }
     }
 
     /// Most tokens it can come to.
@@ -56,12 +59,37 @@ impl Session {
 
     /// Appends `tokens` and computes the logits wanted, together with whatever other sessions want at the moment.
     pub async fn advance(&mut self, tokens: &[u32], want: Want) -> Result<Advanced, EngineError> {
-        Ok(self.request(tokens, want, false).await?.0)
+        Ok(self.request(tokens, StepKind::Final { want, watch: false }).await?.ran.advanced)
     }
 
     /// Like [`advance`](Self::advance), and tells which experts were chosen.
     pub async fn advance_watched(&mut self, tokens: &[u32], want: Want) -> Result<(Advanced, Routes), EngineError> {
-        self.request(tokens, want, true).await
+        let ran = self.request(tokens, StepKind::Final { want, watch: true }).await?.ran;
+        Ok((ran.advanced, ran.routes))
+    }
+
+    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Drafts stay out of the prefix cache and the
+    /// routing counts until a later step or [`confirm`](Self::confirm) declares them final. Replacing them recomputes nothing.
+    ///
+    /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
+    pub async fn verify(&mut self, position: usize, tokens: &[u32], verify: Verify) -> Result<Verified, EngineError> {
+        let state = &self.queue.state;
+        check_tokens(&state.config, position, self.capacity, tokens)?;
+        verify.check(position, tokens.len(), &state.spec, state.setup.executor)?;
+        self.truncate(position)?;
+        let mut step = self.request(tokens, StepKind::Verify(verify)).await?;
+        self.routes.record(std::mem::take(&mut step.ran.routes), self.used, verify.verified, &self.queue.state);
+        Ok(step)
+    }
+
+    /// Declares the first `verified` of the tokens that the session holds final.
+    pub fn confirm(&mut self, verified: usize) {
+        self.routes.confirm(verified.min(self.used), &self.queue.state);
+    }
+
+    /// The routes of the rows that [`verify`](Self::verify) decoded and that have become final since the last call.
+    pub fn take_decoded_routes(&mut self) -> Routes {
+        self.routes.take_decoded()
     }
 
     /// Forgets all but the first `used` tokens. With recurrent layers, the next advance recomputes from the last state that is
@@ -71,12 +99,23 @@ impl Session {
             return Err(DecodeError::Truncate { wanted: used, used: self.used }.into());
         }
         self.used = used;
+        self.routes.truncate(used);
         Ok(())
     }
 
-    async fn request(&mut self, tokens: &[u32], want: Want, watch: bool) -> Result<(Advanced, Routes), EngineError> {
+    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its probability.
+    #[doc(hidden)]
+    pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
+        self.queue.propose(self.id, held, token, count).await
+    }
+
+    async fn request(&mut self, tokens: &[u32], kind: StepKind) -> Result<Verified, EngineError> {
         check_tokens(&self.queue.state.config, self.used, self.capacity, tokens)?;
-        let new_prompt = |reduction| ReducedPrompt::new(reduction, tokens.len(), want.of(tokens.len()));
+        let end = self.used + tokens.len();
+        self.confirm(kind.verified(end));
+        // Drafts are no part of the prompt.
+        let unreduced = kind.sampled(tokens.len()).max(end - kind.verified(end) + 1);
+        let new_prompt = |reduction| ReducedPrompt::new(reduction, tokens.len(), unreduced);
         let up_to = |end: usize, prompt: ReducedPrompt| ReducedPrompt { end: prompt.end.min(end), ..prompt };
         self.options.prompt = match (self.used, self.options.continues) {
             (0, None) => new_prompt(self.queue.state.reduction()),
@@ -86,18 +125,16 @@ impl Session {
         let (session, capacity, options, past) = (self.id, self.capacity, self.options.clone(), self.used);
         let cache_end = options.prompt.map(|prompt| prompt.end);
         let terms = Terms { upstream: options.lineage(Lineage::TOKENS), cache_end, ..Terms::LOCAL };
-        let advance =
-            Advance { session, capacity, terms, options, past, tokens: tokens.into(), rows: None, want, watch };
-        let ran = self.queue.ask(|reply| Job::Advance { advance, reply }).await?;
-        let ran = ran.expect("an engine that takes tokens recomputes what was evicted");
-        self.used += tokens.len();
-        self.reduced = ran.reduced;
-        Ok((ran.advanced, ran.routes))
+        let advance = Advance { session, capacity, terms, options, past, tokens: tokens.into(), rows: None, kind };
+        let step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?;
+        let step = step.expect("an engine that takes tokens recomputes what was evicted");
+        (self.used, self.reduced) = (end, step.ran.reduced);
+        Ok(step)
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.queue.close_session(self.id);
+        self.queue.close_session(self.id, self.routes.verified());
     }
 }

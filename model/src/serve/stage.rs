@@ -10,7 +10,10 @@ use super::{
     error::EngineError,
     ids::SessionId,
     jobs::{Job, JobQueue},
-    requests::{Advance, Resume, SessionOptions, Terms},
+    requests::{Advance, Resume, SessionOptions, StepKind, Terms},
+    results::Routes,
+    route_log::RouteLog,
+    verify::{Verified, Verify},
 };
 pub use super::{
     lineage::Lineage,
@@ -39,11 +42,21 @@ pub struct StageSession {
     options: SessionOptions,
     tokens: Vec<u32>,
     lineage: Lineage,
+    routes: RouteLog,
 }
 
 impl StageSession {
     pub(crate) fn new(queue: JobQueue, id: SessionId, capacity: usize, priority: u64, options: SessionOptions) -> Self {
-        Self { queue, id, capacity, priority, options, tokens: Vec::new(), lineage: Lineage::UNCACHEABLE }
+        Self {
+            queue,
+            id,
+            capacity,
+            priority,
+            options,
+            tokens: Vec::new(),
+            lineage: Lineage::UNCACHEABLE,
+            routes: RouteLog::default(),
+        }
     }
 
     /// The most tokens that it can hold.
@@ -71,13 +84,16 @@ impl StageSession {
     }
 
     /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets the rest. It computes nothing
-    /// and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all of `tokens`.
+    /// and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all of `tokens`, which are final.
     ///
     /// Held positions yield no logits, so leave out the tokens whose logits are needed. The first stage ignores `upstream`.
     pub async fn resume(&mut self, tokens: &[u32], upstream: Lineage) -> Result<Resumed, StageError> {
         if !tokens.is_empty() {
             check_tokens(&self.queue.state.config, 0, self.capacity, tokens).map_err(EngineError::from)?;
         }
+        let common = self.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
+        self.confirm(common);
+        self.routes.truncate(0);
         self.tokens.clear();
         let resume =
             Resume { session: self.id, capacity: self.capacity, terms: self.terms(upstream), tokens: tokens.into() };
@@ -104,7 +120,53 @@ impl StageSession {
         want: Want,
     ) -> Result<Ran, StageError> {
         self.check(position, tokens, rows.as_deref())?;
+        let want = if self.queue.state.has_head() { want } else { Want::Nothing };
+        let kind = StepKind::Final { want, watch: tokens.len() == 1 };
+        let ran = self.step(position, tokens, rows, upstream, kind).await?.ran;
+        self.routes.record(ran.routes.clone(), self.tokens.len(), self.tokens.len(), &self.queue.state);
+        Ok(ran)
+    }
+
+    /// Like [`run`](Self::run), with drafts as in [`Session::verify`](super::session::Session::verify). Several such steps may follow
+    /// one another before any is accepted. Replacing drafts recomputes nothing and evicts nothing.
+    pub async fn verify(
+        &mut self,
+        position: usize,
+        tokens: &[u32],
+        rows: Option<Vec<f32>>,
+        upstream: Lineage,
+        verify: Verify,
+    ) -> Result<Verified, StageError> {
+        self.check(position, tokens, rows.as_deref())?;
+        let state = &self.queue.state;
+        let verify = if state.has_head() { verify } else { Verify::new(verify.verified, 0, None) };
+        verify.check(position, tokens.len(), &state.spec, state.setup.executor)?;
+        let mut step = self.step(position, tokens, rows, upstream, StepKind::Verify(verify)).await?;
+        self.routes.record(std::mem::take(&mut step.ran.routes), self.tokens.len(), verify.verified, &self.queue.state);
+        Ok(step)
+    }
+
+    /// Declares the first `verified` of the [held](Self::held) tokens final.
+    pub fn confirm(&mut self, verified: usize) {
+        self.routes.confirm(verified.min(self.tokens.len()), &self.queue.state);
+    }
+
+    /// The routes of the decoded rows that have become final since the last call: accepted drafts, and runs of one token.
+    pub fn take_decoded_routes(&mut self) -> Routes {
+        self.routes.take_decoded()
+    }
+
+    async fn step(
+        &mut self,
+        position: usize,
+        tokens: &[u32],
+        rows: Option<Vec<f32>>,
+        upstream: Lineage,
+        kind: StepKind,
+    ) -> Result<Verified, StageError> {
         self.tokens.truncate(position);
+        self.routes.truncate(position);
+        self.confirm(kind.verified(position));
         let advance = Advance {
             session: self.id,
             capacity: self.capacity,
@@ -113,17 +175,16 @@ impl StageSession {
             past: position,
             tokens: tokens.into(),
             rows,
-            want: if self.queue.state.has_head() { want } else { Want::Nothing },
-            watch: tokens.len() == 1,
+            kind,
         };
-        let mut ran = self.queue.ask(|reply| Job::Advance { advance, reply }).await?.ok_or(StageError::Evicted)?;
+        let mut step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?.ok_or(StageError::Evicted)?;
         self.tokens.extend(tokens);
         if position > 0 {
             // A first stage may have recomputed, at other precisions, the rows that it returned earlier.
-            ran.lineage = ran.lineage.and(self.lineage);
+            step.ran.lineage = step.ran.lineage.and(self.lineage);
         }
-        self.lineage = ran.lineage;
-        Ok(ran)
+        self.lineage = step.ran.lineage;
+        Ok(step)
     }
 
     /// The output rows of held `positions`, `[positions, hidden_size]`. The last stage has none.
@@ -147,9 +208,15 @@ impl StageSession {
         }
     }
 
+    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its probability.
+    #[doc(hidden)]
+    pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
+        self.queue.propose(self.id, held, token, count).await
+    }
+
     fn terms(&self, upstream: Lineage) -> Terms {
         let upstream = if self.layers().start == 0 { Lineage::TOKENS } else { upstream };
-        Terms { priority: self.priority, upstream: self.options.lineage(upstream), cache_end: None }
+        Terms { priority: self.priority, upstream: self.options.lineage(upstream), ..Terms::LOCAL }
     }
 
     fn check(&self, position: usize, tokens: &[u32], rows: Option<&[f32]>) -> Result<(), EngineError> {
@@ -176,6 +243,6 @@ impl StageSession {
 
 impl Drop for StageSession {
     fn drop(&mut self) {
-        self.queue.close_session(self.id);
+        self.queue.close_session(self.id, self.routes.verified());
     }
 }

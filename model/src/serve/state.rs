@@ -16,6 +16,7 @@ use std::{
 use coel_kernels::routing::QueueCounts;
 use coel_weights::{
     config::{ModelConfig, ModelSpec},
+    internal::MtpSpec,
     layout::ExpertId,
     slices::Precision,
     tensors::Tensors,
@@ -32,12 +33,12 @@ use super::{
     pace::Pace,
     pages::pages_for,
     routed::RoutedRows,
-    setup::EngineSetup,
+    setup::{EngineSetup, ExecutorKind},
     watchdog::Watchdog,
 };
 use crate::lossy::{Reduction, WINDOW_TOKENS};
 use crate::{
-    nn::{kv_cache::CachePlan, router::GateBias},
+    nn::{kv_cache::CachePlan, mtp::Pool, router::GateBias},
     offload::{meter::Meter, trained::PredictorHandle},
 };
 
@@ -75,6 +76,8 @@ pub(crate) type HeldExpert = (Precision, u64);
 pub(crate) struct Accounts {
     /// Once the trunk is loaded.
     pub(crate) trunk_bytes: Option<u64>,
+    /// The weights and the cache of the MTP layer.
+    pub(crate) mtp_bytes: u64,
     /// Experts that are in memory for good.
     pub(crate) in_memory: BTreeMap<ExpertId, HeldExpert>,
     /// Their total size.
@@ -97,6 +100,7 @@ impl Accounts {
         let (trunk_bytes, in_memory, on_disk, held_count, held_hash, held_changes) = Default::default();
         Self {
             trunk_bytes,
+            mtp_bytes: 0,
             in_memory,
             in_memory_bytes: 0,
             on_disk,
@@ -128,8 +132,8 @@ struct Locked {
     activity: Activity,
     /// A hash of the kernel class, the layers, and the precisions of the trunk and the KV cache.
     trunk_identity: u64,
-    /// Sessions that were dropped since the compute thread last asked.
-    closed: Vec<SessionId>,
+    /// Sessions that were dropped since the compute thread last asked, each with the number of its final rows.
+    closed: Vec<(SessionId, usize)>,
     /// The last panic of the compute thread that it survived.
     panicked: Option<String>,
     /// Why the compute thread has ended.
@@ -145,6 +149,7 @@ pub(crate) struct EngineState {
     pub(crate) predictor: PredictorHandle,
     pub(crate) watchdog: Watchdog,
     pub(crate) busy: Busy,
+    pub(crate) active_sessions: AtomicUsize,
     pipeline_depth: AtomicUsize,
     is_shut_down: AtomicBool,
     /// Whether the compute thread has ended and dropped all tensors.
@@ -182,6 +187,7 @@ impl EngineState {
             predictor: PredictorHandle::default(),
             watchdog: Watchdog::default(),
             busy: Busy::default(),
+            active_sessions: AtomicUsize::new(0),
             pipeline_depth,
             is_shut_down: AtomicBool::new(false),
             has_ended: watch::Sender::new(false),
@@ -273,8 +279,17 @@ impl EngineState {
     pub(crate) fn reduction(&self) -> Reduction {
         let EngineOptions { page_tokens, rows_max, .. } = self.options;
         let has_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;
-        let lacks_experts = self.accounts(|accounts| accounts.held_count) < self.routed_experts();
-        self.source().filter(|_| has_windows && lacks_experts).map_or(Reduction::OFF, |source| source.reduction())
+        self.needed_source().filter(|_| has_windows).map_or(Reduction::OFF, |source| source.reduction())
+    }
+
+    pub(crate) fn is_batch_invariant(&self) -> bool {
+        self.setup.executor == ExecutorKind::Tuned
+            && self.needed_source().is_none_or(|source| source.is_batch_invariant())
+    }
+
+    /// The source, unless the engine has all experts of its layers.
+    fn needed_source(&self) -> Option<Arc<dyn ExpertSource>> {
+        self.source().filter(|_| self.accounts(|accounts| accounts.held_count) < self.routed_experts())
     }
 
     /// What is held and reserved at this moment.
@@ -301,6 +316,22 @@ impl EngineState {
 
     pub(crate) fn trunk_loaded(&self, bytes: u64) {
         lock(&self.locked).accounts.trunk_bytes = Some(bytes);
+    }
+
+    pub(crate) fn mtp_loaded(&self, bytes: u64) {
+        lock(&self.locked).accounts.mtp_bytes = bytes;
+    }
+
+    pub(crate) fn has_mtp(&self) -> bool {
+        self.accounts(|accounts| accounts.mtp_bytes > 0)
+    }
+
+    /// The MTP layer that the engine could load, and the pool that it would follow.
+    pub(crate) fn mtp_plan(&self) -> Option<(MtpSpec, Pool)> {
+        let can_draft = self.has_head() && !self.layers().is_empty() && self.setup.executor == ExecutorKind::Tuned;
+        let pool =
+            Pool { pages: self.activity().pages, page_tokens: self.options.page_tokens, precision: self.options.kv };
+        Some((MtpSpec::of(&self.spec).filter(|_| can_draft)?, pool))
     }
 
     pub(crate) fn expert_loaded(&self, id: ExpertId, precision: Precision, bytes: u64) {
@@ -337,11 +368,11 @@ impl EngineState {
         if wanted > limit { Err(EngineError::TooLong { wanted, limit }) } else { Ok(()) }
     }
 
-    pub(crate) fn session_closed(&self, session: SessionId) {
-        lock(&self.locked).closed.push(session);
+    pub(crate) fn session_closed(&self, session: SessionId, verified: usize) {
+        lock(&self.locked).closed.push((session, verified));
     }
 
-    pub(crate) fn take_closed(&self) -> Vec<SessionId> {
+    pub(crate) fn take_closed(&self) -> Vec<(SessionId, usize)> {
         std::mem::take(&mut lock(&self.locked).closed)
     }
 

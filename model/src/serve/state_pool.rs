@@ -4,6 +4,9 @@
 //! committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch succeeds. Until the next
 //! batch begins, the first slot can still undo that batch.
 //!
+//! A batch with drafts is *tentative*, and commits nothing. Its inputs to the recurrence go into a [journal](crate::nn::journal), from
+//! which later batches replay the rows that are kept.
+//!
 //! A slot that is committed at the end of a cached page becomes a *snapshot*, under the key of that page. It is never written
 //! again, and any session with the same prefix can continue from it. Slots are large, so few snapshots survive:
 //!
@@ -59,6 +62,15 @@ pub(super) struct Forks {
     pub(super) prompt_end: usize,
 }
 
+/// What writes a slot.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Pass {
+    Final(Forks),
+    Tentative,
+    /// Accepted rows from the journal.
+    Replay,
+}
+
 /// A session's slots.
 #[derive(Debug, Default)]
 pub(super) struct StateTable {
@@ -72,6 +84,12 @@ pub(super) struct StateTable {
     other: Option<u32>,
     /// Where its latest batch began, while that batch can be undone.
     undo: Option<usize>,
+    /// The rows after `position` that are in the session's journal.
+    journaled: usize,
+    /// Of its current or latest batch.
+    is_tentative: bool,
+    /// Whether `other` has the state after the journaled rows.
+    is_ahead: bool,
     /// The first major snapshot of its prefix that saves at least [`STRIDE`] tokens. That is usually the system prompt.
     ancestor: Option<u64>,
     latest: Option<Mark>,
@@ -100,7 +118,26 @@ impl StateTable {
 
     /// The last position up to `limit` that it can go back to.
     pub(super) fn reachable(&self, limit: usize) -> Option<usize> {
-        [Some(self.position), self.undo].into_iter().flatten().find(|position| *position <= limit)
+        let journaled = limit.clamp(self.position, self.position + self.journaled);
+        [Some(journaled), self.undo].into_iter().flatten().find(|position| *position <= limit)
+    }
+
+    /// The position of the committed state, if the session needs a journal from there on.
+    pub(super) fn journal_start(&self) -> Option<usize> {
+        (self.is_tentative || self.journaled > 0).then_some(self.position)
+    }
+
+    /// Whether the slot that was written last has the uncommitted state at `position`.
+    pub(super) fn has_written(&self, position: usize) -> bool {
+        self.is_ahead && position == self.position + self.journaled
+    }
+
+    /// Its batch has succeeded, and ended at `position`. Returns false if that batch has to be [committed](StatePool::commit).
+    pub(super) fn end_tentative(&mut self, position: usize) -> bool {
+        if self.is_tentative {
+            (self.journaled, self.is_ahead) = (position - self.position, true);
+        }
+        self.is_tentative
     }
 }
 
@@ -188,12 +225,13 @@ impl StatePool {
         &mut self,
         table: &mut StateTable,
         rows: Range<usize>,
-        forks: Forks,
+        pass: Pass,
         is_cached: impl Fn(u64) -> bool,
     ) {
-        assert!(table.is_running && table.position == rows.start, "a batch continues the committed state");
-        table.undo = None;
-        if let Some(latest) = table.latest
+        (table.undo, table.is_ahead, table.is_tentative) = (None, false, matches!(pass, Pass::Tentative));
+        let start = table.position + if table.is_tentative { table.journaled } else { 0 };
+        assert!(table.is_running && start == rows.start, "a batch continues the committed state");
+        if let (Some(latest), Pass::Final(forks)) = (table.latest, pass)
             && self.major_positions(forks).iter().any(|at| rows.contains(at))
         {
             self.promote(latest.key);
@@ -207,7 +245,8 @@ impl StatePool {
             match self.slot_of(replaced.key).map(|slot| &mut self.slots[slot]) {
                 Some(slot) if is_needed || slot.is_major() || slot.tables > 0 => {
                     table.kept = replaced.position;
-                    if rows.len() == 1 { &mut table.of_reply } else { &mut table.of_prompt }.push(replaced);
+                    let is_prompt = rows.len() > 1 && matches!(pass, Pass::Final(_));
+                    if is_prompt { &mut table.of_prompt } else { &mut table.of_reply }.push(replaced);
                 }
                 Some(slot) => slot.snapshot = None,
                 None => {}
@@ -225,6 +264,7 @@ impl StatePool {
     pub(super) fn commit(&mut self, table: &mut StateTable, position: usize, key: Option<u64>) {
         let [_, written] = table.slots();
         std::mem::swap(&mut table.committed, &mut table.other);
+        (table.journaled, table.is_ahead) = (table.journaled.saturating_sub(position - table.position), false);
         table.undo = Some(std::mem::replace(&mut table.position, position));
         let Some(key) = key else { return };
         if self.slot_of(key).is_none() {
@@ -236,7 +276,8 @@ impl StatePool {
 
     /// Takes a table back to a position that it can [reach](StateTable::reachable).
     pub(super) fn roll_back(&self, table: &mut StateTable, position: usize) {
-        if position == table.position {
+        (table.journaled, table.is_ahead) = (position.saturating_sub(table.position), false);
+        if position >= table.position {
             return;
         }
         assert_eq!(table.undo.take(), Some(position), "only the latest batch can be undone");

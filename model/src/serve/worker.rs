@@ -271,8 +271,8 @@ impl Worker {
             }
         }
         self.executor.state().watchdog.begin(Duration::ZERO);
-        for session in self.executor.state().take_closed() {
-            self.batches.gone(session);
+        for (session, verified) in self.executor.state().take_closed() {
+            self.batches.gone(session, verified);
         }
         self.executor.settle();
         self.remote_calls.step_all(&mut self.executor);
@@ -307,7 +307,9 @@ impl Worker {
     fn work(&mut self, job: Job) {
         let executor = &mut self.executor;
         let bytes = match &job {
-            Job::LoadTrunk { tensors, .. } | Job::LoadExpert { tensors, .. } => tensors.data_bytes(),
+            Job::LoadTrunk { tensors, .. }
+            | Job::LoadExpert { tensors, .. }
+            | Job::SetMtp { tensors: Some(tensors), .. } => tensors.data_bytes(),
             _ => 0,
         };
         executor.state().watchdog.begin(Duration::from_secs_f64(bytes as f64 * LOAD_SECONDS_PER_BYTE));
@@ -335,6 +337,11 @@ impl Worker {
             Job::Advance { advance, reply } => self.batches.ask(advance, reply),
             Job::Resume { resume, reply } => self.batches.resume(resume, reply),
             Job::ReadSaved { session, positions, reply } => answer(reply, Ok(self.batches.saved(session, positions))),
+            Job::SetMtp { tensors, reply } => answer(reply, executor.set_mtp(tensors.as_ref())),
+            Job::Propose { session, held, token, count, reply } => {
+                let drafts = self.batches.pages(session, held).map(|pages| executor.propose(pages, held, token, count));
+                answer(reply, Ok(drafts.unwrap_or_default()));
+            }
             Job::Wake => {}
         }
     }

@@ -48,7 +48,7 @@ fn last(session: &mut Session, tokens: &[u32]) -> Vec<f32> {
 }
 
 /// The checkpoints that have such a layer.
-fn checkpoints(has: impl Fn(&LayerSpec) -> bool) -> Vec<(String, Checkpoint)> {
+pub fn checkpoints(has: impl Fn(&LayerSpec) -> bool) -> Vec<(String, Checkpoint)> {
     let folders = fs::read_dir(family("")).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_dir());
     let opened =
         folders.map(|entry| (entry.file_name().into_string().unwrap(), Checkpoint::open(&entry.path()).unwrap()));

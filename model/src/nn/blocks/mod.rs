@@ -15,7 +15,10 @@ pub(crate) use self::{
     fused::{Fused, SharedExpert},
     interpreted::Interpreted,
 };
-use super::router::{Route, Selector};
+use super::{
+    journal::{Journaled, state_span},
+    router::{Route, Selector},
+};
 
 mod fused;
 mod interpreted;
@@ -44,13 +47,14 @@ pub(crate) struct Sequences<'a> {
     /// From [`Blocks::angles`].
     pub(crate) angles: &'a [Angles],
     pub(crate) adapted: &'a [AdaptedRows<'a>],
+    /// For each span, or nothing.
+    pub(crate) journals: &'a [Option<Journaled>],
 }
 
 impl Sequences<'_> {
     /// The spans of a recurrent layer, whose two pages are the slots to read and to write.
     fn state_spans(&self) -> Vec<StateSpan> {
-        let span =
-            |&Span { rows, past, pages }: &Span<'_>| StateSpan::new(rows, (past > 0).then_some(pages[0]), pages[1]);
+        let span = |&Span { rows, past, pages }: &Span<'_>| state_span(past..past + rows, [pages[0], pages[1]]);
         self.spans.iter().map(span).collect()
     }
 }

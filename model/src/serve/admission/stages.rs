@@ -63,6 +63,8 @@ impl Admission {
         (sequence.capacity, sequence.priority, sequence.expected) = (*capacity, terms.priority, tokens.len() + 1);
         let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
         self.truncate(&mut sequence, common);
+        sequence.floor = None;
+        sequence.cache_pages(&mut self.pages);
 
         let known = |index: usize| sequence.arrangements.get(index).copied().unwrap_or(key);
         let Found { tables: mut table, matching, .. } = self.pages.find(tokens, known);

@@ -5,7 +5,7 @@
 //! prefetched. The invariant: a layer ends when it has every output, and no result depends on the order in which
 //! outputs arrived.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use coel_weights::layout::ExpertId;
 
@@ -16,12 +16,13 @@ use crate::{
         batch::{Batch, BatchInput, DecodeError, Step},
         expert_call::by_expert,
         forward::ForwardContext,
+        journal::{Journal, Journaled},
         outputs::LayerOutputs,
         router::Route,
     },
     offload::{cpu::CpuOffload, disk::ClaimId},
     serve::{
-        batch::{BatchEntry, InFlightBatch, PendingLayer, RemoteOutputs, each_route, show_routes},
+        batch::{BatchEntry, InFlightBatch, PendingLayer, RemoteOutputs, count_routes, each_route, show_routes},
         error::EngineError,
         expert_source::{ExpertOutputs, ExpertRequest, SourceError},
     },
@@ -30,16 +31,25 @@ use crate::{
 impl Executor {
     /// Begins a batch, and computes until experts are needed if its first layer has any. Dense layers are left to
     /// [`step`](Self::step).
-    pub(crate) fn begin(&mut self, input: BatchInput) -> Result<Batch, EngineError> {
+    pub(crate) fn begin(&mut self, input: BatchInput, journals: Vec<Option<Journaled>>) -> Result<Batch, EngineError> {
         self.tick();
         self.choose_predictor();
         self.gate_bias = self.state.gate_bias();
         self.queue(|context| {
             let mut batch = context.enter(input)?;
+            batch.journals = journals;
             if !context.is_at_dense_layer(&batch) {
                 context.compute_layers(&mut batch);
             }
             Ok(batch)
+        })
+    }
+
+    /// See [`ForwardContext::replay`].
+    pub(crate) fn replay(&mut self, journal: &Journal, rows: Range<usize>, slots: [u32; 2]) -> Result<(), EngineError> {
+        self.queue(|context| {
+            context.replay(journal, rows, slots);
+            Ok(())
         })
     }
 
@@ -119,9 +129,10 @@ impl Executor {
         let launched = self.read_routes(&mut batch.batch)?;
         self.note_passed(batch);
         let layer = batch.batch.layer();
-        self.state.routed(|routed| routed.add(layer, batch.batch.routes()));
+        self.state.routed(|routed| count_routes(&batch.entries, layer, batch.batch.routes(), routed));
         self.forecast(batch)?;
-        if usize::from(layer) + 1 == self.state.layers().end {
+        // The MTP layer reads the final row of every position.
+        if usize::from(layer) + 1 == self.state.layers().end && self.mtp.is_none() {
             batch.spare_unwanted();
         }
         let (absent, from_disk) = self.note_routes(&mut batch.entries, layer, batch.batch.routes());
@@ -236,7 +247,7 @@ impl Executor {
     /// Counts the routes of the layers that the device has computed alone.
     fn note_passed(&mut self, batch: &mut InFlightBatch) {
         for (layer, routes) in batch.batch.take_passed() {
-            self.state.routed(|routed| routed.add(layer, &routes));
+            self.state.routed(|routed| count_routes(&batch.entries, layer, &routes, routed));
             self.note_routes(&mut batch.entries, layer, &routes);
             // All are on the device, so this only raises their scores.
             self.promote_for_batch(&mut batch.entries, layer, &routes, |_| true);

@@ -37,6 +37,7 @@ use crate::{
         batch::Batch,
         expert_call::by_expert,
         forward::{ForwardContext, KvCache},
+        mtp::Mtp,
         outputs::{Launched, LayerOutputs, Weighted, add},
         router::GateBias,
         trunk::{Trunk, expert_weights_with_spec},
@@ -51,6 +52,7 @@ use crate::{
 
 mod calls;
 mod layer;
+mod mtp;
 mod on_device;
 mod prefetch;
 
@@ -61,6 +63,7 @@ pub(crate) struct Executor {
     kernels: Box<dyn DynKernels>,
     state: Arc<EngineState>,
     trunk: Option<(Trunk, KvCache)>,
+    mtp: Option<Mtp>,
     /// Experts in the device's memory, for good or loaded from disk.
     experts: DeviceExperts,
     /// For each expert that is held, whether it [`needs_float_rows`].
@@ -123,6 +126,7 @@ impl Executor {
             kernels,
             state,
             trunk: None,
+            mtp: None,
             experts: HashMap::new(),
             needs_floats: HashMap::new(),
             cpu,
@@ -260,6 +264,7 @@ impl Executor {
 
     /// Frees the trunk and the KV cache. Sessions can still be opened.
     pub(crate) fn unload_trunk(&mut self) {
+        self.unload_mtp();
         if self.trunk.take().is_some() {
             self.state.trunk_loaded(0);
         }
@@ -267,6 +272,7 @@ impl Executor {
 
     /// Replaces the KV cache with an empty one. The old one is freed first, so that the budget holds.
     pub(crate) fn resize_kv(&mut self, pages: usize) {
+        self.unload_mtp();
         self.state.count(|activity| activity.pages = pages);
         let Some((trunk, old)) = self.trunk.take() else { return };
         drop(old);

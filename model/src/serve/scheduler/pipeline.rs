@@ -12,9 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    Decision, FEW_ROWS, Limits, PATIENCE_MAX, PATIENCE_MIN, QueuedRequest, SHARE_MIN, ScheduledChunk, SessionId,
-};
+use super::{Decision, Limits, PATIENCE_MAX, PATIENCE_MIN, QueuedRequest, SHARE_MIN, ScheduledChunk, SessionId};
 
 /// A session that misses this many of its turns no longer counts as decoding.
 const TURNS_MISSED_MAX: u64 = 2;
@@ -59,11 +57,10 @@ impl Pipeline {
         self.away.remove(&session);
     }
 
-    pub(super) fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) {
-        if chunks.iter().all(|chunk| chunk.rows <= FEW_ROWS) {
-            self.took = took.max(PATIENCE_MIN);
-            self.poll_until = Some(now + (took * POLLED_BATCHES).min(POLL_MAX));
-        }
+    /// A batch without prompts has ended.
+    pub(super) fn decoded(&mut self, now: Instant, took: Duration) {
+        self.took = took.max(PATIENCE_MIN);
+        self.poll_until = Some(now + (took * POLLED_BATCHES).min(POLL_MAX));
     }
 
     pub(super) fn poll_until(&self) -> Option<Instant> {
@@ -81,7 +78,7 @@ impl Pipeline {
     /// Forms a batch of at most `room` rows from `ready`, which are in the order of service. It may be empty.
     pub(super) fn next(&mut self, limits: Limits, room: usize, ready: &[QueuedRequest], now: Instant) -> Decision {
         let (mut decoding, prompts): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
-            ready.iter().partition(|request| request.rows <= FEW_ROWS);
+            ready.iter().partition(|request| request.is_decode());
         let (sessions, depth) = (decoding.len() + self.away.len(), self.depth as u64);
         let group = sessions.div_ceil(self.depth);
         // The sessions of the latest `depth - 1` batches are meant to be on the other stages.

@@ -750,6 +750,7 @@ fn a_lost_device_ends_the_thread_by_name() {
 }
 
 mod coalescing;
+mod drafts;
 mod families;
 mod prefix;
 mod reconfiguring;

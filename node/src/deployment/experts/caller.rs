@@ -15,7 +15,7 @@ use coel_model::lossy::Reduction;
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::codec::RowFormat;
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::WireMode;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_model::weights::config::{LayerSpec, ModelSpec};
@@ -117,6 +117,14 @@ impl ExpertSource for Caller {
     fn reduction(&self) -> Reduction {
         let [anywhere, on_slow_links] = self.handles.view.resolve_lossy(self.handles.wire);
         if lock(&self.hosts).has_slow_link() { on_slow_links } else { anywhere }
+    }
+
+    /// `auto` picks a format by the size of the call, and `bf16` rounds the sums of the hosts that the whole call was divided among.
+    fn is_batch_invariant(&self) -> bool {
+        match self.handles.view.resolve_wire(self.handles.wire) {
+            WireMode::Fixed(precision) => precision != WirePrecision::Bf16,
+            WireMode::Auto(coarsest) => coarsest == WirePrecision::Exact,
+        }
     }
 }
 

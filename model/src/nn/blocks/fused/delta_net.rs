@@ -1,14 +1,18 @@
 //! Gated DeltaNet, composed from the tuned kernels.
 
-use coel_kernels::{DeviceRows, DeviceVector, DynKernels, recurrent};
+use coel_kernels::{
+    DeviceCache, DeviceRows, DeviceVector, DynKernels,
+    recurrent::{self, StateSpan},
+};
 use coel_weights::{config, layout::Role};
 
 use super::{
     Sequences,
     loader::{Loader, Projection, project},
 };
+use crate::nn::journal::{self, Extended, Inputs};
 
-pub(super) struct DeltaNet {
+pub(crate) struct DeltaNet {
     /// In the order that the kernel takes their outputs, as are the vectors.
     inputs: [Projection; 4],
     vectors: [DeviceVector; 4],
@@ -33,12 +37,33 @@ impl DeltaNet {
         }
     }
 
-    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: Sequences<'_>) -> DeviceRows {
+    pub(super) fn apply(
+        &self,
+        kernels: &mut dyn DynKernels,
+        layer: usize,
+        x: &DeviceRows,
+        of: Sequences<'_>,
+    ) -> DeviceRows {
         let mut projected = project(kernels, x, &self.inputs, &[]);
         let rows = std::array::from_fn(|_| projected.take());
-        let weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
-        let spans = of.state_spans();
-        let mixed = kernels.delta_net(of.cache, of.slot, &spans, rows, weights);
+        let Extended { inputs, spans, own_rows } = journal::extend(kernels, layer, rows, of.spans, of.journals);
+        let mut mixed = self.recur(kernels, of.cache, of.slot, &spans, inputs);
+        if let Some(own_rows) = own_rows {
+            mixed = kernels.select(&mixed, &own_rows);
+        }
         self.output.apply(kernels, &mixed)
+    }
+
+    /// The layer without its projections.
+    pub(crate) fn recur(
+        &self,
+        kernels: &mut dyn DynKernels,
+        cache: &mut DeviceCache,
+        slot: usize,
+        spans: &[StateSpan],
+        inputs: Inputs,
+    ) -> DeviceRows {
+        let weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
+        kernels.delta_net(cache, slot, spans, inputs, weights)
     }
 }

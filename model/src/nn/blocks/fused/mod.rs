@@ -90,6 +90,20 @@ impl Fused {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
+        let (config, mut blocks) = (spec.config(), Self::load_without_head(kernels, spec, range.clone(), tensors)?);
+        if range.end == spec.layers().len() {
+            let name = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
+            blocks.head = Some(kernels.matrix(tensors.weight(name, [config.vocab_size, config.hidden_size])?));
+        }
+        Ok(blocks)
+    }
+
+    pub(crate) fn load_without_head(
+        kernels: &dyn DynKernels,
+        spec: &ModelSpec,
+        range: Range<usize>,
+        tensors: &Tensors,
+    ) -> Result<Self, LoadError> {
         let (config, scaling) = (spec.config(), Scaling::of(spec));
         let (width, mut ropes) = (config.hidden_size, Ropes::default());
         let layers = range.clone().map(|layer| {
@@ -101,25 +115,42 @@ impl Fused {
             })
         });
         let layers = layers.collect::<Result<_, LoadError>>()?;
-        let (mut last_norm, mut head) = (vec![1.0; width], None);
+        let mut last_norm = vec![1.0; width];
         if range.end == spec.layers().len() {
             last_norm = final_norm(spec, tensors)?;
             last_norm.iter_mut().for_each(|weight| *weight *= scaling.logits);
-            let name = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
-            head = Some(kernels.matrix(tensors.weight(name, [config.vocab_size, width])?));
         }
         let last_norm = Norm { weight: kernels.vector(last_norm), eps: scaling.residual_eps(spec.rms_norm_eps()) };
         let (embedding_scale, softcap) = (scaling.embedding, spec.logit_softcap());
-        Ok(Self { first: range.start, layers, ropes, width, embedding_scale, last_norm, head, softcap })
+        Ok(Self { first: range.start, layers, ropes, width, embedding_scale, last_norm, head: None, softcap })
     }
 
     fn layer(&self, layer: usize) -> &Layer {
         &self.layers[layer - self.first]
     }
 
+    /// Starts the range's first layer from a residual stream on the device.
+    pub(crate) fn start(&self, kernels: &mut dyn DynKernels, residual: DeviceRows) -> Stream {
+        let normed = self.layer(self.first).input_norm.apply(kernels, &residual);
+        [residual, normed]
+    }
+
+    /// Updates the cache of `layer` for its input `x`, without attending.
+    pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
+        match &self.layer(layer).mixer {
+            Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),
+            Mixer::Latent(latent) => drop(latent.append(kernels, x, &mut of)),
+            Mixer::DeltaNet(delta_net) => drop(delta_net.apply(kernels, layer, x, of)),
+        }
+    }
+
     /// `None` for a layer without one, or outside the range.
     pub(crate) fn shared(&self, layer: usize) -> Option<&SharedExpert> {
         self.layers.get(layer.checked_sub(self.first)?)?.feed_forward.sparse()?.shared.as_ref()
+    }
+
+    pub(crate) fn delta_net(&self, layer: usize) -> Option<&DeltaNet> {
+        if let Mixer::DeltaNet(net) = &self.layer(layer).mixer { Some(net) } else { None }
     }
 
     /// The logits of the router of `layer` for a residual stream that has not reached it yet.
@@ -150,8 +181,7 @@ impl Blocks for Fused {
 
     fn enter(&self, kernels: &mut dyn DynKernels, residual: Vec<f32>) -> Stream {
         let residual = kernels.upload(residual, self.width);
-        let normed = self.layer(self.first).input_norm.apply(kernels, &residual);
-        [residual, normed]
+        self.start(kernels, residual)
     }
 
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32> {
@@ -169,7 +199,7 @@ impl Blocks for Fused {
         let mut output = match mixer {
             Mixer::Attention(attention) => attention.apply(kernels, x, of),
             Mixer::Latent(latent) => latent.apply(kernels, x, of),
-            Mixer::DeltaNet(delta_net) => delta_net.apply(kernels, x, of),
+            Mixer::DeltaNet(delta_net) => delta_net.apply(kernels, layer, x, of),
         };
         if let Some(norm) = mixer_output_norm {
             output = norm.apply(kernels, &output);

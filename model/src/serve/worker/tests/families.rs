@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use super::*;
 
 /// A tiny checkpoint with a context and a KV pool of `kv_tokens`.
-fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::TempDir) {
+pub(super) fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::TempDir) {
     let (from, dir) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family), tempfile::tempdir());
     let dir = dir.unwrap();
     let mut config: serde_json::Value = serde_json::from_slice(&fs::read(from.join("config.json")).unwrap()).unwrap();
@@ -15,7 +15,7 @@ fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::TempDir) {
     (Bench::over(dir.path(), Box::new(CpuKernels::default()), None, kv_tokens), dir)
 }
 
-fn prompt(count: usize, salt: u32) -> Vec<u32> {
+pub(super) fn prompt(count: usize, salt: u32) -> Vec<u32> {
     tokens(count, salt).into_iter().map(|token| token % 320).collect()
 }
 

@@ -71,7 +71,7 @@ impl Chain {
     }
 }
 
-fn poll_once<T>(future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+pub(super) fn poll_once<T>(future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => Some(output),
         Poll::Pending => None,

@@ -1,0 +1,109 @@
+//! The inputs of recurrent layers for rows that may be rolled back.
+//!
+//! Recurrent state cannot be truncated, and a slot for each draft would take too much memory. The state after any journaled row is
+//! instead rebuilt from the committed slot. That runs only the recurrence, reads no weight matrix, and gives the same bits.
+
+use std::{
+    array,
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use coel_kernels::{DeviceRows, DynKernels, kv::Span, recurrent::StateSpan};
+
+use super::outputs::download_all;
+
+/// The projections that [`DynKernels::delta_net`] takes.
+pub(super) type Inputs = [DeviceRows; 4];
+
+/// For each recurrent layer, the inputs of consecutive rows and the position of the first.
+type Layers = BTreeMap<usize, (usize, Inputs)>;
+
+/// The journal of one session, which shares it with its batch.
+#[derive(Clone, Default)]
+pub(crate) struct Journal(Arc<Mutex<Layers>>);
+
+/// The journal of a chunk with drafts.
+#[derive(Clone)]
+pub(crate) struct Journaled {
+    pub(crate) journal: Journal,
+    /// The position of the state that the chunk reads. The journal has the rows from there to the chunk.
+    pub(crate) start: usize,
+}
+
+impl Journal {
+    fn layers(&self) -> MutexGuard<'_, Layers> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The inputs of `layer` at `positions`, which must be journaled.
+    pub(super) fn read(&self, kernels: &dyn DynKernels, layer: usize, positions: Range<usize>) -> Inputs {
+        let layers = self.layers();
+        let (start, inputs) = &layers[&layer];
+        select(kernels, inputs, positions.start - start, positions.len())
+    }
+}
+
+/// A batch's inputs to a recurrent layer, with each chunk's uncommitted earlier rows in front of it.
+pub(super) struct Extended {
+    pub(super) inputs: Inputs,
+    pub(super) spans: Vec<StateSpan>,
+    /// The first row and the number of rows of each chunk itself, if any rows were added.
+    pub(super) own_rows: Option<Vec<(usize, usize)>>,
+}
+
+/// Records the `inputs` of the chunks that have `journals`, and adds their earlier rows. Those stay in the journal, so the batch can
+/// be dropped or repeated after any layer.
+pub(super) fn extend(
+    kernels: &mut dyn DynKernels,
+    layer: usize,
+    inputs: Inputs,
+    chunks: &[Span<'_>],
+    journals: &[Option<Journaled>],
+) -> Extended {
+    let adds_rows = chunks.iter().zip(journals).any(|(chunk, it)| it.as_ref().is_some_and(|it| it.start < chunk.past));
+    let (mut parts, mut spans, mut own_rows) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut first, mut added) = (0, 0);
+    for (index, &Span { rows, past, pages }) in chunks.iter().enumerate() {
+        let journaled = journals.get(index).and_then(Option::as_ref);
+        let start = journaled.map_or(past, |journaled| journaled.start);
+        if let Some(Journaled { journal, .. }) = journaled {
+            let mut part = select(kernels, &inputs, first, rows);
+            if start < past {
+                let earlier = journal.read(kernels, layer, start..past);
+                part = concat(kernels, &[earlier, part]);
+            }
+            journal.layers().insert(layer, (start, part.clone()));
+            parts.push(part);
+        } else if adds_rows {
+            parts.push(select(kernels, &inputs, first, rows));
+        }
+        added += past - start;
+        spans.push(state_span(start..past + rows, [pages[0], pages[1]]));
+        own_rows.push((first + added, rows));
+        first += rows;
+    }
+    let inputs = if adds_rows { concat(kernels, &parts) } else { inputs };
+    Extended { inputs, spans, own_rows: adds_rows.then_some(own_rows) }
+}
+
+pub(super) fn state_span(positions: Range<usize>, [read, write]: [u32; 2]) -> StateSpan {
+    StateSpan::new(positions.len(), (positions.start > 0).then_some(read), write)
+}
+
+fn select(kernels: &dyn DynKernels, inputs: &Inputs, first: usize, count: usize) -> Inputs {
+    inputs.each_ref().map(|rows| kernels.select(rows, &[(first, count)]))
+}
+
+/// Several parts are joined on the host, which takes a GPU one round trip.
+fn concat(kernels: &mut dyn DynKernels, parts: &[Inputs]) -> Inputs {
+    if let [only] = parts {
+        return only.clone();
+    }
+    let values = download_all(kernels, parts.as_flattened().to_vec());
+    array::from_fn(|input| {
+        let values: Vec<_> = values.chunks(parts[0].len()).map(|part| part[input].as_slice()).collect();
+        kernels.upload(values.concat(), parts[0][input].dims()[1])
+    })
+}

@@ -1,0 +1,42 @@
+//! Admission of steps with drafts.
+//!
+//! Caching a page, sliding a window and committing recurrent state cannot be undone, so they stop at the session's floor. Each
+//! request moves the floor, and they catch up before its first batch.
+
+use std::ops::Range;
+
+use super::{Admission, Sequence, SessionId};
+
+impl Sequence {
+    /// The number of stored rows that no rejected draft takes back.
+    pub(super) fn settled(&self) -> usize {
+        self.floor.map_or(self.stored, |floor| floor.min(self.stored))
+    }
+}
+
+impl Admission {
+    /// Like [`close`](Self::close), for a session whose first `verified` rows have turned out final.
+    pub(crate) fn close_verified(&mut self, session: SessionId, verified: usize) {
+        if let Some(Sequence { floor: Some(floor), .. }) = self.sequences.get_mut(&session) {
+            *floor = verified.max(*floor);
+        }
+        self.close(session);
+    }
+
+    /// Brings a session's recurrent state up to its floor, before its rows are [taken](Self::take_rows). `replay` takes journaled
+    /// rows from one slot to another.
+    pub(crate) fn accept<E>(
+        &mut self,
+        session: SessionId,
+        replay: impl FnMut(Range<usize>, [u32; 2]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let sequence = self.sequences.get_mut(&session).expect("a session with a request");
+        let settled = sequence.settled();
+        self.pages.accept(&mut sequence.table, settled, replay)
+    }
+
+    /// The position of a session's committed recurrent state, if it needs a journal from there on.
+    pub(crate) fn journal_start(&self, session: SessionId) -> Option<usize> {
+        self.sequences.get(&session)?.table.journal_start()
+    }
+}

@@ -1,0 +1,59 @@
+//! Holds the MTP layer beside the trunk, and drafts with it.
+
+use coel_kernels::DynKernels;
+use coel_weights::tensors::Tensors;
+
+use super::Executor;
+use crate::{
+    nn::{batch::Batch, mtp::Mtp, trunk::Trunk},
+    serve::error::EngineError,
+};
+
+impl Executor {
+    /// Frees the layer, and loads the one in `tensors`.
+    pub(crate) fn set_mtp(&mut self, tensors: Option<&Tensors>) -> Result<(), EngineError> {
+        self.unload_mtp();
+        let Some(tensors) = tensors else { return Ok(()) };
+        let why = "an MTP layer needs a family that has one, the model's last layer and the tuned executor";
+        let (spec, pool) = self.state.mtp_plan().ok_or_else(|| EngineError::Call(why.into()))?;
+        self.mtp = Some(self.compute(|Self { kernels, trunk, .. }| {
+            let (trunk, _) = trunk.as_ref().ok_or(EngineError::NoTrunk)?;
+            Ok(Mtp::load(&**kernels, trunk, &spec, tensors, pool)?)
+        })?);
+        self.state.mtp_loaded(tensors.data_bytes() + pool.mtp_bytes(&spec));
+        Ok(())
+    }
+
+    pub(super) fn unload_mtp(&mut self) {
+        self.mtp = None;
+        self.state.mtp_loaded(0);
+    }
+
+    /// Shows the layer a batch that has been through the model.
+    pub(crate) fn update_mtp(&mut self, batch: &Batch) {
+        self.with_mtp(|mtp, kernels, trunk| mtp.follow(kernels, trunk, batch.chunks(), &batch.normed));
+    }
+
+    /// See [`Mtp::propose`].
+    pub(crate) fn propose(&mut self, pages: &[u32], held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
+        self.with_mtp(|mtp, kernels, trunk| mtp.propose(kernels, trunk, pages, held, token, count)).unwrap_or_default()
+    }
+
+    /// A failure unloads the layer, and fails no request.
+    fn with_mtp<T>(&mut self, work: impl FnOnce(&mut Mtp, &mut dyn DynKernels, &Trunk) -> T) -> Option<T> {
+        self.mtp.as_ref()?;
+        let computed = self.compute(|executor| {
+            let Self { mtp: Some(mtp), trunk: Some((trunk, _)), kernels, .. } = &mut *executor else {
+                return Err(EngineError::NoTrunk);
+            };
+            let result = work(mtp, &mut **kernels, trunk);
+            executor.flush();
+            Ok(result)
+        });
+        if let Err(error) = &computed {
+            tracing::warn!(%error, "unloading the multi-token prediction layer");
+            self.unload_mtp();
+        }
+        computed.ok()
+    }
+}

@@ -1,0 +1,76 @@
+//! Steps whose last tokens are drafts, which a later step may replace.
+
+use coel_common::slots::JOURNAL_ROWS;
+use coel_weights::config::ModelSpec;
+
+use super::{
+    error::EngineError,
+    results::{Advanced, Ran},
+    setup::ExecutorKind,
+};
+use crate::nn::batch::CHUNK_ROWS;
+
+const UNVERIFIED_ROWS_MAX: usize = 64;
+// A sliding window waits at the last verified token, and has pages for one batch from there.
+const _: () = assert!(UNVERIFIED_ROWS_MAX < CHUNK_ROWS);
+
+/// The most drafts that a session may hold, over all of its steps.
+pub fn unverified_rows_max(spec: &ModelSpec) -> usize {
+    let is_recurrent = spec.layers().iter().any(|layer| layer.delta_net().is_some());
+    if is_recurrent { JOURNAL_ROWS - 1 } else { UNVERIFIED_ROWS_MAX }
+}
+
+/// Which tokens of a step are drafts, and which logits it returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Verify {
+    /// The number of final tokens at the start of the sequence. They may end before, within or after the step.
+    pub verified: usize,
+    /// The step returns the logits of its last so many rows. Only the last stage reads this.
+    pub sampled: usize,
+    /// As in [`Want::Top`](crate::nn::batch::Want::Top), for each of them.
+    pub top: Option<usize>,
+}
+
+/// The result of a step with drafts.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Verified {
+    /// Without logits and routes.
+    pub ran: Ran,
+    /// The logits and shortlist of each sampled row.
+    pub sampled: Vec<Advanced>,
+}
+
+impl Verify {
+    pub fn new(verified: usize, sampled: usize, top: Option<usize>) -> Self {
+        Self { verified, sampled, top }
+    }
+
+    /// The position to which the session must be able to return, if a step up to `end` has drafts. It is that of the last verified
+    /// token, whose logits a failover asks for again. Returning to 0 needs no state.
+    pub(super) fn floor(self, end: usize) -> Option<usize> {
+        (self.verified < end).then(|| self.verified.saturating_sub(1).max(1))
+    }
+
+    /// Checks a step of `rows` rows from `position` on.
+    pub(super) fn check(
+        self,
+        position: usize,
+        rows: usize,
+        spec: &ModelSpec,
+        executor: ExecutorKind,
+    ) -> Result<(), EngineError> {
+        let (drafts, most) = ((position + rows).saturating_sub(self.verified), unverified_rows_max(spec));
+        let why = if drafts > most {
+            format!("{drafts} unverified tokens, but this model allows {most}")
+        } else if self.sampled > rows.min(most + 1) {
+            format!("{} sampled rows, but this step allows {}", self.sampled, rows.min(most + 1))
+        } else if drafts > 0 && executor != ExecutorKind::Tuned {
+            format!("the {executor} executor cannot verify drafts, because its results depend on the batch")
+        } else {
+            return Ok(());
+        };
+        Err(EngineError::Call(why))
+    }
+}
