@@ -14,7 +14,7 @@ use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
-use coel_model::text::query::{Answer, Query};
+use coel_model::text::query::{Answer, Query, Verdict};
 use coel_model::text::sampling::{Choice, Logprobs, SamplingParams};
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::gguf::{self, Metadata, TensorType, Writer};
@@ -252,13 +252,19 @@ fn expert_replies() -> Vec<Vec<u8>> {
 
 fn stage_queries() -> Vec<Vec<u8>> {
     let sample = Query::sample(SamplingParams::default(), 3, None, Some(2));
-    [Query::Nothing, sample, Query::Score { targets: vec![4, 5], top: 2 }].map(|query| query.encode()).into()
+    // A window that wants three drafts and has two further rows without masks.
+    let window = Query::decode(&[vec![4, 3, 2, 0, 0], sample.encode()].concat()).expect("a valid window");
+    [Query::Nothing, sample, Query::Score { targets: vec![4, 5], top: 2 }, window].map(|query| query.encode()).into()
 }
 
 fn stage_answers() -> Vec<Vec<u8>> {
     let logprobs = Logprobs { chosen: -0.5, top: vec![(4, -0.5), (7, -1.0)] };
     let token = Answer::Token(Choice { token: 4, logprobs: Some(logprobs.clone()) });
-    [Answer::Nothing, token, Answer::Scores(vec![logprobs; 2])].map(|answer| answer.encode()).into()
+    let mut verdict = Verdict::default();
+    (verdict.choices, verdict.proposed) = (vec![Choice { token: 4, logprobs: None }; 2], vec![(7, 0.5)]);
+    [Answer::Nothing, token, Answer::Scores(vec![logprobs; 2]), Answer::Window(verdict)]
+        .map(|answer| answer.encode())
+        .into()
 }
 
 /// A model so small that every byte of an adapter for it is likely to be changed.

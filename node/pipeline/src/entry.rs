@@ -1,6 +1,6 @@
 //! The entry node's side of the protocol: all of its requests, and the router that they share.
 //!
-//! Every advance ends in exactly one [`EntryEffect::Finished`], unless its request is closed or advanced again first.
+//! Every advance ends in exactly one [`EntryEffect::Finished`], in order, unless it is abandoned or its request is closed first.
 
 mod attempt;
 mod client;
@@ -31,12 +31,14 @@ pub struct Advance<'a> {
     pub query: Vec<u8>,
     /// How many of the last tokens the query needs the output of; at most [`CHUNK_ROWS_MAX`](crate::CHUNK_ROWS_MAX).
     pub rows_wanted: usize,
+    /// With speculation: how many leading tokens of the request are final. The others are drafts. `None` means that all are final.
+    pub verified: Option<usize>,
 }
 
 impl<'a> Advance<'a> {
     /// An advance whose query is about its last token.
     pub fn new(position: usize, tokens: &'a [u32], query: Vec<u8>) -> Self {
-        Self { position, tokens, query, rows_wanted: 1 }
+        Self { position, tokens, query, rows_wanted: 1, verified: None }
     }
 }
 
@@ -83,6 +85,9 @@ pub enum Failure {
     /// A stage failed and no route avoids it, or the advance was invalid.
     #[error("{0}")]
     Internal(String),
+    /// The stages cannot verify drafts, or have no space for them. The request can continue without drafts.
+    #[error("the stages refused the drafted tokens")]
+    DraftsRefused,
 }
 
 /// What the driver of an [`Entry`] does, in order.
@@ -227,7 +232,8 @@ impl Entry {
         id
     }
 
-    /// Computes tokens of a request. An earlier advance that has not finished is abandoned.
+    /// Computes tokens of a request. Earlier advances that have not finished are abandoned, unless this one
+    /// [speculates](Advance::verified) and starts at their end. If one advance fails, all unfinished ones do.
     pub fn advance(&mut self, request: RequestId, advance: Advance<'_>, now: Instant) -> Vec<EntryEffect> {
         self.with(now, |clients, cx| match clients.get_mut(&request) {
             Some(client) => client.advance(advance, cx),
@@ -236,6 +242,11 @@ impl Entry {
                 cx.effects.push(EntryEffect::Finished { request, result });
             }
         })
+    }
+
+    /// Tells the stages that the first `rows` positions are final. Advances do that too, so call it only before closing.
+    pub fn confirm(&mut self, request: RequestId, rows: usize, now: Instant) -> Vec<EntryEffect> {
+        self.with(now, |clients, cx| clients.get(&request).into_iter().for_each(|client| client.confirm(rows, cx)))
     }
 
     /// Ends a request, and its sessions on all stages.

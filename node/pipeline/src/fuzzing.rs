@@ -1,11 +1,11 @@
 //! For fuzzers: gives decoded messages to both state machines, which must survive whatever a peer sends.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
 use crate::{
-    Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome,
+    Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome, Profile,
     RequestId, Serving, Settings, Tally, Topology,
 };
 
@@ -29,6 +29,7 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
     );
     entry.open(REQUEST.nonce, 0, 64, now);
     entry.advance(REQUEST, Advance::new(0, &[5; 40], Vec::new()), now);
+    entry.advance(REQUEST, Advance { verified: Some(40), ..Advance::new(40, &[6], Vec::new()) }, now);
     while !bytes.is_empty() {
         let Ok(message) = Message::decode(&mut bytes) else { return false };
         if message.is_for_entry() {
@@ -53,7 +54,9 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
 
 /// Messages of every kind: those that a stage receives, and those that an entry does.
 pub(crate) fn messages() -> [Vec<Message>; 2] {
-    let tally = Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()] };
+    let [compute, slowest] = [70, 40].map(Duration::from_micros);
+    let profile = Profile { compute, slowest, load: 2, refuses_drafts: false, proposes: true };
+    let tally = Tally { pairs_local: 3, pairs_remote: 4, classes: vec!["cpu-avx2/q4".into()], profile };
     let (tokens, held) = (vec![5; 4], vec![4]);
     let open = Open {
         model: 0,
@@ -74,16 +77,26 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         skips: vec![4, 2, 1],
         rows: vec![0.5, -0.0, f32::MIN_POSITIVE, 3.0],
         lineage: 9,
+        verified: Some(3),
         query: Some(vec![1, 2]),
         tally: tally.clone(),
     };
-    let for_stage = [Body::Open(open), Body::Forward(chunk), Body::Heartbeat { sent: 2 }, Body::Renew, Body::Close];
+    let for_stage = [
+        Body::Open(open),
+        Body::Forward(chunk),
+        Body::Heartbeat { sent: 2 },
+        Body::Renew,
+        Body::Cancel { next: 3 },
+        Body::Confirm { rows: 4 },
+        Body::Close,
+    ];
     let for_entry = [
         Body::Opened { held: vec![32, 0, 32], tally: tally.clone() },
         Body::Alive { sent: 1 },
         Body::Done(Done { number: 1, answer: vec![8], tally }),
         Body::Failed(Fault::ExpertsAway("why".into())),
         Body::Failed(Fault::TooLong { limit: 32 }),
+        Body::Failed(Fault::RefusesDrafts),
     ];
     let message = |device, body| Message { request: REQUEST, attempt: 1, device, body };
     [for_stage.map(|body| message(1, body)).into(), for_entry.map(|body| message(2, body)).into()]

@@ -1,7 +1,7 @@
 //! A stage's side of the protocol: the sessions of one slot, their leases, and the limits on them.
 //!
-//! A session accepts chunks and heartbeats only from the node before it on its route, and `Renew` and `Close` only from its
-//! entry. Every session that started a job ends in one [`HostEffect::Release`].
+//! A session accepts chunks, heartbeats and `Cancel` only from the node before it on its route, and `Renew`, `Confirm` and `Close`
+//! only from its entry. Every session that started a job ends in one [`HostEffect::Release`].
 
 mod job;
 mod session;
@@ -12,9 +12,9 @@ use std::time::Instant;
 
 use coel_store::{NodeId, Slot};
 
-use crate::message::{Body, Fault, Message, Open, RequestId};
+use crate::message::{Body, Fault, Forward, Message, Open, RequestId};
 use crate::route::Occupancy;
-use crate::settings::Settings;
+use crate::settings::{DRAFT_ROWS_MAX, Settings};
 pub use job::{Job, Outcome, Resume, Run, SessionKey};
 use session::Session;
 
@@ -65,6 +65,20 @@ pub enum HostEffect {
         /// The session.
         session: SessionKey,
     },
+    /// Stops a stale job early, if possible. It is still reported to [`Host::finished`], with any result.
+    #[non_exhaustive]
+    Cancel {
+        /// The session.
+        session: SessionKey,
+    },
+    /// Lets accepted drafts enter the prefix cache before the session is released.
+    #[non_exhaustive]
+    Confirm {
+        /// The session.
+        session: SessionKey,
+        /// The number of leading positions that are final.
+        rows: usize,
+    },
 }
 
 /// The stage of one slot.
@@ -97,8 +111,9 @@ impl Host {
         let Message { request, attempt, body, .. } = message;
         let mut effects = Vec::new();
         let has_space = |bytes| self.queued_bytes() + bytes <= self.settings.queued_bytes_max;
-        // Decode steps are small and one at a time, so a stage that is full of prompts still takes them.
-        let has_space = matches!(&body, Body::Forward(chunk) if chunk.tokens.len() == 1) || has_space(body.bytes());
+        // Decode steps are small and few, so a stage that is full of prompts still takes them.
+        let is_step = |chunk: &Forward| chunk.tokens.len() <= chunk.verified.map_or(1, |_| DRAFT_ROWS_MAX);
+        let has_space = matches!(&body, Body::Forward(chunk) if is_step(chunk)) || has_space(body.bytes());
         match (body, self.sessions.get_mut(&request)) {
             (Body::Open(open), _) => {
                 if let Err(fault) = self.open(from, (request, attempt), open, has_space, now, &mut effects) {
@@ -120,6 +135,10 @@ impl Host {
                 Body::Heartbeat { sent } if from == session.sender() => {
                     session.heard_at = now;
                     session.heartbeat(sent, &mut effects);
+                }
+                Body::Cancel { next } if from == session.sender() => session.cancel(next, &mut effects),
+                Body::Confirm { rows } if from == request.entry => {
+                    effects.push(HostEffect::Confirm { session: session.key, rows: rows as usize });
                 }
                 _ => {}
             },

@@ -24,7 +24,7 @@ mod wire;
 
 pub use entry::{Advance, Entry, EntryEffect, EntryStats, Failure, Reply};
 pub use host::{Host, HostEffect, Job, Outcome, Resume, Run, Serving, SessionKey};
-pub use message::{AdapterVersion, Body, Done, Fault, Forward, Message, Open, RequestId, Tally};
+pub use message::{AdapterVersion, Body, Done, Fault, Forward, Message, Open, Profile, RequestId, Tally};
 pub use route::{Candidate, Gap, Hop, NoRoute, Route, Topology};
 pub use settings::{CHUNK_ROWS_MAX, HOPS_MAX, Settings, TOKENS_MAX};
 pub use wire::{MESSAGE_BYTES_MAX, WireError};

@@ -1,6 +1,7 @@
 //! The messages between an entry node and its stages.
 
 use std::fmt;
+use std::time::Duration;
 
 use coel_store::NodeId;
 
@@ -89,6 +90,18 @@ pub enum Body {
     },
     /// Any stage to entry: the attempt is over.
     Failed(Fault),
+    /// Along the route, without waiting for computation: drops stale chunks. It has no reply.
+    #[non_exhaustive]
+    Cancel {
+        /// The number of the next chunk. Earlier ones count as passed on.
+        next: u32,
+    },
+    /// Entry to one stage, before `Close`: reports the drafts that were accepted after the last chunk was sent.
+    #[non_exhaustive]
+    Confirm {
+        /// The number of leading positions that are final.
+        rows: u32,
+    },
 }
 
 /// Begins an attempt.
@@ -115,7 +128,7 @@ pub struct Open {
     pub tally: Tally,
 }
 
-/// A chunk of a prompt, or one decode step.
+/// A chunk of a prompt, a decode step, or a window of drafts.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Forward {
@@ -133,6 +146,8 @@ pub struct Forward {
     pub rows: Vec<f32>,
     /// Identifies what computed `rows`. 0 for the first stage.
     pub lineage: u64,
+    /// As in [`Advance::verified`](crate::Advance::verified).
+    pub verified: Option<u32>,
     /// What the last stage is to answer.
     pub query: Option<Vec<u8>>,
     /// The work of earlier stages on this chunk.
@@ -161,12 +176,44 @@ pub struct Tally {
     pub pairs_remote: u64,
     /// The kernel classes that took part, with their precisions, each once.
     pub classes: Vec<String>,
+    /// Of the latest chunk alone.
+    pub profile: Profile,
+}
+
+/// What stages report with a chunk, so that the entry can decide how far to speculate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Profile {
+    /// The time of all stages, without the wait behind the request's earlier chunks.
+    pub compute: Duration,
+    /// The longest time of one stage.
+    pub slowest: Duration,
+    /// The most active sessions of one stage.
+    pub load: u32,
+    /// Whether the results of some stage depend on its batches.
+    pub refuses_drafts: bool,
+    /// Whether the last stage can return drafts with its answers.
+    pub proposes: bool,
+}
+
+impl Profile {
+    /// These stages, followed by `next`.
+    pub(crate) fn then(self, next: Self) -> Self {
+        Self {
+            compute: self.compute.saturating_add(next.compute),
+            slowest: self.slowest.max(next.slowest),
+            load: self.load.max(next.load),
+            refuses_drafts: self.refuses_drafts || next.refuses_drafts,
+            proposes: next.proposes,
+        }
+    }
 }
 
 impl Tally {
     pub(crate) fn add(&mut self, other: Self) {
         self.pairs_local = self.pairs_local.saturating_add(other.pairs_local);
         self.pairs_remote = self.pairs_remote.saturating_add(other.pairs_remote);
+        self.profile = other.profile;
         for class in other.classes {
             if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
                 self.classes.push(class);
@@ -209,6 +256,9 @@ pub enum Fault {
     /// Anything that another attempt would not change.
     #[error("{0}")]
     Internal(String),
+    /// It was sent drafts, but its results depend on its batches.
+    #[error("it cannot verify drafts")]
+    RefusesDrafts,
 }
 
 impl Message {

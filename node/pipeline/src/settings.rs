@@ -9,9 +9,13 @@ pub const HOPS_MAX: usize = 64;
 /// Most tokens of one request.
 pub const TOKENS_MAX: usize = 1 << 21;
 
-/// Most messages of one attempt that the last stage has not acknowledged: one at each stage, and two on the links.
-pub(crate) const fn window(hops: usize) -> usize {
-    hops + 2
+/// Most positions of a chunk with drafts that still counts as a decode step.
+pub(crate) const DRAFT_ROWS_MAX: usize = 16;
+
+/// Most messages of one attempt that the last stage has not acknowledged: one at each stage, and two on the links. Chunks with
+/// drafts are small, so it takes more of them to cover a round trip.
+pub(crate) const fn window(hops: usize, has_drafts: bool) -> usize {
+    hops + if has_drafts { 7 } else { 2 }
 }
 
 /// Timeouts and sizes. The defaults are those of a node.

@@ -1,6 +1,7 @@
 //! Scenarios for one entry and its stages. Random faults are left to the simulator in `tests/sim`.
 
 mod copies;
+mod drafts;
 mod guards;
 mod routes;
 mod world;

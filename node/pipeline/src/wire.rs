@@ -3,9 +3,11 @@
 //! Messages delimit themselves, so a frame may hold several. Every length is checked against its limit and against the
 //! remaining bytes before anything is allocated. Rows are raw `f32`, so a split model gives the bits of an unsplit one.
 
+use std::time::Duration;
+
 use coel_store::{NodeId, Slot};
 
-use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, RequestId, Tally};
+use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Tally};
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
 
@@ -92,6 +94,12 @@ impl Writer<'_> {
         self.put(tally.pairs_remote.to_le_bytes());
         self.u32(tally.classes.len() as u32);
         tally.classes.iter().for_each(|class| self.text(class));
+        let Profile { compute, slowest, load, refuses_drafts, proposes } = tally.profile;
+        for time in [compute, slowest] {
+            self.u32(u32::try_from(time.as_micros()).unwrap_or(u32::MAX));
+        }
+        self.u32(load);
+        self.put([refuses_drafts, proposes].map(u8::from));
     }
 
     fn body(&mut self, body: &Body) {
@@ -123,6 +131,8 @@ impl Writer<'_> {
                 self.list(&chunk.tokens, u32::to_le_bytes);
                 self.list(&chunk.skips, u16::to_le_bytes);
                 self.put(chunk.lineage.to_le_bytes());
+                self.put([u8::from(chunk.verified.is_some())]);
+                chunk.verified.into_iter().for_each(|verified| self.u32(verified));
                 self.put([u8::from(chunk.query.is_some())]);
                 chunk.query.iter().for_each(|query| self.bytes(query));
                 self.tally(&chunk.tally);
@@ -153,6 +163,14 @@ impl Writer<'_> {
                 self.put([8]);
                 self.fault(fault);
             }
+            Body::Cancel { next } => {
+                self.put([9]);
+                self.u32(*next);
+            }
+            Body::Confirm { rows } => {
+                self.put([10]);
+                self.u32(*rows);
+            }
         }
     }
 
@@ -170,6 +188,7 @@ impl Writer<'_> {
                 self.put([8]);
                 return self.u32(*limit);
             }
+            Fault::RefusesDrafts => (9, None),
         };
         self.put([tag]);
         text.into_iter().for_each(|text| self.text(text));
@@ -242,7 +261,10 @@ impl<'a> Reader<'a> {
     fn tally(&mut self) -> Result<Tally, WireError> {
         let (pairs_local, pairs_remote) = (self.u64()?, self.u64()?);
         let classes = (0..self.len("classes", CLASSES_MAX)?).map(|_| self.text()).collect::<Result<_, _>>()?;
-        Ok(Tally { pairs_local, pairs_remote, classes })
+        let [compute, slowest] = [self.u32()?, self.u32()?].map(|us| Duration::from_micros(us.into()));
+        let profile =
+            Profile { compute, slowest, load: self.u32()?, refuses_drafts: self.flag()?, proposes: self.flag()? };
+        Ok(Tally { pairs_local, pairs_remote, classes, profile })
     }
 
     fn hop(&mut self) -> Result<Hop, WireError> {
@@ -269,6 +291,7 @@ impl<'a> Reader<'a> {
                 tokens: self.list("tokens", CHUNK_ROWS_MAX, u32::from_le_bytes)?,
                 skips: self.list("stages", HOPS_MAX, u16::from_le_bytes)?,
                 lineage: self.u64()?,
+                verified: if self.flag()? { Some(self.u32()?) } else { None },
                 query: if self.flag()? { Some(self.opaque()?) } else { None },
                 tally: self.tally()?,
                 rows: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
@@ -280,6 +303,8 @@ impl<'a> Reader<'a> {
             6 => Body::Done(Done { number: self.u32()?, answer: self.opaque()?, tally: self.tally()? }),
             7 => Body::Alive { sent: self.u32()? },
             8 => Body::Failed(self.fault()?),
+            9 => Body::Cancel { next: self.u32()? },
+            10 => Body::Confirm { rows: self.u32()? },
             _ => return Err(WireError::Invalid("kind")),
         })
     }
@@ -295,6 +320,7 @@ impl<'a> Reader<'a> {
             6 => Fault::ExpertsMissing(self.text()?),
             7 => Fault::Internal(self.text()?),
             8 => Fault::TooLong { limit: self.u32()? },
+            9 => Fault::RefusesDrafts,
             _ => return Err(WireError::Invalid("fault")),
         })
     }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::nn::rounding::WireMode;
+use coel_model::nn::router::Route;
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
 use super::{MeshView, questions};
@@ -65,6 +66,15 @@ impl OwnTraffic {
         let mut own = self.lock();
         own.version = own.version.wrapping_add(u64::from(own.recent.note(token)));
         own.written.note(Instant::now());
+    }
+
+    /// Notes the experts of decoded tokens. `routes` is `[layer][row]`.
+    pub(crate) fn note_routes(&self, routes: &[Vec<Vec<Route>>]) {
+        for row in 0..routes.iter().map(Vec::len).max().unwrap_or(0) {
+            let layers = (0u16..).zip(routes).filter_map(|(layer, rows)| Some((layer, rows.get(row)?)));
+            let chosen = layers.filter(|(_, row)| !row.is_empty());
+            self.note(&chosen.map(|(layer, row)| (layer, row.iter().map(|it| it.expert).collect())).collect());
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Own> {

@@ -10,6 +10,9 @@ use super::Bug;
 
 pub const LAYERS: u16 = 6;
 pub const PAGE_TOKENS: usize = 4;
+pub const VOCABULARY: u32 = 50;
+/// Wrong drafts are outside the vocabulary, so that an engine can tell if it takes one for final.
+pub const WRONG_DRAFT: u32 = VOCABULARY;
 
 /// 24 bits, which an f32 holds exactly.
 fn mix(a: u32, b: u32) -> u32 {
@@ -23,10 +26,12 @@ struct Position {
     /// For each layer, a hash of its inputs up to here.
     kv: [u32; LAYERS as usize],
     output: u32,
+    /// Whether the stage has been told that its token is final.
+    is_final: bool,
 }
 
 fn append(positions: &mut Vec<Position>, layers: Range<u16>, token: u32, input: u32) {
-    let mut next = Position { token, output: input, ..positions.last().cloned().unwrap_or_default() };
+    let mut next = Position { token, output: input, is_final: false, ..positions.last().cloned().unwrap_or_default() };
     for layer in layers {
         let kv = &mut next.kv[usize::from(layer)];
         *kv = mix(*kv, next.output);
@@ -35,11 +40,15 @@ fn append(positions: &mut Vec<Position>, layers: Range<u16>, token: u32, input: 
     positions.push(next);
 }
 
-/// The answer of one undisturbed engine with all layers.
-pub fn reference(tokens: &[u32]) -> u32 {
+fn mark_final(positions: &mut [Position], rows: usize) {
+    positions.iter_mut().take(rows).for_each(|position| position.is_final = true);
+}
+
+/// The outputs of one undisturbed engine with all layers.
+pub fn reference(tokens: &[u32]) -> Vec<u32> {
     let mut positions = Vec::new();
     tokens.iter().for_each(|&token| append(&mut positions, 0..LAYERS, token, token));
-    positions.last().expect("a prompt has tokens").output
+    positions.iter().map(|position| position.output).collect()
 }
 
 pub struct Engine {
@@ -49,11 +58,19 @@ pub struct Engine {
     /// Whole pages of released sessions.
     cache: Vec<Vec<Position>>,
     pub positions_computed: usize,
+    pub has_cached_wrong_draft: bool,
 }
 
 impl Engine {
     pub fn new(layers: Range<u16>, bug: Option<Bug>) -> Self {
-        Self { layers, bug, sessions: BTreeMap::new(), cache: Vec::new(), positions_computed: 0 }
+        Self {
+            layers,
+            bug,
+            sessions: BTreeMap::new(),
+            cache: Vec::new(),
+            positions_computed: 0,
+            has_cached_wrong_draft: false,
+        }
     }
 
     pub fn sessions(&self) -> usize {
@@ -62,6 +79,13 @@ impl Engine {
 
     pub fn open(&mut self, key: SessionKey) {
         self.sessions.entry(key).or_default();
+    }
+
+    pub fn confirm(&mut self, key: SessionKey, rows: usize) {
+        if let Some(positions) = self.sessions.get_mut(&key) {
+            mark_final(positions, rows);
+            self.has_cached_wrong_draft |= positions.iter().any(|it| it.is_final && it.token == WRONG_DRAFT);
+        }
     }
 
     pub fn release(&mut self, key: SessionKey) {
@@ -86,6 +110,12 @@ impl Engine {
             other => panic!("unknown job {other:?}"),
         };
         self.sessions.insert(key, positions);
+        let verified = match job {
+            Job::Run(run) if result.is_err() || run.compute.is_empty() => Some(0),
+            Job::Run(run) if self.bug != Some(Bug::CachesDrafts) => run.verified,
+            _ => None,
+        };
+        self.confirm(key, verified.unwrap_or(usize::MAX));
         Some(result)
     }
 
@@ -95,7 +125,7 @@ impl Engine {
         let common = |held: &[Position]| held.iter().zip(tokens).take_while(is_same).count();
         positions.truncate(common(positions));
         for other in self.cache.iter().chain(self.sessions.values()) {
-            let shared = common(other) / PAGE_TOKENS * PAGE_TOKENS;
+            let shared = common(other).min(other.partition_point(|it| it.is_final)) / PAGE_TOKENS * PAGE_TOKENS;
             if shared > positions.len() {
                 *positions = other[..shared].to_vec();
             }
@@ -127,8 +157,10 @@ impl Engine {
         self.positions_computed += run.compute.len();
         let mut outcome = Outcome::default();
         outcome.rows = run.saved.clone().chain(run.compute.clone()).map(|at| positions[at].output as f32).collect();
-        if run.query.is_some() {
-            outcome.answer = positions[run.compute.end - 1].output.to_le_bytes().to_vec();
+        // A query is the number of rows to answer for.
+        if let Some(query) = &run.query {
+            let rows = &positions[run.compute.clone()][run.compute.len() - usize::from(query[0])..];
+            outcome.answer = rows.iter().flat_map(|row| row.output.to_le_bytes()).collect();
         }
         Ok(outcome)
     }

@@ -1,7 +1,9 @@
 //! The stage protocol in virtual time: real entries, hosts and wire format, with engines that compute hashes.
 //!
 //! Every answer must equal that of one undisturbed engine, every request must end, and no session may outlive its lease.
+//! No stage may take a rejected draft for final.
 
+mod caller;
 mod engine;
 mod world;
 
@@ -12,6 +14,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+use caller::Style;
 use engine::LAYERS;
 use world::{Layout, NODES, Record, World, nodes};
 
@@ -34,6 +37,10 @@ enum Bug {
     KeepsRolledBackRows,
     /// The prefix cache matches by position alone.
     CacheIgnoresTokens,
+    /// Unverified rows enter the prefix cache.
+    CachesDrafts,
+    /// The last token of a reply is confirmed, though its position holds a rejected draft.
+    ConfirmsRejectedRow,
 }
 
 /// One to three chains with their own cuts, on random devices.
@@ -56,7 +63,7 @@ fn history(seed: u64, bug: Option<Bug>) -> World {
     let mut world = World::new(seed, Layout::new(), !seed.is_multiple_of(4), bug);
     let layout = random_layout(&mut world.random);
     world.deploy(layout);
-    (world.duplicates, world.guesses) = ([0.0, 0.02, 0.3][seed as usize % 3], 0.1);
+    (world.duplicates, world.late_reads) = ([0.0, 0.02, 0.3][seed as usize % 3], 0.1);
     for _ in 0..STEPS {
         let [node, other] = [(); 2].map(|()| NodeId(world.random.random_range(1..=NODES)));
         let flip = world.random.random();
@@ -67,6 +74,9 @@ fn history(seed: u64, bug: Option<Bug>) -> World {
                 let own: Vec<u32> =
                     (0..world.random.random_range(1..20)).map(|_| world.random.random_range(0..50)).collect();
                 let steps = world.random.random_range(1..60);
+                let (windows, right) = (world.random.random_range(1..12), world.random.random_range(0.3..1.0));
+                world.style =
+                    if world.random.random() { Style::Drafts { windows, rows: 6, right } } else { Style::Guesses(0.1) };
                 world.ask(node, (0..shared).map(|at| (at + topic) % 50).chain(own).collect(), steps);
             }
             6 | 7 => world.crash(node, flip),
@@ -101,16 +111,18 @@ fn history(seed: u64, bug: Option<Bug>) -> World {
 #[test]
 fn stages_give_exact_tokens_through_any_fault() {
     let (first, count) = (crate::number("COEL_SEED", 1), crate::number("COEL_STAGE_HISTORIES", 1000));
-    let mut totals = [0; 5];
+    let mut totals = [0; 6];
     for seed in first..first + count {
         let world = history(seed, None);
-        let Record { violation, failures, completed, rollbacks, cached_tokens, .. } = &world.record;
+        let Record { violation, failures, completed, rollbacks, cancelled_jobs, cached_tokens, .. } = &world.record;
         assert_eq!((violation, failures.as_slice()), (&None, &[][..]), "seed {seed}");
         let (failovers, primed) = world.recoveries();
-        let counts = [*completed, *rollbacks, *cached_tokens as u64, failovers, primed];
+        let counts = [*completed, *rollbacks, *cancelled_jobs, *cached_tokens as u64, failovers, primed];
         totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
     }
-    println!("{count} histories: [requests, rollbacks, cached tokens, failovers, primed positions] = {totals:?}");
+    println!(
+        "{count} histories: [requests, rollbacks, cancelled jobs, cached tokens, failovers, primed positions] = {totals:?}"
+    );
     assert!(count < 100 || totals.iter().all(|total| *total > 0), "{totals:?}");
 }
 
@@ -128,6 +140,8 @@ fn planted_bugs_in_the_stage_protocol_are_caught() {
         (Bug::IgnoresEviction, "wrong token"),
         (Bug::KeepsRolledBackRows, "wrong token"),
         (Bug::CacheIgnoresTokens, "wrong token"),
+        (Bug::CachesDrafts, "rejected draft"),
+        (Bug::ConfirmsRejectedRow, "rejected draft"),
     ] {
         let shows = |seed: &u64| history(*seed, Some(bug)).record.violation.is_some_and(|found| found.contains(says));
         assert!((1..=500).any(|seed| shows(&seed)), "{bug:?}: none of 500 histories shows it");
@@ -174,6 +188,20 @@ fn failover_computes_only_the_lost_layers_and_a_standby_has_most_of_them_already
         // The step in flight may be computed twice.
         assert!((399..=400).contains(&world.computed(1)), "{}", world.computed(1));
     }
+}
+
+#[test]
+fn windows_in_flight_keep_both_stages_busy_and_rollbacks_break_no_attempt() {
+    let [serial, overlapped, _] = [(1, 1.0), (4, 1.0), (11, 0.7)].map(|(windows, right)| {
+        let mut world = replicated(false);
+        world.style = Style::Drafts { windows, rows: 6, right };
+        world.ask(NodeId(1), prompt(3), 400);
+        let took = world.finish_requests(2 * MINUTE);
+        assert_eq!((&world.record.violation, world.record.completed, world.recoveries().0), (&None, 1, 0));
+        assert_eq!(world.record.cancelled_jobs > 0, right < 1.0);
+        took
+    });
+    assert!(overlapped.mul_f64(1.7) < serial, "{overlapped:?} against {serial:?}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Nodes with the real entry and host state machines, the links between them, and the requests that they serve.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_pipeline::{
-    Advance, Body, Candidate, Entry, EntryEffect, Failure, Host, HostEffect, Job, Message, Reply, RequestId, Serving,
+    Body, Candidate, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Job, Message, Reply, RequestId, Serving,
     SessionKey, Settings, Topology,
 };
 use coel_store::{NodeId, Slot};
@@ -13,13 +13,13 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::Bug;
-use super::engine::{Engine, LAYERS, PAGE_TOKENS, reference};
+use super::caller::{Caller, Style};
+use super::engine::{Engine, LAYERS, PAGE_TOKENS};
 
 pub const NODES: u64 = 5;
 const DEVICES: u8 = 2;
 const MODEL: u64 = 7;
 const CAPACITY: usize = 512;
-const VOCABULARY: u32 = 50;
 const TICK: Duration = Duration::from_millis(200);
 
 pub type Layout = BTreeMap<Slot, Range<u16>>;
@@ -36,12 +36,15 @@ enum Event {
         device: u8,
         engine: u64,
         session: SessionKey,
-        job: Job,
+        /// `None` if it was cancelled in time.
+        job: Option<Job>,
     },
     LinkBroken(NodeId),
     /// Gossip and the log reach the node.
     News,
     Tick,
+    /// A caller reads its oldest result.
+    Read(RequestId),
 }
 
 struct Device {
@@ -54,11 +57,10 @@ struct Node {
     devices: Vec<Device>,
 }
 
-/// A caller that decodes some tokens, and now and then guesses one and takes it back.
 struct Request {
-    tokens: Vec<u32>,
-    steps_left: usize,
-    is_guess: bool,
+    caller: Caller,
+    /// Results that the caller has not read yet.
+    unread: VecDeque<Result<Reply, Failure>>,
 }
 
 #[derive(Default)]
@@ -75,6 +77,7 @@ pub struct Record {
     pub answers: u64,
     pub completed: u64,
     pub rollbacks: u64,
+    pub cancelled_jobs: u64,
     pub cached_tokens: usize,
     /// `Forward` and `Done` messages between different nodes.
     pub crossings: u64,
@@ -86,8 +89,10 @@ pub struct World {
     pub record: Record,
     /// The share of messages that arrive a second time, out of order.
     pub duplicates: f64,
-    /// The share of decode steps that are guesses.
-    pub guesses: f64,
+    /// How new requests decode.
+    pub style: Style,
+    /// The share of results that are read late, so that faults can come between an answer and its rollback.
+    pub late_reads: f64,
     /// What a job takes, besides its rows.
     pub job_time: Duration,
     bug: Option<Bug>,
@@ -119,7 +124,8 @@ impl World {
             random: StdRng::seed_from_u64(seed),
             record: Record::default(),
             duplicates: 0.0,
-            guesses: 0.0,
+            style: Style::Guesses(0.0),
+            late_reads: 0.0,
             job_time: Duration::from_millis(20),
             bug,
             settings,
@@ -169,15 +175,16 @@ impl World {
         self.now = end;
     }
 
-    /// Runs until no request is left, and reports a hang if that takes longer than `limit`.
-    pub fn finish_requests(&mut self, limit: Duration) {
-        let end = self.now + limit;
+    /// Runs until no request is left, and reports a hang if that takes longer than `limit`. Returns the time it took.
+    pub fn finish_requests(&mut self, limit: Duration) -> Duration {
+        let (began, end) = (self.now, self.now + limit);
         while !self.requests.is_empty() && self.now < end {
             self.run_for(TICK);
         }
         if let Some(id) = self.requests.keys().next() {
             self.violated(format!("request {id} hangs"));
         }
+        self.now - began
     }
 
     /// Waits for the leases to end, and reports any session that is left.
@@ -209,7 +216,9 @@ impl World {
             Event::JobDone { device, engine, session, job } => {
                 let Device { host, engine: current } = &mut node.devices[usize::from(device)];
                 let current = current.as_mut().filter(|(current, _)| *current == engine);
-                if let Some(result) = current.and_then(|(_, engine)| engine.run(session, &job)) {
+                if let Some(result) =
+                    current.and_then(|(_, engine)| job.map_or(Some(Err(Fault::Lost)), |job| engine.run(session, &job)))
+                {
                     let effects = host.finished(session, result);
                     self.host_effects(Slot::new(id, device), effects);
                 }
@@ -219,6 +228,7 @@ impl World {
                 self.entry_effects(id, effects);
                 self.each_host(id, |host| host.link_broken(peer));
             }
+            Event::Read(request) => self.read(request),
             Event::News => self.learn(id),
             Event::Tick => {
                 let effects = node.entry.tick(now);
@@ -267,6 +277,7 @@ impl World {
     fn deliver(&mut self, from: NodeId, to: NodeId, mut message: Message) {
         match (self.bug, &mut message.body) {
             (Some(Bug::AcceptsOldAttempts), Body::Done(_)) => message.attempt = self.attempts[&message.request],
+            (Some(Bug::ConfirmsRejectedRow), Body::Confirm { rows, .. }) => *rows += 1,
             (Some(Bug::HeartbeatsDoNotCount), Body::Heartbeat { sent } | Body::Alive { sent }) => *sent = 1.min(*sent),
             _ => {}
         }
@@ -316,12 +327,38 @@ impl World {
                     engine.open(session);
                     let (engine, rows) = (*number, if let Job::Run(run) = &job { run.compute.len() as u64 } else { 0 });
                     let after = self.job_time + self.millis(5 * rows..10 * rows + 1);
-                    self.schedule(after, slot.node, Event::JobDone { device: slot.device, engine, session, job });
+                    self.schedule(
+                        after,
+                        slot.node,
+                        Event::JobDone { device: slot.device, engine, session, job: Some(job) },
+                    );
                 }
                 HostEffect::Release { session } => {
                     self.device(slot).engine.iter_mut().for_each(|(_, engine)| engine.release(session));
                 }
+                HostEffect::Cancel { session, .. } => self.cancel_job(slot, session),
+                HostEffect::Confirm { session, rows, .. } => {
+                    self.device(slot).engine.iter_mut().for_each(|(_, engine)| engine.confirm(session, rows));
+                }
                 other => panic!("unknown effect {other:?}"),
+            }
+        }
+        if self.device(slot).engine.as_ref().is_some_and(|(_, engine)| engine.has_cached_wrong_draft) {
+            self.violated(format!("node {} cached a rejected draft", slot.node));
+        }
+    }
+
+    /// The job ends without computing, unless it is too late for that.
+    fn cancel_job(&mut self, slot: Slot, key: SessionKey) {
+        if self.random.random_bool(0.3) {
+            return;
+        }
+        self.record.cancelled_jobs += 1;
+        for (node, event) in self.events.values_mut() {
+            if let Event::JobDone { device, session, job, .. } = event
+                && (Slot::new(*node, *device), *session) == (slot, key)
+            {
+                *job = None;
             }
         }
     }
@@ -343,6 +380,18 @@ impl World {
         let Some(request) = self.requests.get_mut(&id) else {
             return self.violated(format!("request {id} was answered after its end"));
         };
+        request.unread.push_back(result);
+        if self.random.random_bool(self.late_reads) {
+            let after = self.millis(1..500);
+            self.schedule(after, id.entry, Event::Read(id));
+        } else {
+            self.read(id);
+        }
+    }
+
+    fn read(&mut self, id: RequestId) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        let Some(result) = request.unread.pop_front() else { return };
         let reply = match result {
             Ok(reply) => reply,
             Err(failure) => {
@@ -352,40 +401,41 @@ impl World {
         };
         self.record.answers += 1;
         self.record.cached_tokens += reply.cached_tokens;
-        let expected = reference(&request.tokens);
-        if request.is_guess {
-            request.tokens.pop();
-            self.record.rollbacks += 1;
+        match request.caller.accept(&reply.answer, &mut self.random) {
+            Ok(false) => {}
+            Ok(true) => {
+                request.unread.clear();
+                self.record.rollbacks += 1;
+            }
+            Err(what) => {
+                self.violated(format!("request {id} {what}"));
+                return self.close(id);
+            }
         }
-        request.is_guess = self.random.random_bool(self.guesses);
-        let next = if request.is_guess { self.random.random() } else { reference(&request.tokens) };
-        request.tokens.push(next % VOCABULARY);
-        request.steps_left -= 1;
-        let (position, is_complete) = (request.tokens.len() - 1, request.steps_left == 0);
-        if reply.answer != expected.to_le_bytes() {
-            self.violated(format!("request {id} got a wrong token at position {position}"));
-        }
-        if is_complete {
-            self.record.completed += 1;
-            self.close(id);
-        } else {
-            self.advance(id, position);
-        }
-    }
-
-    fn advance(&mut self, id: RequestId, position: usize) {
-        let advance = Advance::new(position, &self.requests[&id].tokens[position..], vec![1]);
+        let Some(rows) = request.caller.completed() else { return self.advance(id, true) };
+        self.record.completed += 1;
         let entry = &mut self.nodes.get_mut(&id.entry).expect("the entry runs").entry;
-        let effects = entry.advance(id, advance, self.start + self.now);
+        let effects = entry.confirm(id, rows, self.start + self.now);
         self.entry_effects(id.entry, effects);
+        self.close(id);
     }
 
-    /// Begins a request for `steps` answers, if the node runs.
+    fn advance(&mut self, id: RequestId, is_decoding: bool) {
+        while let Some(request) = self.requests.get_mut(&id)
+            && let Some(advance) = request.caller.advance(is_decoding, &mut self.random)
+        {
+            let entry = &mut self.nodes.get_mut(&id.entry).expect("the entry runs").entry;
+            let effects = entry.advance(id, advance, self.start + self.now);
+            self.entry_effects(id.entry, effects);
+        }
+    }
+
+    /// Begins a request for `steps` tokens, if the node runs.
     pub fn ask(&mut self, entry: NodeId, prompt: Vec<u32>, steps: usize) {
         let Some(node) = self.nodes.get_mut(&entry) else { return };
         let id = node.entry.open(self.random.random(), MODEL, CAPACITY, self.start + self.now);
-        self.requests.insert(id, Request { tokens: prompt, steps_left: steps, is_guess: false });
-        self.advance(id, 0);
+        self.requests.insert(id, Request { caller: Caller::new(self.style, prompt, steps), unread: VecDeque::new() });
+        self.advance(id, false);
     }
 
     fn close(&mut self, id: RequestId) {

@@ -3,6 +3,7 @@
 //! An attempt never recovers. Its owner decides what follows a [`Break`].
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
@@ -48,6 +49,7 @@ pub(super) struct Goal<'a> {
     pub end: usize,
     /// The query, and the number of positions before `end` that must be in its chunk.
     pub query: Option<(&'a [u8], usize)>,
+    pub verified: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -62,8 +64,8 @@ pub(super) struct Attempt {
     chunk_rows: Option<usize>,
     sent: u32,
     received: u32,
-    /// The ends of the chunks that are not acknowledged.
-    in_flight: VecDeque<usize>,
+    /// The positions of the chunks that are not acknowledged.
+    in_flight: VecDeque<Range<usize>>,
     /// When the whole route last showed that it works.
     heard_at: Instant,
     heartbeat_at: Instant,
@@ -117,15 +119,31 @@ impl Attempt {
         self.chunk_rows = None;
     }
 
+    /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether it did.
+    pub fn cancel(&mut self, position: usize, cx: &mut Context<'_>) -> bool {
+        let are_stale = self.is_opened() && self.in_flight.iter().all(|chunk| chunk.start >= position);
+        if are_stale {
+            self.in_flight.clear();
+            self.received = self.sent;
+            self.send(Body::Cancel { next: self.sent }, cx);
+        }
+        are_stale
+    }
+
     /// Sends the chunks that the window allows. Returns how many positions before `seen` some stage computes again.
     pub fn stream(&mut self, goal: Goal<'_>, seen: usize, cx: &mut Context<'_>) -> usize {
         let mut replayed = 0;
-        while !self.held.is_empty() && self.held_by_all() < goal.end && self.in_flight.len() < window(self.hops.len()) {
+        while !self.held.is_empty() && self.held_by_all() < goal.end {
             let position = self.held_by_all();
             let rows = *self.chunk_rows.get_or_insert_with(|| chunk_rows(&self.held, goal.end, cx.settings));
             let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
-            let is_last = position + rows >= goal.end || position >= tail;
+            // A window shares no chunk with replayed positions, so that stages schedule it as a decode step.
+            let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
             let end = if is_last { goal.end } else { tail.min(position + rows) };
+            let verified = goal.verified.filter(|&verified| is_last || verified <= end);
+            if self.in_flight.len() >= window(self.hops.len(), verified.is_some()) {
+                break;
+            }
             let chunk = Forward {
                 number: self.sent,
                 position: position as u32,
@@ -134,12 +152,13 @@ impl Attempt {
                 skips: self.held.iter().map(|&held| (held.min(end) - position) as u16).collect(),
                 rows: Vec::new(),
                 lineage: 0,
+                verified: verified.map(|verified| verified as u32),
                 query: goal.query.filter(|_| is_last).map(|(query, _)| query.to_vec()),
                 tally: Tally::default(),
             };
             self.send(Body::Forward(chunk), cx);
             self.sent += 1;
-            self.in_flight.push_back(end);
+            self.in_flight.push_back(position..end);
             self.held.iter_mut().for_each(|held| *held = end.max(*held));
             replayed += seen.min(end).saturating_sub(position);
         }
@@ -172,8 +191,8 @@ impl Attempt {
             }
             Body::Done(done) if is_last && done.number >= self.received => {
                 let is_next = self.is_opened() && done.number == self.received;
-                let Some(end) = self.in_flight.pop_front().filter(|_| is_next) else { return lost };
-                Progress::Done { end, answer: done.answer, tally: done.tally }
+                let Some(chunk) = self.in_flight.pop_front().filter(|_| is_next) else { return lost };
+                Progress::Done { end: chunk.end, answer: done.answer, tally: done.tally }
             }
             _ => return Ok(None),
         };

@@ -1,6 +1,6 @@
 //! One request at its entry node: its tokens, its current attempt, and what follows when an attempt breaks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +27,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// An advance that has not been answered.
 #[derive(Debug)]
 struct Pending {
+    end: usize,
+    /// Its own `verified`. The request's may have grown since.
+    verified: Option<usize>,
     query: Vec<u8>,
     rows_wanted: usize,
     cached_tokens: usize,
@@ -59,7 +62,10 @@ pub(super) struct Client {
     adapter: Option<AdapterVersion>,
     capacity: usize,
     tokens: Tokens,
-    pending: Option<Pending>,
+    /// That of the latest advance.
+    verified: Option<usize>,
+    /// Consecutive advances, oldest first.
+    pending: VecDeque<Pending>,
     attempt: Option<Attempt>,
     attempts: u32,
     /// The stages of the latest attempt, which may hold a session.
@@ -71,6 +77,8 @@ pub(super) struct Client {
     renewed_at: Instant,
     /// The positions that the last stage has acknowledged, in any attempt.
     computed: usize,
+    /// Those of them that the stages know to be settled, and so may have in their prefix caches.
+    cacheable: usize,
     /// Whether any chunk was sent. From then on, what stages hold says nothing about the prefix cache.
     has_streamed: bool,
     pause: Option<Pause>,
@@ -90,6 +98,12 @@ pub(super) struct Client {
     standby: Standby,
 }
 
+/// How many of the positions before `end` no rollback or failover will compute again. The row of the last verified token is not
+/// among them, because its answer may still be needed.
+fn settled(end: usize, verified: Option<usize>) -> usize {
+    verified.map_or(end, |verified| end.min(verified.saturating_sub(1)))
+}
+
 impl Client {
     pub fn new(id: RequestId, model: u64, adapter: Option<AdapterVersion>, capacity: usize, now: Instant) -> Self {
         Self {
@@ -98,7 +112,8 @@ impl Client {
             adapter,
             capacity: capacity.min(TOKENS_MAX),
             tokens: Tokens::default(),
-            pending: None,
+            verified: None,
+            pending: VecDeque::new(),
             attempt: None,
             attempts: 0,
             stages: Vec::new(),
@@ -107,6 +122,7 @@ impl Client {
             reviewed_at: now,
             renewed_at: now,
             computed: 0,
+            cacheable: 0,
             has_streamed: false,
             pause: None,
             failovers: 0,
@@ -122,7 +138,11 @@ impl Client {
     }
 
     pub fn is_waiting(&self) -> bool {
-        self.pending.is_some() && self.pause.is_some()
+        !self.pending.is_empty() && self.pause.is_some()
+    }
+
+    fn has_drafts(&self) -> bool {
+        self.verified.is_some_and(|verified| verified < self.tokens.len())
     }
 
     fn needs(&self) -> Needs<'_> {
@@ -147,13 +167,13 @@ impl Client {
 
     pub fn note_computed(&mut self, position: usize, tokens: &[u32]) {
         self.tokens.splice(position, tokens);
-        self.computed = self.tokens.len();
+        (self.computed, self.cacheable) = (self.tokens.len(), self.tokens.len());
     }
 
     /// Whether it should move to one of the stages that have just `improved`, or to any stage if a review is due.
     pub fn is_outdone(&mut self, improved: &[Slot], router: &Router, now: Instant) -> bool {
         // Links, queues and penalties change without a stage improving. Reviews start after the prompt, so they cannot keep restarting it.
-        let is_decoding = self.computed > 0 && self.computed + 1 >= self.tokens.len();
+        let is_decoding = self.computed > 0 && self.computed + 1 >= self.verified.unwrap_or(self.tokens.len());
         let is_review = is_decoding && now >= self.reviewed_at + REVIEW_PERIOD;
         if is_review || !is_decoding {
             self.reviewed_at = now;
@@ -174,22 +194,35 @@ impl Client {
     }
 
     pub fn advance(&mut self, advance: Advance<'_>, cx: &mut Context<'_>) {
-        let Advance { position, tokens, query, rows_wanted } = advance;
-        let rows_wanted = rows_wanted.max(1);
-        if self.pending.take().is_some() {
-            // Its answer must not be taken for this one's.
-            self.attempt = None;
+        let Advance { position, tokens, query, rows_wanted, verified } = advance;
+        let (rows_wanted, end) = (rows_wanted.max(1), position.saturating_add(tokens.len()));
+        if !self.pending.is_empty() && (verified.is_none() || position != self.tokens.len()) {
+            // Their answers must not be taken for this one's.
+            self.pending.clear();
+            self.attempt.take_if(|attempt| !attempt.cancel(position, cx));
         }
-        if let Err(failure) = self.check(position, tokens.len(), query.len(), rows_wanted) {
-            return self.finish(Err(failure), cx);
+        if self.pending.is_empty() {
+            self.pause = None;
+        }
+        let checked = self.check(position, tokens.len(), query.len(), rows_wanted);
+        let verified = verified.map(|verified| verified.min(end));
+        self.pending.push_back(Pending {
+            end,
+            verified,
+            query,
+            rows_wanted,
+            cached_tokens: 0,
+            tally: Tally::default(),
+        });
+        if let Err(failure) = checked {
+            return self.fail(failure, cx);
         }
         if position < self.tokens.len() {
             self.standby.rewind(position, cx);
         }
         self.tokens.splice(position, tokens);
-        self.computed = self.computed.min(position);
-        self.pending = Some(Pending { query, rows_wanted, cached_tokens: 0, tally: Tally::default() });
-        self.pause = None;
+        (self.computed, self.cacheable) = (self.computed.min(position), self.cacheable.min(position));
+        self.verified = verified;
         // Every stage would refuse, even those with room that the next route needs.
         if self.tokens.len() > self.route.kv_tokens {
             self.attempt = None;
@@ -218,8 +251,18 @@ impl Client {
         }))
     }
 
+    /// Ends all pending advances, and the attempt.
+    fn fail(&mut self, failure: Failure, cx: &mut Context<'_>) {
+        self.attempt = None;
+        while !self.pending.is_empty() {
+            self.finish(Err(failure.clone()), cx);
+        }
+    }
+
+    /// Ends the oldest pending advance.
     fn finish(&mut self, result: Result<Reply, Failure>, cx: &mut Context<'_>) {
-        (self.pending, self.pause) = (None, None);
+        self.pending.pop_front();
+        self.pause = None;
         self.refusals.clear();
         self.note_progress();
         cx.effects.push(EntryEffect::Finished { request: self.id, result });
@@ -230,18 +273,24 @@ impl Client {
     }
 
     fn stream(&mut self, cx: &mut Context<'_>) {
-        let (Some(attempt), Some(pending)) = (&mut self.attempt, &self.pending) else { return };
-        let query = Some((pending.query.as_slice(), pending.rows_wanted));
-        let replayed = attempt.stream(Goal { tokens: &self.tokens, end: self.tokens.len(), query }, self.computed, cx);
-        cx.stats.positions_replayed += replayed as u64;
+        let Some(attempt) = &mut self.attempt else { return };
+        for pending in &self.pending {
+            let query = Some((pending.query.as_slice(), pending.rows_wanted));
+            let goal = Goal { tokens: &self.tokens, end: pending.end, query, verified: self.verified };
+            cx.stats.positions_replayed += attempt.stream(goal, self.computed, cx) as u64;
+            if attempt.held_by_all() < pending.end {
+                break;
+            }
+        }
         self.has_streamed |= attempt.has_streamed();
     }
 
-    /// Opens an attempt for the pending advance, goes on waiting, or gives up.
+    /// Opens an attempt for the pending advances, goes on waiting, or gives up.
     fn reopen(&mut self, cx: &mut Context<'_>) {
-        let Some(rows_wanted) = self.pending.as_ref().map(|pending| pending.rows_wanted) else { return };
+        let Some(oldest) = self.pending.front() else { return };
+        let offered = settled(oldest.end - oldest.rows_wanted, self.verified);
         if cx.router.topology.model.is_some_and(|model| model != self.model) {
-            return self.finish(Err(Failure::ModelChanged), cx);
+            return self.fail(Failure::ModelChanged, cx);
         }
         if let Some(pause) = &mut self.pause {
             let elapsed = cx.now.saturating_duration_since(mem::replace(&mut pause.counted_until, cx.now));
@@ -253,7 +302,7 @@ impl Client {
                 let has_route = cx.router.choose(&Needs::default(), cx.now).is_some();
                 let why = if has_route { pause.cause.clone() } else { cx.router.topology.no_route().to_string() };
                 let failure = Failure::Unavailable { waited: *waited, why };
-                return self.finish(Err(failure), cx);
+                return self.fail(failure, cx);
             }
             if cx.now < pause.retry_at {
                 return;
@@ -270,7 +319,7 @@ impl Client {
             hops: self.route.hops.clone(),
             capacity: self.capacity.min(self.route.kv_tokens) as u32,
             standby: false,
-            tokens: self.tokens.as_slice()[..self.tokens.len() - rows_wanted].to_vec(),
+            tokens: self.tokens.as_slice()[..offered].to_vec(),
             held: Vec::new(),
             lineage: 0,
             tally: Tally::default(),
@@ -294,7 +343,10 @@ impl Client {
         };
         let refusal = chain.iter().find_map(|stage| self.refusals.get(&stage.hop.slot)).cloned();
         let failure = refusal.unwrap_or(Failure::TooLong { limit: cx.router.topology.context().unwrap_or(0) });
-        self.finish(Err(failure), cx);
+        // The drafts may be what does not fit, or what needs the missing experts.
+        let is_for_drafts =
+            self.has_drafts() && matches!(failure, Failure::TooLong { .. } | Failure::ExpertsMissing(_));
+        self.fail(if is_for_drafts { Failure::DraftsRefused } else { failure }, cx);
     }
 
     /// Closes the sessions on all stages but these.
@@ -321,7 +373,7 @@ impl Client {
             Err(broken) => return self.recover(broken, cx),
         };
         self.renewed_at = cx.now;
-        let Some(pending) = &mut self.pending else { return };
+        let Some(pending) = self.pending.front_mut() else { return };
         match progress {
             Progress::Opened(tally) => {
                 pending.tally.add(tally);
@@ -335,7 +387,8 @@ impl Client {
             }
             Progress::Done { end, answer, tally } => {
                 pending.tally.add(tally);
-                if end == self.tokens.len() {
+                self.cacheable = self.cacheable.max(settled(end, pending.verified));
+                if end == pending.end {
                     let (tally, cached_tokens) = (mem::take(&mut pending.tally), pending.cached_tokens);
                     self.finish(
                         Ok(Reply {
@@ -381,11 +434,14 @@ impl Client {
             }
         }
         let stages = if is_opened { self.stages.as_slice() } else { &[] };
-        self.standby.tick(stages, &self.tokens.as_slice()[..self.computed], cx);
+        self.standby.tick(stages, &self.tokens.as_slice()[..self.cacheable], cx);
     }
 
     /// Assigns the blame for a broken attempt, and tries again. An idle request does so at its next advance.
     fn recover(&mut self, broken: Break, cx: &mut Context<'_>) {
+        if self.has_drafts() && matches!(broken, Break::Fault(_, Fault::RefusesDrafts)) {
+            return self.fail(Failure::DraftsRefused, cx);
+        }
         let Some(Attempt { hops, .. }) = self.attempt.take() else { return };
         let node_before = |hop: usize| hop.checked_sub(1).map_or(self.id.entry, |before| hops[before].slot.node);
         let (Break::Fault(hop, _) | Break::Link(hop) | Break::Silent(hop, _) | Break::Gone(hop)) = broken;
@@ -430,8 +486,13 @@ impl Client {
     fn blame(&mut self, fault: &Fault, slot: Slot, next: Option<Slot>, stage: &str, cx: &mut Context<'_>) {
         let refusal = match fault {
             // These are no reason to leave a stage, unless they keep happening.
-            Fault::Evicted | Fault::Lost if self.failures < IMMEDIATE_RETRIES => return,
-            Fault::Evicted | Fault::Lost | Fault::NotServing | Fault::Busy | Fault::ExpertsAway(_) => {
+            Fault::Evicted | Fault::Lost | Fault::RefusesDrafts if self.failures < IMMEDIATE_RETRIES => return,
+            Fault::Evicted
+            | Fault::Lost
+            | Fault::RefusesDrafts
+            | Fault::NotServing
+            | Fault::Busy
+            | Fault::ExpertsAway(_) => {
                 return cx.router.stage_failed(slot, cx.now);
             }
             Fault::Unreachable => {
@@ -443,6 +504,16 @@ impl Client {
             Fault::Internal(why) => Failure::Internal(format!("{stage}: {why}")),
         };
         self.refusals.insert(slot, refusal);
+    }
+
+    pub fn confirm(&self, rows: usize, cx: &mut Context<'_>) {
+        // Beyond `computed`, or before the attempt has opened, a stage may still hold rejected drafts.
+        if self.has_drafts() && self.attempt.as_ref().is_some_and(Attempt::is_opened) {
+            let rows = rows.min(self.computed) as u32;
+            self.stages
+                .iter()
+                .for_each(|stage| cx.send(stage.hop.slot, self.id, self.attempts, Body::Confirm { rows }));
+        }
     }
 
     pub fn close(mut self, cx: &mut Context<'_>) {

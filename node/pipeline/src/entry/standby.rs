@@ -189,6 +189,6 @@ impl Standby {
         if reached >= priming.end {
             return self.stop(cx);
         }
-        priming.attempt.stream(Goal { tokens, end: priming.end, query: None }, 0, cx);
+        priming.attempt.stream(Goal { tokens, end: priming.end, query: None, verified: None }, 0, cx);
     }
 }

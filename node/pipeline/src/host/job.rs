@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::message::AdapterVersion;
+use crate::message::{AdapterVersion, Profile};
 
 /// Identifies an engine session. A host never uses one twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +31,7 @@ pub struct Resume {
     pub priority: u64,
     /// The stages on the request's route; `None` for a standby.
     pub stages: Option<usize>,
-    /// The sequence.
+    /// The sequence, without unverified tokens.
     pub tokens: Arc<Vec<u32>>,
     /// The previous stage's lineage; `None` at the first stage.
     pub upstream: Option<u64>,
@@ -57,6 +57,8 @@ pub struct Run {
     pub query: Option<Vec<u8>>,
     /// Whether this only warms a replica.
     pub is_standby: bool,
+    /// As in [`Advance::verified`](crate::Advance::verified). Later rows must stay out of the prefix cache.
+    pub verified: Option<usize>,
 }
 
 /// The result of a [`Job`].
@@ -77,4 +79,6 @@ pub struct Outcome {
     pub pairs_elsewhere: u64,
     /// The kernel classes and precisions that computed the rows.
     pub classes: Vec<String>,
+    /// Of this stage.
+    pub profile: Profile,
 }

@@ -18,7 +18,7 @@ use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
 #[derive(Debug)]
 enum Work {
     Idle,
-    /// A job whose outcome nobody wants. It is left to finish, because the next attempt can use what it computes.
+    /// A job whose outcome nobody wants. Unless it was cancelled, it is left to finish, because the next attempt can use what it computes.
     Abandoned,
     Resuming(Open),
     Running(Forward),
@@ -158,10 +158,30 @@ impl Session {
         }
         if chunk.number > self.received {
             self.fail(Fault::Lost, effects);
-        } else if !has_space || self.queue.len() > window(self.hops.len()) {
+        } else if !has_space || self.queue.len() > window(self.hops.len(), chunk.verified.is_some()) {
             self.fail(Fault::Busy, effects);
         } else {
             self.enqueue(Body::Forward(chunk), effects);
+        }
+    }
+
+    /// Drops the chunks before number `next`, here and on later stages. The next chunk's position rolls back what they computed.
+    pub fn cancel(&mut self, next: u32, effects: &mut Vec<HostEffect>) {
+        if self.fault.is_some() || self.sent == 0 || next < self.sent {
+            return;
+        }
+        if next - self.sent > window(self.hops.len(), true) as u32 {
+            return self.fail(Fault::Lost, effects);
+        }
+        self.queue.retain(|body| matches!(body, Body::Forward(chunk) if chunk.number >= next));
+        self.queued_bytes = self.queue.iter().map(Body::bytes).sum();
+        if matches!(&self.work, Work::Running(chunk) if chunk.number < next) {
+            self.work = Work::Abandoned;
+            effects.push(HostEffect::Cancel { session: self.key });
+        }
+        (self.received, self.sent) = (self.received.max(next), next);
+        if let Some(stage) = self.next() {
+            self.tell_next(stage, Body::Cancel { next }, effects);
         }
     }
 
@@ -262,6 +282,7 @@ impl Session {
             has_next,
             query: chunk.query.take_if(|_| !has_next),
             is_standby: self.is_standby,
+            verified: chunk.verified.map(|verified| verified as usize),
         };
         effects.push(HostEffect::Start { session: self.key, job: Job::Run(run) });
         self.work = Work::Running(chunk);
@@ -284,7 +305,8 @@ impl Session {
         let is_local = self.hops[self.hop].slot.node == self.request.entry;
         let pairs_local = if is_local { outcome.pairs_here } else { 0 };
         let pairs_remote = outcome.pairs_here - pairs_local + outcome.pairs_elsewhere;
-        tally.add(Tally { pairs_local, pairs_remote, classes: mem::take(&mut outcome.classes) });
+        let profile = tally.profile.then(outcome.profile);
+        tally.add(Tally { pairs_local, pairs_remote, classes: mem::take(&mut outcome.classes), profile });
         self.lineage = outcome.lineage.unwrap_or(self.lineage);
         self.sent += 1;
     }

@@ -64,6 +64,13 @@ fn a_chunk_that_does_not_continue_the_session_is_not_computed() {
 }
 
 #[test]
+fn a_cancel_beyond_the_window_ends_the_attempt() {
+    let (mut world, step) = intercepted();
+    world.host(3, |host, now| host.receive(NodeId(2), Message { body: Body::Cancel { next: u32::MAX }, ..step }, now));
+    assert_eq!(world.network.pop_front().map(|(_, _, message)| message.body), Some(Body::Failed(Fault::Lost)));
+}
+
+#[test]
 fn only_the_legitimate_sender_is_heard() {
     let (mut world, step) = intercepted();
     let (id, stranger) = (step.request, NodeId(9));
@@ -73,13 +80,15 @@ fn only_the_legitimate_sender_is_heard() {
         (ENTRY, 3, step.clone()),
         (NodeId(2), 3, with(Body::Close)),
         (stranger, 3, with(Body::Heartbeat { sent: 99 })),
+        (stranger, 3, with(Body::Cancel { next: 3 })),
+        (NodeId(2), 3, with(Body::Confirm { rows: 10 })),
         (stranger, 1, with(Body::Failed(Fault::Lost))),
         (NodeId(2), 1, with(Body::Done(crate::Done { number: 2, answer: vec![0], tally: Default::default() }))),
     ] {
         world.network.push_back((from, NodeId(to), message));
     }
     world.settle();
-    assert_eq!((world.delivered.len(), world.sessions()), (6, 2));
+    assert_eq!((world.delivered.len(), world.sessions(), world.engine(3).confirmed), (8, 2, None));
     world.network.push_back((NodeId(2), NodeId(3), step));
     assert_eq!((world.wait(id).unwrap().answer, world.entry.stats().retries), (expected(&prompt(11)), 0));
 }

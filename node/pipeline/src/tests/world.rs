@@ -9,7 +9,7 @@ use coel_store::{NodeId, Slot};
 
 use crate::{
     AdapterVersion, Advance, Candidate, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Job, Message, Outcome,
-    Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,
+    Profile, Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,
 };
 
 pub const ENTRY: NodeId = NodeId(1);
@@ -58,6 +58,8 @@ pub struct Engine {
     pub adapters: Vec<Option<AdapterVersion>>,
     pub is_stalled: bool,
     pub fault: Option<Fault>,
+    pub confirmed: Option<usize>,
+    is_cancelled: bool,
     jobs: VecDeque<(SessionKey, Job)>,
     computed: usize,
 }
@@ -76,6 +78,9 @@ impl Engine {
                 return Ok(Outcome { held: held.len(), ..Outcome::default() });
             }
         };
+        if mem::take(&mut self.is_cancelled) {
+            return Err(Fault::Lost);
+        }
         self.fault.clone().map_or(Ok(()), Err)?;
         if held.len() < job.compute.start {
             return Err(Fault::Evicted);
@@ -88,13 +93,15 @@ impl Engine {
         }
         self.computed += job.compute.len();
         if self.caches {
-            self.cache.push(held.clone());
+            self.cache.push(held.iter().take(job.verified.unwrap_or(usize::MAX)).cloned().collect());
         }
+        let time = Duration::from_millis((job.compute.len() * self.layers) as u64);
         Ok(Outcome {
             answer: job.query.and(rows.last()).map(|value| value.to_le_bytes().into()).unwrap_or_default(),
             rows: rows.into_iter().map(|value| value as f32).collect(),
             pairs_here: (job.compute.len() * self.layers) as u64,
             classes: vec![self.class.clone()],
+            profile: Profile { compute: time, slowest: time, ..Profile::default() },
             ..Outcome::default()
         })
     }
@@ -108,7 +115,7 @@ pub struct World {
     pub network: VecDeque<(NodeId, NodeId, Message)>,
     pub delivered: Vec<(NodeId, NodeId, Message)>,
     pub loses: Box<Loses>,
-    results: BTreeMap<RequestId, Result<Reply, Failure>>,
+    results: BTreeMap<RequestId, VecDeque<Result<Reply, Failure>>>,
     pub outdone: Vec<RequestId>,
     nonce: u128,
 }
@@ -193,7 +200,7 @@ impl World {
 
     pub fn wait(&mut self, id: RequestId) -> Result<Reply, Failure> {
         for _ in 0..3000 {
-            if let Some(result) = self.results.remove(&id) {
+            if let Some(result) = self.results.entry(id).or_default().pop_front() {
                 return result;
             }
             self.pass(TICK);
@@ -203,7 +210,9 @@ impl World {
 
     pub fn advance(&mut self, id: RequestId, position: usize, tokens: &[u32]) -> Result<Reply, Failure> {
         self.begin(id, Advance::new(position, tokens, Vec::new()));
-        self.wait(id)
+        let result = self.wait(id);
+        assert!(self.results[&id].is_empty(), "an advance has one result");
+        result
     }
 
     pub fn pass(&mut self, time: Duration) {
@@ -216,11 +225,11 @@ impl World {
         }
     }
 
-    fn at_entry(&mut self, step: impl FnOnce(&mut Entry, Instant) -> Vec<EntryEffect>) {
+    pub fn at_entry(&mut self, step: impl FnOnce(&mut Entry, Instant) -> Vec<EntryEffect>) {
         for effect in step(&mut self.entry, self.now) {
             match effect {
                 EntryEffect::Send { to, message } => self.network.push_back((ENTRY, to, message)),
-                EntryEffect::Finished { request, result } => assert!(self.results.insert(request, result).is_none()),
+                EntryEffect::Finished { request, result } => self.results.entry(request).or_default().push_back(result),
                 EntryEffect::Outdone { request } => self.outdone.push(request),
                 EntryEffect::Interrupted { .. } => {}
             }
@@ -236,6 +245,8 @@ impl World {
                     assert!(engine.jobs.iter().all(|(other, _)| *other != session), "one job at a time");
                     engine.jobs.push_back((session, job));
                 }
+                HostEffect::Cancel { .. } => engine.is_cancelled = true,
+                HostEffect::Confirm { rows, .. } => engine.confirmed = Some(rows),
                 HostEffect::Release { session } => {
                     engine.sessions.remove(&session);
                     engine.jobs.retain(|(other, _)| *other != session);

@@ -1,12 +1,13 @@
 //! The handle by which a generation runs its tokens on stages.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use coel_model::nn::batch::Want;
 use coel_model::text::query::{Answer, Query};
 use coel_pipeline::{Advance, Reply, RequestId, Route};
 use coel_store::{BlobId, ModelId};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -29,6 +30,17 @@ pub(crate) struct StageClient {
     /// Cancelled when the request would end much sooner if it were opened again.
     pub outdone: CancellationToken,
     slowest_step: Option<Duration>,
+    /// Oldest first.
+    unanswered: VecDeque<Sent>,
+}
+
+/// An advance whose result has not been read.
+struct Sent {
+    end: usize,
+    query: Query,
+    /// Whether it decodes, with drafts or without.
+    is_step: bool,
+    result: oneshot::Receiver<Result<Reply, StageFailure>>,
 }
 
 /// The result of an advance, and what it took on all stages.
@@ -45,6 +57,12 @@ pub(crate) struct StageReply {
     pub route: Arc<Route>,
     /// Of the whole request so far.
     pub failovers: u32,
+    /// These describe its last chunk, as in [`coel_pipeline::Profile`].
+    pub compute: Duration,
+    pub slowest: Duration,
+    pub load: usize,
+    pub is_batch_invariant: bool,
+    pub has_mtp: bool,
 }
 
 impl Stages {
@@ -58,7 +76,7 @@ impl Stages {
         self.refresh();
         let outdone = CancellationToken::new();
         let route = self.switchboard().place(id, tokens, outdone.clone()).map(Arc::new);
-        StageClient { stages: self.clone(), id, model, route, outdone, slowest_step: None }
+        StageClient { stages: self.clone(), id, model, route, outdone, slowest_step: None, unanswered: VecDeque::new() }
     }
 }
 
@@ -76,46 +94,66 @@ impl StageClient {
         members.filter_map(|member| ids::peer_id(&member.peer)).for_each(|peer| view.gossip().doubt(peer));
     }
 
-    async fn await_step<T>(&mut self, mut step: impl Future<Output = T> + Unpin) -> T {
+    /// Starts to compute `tokens` from `position` on. With speculation, only the sequence's first `verified` tokens are final, and a
+    /// window that starts where the unanswered ones end is queued behind them. Any other advance cancels them.
+    pub fn send(&mut self, position: usize, tokens: &[u32], verified: Option<usize>, query: Query) {
+        if verified.is_none() || self.unanswered.back().is_some_and(|last| last.end != position) {
+            self.unanswered.clear();
+        }
+        let (mut advance, end) = (Advance::new(position, tokens, query.encode()), position + tokens.len());
+        (advance.rows_wanted, advance.verified) = (query.rows(), verified);
+        let is_step = tokens.len() == 1 || verified.is_some_and(|verified| verified < end);
+        let result = self.stages.switchboard().advance(self.id, advance);
+        self.unanswered.push_back(Sent { end, query, is_step, result });
+    }
+
+    /// At the end of a reply: its first `rows` positions are final, and may be cached.
+    pub fn confirm(&self, rows: usize) {
+        self.stages.switchboard().confirm(self.id, rows);
+    }
+
+    async fn oldest_result(&mut self) -> Result<(Query, Reply), StageFailure> {
+        let internal = |why: &str| StageFailure::Internal(why.into());
+        let oldest = self.unanswered.front_mut().ok_or_else(|| internal("nothing was sent to the stages"))?;
         let began = Instant::now();
-        let result = match self.slowest_step {
-            None => step.await,
-            Some(slowest) => match timeout(LATE_AFTER + 2 * slowest, &mut step).await {
+        let result = match self.slowest_step.filter(|_| oldest.is_step) {
+            None => (&mut oldest.result).await,
+            Some(slowest) => match timeout(LATE_AFTER + 2 * slowest, &mut oldest.result).await {
                 Ok(result) => result,
                 Err(_) => {
                     self.probe_route();
-                    step.await
+                    (&mut self.unanswered[0].result).await
                 }
             },
         };
-        self.slowest_step = self.slowest_step.max(Some(began.elapsed()));
-        result
+        let Sent { query, is_step, .. } = self.unanswered.pop_front().expect("it was just awaited");
+        self.slowest_step = self.slowest_step.max(is_step.then(|| began.elapsed()));
+        Ok((query, result.map_err(|_| internal("this node is stopping"))??))
     }
 
-    /// Computes `tokens` from `position` on and answers `query` about the result. It fails over and waits for re-placement by
-    /// itself. The future may be dropped.
-    pub async fn advance(
-        &mut self,
-        position: usize,
-        tokens: &[u32],
-        query: &Query,
-    ) -> Result<StageReply, StageFailure> {
-        let mut advance = Advance::new(position, tokens, query.encode());
-        if query.want() == Want::All {
-            advance.rows_wanted = tokens.len();
-        }
-        let finished = self.stages.switchboard().advance(self.id, advance);
-        let reply = if tokens.len() == 1 { self.await_step(finished).await } else { finished.await };
-        let reply = reply.map_err(|_| StageFailure::Internal("this node is stopping".into()))??;
+    /// The answer to the oldest unanswered advance. It fails over and waits for re-placement by itself. Cancel-safe.
+    pub async fn receive(&mut self) -> Result<StageReply, StageFailure> {
+        let (query, reply) = self.oldest_result().await?;
         let Reply { answer, tally, cached_tokens, route, failovers, .. } = reply;
         self.route = Some(route.clone());
         let meta = self.stages.0.node.view.model_meta(self.model).ok_or(StageFailure::ModelChanged)?;
         let answer = Answer::decode(&answer)
             .and_then(|answer| query.check_answer(&answer, meta.config.vocab_size).map(|()| answer))
             .map_err(|error| StageFailure::Internal(format!("the last stage sent an invalid answer: {error}")))?;
-        let (pairs_local, pairs_remote) = (tally.pairs_local, tally.pairs_remote);
-        let classes = tally.classes.into_iter().filter(|name| class::check(name)).collect();
-        Ok(StageReply { answer, cached_tokens, pairs_local, pairs_remote, classes, route, failovers })
+        Ok(StageReply {
+            answer,
+            cached_tokens,
+            pairs_local: tally.pairs_local,
+            pairs_remote: tally.pairs_remote,
+            classes: tally.classes.into_iter().filter(|name| class::check(name)).collect(),
+            route,
+            failovers,
+            compute: tally.profile.compute,
+            slowest: tally.profile.slowest,
+            load: tally.profile.load as usize,
+            is_batch_invariant: !tally.profile.refuses_drafts,
+            has_mtp: tally.profile.proposes,
+        })
     }
 }
 

@@ -41,7 +41,8 @@ pub(super) struct Switchboard {
     node: NodeId,
     settings: Settings,
     entry: Entry,
-    waiters: BTreeMap<RequestId, oneshot::Sender<Result<Reply, Failure>>>,
+    /// One for each unfinished advance, oldest first.
+    waiters: BTreeMap<RequestId, VecDeque<oneshot::Sender<Result<Reply, Failure>>>>,
     /// Cancelled when a request should move to another route.
     outdone: BTreeMap<RequestId, CancellationToken>,
     hosts: BTreeMap<u8, Hosted>,
@@ -103,14 +104,22 @@ impl Locked<'_> {
         note_computed(&mut self.board.entry, id, position, tokens);
     }
 
+    /// The caller first drops the receivers of the advances that this one abandons.
     pub fn advance(&mut self, id: RequestId, advance: Advance<'_>) -> oneshot::Receiver<Result<Reply, Failure>> {
         let (finished, result) = oneshot::channel();
         if !self.board.is_stopped {
-            self.board.waiters.insert(id, finished);
+            let waiters = self.board.waiters.entry(id).or_default();
+            waiters.retain(|waiter| !waiter.is_closed());
+            waiters.push_back(finished);
             self.entry(|entry, now| entry.advance(id, advance, now));
             self.deliver_own();
         }
         result
+    }
+
+    pub fn confirm(&mut self, id: RequestId, rows: usize) {
+        self.entry(|entry, now| entry.confirm(id, rows, now));
+        self.deliver_own();
     }
 
     pub fn close(&mut self, id: RequestId) {
@@ -267,7 +276,7 @@ impl Locked<'_> {
             match effect {
                 EntryEffect::Send { to, message } => self.send(to, message),
                 EntryEffect::Finished { request, result } => {
-                    if let Some(waiter) = self.board.waiters.remove(&request) {
+                    if let Some(waiter) = self.board.waiters.get_mut(&request).and_then(VecDeque::pop_front) {
                         // The generation may have been cancelled.
                         let _ = waiter.send(result);
                     }
@@ -298,6 +307,12 @@ impl Locked<'_> {
                 (HostEffect::Start { session, job }, Some(serving)) => {
                     let spawn = || Worker::spawn(self.stages, device, session, serving.clone());
                     hosted.workers.entry(session).or_insert_with(spawn).start(job);
+                }
+                (HostEffect::Cancel { session, .. }, _) => {
+                    hosted.workers.get_mut(&session).into_iter().for_each(Worker::cancel)
+                }
+                (HostEffect::Confirm { session, rows, .. }, _) => {
+                    hosted.workers.get(&session).into_iter().for_each(|worker| worker.confirm(rows));
                 }
                 (HostEffect::Release { session }, _) => _ = hosted.workers.remove(&session),
                 _ => warn!(device, "unknown effect"),

@@ -3,8 +3,12 @@
 //! A stage with all layers knows the token that it has sampled, and computes it while the entry's next message is under way.
 //! That hides a round trip of up to one step.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
@@ -12,12 +16,13 @@ use coel_model::serve::engine::EngineError;
 use coel_model::serve::expert_source::SourceError;
 use coel_model::serve::session::SessionOptions;
 use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
+use coel_model::serve::verify::Verified;
 use coel_model::text::query::{Answer, Query};
 use coel_model::weights::slices::Precision;
 use coel_pipeline::{Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
 use coel_store::BlobId;
 use futures::FutureExt;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Stages;
@@ -32,8 +37,16 @@ const TRIVIAL_LOGITS_MAX: usize = 2048;
 
 /// A session's task. Dropping it cancels the job and frees the session's pages.
 pub(super) struct Worker {
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<Queued>,
+    /// Dropping it cancels the latest job.
+    wanted: Option<oneshot::Sender<()>>,
+    confirmed: Arc<AtomicUsize>,
     _task: AbortOnDropHandle<()>,
+}
+
+struct Queued {
+    job: Job,
+    cancelled: oneshot::Receiver<()>,
 }
 
 struct Work {
@@ -45,13 +58,23 @@ struct Work {
     kv: Option<KvHold>,
     /// The step that the next job will probably ask for, until it is computed.
     expected: Option<Step>,
-    ahead: Option<(Step, Result<Ran, StageError>)>,
+    /// That step with its result, and the time that it took.
+    ahead: Option<(Step, Result<Ran, StageError>, Duration)>,
+    /// The rows that the entry declared final before it closed the session.
+    confirmed: Arc<AtomicUsize>,
 }
 
+#[derive(Clone, Copy)]
 struct Step {
     position: usize,
     token: u32,
     want: Want,
+}
+
+impl Step {
+    fn is(&self, job: &Run) -> bool {
+        job.compute.start == self.position && job.tokens[job.compute.clone()] == [self.token]
+    }
 }
 
 /// What an engine runs, as the protocol describes it.
@@ -63,28 +86,49 @@ pub(super) fn serving(model: &LoadedModel) -> Serving {
 impl Worker {
     pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving) -> Self {
         let (jobs, mut queued) = mpsc::channel(1);
-        let mut work =
-            Work { stages: stages.clone(), device, serving, session: None, kv: None, expected: None, ahead: None };
+        let confirmed = Arc::<AtomicUsize>::default();
+        let mut work = Work {
+            stages: stages.clone(),
+            device,
+            serving,
+            session: None,
+            kv: None,
+            expected: None,
+            ahead: None,
+            confirmed: confirmed.clone(),
+        };
         let task = tokio::spawn(async move {
-            while let Some(job) = queued.recv().await {
+            while let Some(Queued { job, cancelled }) = work.next_job(&mut queued).await {
                 // Heartbeats would keep a request waiting for ever if this task died without a result.
                 let job = AssertUnwindSafe(work.run(job)).catch_unwind();
-                let result = job.await.unwrap_or_else(|_| Err(Fault::Internal("it panicked; see its log".into())));
+                let result = tokio::select! {
+                    biased;
+                    // The host ignores the result of a cancelled job.
+                    _ = cancelled => Err(Fault::Lost),
+                    result = job => result.unwrap_or_else(|_| Err(Fault::Internal("it panicked; see its log".into()))),
+                };
                 if matches!(result, Err(Fault::NotServing | Fault::Internal(_) | Fault::TooLong { .. })) {
                     (work.session, work.kv) = (None, None);
                 }
                 work.stages.switchboard().finished(device, key, result);
-                if AssertUnwindSafe(work.run_ahead()).catch_unwind().await.is_err() {
-                    work.session = None;
-                }
             }
         });
-        Self { jobs, _task: AbortOnDropHandle::new(task) }
+        Self { jobs, wanted: None, confirmed, _task: AbortOnDropHandle::new(task) }
     }
 
-    pub fn start(&self, job: Job) {
+    pub fn start(&mut self, job: Job) {
+        let (wanted, cancelled) = oneshot::channel();
+        self.wanted = Some(wanted);
         // A session has one job at a time, so this fails only while the runtime shuts down.
-        let _ = self.jobs.try_send(job);
+        let _ = self.jobs.try_send(Queued { job, cancelled });
+    }
+
+    pub fn cancel(&mut self) {
+        self.wanted = None;
+    }
+
+    pub fn confirm(&self, rows: usize) {
+        self.confirmed.store(rows, Ordering::Relaxed);
     }
 }
 
@@ -92,6 +136,11 @@ impl Drop for Work {
     /// Routing counts are recorded once per request, by the node whose routers chose the experts.
     fn drop(&mut self) {
         let node = &self.stages.0.node;
+        let confirmed = self.confirmed.load(Ordering::Relaxed);
+        if let Some(session) = self.session.as_mut().filter(|_| confirmed > 0) {
+            session.confirm(confirmed);
+            node.traffic.note_routes(&session.take_decoded_routes());
+        }
         if let Ok(model) = self.model() {
             routing::record_request(&node.view, &node.traffic, &model.engine);
         }
@@ -120,11 +169,27 @@ impl Work {
         Ok(outcome)
     }
 
-    async fn run_ahead(&mut self) {
-        if let (Some(step), Some(session)) = (self.expected.take(), &mut self.session) {
-            let ran = session.run(step.position, &[step.token], None, Lineage::TOKENS, step.want).await;
-            self.ahead = Some((step, ran));
+    /// Computes the expected step while it waits. The step is dropped if another job arrives first.
+    async fn next_job(&mut self, queued: &mut mpsc::Receiver<Queued>) -> Option<Queued> {
+        let (Some(step), Some(session)) = (self.expected.take(), &mut self.session) else { return queued.recv().await };
+        let (began, tokens) = (Instant::now(), [step.token]);
+        let (ran, next) = {
+            let run = session.run(step.position, &tokens, None, Lineage::TOKENS, step.want);
+            let mut run = pin!(AssertUnwindSafe(run).catch_unwind());
+            tokio::select! {
+                biased;
+                next = queued.recv() => match &next.as_ref()?.job {
+                    Job::Run(job) if step.is(job) => (run.await, next),
+                    _ => return next,
+                },
+                ran = &mut run => (ran, None),
+            }
+        };
+        match ran {
+            Ok(ran) => self.ahead = Some((step, ran, began.elapsed())),
+            Err(_) => self.session = None,
         }
+        if next.is_some() { next } else { queued.recv().await }
     }
 
     async fn resume(&mut self, model: &LoadedModel, job: Resume) -> Result<Outcome, Fault> {
@@ -156,7 +221,7 @@ impl Work {
     }
 
     async fn compute(&mut self, model: &LoadedModel, job: Run) -> Result<Outcome, Fault> {
-        let internal = |error: &dyn std::fmt::Display| Fault::Internal(error.to_string());
+        let (began, ahead) = (Instant::now(), self.ahead.take().filter(|(step, ..)| step.is(&job)));
         let session = self.session.as_mut().ok_or(Fault::Lost)?;
         let mut outcome = Outcome::default();
         if !job.saved.is_empty() {
@@ -165,12 +230,18 @@ impl Work {
         if job.compute.is_empty() {
             return Ok(outcome);
         }
-        let query = job.query.as_deref().map(Query::decode).transpose().map_err(|error| internal(&error))?;
+        let verified = job.verified.unwrap_or(job.compute.end);
+        let has_drafts = verified < job.compute.end;
+        outcome.profile.refuses_drafts = !model.engine.is_batch_invariant();
+        if has_drafts && outcome.profile.refuses_drafts {
+            return Err(Fault::RefusesDrafts);
+        }
+        let query = job.query.as_deref().map_or(Ok(Query::Nothing), Query::decode).map_err(internal)?;
         let (mut compute, mut rows) = (job.compute, job.upstream.map(|_| job.rows));
         let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
         let computed = &self.stages.0.node.metrics.stage.positions_computed;
         // After a failover, the chunk may begin with replayed positions. They are not scored.
-        if let Some(Query::Score { targets, .. }) = &query
+        if let Query::Score { targets, .. } = &query
             && (1..compute.len()).contains(&targets.len())
         {
             let replayed = compute.start..compute.end - targets.len();
@@ -182,20 +253,20 @@ impl Work {
             compute.start = replayed.end;
         }
         let tokens = &job.tokens[compute.clone()];
-        if let Some(query) = &query {
-            query.check(tokens.len(), model.meta.config.vocab_size).map_err(|error| internal(&error))?;
-        }
-        let want = query.as_ref().map_or(Want::Nothing, Query::want);
-        let ran = match self.ahead.take() {
-            Some((step, ran)) if tokens == [step.token] && (compute.start, want) == (step.position, step.want) => ran,
-            _ => session.run(compute.start, tokens, rows, upstream, want).await,
+        query.check(tokens.len(), model.meta.config.vocab_size).map_err(internal)?;
+        let want = query.want();
+        let (ran, sampled, time_ahead) = match ahead {
+            Some((step, ran, took)) if step.want == want => (ran.map_err(fault)?, None, took),
+            _ if has_drafts || (matches!(query, Query::Sample(_)) && query.rows() > 1) => {
+                let window = session.verify(compute.start, tokens, rows, upstream, query.verify(verified));
+                let Verified { ran, sampled, .. } = window.await.map_err(fault)?;
+                (ran, Some(sampled), Duration::ZERO)
+            }
+            _ => (session.run(compute.start, tokens, rows, upstream, want).await.map_err(fault)?, None, Duration::ZERO),
         };
-        let ran = ran.map_err(fault)?;
-        // The last token of a request is never computed.
-        let may_run_ahead = job.upstream.is_none() && compute.end + 1 < session.capacity();
         computed.inc_by(tokens.len() as u64);
-        if tokens.len() == 1 && !job.is_standby {
-            self.note_traffic(&ran);
+        if !job.is_standby {
+            self.stages.0.node.traffic.note_routes(&session.take_decoded_routes());
         }
         let Ran { mut advanced, rows, lineage, .. } = ran;
         if outcome.rows.is_empty() {
@@ -205,29 +276,41 @@ impl Work {
         }
         outcome.lineage = Some(lineage.0);
         count(&mut outcome, model, &mut advanced);
-        if let Some(query) = query {
-            // The top few of a vocabulary are found in one scan.
-            let is_trivial = matches!(want, Want::Top(_)) || advanced.logits.len() <= TRIVIAL_LOGITS_MAX;
-            let sequence = job.tokens;
-            let answer = move || query.answer(&sequence, &advanced);
-            let answer = if is_trivial { answer() } else { run_blocking(answer).await };
-            let answer = answer.map_err(|error| internal(&error))?;
+        if job.query.is_some() {
+            let answer = answer(session, query, job.tokens, sampled.unwrap_or_else(|| vec![advanced])).await?;
+            // The last token of a request is never computed. A step after drafts would declare them final.
+            let may_run_ahead = job.upstream.is_none() && !has_drafts && compute.end + 1 < session.capacity();
             if may_run_ahead && let Answer::Token(choice) = &answer {
                 self.expected = Some(Step { position: compute.end, token: choice.token, want });
             }
-            outcome.answer = answer.encode();
+            (outcome.answer, outcome.profile.proposes) = (answer.encode(), model.engine.has_mtp());
         }
+        let (took, profile) = (time_ahead + began.elapsed(), &mut outcome.profile);
+        (profile.compute, profile.slowest, profile.load) = (took, took, model.engine.active_sessions() as u32);
         Ok(outcome)
     }
+}
 
-    /// Tells the planner which experts a decoded token needed in this stage's layers.
-    fn note_traffic(&self, ran: &Ran) {
-        let layers = (0u16..).zip(&ran.routes).filter_map(|(layer, rows)| Some((layer, rows.first()?)));
-        let chosen = layers.filter(|(_, row)| !row.is_empty());
-        let chosen: BTreeMap<_, _> =
-            chosen.map(|(layer, row)| (layer, row.iter().map(|it| it.expert).collect())).collect();
-        self.stages.0.node.traffic.note(&chosen);
+/// Answers from the logits of the last rows of `tokens`, and adds the MTP drafts that `query` asks for.
+async fn answer(
+    session: &mut StageSession,
+    query: Query,
+    tokens: Arc<Vec<u32>>,
+    sampled: Vec<Advanced>,
+) -> Result<Answer, Fault> {
+    let (len, logits) = (tokens.len(), sampled.iter().map(|row| row.logits.len()).sum::<usize>());
+    // The top few of a vocabulary are found in one scan.
+    let is_trivial = matches!(query.want(), Want::Top(_)) || logits <= TRIVIAL_LOGITS_MAX;
+    let sample = move || query.answer_rows(&tokens, &sampled).map(|answer| (query, answer));
+    let (query, mut answer) = if is_trivial { sample() } else { run_blocking(sample).await }.map_err(internal)?;
+    if let Answer::Window(verdict) = &mut answer
+        && let Some((held, token)) = query.proposal_point(len, verdict)
+    {
+        let began = Instant::now();
+        verdict.proposed = session.propose(held, token, query.proposals()).await;
+        verdict.proposing = began.elapsed();
     }
+    Ok(answer)
 }
 
 /// Adds what a run took.
@@ -243,6 +326,10 @@ fn classes(model: &LoadedModel, mut others: Vec<String>, own: &BTreeSet<Precisio
         others.push(model.class(&own.iter().map(|&precision| ids::to_store_precision(precision)).collect()));
     }
     others
+}
+
+fn internal(error: impl std::fmt::Display) -> Fault {
+    Fault::Internal(error.to_string())
 }
 
 fn fault(error: StageError) -> Fault {
