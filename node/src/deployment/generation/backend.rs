@@ -31,7 +31,7 @@ const DROPPED_RETRIES_MAX: usize = 64;
 /// Dropping it frees the KV cache everywhere.
 pub(super) enum Backend {
     Local(Box<Local>),
-    Staged(Staged),
+    Staged(Box<Staged>),
 }
 
 pub(super) struct Local {
@@ -100,7 +100,13 @@ impl Completion {
         }
         let no_stages = || ServiceError::NotReady("this node does not run all layers; ask another one".into());
         let client = client.or_else(place).ok_or_else(no_stages)?;
-        Ok(Backend::Staged(Staged { client, position: 0, is_unconfirmed: false, verifier: None, failovers: 0 }))
+        Ok(Backend::Staged(Box::new(Staged {
+            client,
+            position: 0,
+            is_unconfirmed: false,
+            verifier: None,
+            failovers: 0,
+        })))
     }
 
     /// Whether hosting has shut down the engine of `model`, or is about to.
