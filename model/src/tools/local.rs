@@ -41,6 +41,7 @@ use coel_weights::{
     config::{ModelConfig, ModelSpec},
     error::LoadError,
     folder::ModelFolder,
+    internal::mtp_tensors,
     layout::{self, ExpertId},
     memory::PAGE,
     slices::Precision,
@@ -171,6 +172,18 @@ impl LocalModel {
         logit_rows: Option<usize>,
         adapter: RowAdapter,
     ) -> Result<Self, LocalError> {
+        Self::load(dir, options, executor, logit_rows, adapter, false)
+    }
+
+    /// With `loads_mtp`, memory that the model leaves may hold its MTP layer.
+    pub(crate) fn load(
+        dir: &Path,
+        options: &LocalOptions,
+        executor: ExecutorKind,
+        logit_rows: Option<usize>,
+        adapter: RowAdapter,
+        loads_mtp: bool,
+    ) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(dir)?;
         let config = folder.config();
         let most_tokens = if logit_rows.is_some() { config.max_position_embeddings } else { usize::MAX };
@@ -193,7 +206,8 @@ impl LocalModel {
         }
         let trunk = folder.trunk(options.trunk)?;
         let device_reserved = adapter.as_ref().map_or(0, |adapter| adapter.device_bytes());
-        let loader = Loader { folder: &folder, trunk, process, reserved, device_reserved, options, executor };
+        let loader =
+            Loader { folder: &folder, trunk, process, reserved, device_reserved, options, executor, loads_mtp };
         let device = device::select(options.device, executor).map_err(EngineError::from)?.device;
         let engine = match scratch::gpu_memory(device, executor, Some(folder.spec())) {
             None if options.vram.is_some() => return Err(LocalError::NoDevice),
@@ -229,6 +243,7 @@ struct Loader<'a> {
     device_reserved: u64,
     options: &'a LocalOptions,
     executor: ExecutorKind,
+    loads_mtp: bool,
 }
 
 impl Loader<'_> {
@@ -307,6 +322,7 @@ impl Loader<'_> {
                 for id in layout::experts(self.folder.config()) {
                     block_on(engine.load_expert_tensors(id, self.folder.expert(id, self.options.experts)?))?;
                 }
+                self.load_mtp(&engine, needs.spare(budget.unwrap_or(memory_bytes() / 4 * 3)));
             }
             Fit::DiskOffload { embedding_on_disk, .. } => {
                 load_trunk(&engine, owned(&self.trunk, embedding_on_disk)?, embedding_on_disk)?;
@@ -353,6 +369,8 @@ impl Loader<'_> {
                         tensors.release();
                     }
                 }
+                let host = host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts));
+                self.load_mtp(&engine, device_experts.saturating_sub(needs.experts).min(host));
             }
             Some(bytes) => {
                 block_on(engine.set_disk_cache_bytes(bytes))?;
@@ -360,6 +378,17 @@ impl Loader<'_> {
             }
         }
         Ok(engine)
+    }
+
+    /// Loads the checkpoint's MTP layer if it fits `spare_bytes`.
+    fn load_mtp(&self, engine: &Engine, spare_bytes: u64) {
+        if let (true, ModelFolder::Checkpoint(checkpoint)) = (self.loads_mtp, self.folder)
+            && let Some(tensors) = mtp_tensors(checkpoint)
+            && engine.mtp_cache_bytes().is_some_and(|cache| tensors.data_bytes() + cache <= spare_bytes)
+            && let Err(error) = block_on(engine.set_mtp(Some(tensors.clone())))
+        {
+            tracing::warn!(%error, "the multi-token prediction layer cannot be loaded");
+        }
     }
 
     fn load_all_on_disk(&self, engine: &Engine) -> Result<(), LocalError> {

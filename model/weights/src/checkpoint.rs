@@ -8,6 +8,7 @@
 //! GGUF file, [`gguf`] generates them and gives the tensors their names.
 
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     fs,
     io::{self, Read},
@@ -26,6 +27,7 @@ use crate::{
     layout::{self, ExpertId},
     memory::{ReadError, WeightBytes},
     model_files::is_extra,
+    mtp::{self, MtpSpec},
     packed::Encoding,
     tensors::{TensorView, Tensors},
 };
@@ -48,6 +50,8 @@ pub struct Checkpoint {
     spec: ModelSpec,
     weight_files: Vec<PathBuf>,
     tensors: Tensors,
+    /// The MTP layer, if there is a usable one.
+    pub(crate) mtp: Option<Tensors>,
     /// The output head, where it is stored although it is the embeddings.
     copied_head: Option<TensorView>,
     /// The files that a GGUF file's metadata becomes; empty for a folder.
@@ -87,7 +91,7 @@ impl Checkpoint {
             let broken = |path: PathBuf| Some(io_error(&path, broken_link(&path)?));
             broken(dir.join(SINGLE)).or_else(|| broken(dir.join(INDEX))).unwrap_or(error)
         })?;
-        let mut parts = Vec::new();
+        let (mut parts, mut mtp_parts, mtp) = (Vec::new(), Vec::new(), MtpSpec::of(&spec));
         for name in &names {
             let path = dir.join(name);
             let file = path.display().to_string();
@@ -96,7 +100,16 @@ impl Checkpoint {
                 io::ErrorKind::NotFound if !path.is_symlink() => LoadError::NoShard { file: file.clone() },
                 _ => LoadError::Io { file: file.clone(), source },
             })?;
-            parts.push(Tensors::parse_renamed(&[bytes], &file, |name| layout::canonical(&spec, name))?);
+            let (bytes, has_others) = ([bytes], Cell::new(false));
+            parts.push(Tensors::parse_renamed(&bytes, &file, |name| {
+                let name = layout::canonical(&spec, name);
+                has_others.set(has_others.get() || name.is_none());
+                name
+            })?);
+            mtp_parts.push(match mtp.as_ref().filter(|_| has_others.get()) {
+                Some(mtp) => Tensors::parse_renamed(&bytes, &file, |name| mtp.canonical(name)),
+                None => Ok(Tensors::of_sources(vec![file])),
+            });
         }
         let mut tensors = Tensors::merge(parts)?;
         for (whole, pieces) in config.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
@@ -104,7 +117,9 @@ impl Checkpoint {
         }
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
         let copied_head = config.tie_word_embeddings.then(|| tensors.take(layout::HEAD)).flatten();
-        let checkpoint = Self { dir: dir.to_owned(), spec, weight_files, tensors, copied_head, generated: [].into() };
+        let mtp = mtp.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
+        let checkpoint =
+            Self { dir: dir.to_owned(), spec, weight_files, tensors, mtp, copied_head, generated: [].into() };
         checkpoint.check_complete()?;
         Ok(checkpoint)
     }
@@ -124,9 +139,9 @@ impl Checkpoint {
             }
         };
         let shards = weight_files.iter().map(map).collect::<Result<Vec<_>, _>>()?;
-        let gguf::Model { spec, tensors, files } = gguf::Model::read(&shards)?;
+        let gguf::Model { spec, tensors, mtp, files } = gguf::Model::read(&shards)?;
         let dir = weight_files[0].clone();
-        Ok(Self { dir, spec, weight_files, tensors, copied_head: None, generated: files.into() })
+        Ok(Self { dir, spec, weight_files, tensors, mtp, copied_head: None, generated: files.into() })
     }
 
     /// The path that opens this checkpoint: its folder, or its first GGUF file.

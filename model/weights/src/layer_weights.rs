@@ -126,7 +126,12 @@ impl LayerWeights {
 /// # Errors
 /// [`LoadError`] if it is missing or has the wrong shape or type.
 pub fn final_norm(spec: &ModelSpec, tensors: &Tensors) -> Result<Vec<f32>, LoadError> {
-    let tensor = TensorSpec { name: layout::NORM.into(), shape: vec![spec.config().hidden_size] };
+    norm(spec, layout::NORM, tensors)
+}
+
+/// The same for any norm of the hidden size.
+pub(crate) fn norm(spec: &ModelSpec, name: &str, tensors: &Tensors) -> Result<Vec<f32>, LoadError> {
+    let tensor = TensorSpec { name: name.into(), shape: vec![spec.config().hidden_size] };
     Ok(normalized(Role::InputNorm, values(tensors, &tensor)?, spec.storage()))
 }
 

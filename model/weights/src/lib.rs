@@ -13,6 +13,7 @@
 //! | [`tensors`], [`gguf`] | safetensors bytes and GGUF files |
 //! | [`checkpoint`], [`parts`] | checkpoints in either format, and how they are cut into blobs |
 //! | [`layer_weights`] | a layer's tensors by role |
+//! | `mtp` | the tensors of the multi-token prediction layer |
 //! | [`slicing`] | slices as files: written part by part, checked, read back |
 //! | [`folder`] | a model folder, whichever form its weights have |
 //!
@@ -36,6 +37,7 @@ pub mod layout;
 pub mod matrix;
 pub mod memory;
 pub mod model_files;
+mod mtp;
 pub mod packed;
 pub mod parts;
 pub mod slices;

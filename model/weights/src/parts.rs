@@ -93,6 +93,14 @@ pub struct Part {
 }
 
 impl Part {
+    /// All of `tensors` in the order of their files, so that they are read in few ranges.
+    pub(crate) fn of_all(name: &str, tensors: &Tensors) -> Self {
+        let names = tensors.iter().flat_map(|(name, _)| [Some(name.to_owned()), tensors.scales_name(name)]).flatten();
+        let mut ranges: Vec<_> = names.map(|name| tensor_range(tensors, name)).collect();
+        ranges.sort_by_key(|range| (range.file, range.offset));
+        Self { kind: PartKind::Trunk { name: name.into() }, tensors: ranges }
+    }
+
     /// A safetensors header. The exact blob consists of this header and each tensor's bytes, in order.
     pub fn header(&self) -> Vec<u8> {
         frame(None, &self.tensors.iter().map(Entry::of).collect::<Vec<_>>())

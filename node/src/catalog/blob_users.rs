@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coel_store::internal::{Ladder, MeshState};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelId, PartKey};
+use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelDetails, ModelId, PartKey};
 
 use super::registry::{ModelRegistry, held_manifest};
 
@@ -34,6 +34,7 @@ impl UsedBlobs {
         for model in models {
             let attached = state.record(model).details.attached;
             used.ids.extend(manifest_blobs(model, attached));
+            used.add_mtp(&state.record(model).details);
             used.add_ladder(state.record(model).details.ladder.as_deref());
             match manifest_of(model, attached, blobs, registry) {
                 Some(manifest) => used.ids.extend(manifest.blobs().map(|blob| blob.id)),
@@ -54,6 +55,11 @@ impl UsedBlobs {
 
     pub fn has(&self, id: &BlobId) -> bool {
         self.ids.contains(id)
+    }
+
+    /// Adds the MTP layer, which no manifest lists.
+    pub fn add_mtp(&mut self, details: &ModelDetails) {
+        self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
     }
 
     /// Adds the ranges of a ladder, which a manifest lists late or not at all.

@@ -61,8 +61,14 @@ pub async fn host_model(node: HostingHandles) {
         Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
     let source = node.remote_experts.clone();
     let source_for = Box::new(move |_| source.clone());
-    let settings =
-        Settings { request, devices: vec![device], split: None, source_for, broker: Broker::new(vec![limits]) };
+    let settings = Settings {
+        request,
+        devices: vec![device],
+        split: None,
+        source_for,
+        loads_mtp: false,
+        broker: Broker::new(vec![limits]),
+    };
     tokio::select! {
         biased;
         () = keep(node.clone(), request, vec![device]) => {}

@@ -145,7 +145,7 @@ impl PurgeHandles {
         let manifest = self.manifest(model, removed);
         let weights = manifest.iter().flat_map(|manifest| manifest.blobs()).map(|blob| blob.id);
         let layers = removed.adapters.iter().filter_map(|version| adapter_layers(*version, &self.blobs)).flatten();
-        let contents: BTreeSet<_> = weights.chain(layers).chain(unlisted).collect();
+        let contents: BTreeSet<_> = weights.chain(layers).chain(unlisted).chain(removed.mtp).collect();
         let manifests: BTreeSet<_> =
             removed.adapters.iter().copied().chain(manifest_blobs(model, removed.attached)).collect();
         let kept = log.models.keys().copied().chain(self.deployments.view().unregistered_ids());

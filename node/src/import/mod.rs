@@ -14,6 +14,7 @@ mod cut;
 mod files;
 mod hash;
 mod ladder;
+mod mtp;
 pub(crate) mod ollama;
 pub mod pull;
 mod registration;
@@ -194,7 +195,9 @@ async fn import_checkpoint(
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
         let (hashed, ahead) = cut(&importing, &checkpoint, &application, &mut progress)?;
-        Ok::<_, String>((hashed.assemble(&importing, &application, until, &mut progress)?, ahead))
+        let mut assembled = hashed.assemble(&importing, &application, until, &mut progress)?;
+        assembled.details.mtp = mtp::hash(&importing, &checkpoint);
+        Ok::<_, String>((assembled, ahead))
     });
     let (assembled, _ahead) = assembled.await?;
     register(importer, assembled, turn).await

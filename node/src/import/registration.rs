@@ -44,7 +44,7 @@ pub(super) struct Hashed {
 pub(super) struct Assembled {
     meta: ModelMeta,
     pub model: Model,
-    details: ModelDetails,
+    pub details: ModelDetails,
 }
 
 impl Hashed {
@@ -91,7 +91,7 @@ impl Hashed {
             && is_new
             && missing_bytes > 0
             && is_local()
-            && check_room(blobs, &importer.data, missing_bytes + promised_bytes(importer, source_id)).is_ok();
+            && check_room(blobs, &importer.data, missing_bytes + promised_bytes(importer, Some(source_id))).is_ok();
 
         let (runtime, rest) = (Handle::current(), &mut || ());
         let workspace =
@@ -228,9 +228,9 @@ pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[
 }
 
 /// The disk that the slices of this node's earlier imports may still take.
-fn promised_bytes(importer: &Importer, except: ModelId) -> u64 {
+pub(super) fn promised_bytes(importer: &Importer, except: Option<ModelId>) -> u64 {
     let state = importer.view.mesh();
-    let open = state.models.iter().filter(|(id, record)| **id != except && record.details.awaits_slices());
+    let open = state.models.iter().filter(|(id, record)| Some(**id) != except && record.details.awaits_slices());
     let open = open.filter_map(|(_, record)| record.details.preparation.as_deref());
     open.filter(|it| it.importer == importer.view.node()).flat_map(|it| it.slice_bytes().flatten().flatten()).sum()
 }

@@ -132,6 +132,7 @@ fn sample_details() -> ModelDetails {
         preparation: Some(crate::Preparation::new(NodeId(1), &[None, Some([5, 4])]).into()),
         ladder: None,
         provenance: None,
+        mtp: None,
     }
 }
 

@@ -3,7 +3,9 @@
 use super::{Model, ModelDetails};
 use crate::ids::{BlobId, ModelId, NodeId};
 use crate::ladder::{Ladder, Ranges, Rungs};
+use crate::manifest::BlobEntry;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// A manifest that lists a model's source weights and further precisions of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +93,9 @@ pub enum Attachment {
     /// Hashes of a rung's parts. The first one that is recorded for a part stays.
     #[doc(hidden)]
     Ranges(Ranges),
+    /// Sets the multi-token prediction layer.
+    #[doc(hidden)]
+    Mtp(Arc<BlobEntry>),
 }
 
 impl ModelDetails {
@@ -171,6 +176,16 @@ mod tests {
         assert_eq!(state.find(&first.to_string()), Some(MODEL));
         attach(&mut state, manifest(Some(first), second)).unwrap();
         assert!(attach(&mut MeshState::default(), manifest(None, first)).is_err(), "a removed model stays removed");
+    }
+
+    #[test]
+    fn an_mtp_layer_is_bounded_and_outlasts_a_registration_without_one() {
+        let (mut state, blob) = (registered(), BlobEntry::of(b"layer"));
+        assert!(attach(&mut state, Attachment::Mtp(BlobEntry { bytes: u64::MAX, ..blob.clone() }.into())).is_err());
+        attach(&mut state, Attachment::Mtp(blob.clone().into())).unwrap();
+        let (model, details) = (Model::clone(&state.record(MODEL).registration), ModelDetails::default());
+        state.apply_update(&Update::RegisterModel { id: MODEL, model, details }, None).unwrap();
+        assert_eq!(state.record(MODEL).details.mtp.as_deref(), Some(&blob));
     }
 
     #[test]

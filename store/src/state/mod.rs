@@ -154,11 +154,18 @@ pub struct ModelDetails {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
+    /// The multi-token prediction layer, which the model's id does not cover.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtp: Option<Arc<crate::manifest::BlobEntry>>,
 }
 
 impl ModelDetails {
     /// The most bytes of `files`, names included. A log entry has at most 4 MiB.
     pub const FILE_BYTES_MAX: usize = 1 << 20;
+    /// The longest `mtp` blob. Its hashes take 512 KiB of the state.
+    #[doc(hidden)]
+    pub const MTP_BYTES_MAX: u64 = 16 << 30;
 
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
@@ -177,6 +184,7 @@ impl ModelDetails {
             self.gate_energy.clone_from(&newer.gate_energy);
         }
         self.attached = self.attached.or(newer.attached);
+        self.mtp = newer.mtp.clone().or(self.mtp.take());
         if let Some(newer) = newer.provenance.as_deref() {
             self.provenance = Some(Provenance { replaces: self.replaces(), ..newer.clone() }.into());
         }

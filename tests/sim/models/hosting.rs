@@ -7,8 +7,8 @@ use coel_model::serve::device::Device;
 use coel_model::serve::engine::Ledger;
 use coel_node::budget::DeviceOffer;
 use coel_node::internal::hosting::{
-    Action, EngineStart, EngineState, Event, ExpertBudget, ExpertLoad, Fault, Lease, Machine, Request, Role, Setup,
-    Surroundings,
+    Action, EngineStart, EngineState, Event, ExpertBudget, ExpertLoad, Fault, Lease, Machine, Mtp, Request, Role,
+    Setup, Surroundings,
 };
 use coel_node::placement::Duty;
 use coel_node::placement::internal::Sources;
@@ -19,6 +19,15 @@ use super::catalog::{self, name};
 use super::drivers::{Driver, TICK};
 use crate::checker::trace;
 use crate::node::PROPOSE_DEADLINE;
+
+/// Every model has an MTP layer of this size.
+const MTP_BYTES: u64 = 8 << 20;
+
+fn unload_mtp(engine: &mut EngineState) {
+    if engine.mtp == Mtp::Loaded {
+        engine.mtp = Mtp::Needs(MTP_BYTES);
+    }
+}
 
 fn trunk_parts(id: ModelId, role: &Role) -> Vec<&'static Slices> {
     let facts = catalog::facts(id);
@@ -167,8 +176,9 @@ impl Hosting {
             change(engine);
             let (sizes, resident) =
                 (&engine.sizes, engine.held.iter().filter(|(expert, _)| !engine.paged.contains(expert)));
+            let mtp_bytes = if engine.mtp == Mtp::Loaded { MTP_BYTES } else { 0 };
             engine.ledger = Ledger {
-                trunk_bytes: if engine.is_serving { sizes.trunk_bytes(engine.trunk) } else { 0 },
+                trunk_bytes: if engine.is_serving { sizes.trunk_bytes(engine.trunk) + mtp_bytes } else { 0 },
                 expert_bytes: resident.map(|(expert, at)| sizes.expert_bytes(*expert, *at)).sum(),
                 disk_cache_bytes_reserved: engine.cache_bytes,
                 kv_bytes_reserved: sizes.fixed_bytes(engine.kv_tokens, engine.trunk) - sizes.trunk_bytes(engine.trunk),
@@ -262,6 +272,8 @@ impl Hosting {
                 });
                 let (is_serving, ledger, peak_bytes, pool, cache_bytes, gpu_expert_bytes, held, paged) =
                     Default::default();
+                let has_head = role.layers(sizes.spec()).end == sizes.spec().layers().len();
+                let mtp = if has_head { Mtp::Needs(MTP_BYTES) } else { Mtp::Absent };
                 let engine = EngineState {
                     index,
                     role,
@@ -276,6 +288,7 @@ impl Hosting {
                     gpu_expert_bytes,
                     held,
                     paged,
+                    mtp,
                 };
                 driver.with(id, |it| it.engine = Some(engine));
                 self.change(|_| ());
@@ -287,7 +300,15 @@ impl Hosting {
                 let until = driver.with(id, |it| it.busy_until);
                 self.wait(|driver| Some(driver.now()) >= until).await?;
             }
-            Action::SetKvPool(_, Some(tokens)) => self.change(|it| it.kv_tokens = tokens),
+            Action::SetKvPool(_, Some(tokens)) => self.change(|it| {
+                unload_mtp(it);
+                it.kv_tokens = tokens;
+            }),
+            Action::LoadMtp { .. } => {
+                driver.scene.truth().count("MTP layers loaded");
+                self.change(|it| it.mtp = Mtp::Loaded);
+            }
+            Action::UnloadMtp(_) => self.change(unload_mtp),
             Action::FetchTrunk(_, trunk) => self.fetch_trunk(trunk).await?,
             Action::LoadTrunk(_, trunk) => {
                 self.fetch_trunk(trunk).await?;
@@ -295,7 +316,10 @@ impl Hosting {
                 if self.engine().is_serving {
                     driver.scene.truth().count("trunks swapped");
                 }
-                self.change(|it| (it.trunk, it.is_serving) = (trunk, true));
+                self.change(|it| {
+                    unload_mtp(it);
+                    (it.trunk, it.is_serving) = (trunk, true);
+                });
             }
             Action::Drop(_, experts) => self.change(|it| {
                 it.held.retain(|expert, _| !experts.contains(expert));

@@ -128,6 +128,15 @@ impl ModelSpec {
         self.storage.experts == ExpertForm::Separate
     }
 
+    /// The model followed by its MTP layer, which has the model's attention and experts.
+    pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
+        let last = |is: fn(&LayerSpec) -> bool| self.layers.iter().rev().find(|layer| is(layer));
+        let attending = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none());
+        let mut layer = attending.filter(|_| self.storage.prediction_layers > 0)?.clone();
+        layer.feed_forward = last(|layer| layer.experts().is_some())?.feed_forward.clone();
+        Some(Self { layers: self.layers.iter().cloned().chain([layer]).collect(), ..self.clone() })
+    }
+
     pub(crate) fn storage(&self) -> Storage {
         self.storage
     }

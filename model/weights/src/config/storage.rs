@@ -19,7 +19,7 @@ pub(crate) struct Storage {
     /// Latent attention has `KeyUp` and `ValueUp` in place of `KeyValueUp`.
     pub split_key_value_up: bool,
     pub experts: ExpertForm,
-    /// Layers for multi-token prediction that may follow the model's own. They are not loaded.
+    /// Layers for multi-token prediction that may follow the model's own. Only the first is used.
     pub prediction_layers: usize,
 }
 

@@ -16,6 +16,7 @@ use crate::{
     error::LoadError,
     layout::{self, ExpertId, Role, TensorSpec},
     matrix::DType,
+    mtp::MtpSpec,
     packed::Encoding,
     tensors::{ElementType, Packing, TensorView, Tensors},
 };
@@ -99,8 +100,7 @@ pub(super) fn tensors(
     blocks: usize,
     table: &Table,
 ) -> Result<Tensors, LoadError> {
-    let sources = table.shards.iter().map(|(file, _)| file.clone()).collect();
-    let mut mapper = Mapper { table, tensors: Tensors::of_sources(sources), used: BTreeSet::new() };
+    let mut mapper = Mapper::new(table);
     for tensor in layout::embeddings(spec.config()).into_iter().chain(layout::head(spec.config())) {
         mapper.whole(global_name(&tensor.name), tensor)?;
     }
@@ -120,13 +120,33 @@ pub(super) fn tensors(
     }
 }
 
+/// The tensors of the MTP layer, if the file has one.
+pub(super) fn mtp_tensors(mtp: &MtpSpec, architecture: &str, table: &Table) -> Result<Option<Tensors>, LoadError> {
+    let (mut mapper, outer) = (Mapper::new(table), mtp.outer_tensors());
+    if !table.has(&outer[0].0) {
+        return Ok(None);
+    }
+    for (name, tensor) in outer {
+        let shares_norm = tensor.name == layout::NORM && !table.has(&name);
+        mapper.whole(if shares_norm { global_name(layout::NORM) } else { &name }, tensor)?;
+    }
+    mapper.layer(&mtp.extended, architecture, mtp.layer)?;
+    mapper.experts(&mtp.extended, mtp.layer)?;
+    Ok(Some(mapper.tensors))
+}
+
 struct Mapper<'a> {
     table: &'a Table<'a>,
     tensors: Tensors,
     used: BTreeSet<&'a str>,
 }
 
-impl Mapper<'_> {
+impl<'a> Mapper<'a> {
+    fn new(table: &'a Table<'a>) -> Self {
+        let sources = table.shards.iter().map(|(file, _)| file.clone()).collect();
+        Self { table, tensors: Tensors::of_sources(sources), used: BTreeSet::new() }
+    }
+
     fn layer(&mut self, spec: &ModelSpec, architecture: &str, index: usize) -> Result<(), LoadError> {
         let mut tensors = layout::layer_tensors(spec, index);
         for (kind, roles) in [

@@ -5,11 +5,18 @@ use super::{
     table::{Shards, Table},
     tokenizer,
 };
-use crate::{config::ModelSpec, error::LoadError, model_files::FILES, tensors::Tensors};
+use crate::{
+    config::ModelSpec,
+    error::LoadError,
+    model_files::FILES,
+    mtp::{self, MtpSpec},
+    tensors::Tensors,
+};
 
 pub(crate) struct Model {
     pub spec: ModelSpec,
     pub tensors: Tensors,
+    pub mtp: Option<Tensors>,
     /// `config.json` and the tokenizer's files, as (name, content), in the order of [`FILES`].
     pub files: Vec<(String, Vec<u8>)>,
 }
@@ -27,12 +34,18 @@ impl Model {
             .map_err(|error| invalid(format!("its metadata describes a model that coel does not run: {error}")))?;
         let blocks = metadata.integer(&format!("{architecture}.block_count")).map_err(invalid)?.unwrap_or(0);
         let tensors = mapping::tensors(&spec, architecture, blocks as usize, &table)?;
+        let mtp = MtpSpec::of(&spec).and_then(|mtp| mtp::usable(mapping::mtp_tensors(&mtp, architecture, &table)));
         check_vocabulary(&metadata, spec.config().vocab_size).map_err(invalid)?;
         let mut files = tokenizer::files(&metadata).map_err(invalid)?;
         files.push(("config.json", text));
         files.extend(template.map(|template| ("chat_template.json", template)));
         files.sort_by_key(|(name, _)| FILES.iter().position(|known| known == name).unwrap_or(FILES.len()));
-        Ok(Self { spec, tensors, files: files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect() })
+        Ok(Self {
+            spec,
+            tensors,
+            mtp,
+            files: files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect(),
+        })
     }
 }
 

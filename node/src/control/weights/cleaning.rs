@@ -251,6 +251,7 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
         verdicts.extend(manifests.keys().map(|id| (*id, Verdict::Needed)));
         // A rung may have been added since the task began.
         let now = stock.running.as_ref().map_or_else(|| stock.state.clone(), |running| running.view.mesh());
+        ranges.add_mtp(&now.record(stock.model).details);
         ranges.add_ladder(now.record(stock.model).details.ladder.as_deref());
         let lacks_attached = details.attached.is_some_and(|it| !manifests.contains_key(&BlobId(it.id.0)));
         has_unknown |= adapters.has_unknown || details.awaits_slices() || lacks_attached;

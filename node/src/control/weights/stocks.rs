@@ -120,7 +120,10 @@ impl Stocks {
         // An attached manifest that the log does not name counts as a model of its own.
         let others = models.into_iter().flat_map(|(id, attached)| attached.map(|it| it.id).into_iter().chain([id]));
         let mut used = UsedBlobs::of(others, &log, blobs, None);
-        unregistered.iter().for_each(|(_, details)| used.add_ladder(details.ladder.as_deref()));
+        for (_, details) in &unregistered {
+            used.add_ladder(details.ladder.as_deref());
+            used.add_mtp(details);
+        }
         used
     }
 

@@ -128,6 +128,8 @@ pub(crate) struct Settings {
     /// The node's own `--split`, which may not have reached the log yet.
     pub split: Option<Split>,
     pub source_for: SourceFor,
+    /// Whether spare memory may hold the model's MTP layer.
+    pub loads_mtp: bool,
     /// The node's memory, which all of its models share.
     pub broker: Broker,
 }

@@ -111,6 +111,21 @@ pub(super) async fn pull_checkpoint(
     importer: &Importer,
     location: &Location,
     checkpoint: Arc<CloudCheckpoint>,
+    application: Application,
+    until: Until,
+    turn: &Turn,
+) -> Result<ModelInfo, String> {
+    let model = Box::pin(pull_model(importer, location, checkpoint.clone(), application, until, turn)).await?;
+    if let Ok(id) = model.id.parse() {
+        super::mtp::pull(importer, &checkpoint, id, turn).await;
+    }
+    Ok(model)
+}
+
+async fn pull_model(
+    importer: &Importer,
+    location: &Location,
+    checkpoint: Arc<CloudCheckpoint>,
     mut application: Application,
     until: Until,
     turn: &Turn,

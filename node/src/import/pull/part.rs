@@ -59,7 +59,7 @@ pub struct PartPuller {
     blobs: Arc<Blobs>,
     slicing: Arc<Semaphore>,
     disk: Option<Arc<Disk>>,
-    pub(super) makes_slices: bool,
+    pub(in crate::import) makes_slices: bool,
 }
 
 impl PartPuller {
@@ -133,9 +133,17 @@ impl PartPuller {
         &self,
         checkpoint: &Arc<CloudCheckpoint>,
         index: usize,
+        came: impl FnMut(u64),
+    ) -> Result<Slices, PullError> {
+        self.pull_part(checkpoint, &checkpoint.parts()[index], came).await
+    }
+
+    pub(in crate::import) async fn pull_part(
+        &self,
+        checkpoint: &Arc<CloudCheckpoint>,
+        part: &Part,
         mut came: impl FnMut(u64),
     ) -> Result<Slices, PullError> {
-        let part = &checkpoint.parts()[index];
         let (key, bytes) = (checkpoint.part_key(part), part.header().len() as u64 + part.data_bytes());
         let (blobs, is_sliced) = (self.blobs.clone(), self.makes_slices && !checkpoint.exact_only().includes(part));
         if let Some(slices) = run_blocking(move || blobs.noted(&key)).await? {

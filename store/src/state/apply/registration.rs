@@ -3,7 +3,7 @@
 use super::residency::staying;
 use super::{MODELS_MAX, NAME_BYTES_MAX, Step, at_most};
 use crate::ids::ModelId;
-use crate::manifest::{BLOB_BYTES_MAX, MANIFEST_BYTES_MAX};
+use crate::manifest::{BLOB_BYTES_MAX, MANIFEST_BYTES_MAX, chunk_count};
 use crate::state::attachments::{Attachment, Preparation};
 use crate::state::command::{Origin, Refusal};
 use crate::state::extensions::{Resident, UpdateRefusal, Wish};
@@ -99,6 +99,7 @@ pub(super) fn attach(record: &mut ModelRecord, id: ModelId, attachment: &Attachm
             preparation.filter(|it| !it.is_urgent).for_each(|it| (it.is_urgent, it.problem) = (true, None))
         }
         Attachment::Problem(why) => preparation.for_each(|it| it.problem.clone_from(why)),
+        Attachment::Mtp(blob) => details.mtp = Some(blob.clone()),
         Attachment::Ladder(_) | Attachment::Ranges(_) => unreachable!("these decode into changes of their own"),
     }
     details.drop_replaced_slices();
@@ -144,7 +145,13 @@ pub(super) fn same_shape<A, B>(a: &[Vec<A>], b: &[Vec<B>]) -> bool {
     a.iter().map(Vec::len).eq(b.iter().map(Vec::len))
 }
 
-fn check_details(ModelDetails { files, wire_kl, attached, preparation, .. }: &ModelDetails) -> Result<(), Refusal> {
+fn check_details(
+    ModelDetails { files, wire_kl, attached, preparation, mtp, .. }: &ModelDetails,
+) -> Result<(), Refusal> {
+    if let Some(blob) = mtp {
+        let chunks = blob.chunks.len().max(chunk_count(blob.bytes) as usize);
+        at_most("chunks of the MTP layer", chunks, chunk_count(ModelDetails::MTP_BYTES_MAX) as usize)?;
+    }
     at_most("bytes of the attached manifest", attached.map_or(0, |it| it.bytes as usize), MANIFEST_BYTES_MAX)?;
     if let Some(Preparation { problem, runs, .. }) = preparation.as_deref() {
         at_most("bytes of the problem", problem.as_ref().map_or(0, String::len), Preparation::PROBLEM_BYTES_MAX)?;

@@ -138,6 +138,7 @@ fn remove(state: &mut MeshState, id: ModelId) {
         freed: BTreeSet::new(),
         attached: record.details.attached,
         ladder: record.details.ladder.clone(),
+        mtp: record.details.mtp.as_ref().map(|blob| blob.id),
     };
     state.removed.insert(id, removed);
     super::ladder::trim_removed(state);

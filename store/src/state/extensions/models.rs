@@ -79,6 +79,10 @@ pub struct Removed {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ladder: Option<Arc<Ladder>>,
+    /// Its multi-token prediction layer.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtp: Option<BlobId>,
 }
 
 impl Removed {

@@ -54,9 +54,16 @@ impl Attention {
         }
     }
 
-    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: Sequences<'_>) -> DeviceRows {
+    /// Stores keys and values. Returns the rotated queries, and the rows of `gate`.
+    pub(super) fn append(
+        &self,
+        kernels: &mut dyn DynKernels,
+        x: &DeviceRows,
+        gate: Option<&Projection>,
+        of: &mut Sequences<'_>,
+    ) -> (DeviceRows, Option<DeviceRows>) {
         let terms = Term::all(of.adapted, |pairs| pairs.qkv.each_ref().map(Option::as_ref));
-        let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(&self.gate);
+        let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(gate);
         let mut projected = project(kernels, x, projections, &terms);
         let (q, k) = (projected.take(), projected.take());
         let mut v = if self.value.is_some() { projected.take() } else { k.clone() };
@@ -65,7 +72,11 @@ impl Attention {
         }
         let norms = self.norms.as_ref().map(<[_; 2]>::each_ref);
         let rotary = Rotary { norms, eps: self.eps, clip: self.clip, angles: &of.angles[self.rope] };
-        let q = kernels.append(of.cache, of.slot, of.spans, [q, k, v], rotary);
+        (kernels.append(of.cache, of.slot, of.spans, [q, k, v], rotary), gate.map(|_| projected.take()))
+    }
+
+    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
+        let (q, gate) = self.append(kernels, x, self.gate.as_ref(), &mut of);
         let mut mixed = match self.scale {
             None => kernels.attention(q, of.cache, of.slot, self.window, of.spans),
             Some(scale) => {
@@ -74,8 +85,8 @@ impl Attention {
                 kernels.attend(q, of.cache, of.slot, of.spans, how)
             }
         };
-        if self.gate.is_some() {
-            mixed = kernels.sigmoid_gate(mixed, &projected.take());
+        if let Some(gate) = gate {
+            mixed = kernels.sigmoid_gate(mixed, &gate);
         }
         let terms = Term::all(of.adapted, |pairs| [pairs.output.as_ref()]);
         project(kernels, &mixed, [&self.output], &terms).take()

@@ -41,7 +41,8 @@ impl Latent {
         }
     }
 
-    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: Sequences<'_>) -> DeviceRows {
+    /// Stores the compressed rows, and returns the queries.
+    pub(super) fn append(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: &mut Sequences<'_>) -> DeviceRows {
         let (spec, Norm { weight, eps }) = (&self.spec, &self.latent_norm);
         let mut projected = project(kernels, x, &self.inputs, &[]);
         let (mut q, compressed) = (projected.take(), projected.take());
@@ -52,7 +53,11 @@ impl Latent {
         let plain = kernels.columns(&q, spec.head_dim(), 0, spec.nope_dim);
         let rotary = kernels.columns(&q, spec.head_dim(), spec.nope_dim, spec.rope_dim);
         let rows = [kernels.head_linear(&plain, &self.key_up, spec.heads), rotary, compressed];
-        let q = kernels.append_latent(of.cache, of.slot, of.spans, rows, weight, *eps, &of.angles[self.rope]);
+        kernels.append_latent(of.cache, of.slot, of.spans, rows, weight, *eps, &of.angles[self.rope])
+    }
+
+    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
+        let (spec, q) = (&self.spec, self.append(kernels, x, &mut of));
         let mut how = Attend::new(spec.score_scale);
         how.latent = Some(spec.kv_rank);
         let mixed = kernels.attend(q, of.cache, of.slot, of.spans, how);

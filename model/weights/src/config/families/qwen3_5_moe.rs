@@ -73,7 +73,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let linear = common.layer_types("linear_attention", supported, |layer| !(layer + 1).is_multiple_of(interval))?;
     let layers: Vec<_> = linear.into_iter().map(layer).collect();
     let is_gguf = common.source.is_gguf();
-    let storage = Storage { offset_norms: !is_gguf, decay_rates: is_gguf, ..Storage::default() };
+    let storage = Storage { offset_norms: !is_gguf, decay_rates: is_gguf, prediction_layers: 1, ..Storage::default() };
     Ok(Description { storage, ..layers.into() })
 }
 

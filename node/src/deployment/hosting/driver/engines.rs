@@ -81,6 +81,7 @@ impl Driver {
                 gpu_expert_bytes: offload.device.budget_bytes,
                 held,
                 paged,
+                mtp: self.mtp_state(index),
             }
         });
         each.collect()

@@ -2,6 +2,7 @@
 
 mod engines;
 mod experts;
+mod mtp;
 mod progress;
 mod rungs;
 mod speed;
@@ -11,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::engine::Engine;
-use coel_store::{Command, Precision};
+use coel_store::{BlobId, Command, Precision};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +50,8 @@ struct Driver {
     disk: Mutex<()>,
     /// What has been read of the trunk that is being loaded.
     trunk_bytes_read: AtomicU64,
+    /// An MTP layer that an engine could not load, and that is not tried again.
+    refused_mtp: watch::Sender<Option<BlobId>>,
     /// Cancelled when hosting ends, for the tasks that outlast an action.
     ended: CancellationToken,
 }
@@ -88,10 +91,22 @@ async fn run_with_rungs(node: HostingHandles, settings: Settings, stop: &Cancell
     let devices = settings.devices.iter().copied().zip(settings.broker.devices()).collect();
     let is_store_only = node.offer.get().store_only;
     let setup = Setup { request: settings.request, devices, split: settings.split, is_store_only };
-    let (interrupt, waiting, started, exchange, disk, trunk_bytes_read, ended) = Default::default();
+    let (interrupt, waiting, started, exchange, disk, trunk_bytes_read, refused_mtp, ended) = Default::default();
     let (lease, loads) = (settings.broker.lease(), Semaphore::new(LOADS_MAX));
-    let driver =
-        Driver { node, settings, lease, interrupt, waiting, started, loads, exchange, disk, trunk_bytes_read, ended };
+    let driver = Driver {
+        node,
+        settings,
+        lease,
+        interrupt,
+        waiting,
+        started,
+        loads,
+        exchange,
+        disk,
+        trunk_bytes_read,
+        refused_mtp,
+        ended,
+    };
     let _ends = driver.ended.clone().drop_guard();
     let HostingHandles { loaded, offer, .. } = &driver.node;
     let machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
@@ -262,6 +277,8 @@ impl Driver {
             Action::FlushPrefixCache(index) => self.flush_prefix_cache(index).await,
             Action::FetchTrunk(index, trunk) => self.fetch_trunk(&self.with_trunk(index, trunk).await?).await?,
             Action::LoadTrunk(index, trunk) => self.load_trunk(index, trunk).await?,
+            Action::LoadMtp { index, bytes, downloads } => self.load_mtp(index, bytes, downloads).await?,
+            Action::UnloadMtp(index) => self.unload_mtp(index).await?,
             Action::Drop(index, experts) => self.drop_experts(&self.engine(index), &experts).await?,
             Action::DropMissing(index) => self.drop_missing(&self.engine(index)).await?,
             Action::PageOut(index, experts) => self.page_out(&self.engine(index), &experts).await?,

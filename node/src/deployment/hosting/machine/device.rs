@@ -27,6 +27,10 @@ pub(super) enum DeviceStep {
     Announce,
     RaiseTrunk,
     RaiseExperts,
+    UnloadMtp,
+    /// Comes before the experts, so that the layer sees the first prompt.
+    LoadMtpFromDisk,
+    FetchMtp,
 }
 
 use DeviceStep as S;
@@ -34,17 +38,26 @@ use DeviceStep as S;
 impl DeviceStep {
     /// The phases of a pass. Every device frees memory before any downloads. A larger trunk, a larger KV pool and
     /// higher rungs are optional, so they come last.
-    pub const PASS: [&[Self]; 6] = [
+    pub const PASS: [&[Self]; 7] = [
         &[S::FirstTrunk],
-        &[S::DropUnassigned, S::FitKvPool, S::FlushPrefixCache, S::PageExcess(usize::MAX)],
-        &[S::ReconsiderTrunk(Ordering::Less), S::FitKvPool, S::SwapTrunk, S::BeginPaging, S::LoadExperts, S::EndPaging],
+        &[S::UnloadMtp, S::DropUnassigned, S::FitKvPool, S::FlushPrefixCache, S::PageExcess(usize::MAX)],
+        &[
+            S::ReconsiderTrunk(Ordering::Less),
+            S::FitKvPool,
+            S::SwapTrunk,
+            S::LoadMtpFromDisk,
+            S::BeginPaging,
+            S::LoadExperts,
+            S::EndPaging,
+        ],
         &[S::ReconsiderTrunk(Ordering::Greater), S::FitKvPool, S::SwapTrunk, S::Announce],
         &[S::RaiseTrunk],
         &[S::RaiseExperts],
+        &[S::FetchMtp],
     ];
     /// What frees memory for another model.
     pub const SHRINK: &[Self] =
-        &[S::DropUnassigned, S::FitKvPool, S::SwapTrunk, S::PageExcess(usize::MAX), S::GrowCache];
+        &[S::UnloadMtp, S::DropUnassigned, S::FitKvPool, S::SwapTrunk, S::PageExcess(usize::MAX), S::GrowCache];
 }
 
 impl EngineState {
@@ -141,6 +154,8 @@ impl<'a> DeviceView<'a> {
             S::Announce => vec![Action::Announce(self.index)],
             S::RaiseTrunk => self.raise_trunk(),
             S::RaiseExperts => self.raise_experts(),
+            S::UnloadMtp => Vec::from_iter(self.unload_mtp()),
+            S::LoadMtpFromDisk | S::FetchMtp => Vec::from_iter(self.load_mtp(step == S::FetchMtp)),
         };
         (actions, None)
     }

@@ -13,6 +13,7 @@ mod device;
 mod engines;
 mod kv_pool;
 mod limit;
+mod mtp;
 mod paging;
 mod protocol;
 mod raising;
@@ -217,7 +218,11 @@ impl Machine {
                 self.needs_other_engines() || latest.trunks != goal.trunks
             }
             Some(
-                Action::Load(..) | Action::FetchTrunk(..) | Action::RestoreFiles(_) | Action::AwaitLongRequests(..),
+                Action::Load(..)
+                | Action::LoadMtp { .. }
+                | Action::FetchTrunk(..)
+                | Action::RestoreFiles(_)
+                | Action::AwaitLongRequests(..),
             ) => self.is_outdated(),
             _ => false,
         }

@@ -72,6 +72,19 @@ pub struct EngineState {
     pub held: HeldExperts,
     /// The held experts that are on disk.
     pub paged: BTreeSet<ExpertId>,
+    pub mtp: Mtp,
+}
+
+/// An engine's multi-token prediction layer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Mtp {
+    /// There is none that it could use.
+    #[default]
+    Absent,
+    /// Loading it would take this many bytes.
+    Needs(u64),
+    /// The ledger counts it with the trunk.
+    Loaded,
 }
 
 /// What the node offers the planners for one load and share of the model.
@@ -170,6 +183,13 @@ pub enum Action {
     FetchTrunk(u8, Precision),
     /// Free the engine's trunk if it has one, then fetch and load this one.
     LoadTrunk(u8, Precision),
+    /// Load the MTP layer if its files are here or, with `downloads`, on a peer. This never fails.
+    LoadMtp {
+        index: u8,
+        bytes: u64,
+        downloads: bool,
+    },
+    UnloadMtp(u8),
     Drop(u8, Vec<ExpertId>),
     /// Drop the paged experts whose files are gone.
     DropMissing(u8),

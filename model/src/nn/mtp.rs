@@ -1,0 +1,216 @@
+//! Drafts tokens with a model's multi-token prediction (MTP) layer.
+//!
+//! The layer's input at a position is that position's token and the model's final row of the position before. It depends on no
+//! later token, so the layer's cache uses the model's page numbers, and is shared and rolled back with them. Nothing here
+//! changes a result of the model: a missing or stale row only makes drafts worse.
+
+mod final_rows;
+#[cfg(test)]
+mod tests;
+
+use coel_kernels::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceWork, DynKernels, Gated, kv::KvPrecision, math};
+use coel_weights::{error::LoadError, internal::MtpSpec, layer_weights, layout, tensors::Tensors};
+
+use self::final_rows::FinalRows;
+use super::{
+    batch::SequenceChunk,
+    blocks::{Blocks, ExpertResults, Fused, Sequences, Stream},
+    embedding::Embedding,
+    kv_cache::{CachePlan, KvCache},
+    router::Selector,
+    trunk::Trunk,
+};
+
+/// The layer reads its own output for every draft after the first, and soon drifts.
+const DRAFTS_MAX: usize = 8;
+/// Drafting stops once all drafts together are less likely than this, since each reads the output head. A guess.
+const PROBABILITY_MIN: f32 = 0.3;
+
+/// The KV pool of the model.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pool {
+    pub(crate) pages: usize,
+    pub(crate) page_tokens: usize,
+    pub(crate) precision: KvPrecision,
+}
+
+impl Pool {
+    /// One more page takes the drafts that reach beyond a session's last.
+    fn plan(self, MtpSpec { extended, layer }: &MtpSpec) -> CachePlan {
+        CachePlan::new(extended, *layer..layer + 1, self.pages + 1, self.page_tokens, self.precision)
+    }
+
+    /// What the layer takes besides its weights.
+    pub(crate) fn mtp_bytes(self, spec: &MtpSpec) -> u64 {
+        self.plan(spec).bytes() + FinalRows::bytes(self.pages, spec.extended.config().hidden_size)
+    }
+}
+
+/// The layer on a device, with all its experts and its cache. It uses the trunk's output head.
+pub(crate) struct Mtp {
+    layer: usize,
+    /// For a trunk that has none.
+    embed: Option<Embedding>,
+    /// Of the embedding and of the final row.
+    norms: [Vec<f32>; 2],
+    projection: DeviceMatrix,
+    blocks: Fused,
+    selector: Selector,
+    experts: Vec<DeviceExpert>,
+    pool: Pool,
+    cache: KvCache,
+    rows: FinalRows,
+}
+
+impl Mtp {
+    /// `tensors` must include the embedding table if `trunk` does not start the model.
+    pub(crate) fn load(
+        kernels: &dyn DynKernels,
+        trunk: &Trunk,
+        spec: &MtpSpec,
+        tensors: &Tensors,
+        pool: Pool,
+    ) -> Result<Self, LoadError> {
+        let (extended, layer, config) = (&spec.extended, spec.layer, &trunk.config);
+        let table = || tensors.weight(layout::EMBED, [config.vocab_size, config.hidden_size]);
+        let expert = |id| {
+            let [gate, up, down] = layer_weights::expert(extended, id, tensors)?;
+            Ok(kernels.expert(Gated { gate, up, down }))
+        };
+        let (norms, projection) = spec.input(tensors)?;
+        Ok(Self {
+            layer,
+            embed: trunk.embed.is_none().then(table).transpose()?.map(Embedding::InMemory),
+            norms,
+            projection: kernels.matrix(projection),
+            blocks: Fused::load_without_head(kernels, extended, layer..layer + 1, tensors)?,
+            selector: Selector::read(extended, layer, tensors)?.expect("an MTP layer has experts"),
+            experts: spec.experts().map(expert).collect::<Result<_, LoadError>>()?,
+            pool,
+            cache: KvCache::with_plan(kernels, pool.plan(spec)),
+            rows: FinalRows::new(pool.pages, pool.page_tokens, config.hidden_size),
+        })
+    }
+
+    /// Stores the layer's keys and values for `chunks`, whose rows after the model's final norm are `normed`.
+    pub(crate) fn follow(
+        &mut self,
+        kernels: &mut dyn DynKernels,
+        trunk: &Trunk,
+        chunks: &[SequenceChunk],
+        normed: &DeviceRows,
+    ) {
+        let (d, rows) = (trunk.config.hidden_size, kernels.download(normed.clone()));
+        let mut shifted = Vec::with_capacity(rows.len());
+        for chunk in chunks {
+            let own = &rows[shifted.len()..][..chunk.tokens.len() * d];
+            shifted.extend(self.rows.before(&chunk.pages, chunk.past));
+            shifted.extend(&own[..own.len() - d]);
+            self.rows.keep(chunk, own);
+        }
+        drop(rows);
+        if let Some([_, x]) = self.enter(kernels, trunk, chunks, shifted) {
+            self.with_sequences(chunks, |blocks, layer, of| blocks.store(kernels, layer, &x, of));
+        }
+    }
+
+    /// The likeliest tokens after `token`, each with its probability. `token` follows `held` positions, which are on `pages`.
+    pub(crate) fn propose(
+        &mut self,
+        kernels: &mut dyn DynKernels,
+        trunk: &Trunk,
+        pages: &[u32],
+        held: usize,
+        token: u32,
+        count: usize,
+    ) -> Vec<(u32, f32)> {
+        let mut row = self.rows.before(pages, held).to_vec();
+        let pages = [&pages[..held.div_ceil(self.pool.page_tokens)], &[self.pool.pages as u32]].concat();
+        let mut chunk = SequenceChunk { tokens: vec![token], past: held, pages, wanted: 1 };
+        let context_left = trunk.config.max_position_embeddings.saturating_sub(held);
+        let count = count.min(DRAFTS_MAX).min(self.pool.page_tokens).min(context_left);
+        let (mut drafts, mut together) = (Vec::new(), 1.0);
+        while drafts.len() < count
+            && together >= PROBABILITY_MIN
+            && let Some((token, probability)) = self.step(kernels, trunk, &chunk, &mut row).and_then(likeliest)
+        {
+            drafts.push((token, probability));
+            together *= probability;
+            (chunk.tokens[0], chunk.past) = (token, chunk.past + 1);
+        }
+        drafts
+    }
+
+    /// The logits for a chunk of one token. `row` is the final row before it, and becomes the layer's own.
+    fn step(
+        &mut self,
+        kernels: &mut dyn DynKernels,
+        trunk: &Trunk,
+        chunk: &SequenceChunk,
+        row: &mut Vec<f32>,
+    ) -> Option<Vec<f32>> {
+        let (chunks, d) = (std::slice::from_ref(chunk), row.len());
+        let stream = self.enter(kernels, trunk, chunks, std::mem::take(row))?;
+        let stream = self.with_sequences(chunks, |blocks, layer, of| blocks.mix(kernels, layer, stream.each_ref(), of));
+        let scores = self.blocks.scores(kernels, self.layer, stream.each_ref());
+        let mut scores = kernels.download(scores);
+        // On a GPU, pages that were filled before the layer was loaded may hold anything.
+        let routes = scores.iter().all(|score| score.is_finite()).then(|| self.selector.route(&mut scores))?;
+        let work =
+            routes.iter().map(|route| DeviceWork { expert: &self.experts[usize::from(route.expert)], rows: &[0] });
+        let (outputs, mut routed) = (kernels.experts(&stream[1], &work.collect::<Vec<_>>()), vec![0.0; d]);
+        for (route, output) in routes.iter().zip(kernels.download(outputs).chunks_exact(d)) {
+            routed.iter_mut().zip(output).for_each(|(sum, value)| *sum += route.weight * value);
+        }
+        let experts = Some(ExpertResults { routed, shared: None });
+        let [_, normed] = self.blocks.feed_forward(kernels, self.layer, stream.each_ref(), experts, &[]);
+        let logits = trunk.blocks.logits(kernels, &normed);
+        *row = kernels.download(normed);
+        Some(kernels.download(logits))
+    }
+
+    /// The layer's input, from the chunks' tokens and the final row `before` each. `None` if an embedding cannot be read.
+    fn enter(
+        &self,
+        kernels: &mut dyn DynKernels,
+        trunk: &Trunk,
+        chunks: &[SequenceChunk],
+        before: Vec<f32>,
+    ) -> Option<Stream> {
+        let (d, table) = (trunk.config.hidden_size, trunk.embed.as_ref().or(self.embed.as_ref())?);
+        let (tokens, mut joined) = (chunks.iter().flat_map(|chunk| &chunk.tokens), vec![0.0; 2 * before.len()]);
+        for ((token, before), both) in tokens.zip(before.chunks_exact(d)).zip(joined.chunks_exact_mut(2 * d)) {
+            table.widen_row(*token as usize, &mut both[..d]).ok()?;
+            both[d..].copy_from_slice(before);
+            for (half, weights) in both.chunks_exact_mut(d).zip(&self.norms) {
+                let mean = half.iter().map(|value| value * value).sum::<f32>() / d as f32;
+                let scale = (mean + trunk.spec.rms_norm_eps()).sqrt().recip();
+                half.iter_mut().zip(weights).for_each(|(value, weight)| *value *= scale * weight);
+            }
+        }
+        let joined = kernels.upload(joined, 2 * d);
+        let residual = kernels.linear(&joined, &self.projection, None);
+        Some(self.blocks.start(kernels, residual))
+    }
+
+    fn with_sequences<T>(
+        &mut self,
+        chunks: &[SequenceChunk],
+        work: impl FnOnce(&Fused, usize, Sequences<'_>) -> T,
+    ) -> T {
+        let positions: Vec<_> = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len()).collect();
+        let (angles, windows) = (self.blocks.angles(&positions), vec![Vec::new(); chunks.len()]);
+        let (cache, slot, spans) = self.cache.layer(self.layer, chunks, &windows);
+        work(
+            &self.blocks,
+            self.layer,
+            Sequences { cache, slot, spans: &spans, angles: &angles, adapted: &[], journals: &[] },
+        )
+    }
+}
+
+/// The token with the highest logit and its probability; `None` if that is not a number.
+fn likeliest(mut logits: Vec<f32>) -> Option<(u32, f32)> {
+    math::softmax(&mut logits);
+    (0..).zip(logits).max_by(|a, b| a.1.total_cmp(&b.1)).filter(|(_, probability)| (0.0..=1.0).contains(probability))
+}

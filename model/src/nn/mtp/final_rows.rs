@@ -1,0 +1,57 @@
+//! The model's rows after its final norm, for the positions from which a sequence may continue.
+//!
+//! Those are the end of a page, after a hit in the prefix cache, and the end or a sampled row of a recent chunk.
+
+use std::collections::VecDeque;
+
+use crate::nn::batch::{CHUNK_ROWS, SequenceChunk};
+
+/// The rows of the two batches that can be in flight.
+const RECENT_MAX: usize = 2 * CHUNK_ROWS;
+
+pub(super) struct FinalRows {
+    page_tokens: usize,
+    zeros: Vec<f32>,
+    /// `[pages, d]`
+    page_ends: Vec<f32>,
+    /// By page and offset, the oldest first.
+    recent: VecDeque<((usize, usize), Vec<f32>)>,
+}
+
+impl FinalRows {
+    pub(super) fn new(pages: usize, page_tokens: usize, d: usize) -> Self {
+        Self { page_tokens, zeros: vec![0.0; d], page_ends: vec![0.0; pages * d], recent: VecDeque::new() }
+    }
+
+    pub(super) fn bytes(pages: usize, d: usize) -> u64 {
+        ((pages + RECENT_MAX) * d * size_of::<f32>()) as u64
+    }
+
+    fn slot(&self, pages: &[u32], position: usize) -> (usize, usize) {
+        (pages[position / self.page_tokens] as usize, position % self.page_tokens)
+    }
+
+    /// The row before `position`. It is zero at the start of a sequence, and if it was not kept.
+    pub(super) fn before(&self, pages: &[u32], position: usize) -> &[f32] {
+        let d = self.zeros.len();
+        match position.checked_sub(1).map(|last| self.slot(pages, last)) {
+            Some((page, offset)) if offset + 1 == self.page_tokens => &self.page_ends[page * d..][..d],
+            slot => self.recent.iter().rfind(|(kept, _)| Some(*kept) == slot).map_or(&self.zeros, |(_, row)| row),
+        }
+    }
+
+    pub(super) fn keep(&mut self, chunk: &SequenceChunk, rows: &[f32]) {
+        let d = self.zeros.len();
+        for (index, row) in rows.chunks_exact(d).enumerate() {
+            let slot @ (page, offset) = self.slot(&chunk.pages, chunk.past + index);
+            if offset + 1 == self.page_tokens {
+                self.page_ends[page * d..][..d].copy_from_slice(row);
+            } else if index + chunk.wanted.max(1) >= chunk.tokens.len() {
+                if self.recent.len() == RECENT_MAX {
+                    self.recent.pop_front();
+                }
+                self.recent.push_back((slot, row.to_vec()));
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+use std::path::Path;
+
+use coel_kernels::cpu::CpuKernels;
+use coel_weights::{checkpoint::Checkpoint, internal::mtp_tensors, layout::ExpertId, memory::WeightBytes};
+
+use super::*;
+use crate::nn::{batch::Step, forward::ForwardContext, trunk::expert_weights_with_spec};
+
+/// The tokens of a reference that the model computes.
+const KNOWN: usize = 12;
+
+/// The model's rows after its final norm.
+fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, tokens: &[u32]) -> DeviceRows {
+    let cache = &mut KvCache::for_one_chunk(kernels, model.spec(), tokens.len());
+    let mut context = ForwardContext { kernels, trunk, cache, gate_bias: None };
+    let chunk = SequenceChunk { tokens: tokens.into(), past: 0, pages: vec![0], wanted: 1 };
+    let (mut batch, mut step) = context.begin(vec![chunk]).unwrap();
+    while step == Step::NeedExperts {
+        let ids = (0..model.config().num_experts as u16).map(|index| ExpertId { layer: batch.layer(), index });
+        let weights = ids.map(|id| expert_weights_with_spec(model.spec(), id, &model.expert(id)).unwrap());
+        let experts: Vec<_> = weights.map(|weights| context.kernels.expert(weights)).collect();
+        let outputs =
+            context.run_experts(&batch, |index| experts.get(usize::from(index)), true).outputs(context.kernels);
+        step = context.resume(&mut batch, outputs).unwrap();
+    }
+    batch.normed
+}
+
+#[test]
+fn logits_are_those_of_llama_cpp() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp");
+    let names = ["qwen3_5-moe", "glm4-moe", "glm4-moe-lite"];
+    for (name, suffix) in names.into_iter().flat_map(|name| [(name, ""), (name, ".gguf")]) {
+        let reference = WeightBytes::map(&root.join(name).join("mtp-reference.safetensors")).unwrap();
+        let reference = Tensors::parse(reference, name).unwrap();
+        let tokens: Vec<_> = reference.integers("input_ids").unwrap().1.into_iter().map(|id| id as u32).collect();
+        let (shape, expected) = reference.floats("logits").unwrap();
+
+        let model = Checkpoint::open(&root.join(format!("{name}{suffix}"))).unwrap();
+        let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
+        let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
+        let (spec, pool) =
+            (MtpSpec::of(model.spec()).unwrap(), Pool { pages: 4, page_tokens: 4, precision: KvPrecision::F32 });
+        let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
+        let chunk = |past: usize, rows: usize| SequenceChunk {
+            tokens: tokens[past..][..rows].into(),
+            past,
+            pages: vec![2, 0, 3, 1],
+            wanted: rows,
+        };
+        let normed = final_rows(kernels, &model, &trunk, &tokens[..KNOWN]);
+        mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], &normed);
+        // Backwards, so that each step attends to what `follow` has stored.
+        let mut row = Vec::new();
+        for position in (KNOWN..tokens.len()).chain((0..KNOWN).rev()) {
+            let (chunk, expected) = (chunk(position, 1), &expected[position * shape[1]..][..shape[1]]);
+            if position <= KNOWN {
+                row = mtp.rows.before(&chunk.pages, position).to_vec();
+            }
+            let logits = mtp.step(kernels, &trunk, &chunk, &mut row).unwrap();
+            // The order of f32 additions accounts for about a hundredth of this.
+            let tolerance = 2e-4 * expected.iter().fold(0.0, |most, logit| logit.abs().max(most));
+            for (found, expected) in logits.iter().zip(expected) {
+                assert!((found - expected).abs() < tolerance, "{name}{suffix} at {position}: {found} for {expected}");
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The MTP layer in an engine. `src/nn/mtp/tests.rs` compares its logits with llama.cpp's.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use coel_model::{
+    internal::open_with_mtp,
+    nn::batch::Want,
+    serve::{
+        device::Device,
+        engine::{Engine, EngineOptions, block_on},
+        setup::ExecutorKind,
+        stage::Lineage,
+        verify::Verify,
+    },
+    tools::local::LocalOptions,
+    weights::{
+        checkpoint::Checkpoint,
+        internal::{mtp_part, mtp_tensors},
+        layout,
+        parts::parts,
+        tensors::Tensors,
+    },
+};
+
+use crate::{part_blobs::blob, stages::Chain};
+
+const MODELS: [&str; 3] = ["qwen3_5-moe", "glm4-moe.gguf", "glm4-moe-lite"];
+const NEXT: u32 = 9;
+
+fn path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp").join(name)
+}
+
+/// The last engine has the layer, which it gets as a node does.
+fn engines(name: &str, splits: &[usize]) -> Vec<Engine> {
+    let model = Checkpoint::open(&path(name)).unwrap();
+    let options = EngineOptions { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineOptions::default() };
+    let Chain(engines) = Chain::on(Device::Cpu, ExecutorKind::Tuned, &model, splits, &options);
+    let layer = Tensors::parse(blob(&mtp_part(&model).unwrap(), &model).into(), name).unwrap();
+    let tensors = Tensors::merge([layer, model.tensors().select(splits.first().map(|_| layout::EMBED))]).unwrap();
+    block_on(engines[splits.len()].set_mtp(Some(tensors))).unwrap();
+    engines
+}
+
+fn prompt(tokens: u32) -> Vec<u32> {
+    (0..tokens).map(|at| 3 + at * 37 % 300).collect()
+}
+
+/// The drafts after a prompt, and how much of it was cached.
+fn drafts(engine: &Engine, prompt: &[u32]) -> (Vec<(u32, f32)>, usize) {
+    let mut session = engine.open_session(128).unwrap();
+    let cached = block_on(session.advance(prompt, Want::Last)).unwrap().cached_tokens;
+    (block_on(session.propose(prompt.len(), NEXT, 4)), cached)
+}
+
+#[test]
+fn drafts_are_the_same_from_the_prefix_cache_after_a_rejection_and_on_a_last_stage() {
+    let mut longest = 0;
+    for (name, length) in MODELS.into_iter().flat_map(|name| [(name, 95), (name, 96)]) {
+        let (prompt, whole, end) = (prompt(length), engines(name, &[]).remove(0), length as usize);
+        let (expected, _) = drafts(&whole, &prompt);
+        assert!(!expected.is_empty(), "{name}");
+        longest = longest.max(expected.len());
+        let (again, cached) = drafts(&whole, &prompt);
+        assert!(cached > 0 && again == expected, "{name}: {again:?} after {cached} cached tokens, not {expected:?}");
+
+        let mut session = whole.open_session(128).unwrap();
+        block_on(session.advance(&prompt[..end - 4], Want::Last)).unwrap();
+        for at in [end - 4, end - 2] {
+            let window = [prompt[at], prompt[at + 1], 7, 8];
+            block_on(session.verify(at, &window, Verify::new(at + 1, 4, None))).unwrap();
+        }
+        assert_eq!(block_on(session.propose(end, NEXT, 4)), expected, "{name}");
+        assert_eq!(block_on(session.propose(120, NEXT, 4)), [], "a position that was not computed");
+        assert_eq!(block_on(session.propose(end, u32::MAX, 4)), [], "a token outside the vocabulary");
+
+        let stages = engines(name, &[1]);
+        let [mut first, mut last] = [0, 1].map(|stage| stages[stage].open_stage(128, 0).unwrap());
+        let ran = block_on(first.run(0, &prompt, None, Lineage::TOKENS, Want::Nothing)).unwrap();
+        block_on(last.run(0, &prompt, Some(ran.rows), ran.lineage, Want::Last)).unwrap();
+        assert_eq!(block_on(last.propose(end, NEXT, 4)), expected, "{name}");
+        assert_eq!(stages[0].mtp_cache_bytes(), None);
+    }
+    assert!(longest > 1);
+}
+
+#[test]
+fn the_layer_is_in_the_ledger_changes_no_logit_and_goes_with_the_pool() {
+    for name in MODELS {
+        let options = LocalOptions { device: Device::Cpu, threads: 1, ..LocalOptions::default() };
+        let engine = open_with_mtp(&path(name), &options, ExecutorKind::Tuned, None).unwrap().engine;
+        let logits = || {
+            let mut session = engine.open_session(64).unwrap();
+            block_on(session.advance(&prompt(40), Want::Last)).unwrap();
+            assert_eq!(block_on(session.propose(40, NEXT, 4)).is_empty(), !engine.has_mtp());
+            block_on(session.advance(&[NEXT], Want::Last)).unwrap().logits
+        };
+        let (with, bytes) = (logits(), engine.memory().total());
+        block_on(engine.resize_kv(engine.kv_tokens())).unwrap();
+        assert!(!engine.has_mtp() && logits() == with, "{name}");
+        let weights = mtp_tensors(&Checkpoint::open(&path(name)).unwrap()).unwrap().data_bytes();
+        assert_eq!(bytes - engine.memory().total(), weights + engine.mtp_cache_bytes().unwrap());
+    }
+}
+
+#[test]
+fn a_checkpoint_with_an_incomplete_layer_has_the_same_parts() {
+    let (source, copy) = (path("qwen3_5-moe"), tempfile::tempdir().unwrap());
+    let mut bytes = fs::read(source.join("model.safetensors")).unwrap();
+    let at = bytes.windows(8).position(|name| name == b"mtp.norm").unwrap();
+    bytes[at + 4] = b'f';
+    fs::write(copy.path().join("model.safetensors"), bytes).unwrap();
+    fs::copy(source.join("config.json"), copy.path().join("config.json")).unwrap();
+    let [whole, incomplete] = [source.as_path(), copy.path()].map(|dir| Checkpoint::open(dir).unwrap());
+    assert!(mtp_part(&whole).is_some() && mtp_part(&incomplete).is_none());
+    assert_eq!(parts(&whole), parts(&incomplete));
+}

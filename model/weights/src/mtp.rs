@@ -1,0 +1,103 @@
+//! The tensors of a model's first multi-token prediction (MTP) layer.
+//!
+//! The layer is described as one more layer of the model, with a final norm of its own, so the code for ordinary layers reads
+//! it. It is optional: it is in none of the model's parts, and a checkpoint whose MTP layer is unusable still opens.
+
+use crate::{
+    config::ModelSpec,
+    error::LoadError,
+    layer_weights::norm,
+    layout::{self, ExpertId, TensorSpec},
+    slices::Weight,
+    tensors::Tensors,
+};
+
+/// The name of the part that holds the layer with all its experts.
+pub const MTP_PART: &str = "mtp";
+
+const EMBEDDING_NORM: &str = "model.enorm.weight";
+const HIDDEN_NORM: &str = "model.hnorm.weight";
+const PROJECTION: &str = "model.eh_proj.weight";
+
+/// The tensors around the layer: their names here, in DeepSeek and GLM, in Qwen, and in GGUF files.
+const NAMES: [[&str; 4]; 4] = [
+    [PROJECTION, "eh_proj.weight", "fc.weight", "nextn.eh_proj.weight"],
+    [EMBEDDING_NORM, "enorm.weight", "pre_fc_norm_embedding.weight", "nextn.enorm.weight"],
+    [HIDDEN_NORM, "hnorm.weight", "pre_fc_norm_hidden.weight", "nextn.hnorm.weight"],
+    [layout::NORM, "shared_head.norm.weight", "norm.weight", "nextn.shared_head_norm.weight"],
+];
+
+/// The MTP layer that checkpoints of a model may have.
+#[derive(Clone, Debug)]
+pub struct MtpSpec {
+    /// The model with the layer appended. Its [`config`](ModelSpec::config) does not count the layer.
+    pub extended: ModelSpec,
+    /// The layer's index in it.
+    pub layer: usize,
+}
+
+impl MtpSpec {
+    /// `None` for a family without MTP.
+    pub fn of(model: &ModelSpec) -> Option<Self> {
+        Some(Self { extended: model.with_mtp_layer()?, layer: model.layers().len() })
+    }
+
+    pub fn experts(&self) -> impl Iterator<Item = ExpertId> {
+        (0..self.extended.config().num_experts).map(|index| ExpertId { layer: self.layer as u16, index: index as u16 })
+    }
+
+    /// The norms of the embedding and of the hidden row, and the matrix that projects both to the layer's input.
+    pub fn input(&self, tensors: &Tensors) -> Result<([Vec<f32>; 2], Weight), LoadError> {
+        let (spec, d) = (&self.extended, self.extended.config().hidden_size);
+        let norms = [norm(spec, EMBEDDING_NORM, tensors)?, norm(spec, HIDDEN_NORM, tensors)?];
+        Ok((norms, tensors.weight(PROJECTION, [d, 2 * d])?))
+    }
+
+    /// The tensors around the layer with their GGUF names, the projection first.
+    pub(crate) fn outer_tensors(&self) -> [(String, TensorSpec); 4] {
+        let d = self.extended.config().hidden_size;
+        NAMES.map(|[name, .., gguf]| {
+            let shape = if name == PROJECTION { vec![d, 2 * d] } else { vec![d] };
+            (format!("blk.{}.{gguf}", self.layer), TensorSpec { name: name.into(), shape })
+        })
+    }
+
+    pub(crate) fn tensors(&self) -> impl Iterator<Item = TensorSpec> {
+        let layer = layout::layer_tensors(&self.extended, self.layer).into_iter().map(|(_, tensor)| tensor);
+        let experts = self.experts().flat_map(|id| layout::expert_tensors(&self.extended, id));
+        self.outer_tensors().into_iter().map(|(_, tensor)| tensor).chain(layer).chain(experts)
+    }
+
+    /// The name here of a tensor in a safetensors checkpoint, if it belongs to the layer.
+    pub(crate) fn canonical(&self, stored: &str) -> Option<String> {
+        let (own, inner) = (format!("layers.{}.", self.layer), stored.strip_prefix("model.").unwrap_or(stored));
+        let rest = [own.as_str(), "mtp.layers.0.", "mtp."].into_iter().find_map(|prefix| inner.strip_prefix(prefix))?;
+        // The scales of an FP8 matrix have its name and a suffix.
+        let outer = NAMES.iter().find_map(|[name, deepseek, qwen, _]| {
+            Some(format!("{name}{}", rest.strip_prefix(deepseek).or(rest.strip_prefix(qwen))?))
+        });
+        Some(outer.unwrap_or_else(|| format!("model.{own}{rest}")))
+    }
+
+    /// Checks the layer's tensors from each shard of a checkpoint. Copies of the embeddings and the head are left out.
+    pub(crate) fn gather(&self, shards: Vec<Result<Tensors, LoadError>>) -> Result<Option<Tensors>, LoadError> {
+        let mut tensors = Tensors::merge(shards.into_iter().collect::<Result<Vec<_>, _>>()?)?;
+        if tensors.get(PROJECTION).is_none() {
+            return Ok(None);
+        }
+        for (whole, pieces) in layout::fused(&self.extended, self.layer) {
+            tensors.cut(&whole, pieces)?;
+        }
+        let expected: Vec<_> = self.tensors().collect();
+        for TensorSpec { name, shape } in &expected {
+            tensors.check(name, tensors.get(name).ok_or_else(|| tensors.missing(name))?, shape)?;
+            tensors.check_scales(name, self.extended.fp8_block())?;
+        }
+        Ok(Some(tensors.select(expected.iter().map(|tensor| tensor.name.as_str()))))
+    }
+}
+
+/// The layer's tensors, or else a warning.
+pub(crate) fn usable(found: Result<Option<Tensors>, LoadError>) -> Option<Tensors> {
+    found.inspect_err(|error| tracing::warn!("ignoring the multi-token prediction layer: {error}")).ok()?
+}

@@ -1,0 +1,68 @@
+//! Adds a checkpoint's MTP layer to its model, as one blob outside the manifest. A failure never fails the import.
+
+use std::sync::Arc;
+
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::internal::mtp_part;
+use coel_model::weights::parts::Part;
+use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId};
+use tracing::warn;
+
+use super::Importer;
+use super::ahead::Ahead;
+use super::cut::Cut;
+use super::registration::promised_bytes;
+use super::slices::check_room;
+use super::turn::Turn;
+use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::config::Size;
+
+const LEFT_OUT: &str = "the multi-token prediction layer is left out";
+
+fn blob_bytes(part: &Part) -> u64 {
+    part.header().len() as u64 + part.data_bytes()
+}
+
+fn part_of(checkpoint: &Checkpoint) -> Option<Part> {
+    let part = mtp_part(checkpoint)?;
+    if blob_bytes(&part) > ModelDetails::MTP_BYTES_MAX {
+        warn!("{LEFT_OUT}: it is larger than {}", Size(ModelDetails::MTP_BYTES_MAX));
+        return None;
+    }
+    Some(part)
+}
+
+/// Hashes the layer in place. Blocks.
+pub(super) fn hash(importer: &Importer, checkpoint: &Checkpoint) -> Option<Arc<BlobEntry>> {
+    let hashed = Cut::of_files(checkpoint.weight_files(), vec![part_of(checkpoint)?], &importer.blobs)
+        .and_then(|cut| cut.run(&Ahead::default(), &mut |_, _, _| (), &|| importer.stopping.is_cancelled()));
+    Some(hashed.inspect_err(|error| warn!("{LEFT_OUT}: {error}")).ok()?.pop()?.exact.into())
+}
+
+/// Downloads the layer of a registered model to this node, unless a member that is up has it.
+pub(super) async fn pull(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, model: ModelId, turn: &Turn) {
+    let Some(part) = part_of(checkpoint.headers()) else { return };
+    let known = importer.view.mesh().record(model).details.mtp.as_ref().map(|blob| blob.id);
+    if let Some(id) = known
+        && (importer.blobs.has(&id) || importer.disk().held_by_peers(&[id]).await.values().any(|it| it.contains(&id)))
+    {
+        return;
+    }
+    let (mut puller, mut done, total) = (importer.pulled.clone(), 0, blob_bytes(&part));
+    puller.makes_slices = false;
+    let pulled = async {
+        if checkpoint.cached_files(&part).is_none() {
+            check_room(&importer.blobs, &importer.data, total + promised_bytes(importer, None))
+                .map_err(|_| format!("it needs {} of disk", Size(total)))?;
+        }
+        let came = |bytes| {
+            done += bytes;
+            turn.set("pulling the multi-token prediction layer, bytes", done, total);
+        };
+        let blobs = puller.pull_part(checkpoint, &part, came).await.map_err(|error| error.to_string())?;
+        importer.attach(model, Attachment::Mtp(blobs.exact.into())).await
+    };
+    if let Err(why) = pulled.await {
+        turn.note(&format!("{LEFT_OUT}: {why}"));
+    }
+}

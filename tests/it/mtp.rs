@@ -1,0 +1,84 @@
+//! The MTP layer on real nodes: from a source to the engine that has the head, and off the disks again.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use coel_cloud::testing::Hub;
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::internal::mtp_part;
+use coel_store::{Precision, Split};
+use coel_testnet::client::Client;
+use coel_testnet::mesh::Mesh;
+use coel_testnet::node::{Node, NodeSpec};
+use coel_testnet::progress::Progress;
+use coel_testnet::shares::Shares;
+use coel_testnet::stages::{self, Goal, MODEL};
+use serde_json::json;
+
+use crate::support::{coel_at, guarded, launcher, spec, turn};
+
+fn model() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/mtp/qwen3_5-moe")
+}
+
+fn has_loaded(node: &Node) -> bool {
+    fs::read_to_string(node.log()).unwrap().contains("loaded the multi-token prediction layer")
+}
+
+async fn until(holds: impl Fn() -> bool) {
+    guarded(async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_last_stage_loads_the_layer_and_replies_like_a_node_without_room_for_it() {
+    let _turn = turn().await;
+    let shares = Shares::of(&model(), Precision::Exact, 2048).unwrap();
+    let reply = async |split, memory: &[u64], goal: Goal, loads| {
+        let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
+        for (name, bytes) in ["a", "b"].into_iter().zip(memory) {
+            mesh.add(stages::spec(name, *bytes, &shares)).unwrap();
+        }
+        stages::assemble(&mut mesh, &model(), goal.at_once(), &mut Progress::new()).await.unwrap();
+        until(|| mesh.nodes().iter().any(has_loaded) == loads).await;
+        let body = json!({
+            "model": MODEL, "prompt": Vec::from_iter(3..43), "max_tokens": 80, "temperature": 0.9, "seed": 3,
+            "ignore_eos": true, "logprobs": 2,
+        });
+        let reply = Client::of(&mesh.nodes()[0]).unwrap().complete(body).await.unwrap();
+        assert!(reply.error.is_none() && mesh.nodes().iter().any(has_loaded) == loads, "{reply:?}");
+        reply
+    };
+    let plain = reply(Split::Auto, &[shares.percent(100)], Goal::SERVING, false).await;
+    let drafted = reply(Split::Layers, &[2 * shares.whole(); 2], Goal::STAGED, true).await;
+    assert_eq!(drafted.first_difference(&plain), None);
+}
+
+#[tokio::test]
+async fn a_pulled_layer_reaches_a_peer_and_stays_until_its_model_is_removed() {
+    let _turn = turn().await;
+    let hub = Hub::start("coel/tiny", model()).await.unwrap();
+    let on_hub = |name| NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec(name) };
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
+    let data = mesh.create(on_hub("a")).await.unwrap().data();
+    coel_at(&data, ["model", "pull", "coel/tiny", "--name", "tiny", "--wait"]).await.printed();
+    coel_at(&data, ["weights", "gc"]).await.printed();
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![on_hub("b")], &invite).await.unwrap();
+    until(|| mesh.nodes().iter().all(has_loaded)).await;
+
+    let header = mtp_part(&Checkpoint::open(&model()).unwrap()).unwrap().header();
+    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let has_blob = |node: &Node| {
+        let mut files = entries(node.data().join("blobs")).flat_map(entries);
+        files.any(|file| fs::read(file).is_ok_and(|bytes| bytes.starts_with(&header)))
+    };
+    assert!(mesh.nodes().iter().all(has_blob));
+    coel_at(&data, ["model", "rm", "tiny"]).await.printed();
+    until(|| !mesh.nodes().iter().any(has_blob)).await;
+}
