@@ -62,9 +62,14 @@ impl Published {
     }
 }
 
+/// Without the counts of drafts, which depend on timing.
 #[track_caller]
 fn json(ended: &Ended) -> Value {
-    serde_json::from_str(ended.printed()).unwrap()
+    let mut printed: Value = serde_json::from_str(ended.printed()).unwrap();
+    if let Some(fields) = printed.as_object_mut() {
+        fields.retain(|name, _| name != "drafted_tokens" && name != "accepted_tokens");
+    }
+    printed
 }
 
 fn text(path: &Path) -> &str {

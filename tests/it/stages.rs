@@ -22,26 +22,28 @@ use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher,
 
 const KV_TOKENS: usize = 2048;
 /// How often a step is tried that needs a request to be still running. On a busy machine, it may have ended.
-const ATTEMPTS: usize = 5;
+pub const ATTEMPTS: usize = 5;
 
-fn shares(model: &Path) -> Shares {
+pub fn shares(model: &Path) -> Shares {
     Shares::of(model, Precision::Exact, KV_TOKENS).unwrap()
 }
 
-async fn mesh(model: &Path, split: Split, nodes: Vec<NodeSpec>, goal: Goal) -> (Mesh, Vec<Layout>) {
+pub async fn mesh(model: &Path, split: Split, nodes: Vec<NodeSpec>, goal: Goal) -> (Mesh, Vec<Layout>) {
     let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
     nodes.into_iter().for_each(|node| _ = mesh.add(node).unwrap());
     let layouts = stages::assemble(&mut mesh, model, goal, &mut Progress::new()).await.unwrap();
     (mesh, layouts)
 }
 
-/// One node with the whole model.
-async fn alone(model: &Path) -> Mesh {
+/// One node with the whole model, which does not speculate.
+pub async fn alone(model: &Path) -> Mesh {
     let shares = shares(model);
-    mesh(model, Split::Auto, vec![spec("alone", shares.whole(), &shares)], Goal::SERVING.at_once()).await.0
+    let mut node = spec("alone", shares.whole(), &shares);
+    node.flags.push("--speculate=off".into());
+    mesh(model, Split::Auto, vec![node], Goal::SERVING.at_once()).await.0
 }
 
-fn client(mesh: &Mesh, node: usize) -> Client {
+pub fn client(mesh: &Mesh, node: usize) -> Client {
     Client::of(&mesh.nodes()[node]).unwrap()
 }
 
@@ -55,13 +57,13 @@ fn request(prompt: &[u32], max_tokens: usize, changes: Value) -> Value {
 }
 
 #[track_caller]
-fn assert_same(reply: &Transcript, expected: &Transcript) {
+pub fn assert_same(reply: &Transcript, expected: &Transcript) {
     assert!(reply.error.is_none() && !expected.tokens.is_empty(), "{reply:?}");
     assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
 }
 
 /// Asks both, compares the replies, and returns the one from `split`.
-async fn compare(split: &Client, alone: &Client, body: Value) -> Transcript {
+pub async fn compare(split: &Client, alone: &Client, body: Value) -> Transcript {
     let (reply, expected) = tokio::join!(split.complete(body.clone()), alone.complete(body.clone()));
     let reply = reply.unwrap_or_else(|error| panic!("{error:#}: {body}"));
     assert_same(&reply, &expected.unwrap());

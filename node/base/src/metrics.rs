@@ -79,6 +79,10 @@ pub struct Metrics {
     pub requests_failed: Counter,
     /// Tokens generated.
     pub tokens: Counter,
+    /// Draft tokens sent for verification.
+    pub tokens_drafted: Counter,
+    /// Those of them that became part of a reply.
+    pub tokens_accepted: Counter,
     /// Answers that wait for experts whose hosts are away.
     pub answers_waiting: Gauge,
     /// Answers that wait until their clients have read what there is.
@@ -167,6 +171,8 @@ impl Default for Metrics {
             requests: Counter::default(),
             requests_failed: Counter::default(),
             tokens: Counter::default(),
+            tokens_drafted: Counter::default(),
+            tokens_accepted: Counter::default(),
             answers_waiting: Gauge::default(),
             answers_unread: Gauge::default(),
             bytes_fetched: Counter::default(),
@@ -214,6 +220,8 @@ impl Default for Metrics {
             ("requests", "Generations started", &metrics.requests),
             ("requests_failed", "Generations that ended with an error", &metrics.requests_failed),
             ("tokens", "Tokens generated", &metrics.tokens),
+            ("tokens_drafted", "Draft tokens sent for verification", &metrics.tokens_drafted),
+            ("tokens_accepted", "Draft tokens that became part of a reply", &metrics.tokens_accepted),
             ("blobs_repaired", "Corrupt weight blobs that were repaired", &metrics.blobs_repaired),
             ("flights", "Batches computed", &metrics.batches),
             ("flight_sessions", "Sessions, summed over batches", &metrics.batch_sessions),

@@ -11,7 +11,6 @@ use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 use clap::Args;
-use coel_api::service::RouteUsage;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -177,8 +176,8 @@ async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) 
 struct Conversation {
     nodes: Failover,
     messages: Vec<Value>,
-    /// The route of the previous reply.
-    route: Option<RouteUsage>,
+    /// The route of the previous reply, if it was worth showing.
+    route: Option<String>,
 }
 
 impl Conversation {
@@ -200,8 +199,8 @@ impl Conversation {
         if was_cut_off && io::stderr().is_terminal() {
             note("(The reply reached its token limit.)");
         }
-        let is_notable = |route: &&RouteUsage| route.route.len() > 1 || route.failovers > 0;
-        if let Some(route) = route.as_ref().filter(is_notable).filter(|route| Some(*route) != self.route.as_ref())
+        let route = route.filter(|route| route.route.len() > 1 || route.failovers > 0).map(|route| route.to_string());
+        if let Some(route) = route.as_ref().filter(|route| Some(*route) != self.route.as_ref())
             && io::stderr().is_terminal()
         {
             note(format_args!("(Route: {route}.)"));

@@ -7,16 +7,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
-use coel_model::internal::threads_or_default;
-use coel_model::internal::with_chat_format;
+use coel_model::internal::{
+    DraftSetup, Speculation, open_with_mtp, run_speculating, threads_or_default, with_chat_format,
+};
 use coel_model::kernels::is_batch_invariant;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::adapter::{LoadedAdapter, RowAdapter};
 use coel_model::nn::wire_costs::WireSetting;
 use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
+use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
-use coel_model::text::sequence::GenerateParams;
+use coel_model::text::sequence::{GenerateParams, Sequence};
 use coel_model::tools::eval::{
     LOGIT_ROWS, RemoteExperts, TextReport, WINDOW_TOKENS, eval_qa, eval_reference, eval_text, eval_text_against,
 };
@@ -35,7 +37,7 @@ use serde::Serialize;
 use super::console::{ReplyText, note, stdout};
 use super::folders::{model_dir, require_experts};
 use super::policies::{self, Comparison};
-use super::{Failure, Output, print, stdin};
+use super::{Failure, Output, draft, print, stdin};
 use crate::config::Size;
 use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};
 
@@ -232,6 +234,26 @@ impl LocalArgs {
         self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, self.load_adapter()?)?)
     }
 
+    /// Opens the model and its drafters within one budget.
+    fn open_speculating(&self, draft: Option<&Path>) -> Result<(LocalModel, Speculation), Failure> {
+        let (mut options, adapter) = (self.options()?, self.load_adapter()?);
+        let Some(source) = draft else {
+            let model = open_with_mtp(&self.model, &options, self.executor, adapter)?;
+            return Ok((self.with_predictor(model)?, Speculation::on()));
+        };
+        let LocalOptions { device, threads, vram, .. } = options;
+        let (flag, limit) =
+            if vram.is_some() { ("--vram", &mut options.vram) } else { ("--memory", &mut options.memory) };
+        let budget = limit.map(|bytes| (flag, bytes));
+        let draft = draft::open(source, DraftSetup { device, threads, low_priority: false, budget })?;
+        *limit = limit.map(|bytes| bytes - draft.bytes());
+        let model =
+            self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, adapter)?)?;
+        draft.check(&model.text.tokenizer).map_err(Failure::usage)?;
+        let drafter = draft.drafter(&model.text.tokenizer).expect("the vocabulary was checked");
+        Ok((model, Speculation::on().with_drafter(drafter)))
+    }
+
     /// Opens it at other precisions than were asked for.
     pub fn open_as(
         &self,
@@ -288,6 +310,12 @@ pub struct Generate {
     /// Stop sequence; may be repeated.
     #[arg(long, value_name = "TEXT")]
     stop: Vec<String>,
+    /// Speculative decoding: verify several drafted tokens in one pass, with identical output [default: on].
+    #[arg(long, env = "COEL_SPECULATE", value_name = "on|off", hide_possible_values = true)]
+    speculate: Option<bool>,
+    /// A small model with the same vocabulary that drafts tokens. It counts against --vram, or else --memory.
+    #[arg(long, value_name = "MODEL")]
+    draft: Option<PathBuf>,
     #[command(flatten)]
     output: Output,
 }
@@ -314,7 +342,10 @@ impl Generate {
         let prompt = stdin::before_prompt(self.prompt, self.stdin)?;
         let format = super::template::read(self.chat_template.as_deref())?;
         self.local.fetch()?;
-        let mut model = self.local.open_with(None, false)?;
+        let (mut model, speculation) = match self.speculate.unwrap_or(true) {
+            true => self.local.open_speculating(self.draft.as_deref())?,
+            false => (self.local.open_with(None, false)?, Speculation::off()),
+        };
         if let Some(format) = &format {
             model.text = with_chat_format(&model.text, format)
                 .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
@@ -329,12 +360,14 @@ impl Generate {
                 shown = write!(stdout, "{}", reply.push(&emitted.text)).and_then(|()| stdout.flush());
             }
         };
-        let answer = if self.chat || format.is_some() {
-            model.chat(&prompt, params, show)?
+        let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
+        let sequence = |prompt| Sequence::new(prompt, params, context, model.text.tokenizer.clone());
+        let sequence = if self.chat || format.is_some() {
+            sequence(model.text.chat_prompt(&vec![Message::user(&prompt)].into())?)?.starting_text().chat_reply()
         } else {
-            let prompt = model.text.tokenizer.encode(&prompt, true)?;
-            model.generate(prompt, params, show)?
+            sequence(model.text.tokenizer.encode(&prompt, true)?)?
         };
+        let (answer, drafts) = run_speculating(&model, sequence, speculation, show)?;
         shown?;
         if json {
             let mut fields = serde_json::json!({
@@ -343,6 +376,8 @@ impl Generate {
                 "finish_reason": answer.finish.as_str(),
                 "prompt_tokens": answer.usage.prompt_tokens,
                 "completion_tokens": answer.usage.completion_tokens,
+                "drafted_tokens": drafts.drafted,
+                "accepted_tokens": drafts.accepted,
                 "kernel_class": model.engine.class(),
                 "other_classes": answer.other_classes,
                 "batch_invariant": is_batch_invariant(model.engine.class()),

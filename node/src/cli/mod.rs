@@ -9,6 +9,7 @@ mod client;
 pub mod console;
 mod detach;
 mod doctor;
+mod draft;
 mod folders;
 mod help;
 mod local;

@@ -10,7 +10,7 @@ use super::console::note;
 use super::print::shell_word;
 use super::provision::{self, WantedModel};
 use super::up::{self, Lifetime};
-use super::{Failure, interruptible, models};
+use super::{Failure, draft, interruptible, models};
 use crate::config::{DataArgs, StartArgs};
 use crate::control::Scope;
 use crate::control::models::ModelRequest;
@@ -40,14 +40,15 @@ impl Run {
         let (flags, api_key) = (self.node.flags.clone(), self.node.args.api_key.clone());
         let mut startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let data = &startup.config.data.clone();
-        let (wanted, chat) = (&wanted, self.chat);
+        let (wanted, flags, chat) = (&wanted, &flags, self.chat);
         let work = move |is_own_node| async move {
             let model = provision::provide(data, wanted, true).await?;
+            draft::check(data, &model, flags).await?;
             suggest_q8(data, &model, is_own_node).await;
             chat::chat(Scope::new(data, &model.id), chat, api_key).await
         };
         up::block_on(async {
-            if interruptible(up::uses_running_node(data, &flags)).await? {
+            if interruptible(up::uses_running_node(data, flags)).await? {
                 return work(false).await;
             }
             startup.avoid_taken_ports();

@@ -14,10 +14,10 @@ use tracing::warn;
 use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::provision::{self, WantedModel};
-use super::{Failure, interruptible};
+use super::{Failure, draft, interruptible};
 use crate::base::workers;
 use crate::config::spelling::unquote;
-use crate::config::{DataArgs, FILE_NAME, Flags, Limits, Settings, Size, StartArgs, Startup};
+use crate::config::{DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup};
 use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Origin, RunError, Shutdown};
@@ -81,7 +81,7 @@ impl Up {
         // The launcher provides the model for a background node, so that the user sees the progress.
         let to_provide = model.as_ref().filter(|_| role != Role::Background);
         let provide = async |gives_up| match to_provide {
-            Some(model) => provision::provide(data, model, gives_up).await.map(drop),
+            Some(model) => draft::check(data, &provision::provide(data, model, gives_up).await?, &flags).await,
             None => Ok(()),
         };
         block_on(async {
@@ -199,10 +199,11 @@ pub async fn with_node(
         note(format_args!("Remembered settings: {} (undo with --reset NAME or --reset all)", startup.restored));
     }
     startup.notes.iter().for_each(note);
+    let config = draft::load(startup.config.clone()).await?;
     let shutdown = Shutdown { on_interrupt: lifetime == Lifetime::UntilStopped, ..Shutdown::default() };
     let stop = shutdown.requested.clone();
     let (listening, listens) = oneshot::channel();
-    let mut node = pin!(run_node(startup, origin, lifetime, shutdown, listening));
+    let mut node = pin!(run_node(startup, config, origin, lifetime, shutdown, listening));
     let work = async {
         // Without a sender the node has ended, and its result is taken below.
         let listens = async { Ok(listens.await.is_ok()) };
@@ -228,6 +229,7 @@ pub async fn with_node(
 /// Runs the node, and keeps its remembered settings those of the last successful start.
 async fn run_node(
     startup: &Startup,
+    config: NodeConfig,
     origin: Origin,
     lifetime: Lifetime,
     shutdown: Shutdown,
@@ -241,7 +243,7 @@ async fn run_node(
     };
     let (is_restart, creates) = (Log::exists(data), matches!(origin, Origin::New));
     let mut started = None;
-    let outcome = runtime::run_until(startup.config.clone(), origin, shutdown, |file, limits| {
+    let outcome = runtime::run_until(config, origin, shutdown, |file, limits| {
         remember(&startup.next);
         started = Some(Instant::now());
         if creates {

@@ -79,6 +79,8 @@ impl Generator {
             quality: node.quality,
             kv_tokens: node.kv_tokens,
             grows_kv: false,
+            speculates: true,
+            draft: None,
         });
         Self { requests: Arc::new(requests), dashboard: node.dashboard, memory_bytes: node.memory_bytes }
     }

@@ -318,6 +318,9 @@ impl From<Config> for NodeConfig {
             lossy: LossySettings::default(),
             predictor: PredictorMode::Lookahead,
             gate_kl: None,
+            speculates: true,
+            draft_source: None,
+            draft: None,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A node's flags, which are also its `COEL_*` variables and the keys of `coel.toml`.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
 use coel_gossip::Multiaddr;
@@ -230,6 +231,18 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_TRAIN_MEMORY", value_name = "SIZE", value_parser = Size::parse_limit, help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub train_memory: Option<Size>,
+    /// Speculative decoding: verify several drafted tokens in one pass, with identical output [default: on].
+    ///
+    /// It applies to the requests that this node takes. With `off`, the node also loads no multi-token prediction layer.
+    #[arg(long, env = "COEL_SPECULATE", value_name = "on|off", help_heading = RESOURCES, hide_possible_values = true)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub speculate: Option<bool>,
+    /// A small model that drafts tokens for models with the same vocabulary: a checkpoint folder, a GGUF file or a Hub name.
+    ///
+    /// This node holds all of it on its first device, within --memory and --vram.
+    #[arg(long, env = "COEL_DRAFT", value_name = "MODEL", help_heading = RESOURCES)]
+    #[serde(deserialize_with = "keys::path")]
+    pub draft: Option<PathBuf>,
 }
 
 impl Flags {
@@ -276,6 +289,8 @@ impl Flags {
             prune: self.prune.or(below.prune),
             gate_kl: self.gate_kl.or(below.gate_kl),
             train_memory: self.train_memory.or(below.train_memory),
+            speculate: self.speculate.or(below.speculate),
+            draft: self.draft.or(below.draft),
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use coel_gossip::Multiaddr;
+use coel_model::weights::input::path::clean;
 use serde::Deserializer;
 
 use super::spelling::{self, list, optional, parsed, unquote};
@@ -28,6 +30,10 @@ pub(crate) fn switch<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Erro
 
 pub(crate) fn boolean<'de, D: Deserializer<'de>>(from: D) -> Result<Option<bool>, D::Error> {
     optional(from, spelling::boolean)
+}
+
+pub(crate) fn path<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
+    optional(from, |text| clean(text))
 }
 
 pub(crate) fn texts<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {

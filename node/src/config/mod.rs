@@ -20,6 +20,7 @@ use clap::Args;
 use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
+use coel_model::internal::DraftModel;
 use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::KlBudget;
@@ -142,6 +143,11 @@ pub(crate) struct NodeConfig {
     pub predictor: PredictorMode,
     /// `--gate-kl`, if it is on.
     pub gate_kl: Option<f64>,
+    pub speculates: bool,
+    /// `--draft`, unless the node has no use for it.
+    pub draft_source: Option<PathBuf>,
+    /// That model, once the command has loaded it and taken its memory off `limits`.
+    pub draft: Option<DraftModel>,
 }
 
 /// A configuration that cannot be run, with the values at fault.
@@ -183,6 +189,7 @@ impl Flags {
             return Err(ConfigError::Value("--api-key must not be empty".into()));
         }
         http::check_bind(api, args.api_key.as_deref())?;
+        let speculates = args.speculate.unwrap_or(true);
         let config = NodeConfig {
             listen: if args.listen.is_empty() { default_listen(PEER_PORT) } else { args.listen },
             announce: args.announce,
@@ -225,6 +232,9 @@ impl Flags {
             kl_budget: None,
             lossy: LossySettings::new(args.fuse, args.prune),
             gate_kl: args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0),
+            speculates,
+            draft_source: args.draft.filter(|_| speculates && !args.store_only),
+            draft: None,
             priority: args.priority.unwrap_or_default(),
             threads: args.threads.unwrap_or(0),
             gate_bias: args.gate_bias,
@@ -263,7 +273,11 @@ impl File {
         if keys.iter().filter(|key| *key == "quality").count() > 1 {
             return Err(fault(document.at_key("wire", "this is another name for quality; remove one of them")));
         }
-        Ok(Self { args: document.deserialize().map_err(fault)?, keys, document })
+        let mut args: Flags = document.deserialize().map_err(fault)?;
+        // Anything else may be a Hub name.
+        let beside = args.draft.as_ref().map(|draft| path.with_file_name(draft)).filter(|draft| draft.exists());
+        args.draft = beside.or(args.draft);
+        Ok(Self { args, keys, document })
     }
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf, absolute};
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -46,6 +46,12 @@ impl Settings {
     pub(super) fn given(matches: &ArgMatches, sources: &[ValueSource]) -> Self {
         let given = keys().into_iter().filter_map(|key| {
             matches.value_source(&key).filter(|source| sources.contains(source))?;
+            // The next start may be from another working directory.
+            if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(&key)
+                && path.exists()
+            {
+                return Some((key, vec![absolute(path).ok()?.display().to_string()]));
+            }
             let values = matches.get_raw(&key)?.map(|value| value.to_string_lossy().into_owned()).collect();
             Some((key, values))
         });
@@ -85,7 +91,7 @@ impl Settings {
         self.0.get(key)?.last()?.parse().ok()
     }
 
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(crate) fn has(&self, key: &str) -> bool {
         self.0.contains_key(key)
     }
 

@@ -231,6 +231,21 @@ mod tests {
     }
 
     #[test]
+    fn a_draft_model_is_found_from_any_working_directory_and_unused_without_speculation() {
+        let folder = Folder::new();
+        let draft = |flags| folder.start(flags).config.draft_source;
+        assert!(folder.start("").config.speculates);
+        assert_eq!([draft("--draft org/name"), draft("")], [Some("org/name".into()), Some("org/name".into())]);
+        draft("--draft .");
+        assert_eq!(draft(""), std::env::current_dir().ok());
+        folder.write("small.gguf", "");
+        folder.write(FILE_NAME, "draft = 'small.gguf'");
+        assert_eq!(draft(""), Some(folder.0.path().join("small.gguf")));
+        folder.write(FILE_NAME, "draft = 'small.gguf'\nspeculate = 'off'");
+        assert_eq!((draft(""), folder.start("").config.speculates), (None, false));
+    }
+
+    #[test]
     fn every_flag_survives_a_restart() {
         let flags = "--name laptop --listen /ip4/127.0.0.1/tcp/0,/ip4/127.0.0.1/udp/0/quic-v1 --announce /dns4/a.test/tcp/1 \
                      --peer /ip4/127.0.0.1/tcp/9 --mdns false --relay false --load-threshold 3 --upload-limit 12.5MB/s \

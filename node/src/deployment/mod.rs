@@ -151,6 +151,8 @@ impl Deployment {
             quality: config.quality,
             kv_tokens: limits.kv_tokens,
             grows_kv: config.kv_tokens_is_default(),
+            speculates: config.speculates,
+            draft: config.draft.clone(),
         }));
         let wiring = Arc::new(Wiring { config: config.clone(), caller, hosting, broker: node.broker.clone() });
         Self { model, view, offer, loaded, readiness, traffic, requests, stages, admitter, wiring }
@@ -171,6 +173,12 @@ impl Deployment {
             ways: Arc::new(move || caller.ways()),
             speed: Arc::new(move || loaded.upgrade()?.speed_of(0)),
         }
+    }
+
+    /// Why the node's draft model is not used for this one.
+    pub fn draft_mismatch(&self) -> Option<String> {
+        let draft = self.wiring.config.draft.as_ref()?;
+        draft.check(&self.view.model_meta(self.model?)?.text.tokenizer).err()
     }
 
     /// Loads the model if necessary, and keeps it loaded until the hold is dropped.

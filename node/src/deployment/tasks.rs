@@ -39,6 +39,7 @@ impl Deployment {
             request: Request::of(config),
             devices: config.devices().to_vec(),
             split: config.split,
+            loads_mtp: config.speculates,
             source_for: Box::new(move |layers| Arc::new(caller.for_layers(layers))),
             broker: self.wiring.broker.clone(),
         };

@@ -37,6 +37,12 @@ pub struct RouteUsage {
     pub route: Vec<RouteStage>,
     /// How often the request lost its route and continued.
     pub failovers: u32,
+    /// Draft tokens that speculative decoding sent for verification.
+    #[serde(default)]
+    pub drafted_tokens: u64,
+    /// Those of them that became part of the reply.
+    #[serde(default)]
+    pub accepted_tokens: u64,
     /// Prompt rows that took the expert outputs of a similar row. Set if fusion or pruning applied to the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows_fused: Option<u64>,
@@ -65,6 +71,8 @@ impl RouteUsage {
         let sum = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).reduce(u64::saturating_add);
         *self = Self {
             failovers: self.failovers.saturating_add(later.failovers),
+            drafted_tokens: self.drafted_tokens.saturating_add(later.drafted_tokens),
+            accepted_tokens: self.accepted_tokens.saturating_add(later.accepted_tokens),
             rows_fused: sum(self.rows_fused, later.rows_fused),
             rows_pruned: sum(self.rows_pruned, later.rows_pruned),
             ..later

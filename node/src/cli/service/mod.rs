@@ -105,9 +105,12 @@ fn unit(scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure
     if detach.detach {
         return Err(Failure::usage("a service cannot use --detach; systemd already runs it in the background"));
     }
-    if let Some(folder) = model.filter(|model| path::clean(model).is_ok_and(|path| path.is_relative() && path.exists()))
+    for (flag, path) in
+        [("--model", model.and_then(|model| path::clean(model).ok())), ("--draft", node.args.draft.clone())]
     {
-        return Err(Failure::usage(format!("--model {folder}: a service needs an absolute path")));
+        if let Some(path) = path.filter(|path| path.is_relative() && path.exists()) {
+            return Err(Failure::usage(format!("{flag} {}: a service needs an absolute path", path.display())));
+        }
     }
     let key = node.args.api_key.clone().map(|key| ("COEL_API_KEY".into(), key.into()));
     node.resolve(&data).map_err(Failure::usage)?;

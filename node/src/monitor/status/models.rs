@@ -39,6 +39,7 @@ impl StatusView {
         let agreed = deployments.view().agreed();
         (base.applied, base.state_hash) = (agreed.applied.index, state_hash(&agreed));
         base.models = state.models.keys().filter_map(info).collect();
+        base.warnings.extend(selected.draft_mismatch());
         extra.selected_model = selected.model.as_ref().and_then(info);
         extra.model_details = deployments.summaries();
         let labels = state.labels();

@@ -5,15 +5,17 @@ use crate::service::{CONTINUE_FINAL_MESSAGE, RouteStage};
 
 fn staged() -> Script {
     let route = vec![RouteStage::new("a".into(), 0, 0..2), RouteStage::new("b".into(), 1, 2..3)];
-    Script { route: Some(RouteUsage::new(route, 1)), ..Script::default() }
+    let route = RouteUsage { drafted_tokens: 5, accepted_tokens: 2, ..RouteUsage::new(route, 1) };
+    Script { route: Some(route), ..Script::default() }
 }
 
 #[tokio::test]
-async fn usage_has_the_route_and_the_failovers_of_all_completions() {
+async fn usage_has_the_route_and_the_failovers_and_drafts_of_all_completions() {
     let server = Server::start(staged()).await;
     let route = json!([{"node": "a", "device": 0, "layers": [0, 2]}, {"node": "b", "device": 1, "layers": [2, 3]}]);
     let whole = json_of(server.post(CHAT, &chat_body(json!({"n": 3}))).await).await;
     assert_eq!((&whole["usage"]["coel"]["route"], &whole["usage"]["coel"]["failovers"]), (&route, &json!(3)));
+    assert_eq!(["drafted_tokens", "accepted_tokens"].map(|name| whole["usage"]["coel"][name].clone()), [15, 6]);
     let body = text_body(json!({"stream": true, "stream_options": {"include_usage": true}}));
     let streamed = chunks(&server.post(TEXT, &body).await.text().await.unwrap()).pop().unwrap();
     assert_eq!((&streamed["usage"]["coel"]["route"], &streamed["usage"]["coel"]["failovers"]), (&route, &json!(1)));
