@@ -26,7 +26,7 @@ from harness import LOOPBACK, Node, cleanup, events, metrics, spawn, until
 CHECKPOINT, ROUNDS, *COEL = sys.argv[1:]
 FIRST_CORE, LAST_CORE = min(os.sched_getaffinity(0)), max(os.sched_getaffinity(0))
 WINDOW_S, POLL_S = 5, 0.05
-FLAGS = [*LOOPBACK, "--device", "cpu", "--shed", "false", "--split", "experts"]
+FLAGS = [*LOOPBACK, "--device", "cpu", "--shed", "false", "--split", "experts", "--speculate", "off"]
 FLAGS += ["--precision", "q4", "--trunk", "q8", "--kv-tokens", "512"]
 REQUEST = {"prompt": "The history of the bicycle begins", "max_tokens": 96, "temperature": 0, "stream": True}
 TAKE_MEMORY = "import sys; taken = b'x' * int(sys.argv[1]); print(flush=True); sys.stdin.read()"

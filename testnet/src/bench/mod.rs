@@ -21,4 +21,5 @@ mod rig;
 mod samples;
 pub(crate) mod shift;
 pub(crate) mod soak;
+pub(crate) mod speculation;
 pub mod weights;

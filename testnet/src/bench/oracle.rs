@@ -44,7 +44,7 @@ pub(super) fn shares() -> Result<Shares> {
     Shares::of(&bundled::model()?, Precision::Exact, KV_TOKENS)
 }
 
-/// One node with the whole model.
+/// One node with the whole model, which does not speculate.
 pub(super) struct Oracle {
     client: Client,
     prompts: Prompts,
@@ -54,8 +54,11 @@ pub(super) struct Oracle {
 impl Oracle {
     /// Without a machine of its own, it runs on loopback.
     pub async fn start(launcher: &Launcher, host: Option<Host>) -> Result<Self> {
-        let (mut mesh, shares, model) =
-            (Mesh::new(launcher.clone().with_split(Split::Auto))?, shares()?, bundled::model()?);
+        let (mut mesh, shares, model) = (
+            Mesh::new(launcher.clone().with_split(Split::Auto).with_speculation(false))?,
+            shares()?,
+            bundled::model()?,
+        );
         let node = mesh.add(stages::spec("oracle", shares.whole(), &shares))?;
         if let Some(host) = host {
             node.place(host);

@@ -1,9 +1,9 @@
-//! Repeated measurements of one figure.
+//! Repeated measurements of one figure, and its targets.
 
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
-use crate::laboratory::report::quantile;
+use crate::laboratory::report::{quantile, table};
 
 /// In JSON, its median, quartiles and samples.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -38,6 +38,32 @@ impl Serialize for Samples {
         fields.serialize_field("quartiles", &self.quartiles())?;
         fields.serialize_field("samples", &self.0)?;
         fields.end()
+    }
+}
+
+/// A result with its targets.
+#[derive(Debug, Serialize)]
+pub(super) struct Figure {
+    name: String,
+    pub measured: f64,
+    required: f64,
+    aim: f64,
+    /// `aim`, `required` or `neither`.
+    pub meets: &'static str,
+}
+
+impl Figure {
+    pub fn new(name: String, measured: f64, required: f64, aim: f64, is_lower_better: bool) -> Self {
+        let holds = |target| if is_lower_better { measured <= target } else { measured >= target };
+        let meets = [(aim, "aim"), (required, "required")].into_iter().find(|(target, _)| holds(*target));
+        Self { name, measured, required, aim, meets: meets.map_or("neither", |(_, name)| name) }
+    }
+
+    pub fn table(figures: Vec<Self>) -> String {
+        let rows = figures.into_iter().map(|Self { name, measured, required, aim, meets }| {
+            vec![name, format!("{measured:.2}"), format!("{required:.2}"), format!("{aim:.2}"), meets.into()]
+        });
+        table(["figure", "measured", "required", "aim", "meets"], rows).to_string()
     }
 }
 

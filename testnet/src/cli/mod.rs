@@ -26,6 +26,7 @@ use crate::bench::paper::Paper;
 use crate::bench::pipeline::Pipeline;
 use crate::bench::shift::Shift;
 use crate::bench::soak::Soak;
+use crate::bench::speculation::Speculation;
 use crate::bench::{agreement, calls, crossover, household, links, memory, placement, pull, weights};
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote::{self, Remote};
@@ -118,6 +119,8 @@ enum Command {
 enum Bench {
     /// Decode, prefill, throughput and failover on two machines over three links, against one machine and llama.cpp RPC.
     Pipeline(Pipeline),
+    /// Decode with and without speculation, on one machine and on two, and with llama.cpp's n-gram mode. Fails if a reply differs.
+    Speculation(Speculation),
     /// Time to the first token, speed and overhead with models of real size on default settings, against llama.cpp.
     FullSize(Box<FullSize>),
     /// Plot the CoEL paper's evaluation: latency on one server against two, and on two against three.
@@ -208,6 +211,7 @@ impl Bench {
         matches!(
             self,
             Self::Pipeline(_)
+                | Self::Speculation(_)
                 | Self::Paper(_)
                 | Self::Soak(_)
                 | Self::Links
@@ -283,8 +287,9 @@ pub fn main() -> ExitCode {
     }
     let needs_namespaces = matches!(&args.command, Some(Command::Run(_)))
         || matches!(&args.command, Some(Command::Bench(bench)) if bench.needs_namespaces());
-    let needs_exact_links = matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Paper(_))))
-        || matches!(&args.command, Some(Command::Run(run)) if run.is_household());
+    let needs_exact_links =
+        matches!(&args.command, Some(Command::Bench(Bench::Pipeline(_) | Bench::Speculation(_) | Bench::Paper(_))))
+            || matches!(&args.command, Some(Command::Run(run)) if run.is_household());
     let entered = if needs_namespaces { namespaces::enter(needs_exact_links) } else { Ok(()) };
     exit_code(entered.and_then(|()| run(&args)))
 }
@@ -337,15 +342,17 @@ async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
 
 /// Up to the printed answer.
 async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
+    let speculating = mesh.launcher().clone().with_speculation(true);
     match &args.command {
         Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
         Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(mesh.launcher()).await,
+        Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Paper(paper))) => return paper.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
-        Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,
+        Some(Command::Bench(Bench::Kills(kills))) => return kills.run(&speculating).await,
+        Some(Command::Bench(Bench::Soak(soak))) => return soak.run(&speculating, mesh.folder()).await,
         Some(Command::Bench(Bench::Models(models))) => return models.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,

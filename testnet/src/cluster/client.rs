@@ -42,6 +42,11 @@ impl Client {
         Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_LIMIT })
     }
 
+    /// A client of another program's API on the same machine.
+    pub(crate) fn at_port(self, port: u16) -> Self {
+        Self { api: format!("http://127.0.0.1:{port}"), ..self }
+    }
+
     /// Gives each reply this much time.
     #[must_use]
     pub(crate) fn with_limit(self, limit: Duration) -> Self {

@@ -49,6 +49,7 @@ pub struct Launcher {
     split: Split,
     /// Nodes get no `--shed`, and no `--split` unless it differs from their default.
     has_node_defaults: bool,
+    speculates: bool,
 }
 
 impl Launcher {
@@ -67,6 +68,7 @@ impl Launcher {
             executor: ExecutorKind::default(),
             split: Split::Experts,
             has_node_defaults: false,
+            speculates: false,
         }
     }
 
@@ -90,19 +92,27 @@ impl Launcher {
         self.split
     }
 
+    /// Starts nodes with this `--speculate`. It is off by default, unlike on a node, so that row counts are exact and speeds do not
+    /// depend on the text.
+    pub(crate) fn with_speculation(self, speculates: bool) -> Self {
+        Self { speculates, ..self }
+    }
+
     pub(crate) fn with_node_defaults(self) -> Self {
-        Self { split: Split::Auto, has_node_defaults: true, ..self }
+        Self { split: Split::Auto, has_node_defaults: true, speculates: true, ..self }
     }
 
     /// The variables that configure every node. A node's own flags take precedence.
     pub(crate) fn node_settings(&self) -> Vec<(&'static str, &'static str)> {
         let split = ("COEL_SPLIT", self.split.name());
-        match (self.has_node_defaults, self.split) {
+        let mut settings = match (self.has_node_defaults, self.split) {
             (true, Split::Auto) => Vec::new(),
             (true, _) => vec![split],
             // The nodes share one machine, so each would take the others for outside load.
             (false, _) => vec![split, ("COEL_SHED", "false")],
-        }
+        };
+        settings.extend((!self.speculates).then_some(("COEL_SPECULATE", "off")));
+        settings
     }
 
     /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read.

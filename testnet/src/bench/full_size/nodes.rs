@@ -1,4 +1,4 @@
-//! A mesh on its default settings, driven as a user would: through the command line and HTTP.
+//! A mesh on its default settings but without speculation, driven as a user would: through the command line and HTTP.
 
 use std::ffi::OsStr;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ pub(super) struct Nodes {
 impl Nodes {
     /// Starts a mesh without a model.
     pub async fn start(launcher: &Launcher, setup: &Setup) -> Result<Self> {
-        let mut mesh = Mesh::new(launcher.clone().with_node_defaults())?;
+        let mut mesh = Mesh::new(launcher.clone().with_node_defaults().with_speculation(false))?;
         for machine in 0..setup.machines {
             let start = if machine == 0 { Start::New } else { Start::Join(mesh.invite(1).await?) };
             let (name, cores) = (format!("m{machine}"), setup.cores(machine)?);

@@ -21,12 +21,10 @@ use crate::system::process::Launcher;
 /// The share of the experts that fits on each of two machines.
 pub(super) const PERCENT: u64 = 63;
 const LONG_PROMPT_TOKENS: usize = 2048;
-/// Enough for a long prompt and its reply, or for the concurrent requests.
-const KV_TOKENS: usize = 2560;
 /// Two that are measured, and two that later replicate them.
 const MACHINES: u8 = 4;
 
-pub(super) struct Machines {
+pub(in crate::bench) struct Machines {
     pub one: Rig,
     pub two: Rig,
     pub shares: Shares,
@@ -45,9 +43,10 @@ impl Machines {
         model: &Path,
         keep: Option<&Path>,
         priority: &str,
+        kv_tokens: usize,
         progress: &mut Progress,
     ) -> Result<Self> {
-        let (cores, shares) = (two_cores()?, Shares::of(model, Precision::Q4, KV_TOKENS)?);
+        let (cores, shares) = (two_cores()?, Shares::of(model, Precision::Q4, kv_tokens)?);
         let long_tokens = LONG_PROMPT_TOKENS.min(shares.context_tokens().saturating_sub(OUTPUT_TOKENS));
         ensure!(long_tokens >= SHORT_PROMPT_TOKENS, "the model's context is too short for this benchmark");
         let goal = if launcher.split() == Split::Layers { Goal::STAGED } else { Goal::SERVING };

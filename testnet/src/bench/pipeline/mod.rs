@@ -4,7 +4,7 @@
 //! the reverse order of the round before. A figure is the median of its rounds.
 
 mod llama;
-mod machines;
+pub(super) mod machines;
 mod pause;
 mod results;
 
@@ -38,6 +38,8 @@ const OUTPUT_TOKENS: usize = 64;
 const DECODE_PAIRS: usize = 4;
 const DECODE_TOKENS: usize = 32;
 const BATCH_REQUESTS: usize = 16;
+/// Enough for a long prompt and its reply, or for the concurrent requests.
+const KV_TOKENS: usize = 2560;
 /// How often the link's round trip is measured while coel runs.
 const PROBE_PERIOD: Duration = Duration::from_millis(50);
 
@@ -110,7 +112,8 @@ impl Pipeline {
         let programs = self.llama.as_deref().zip(self.gguf.as_deref());
         let mut llama = programs.map(|(dir, gguf)| Llama::find(dir, gguf)).transpose()?;
         let model = remote::folder(self.model.as_deref(), progress).await?;
-        let mut machines = Machines::start(launcher, &model, self.keep.as_deref(), &self.priority, progress).await?;
+        let mut machines =
+            Machines::start(launcher, &model, self.keep.as_deref(), &self.priority, KV_TOKENS, progress).await?;
         let mut results = Results::new(&model, self.split, &self.priority, machines.long_tokens);
         for round in 0..self.rounds {
             let mut order: Vec<_> = (0..SETUPS.len()).collect();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::machines::PERCENT;
 use super::{BATCH_REQUESTS, SETUPS};
 use crate::bench::rig::Link;
-use crate::bench::samples::{Samples, cell};
+use crate::bench::samples::{Figure, Samples, cell};
 use crate::cluster::layout::Route;
 use crate::laboratory::report::table;
 
@@ -54,25 +54,6 @@ pub(super) struct Results {
     pub standby_replayed: Samples,
     /// One machine's prefill time for a long prompt, times the killed stage's share of the layers.
     pub stage_prefill_s: Samples,
-}
-
-/// A result with its targets.
-#[derive(Debug, Serialize)]
-struct Figure {
-    name: String,
-    measured: f64,
-    required: f64,
-    aim: f64,
-    /// `aim`, `required` or `neither`.
-    meets: &'static str,
-}
-
-impl Figure {
-    fn new(name: String, measured: f64, required: f64, aim: f64, is_lower_better: bool) -> Self {
-        let holds = |target| if is_lower_better { measured <= target } else { measured >= target };
-        let meets = [(aim, "aim"), (required, "required")].into_iter().find(|(target, _)| holds(*target));
-        Self { name, measured, required, aim, meets: meets.map_or("neither", |(_, name)| name) }
-    }
 }
 
 impl Results {
@@ -147,10 +128,7 @@ impl fmt::Display for Results {
         });
         let header = ["tokens/s", "coel decode", "llama.cpp", "ratio", "coel prefill", "llama.cpp", "round trip, ms"];
         writeln!(f, "{}", table(header, rows))?;
-        let figures = self.figures().into_iter().map(|Figure { name, measured, required, aim, meets }| {
-            vec![name, format!("{measured:.2}"), format!("{required:.2}"), format!("{aim:.2}"), meets.into()]
-        });
-        writeln!(f, "{}", table(["figure", "measured", "required", "aim", "meets"], figures))?;
+        writeln!(f, "{}", Figure::table(self.figures()))?;
         for setup in &self.setups {
             if let Some((link, [low, high])) = setup.link.zip(setup.extra_ms.quartiles()) {
                 let pairs = setup.extra_ms.0.len();
