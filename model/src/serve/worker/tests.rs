@@ -34,7 +34,9 @@ use crate::{
     serve::{
         engine::{Engine, EngineOptions},
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource, Share, SourceError},
-        jobs::{Advanced, JobQueue, RemoteCall, Routes},
+        jobs::JobQueue,
+        requests::RemoteCall,
+        results::{Advanced, Routes},
         session::Session,
         setup::EngineSetup,
     },
@@ -748,6 +750,7 @@ fn a_lost_device_ends_the_thread_by_name() {
 }
 
 mod coalescing;
+mod drafts;
 mod families;
 mod prefix;
 mod reconfiguring;
