@@ -10,6 +10,7 @@ use crate::laboratory::load::LoadPlan;
 use crate::laboratory::scenario::Scenario;
 use crate::laboratory::{self, run_with_load};
 use crate::main_job::checks::{BlobSizes, Expected, import_failures};
+use crate::main_job::rejected;
 use crate::main_job::report::Report;
 use crate::system::process::Launcher;
 
@@ -33,7 +34,7 @@ pub async fn run(scenario: &Scenario, mesh: &mut Mesh, plots: Option<&Path>) -> 
 /// size, and that no node fetched slices before exact weights.
 pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
     let sizes = BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0, copy_bytes: 0 };
-    import_failures(report, expected, sizes)
+    import_failures(report, expected, sizes, rejected::rows(report))
 }
 
 impl Scenario {

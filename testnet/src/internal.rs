@@ -8,7 +8,7 @@ use crate::cluster::stages;
 use crate::main_job::job::Job;
 use crate::system::process::Launcher;
 
-/// Starts nodes with their own defaults for `--split`, `--shed` and `--speculate`, instead of the testnet's.
+/// Starts nodes with their own defaults for `--split` and `--shed`, instead of the testnet's.
 pub fn with_node_defaults(launcher: Launcher) -> Launcher {
     launcher.with_node_defaults()
 }

@@ -18,8 +18,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::golden::Alone;
 use crate::support::{
-    CALIBRATIONS, MODEL, QUESTION, coel_at, exclusive_turn, get, guarded, lone_node, main_job_mesh, mesh, post,
-    program, run, testnet, turn,
+    CALIBRATIONS, MODEL, QUESTION, coel_at, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh, post, program,
+    run, testnet, turn,
 };
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
 #[tokio::test]
 async fn the_figures_are_those_of_the_routes_and_the_placement() {
     let _turn = exclusive_turn().await;
-    let (mut mesh, job, budget) = main_job_mesh(3, 70).await;
+    let (mut mesh, job, budget) = expert_mesh(3, 70).await;
     let before = statuses(&mut mesh).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
     job.verify(&report, &budget).unwrap();

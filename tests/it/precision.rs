@@ -14,8 +14,8 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::golden::Alone;
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, continue_tokens, fixture, get, guarded, has_disk_for_replicas, launcher,
-    main_job_mesh, mesh, spec, turn, until,
+    Copy, MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, has_disk_for_replicas,
+    launcher, mesh, spec, turn, until,
 };
 
 /// Long enough for the mesh to get a command and carry it out well before the answer ends.
@@ -48,7 +48,7 @@ fn held<'a>(manifest: &'a Manifest, status: &Status, node: u64) -> BTreeMap<Expe
 async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
     let _turn = turn().await;
     // Stages would share the trunk, and have room for exact experts.
-    let (mut mesh, job, budget) = main_job_mesh(2, 30).await;
+    let (mut mesh, job, budget) = expert_mesh(2, 30).await;
     let report = job.ask(&mut mesh, |_| ()).await.unwrap();
     job.verify(&report, &budget).unwrap();
     let status = mesh.nodes()[1].status().await.unwrap();

@@ -184,16 +184,8 @@ pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
 
 /// The main job's mesh with `--split experts`, for tests of remote expert calls and of expert placement.
 pub async fn expert_mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
-    assemble(launcher().with_split(Split::Experts), job(nodes, percent)).await
-}
-
-/// The same on the testnet's own settings, as [`Job::verify`] needs: with speculation, hosts also count rejected rows.
-pub async fn main_job_mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
-    assemble(Launcher::of(program()), job(nodes, percent)).await
-}
-
-async fn assemble(launcher: Launcher, job: Job) -> (Mesh, Job, Budget) {
-    let mut mesh = Mesh::new(launcher).unwrap();
+    let job = job(nodes, percent);
+    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let budget = match job.assemble(&mut mesh, &mut Progress::new()).await {
         Ok(budget) => budget,
         Err(error) => panic!("{error:#}\n{}", mesh.last_words().await),

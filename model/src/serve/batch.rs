@@ -34,6 +34,8 @@ pub(super) struct BatchEntry {
     pub(super) watch: bool,
     /// Its last so many rows are unverified.
     pub(super) drafts: usize,
+    /// For each draft, last first, the pairs that were computed elsewhere. Empty if there are none.
+    pub(super) drafts_elsewhere: Vec<u64>,
     /// Some expert was not computed by its usual host.
     pub(super) has_fallback: bool,
     pub(super) advanced: Advanced,
@@ -44,8 +46,19 @@ pub(super) struct BatchEntry {
 
 impl BatchEntry {
     pub(super) fn new(chunk: ScheduledChunk, session: SessionId, prompt: Option<ReducedPrompt>) -> Self {
-        let (advanced, routes, reduced) = Default::default();
-        Self { chunk, session, watch: false, drafts: 0, has_fallback: false, advanced, routes, prompt, reduced }
+        let (advanced, routes, reduced, drafts_elsewhere) = Default::default();
+        Self {
+            chunk,
+            session,
+            watch: false,
+            drafts: 0,
+            drafts_elsewhere,
+            has_fallback: false,
+            advanced,
+            routes,
+            prompt,
+            reduced,
+        }
     }
 }
 
@@ -206,18 +219,25 @@ impl InFlightBatch {
     pub(super) fn note_remote(&mut self, outputs: &ExpertOutputs, slots: &[u32]) {
         let mut ends = Vec::new();
         let (mut slot, mut rows) = (0, self.batch.routes().iter());
-        for entry in &self.entries {
-            slot += rows.by_ref().take(entry.chunk.rows).map(|routes| routes.len() as u32).sum::<u32>();
-            ends.push(slot);
+        for (index, entry) in self.entries.iter().enumerate() {
+            for (later_rows, routes) in (0..entry.chunk.rows).rev().zip(rows.by_ref()) {
+                slot += routes.len() as u32;
+                ends.push((slot, index, later_rows));
+            }
         }
         for share in &outputs.shares {
             for slot in share.slots.iter().filter_map(|index| slots.get(*index as usize)) {
-                let entry = &mut self.entries[ends.partition_point(|end| end <= slot)];
+                let (_, index, later_rows) = ends[ends.partition_point(|(end, ..)| end <= slot)];
+                let entry = &mut self.entries[index];
                 entry.has_fallback |= share.is_fallback;
                 let (Some(class), advanced) = (&share.elsewhere, &mut entry.advanced) else { continue };
                 advanced.pairs_here = advanced.pairs_here.saturating_sub(1);
                 advanced.pairs_elsewhere += 1;
                 advanced.note_class(class.clone());
+                if later_rows < entry.drafts {
+                    entry.drafts_elsewhere.resize(entry.drafts, 0);
+                    entry.drafts_elsewhere[later_rows] += 1;
+                }
             }
         }
     }

@@ -449,6 +449,9 @@ impl Batches {
                 ran.reduced += entry.reduced;
                 add_routes(&mut ran.routes, &entry.routes, unwatched);
                 request.add_logits(logits, shortlists, self.state.config.vocab_size);
+                for (row, pairs) in request.result.sampled.iter_mut().rev().zip(entry.drafts_elsewhere) {
+                    row.pairs_elsewhere = pairs;
+                }
             }
         }
         for id in self.scheduler.completed(&chunks, now, took) {

@@ -38,7 +38,7 @@ pub struct Verify {
 pub struct Verified {
     /// Without logits and routes.
     pub ran: Ran,
-    /// The logits and shortlist of each sampled row.
+    /// The logits and shortlist of each sampled row. A draft also has its own `pairs_elsewhere`.
     pub sampled: Vec<Advanced>,
 }
 

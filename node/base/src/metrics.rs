@@ -61,6 +61,8 @@ pub struct Metrics {
     pub rows_local: Counter,
     /// (row, expert) pairs this home had computed by peers.
     pub rows_remote: Counter,
+    /// (row, expert) pairs that peers computed for its rejected drafts.
+    pub rows_rejected: Counter,
     /// Prompt rows that took the expert outputs of a similar row instead of being sent.
     pub rows_fused: Counter,
     /// Prompt rows that went without their remote experts.
@@ -162,6 +164,7 @@ impl Default for Metrics {
             registry: Registry::default(),
             rows_local: Counter::default(),
             rows_remote: Counter::default(),
+            rows_rejected: Counter::default(),
             rows_fused: Counter::default(),
             rows_pruned: Counter::default(),
             rows_served: Counter::default(),
@@ -213,6 +216,7 @@ impl Default for Metrics {
         for (name, help, counter) in [
             ("rows_local", "(row, expert) pairs computed by this home", &metrics.rows_local),
             ("rows_remote", "(row, expert) pairs computed by peers for this home", &metrics.rows_remote),
+            ("rows_rejected", "(row, expert) pairs computed by peers for rejected drafts", &metrics.rows_rejected),
             ("rows_fused", "Prompt rows merged into a similar row instead of being sent", &metrics.rows_fused),
             ("rows_pruned", "Prompt rows that skipped their remote experts", &metrics.rows_pruned),
             ("rows_served", "(row, expert) pairs computed here for other homes", &metrics.rows_served),

@@ -37,6 +37,7 @@ use crate::laboratory::command::Run;
 use crate::laboratory::{optimum, predictions};
 use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
+use crate::main_job::rejected;
 use crate::main_job::report::Report;
 use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
@@ -342,17 +343,17 @@ async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
 
 /// Up to the printed answer.
 async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
-    let speculating = mesh.launcher().clone().with_speculation(true);
+    let plain = mesh.launcher().clone().with_speculation(false);
     match &args.command {
         Some(Command::Run(run)) if run.is_household() => return household::run(run, mesh.launcher()).await,
         Some(Command::Run(run)) => return run.run(mesh).await,
         Some(Command::Model) => return Ok(writeln!(std::io::stdout(), "{}", bundled::model()?.display())?),
-        Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(mesh.launcher()).await,
+        Some(Command::Bench(Bench::Pipeline(pipeline))) => return pipeline.run(&plain).await,
         Some(Command::Bench(Bench::Speculation(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::FullSize(bench))) => return bench.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Paper(paper))) => return paper.run(mesh.launcher(), mesh.folder()).await,
-        Some(Command::Bench(Bench::Kills(kills))) => return kills.run(&speculating).await,
-        Some(Command::Bench(Bench::Soak(soak))) => return soak.run(&speculating, mesh.folder()).await,
+        Some(Command::Bench(Bench::Paper(paper))) => return paper.run(&plain, mesh.folder()).await,
+        Some(Command::Bench(Bench::Kills(kills))) => return kills.run(mesh.launcher()).await,
+        Some(Command::Bench(Bench::Soak(soak))) => return soak.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Models(models))) => return models.run(mesh.launcher(), mesh.folder()).await,
         Some(Command::Bench(Bench::Weights { layers, .. })) => return weights::measure(mesh, *layers).await,
         Some(Command::Bench(Bench::Shift(shift))) => return shift.measure(mesh).await,
@@ -406,10 +407,11 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let staging = Staging::of(mesh, &job.model, &answer).await?;
     let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none()).await?;
     let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report)?);
+    let rejected = rejected::rows(&report);
     let of_mesh = match (args.split, &remote) {
-        (Split::Experts, None) => checks::import_failures(&report, &expected, sizes),
-        (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes),
-        _ => checks::any_split_failures(&report, &expected, staging.is_staged()),
+        (Split::Experts, None) => checks::import_failures(&report, &expected, sizes, rejected),
+        (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes, rejected),
+        _ => checks::any_split_failures(&report, &expected, staging.is_staged(), rejected),
     };
     let summary = if staging.is_staged() { staging.summary(report.tokens_per_s) } else { report.summary() };
     let parts = [report.table().to_string(), summary, usage.text()].into_iter().chain(execution.text());

@@ -89,7 +89,7 @@ pub async fn measure(real: Real, speeds_gb_s: &[f64], pings_ms: &[f64], share: f
     let workload = Workload { requests: 2, domains: vec!["plays".into()], ..Workload::default() };
     let scenario =
         Scenario { nodes: vec![node("one"), node("other")], model: Some(model), workload, ..Scenario::default() };
-    let mut mesh = Mesh::new(Launcher::this_program()?)?;
+    let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
     let mut progress = Progress::new();
     let measured = compare(&scenario, &sizes, real, [speeds_gb_s, pings_ms], share, &mut mesh, &mut progress).await;
     mesh.shut_down().await;

@@ -85,7 +85,7 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
     for seed in meshes {
         let scenario = random(seed, &models);
         let experts = models[&scenario.nodes.len()].0;
-        let mut mesh = Mesh::new(Launcher::this_program()?)?;
+        let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
         let found = try_all(&scenario, experts, &mut mesh, &mut progress).await;
         mesh.shut_down().await;
         let Found { plans, chosen_s, best_s, any_s } = found?;

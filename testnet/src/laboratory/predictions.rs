@@ -65,7 +65,7 @@ pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header);
     for seed in meshes {
         let scenario = random(seed);
-        let mut mesh = Mesh::new(Launcher::this_program()?)?;
+        let mut mesh = Mesh::new(Launcher::this_program()?.with_speculation(false))?;
         let found = predict_and_ask(&scenario, at_once, &mut mesh, &mut progress).await;
         mesh.shut_down().await;
         for (node, (experts, found)) in scenario.nodes.iter().zip(found?) {

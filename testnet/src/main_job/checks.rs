@@ -35,35 +35,35 @@ pub(crate) struct BlobSizes {
 }
 
 /// Every property that does not hold after the first node imported the model, in words; empty if every step truly happened.
-pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
-    let mut failures = common_failures(report, expected, sizes);
+pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
+    let mut failures = common_failures(report, expected, sizes, rejected);
     failures.extend(fetched(report, sizes));
     failures
 }
 
 /// The same after a pull, where each node begins with the parts that it downloaded.
-pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
-    let mut failures = common_failures(report, expected, sizes);
+pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
+    let mut failures = common_failures(report, expected, sizes, rejected);
     let unassigned = report.nodes.iter().filter(|node| node.bytes_assigned == 0);
     failures.extend(unassigned.map(|node| format!("nothing is assigned to {}", node.name)));
     failures
 }
 
 /// The same where the planner could split by layers. Nodes may then have fetched for an earlier layout, or hold nothing.
-pub(crate) fn any_split_failures(report: &Report, expected: &Expected, is_staged: bool) -> Vec<String> {
+pub(crate) fn any_split_failures(report: &Report, expected: &Expected, is_staged: bool, rejected: u64) -> Vec<String> {
     // Stages are replicated only on nodes that the route leaves free.
     let replicas = if is_staged { 1 } else { expected.replicas };
     let failures = [answered(report), covered(report, &Expected { replicas, ..*expected }), agreed(report)];
-    let rows = if is_staged { Vec::new() } else { rows(report, expected) };
+    let rows = if is_staged { Vec::new() } else { rows(report, expected, rejected) };
     failures.into_iter().flatten().chain(rows).chain(within_budget(report)).collect()
 }
 
-fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
+fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let mut failures = Vec::new();
     failures.extend(answered(report));
     failures.extend(covered(report, expected));
     failures.extend(shared(report, expected, sizes));
-    failures.extend(rows(report, expected));
+    failures.extend(rows(report, expected, rejected));
     failures.extend(agreed(report));
     failures.extend(within_budget(report));
     failures
@@ -132,8 +132,8 @@ fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterat
 }
 
 /// Every token but the last went through every layer, some of it at peers; what homes had computed, hosts have served. Of the prompt,
-/// only the last token needed experts of the last layer.
-fn rows(report: &Report, expected: &Expected) -> Vec<String> {
+/// only the last token needed experts of the last layer. Hosts have also served the rows of `rejected` drafts.
+fn rows(report: &Report, expected: &Expected, rejected: u64) -> Vec<String> {
     let sum = |of: fn(&NodeReport) -> u64| report.nodes.iter().map(of).sum::<u64>();
     let (local, remote, served) = (sum(|n| n.rows_local), sum(|n| n.rows_remote), sum(|n| n.rows_served));
     let tokens = (report.prompt_tokens + report.completion_tokens).saturating_sub(1);
@@ -148,8 +148,9 @@ fn rows(report: &Report, expected: &Expected) -> Vec<String> {
     if remote == 0 && !alone {
         failures.push("no row was computed by a peer".into());
     }
-    if remote != served {
-        failures.push(format!("homes count {remote} rows computed by peers, hosts count {served}"));
+    if remote + rejected != served {
+        failures
+            .push(format!("homes count {remote} rows computed by peers and {rejected} rejected, hosts count {served}"));
     }
     failures
 }
@@ -276,11 +277,18 @@ mod tests {
     #[test]
     fn without_stages_any_split_needs_replicas_and_remote_rows() {
         let mut report = run();
-        assert_eq!(any_split_failures(&report, &EXPECTED, false), [""; 0]);
+        assert_eq!(any_split_failures(&report, &EXPECTED, false, 0), [""; 0]);
         (report.replicas_min, report.nodes[2].rows_remote, report.nodes[2].rows_local) = (1, 0, 24);
-        let failures = any_split_failures(&report, &EXPECTED, false).join("; ");
+        let failures = any_split_failures(&report, &EXPECTED, false, 0).join("; ");
         assert!(failures.contains("ready replica") && failures.contains("by a peer"), "{failures}");
-        assert_eq!(any_split_failures(&report, &EXPECTED, true), [""; 0]);
+        assert_eq!(any_split_failures(&report, &EXPECTED, true, 0), [""; 0]);
+    }
+
+    #[test]
+    fn hosts_serve_exactly_the_kept_and_the_rejected_rows() {
+        let mut report = run();
+        report.nodes[0].rows_served += 3;
+        assert_eq!([0, 2, 3, 4].map(|rejected| rows(&report, &EXPECTED, rejected).len()), [1, 1, 0, 1]);
     }
 
     #[test]

@@ -29,6 +29,7 @@ pub use crate::cluster::steps::{import, settle};
 use crate::faults::fault::{self, Fault};
 use crate::main_job::assigned::{self, Assigned};
 use crate::main_job::checks::{self, Expected};
+use crate::main_job::rejected;
 use crate::main_job::report::{OutsideFacts, Report};
 use crate::progress::Progress;
 
@@ -280,13 +281,20 @@ impl Job {
             Ok((status, OutsideFacts { pid, data, rss_bytes, bytes_assigned }))
         });
         let facts: Vec<_> = facts.collect::<Result<_>>()?;
-        Ok(Report::new(&self.question, answer, home, &facts))
+        let report = Report::new(&self.question, answer, home, &facts);
+        rejected::save(mesh, &report).await?;
+        Ok(report)
     }
 
     /// # Errors
     /// Every step that did not truly happen.
     pub fn verify(&self, report: &Report, budget: &Budget) -> Result<()> {
-        verdict(&checks::import_failures(report, &self.expected(budget), assigned::blob_sizes(report)?))
+        verdict(&checks::import_failures(
+            report,
+            &self.expected(budget),
+            assigned::blob_sizes(report)?,
+            rejected::rows(report),
+        ))
     }
 
     pub(crate) fn expected(&self, budget: &Budget) -> Expected {

@@ -4,6 +4,7 @@ pub mod assigned;
 pub mod checks;
 pub(crate) mod executor;
 pub mod job;
+pub(crate) mod rejected;
 pub mod report;
 pub(crate) mod staging;
 pub(crate) mod usage;

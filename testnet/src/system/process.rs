@@ -68,7 +68,7 @@ impl Launcher {
             executor: ExecutorKind::default(),
             split: Split::Experts,
             has_node_defaults: false,
-            speculates: false,
+            speculates: true,
         }
     }
 
@@ -92,14 +92,13 @@ impl Launcher {
         self.split
     }
 
-    /// Starts nodes with this `--speculate`. It is off by default, unlike on a node, so that row counts are exact and speeds do not
-    /// depend on the text.
+    /// Starts nodes with this `--speculate`. Only oracles and benchmarks of kernel and link speed turn it off.
     pub(crate) fn with_speculation(self, speculates: bool) -> Self {
         Self { speculates, ..self }
     }
 
     pub(crate) fn with_node_defaults(self) -> Self {
-        Self { split: Split::Auto, has_node_defaults: true, speculates: true, ..self }
+        Self { split: Split::Auto, has_node_defaults: true, ..self }
     }
 
     /// The variables that configure every node. A node's own flags take precedence.

@@ -94,7 +94,7 @@ impl Driver for NodeDriver<'_> {
     }
 
     fn keep(&mut self, window: Range<usize>, tokens: &[u32], counts: DraftCounts) -> Result<(), End> {
-        self.completion.count_window(self.pairs.share(tokens.len(), window.len()), counts);
+        self.completion.count_window(&self.pairs, tokens.len(), window.len(), counts);
         Ok(self.completion.keep(&mut self.place.as_mut().expect(HAS_PLACE).backend, window.start, tokens)?)
     }
 

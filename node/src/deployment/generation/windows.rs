@@ -10,18 +10,23 @@ use super::internal;
 use crate::base::system::run_blocking;
 
 /// The (row, expert) pairs of a window.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(super) struct Pairs {
     local: u64,
     remote: u64,
+    /// The remote pairs by row. The first row is always kept, and has 0 here. Stages report only sums.
+    by_row: Option<Vec<u64>>,
 }
 
 impl Pairs {
-    /// Those of `kept` of its `rows`. The sum is exact, and the split is that of the whole window.
-    pub fn share(self, kept: usize, rows: usize) -> Self {
+    /// The local and remote pairs of the first `kept` of its `rows`. On stages, the split is that of the whole window.
+    fn share(&self, kept: usize, rows: usize) -> (u64, u64) {
         let share = |pairs: u64| pairs.saturating_mul(kept as u64) / rows as u64;
-        let local = share(self.local);
-        Self { local, remote: share(self.local.saturating_add(self.remote)) - local }
+        let remote = match &self.by_row {
+            Some(by_row) => self.remote - by_row.iter().skip(kept).sum::<u64>(),
+            None => share(self.remote),
+        };
+        (share(self.local.saturating_add(self.remote)).saturating_sub(remote), remote)
     }
 }
 
@@ -44,11 +49,12 @@ impl Completion {
         let window = windows.pop().expect("a session is given one window at a time");
         let (rows, step) = (&tokens[window.positions.clone()], Step::Window(window.query.verify(window.verified)));
         let Some((advanced, sampled)) = self.step(local, rows, step).await? else { return Ok(None) };
+        let by_row = Some(sampled.iter().map(|row| row.pairs_elsewhere).collect());
         let tokens = tokens.to_vec();
         let (verdict, window) = run_blocking(move || (window.judge(&tokens, &sampled), window)).await;
         let mut verdict = verdict.map_err(|error| internal(&error))?;
         window.propose(&mut local.session, &mut verdict).await;
-        Ok(Some((verdict, Pairs { local: advanced.pairs_here, remote: advanced.pairs_elsewhere })))
+        Ok(Some((verdict, Pairs { local: advanced.pairs_here, remote: advanced.pairs_elsewhere, by_row })))
     }
 
     /// Sends further `windows`, and waits for the oldest. `None` if the backend must be opened again.
@@ -63,7 +69,7 @@ impl Completion {
         }
         let Some(reply) = self.receive(staged, tokens.len()).await? else { return Ok(None) };
         let verdict = reply.answer.into_verdict().ok_or_else(|| internal(&"the last stage returned no token"))?;
-        Ok(Some((verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote })))
+        Ok(Some((verdict, Pairs { local: reply.pairs_local, remote: reply.pairs_remote, by_row: None })))
     }
 
     /// The rows of `tokens` at `position` are final, and an ordinary step continues after them.
@@ -81,10 +87,24 @@ impl Completion {
         Ok(())
     }
 
-    pub(super) fn count_window(&mut self, kept: Pairs, drafts: DraftCounts) {
-        self.count_rows(0, kept.local, kept.remote);
+    pub(super) fn count_window(&mut self, pairs: &Pairs, kept: usize, rows: usize, drafts: DraftCounts) {
+        let (local, remote) = pairs.share(kept, rows);
+        self.count_rows(0, local, remote);
+        self.node.metrics.rows_rejected.inc_by(pairs.remote - remote);
         self.drafts += drafts;
         self.node.metrics.tokens_drafted.inc_by(drafts.drafted as u64);
         self.node.metrics.tokens_accepted.inc_by(drafts.accepted as u64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kept_rows_have_their_own_remote_pairs() {
+        let pairs = Pairs { local: 6, remote: 6, by_row: Some(vec![0, 0, 2]) };
+        assert_eq!([1, 2, 3].map(|kept| pairs.share(kept, 3)), [(0, 4), (4, 4), (6, 6)]);
+        assert_eq!(Pairs { by_row: None, ..pairs }.share(1, 3), (2, 2));
     }
 }
