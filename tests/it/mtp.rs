@@ -52,6 +52,16 @@ async fn a_last_stage_loads_the_layer_and_replies_like_a_node_without_room_for_i
         });
         let reply = Client::of(&mesh.nodes()[0]).unwrap().complete(body).await.unwrap();
         assert!(reply.error.is_none() && mesh.nodes().iter().any(has_loaded) == loads, "{reply:?}");
+        // Five tokens are too few for lookup, and leave room for one MTP draft. It is sent before any window of drafts is timed.
+        let mut drafted = 0;
+        for seed in 0..6 {
+            let body = json!({
+                "model": MODEL, "prompt": [50 + seed, 60], "max_tokens": 5, "temperature": 2, "seed": seed, "ignore_eos": true,
+            });
+            let short = Client::of(&mesh.nodes()[0]).unwrap().complete(body).await.unwrap();
+            drafted += short.usage["coel"]["drafted_tokens"].as_u64().unwrap();
+        }
+        assert_eq!(drafted > 0, loads, "{drafted} drafts");
         reply
     };
     let plain = reply(Split::Auto, &[shares.percent(100)], Goal::SERVING, false).await;
