@@ -209,7 +209,7 @@ impl StatePool {
         // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
         let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
         let minor = is_due.then(|| self.page_start(end));
-        major.chain(minor).filter(|at| *at > table.position).fold(end, usize::min)
+        major.chain(minor).filter(|at| *at > table.position + table.journaled).fold(end, usize::min)
     }
 
     fn major_positions(&self, forks: Forks) -> [usize; 2] {
