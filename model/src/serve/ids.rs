@@ -7,4 +7,3 @@ pub struct SessionId(pub u64);
 /// One request of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
-

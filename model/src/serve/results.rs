@@ -107,4 +107,3 @@ pub struct Ran {
     pub routes: Routes,
     pub(super) reduced: ReducedRows,
 }
-

@@ -165,7 +165,7 @@ fn a_token_costs_one_round_trip_and_a_repeated_prompt_is_cached_on_every_stage()
     world.finish_requests(MINUTE);
     assert_eq!(world.record.crossings, 2 * 100);
     for _ in 0..2 {
-        world.ask(NodeId(1), prompt(41).into_iter().map(|token| token + 1).collect(), 1);
+        world.ask(NodeId(1), prompt(41).into_iter().map(|token| (token + 1) % engine::VOCABULARY).collect(), 1);
         world.finish_requests(MINUTE);
     }
     let second_half = world.computed(2) + world.computed(3);
