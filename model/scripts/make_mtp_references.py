@@ -28,10 +28,10 @@ LAYERS = 2
 # Changes to the checkpoints of make_references.py. GLM-4.7-Flash has DeepSeek-V3's layers and tensor names, and unlike
 # DeepSeek-V3 it keeps its MTP layer in llama.cpp's converter.
 CASES: dict[str, dict[str, Any]] = {
-    "qwen3_5-moe": dict(num_experts=4, layer_types=["linear_attention", "full_attention", "full_attention"]),
-    "glm4-moe": dict(n_routed_experts=4),
-    "glm4-moe-lite": dict(n_routed_experts=4, rope_interleave=True, mlp_layer_types=["dense", "sparse", "sparse"],
-                          first_k_dense_replace=1, q_lora_rank=32, rms_norm_eps=1e-6),
+    "qwen3_5-moe": {"num_experts": 4, "layer_types": ["linear_attention", "full_attention", "full_attention"]},
+    "glm4-moe": {"n_routed_experts": 4},
+    "glm4-moe-lite": {"n_routed_experts": 4, "rope_interleave": True, "mlp_layer_types": ["dense", "sparse", "sparse"],
+                      "first_k_dense_replace": 1, "q_lora_rank": 32, "rms_norm_eps": 1e-6},
 }
 
 
