@@ -36,7 +36,8 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 def make_checkpoint(name: str, folder: Path, generator: torch.Generator) -> None:
-    references.FAMILIES[name][1].update(CASES[name], num_hidden_layers=LAYERS + 1)
+    settings: Any = references.FAMILIES[name][1]
+    settings.update(CASES[name], num_hidden_layers=LAYERS + 1)
     references.PUBLISHED.pop(name, None)
     references.make_checkpoint(name, folder)
     config = json.loads((folder / "config.json").read_text())
