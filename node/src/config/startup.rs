@@ -253,7 +253,7 @@ mod tests {
                      --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
                      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
                      --predictor off --api-pull --threads 3 \
-                     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate off --draft org/name";
+                     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name";
         let folder = Folder::new();
         let (first, second) = (folder.start(flags), folder.start(""));
         assert_eq!(format!("{:?}", first.config), format!("{:?}", second.config));
