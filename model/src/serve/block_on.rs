@@ -30,7 +30,8 @@ pub(crate) fn block_until<F: Future>(
 ) -> Option<F::Output> {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);
-    let mut future = pin!(future);
+    // On a runtime's thread, tokio's channels stop once the task's budget is spent, and nothing here would renew it.
+    let mut future = pin!(tokio::task::unconstrained(future));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
             return Some(output);
@@ -41,5 +42,21 @@ pub(crate) fn block_until<F: Future>(
             None => thread::park(),
             Some(left) => thread::park_timeout(left),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ready_channels_never_block_on_the_thread_of_a_runtime() {
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+            for value in 0..1000 {
+                let (sender, receiver) = tokio::sync::oneshot::channel();
+                sender.send(value).unwrap();
+                assert_eq!(block_until(receiver, Some(Instant::now()), None), Some(Ok(value)));
+            }
+        });
     }
 }
