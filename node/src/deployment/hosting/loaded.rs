@@ -151,6 +151,9 @@ struct Inner {
     profiles: watch::Sender<()>,
 }
 
+// `Loaded` was released as unwind safe. The adapters' async locks guard no data that a panic could leave inconsistent.
+impl std::panic::RefUnwindSafe for Inner {}
+
 /// What outlasts the engines, so that the next load need not find it out again.
 #[derive(Clone, Default)]
 pub(super) struct Remembered {
