@@ -356,3 +356,15 @@ impl Slot {
         self.snapshot.is_some_and(|snapshot| snapshot.is_major)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_never_ends_within_journaled_rows() {
+        let (pool, forks) = (StatePool::new(StateSlots::for_tokens(1024), 16), Forks { cached: 32, prompt_end: 0 });
+        let table = |journaled| StateTable { position: 28, journaled, ..StateTable::default() };
+        assert_eq!([0, 3, 4, 9].map(|journaled| pool.chunk_end(&table(journaled), 40, 40, forks)), [32, 32, 40, 40]);
+    }
+}

@@ -48,7 +48,12 @@ impl Completion {
     ) -> Result<Option<(Verdict, Pairs)>, ServiceError> {
         let window = windows.pop().expect("a session is given one window at a time");
         let (rows, step) = (&tokens[window.positions.clone()], Step::Window(window.query.verify(window.verified)));
-        let Some((advanced, sampled)) = self.step(local, rows, step).await? else { return Ok(None) };
+        let (advanced, sampled) = match self.step(local, rows, step).await {
+            Ok(Some(stepped)) => stepped,
+            // Perhaps only a draft needs the missing expert. The ordinary step that follows decides.
+            Ok(None) | Err(ServiceError::MissingExperts(_)) => return Ok(None),
+            Err(error) => return Err(error),
+        };
         let by_row = Some(sampled.iter().map(|row| row.pairs_elsewhere).collect());
         let tokens = tokens.to_vec();
         let (verdict, window) = run_blocking(move || (window.judge(&tokens, &sampled), window)).await;
