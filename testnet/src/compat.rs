@@ -33,7 +33,8 @@ pub async fn run(scenario: &Scenario, mesh: &mut Mesh, plots: Option<&Path>) -> 
 /// Every property that does not hold, in words; empty for a run in which every step truly happened. Assumes experts of equal
 /// size, and that no node fetched slices before exact weights.
 pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
-    let sizes = BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0, copy_bytes: 0 };
+    let sizes =
+        BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
     import_failures(report, expected, sizes, rejected::rows(report))
 }
 

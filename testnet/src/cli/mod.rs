@@ -406,12 +406,12 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let usage = Usage::of(mesh, remote.as_ref()).await?;
     let staging = Staging::of(mesh, &job.model, &answer).await?;
     let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none()).await?;
-    let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report)?);
+    let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report, &job.model)?);
     let rejected = rejected::rows(&report);
     let of_mesh = match (args.split, &remote) {
         (Split::Experts, None) => checks::import_failures(&report, &expected, sizes, rejected),
         (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes, rejected),
-        _ => checks::any_split_failures(&report, &expected, staging.is_staged(), rejected),
+        _ => checks::any_split_failures(&report, &expected, sizes, staging.is_staged(), rejected),
     };
     let summary = if staging.is_staged() { staging.summary(report.tokens_per_s) } else { report.summary() };
     let parts = [report.table().to_string(), summary, usage.text()].into_iter().chain(execution.text());

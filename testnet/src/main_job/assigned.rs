@@ -8,6 +8,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::internal::mtp_part;
 use coel_node::status::Status;
 use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
 
@@ -55,13 +57,16 @@ impl Assigned {
     }
 }
 
-/// Reads the sizes of a run's model from its first node's data folder.
-pub(crate) fn blob_sizes(report: &Report) -> Result<BlobSizes> {
+/// Reads the sizes of a run's model from its first node's data folder, and from the files at `model`.
+pub(crate) fn blob_sizes(report: &Report, model: &Path) -> Result<BlobSizes> {
     let first = report.nodes.first().context("the report has no node")?;
     let Assigned { manifest, manifest_bytes } = Assigned::read(Path::new(&first.data), &report.model)?;
     let parts = manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values());
     let copied = parts.clone().map(|slices| &slices.exact).chain(manifest.files.iter().map(|file| &file.blob));
+    // A folder of slices is no checkpoint, and has no MTP layer.
+    let mtp = Checkpoint::open(model).ok().and_then(|checkpoint| mtp_part(&checkpoint));
     Ok(BlobSizes {
+        mtp_bytes: mtp.map_or(0, |part| part.header().len() as u64 + part.data_bytes()),
         copy_bytes: manifest_bytes + copied.map(|blob| blob.bytes).sum::<u64>(),
         smallest_expert_bytes: manifest.experts.values().map(|slices| slices.exact.bytes).min().unwrap_or(0),
         slice_bytes: parts.flat_map(|slices| slices.base.iter().chain(&slices.refine)).map(|blob| blob.bytes).sum(),

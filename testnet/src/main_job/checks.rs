@@ -32,6 +32,8 @@ pub(crate) struct BlobSizes {
     pub slice_bytes: u64,
     /// A complete copy: the manifest, the files and the exact weights.
     pub copy_bytes: u64,
+    /// The MTP layer, which no manifest lists. A node fetches and loads it if its budget allows.
+    pub mtp_bytes: u64,
 }
 
 /// Every property that does not hold after the first node imported the model, in words; empty if every step truly happened.
@@ -50,11 +52,17 @@ pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSiz
 }
 
 /// The same where the planner could split by layers. Nodes may then have fetched for an earlier layout, or hold nothing.
-pub(crate) fn any_split_failures(report: &Report, expected: &Expected, is_staged: bool, rejected: u64) -> Vec<String> {
+pub(crate) fn any_split_failures(
+    report: &Report,
+    expected: &Expected,
+    sizes: BlobSizes,
+    is_staged: bool,
+    rejected: u64,
+) -> Vec<String> {
     // Stages are replicated only on nodes that the route leaves free.
     let replicas = if is_staged { 1 } else { expected.replicas };
     let failures = [answered(report), covered(report, &Expected { replicas, ..*expected }), agreed(report)];
-    let rows = if is_staged { Vec::new() } else { rows(report, expected, rejected) };
+    let rows = if is_staged { Vec::new() } else { rows(report, expected, sizes, rejected) };
     failures.into_iter().flatten().chain(rows).chain(within_budget(report)).collect()
 }
 
@@ -63,7 +71,7 @@ fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejec
     failures.extend(answered(report));
     failures.extend(covered(report, expected));
     failures.extend(shared(report, expected, sizes));
-    failures.extend(rows(report, expected, rejected));
+    failures.extend(rows(report, expected, sizes, rejected));
     failures.extend(agreed(report));
     failures.extend(within_budget(report));
     failures
@@ -90,7 +98,7 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 /// exact expert twice, one node may also have copied the rest of the model to its disk.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
-    let extra = if report.epoch > 1 { sizes.slice_bytes } else { 0 };
+    let extra = sizes.mtp_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
     let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
     let by_surplus =
         |index: &usize| report.nodes[*index].bytes_fetched.saturating_sub(report.nodes[*index].bytes_assigned);
@@ -133,14 +141,15 @@ fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterat
 
 /// Every token but the last went through every layer, some of it at peers; what homes had computed, hosts have served. Of the prompt,
 /// only the last token needed experts of the last layer. Hosts have also served the rows of `rejected` drafts.
-fn rows(report: &Report, expected: &Expected, rejected: u64) -> Vec<String> {
+fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let sum = |of: fn(&NodeReport) -> u64| report.nodes.iter().map(of).sum::<u64>();
     let (local, remote, served) = (sum(|n| n.rows_local), sum(|n| n.rows_remote), sum(|n| n.rows_served));
     let tokens = (report.prompt_tokens + report.completion_tokens).saturating_sub(1);
     let spared = report.prompt_tokens.saturating_sub(1) * expected.budget.pairs_last_layer;
     let pairs = tokens * expected.budget.pairs_per_token - spared;
     let mut failures = Vec::new();
-    if local + remote != pairs {
+    // A loaded MTP layer reads the final row of every position.
+    if local + remote != pairs && (sizes.mtp_bytes == 0 || local + remote != pairs + spared) {
         failures
             .push(format!("{tokens} tokens make {pairs} (row, expert) pairs, but {local} + {remote} were computed"));
     }
@@ -193,6 +202,8 @@ mod tests {
         },
         replicas: 2,
     };
+
+    const SIZES: BlobSizes = BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
 
     /// A run in which every step happened.
     fn run() -> Report {
@@ -250,14 +261,15 @@ mod tests {
         let mut report = run();
         for (smallest_expert_bytes, held, failures) in [(2, 2, 0), (2, 3, 1), (1, 4, 0), (1, 5, 1)] {
             (report.nodes[1].experts, report.nodes[1].precisions.exact) = (held, held);
-            let sizes = BlobSizes { smallest_expert_bytes, slice_bytes: 0, copy_bytes: 0 };
+            let sizes = BlobSizes { smallest_expert_bytes, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
             assert_eq!(shared(&report, &expected, sizes).count(), failures, "{held} of {smallest_expert_bytes} bytes");
         }
     }
 
     #[test]
     fn only_slices_may_be_fetched_in_addition_and_only_after_a_new_placement() {
-        let (mut report, sizes) = (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 5, copy_bytes: 20 });
+        let (mut report, sizes) =
+            (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 5, copy_bytes: 20, mtp_bytes: 0 });
         for (epoch, bytes, failures) in [(1, 10, 0), (1, 11, 1), (9, 15, 0), (9, 16, 1), (9, 9, 1)] {
             (report.epoch, report.nodes[1].bytes_fetched) = (epoch, bytes);
             assert_eq!(fetched(&report, sizes).count(), failures, "{bytes} bytes by epoch {epoch}");
@@ -266,7 +278,8 @@ mod tests {
 
     #[test]
     fn one_node_may_complete_a_copy_where_memory_holds_only_one_replica() {
-        let (mut report, sizes) = (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 20 });
+        let (mut report, sizes) =
+            (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 20, mtp_bytes: 0 });
         for (replicas, second, third, failures) in [(1, 20, 10, 0), (1, 21, 10, 1), (1, 20, 11, 1), (2, 20, 10, 1)] {
             (report.replicas_min, report.nodes[1].bytes_fetched, report.nodes[2].bytes_fetched) =
                 (replicas, second, third);
@@ -277,18 +290,27 @@ mod tests {
     #[test]
     fn without_stages_any_split_needs_replicas_and_remote_rows() {
         let mut report = run();
-        assert_eq!(any_split_failures(&report, &EXPECTED, false, 0), [""; 0]);
+        assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, false, 0), [""; 0]);
         (report.replicas_min, report.nodes[2].rows_remote, report.nodes[2].rows_local) = (1, 0, 24);
-        let failures = any_split_failures(&report, &EXPECTED, false, 0).join("; ");
+        let failures = any_split_failures(&report, &EXPECTED, SIZES, false, 0).join("; ");
         assert!(failures.contains("ready replica") && failures.contains("by a peer"), "{failures}");
-        assert_eq!(any_split_failures(&report, &EXPECTED, true, 0), [""; 0]);
+        assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, true, 0), [""; 0]);
     }
 
     #[test]
     fn hosts_serve_exactly_the_kept_and_the_rejected_rows() {
         let mut report = run();
         report.nodes[0].rows_served += 3;
-        assert_eq!([0, 2, 3, 4].map(|rejected| rows(&report, &EXPECTED, rejected).len()), [1, 1, 0, 1]);
+        assert_eq!([0, 2, 3, 4].map(|rejected| rows(&report, &EXPECTED, SIZES, rejected).len()), [1, 1, 0, 1]);
+    }
+
+    #[test]
+    fn an_mtp_layer_adds_its_bytes_and_the_prompts_last_layer() {
+        let mut report = run();
+        report.nodes[2].rows_local += 4;
+        report.nodes[2].bytes_fetched += 3;
+        let failures = |mtp_bytes| import_failures(&report, &EXPECTED, BlobSizes { mtp_bytes, ..SIZES }, 0).len();
+        assert_eq!([0, 2, 3].map(failures), [2, 1, 0]);
     }
 
     #[test]

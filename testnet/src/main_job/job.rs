@@ -292,7 +292,7 @@ impl Job {
         verdict(&checks::import_failures(
             report,
             &self.expected(budget),
-            assigned::blob_sizes(report)?,
+            assigned::blob_sizes(report, &self.model)?,
             rejected::rows(report),
         ))
     }
