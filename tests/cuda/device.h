@@ -113,6 +113,14 @@ MOCK_INLINE int __clz(int x) { return x ? __builtin_clz(x) : 32; }
 MOCK_INLINE int __ffs(int x) { return __builtin_ffs(x); }
 MOCK_INLINE int __popc(unsigned x) { return __builtin_popcount(x); }
 
+// `sum` plus the dot product of four bytes of type A and four signed bytes.
+template <class A = signed char>
+MOCK_INLINE int __dp4a(int a, int b, int sum) {
+#pragma GCC unroll 4
+    for (int shift = 0; shift < 32; shift += 8) sum += A(a >> shift) * static_cast<signed char>(b >> shift);
+    return sum;
+}
+
 // 16-bit floats, for storage. Arithmetic converts them to float.
 
 struct __half {
@@ -184,12 +192,13 @@ inline int __all_sync(unsigned mask, int predicate) { return __ballot_sync(mask,
 
 namespace mock {
 
-// `mma.sync.aligned.m16n8k32.row.col.s32.u8.s8.s32`.
+// `mma.sync.aligned.m16n8k32.row.col.s32.u8.s8.s32`, or `.s8.s8` for a signed Byte.
 //
 // Lane 4g + t holds columns 4t to 4t + 3 of A in registers 0 (row g) and 1 (row g + 8), and the columns 16 further in
 // registers 2 and 3. It holds the same two ranges of column g of B. Its sums are columns 2t and 2t + 1 of rows g and
 // g + 8.
-inline void mma_u8_s8(const unsigned (&a_and_b)[6], const unsigned (&c)[4], unsigned* const (&d)[4]) {
+template <class Byte>
+void mma(const unsigned (&a_and_b)[6], const unsigned (&c)[4], unsigned* const (&d)[4]) {
     const Exchange* all = thread.exchange(a_and_b, sizeof a_and_b);
     if (all->lanes != ~0u) __builtin_trap();
     unsigned g = thread.lane / 4, t = thread.lane % 4;
@@ -198,10 +207,7 @@ inline void mma_u8_s8(const unsigned (&a_and_b)[6], const unsigned (&c)[4], unsi
         for (unsigned word = 0; word < 8; word++) {
             unsigned a = all->words[4 * g + word % 4][word / 4 * 2 + index / 2];
             unsigned b = all->words[4 * column + word % 4][4 + word / 4];
-#pragma GCC unroll 4
-            for (unsigned shift = 0; shift < 32; shift += 8) {
-                sum += (a >> shift & 0xFF) * static_cast<signed char>(b >> shift);
-            }
+            sum = __dp4a<Byte>(a, b, sum);
         }
         *d[index] = sum;
     }

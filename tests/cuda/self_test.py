@@ -69,6 +69,10 @@ class Mock(unittest.TestCase):
         body = "if (t % 32 < 4) out[t] = __ballot_sync(-1, t % 2);"
         self.assert_computes(body, [0b1010 if t % 32 < 4 else -1 for t in range(THREADS)])
 
+    def test_a_dot_product_of_signed_bytes(self) -> None:
+        expected = [t + -128 * 127 + -1 * -2 + 2 * -3 + 3 * 4 for t in range(THREADS)]
+        self.assert_computes("out[t] = __dp4a(0x80FF0203, 0x7FFEFD04, t);", expected)
+
     def test_a_barrier_orders_warps(self) -> None:
         body = "out[t] = t;\n__syncthreads();\nint other = out[127 - t];\n__syncthreads();\nout[t] = other;"
         self.assert_computes(body, list(reversed(range(THREADS))))

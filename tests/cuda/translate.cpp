@@ -82,9 +82,11 @@ Translation translate(std::string source, const std::string& kernel, int capabil
     // burn generates each kernel for several block sizes, which differ in nothing else.
     replace(source, "__launch_bounds__(", ")", "");
     if (capability >= 80) {
-        replace(source, "asm volatile(\"mma.sync.aligned.m16n8k32.row.col.s32.u8.s8.s32\"", "));",
-                "mock::mma_u8_s8({reg_a_0, reg_a_1, reg_a_2, reg_a_3, reg_b_0, reg_b_1}, "
-                "{reg_c_0, reg_c_1, reg_c_2, reg_c_3}, {&reg_d_0, &reg_d_1, &reg_d_2, &reg_d_3});");
+        std::string instruction = "asm volatile(\"mma.sync.aligned.m16n8k32.row.col.s32.";
+        std::string operands = "({reg_a_0, reg_a_1, reg_a_2, reg_a_3, reg_b_0, reg_b_1}, "
+                               "{reg_c_0, reg_c_1, reg_c_2, reg_c_3}, {&reg_d_0, &reg_d_1, &reg_d_2, &reg_d_3});";
+        replace(source, instruction + "u8.s8.s32\"", "));", "mock::mma<unsigned char>" + operands);
+        replace(source, instruction + "s8.s8.s32\"", "));", "mock::mma<signed char>" + operands);
     }
     Lines lines = code_lines(source + "\nMOCK_EXPORT(" + kernel + ")\n");
     sort_declarations(lines);

@@ -5,19 +5,11 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use burn::tensor::{DType, TensorData};
-use burn_cubecl::kernel::matmul::init_matmul_output;
+use burn::tensor::TensorData;
 use burn_cuda::{Cuda, CudaDevice};
-use coel_gpu::watch;
+use coel_gpu::{internal::matmul, watch};
 use coel_kernels::{DeviceTag, fault::DeviceFault};
 use cubecl::{Runtime, client::ComputeClient, cuda::CudaRuntime};
-use cubek::{
-    matmul::{
-        definition::{MatmulElems, MatmulGlobalElems},
-        launch::launch_naive,
-    },
-    std::InputBinding,
-};
 
 use crate::{
     array::Array,
@@ -73,15 +65,9 @@ impl Platform<Cuda> for Gpu {
         Some(Box::new(lease))
     }
 
-    /// burn's default product rounds f32 to TF32 on cards since Ampere, and compiles dozens of strategies. This is its simplest one.
+    /// burn's default product rounds f32 to TF32 on cards since Ampere, and compiles dozens of strategies.
     fn matmul(&self, left: Array<Cuda>, right: Array<Cuda>) -> Array<Cuda> {
-        let float = DType::F32.into();
-        let types = MatmulElems::from_globals(&MatmulGlobalElems { lhs: float, rhs: float, out: float });
-        let output = init_matmul_output(&left.0, &right.0, DType::F32);
-        let [left, right] = [left, right].map(|input| InputBinding::new(input.0.binding(), float));
-        launch_naive::launch_ref(&self.client, left, right, output.clone().binding(), &types)
-            .unwrap_or_else(|error| DeviceFault::Failed(error.to_string()).raise());
-        Array(output)
+        Array(matmul(left.0, right.0))
     }
 
     fn read(&self, read: Read<'_>) -> TensorData {

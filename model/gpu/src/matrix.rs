@@ -14,7 +14,7 @@ use cubecl::Runtime;
 
 use crate::{
     arena::{Arena, SlabRange},
-    device::{codebook, exact, packed},
+    device::{blocks, codebook, exact},
     queue::{Queue, Words},
     ranges::ALIGNED,
 };
@@ -22,7 +22,7 @@ use coel_weights::{
     internal::codebooks,
     matrix::{Activation, DType, Matrix},
     memory::Buffer,
-    packed::Encoding,
+    packed::{Encoding, FP4_LEVELS, IQ4_LEVELS},
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
 };
 
@@ -34,23 +34,21 @@ pub(crate) enum Form {
     Sliced {
         refined: bool,
     },
-    /// Any encoding that [`packed`] knows.
-    Packed {
-        int8: bool,
-    },
+    /// Any encoding that [`blocks`] knows.
+    Packed,
 }
 
 impl Form {
     /// Whether the matrix multiplies the int8 form of its input, as on the CPU.
     pub(crate) fn reads_int8(self) -> bool {
-        matches!(self, Self::Sliced { .. } | Self::Packed { int8: true })
+        matches!(self, Self::Sliced { .. } | Self::Packed)
     }
 }
 
-/// What [`packed`] needs to know about a matrix.
+/// What the kernels need to know about a packed matrix.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Blocks {
-    /// The kernel's number for the encoding.
+    /// For ggml's types, the kernels' number for the encoding, and the bytes of a block.
     pub(crate) code: usize,
     pub(crate) bytes: usize,
     /// For FP8, the rows and columns that share a scale, and how many scales there are.
@@ -63,16 +61,16 @@ impl Blocks {
     fn of(matrix: &Matrix) -> Option<Self> {
         let encoding = matrix.encoding()?;
         let code = match encoding {
-            Encoding::Q4_0 => packed::Q4_0,
-            Encoding::Q4_1 => packed::Q4_1,
-            Encoding::Q5_0 => packed::Q5_0,
-            Encoding::Q5_1 => packed::Q5_1,
-            Encoding::Q8_0 => packed::Q8_0,
-            Encoding::Q2_K => packed::Q2_K,
-            Encoding::Q3_K => packed::Q3_K,
-            Encoding::Q4_K => packed::Q4_K,
-            Encoding::Q5_K => packed::Q5_K,
-            Encoding::Q6_K => packed::Q6_K,
+            Encoding::Q4_0 => blocks::Q4_0,
+            Encoding::Q4_1 => blocks::Q4_1,
+            Encoding::Q5_0 => blocks::Q5_0,
+            Encoding::Q5_1 => blocks::Q5_1,
+            Encoding::Q8_0 => blocks::Q8_0,
+            Encoding::Q2_K => blocks::Q2_K,
+            Encoding::Q3_K => blocks::Q3_K,
+            Encoding::Q4_K => blocks::Q4_K,
+            Encoding::Q5_K => blocks::Q5_K,
+            Encoding::Q6_K => blocks::Q6_K,
             Encoding::IQ1_S => codebook::IQ1_S,
             Encoding::IQ1_M => codebook::IQ1_M,
             Encoding::IQ2_XXS => codebook::IQ2_XXS,
@@ -80,9 +78,9 @@ impl Blocks {
             Encoding::IQ2_S => codebook::IQ2_S,
             Encoding::IQ3_XXS => codebook::IQ3_XXS,
             Encoding::IQ3_S => codebook::IQ3_S,
-            Encoding::IQ4_NL => packed::IQ4_NL,
-            Encoding::IQ4_XS => packed::IQ4_XS,
-            Encoding::MXFP4 => packed::MXFP4,
+            Encoding::IQ4_NL => blocks::IQ4_NL,
+            Encoding::IQ4_XS => blocks::IQ4_XS,
+            Encoding::MXFP4 => blocks::MXFP4,
             Encoding::FP8 => return Self::of_fp8(matrix),
             _ => return None,
         };
@@ -99,15 +97,20 @@ impl Blocks {
         // A range of another matrix's rows may begin inside a block. Every row then gets scales of its own.
         let down = if std::ptr::eq(scales.of_row(0), scales.of_row(down - 1)) { down } else { 1 };
         let scales = rows.div_ceil(down) * cols.div_ceil(across);
-        Some(Self { code: packed::FP8, bytes: GROUP, scaled: [down, across], scales })
+        Some(Self { scaled: [down, across], scales, ..Self::default() })
     }
 }
 
 /// The codebooks as [`codebook`] reads them: the first word of each, by encoding, and then their entries.
 pub(crate) fn codebooks() -> Vec<u32> {
     let mut words = vec![0; codebook::IQ3_S + 1];
+    let pairs =
+        |levels: [i8; 16]| Vec::from_iter((0..256).flat_map(|byte| [levels[byte % 16], 0, levels[byte / 16], 0]));
+    let eighths = Vec::from_iter(codebooks::IQ1.as_flattened().iter().map(|level| 8 * level - 1));
     for (encoding, levels) in [
-        (codebook::IQ1_S, codebooks::IQ1.as_flattened()),
+        (blocks::IQ4_NL, &pairs(IQ4_LEVELS)[..]),
+        (blocks::MXFP4, &pairs(FP4_LEVELS)[..]),
+        (codebook::IQ1_S, &eighths[..]),
         (codebook::IQ2_XXS, codebooks::IQ2_XXS.as_flattened()),
         (codebook::IQ2_XS, codebooks::IQ2_XS.as_flattened()),
         (codebook::IQ2_S, codebooks::IQ2_S.as_flattened()),
@@ -117,6 +120,7 @@ pub(crate) fn codebooks() -> Vec<u32> {
         words[encoding] = words.len() as u32;
         words.extend(levels.as_chunks::<4>().0.iter().map(|four| u32::from_le_bytes(four.map(i8::cast_unsigned))));
     }
+    words[blocks::IQ4_XS] = words[blocks::IQ4_NL];
     words[codebook::IQ1_M] = words[codebook::IQ1_S];
     words
 }
@@ -174,7 +178,7 @@ impl GpuMatrix {
             Weight::Exact(matrix) => match (matrix.encoding(), Blocks::of(matrix)) {
                 (None, _) => (Source::Plain, put_floats(queue, arena, matrix, bias)),
                 (Some(encoding), Some(blocks)) => {
-                    let form = Form::Packed { int8: encoding.has_integer_kernel() };
+                    let form = if encoding == Encoding::FP8 { Form::Exact(exact::FP8) } else { Form::Packed };
                     (Source::Packed(encoding, blocks), (form, put_packed(queue, arena, matrix, blocks, bias)))
                 }
                 (Some(_), None) => {
@@ -220,7 +224,7 @@ impl GpuMatrix {
     fn elements<R: Runtime>(&self, queue: &Queue<R>, arena: &Arena, scales: Vec<f32>) -> Weight {
         let Self { rows, cols, form, parts, .. } = self;
         match form {
-            Form::Packed { .. } => {
+            Form::Packed | Form::Exact(exact::FP8) => {
                 let Source::Packed(encoding, blocks) = self.source else { unreachable!("the form of a packed source") };
                 let row = encoding.row_bytes(*cols).expect("whole blocks");
                 let mut bytes = buffer(rows * row);

@@ -69,10 +69,6 @@ pub(crate) struct Table<W> {
 }
 
 impl<W> Table<W> {
-    pub(crate) fn has_sliced(&self) -> bool {
-        self.launches.iter().any(|launch| matches!(launch.form, Form::Sliced { .. }))
-    }
-
     pub(crate) fn reads_int8(&self) -> bool {
         self.launches.iter().any(|launch| launch.form.reads_int8())
     }

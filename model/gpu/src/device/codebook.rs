@@ -1,27 +1,36 @@
-//! Decodes the IQ1, IQ2 and IQ3 types, whose blocks hold indices into a codebook.
+//! Decodes the types whose blocks hold indices into a codebook. Word `encoding` of `codebooks` says where a codebook begins.
 //!
-//! A codebook entry has the levels of eight columns, or four in IQ3. A weight's code is its level in the low seven bits, and a
-//! sign bit from the block. That is the sign of the level in IQ2 and IQ3, and of an offset of 1/8 in IQ1.
+//! An entry has the levels of eight columns in IQ1 and IQ2, four in IQ3, and two in IQ4 and MXFP4. Up to IQ3, a block also has a
+//! sign for each column. That is the sign of the level in IQ2 and IQ3, and of an offset of 1/8 in IQ1.
 
 use cubecl::prelude::*;
 
-use super::numbers::{byte, half_to_f32, signed, spread_nibble, word};
+use super::numbers::{byte, half_to_f32, spread_nibble, word};
 
-/// These continue the encodings of [`packed`](super::packed).
-pub const IQ1_S: usize = 14;
-pub const IQ1_M: usize = 15;
-pub const IQ2_XXS: usize = 16;
-pub const IQ2_XS: usize = 17;
-pub const IQ2_S: usize = 18;
-pub const IQ3_XXS: usize = 19;
-pub const IQ3_S: usize = 20;
+/// These continue the encodings of [`blocks`](super::blocks).
+pub const IQ1_S: usize = 13;
+pub const IQ1_M: usize = 14;
+pub const IQ2_XXS: usize = 15;
+pub const IQ2_XS: usize = 16;
+pub const IQ2_S: usize = 17;
+pub const IQ3_XXS: usize = 18;
+pub const IQ3_S: usize = 19;
 
-/// The number that `code` stands for, before scaling.
+/// The levels of sixteen bytes of IQ4 or MXFP4. A byte's entry has its low nibble's level in byte 0, and the other in byte 2.
 #[cube]
-pub fn level(encoding: usize, code: u32) -> f32 {
-    let level = signed(code << 1u32) * 0.5f32;
-    let sign = 1.0f32 - 2.0f32 * f32::cast_from(code >> 7u32);
-    select(encoding <= IQ1_M, level + 0.125f32 * sign, level * sign)
+pub fn look_up_nibbles(codebooks: &Array<u32>, encoding: usize, nibbles: &Array<u32>, levels: &mut Array<u32>) {
+    let start = codebooks[encoding];
+    #[unroll]
+    for index in 0..4usize {
+        let mut entries = Array::<u32>::new(4usize);
+        #[unroll]
+        for part in 0..4usize {
+            entries[part] = codebooks[(start + ((nibbles[index] >> comptime!(8 * part as u32)) & 0xFFu32)) as usize];
+        }
+        let (front, back) = (entries[0usize] | (entries[1usize] << 8u32), entries[2usize] | (entries[3usize] << 8u32));
+        levels[index] = (front & 0xFFFFu32) | (back << 16u32);
+        levels[index + 4usize] = (front >> 16u32) | (back & 0xFFFF_0000u32);
+    }
 }
 
 /// Sets the top bit of each byte of seven signs so that its parity is even.
@@ -32,8 +41,7 @@ fn with_parity(signs: u32) -> u32 {
     signs | (((twos ^ (twos >> 1u32)) & 0x0101_0101u32) << 7u32)
 }
 
-/// Writes the codes of group `group` of the block at byte `block`, one per byte, and the scales and offsets of its two halves.
-/// Word `encoding` of `codebooks` says where that encoding's codebook begins.
+/// Writes the levels of group `group` of the block at byte `block`, one per byte, and the scales and offsets of its two halves.
 #[cube]
 pub fn decode(
     words: &SharedMemory<u32>,
@@ -41,7 +49,7 @@ pub fn decode(
     block: usize,
     group: usize,
     encoding: usize,
-    codes: &mut Array<u32>,
+    levels: &mut Array<u32>,
     constants: &mut Array<f32>,
 ) {
     let g = group as u32;
@@ -56,7 +64,7 @@ pub fn decode(
     let mut signs = 0u32;
     // A nibble n for each half, whose scale is multiplied by `(2 * n + 1) * unit`.
     let mut factors = 0u32;
-    let mut unit = 1.0f32;
+    let mut unit = 0.125f32;
     if encoding == IQ1_S {
         low = block + 2usize + 4usize * group;
         high = word(words, block + 34usize + 2usize * group);
@@ -92,7 +100,6 @@ pub fn decode(
         high_step = 8u32;
         signs = with_parity((high >> 1u32) & 0x7F7F_7F7Fu32);
         factors = byte(words, block + 66usize + group);
-        unit = 0.125f32;
     } else if encoding == IQ2_S {
         low = block + 2usize + 4usize * group;
         high = byte(words, block + 66usize + group);
@@ -100,11 +107,11 @@ pub fn decode(
         high_mask = 3u32;
         signs = word(words, low + 32usize);
         factors = byte(words, block + 74usize + group);
-        unit = 0.125f32;
     } else if encoding == IQ3_S {
         high = byte(words, block + 66usize + group);
         signs = word(words, block + 74usize + 4usize * group);
         factors = ((word(words, block + 106usize) >> (4u32 * g)) & 15u32) * 0x11u32;
+        unit = 1.0f32;
     }
     // 1 if an entry has two words.
     let wide = select(encoding < IQ3_XXS, 1u32, 0u32);
@@ -114,8 +121,11 @@ pub fn decode(
         let entry = select(encoding < IQ3_XXS, comptime!(part as u32 / 2), comptime!(part as u32));
         let top = (high >> (entry * high_step)) & high_mask;
         let index = byte(words, low + entry as usize * low_step) | (top << 8u32);
-        let levels = codebooks[(start + (index << wide) + (wide & comptime!(part as u32))) as usize];
-        codes[part] = (levels & 0x7F7F_7F7Fu32) | (spread_nibble(signs >> comptime!(4 * part as u32)) << 7u32);
+        let four = codebooks[(start + (index << wide) + (wide & comptime!(part as u32))) as usize];
+        let negative = spread_nibble(signs >> comptime!(4 * part as u32));
+        // IQ1's entries are `8 * level - 1`, and the sign adds 0 or 2. Others are positive. Nothing carries between bytes.
+        let eighths = ((four ^ 0x8080_8080u32) + 0x0202_0202u32 - 2u32 * negative) ^ 0x8080_8080u32;
+        levels[part] = select(encoding <= IQ1_M, eighths, (four ^ (negative * 0xFFu32)) + negative);
     }
     let step = half_to_f32(scale) * unit;
     #[unroll]

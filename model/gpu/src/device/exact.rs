@@ -7,8 +7,12 @@
 use cubecl::prelude::*;
 
 use super::{
-    numbers::{half_to_f32, tree},
-    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, SKIPPED, bias, fetch, field, input, locate, store},
+    numbers::{NAN, byte, half_to_f32, tree},
+    product::{
+        AT, BLOCK, COLUMNS, FIRST, OUTPUTS, Product, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, Tile, bias, fetch,
+        field, input, locate, slab_word, store,
+    },
+    quantize::GROUP,
 };
 
 /// Partial sums of an output.
@@ -20,16 +24,42 @@ const SHARE: usize = LANES / 2;
 /// Threads of a cube.
 pub const THREADS: usize = BLOCK * SHARE;
 
-/// What a word of weights holds: two of BF16, two of F16, one of F32.
+/// What a word of weights holds: two of BF16, two of F16, one of F32, four of FP8.
 pub const BF16: u32 = 0;
 pub const F16: u32 = 1;
 pub const F32: u32 = 2;
+pub const FP8: u32 = 3;
+
+/// The value of an E4M3 `code`.
+#[cube]
+fn fp8_value(code: u32) -> f32 {
+    let rest = code & 0x7Fu32;
+    let small = u32::reinterpret(f32::cast_from(rest) * 0.001_953_125f32);
+    let finite = select(rest < 8u32, small, (rest + 960u32) << 20u32);
+    f32::reinterpret(select(rest == 0x7Fu32, NAN, finite) | ((code & 0x80u32) << 24u32))
+}
+
+/// The scale of a column of one of the tile's outputs, in an FP8 matrix.
+#[cube]
+fn fp8_scale(product: &Product, tile: &Tile, output: usize, column: usize) -> u32 {
+    let width = field(product, tile, SCALE_COLUMNS);
+    let across = (field(product, tile, COLUMNS) + width - 1usize) / width;
+    let down = (field(product, tile, FIRST) + output) / field(product, tile, SCALE_ROWS);
+    slab_word(product, tile, field(product, tile, SCALES_AT) + down * across + column / width)
+}
+
+/// FP8's shared words are the values of all codes, and then for each output the scales of a round's groups and its weights.
+const CODES: usize = 256;
+const SCALES: usize = 16;
 
 /// The weight of column `column + which` of a row that begins at word `from`; `column` is even.
 #[cube]
 fn weight(words: &SharedMemory<u32>, from: usize, column: usize, #[comptime] which: u32, #[comptime] kind: u32) -> f32 {
     if comptime!(kind == F32) {
         f32::reinterpret(words[from + column + comptime!(which as usize)])
+    } else if comptime!(kind == FP8) {
+        let code = byte(words, 4usize * from + column + comptime!(which as usize));
+        f32::reinterpret(words[code as usize]) * f32::reinterpret(words[from - SCALES + column / GROUP])
     } else if comptime!(kind == F16) {
         half_to_f32((words[from + column / 2usize] >> comptime!(16 * which)) & 0xFFFFu32)
     } else if comptime!(which == 0) {
@@ -42,14 +72,19 @@ fn weight(words: &SharedMemory<u32>, from: usize, column: usize, #[comptime] whi
 /// The products of a launch, in tiles of so many `rows`.
 #[cube(launch_unchecked)]
 pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[comptime] rows: usize) {
-    let per_quad = comptime!(if kind == F32 { 4usize } else { 8usize });
-    // Of one output at a time: quads, their columns, and their words in shared memory.
-    let quads = comptime!(if rows == 1 { 64usize } else { 32usize });
-    let round = comptime!(quads * per_quad);
-    let held = comptime!(4 * quads + SHARE);
+    let per_quad = comptime!(match kind {
+        F32 => 4usize,
+        FP8 => 16usize,
+        _ => 8usize,
+    });
+    let codes = comptime!(if kind == FP8 { CODES } else { 0 });
+    let scales = comptime!(if kind == FP8 { SCALES } else { 0 });
+    // Of one output at a time: columns, and words in shared memory.
+    let round = comptime!(per_quad.min(8) * if rows == 1 { 64 } else { 32 });
+    let held = comptime!(scales + 4 * round / per_quad + SHARE);
     let tile = locate(product, rows, BLOCK);
     if tile.rows > 0usize {
-        let mut words = SharedMemory::<u32>::new_aligned(comptime!(BLOCK * held), 16usize);
+        let mut words = SharedMemory::<u32>::new_aligned(comptime!(codes + BLOCK * held), 16usize);
         let mut x = SharedMemory::<f32>::new(comptime!(rows * round));
         let mut lanes = SharedMemory::<f32>::new(comptime!(rows * BLOCK * STRIDE));
         let columns = field(product, &tile, COLUMNS);
@@ -62,6 +97,12 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         let copiers = comptime!(THREADS / rows);
         let copied = thread / copiers;
         let source = input(product, &tile, min(copied, tile.rows - 1usize));
+        let weights = lane * held + comptime!(codes + scales);
+        #[unroll]
+        for step in 0..comptime!(codes / THREADS) {
+            let code = step * THREADS + thread;
+            words[code] = u32::reinterpret(fp8_value(code as u32));
+        }
 
         let mut sums = Array::<f32>::new(comptime!(2 * rows));
         #[unroll]
@@ -71,7 +112,13 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         let mut first = 0usize;
         while first < padded {
             let count = min(padded - first, round);
-            fetch(product, &tile, from + first / per_quad, count / per_quad, &mut words, lane * held, SHARE);
+            fetch(product, &tile, from + first / per_quad, count / per_quad, &mut words, weights, SHARE);
+            if comptime!(kind == FP8) {
+                for step in 0..(count / GROUP + (SHARE - 1) - share) / SHARE {
+                    let group = step * SHARE + share;
+                    words[weights - SCALES + group] = fp8_scale(product, &tile, output, first + group * GROUP);
+                }
+            }
             for step in 0..(count + copiers - 1usize) / copiers {
                 let column = step * copiers + thread % copiers;
                 let value = product.x[source + min(first + column, columns - 1usize)];
@@ -80,8 +127,8 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
             sync_cube();
             for step in 0..count / LANES {
                 let column = step * LANES + 2usize * share;
-                let even = weight(&words, lane * held, column, 0u32, kind);
-                let odd = weight(&words, lane * held, column, 1u32, kind);
+                let even = weight(&words, weights, column, 0u32, kind);
+                let odd = weight(&words, weights, column, 1u32, kind);
                 #[unroll]
                 for row in 0..rows {
                     if row < tile.rows {

@@ -1,7 +1,9 @@
-//! Sliced matrices times many int8 rows on integer tensor cores, with the bits of [`sliced`](super::sliced).
+//! Slices and ggml's block types times many int8 rows on integer tensor cores, with the bits of [`sliced`](super::sliced) and
+//! [`packed`](super::packed).
 //!
-//! One `mma.m16n8k32` multiplies a cell (16 outputs by 32 columns) by a group of eight rows, exactly. A warp takes one block of
-//! outputs, so its threads add the groups in ascending order, in registers.
+//! One `mma.m16n8k32` multiplies a cell (16 outputs by 32 columns) by a group of eight rows, exactly. A warp adds its groups in
+//! ascending order, in registers. For slices it takes all groups of one block of outputs. For block types, which are decoded to
+//! cells first, it takes one of the eight partial sums of two blocks.
 //!
 //! Thread `4 g + t` of a warp gives the instruction word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`.
 //! It gets those two outputs for rows `2 t` and `2 t + 1`. The instruction numbers the columns otherwise, but alike in both
@@ -10,57 +12,84 @@
 use cubecl::prelude::*;
 
 use super::{
-    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, REFINE_AT, bias, fetch, field, locate, store},
+    blocks::{OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
+    product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, REFINE_AT, Tile, bias, fetch, field, locate, store},
     quantize::{GROUP, GROUP_WORDS, STEP, SUM},
-    sliced::{BASE, REFINE, constants, int8_input},
+    sliced::{BASE, REFINE, accumulate, constants, int8_input},
 };
 
 const WARP: usize = 32;
-/// Blocks of a cube, its threads, and its rows.
+/// Blocks and threads of a cube, for slices and for block types, and its rows.
 pub const BLOCKS: usize = 4;
 pub const THREADS: usize = BLOCKS * WARP;
+pub const PACKED_BLOCKS: usize = WARP / BLOCK;
+pub const PACKED_THREADS: usize = SPAN * WARP;
 pub const ROWS: usize = 32;
-/// Groups in shared memory at a time, and the distance of two rows there.
-const ROUND: usize = 8;
-const ROW_WORDS: usize = ROUND * GROUP_WORDS + 1;
+/// Groups in shared memory at a time, and the distance of two rows there. Padding here and below avoids bank conflicts.
+const ROUND: usize = SPAN;
+const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
+/// Words of an output's span before decoding: Q8_0's, from anywhere in a quad.
+const SPAN_WORDS: usize = 73;
+/// Words of a decoded group: its even words of levels, its odd ones, and its constants. Then those of a warp's two cells.
+const DECODED: usize = 12;
+const WARP_WORDS: usize = WARP * DECODED + 4;
+/// Words of a row of a warp's partial sums.
+const SUM_WORDS: usize = WARP + 4;
 /// The bits of 1.5 * 2^23. A sum that begins with them is a float already, which saves a slow conversion.
 const FLOAT: i32 = 0x4B40_0000;
 
-/// Cells in shared memory.
+/// What cells hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Kind {
+    Base,
+    Refined,
+    Decoded,
+}
+
+/// Cells in shared memory. A slice's cell is named by its number, and a decoded one by its first word in `base`.
 #[derive(CubeType)]
 struct Cells {
     base: SharedMemory<u32>,
     refine: SharedMemory<u32>,
 }
 
-/// The levels of word `word` of a cell as bytes: its first four columns, and its last four.
+/// What a `term` of an `output` of a cell multiplies columns `8 t..8 t + 8` by, as bytes: the first four, and the last four.
 #[cube]
-fn levels(cells: &Cells, cell: usize, word: usize, #[comptime] refined: bool) -> (u32, u32) {
-    let high = cells.base[cell * (4 * BASE) + word];
-    let mut low = 0u32;
-    if comptime!(refined) {
-        low = cells.refine[cell * (4 * REFINE) + word];
+fn levels(cells: &Cells, cell: usize, term: usize, output: usize, t: usize, #[comptime] kind: Kind) -> Array<u32> {
+    let mut both = Array::<u32>::new(2usize);
+    if comptime!(kind == Kind::Decoded) {
+        #[unroll]
+        for half in 0..2usize {
+            let four = select(term == 2usize, ONES, cells.base[cell + output * DECODED + t + comptime!(4 * half)]);
+            both[half] = select(term == 0usize || t < 2usize, four, 0u32);
+        }
+    } else {
+        let high = cells.base[cell * (4 * BASE) + BLOCK * t + output];
+        let mut low = 0u32;
+        if comptime!(kind == Kind::Refined) {
+            low = cells.refine[cell * (4 * REFINE) + BLOCK * t + output];
+        }
+        both[0usize] = ((high << 4u32) & 0xF0F0_F0F0u32) | (low & 0x0F0F_0F0Fu32);
+        both[1usize] = (high & 0xF0F0_F0F0u32) | ((low >> 4u32) & 0x0F0F_0F0Fu32);
     }
-    let first = ((high << 4u32) & 0xF0F0_F0F0u32) | (low & 0x0F0F_0F0Fu32);
-    (first, (high & 0xF0F0_F0F0u32) | ((low >> 4u32) & 0x0F0F_0F0Fu32))
+    both
 }
 
-/// This thread's four sums of a cell times the eight rows at `at`, each plus [`FLOAT`].
+/// This thread's four sums of its `weights`, whose bytes are `A`, times the eight rows at `at`, each plus [`FLOAT`].
 #[cube]
-fn instruction(cells: &Cells, cell: usize, x: &SharedMemory<u32>, at: usize, #[comptime] refined: bool) -> Array<i32> {
+fn instruction<A: Scalar>(weights: &Array<u32>, x: &SharedMemory<u32>, at: usize) -> Array<i32> {
     let (g, t) = (UNIT_POS as usize % WARP / 4usize, UNIT_POS as usize % 4usize);
-    let mut a = Array::<Vector<u8, Const<4>>>::new(4usize);
+    let mut a = Array::<Vector<A, Const<4>>>::new(4usize);
     let mut b = Array::<Vector<i8, Const<4>>>::new(2usize);
     let mut c = Array::<Vector<i32, Const<2>>>::new(2usize);
     #[unroll]
     for half in 0..2usize {
-        let (first, last) = levels(cells, cell, BLOCK * t + g + 8usize * half, refined);
-        a[half] = Vector::<u8, Const<4>>::reinterpret(first);
-        a[half + 2usize] = Vector::<u8, Const<4>>::reinterpret(last);
+        a[half] = Vector::<A, Const<4>>::reinterpret(weights[half]);
+        a[half + 2usize] = Vector::<A, Const<4>>::reinterpret(weights[half + 2usize]);
         b[half] = Vector::<i8, Const<4>>::reinterpret(x[at + g * ROW_WORDS + 2usize * t + half]);
         c[half] = Vector::<i32, Const<2>>::new(FLOAT);
     }
-    let d = cmma::MmaDefinition::<u8, i8, i32>::new(16usize, 8usize, 32usize).execute(&a, &b, &c);
+    let d = cmma::MmaDefinition::<A, i8, i32>::new(16usize, 8usize, 32usize).execute(&a, &b, &c);
     let mut sums = Array::<i32>::new(4usize);
     #[unroll]
     for index in 0..4usize {
@@ -72,19 +101,27 @@ fn instruction(cells: &Cells, cell: usize, x: &SharedMemory<u32>, at: usize, #[c
 
 /// What [`instruction`] gives, slowly, so that the rest of the kernel is tested on any device.
 #[cube]
-fn emulation(cells: &Cells, cell: usize, x: &SharedMemory<u32>, at: usize, #[comptime] refined: bool) -> Array<i32> {
+fn emulation(
+    cells: &Cells,
+    cell: usize,
+    term: usize,
+    x: &SharedMemory<u32>,
+    at: usize,
+    #[comptime] kind: Kind,
+) -> Array<i32> {
     let (g, t) = (UNIT_POS as usize % WARP / 4usize, UNIT_POS as usize % 4usize);
     let mut sums = Array::<i32>::new(4usize);
     for index in 0..4usize {
         let mut sum = 0i32;
         for word in 0..8usize {
-            let (first, last) = levels(cells, cell, word / 2usize * BLOCK + g + index / 2usize * 8usize, refined);
-            let weights = select(word % 2usize == 0usize, first, last);
+            let both = levels(cells, cell, term, g + index / 2usize * 8usize, word / 2usize, kind);
+            let weights = select(word % 2usize == 0usize, both[0usize], both[1usize]);
             let values = x[at + (2usize * t + index % 2usize) * ROW_WORDS + word];
             #[unroll]
             for byte in 0..4u32 {
                 let value = i32::reinterpret(values << comptime!(24 - 8 * byte)) >> 24i32;
-                sum += i32::cast_from((weights >> comptime!(8 * byte)) & 0xFFu32) * value;
+                let weight = i32::reinterpret(weights << comptime!(24 - 8 * byte)) >> 24i32;
+                sum += (weight & comptime!(if kind == Kind::Decoded { -1i32 } else { 0xFF })) * value;
             }
         }
         sums[index] = sum + FLOAT;
@@ -92,25 +129,102 @@ fn emulation(cells: &Cells, cell: usize, x: &SharedMemory<u32>, at: usize, #[com
     sums
 }
 
-/// The products of a launch.
+/// Adds a `term` of a cell times `group` of the round's inputs to this thread's `sums` of its warp's block `block`.
+#[cube]
+fn add_cell(
+    cells: &Cells,
+    cell: usize,
+    term: usize,
+    x: &SharedMemory<u32>,
+    group: usize,
+    tile: &Tile,
+    sums: &mut Array<f32>,
+    #[comptime] block: usize,
+    #[comptime] kind: Kind,
+    #[comptime] emulated: bool,
+) {
+    let (g, t) = (UNIT_POS as usize % WARP / 4usize, UNIT_POS as usize % 4usize);
+    let mut weights = Array::<u32>::new(4usize);
+    let mut scales = Array::<f32>::new(2usize);
+    let mut offsets = Array::<f32>::new(2usize);
+    #[unroll]
+    for half in 0..2usize {
+        let output = g + comptime!(8 * half);
+        let both = levels(cells, cell, term, output, t, kind);
+        weights[half] = both[0usize];
+        weights[half + 2usize] = both[1usize];
+        if comptime!(kind == Kind::Decoded) {
+            let at = cell + output * DECODED + 8usize;
+            scales[half] = f32::reinterpret(cells.base[at + term]);
+            offsets[half] = f32::reinterpret(select(term == 0usize, cells.base[at + OFFSET], 0u32));
+        } else {
+            let two = cells.base[cell * (4 * BASE) + 4 * REFINE + output / 2usize];
+            let (scale, offset) = constants(two >> (16u32 * (g as u32 % 2u32)), comptime!(kind == Kind::Refined));
+            scales[half] = scale;
+            offsets[half] = offset;
+        }
+    }
+    #[unroll]
+    for eight in 0..ROWS / 8 {
+        if 8usize * eight < tile.rows {
+            let at = 8usize * eight * ROW_WORDS + group * GROUP_WORDS;
+            let dots = if comptime!(emulated) {
+                emulation(cells, cell, term, x, at, kind)
+            } else if comptime!(kind == Kind::Decoded) {
+                instruction::<i8>(&weights, x, at)
+            } else {
+                instruction::<u8>(&weights, x, at)
+            };
+            #[unroll]
+            for index in 0..4usize {
+                let row = at + (2usize * t + index % 2usize) * ROW_WORDS;
+                let (step, inputs) = (f32::reinterpret(x[row + STEP]), f32::reinterpret(x[row + SUM]));
+                let dot = f32::reinterpret(dots[index]) - 12_582_912.0f32;
+                let to = comptime!(block * ROWS / 2 + 4 * eight + index);
+                sums[to] = accumulate(sums[to], dot, scales[index / 2usize], offsets[index / 2usize], step, inputs);
+            }
+        }
+    }
+}
+
+/// Copies `count` groups of inputs from word `from` on to a row of `x`. So many neighbouring `threads` share a row.
+#[cube]
+fn copy_row(
+    product: &Product,
+    tile: &Tile,
+    from: usize,
+    count: usize,
+    x: &mut SharedMemory<u32>,
+    #[comptime] threads: usize,
+) {
+    let (row, lane) = (UNIT_POS as usize / threads, UNIT_POS as usize % threads);
+    if row < tile.rows {
+        for step in 0..(count * GROUP_WORDS + threads - 1usize - lane) / threads {
+            let word = step * threads + lane;
+            x[row * ROW_WORDS + word] = product.x[from + word];
+        }
+    }
+}
+
+/// The products of a launch of slices.
 #[cube(launch_unchecked)]
 pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #[comptime] emulated: bool) {
     let tile = locate(product, ROWS, BLOCKS * BLOCK);
     if tile.rows > 0usize {
+        let kind = comptime!(if refined { Kind::Refined } else { Kind::Base });
         let refine_words = comptime!(if refined { BLOCKS * ROUND * 4 * REFINE } else { 4 });
         let mut cells = Cells {
             base: SharedMemory::<u32>::new_aligned(BLOCKS * ROUND * 4 * BASE, 16usize),
             refine: SharedMemory::<u32>::new_aligned(refine_words, 16usize),
         };
-        let mut x = SharedMemory::<u32>::new(ROWS * ROW_WORDS);
+        let mut x = SharedMemory::<u32>::new_aligned(ROWS * ROW_WORDS, 16usize);
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let thread = UNIT_POS as usize;
         let (warp, g, t) = (thread / WARP, thread % WARP / 4usize, thread % 4usize);
         let block = CUBE_POS_X as usize * BLOCKS + warp;
         // A warp beyond the matrix computes its last block again, and stores nothing.
         let read = min(block, (field(product, &tile, OUTPUTS) - 1usize) / BLOCK);
-        let copied = thread / 4usize;
-        let source = int8_input(product, &tile, min(copied, tile.rows - 1usize));
+        let source = int8_input(product, &tile, min(thread / 4usize, tile.rows - 1usize));
 
         let mut sums = Array::<f32>::new(ROWS / 2);
         #[unroll]
@@ -127,44 +241,10 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
                 let refine_at = field(product, &tile, REFINE_AT) + from * REFINE;
                 fetch(product, &tile, refine_at, count * REFINE, &mut cells.refine, to * REFINE, WARP);
             }
-            if copied < tile.rows {
-                for step in 0..(count * GROUP_WORDS + 3usize - t) / 4usize {
-                    let word = 4usize * step + t;
-                    x[copied * ROW_WORDS + word] = product.x[source + first * GROUP_WORDS + word];
-                }
-            }
+            copy_row(product, &tile, source + first * GROUP_WORDS, count, &mut x, 4usize);
             sync_cube();
             for group in 0..count {
-                let cell = warp * ROUND + group;
-                let mut scales = Array::<f32>::new(2usize);
-                let mut offsets = Array::<f32>::new(2usize);
-                #[unroll]
-                for half in 0..2usize {
-                    let two = cells.base[cell * (4 * BASE) + 4 * REFINE + g / 2usize + 4usize * half];
-                    let (scale, offset) = constants(two >> (16u32 * (g as u32 % 2u32)), refined);
-                    scales[half] = scale;
-                    offsets[half] = offset;
-                }
-                #[unroll]
-                for eight in 0..ROWS / 8 {
-                    if 8usize * eight < tile.rows {
-                        let at = 8usize * eight * ROW_WORDS + group * GROUP_WORDS;
-                        let dots = if comptime!(emulated) {
-                            emulation(&cells, cell, &x, at, refined)
-                        } else {
-                            instruction(&cells, cell, &x, at, refined)
-                        };
-                        #[unroll]
-                        for index in 0..4usize {
-                            let row = at + (2usize * t + index % 2usize) * ROW_WORDS;
-                            let dot = f32::reinterpret(dots[index]) - 12_582_912.0f32;
-                            let scale = scales[index / 2usize] * f32::reinterpret(x[row + STEP]);
-                            let sum = fma(dot, scale, sums[4usize * eight + index]);
-                            let offset = offsets[index / 2usize];
-                            sums[4usize * eight + index] = fma(offset, f32::reinterpret(x[row + SUM]), sum);
-                        }
-                    }
-                }
+                add_cell(&cells, warp * ROUND + group, 0usize, &x, group, &tile, &mut sums, 0usize, kind, emulated);
             }
             sync_cube();
             first += ROUND;
@@ -179,6 +259,77 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
             let row = 2usize * t + comptime!(index / 4 * 8 + index % 2);
             let half = comptime!(index / 2 % 2);
             store(product, &tile, row, block * BLOCK + g + comptime!(8 * half), sums[index], biases[half], out);
+        }
+    }
+}
+
+/// The products of a launch of block types.
+#[cube(launch_unchecked)]
+pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] emulated: bool) {
+    let tile = locate(product, ROWS, WARP);
+    if tile.rows > 0usize {
+        let mut words = SharedMemory::<u32>::new(WARP * SPAN_WORDS);
+        let mut cells = Cells {
+            base: SharedMemory::<u32>::new_aligned(SPAN * WARP_WORDS, 16usize),
+            refine: SharedMemory::<u32>::new(1usize),
+        };
+        // The inputs, and at the end the partial sums.
+        let mut x = SharedMemory::<u32>::new_aligned(ROWS * ROW_WORDS, 16usize);
+        let groups = field(product, &tile, COLUMNS) / GROUP;
+        let thread = UNIT_POS as usize;
+        let (warp, g, t) = (thread / WARP, thread % WARP / 4usize, thread % 4usize);
+        let layout = layout(product, &tile, CUBE_POS_X as usize * WARP + thread / SPAN);
+        let source = int8_input(product, &tile, min(thread / SPAN, tile.rows - 1usize));
+
+        let mut sums = Array::<f32>::new(ROWS);
+        #[unroll]
+        for index in 0..ROWS {
+            sums[index] = 0.0f32;
+        }
+        let mut first = 0usize;
+        while first < groups {
+            let count = min(groups - first, SPAN);
+            let span = fetch_groups(product, &tile, &layout, first, count, &mut words, SPAN_WORDS);
+            // This also ends the last round's reads of cells and inputs.
+            sync_cube();
+            copy_row(product, &tile, source + first * GROUP_WORDS, count, &mut x, SPAN);
+            if thread % SPAN < count {
+                let (levels, constants) = decode(&words, codebooks, &layout, span);
+                let to = thread % SPAN * WARP_WORDS + thread / SPAN * DECODED;
+                #[unroll]
+                for index in 0..4usize {
+                    cells.base[to + index] = levels[comptime!(2 * index)];
+                    cells.base[to + comptime!(index + 4)] = levels[comptime!(2 * index + 1)];
+                    cells.base[to + comptime!(index + 8)] = u32::reinterpret(constants[index]);
+                }
+            }
+            sync_cube();
+            for term in 0..select(warp < count, layout.terms, 0usize) {
+                #[unroll]
+                for block in 0..PACKED_BLOCKS {
+                    let cell = warp * WARP_WORDS + comptime!(block * BLOCK * DECODED);
+                    add_cell(&cells, cell, term, &x, warp, &tile, &mut sums, block, comptime!(Kind::Decoded), emulated);
+                }
+            }
+            first += SPAN;
+        }
+        // Of every eight rows, each warp adds up and stores one.
+        let output = CUBE_POS_X as usize * WARP + thread % WARP;
+        let bias = bias(product, &tile, output);
+        #[unroll]
+        for eight in 0..ROWS / 8 {
+            if 8usize * eight < tile.rows {
+                let to = (8usize * warp + 2usize * t) * SUM_WORDS + g;
+                sync_cube();
+                #[unroll]
+                for index in 0..8usize {
+                    let sum = sums[comptime!(index / 4 * ROWS / 2 + 4 * eight + index % 4)];
+                    x[to + comptime!(index % 2 * SUM_WORDS + index / 2 * 8)] = u32::reinterpret(sum);
+                }
+                sync_cube();
+                let sum = total(&x, warp * SUM_WORDS + thread % WARP, 8 * SUM_WORDS);
+                store(product, &tile, 8usize * eight + warp, output, sum, bias, out);
+            }
         }
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! Nothing here knows tensors, slabs' owners or launches; a kernel sees arrays of words, tables that say where things
 //! lie, and numbers fixed when it is compiled. The arithmetic is that of the CPU kernels, operation for operation, so where a
-//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits; [`packed`] and [`delta`]
+//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits; [`blocks`] and [`delta`]
 //! have an order of their own. The invariant: what is
 //! written for a row depends on that row, and the order in which it is added is fixed by the shape of a matrix or by
 //! positions, never by the batch or by who else runs.
 //!
-//! Kernels use 32-bit words only, integers and floats: no 8-bit or 16-bit types, no operations across a plane, no atomics.
-//! Every Vulkan device has these. The one exception is the instruction of tensor cores in [`mma`].
+//! Kernels use 32-bit words only, integers and floats: no 8-bit or 16-bit types and no atomics. Every Vulkan device has
+//! these. Tensor cores in [`mma`] and shuffles in [`packed`] are optional, and change no bit. [`tiled`] serves the burn executor,
+//! so it alone takes tensors and adds in an order that depends on the batch.
 
 // The language of kernels has fewer methods and constants than Rust, and a kernel takes every buffer as an argument.
 #![allow(clippy::approx_constant, clippy::manual_div_ceil, clippy::manual_range_contains)]
@@ -16,8 +17,10 @@
 
 pub(crate) mod append;
 pub(crate) mod attention;
+pub(crate) mod blocks;
 pub(crate) mod codebook;
 pub(crate) mod delta;
+pub(crate) mod dot;
 pub(crate) mod elementwise;
 pub(crate) mod exact;
 pub(crate) mod low_rank;
@@ -32,13 +35,16 @@ pub(crate) mod quantize;
 pub(crate) mod route;
 pub(crate) mod shortlist;
 pub(crate) mod sliced;
+pub(crate) mod tiled;
 
 /// The text of every kernel. Compiled kernels are cached by it.
 pub(crate) const SOURCES: &[&str] = &[
     include_str!("append.rs"),
     include_str!("attention.rs"),
+    include_str!("blocks.rs"),
     include_str!("codebook.rs"),
     include_str!("delta.rs"),
+    include_str!("dot.rs"),
     include_str!("elementwise.rs"),
     include_str!("exact.rs"),
     include_str!("low_rank.rs"),
@@ -53,6 +59,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("route.rs"),
     include_str!("shortlist.rs"),
     include_str!("sliced.rs"),
+    include_str!("tiled.rs"),
 ];
 
 #[cfg(test)]

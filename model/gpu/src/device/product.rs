@@ -37,7 +37,7 @@ pub const HEADS: usize = 11;
 pub const HEAD: usize = 12;
 /// Stored rows between [`AT`] and its first output. Zero in a sliced matrix.
 pub const SKIPPED: usize = 13;
-/// For [packed](super::packed) matrices: the encoding and the bytes of a block.
+/// For [block types](super::blocks): the encoding and the bytes of a block.
 pub const ENCODING: usize = 14;
 pub const BLOCK_BYTES: usize = 15;
 /// For FP8: the word of the slab where the scales begin, and the rows and columns that share one.

@@ -34,6 +34,12 @@ pub fn constants(word: u32, #[comptime] refined: bool) -> (f32, f32) {
     (scale, scale * (zero - 2.25f32 * f32::cast_from(word & 127u32)))
 }
 
+/// `sum` plus a group with this integer `dot` product, `scale` and `offset`. `step` and `inputs` are the row's [`STEP`] and [`SUM`].
+#[cube]
+pub fn accumulate(sum: f32, dot: f32, scale: f32, offset: f32, step: f32, inputs: f32) -> f32 {
+    fma(offset, inputs, fma(dot, scale * step, sum))
+}
+
 /// The first word of the int8 form of a row of the tile.
 #[cube]
 pub fn int8_input(product: &Product, tile: &Tile, row: usize) -> usize {
@@ -145,8 +151,8 @@ pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool
             if row < tile.rows {
                 for index in 0..min(groups - first, round) {
                     let at = quarter * apart + 4usize * index + thread % BLOCK / 4usize;
-                    sum = fma(dots[4usize * row * apart + at], scales[at] * steps[row * round + index], sum);
-                    sum = fma(offsets[at], sums[row * round + index], sum);
+                    let (dot, input) = (dots[4usize * row * apart + at], row * round + index);
+                    sum = accumulate(sum, dot, scales[at], offsets[at], steps[input], sums[input]);
                 }
             }
             sync_cube();

@@ -8,7 +8,7 @@ use std::ops::Range;
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{ExpertWork, Gated, low_rank::GatedPairs};
 use coel_weights::{matrix::Activation, slices::GROUP};
-use cubecl::CubeCount;
+use cubecl::{CubeCount, Runtime, wgpu::WgpuRuntime};
 
 use super::{
     GpuKernels, Rows, TensorCores,
@@ -17,6 +17,8 @@ use super::{
 };
 use crate::{
     device::{
+        blocks::SPAN,
+        dot::Language,
         exact, mma, packed,
         product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
         quantize, sliced,
@@ -25,15 +27,32 @@ use crate::{
     matrix::{Form, GpuMatrix, GpuVector},
     queue::{Words, cubes},
     tables::{self, Bias, Entry, Launch, Table},
+    vulkan::Opened,
 };
 
 /// Rows of a tile on the ordinary units.
-const TILE_ROWS: usize = 8;
+const TILE_ROWS: usize = SPAN;
 /// A launch binds few slabs or many: each number is a kernel to compile.
 const SLABS_FEW: usize = 2;
 const SLABS_MANY: usize = 8;
 /// Most bindings of a product beside its slabs.
 const OTHER_BINDINGS: usize = 6;
+
+/// What the products may use on a device, apart from tensor cores.
+#[derive(Clone, Copy)]
+pub(super) struct Instructions {
+    language: Language,
+    shuffles: bool,
+}
+
+impl Instructions {
+    pub(super) const CUDA: Self = Self { language: Language::Cuda, shuffles: true };
+
+    pub(super) fn wgsl(opened: &Opened) -> Self {
+        let threads = WgpuRuntime::client(&opened.device).properties().hardware.plane_size_min as usize;
+        Self { language: Language::Wgsl, shuffles: opened.has_shuffles && threads >= SPAN }
+    }
+}
 
 /// Of gates and ups, and of downs.
 pub(super) type ExpertTables = [Table<Words>; 2];
@@ -82,12 +101,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
         bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
     }
 
-    /// Rows of a unit, where a matrix of `table` has up to so many `rows`. The kernel for tensor cores has a quarter of the cubes,
-    /// too few for one tile.
+    /// Rows of a unit, where a matrix of `table` has up to so many `rows`. The kernels for tensor cores have too few cubes
+    /// for one tile.
     pub(super) fn unit_rows<W>(&self, rows: usize, table: &Table<W>) -> usize {
         match rows {
             0..=1 => 1,
-            _ if rows > TILE_ROWS && self.tensor_cores != TensorCores::Off && table.has_sliced() => mma::ROWS,
+            _ if rows > TILE_ROWS && self.tensor_cores != TensorCores::Off && table.reads_int8() => mma::ROWS,
             _ => TILE_ROWS,
         }
     }
@@ -137,7 +156,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.gate.rows)));
         let (pairs, hidden) = tables::pairs(pairs);
         let units = plan.len() / tables::unit_words(unit_rows);
-        let [first, second, words, pairs] = self.queue.upload_all([&gate_up.words, &down.words, &plan, &pairs]);
+        let [first, second, words, pairs] = self.queue.upload_recurring([&gate_up.words, &down.words, &plan, &pairs]);
         let plan = Plan { words, units, unit_rows, pairs: Pairs { words: pairs, hidden } };
         let mut done = 0;
         let terms = work.iter().zip(adapted).filter_map(|(work, pairs)| {
@@ -240,7 +259,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         };
         let unit_rows = plan.map_or(self.unit_rows(stride, table), |plan| plan.unit_rows);
         let rows = plan.map_or(stride, |plan| plan.units * unit_rows);
-        let arena = self.arena.borrow();
+        let (arena, emulated) = (self.arena.borrow(), self.tensor_cores == TensorCores::Emulated);
         for (Launch { form, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
             let bound = self.slabs_max().min(if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY });
             let product = ProductLaunch::new(
@@ -274,18 +293,27 @@ impl<R: CubeRuntime> GpuKernels<R> {
                             [kind, tile]
                         );
                     }
-                    Form::Packed { .. } => {
+                    Form::Packed if unit_rows == mma::ROWS => {
+                        launch!(
+                            mma::packed_mma::PackedMma,
+                            self.queue,
+                            grid(mma::PACKED_BLOCKS, mma::ROWS),
+                            mma::PACKED_THREADS,
+                            [product, self.codebooks.arg(), out],
+                            [emulated]
+                        );
+                    }
+                    Form::Packed => {
                         launch!(
                             packed::packed::Packed,
                             self.queue,
                             grid(1, tile),
                             packed::THREADS,
                             [product, self.codebooks.arg(), out],
-                            [tile]
+                            [tile, self.instructions.language, self.instructions.shuffles && !emulated]
                         );
                     }
                     Form::Sliced { refined } if unit_rows == mma::ROWS => {
-                        let emulated = self.tensor_cores == TensorCores::Emulated;
                         launch!(
                             mma::mma::Mma,
                             self.queue,

@@ -4,27 +4,31 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use burn_cubecl::CubeRuntime;
 use coel_kernels::Kernels;
-use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, Sliced, Weight, constants::Constants};
+use coel_weights::{
+    matrix::Matrix,
+    packed::Encoding,
+    slices::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, Sliced, Weight, constants::Constants},
+};
 use cubecl::{CubeElement, features::MmaConfig};
 
 use super::GpuKernels;
 
-/// What multiplies sliced matrices by several rows.
+/// What multiplies slices and ggml's block types by several rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TensorCores {
     /// Tensor cores, where the device has them and they pass a trial.
     Auto,
     /// The ordinary units.
     Off,
-    /// The kernel for tensor cores, with the ordinary units in place of its one instruction. Slow; for tests.
+    /// The kernels for tensor cores, with the ordinary units in place of their instruction, and no shuffles. Slow; for tests.
     Emulated,
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
     pub(super) fn has_tensor_cores(&mut self) -> bool {
-        let (a_type, b_type, cd_type) = (u8::cube_type(), i8::cube_type(), i32::cube_type());
-        let instruction = MmaConfig { a_type, b_type, cd_type, m: 16, n: 8, k: 32 };
-        if !self.queue.client().features().matmul.mma.contains(&instruction) {
+        let (b_type, cd_type) = (i8::cube_type(), i32::cube_type());
+        let needed = [u8::cube_type(), b_type].map(|a_type| MmaConfig { a_type, b_type, cd_type, m: 16, n: 8, k: 32 });
+        if !needed.iter().all(|instruction| self.queue.client().features().matmul.mma.contains(instruction)) {
             return false;
         }
         let passed = catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false);
@@ -41,12 +45,17 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let base: Vec<u8> = (0..NIBBLES).map(noise).chain((0..BLOCK_ROWS).flat_map(constants)).collect();
         let refine: Vec<u8> = (BASE_CELL..BASE_CELL + REFINE_CELL).map(noise).collect();
         let sliced = Sliced::new(BLOCK_ROWS, GROUP, base.into(), Some(refine.into())).expect("one cell");
-        let matrix = self.matrix(Weight::Sliced(sliced));
-        let x: Vec<f32> = (0..11 * GROUP).map(|index| f32::from(noise(index * index) as i8)).collect();
-        let mut product = |x: &[f32]| {
-            let product = self.linear(&self.upload(x.to_vec(), GROUP), &matrix, None);
-            self.download(product)
-        };
-        product(&x) == x.chunks(GROUP).flat_map(product).collect::<Vec<_>>()
+        // Q6_K has negative levels, and a term for half of a group.
+        let packed =
+            Matrix::random(Encoding::Q6_K, 2 * BLOCK_ROWS, Encoding::Q6_K.block_cols(), 0).expect("whole blocks");
+        [Weight::Sliced(sliced), packed.into()].into_iter().all(|weight| {
+            let matrix = self.matrix(weight);
+            let x: Vec<f32> = (0..11 * matrix.cols).map(|index| f32::from(noise(index * index) as i8)).collect();
+            let mut product = |x: &[f32]| {
+                let product = self.linear(&self.upload(x.to_vec(), matrix.cols), &matrix, None);
+                self.download(product)
+            };
+            product(&x) == x.chunks(matrix.cols).flat_map(product).collect::<Vec<_>>()
+        })
     }
 }

@@ -21,12 +21,16 @@ pub fn gpu() -> Option<Box<dyn DynKernels>> {
 }
 
 pub fn gpu_with(tensor_cores: TensorCores) -> Option<Box<dyn DynKernels>> {
-    static SAID: Once = Once::new();
     if cuda::probe(0).is_ok() {
         return Some(on_cuda(0, tensor_cores));
     }
+    vulkan_device().map(|opened| on_vulkan(opened, tensor_cores))
+}
+
+pub fn vulkan_device() -> Option<vulkan::Opened> {
+    static SAID: Once = Once::new();
     match vulkan::open(0) {
-        Ok(opened) => Some(on_vulkan(opened, tensor_cores)),
+        Ok(opened) => Some(opened),
         Err(why) => {
             assert!(env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why}");
             // Past the test harness, which keeps what passing tests print to itself.

@@ -549,3 +549,12 @@ fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
     assert_eq!(launches, 4);
     check(&together, &[attend(&[prompt]).0, attend(&[long]).0].concat(), "attention");
 }
+
+#[test]
+fn a_shortlist_has_the_best_tokens() {
+    let Some(mut kernels) = gpu() else { return };
+    let logits = kernels.upload(vec![0.5, 3.0, -4.0, 2.0, 1.0], 5);
+    let lists = kernels.routing().unwrap().shortlist(&logits, 2).unwrap();
+    let words = kernels.download(lists.words.clone());
+    assert_eq!(Vec::from_iter(lists.rows(&words)), [(vec![1, 3], vec![3.0, 2.0])]);
+}

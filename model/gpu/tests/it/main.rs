@@ -2,8 +2,11 @@
 
 mod device;
 mod kernels;
+#[cfg(target_os = "linux")]
+mod metal;
 mod mixers;
 mod packed;
 mod routers;
 #[path = "../../../kernels/tests/it/support.rs"]
 mod support;
+mod tiled;

@@ -1,7 +1,10 @@
 //! Packed matrices, matrices of several heads, and experts with biases and other activations, against the CPU.
 
 use coel_gpu::kernels::TensorCores;
-use coel_kernels::{DynKernels, Gated};
+use coel_kernels::{
+    DynKernels, Gated,
+    low_rank::{LowRank, Term},
+};
 use coel_weights::{
     matrix::{Activation, DType, Matrix},
     packed::Encoding,
@@ -27,7 +30,7 @@ fn fp8(rows: usize, cols: usize, block: [usize; 2]) -> Matrix {
 
 /// Every encoding, with rows that take more than one round of the kernel and begin anywhere in a word.
 fn matrices() -> Vec<Weight> {
-    let cols = |encoding: Encoding| if encoding.block_cols() == 256 { 768 } else { 544 };
+    let cols = |encoding: Encoding| if encoding.block_cols() == 256 { 13 * 256 } else { 35 * 32 };
     let all = Encoding::ALL.iter().map(|encoding| packed(*encoding, 19, cols(*encoding)));
     // Partial blocks, one scale in all, rows that begin inside a block, and two shapes that the device widens.
     let scaled = [
@@ -70,6 +73,35 @@ fn every_encoding_matches_the_cpu_with_the_same_bits_in_any_batch() {
         check(&found[..outputs], &together[..outputs], &name(&weight));
         assert!(found[outputs..].iter().all(|value| value.is_nan()), "{}", name(&weight));
     }
+}
+
+#[test]
+fn tensor_cores_and_shuffles_change_no_bit_of_any_encoding() {
+    let Some(mut ordinary) = gpu_with(TensorCores::Off) else { return };
+    for mut kernels in [TensorCores::Emulated, TensorCores::Auto].into_iter().filter_map(gpu_with) {
+        let mut rng = rng(28);
+        for encoding in Encoding::ALL {
+            let cols = if encoding.block_cols() == 256 { 512 } else { 11 * 32 };
+            let (weight, x) = (packed(*encoding, 37, cols), rows(35, cols, &mut rng));
+            let expected = linear(&mut *ordinary, &x, &weight);
+            for n in [1, 7, 35] {
+                let what = format!("{encoding}, {n} rows");
+                check(&linear(&mut *kernels, &x[..n * cols], &weight), &expected[..n * 37], &what);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_low_rank_term_is_added_to_its_own_rows() {
+    let Some(mut kernels) = gpu() else { return };
+    let (weight, rng) = (packed(Encoding::Q4_K, 19, 256), &mut rng(29));
+    let (x, pair) = (rows(3, 256, rng), LowRank::new(&rows(4, 256, rng), &rows(4, 19, rng), 4, 0.01).unwrap());
+    let (mut expected, term) = (linear(&mut *kernels, &x, &weight), Term::new(0, &pair, 1..3));
+    term.add_to(&x, &mut expected);
+    let (x, matrix) = (kernels.upload(x, 256), kernels.matrix(weight));
+    let found = kernels.adapted_linears(&x, &[(&matrix, None)], &[term]).remove(0);
+    assert!(distance(&kernels.download(found), &expected) < 5e-6);
 }
 
 #[test]
@@ -129,7 +161,7 @@ fn a_packed_matrix_takes_the_bytes_of_its_source() {
 
 #[test]
 fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
-    // With so many rows, sliced matrices take the kernel for tensor cores.
+    // With so many rows, slices and block types take the kernels for tensor cores.
     let Some(mut kernels) = gpu_with(TensorCores::Emulated) else { return };
     let (mut rng, d, width) = (rng(24), 256, 64);
     let mut floats = |outputs, cols| weight(Precision::Exact, outputs, cols, &mut rng);

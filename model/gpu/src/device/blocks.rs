@@ -1,0 +1,312 @@
+//! Decodes ggml's block types, in the layout of their file, to what integer instructions multiply.
+//!
+//! A group of 32 columns becomes signed bytes, its *levels*, and constants for up to three *terms*. Each term is an exact dot
+//! product with the inputs, which [`accumulate`](super::sliced::accumulate) scales and adds:
+//!
+//! | Term | Dot product of | Scale | Types |
+//! |---|---|---|---|
+//! | 0 | All levels | The second half's scale, with its offset | All |
+//! | 1 | The first half's levels | The difference of the halves' scales | Those with a scale for every 16 columns |
+//! | 2 | Ones in the first half | The difference of their offsets | Q2_K |
+//!
+//! A *span* is eight groups. An output has a partial sum for each place in a span, and [`total`] adds the eight. Every kernel
+//! keeps this order, so a row has the same bits in any batch.
+//!
+//! The encoding is a field of the table and not a compile-time parameter. All threads of a cube take the same branch, and one
+//! launch serves matrices of different encodings.
+
+use cubecl::prelude::*;
+
+use super::{
+    codebook::{self, IQ1_M, IQ1_S, IQ2_S, IQ2_XS},
+    numbers::{byte, half_to_f32, signed, spread_nibble, word},
+    product::{AT, BLOCK_BYTES, COLUMNS, ENCODING, OUTPUTS, Product, SKIPPED, Tile, fetch, field},
+    quantize::GROUP,
+};
+
+/// Encodings whose block is one group.
+pub const Q4_0: usize = 0;
+pub const Q4_1: usize = 1;
+pub const Q5_0: usize = 2;
+pub const Q5_1: usize = 3;
+pub const IQ4_NL: usize = 4;
+pub const MXFP4: usize = 5;
+pub const Q8_0: usize = 6;
+/// Encodings whose block is eight groups. Those of [`codebook`] follow.
+pub const Q2_K: usize = 7;
+pub const Q3_K: usize = 8;
+pub const Q4_K: usize = 9;
+pub const Q5_K: usize = 10;
+pub const Q6_K: usize = 11;
+pub const IQ4_XS: usize = 12;
+
+/// Groups of a span, and the neighbouring threads that decode one each.
+pub const SPAN: usize = 8;
+/// The place of the offset among a group's constants, after the scales of the terms.
+pub const OFFSET: usize = 3;
+/// Four levels of one.
+pub const ONES: u32 = 0x0101_0101;
+
+/// Where one thread finds its group in every span of an output.
+#[derive(CubeType)]
+pub struct Layout {
+    pub span_bytes: usize,
+    pub terms: usize,
+    encoding: usize,
+    /// The output's first byte after [`AT`], the block's first byte in the span, and the group's number in the block.
+    row: usize,
+    block: usize,
+    group: usize,
+    /// The bytes of the block with the low bits of the first half's codes, of the second half's, and with the high bits.
+    low: usize,
+    second: usize,
+    high: usize,
+    low_shift: u32,
+    second_shift: u32,
+    high_shift: u32,
+    low_mask: u32,
+    high_mask: u32,
+    low_bits: u32,
+    /// The code of level zero.
+    zero: u32,
+}
+
+/// This thread's layout for one of the tile's outputs. Beyond the matrix, that is the last one.
+#[cube]
+pub fn layout(product: &Product, tile: &Tile, output: usize) -> Layout {
+    let (encoding, block_bytes) = (field(product, tile, ENCODING), field(product, tile, BLOCK_BYTES));
+    let (small, lane) = (encoding < Q2_K, UNIT_POS as usize % SPAN);
+    let (block, group) = (select(small, lane * block_bytes, 0usize), select(small, 0usize, lane));
+    let span_bytes = select(small, SPAN * block_bytes, block_bytes);
+    let row_bytes = field(product, tile, COLUMNS) / GROUP * span_bytes / SPAN;
+    let row = (field(product, tile, SKIPPED) + min(output, field(product, tile, OUTPUTS) - 1usize)) * row_bytes;
+    let g = group as u32;
+    // The low bits of a code are in 32 bytes, or in both nibbles of 16 bytes.
+    let mut low = block_bytes - 16usize;
+    let mut low_shift = 0u32;
+    let mut low_mask = 0x0F0F_0F0Fu32;
+    // Its high bits, if any, are in 32 other bytes.
+    let mut high = 0usize;
+    let mut high_shift = g;
+    let mut high_mask = 0u32;
+    let mut low_bits = 4u32;
+    let mut zero = select(encoding == Q4_0, 8u32, select(encoding == Q5_0, 16u32, 0u32));
+    let mut terms = select(encoding == IQ1_M || encoding == IQ2_XS || encoding == IQ2_S, 2usize, 1usize);
+    if encoding == Q8_0 {
+        low = block_bytes - GROUP;
+        low_mask = 0xFFFF_FFFFu32;
+    } else if encoding == Q4_K || encoding == Q5_K {
+        low = block_bytes - 128usize + 32usize * (group / 2usize);
+        low_shift = 4u32 * (g % 2u32);
+        high = 16usize;
+        high_mask = select(encoding == Q5_K, 0x0101_0101u32, 0u32);
+    } else if encoding == Q6_K {
+        low = 64usize * (group / 4usize) + 32usize * (group % 2usize);
+        low_shift = 4u32 * (g % 4u32 / 2u32);
+        high = 128usize + 32usize * (group / 4usize);
+        high_shift = 2u32 * (g % 4u32);
+        high_mask = 0x0303_0303u32;
+        zero = 32u32;
+        terms = 2usize;
+    } else if encoding == Q2_K || encoding == Q3_K {
+        low = select(encoding == Q2_K, 16usize, 32usize) + 32usize * (group / 4usize);
+        low_shift = 2u32 * (g % 4u32);
+        low_mask = 0x0303_0303u32;
+        high_mask = select(encoding == Q3_K, 0x0101_0101u32, 0u32);
+        low_bits = 2u32;
+        zero = select(encoding == Q3_K, 4u32, 0u32);
+        terms = select(encoding == Q3_K, 2usize, 3usize);
+    } else if encoding == IQ4_XS {
+        low = 8usize + 16usize * group;
+    }
+    let nibbles = encoding <= MXFP4 || encoding == IQ4_XS;
+    let (second, second_shift) = (select(nibbles, low, low + 16usize), select(nibbles, 4u32, low_shift));
+    Layout {
+        span_bytes,
+        terms,
+        encoding,
+        row,
+        block,
+        group,
+        low,
+        second,
+        high,
+        low_shift,
+        second_shift,
+        high_shift,
+        low_mask,
+        high_mask,
+        low_bits,
+        zero,
+    }
+}
+
+/// Copies `count` groups from the span of group `first` on to shared memory, where each output has `held` words. Returns their
+/// first byte there.
+#[cube]
+pub fn fetch_groups(
+    product: &Product,
+    tile: &Tile,
+    layout: &Layout,
+    first: usize,
+    count: usize,
+    words: &mut SharedMemory<u32>,
+    #[comptime] held: usize,
+) -> usize {
+    let (start, to) = (layout.row + first / SPAN * layout.span_bytes, UNIT_POS as usize / SPAN * held);
+    let quads = (start % 16usize + count * layout.span_bytes / SPAN + 15usize) / 16usize;
+    fetch(product, tile, field(product, tile, AT) + start / 16usize, quads, words, to, SPAN);
+    4usize * to + start % 16usize
+}
+
+/// `count` words from byte `at` on.
+#[cube]
+fn unaligned(words: &SharedMemory<u32>, at: usize, #[comptime] count: usize) -> Array<u32> {
+    let (first, shift) = (at / 4usize, (8usize * (at % 4usize)) as u32);
+    // A shift by 32 is undefined, but its factor is zero.
+    let factor = 2u32 << (31u32 - shift);
+    let mut found = Array::<u32>::new(count);
+    #[unroll]
+    for index in 0..count {
+        found[index] = (words[first + index] >> shift) + words[first + comptime!(index + 1)] * factor;
+    }
+    found
+}
+
+/// The levels of this thread's group of the block at byte `block`.
+#[cube]
+fn read_levels(
+    words: &SharedMemory<u32>,
+    codebooks: &Array<u32>,
+    layout: &Layout,
+    block: usize,
+    levels: &mut Array<u32>,
+) {
+    let encoding = layout.encoding;
+    let low = unaligned(words, block + layout.low, 4usize);
+    if encoding == IQ4_NL || encoding == IQ4_XS || encoding == MXFP4 {
+        codebook::look_up_nibbles(codebooks, encoding, &low, levels);
+    } else {
+        let second = unaligned(words, block + layout.second, 4usize);
+        #[unroll]
+        for index in 0..4usize {
+            levels[index] = (low[index] >> layout.low_shift) & layout.low_mask;
+            levels[index + 4usize] = (second[index] >> layout.second_shift) & layout.low_mask;
+        }
+    }
+    if layout.high_mask != 0u32 {
+        let high = unaligned(words, block + layout.high, 8usize);
+        #[unroll]
+        for index in 0..8usize {
+            levels[index] |= ((high[index] >> layout.high_shift) & layout.high_mask) << layout.low_bits;
+        }
+    } else if encoding == Q5_0 || encoding == Q5_1 {
+        let fifth = word(words, block + layout.low - 4usize);
+        #[unroll]
+        for index in 0..8usize {
+            levels[index] |= spread_nibble(fifth >> comptime!(4 * index as u32)) << 4u32;
+        }
+    }
+    if layout.zero != 0u32 {
+        // With 128 added, no byte borrows from the next.
+        let lift = (128u32 - layout.zero) * ONES;
+        #[unroll]
+        for index in 0..8usize {
+            levels[index] = (levels[index] + lift) ^ 0x8080_8080u32;
+        }
+    }
+}
+
+/// The scales of the two halves of a ggml group, then their offsets. A weight is `scale * level + offset`.
+#[cube]
+fn read_constants(words: &SharedMemory<u32>, block: usize, group: usize, encoding: usize, constants: &mut Array<f32>) {
+    let g = group as u32;
+    let at = select(encoding == Q3_K, 108usize, select(encoding == Q6_K, 208usize, 0usize));
+    let halves = word(words, block + select(encoding == Q2_K, 80usize, at));
+    let (scale, minimum) = (half_to_f32(halves & 0xFFFFu32), half_to_f32(halves >> 16u32));
+    #[unroll]
+    for half in 0..2usize {
+        constants[half] = scale;
+        constants[half + 2usize] = select(encoding == Q4_1 || encoding == Q5_1, minimum, 0.0f32);
+    }
+    if encoding == Q4_K || encoding == Q5_K {
+        // Six bits each. The last four groups have their top two bits above those of the first four.
+        let at = block + 4usize + group % 4usize;
+        let (first, second, third) = (byte(words, at), byte(words, at + 4usize), byte(words, at + 8usize));
+        let factor = select(g < 4u32, first & 63u32, (third & 15u32) | ((first >> 6u32) << 4u32));
+        let depth = select(g < 4u32, second & 63u32, (third >> 4u32) | ((second >> 6u32) << 4u32));
+        #[unroll]
+        for half in 0..2usize {
+            constants[half] = scale * f32::cast_from(factor);
+            constants[half + 2usize] = -minimum * f32::cast_from(depth);
+        }
+    } else if encoding == Q6_K {
+        #[unroll]
+        for half in 0..2usize {
+            constants[half] = scale * signed(byte(words, block + 192usize + 2usize * group + half));
+        }
+    } else if encoding == Q2_K {
+        #[unroll]
+        for half in 0..2usize {
+            let both = byte(words, block + 2usize * group + half);
+            constants[half] = scale * f32::cast_from(both & 15u32);
+            constants[half + 2usize] = -minimum * f32::cast_from(both >> 4u32);
+        }
+    } else if encoding == Q3_K {
+        #[unroll]
+        for half in 0..2usize {
+            let index = 2usize * group + half;
+            let low = (byte(words, block + 96usize + index % 8usize) >> (4u32 * (g / 4u32))) & 15u32;
+            let high = (byte(words, block + 104usize + index % 4usize) >> (2u32 * (g / 2u32))) & 3u32;
+            constants[half] = scale * (f32::cast_from(low | (high << 4u32)) - 32.0f32);
+        }
+    } else if encoding == IQ4_XS {
+        let low = (word(words, block + 4usize) >> (4u32 * g)) & 15u32;
+        let high = (halves >> (16u32 + 2u32 * g)) & 3u32;
+        constants[0usize] = scale * (f32::cast_from(low | (high << 4u32)) - 32.0f32);
+        constants[1usize] = constants[0usize];
+    } else if encoding == MXFP4 {
+        // Half of the E8M0 scale, because the levels are doubled.
+        let code = halves & 0xFFu32;
+        let bits = select(code < 2u32, (code + 1u32) << 21u32, (code - 1u32) << 23u32);
+        constants[0usize] = f32::reinterpret(bits);
+        constants[1usize] = constants[0usize];
+    }
+}
+
+/// The eight words of levels and the four constants of this thread's group, in the span at byte `span`.
+#[cube]
+pub fn decode(
+    words: &SharedMemory<u32>,
+    codebooks: &Array<u32>,
+    layout: &Layout,
+    span: usize,
+) -> (Array<u32>, Array<f32>) {
+    let mut levels = Array::<u32>::new(8usize);
+    let mut constants = Array::<f32>::new(4usize);
+    let block = span + layout.block;
+    if layout.encoding >= IQ1_S {
+        codebook::decode(words, codebooks, block, layout.group, layout.encoding, &mut levels, &mut constants);
+    } else {
+        read_levels(words, codebooks, layout, block, &mut levels);
+        read_constants(words, block, layout.group, layout.encoding, &mut constants);
+    }
+    // Both differences are exact: an f16 times an integer of at most nine bits.
+    let (scales, offsets) = (constants[0usize] - constants[1usize], constants[2usize] - constants[OFFSET]);
+    constants[0usize] = constants[1usize];
+    constants[1usize] = scales;
+    constants[2usize] = offsets;
+    (levels, constants)
+}
+
+/// Adds the eight partial sums at `at`, which are `stride` words apart, in the order of shuffles by 4, 2 and 1.
+#[cube]
+pub fn total(sums: &SharedMemory<u32>, at: usize, #[comptime] stride: usize) -> f32 {
+    let mut twos = Array::<f32>::new(4usize);
+    #[unroll]
+    for index in 0..4usize {
+        let from = at + comptime!(index * stride);
+        twos[index] = f32::reinterpret(sums[from]) + f32::reinterpret(sums[from + comptime!(4 * stride)]);
+    }
+    (twos[0usize] + twos[2usize]) + (twos[1usize] + twos[3usize])
+}
