@@ -32,9 +32,9 @@ inline void publish(const std::string& path, const std::string& text) {
     }
 }
 
-// Appends a line to the file that MOCK_CUDA_LOG names.
-inline void record(const std::string& event) {
-    std::string path = setting("MOCK_CUDA_LOG");
+// Appends a line to the file that `variable` names.
+inline void record(const std::string& event, const char* variable = "MOCK_CUDA_LOG") {
+    std::string path = setting(variable);
     if (FILE* log = path.empty() ? nullptr : fopen(path.c_str(), "ae")) {
         fprintf(log, "%s\n", event.c_str());
         fclose(log);

@@ -59,6 +59,7 @@ bool is_hung() {
 }
 
 Result wait() {
+    trace("sync");
     if (is_hung()) hang();
     return SUCCESS;
 }
@@ -106,7 +107,10 @@ Result check_stream(void* stream) {
     return check_device(device_of(stream), "a stream or event");
 }
 
-void count_launch() { launches++; }
+void count_launch(const std::string& kernel) {
+    trace("launch " + kernel);
+    launches++;
+}
 
 Result fault(Result result, const std::string& why) {
     fprintf(stderr, "CUDA mock: %s\n", why.c_str());

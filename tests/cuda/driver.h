@@ -56,8 +56,11 @@ Result check_stream(void* stream);
 // The same for the allocation that `pointer` points into, if there is one.
 Result check_pointer(const char* pointer, const std::string& what);
 
-// Counts a launch, for MOCK_CUDA_HANG.
-void count_launch();
+// Notes a launch, a copy or a wait.
+inline void trace(const std::string& call) { record(call, "MOCK_CUDA_TRACE"); }
+
+// Traces a launch, and counts it for MOCK_CUDA_HANG.
+void count_launch(const std::string& kernel);
 
 // Reports an error of the program under test, which must not pass unnoticed if the program recovers.
 Result fault(Result result, const std::string& why);

@@ -134,16 +134,19 @@ EXPORT Result cuMemFreeHost(void* pointer) {
 }
 
 EXPORT Result cuMemcpyHtoDAsync_v2(char* to, const char* from, size_t bytes, void* stream) {
+    trace("upload");
     return copy(to, from, bytes, to, stream);
 }
 
 EXPORT Result cuMemcpyDtoHAsync_v2(char* to, const char* from, size_t bytes, void* stream) {
+    trace("download");
     return copy(to, from, bytes, from, stream);
 }
 
 EXPORT Result cuMemcpy2DAsync_v2(const Copy2D* rows, void* stream) {
     const auto& [from, to, width, height] = *rows;
     if (width > from.pitch || width > to.pitch) return fault(INVALID_VALUE, "a row is wider than its pitch");
+    trace(to.type == Side::DEVICE ? "upload" : "download");
     for (size_t row = 0; row < height; row++) {
         const char* on_device = (to.type == Side::DEVICE ? to : from).row(row);
         if (Result result = copy(to.row(row), from.row(row), width, on_device, stream)) return result;

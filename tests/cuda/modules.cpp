@@ -139,7 +139,7 @@ EXPORT Result cuLaunchKernel(Function* function, unsigned grid_x, unsigned grid_
     static std::once_flag watching;
     std::lock_guard lock(mutex);
     std::call_once(watching, watch_for_crashes);
-    count_launch();
+    count_launch(function->name);
     running = function;
     const char* stuck = run({function->kernel, function->cooperative, grid, block, shared_bytes,
                              function->shared_offsets.data(), arguments});

@@ -13,7 +13,7 @@ use super::codec::vectorized;
 /// How much finer the step is than the row's values, in bits.
 pub const FINER_BITS: i32 = 22;
 /// How many bits a normed sum may be smaller than the mean square of the experts' input, and keep its precision.
-const NORMED_MARGIN_BITS: i32 = 6;
+pub const NORMED_MARGIN_BITS: i32 = 6;
 /// The exponent's bias in an f32.
 const BIAS: i32 = 127;
 

@@ -27,6 +27,9 @@ use crate::{
 
 /// Cubes along the first axis of a launch that has more.
 const CUBES_WIDE: usize = 32768;
+/// The most words of a recurring upload that is kept, and the most such uploads.
+const RECURRING_WORDS_MAX: usize = 1024;
+const RECURRING_MAX: usize = 512;
 
 /// At least `n` cubes, which their kernel counts in a row.
 pub(crate) fn cubes(n: usize) -> CubeCount {
@@ -118,6 +121,17 @@ impl<R: Runtime> Queue<R> {
 
     /// Several tables in one upload.
     pub(crate) fn upload_all<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
+        self.aligned(tables, |all| self.upload(&all))
+    }
+
+    /// The same for tables that every layer or token needs again, of which small ones stay on the device. On CUDA, CubeCL waits
+    /// for the device after every 64 uploads.
+    pub(crate) fn upload_recurring<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
+        self.aligned(tables, |all| self.scratch.borrow_mut().recurring(all, |all| self.upload(all)))
+    }
+
+    /// Puts `tables` into one buffer, in which each can be bound.
+    fn aligned<const N: usize>(&self, tables: [&[u32]; N], upload: impl FnOnce(Vec<u32>) -> Words) -> [Words; N] {
         let mut all = Vec::new();
         let places = tables.map(|table| {
             let (first, count) = (all.len(), table.len().max(1));
@@ -125,7 +139,7 @@ impl<R: Runtime> Queue<R> {
             all.resize((first + count).next_multiple_of(self.alignment()), 0);
             (first, count)
         });
-        let all = self.upload(&all);
+        let all = upload(all);
         places.map(|(first, count)| all.part(first, count))
     }
 
@@ -180,18 +194,36 @@ fn values(bytes: Bytes) -> Values {
 #[derive(Default)]
 struct Scratch {
     buffers: HashMap<usize, Vec<Words>>,
+    /// Recurring uploads, by their contents. No kernel writes to them.
+    tables: HashMap<Vec<u32>, Words>,
     words: usize,
     /// A fault may have struck an allocation, so buffers are given up when there were more than these.
     faults: u64,
 }
 
 impl Scratch {
-    /// A buffer that nobody holds. Queued launches may still use it: they run before any later one.
-    fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
+    fn forget_if_stale_or_full(&mut self) {
         let faults = FAULTS.load(Ordering::Relaxed);
-        if self.faults != faults || self.words > KEPT_TOTAL_MAX {
+        if self.faults != faults || self.words > KEPT_TOTAL_MAX || self.tables.len() > RECURRING_MAX {
             *self = Self { faults, ..Self::default() };
         }
+    }
+
+    fn recurring(&mut self, table: Vec<u32>, upload: impl FnOnce(&[u32]) -> Words) -> Words {
+        if table.len() > RECURRING_WORDS_MAX {
+            return upload(&table);
+        }
+        self.forget_if_stale_or_full();
+        let kept = self.tables.entry(table).or_insert_with_key(|table| {
+            self.words += table.len();
+            upload(table)
+        });
+        kept.clone()
+    }
+
+    /// A buffer that nobody holds. Queued launches may still use it: they run before any later one.
+    fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
+        self.forget_if_stale_or_full();
         if let Some(free) = self.buffers.get(&words).into_iter().flatten().find(|buffer| buffer.0.can_mut()) {
             return free.clone();
         }

@@ -43,6 +43,10 @@ pub struct Scoring<'a> {
     pub scale: f32,
     /// Whether there is a shared expert without a gate. Its weight is 1.
     pub ungated_shared: bool,
+    /// Multiplies each expert's weight last, `[num_experts]`.
+    pub expert_scales: Option<&'a DeviceVector>,
+    /// If set, a row's step follows the mean square of its `residual` instead of the mean exponent, and has at least this exponent.
+    pub square_step_min: Option<i8>,
 }
 
 impl Default for Scoring<'_> {
@@ -55,6 +59,8 @@ impl Default for Scoring<'_> {
             top_groups: 1,
             scale: 1.0,
             ungated_shared: false,
+            expert_scales: None,
+            square_step_min: None,
         }
     }
 }
@@ -176,6 +182,23 @@ pub trait Routing {
         norm: &DeviceVector,
         eps: f32,
     ) -> [DeviceRows; 2];
+
+    /// The norm of the weighted `outputs` and `others` alone, for a layer that norms them before it adds the residual. `None`
+    /// where the device lacks it.
+    fn normed_sum(
+        &mut self,
+        _outputs: &RoutedOutputs,
+        _others: Option<&[f64]>,
+        _norm: &DeviceVector,
+        _eps: f32,
+    ) -> Option<DeviceRows> {
+        None
+    }
+
+    /// The rows of one or more `parts` of equal width, in order. `None` where the device cannot join them.
+    fn concat(&self, _parts: &[&DeviceRows]) -> Option<DeviceRows> {
+        None
+    }
 
     /// At least the `count` likeliest tokens of each row of `logits [n, vocab]`, equal ones by id. Logits that are not finite count as
     /// the likeliest. `None` where `count` is too large for the device's kernel.

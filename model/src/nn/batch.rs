@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use coel_kernels::{DeviceRows, angles::Angles, routing::Routes};
+use coel_kernels::{DeviceRows, DynKernels, angles::Angles, routing::Routes};
 use coel_weights::{config::ModelConfig, memory::ReadError};
 
 use super::{
@@ -133,6 +133,8 @@ pub struct Batch {
     pub(crate) normed: DeviceRows,
     /// Its values, where they came to the host with the routes.
     pub(super) normed_values: Option<Vec<f32>>,
+    /// Whether the host will read `normed` after the last layer.
+    pub(crate) wants_final_rows: bool,
     /// The layer's routes, where the device has chosen them.
     pub(super) on_device: Option<Routes>,
     /// Earlier layers that the device has computed alone: their routes there, and once they are read.
@@ -169,6 +171,7 @@ impl Batch {
             residual,
             normed,
             normed_values,
+            wants_final_rows: false,
             on_device,
             unread,
             passed,
@@ -181,6 +184,11 @@ impl Batch {
 
     pub(crate) fn rows(&self) -> usize {
         self.residual.dims()[0]
+    }
+
+    /// The values of `normed`.
+    pub(crate) fn normed_rows(&self, kernels: &dyn DynKernels) -> Vec<f32> {
+        self.normed_values.clone().unwrap_or_else(|| kernels.download(self.normed.clone()))
     }
 
     /// Whether the device has chosen the layer's routes.

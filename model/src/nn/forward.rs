@@ -111,7 +111,7 @@ impl ForwardContext<'_> {
 
     /// What experts see, `[n, d]`.
     pub(crate) fn rows(&self, batch: &Batch) -> Vec<f32> {
-        batch.normed_values.clone().unwrap_or_else(|| self.kernels.download(batch.normed.clone()))
+        batch.normed_rows(self.kernels)
     }
 
     /// Computes those of the awaited experts that `held` has, and if so wanted the shared one with them. The device is
@@ -231,8 +231,8 @@ impl ForwardContext<'_> {
         let (blocks, selector) = (&self.trunk.blocks, self.trunk.selector(batch.layer));
         let near = self.gate_bias.and_then(|bias| bias.of(batch.layer));
         let is_plain = near.is_none() && batch.gates.iter().all(Option::is_none);
-        let device = blocks.fused().filter(|_| is_plain).zip(self.kernels.routing());
-        batch.on_device = device.and_then(|(fused, device)| fused.route_on(device, batch.layer, stream(batch)));
+        let block = blocks.fused().filter(|_| is_plain).map(|fused| fused.block(batch.layer));
+        batch.on_device = block.and_then(|block| block.route_on(self.kernels, stream(batch)));
         if batch.on_device.is_some() {
             return;
         }

@@ -12,8 +12,6 @@ use std::{
 
 use coel_kernels::{DeviceRows, DynKernels, kv::Span, recurrent::StateSpan};
 
-use super::outputs::download_all;
-
 /// The projections that [`DynKernels::delta_net`] takes.
 pub(super) type Inputs = [DeviceRows; 4];
 
@@ -96,14 +94,15 @@ fn select(kernels: &dyn DynKernels, inputs: &Inputs, first: usize, count: usize)
     inputs.each_ref().map(|rows| kernels.select(rows, &[(first, count)]))
 }
 
-/// Several parts are joined on the host, which takes a GPU one round trip.
 fn concat(kernels: &mut dyn DynKernels, parts: &[Inputs]) -> Inputs {
     if let [only] = parts {
         return only.clone();
     }
-    let values = download_all(kernels, parts.as_flattened().to_vec());
     array::from_fn(|input| {
-        let values: Vec<_> = values.chunks(parts[0].len()).map(|part| part[input].as_slice()).collect();
-        kernels.upload(values.concat(), parts[0][input].dims()[1])
+        let parts: Vec<_> = parts.iter().map(|part| &part[input]).collect();
+        kernels.routing().and_then(|device| device.concat(&parts)).unwrap_or_else(|| {
+            let values: Vec<_> = parts.iter().map(|part| kernels.download(DeviceRows::clone(part))).collect();
+            kernels.upload(values.concat(), parts[0].dims()[1])
+        })
     })
 }

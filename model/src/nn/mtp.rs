@@ -8,7 +8,7 @@ mod final_rows;
 #[cfg(test)]
 mod tests;
 
-use coel_kernels::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceWork, DynKernels, Gated, kv::KvPrecision, math};
+use coel_kernels::{DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated, kv::KvPrecision, math};
 use coel_weights::{error::LoadError, internal::MtpSpec, layer_weights, layout, tensors::Tensors};
 
 use self::final_rows::FinalRows;
@@ -17,6 +17,7 @@ use super::{
     blocks::{Blocks, ExpertResults, Fused, Sequences, Stream},
     embedding::Embedding,
     kv_cache::{CachePlan, KvCache},
+    outputs::download_all,
     router::Selector,
     trunk::Trunk,
 };
@@ -92,15 +93,15 @@ impl Mtp {
         })
     }
 
-    /// Stores the layer's keys and values for `chunks`, whose rows after the model's final norm are `normed`.
+    /// Stores the layer's keys and values for `chunks`, given their `rows` after the model's final norm.
     pub(crate) fn follow(
         &mut self,
         kernels: &mut dyn DynKernels,
         trunk: &Trunk,
         chunks: &[SequenceChunk],
-        normed: &DeviceRows,
+        rows: Vec<f32>,
     ) {
-        let (d, rows) = (trunk.config.hidden_size, kernels.download(normed.clone()));
+        let d = trunk.config.hidden_size;
         let mut shifted = Vec::with_capacity(rows.len());
         for chunk in chunks {
             let own = &rows[shifted.len()..][..chunk.tokens.len() * d];
@@ -149,9 +150,24 @@ impl Mtp {
         chunk: &SequenceChunk,
         row: &mut Vec<f32>,
     ) -> Option<Vec<f32>> {
-        let (chunks, d) = (std::slice::from_ref(chunk), row.len());
+        let chunks = std::slice::from_ref(chunk);
         let stream = self.enter(kernels, trunk, chunks, std::mem::take(row))?;
         let stream = self.with_sequences(chunks, |blocks, layer, of| blocks.mix(kernels, layer, stream.each_ref(), of));
+        let [_, normed] = self.feed_forward(kernels, &stream)?;
+        let logits = trunk.blocks.logits(kernels, &normed);
+        let mut values = download_all(kernels, vec![logits, normed]);
+        *row = values.pop()?;
+        values.pop()
+    }
+
+    /// The second half of the layer, for one row.
+    fn feed_forward(&self, kernels: &mut dyn DynKernels, stream: &Stream) -> Option<Stream> {
+        let (block, d) = (self.blocks.block(self.layer), stream[0].dims()[1]);
+        if let Some(routes) = block.route_on(kernels, stream.each_ref()) {
+            let held = Vec::from_iter(self.experts.iter().map(Some));
+            let outputs = block.launch(kernels, self.layer, stream.each_ref(), &routes, &held, &[]);
+            return Some(block.add_up(kernels, &stream[0], &outputs, None, self.blocks.norm_after(self.layer)));
+        }
         let scores = self.blocks.scores(kernels, self.layer, stream.each_ref());
         let mut scores = kernels.download(scores);
         // On a GPU, pages that were filled before the layer was loaded may hold anything.
@@ -163,10 +179,7 @@ impl Mtp {
             routed.iter_mut().zip(output).for_each(|(sum, value)| *sum += route.weight * value);
         }
         let experts = Some(ExpertResults { routed, shared: None });
-        let [_, normed] = self.blocks.feed_forward(kernels, self.layer, stream.each_ref(), experts, &[]);
-        let logits = trunk.blocks.logits(kernels, &normed);
-        *row = kernels.download(normed);
-        Some(kernels.download(logits))
+        Some(self.blocks.feed_forward(kernels, self.layer, stream.each_ref(), experts, &[]))
     }
 
     /// The layer's input, from the chunks' tokens and the final row `before` each. `None` if an embedding cannot be read.

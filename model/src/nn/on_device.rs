@@ -11,8 +11,7 @@ use coel_kernels::{
 
 use super::{
     batch::{Batch, Step},
-    blocks::ADAPTS,
-    forward::ForwardContext,
+    forward::{ForwardContext, stream},
     outputs::{Launched, LayerOutputs},
     router::Route,
     sums::SumStep,
@@ -42,14 +41,8 @@ impl ForwardContext<'_> {
         let routes = batch.on_device.as_ref()?;
         let mut experts = held.to_vec();
         experts.resize(self.trunk.config.num_experts, None);
-        experts.push(self.trunk.shared(batch.layer).map(|shared| &shared.expert));
-        let (layer, adapted) = (batch.layer, batch.adapters.of_layer(batch.layer));
-        let outputs = match adapted.is_empty() {
-            true => self.routing().routed_experts(layer, &batch.normed, routes, &experts),
-            false => {
-                self.routing().adapted_routed_experts(layer, &batch.normed, routes, &experts, &adapted).expect(ADAPTS)
-            }
-        };
+        let (block, adapted) = (self.trunk.blocks.fused()?.block(batch.layer), batch.adapters.of_layer(batch.layer));
+        let outputs = block.launch(self.kernels, batch.layer, stream(batch), routes, &experts, &adapted);
         Some(Launched { outputs, held: experts.iter().map(Option::is_some).collect() })
     }
 
@@ -85,7 +78,7 @@ impl ForwardContext<'_> {
     /// The values of the batch's output `rows`, if it has any, and the routes of the layers that it has passed.
     pub(super) fn read_outputs(&mut self, batch: &mut Batch, rows: Option<DeviceRows>) -> Option<Values> {
         match self.kernels.routing() {
-            Some(_) => self.begin_read(batch, &rows)(batch).pop(),
+            Some(_) => self.read_last(batch, rows.as_ref()),
             None => rows.map(|rows| Box::new(self.kernels.download(rows)) as Values),
         }
     }
@@ -93,11 +86,19 @@ impl ForwardContext<'_> {
     /// For each chunk, the `logits` of its rows' shortlists. `None` where the batch needs all, or the device makes no shortlists.
     pub(super) fn read_shortlists(&mut self, batch: &mut Batch, logits: &DeviceRows) -> Option<Vec<Vec<f32>>> {
         let shortlists = self.kernels.routing()?.shortlist(logits, batch.top?)?;
-        let words = self.begin_read(batch, [&shortlists.words])(batch).remove(0);
+        let words = self.read_last(batch, Some(&shortlists.words))?;
         let (tokens, logits): (Vec<_>, Vec<_>) = shortlists.rows(&words).unzip();
         batch.shortlists = tokens;
         let mut rows = logits.into_iter();
         Some(batch.chunks.iter().map(|chunk| rows.by_ref().take(chunk.wanted).flatten().collect()).collect())
+    }
+
+    /// The batch's last round trip. It also brings the final rows, if those are wanted.
+    fn read_last(&mut self, batch: &mut Batch, rows: Option<&DeviceRows>) -> Option<Values> {
+        let normed = batch.wants_final_rows.then_some(&batch.normed);
+        let mut values = self.begin_read(batch, rows.into_iter().chain(normed))(batch);
+        batch.normed_values = values.pop_if(|_| batch.wants_final_rows).map(|values| values.to_vec());
+        values.pop()
     }
 
     /// Begins to read `rows`. The routes of the layers that the batch has passed come in the same round trip.
@@ -122,7 +123,8 @@ impl ForwardContext<'_> {
     }
 
     fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> [DeviceRows; 2] {
-        let norm = self.trunk.blocks.fused().expect("only fused blocks route on the device").norm_after(batch.layer);
-        self.routing().mix(&batch.residual, &launched.outputs, others, &norm.weight, norm.eps)
+        let fused = self.trunk.blocks.fused().expect("only fused blocks route on the device");
+        let next = fused.norm_after(batch.layer);
+        fused.block(batch.layer).add_up(self.kernels, &batch.residual, &launched.outputs, others, next)
     }
 }

@@ -3,9 +3,12 @@
 //! Owns [`LayerOutputs`], what the layer's experts have added up to so far, and [`PendingOutputs`], those that a device was
 //! told to compute. The invariant: the order in which outputs come changes nothing.
 
-use coel_kernels::{DeviceRows, DynKernels, routing::RoutedOutputs};
+use coel_kernels::{DeviceRows, DynKernels};
 
-use super::sums::{ExpertSums, SumStep};
+use super::{
+    blocks::DeviceOutputs,
+    sums::{ExpertSums, SumStep},
+};
 
 /// Outputs of the experts of a layer, as they come.
 pub struct LayerOutputs {
@@ -17,7 +20,7 @@ pub struct LayerOutputs {
 
 /// Outputs that stay on the device that has routed the rows.
 pub(crate) struct Launched {
-    pub(super) outputs: RoutedOutputs,
+    pub(super) outputs: DeviceOutputs,
     /// The experts that they are of, by index.
     pub(super) held: Vec<bool>,
 }

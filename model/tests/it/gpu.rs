@@ -3,22 +3,27 @@
 
 use std::{
     fs,
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
 use coel_model::{
+    internal::open_with_mtp,
     kernels::routing::QueueCounts,
-    nn::batch::Want,
+    nn::{batch::Want, codec::RowFormat, sums::SumStep},
     serve::{
         device::Device,
-        engine::{Engine, block_on},
+        engine::{Engine, EngineOptions, block_on},
+        expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
+        setup::ExecutorKind,
+        verify::Verify,
     },
     text::sampling::{Sampler, SamplingParams},
     tools::{
         eval::eval_reference,
         generate::{LocalModel, LocalOptions},
     },
-    weights::slices::Precision,
+    weights::{checkpoint::Checkpoint, layout, slices::Precision},
 };
 use safetensors::{SafeTensors, tensor::TensorView};
 
@@ -61,11 +66,11 @@ fn the_bundled_model_answers_as_the_reference() {
 }
 
 #[test]
-fn windows_yarn_and_multipliers_are_those_of_the_reference() {
+fn windows_yarn_multipliers_and_normed_sums_are_those_of_the_reference() {
     if gpu().is_none() {
         return;
     }
-    for name in ["mixtral-window", "qwen2-moe-windows", "granite-moe"] {
+    for name in ["mixtral-window", "qwen2-moe-windows", "granite-moe", "gemma4"] {
         let dir = families::family(name);
         let model = LocalModel::open(&dir, device()).unwrap();
         let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
@@ -79,25 +84,23 @@ fn the_newer_families_match_transformers() {
     if gpu().is_none() {
         return;
     }
-    // With the round trips of a token, where the device routes by itself. The MXFP4 kernel rounds its inputs to 8 bits.
-    for (name, error_max, round_trips) in [
-        ("qwen3_5-moe", 1e-4, Some(1)),
-        ("gpt-oss", 1e-4, Some(1)),
-        ("gemma4", 1e-4, None),
-        ("deepseek-v3", 1e-4, Some(1)),
-        ("glm4-moe", 1e-4, Some(1)),
-        ("glm4-moe-lite", 1e-4, Some(1)),
-        ("../quantized/deepseek-v3-fp8", 1e-4, Some(1)),
-        ("../quantized/gpt-oss-mxfp4", 0.05, Some(1)),
+    // The MXFP4 kernel rounds its inputs to 8 bits.
+    for (name, error_max) in [
+        ("qwen3_5-moe", 1e-4),
+        ("gpt-oss", 1e-4),
+        ("gemma4", 1e-4),
+        ("deepseek-v3", 1e-4),
+        ("glm4-moe", 1e-4),
+        ("glm4-moe-lite", 1e-4),
+        ("../quantized/deepseek-v3-fp8", 1e-4),
+        ("../quantized/gpt-oss-mxfp4", 0.05),
     ] {
         let dir = families::family(name);
         let model = LocalModel::open(&dir, device()).unwrap();
         let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
         assert!(report.max_rel_logit_error <= error_max && (report.passed || error_max > 1e-4), "{name}: {report:?}");
         println!("{name}: logit error {:.1e}", report.max_rel_logit_error);
-        if let Some(expected) = round_trips {
-            assert_eq!(counts_of_a_token(&model.engine).round_trips, expected, "{name}");
-        }
+        assert_eq!(counts_of_a_token(&model.engine).round_trips, 1, "{name}");
     }
 }
 
@@ -146,8 +149,10 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
         let engine = LocalModel::open_with(&dir, &options).unwrap().engine;
         let sparse = engine.config().sparse_layers().count() as u64;
         let dense = engine.config().num_hidden_layers as u64 - sparse;
+        // The routes and the logits are joined, eight buffers at a time.
+        let joins = if sparse > 1 { (sparse + 1).div_ceil(8) } else { 0 };
         // Beside the layers: the first norm and the head. Uploads: the token's row, its pages, its angles.
-        let expected = QueueCounts { launches: of_layer * sparse + 10 * dense + 2, uploads: 3 + dense, round_trips: 1 };
+        let expected = QueueCounts { launches: of_layer * sparse + 10 * dense + 2 + joins, uploads: 3, round_trips: 1 };
         assert_eq!(counts_of_a_token(&engine), expected, "{} {trunk} {experts}", dir.display());
     }
 }
@@ -165,6 +170,76 @@ fn layers_that_stay_on_the_device_have_the_bits_and_routes_of_those_that_the_hos
         assert!(advanced.logits == logits && watched == routes);
         assert_eq!(advanced.pairs_here, routes.iter().flatten().flatten().count() as u64);
     }
+}
+
+/// Serves the experts of a layer that norms their sum.
+struct NormedHost(Engine);
+
+impl ExpertSource for NormedHost {
+    fn ask(&self, ExpertRequest { call, reply }: ExpertRequest) {
+        let steps = call.rows.chunks(call.hidden).map(|row| SumStep::below_normed(row, self.0.config().rms_norm_eps));
+        assert_eq!(Vec::from_iter(steps), call.steps, "the device chooses the host's steps");
+        let sums = block_on(self.0.sum_experts(call, RowFormat::F32)).unwrap().sums;
+        reply.answer(Ok(ExpertOutputs { sums, shares: Vec::new() }));
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
+}
+
+#[test]
+fn a_normed_sum_has_the_same_bits_wherever_its_experts_are() {
+    if gpu().is_none() {
+        return;
+    }
+    let model = Checkpoint::open(&whole::fixture().join("../tests/gguf/gemma4.gguf")).unwrap();
+    let with_every = |step: usize| {
+        let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
+        let engine = Engine::start_with_spec(device(), model.spec().clone(), options).unwrap();
+        block_on(engine.load_trunk_tensors(model.trunk())).unwrap();
+        for id in layout::experts(model.config()).step_by(step) {
+            block_on(engine.load_expert_tensors(id, model.expert(id))).unwrap();
+        }
+        engine
+    };
+    let logits = |engine: &Engine| {
+        let mut session = engine.open_session(8).unwrap();
+        [&[5, 17, 200, 9][..], &[42]].map(|tokens| block_on(session.advance(tokens, Want::Last)).unwrap().logits)
+    };
+    let all = with_every(1);
+    let expected = logits(&all);
+    // With half of the experts, and with only the first.
+    for engine in [2, 1000].map(with_every) {
+        engine.set_source(Arc::new(NormedHost(all.clone())));
+        assert!(logits(&engine) == expected);
+    }
+}
+
+#[test]
+fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
+    if gpu().is_none() {
+        return;
+    }
+    let run = |device| {
+        let (path, options) = (
+            whole::fixture().join("../tests/mtp/qwen3_5-moe"),
+            LocalOptions { device, kv_tokens: Some(128), ..LocalOptions::default() },
+        );
+        let engine = open_with_mtp(&path, &options, ExecutorKind::Tuned, None).unwrap().engine;
+        let mut session = engine.open_session(16).unwrap();
+        block_on(session.advance(&[5, 17, 200], Want::Last)).unwrap();
+        let before = engine.activity().device;
+        let draft = block_on(session.propose(3, 9, 1))[0];
+        // The second window follows unverified rows, which recurrent layers join with its own.
+        for at in [3, 5] {
+            block_on(session.verify(at, &[9, 7], Verify::new(4, 2, None))).unwrap();
+        }
+        (draft, (engine.activity().device - before).round_trips)
+    };
+    let [(expected, _), (found, round_trips)] = [Device::Cpu, device()].map(run);
+    assert!(found.0 == expected.0 && (found.1 / expected.1 - 1.0).abs() < 1e-3, "{found:?} for {expected:?}");
+    assert_eq!(round_trips, 3);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Copies: words on their way into a slab, and rows picked from others.
+//! Copies: words on their way into a slab, rows picked from others, and buffers joined into one.
 
 use cubecl::prelude::*;
 
@@ -11,6 +11,32 @@ pub fn copy(from: &Array<u32>, to: &mut Array<u32>, at: u32, words: u32) {
     let index = ABSOLUTE_POS;
     if index < words as usize {
         to[at as usize + index] = from[index];
+    }
+}
+
+/// Buffers that one launch of [`join`] reads.
+pub const PARTS: usize = 8;
+
+/// [`PARTS`] buffers, and how many words of each to take.
+#[derive(CubeLaunch, CubeType)]
+pub struct Parts {
+    pub words: Sequence<Array<u32>>,
+    pub counts: Sequence<u32>,
+}
+
+/// Writes `parts` to `out` in order, from word `at` on. There is a thread for each word of the longest.
+#[cube(launch_unchecked)]
+pub fn join(parts: &Parts, out: &mut Array<u32>, at: u32) {
+    let index = ABSOLUTE_POS;
+    let mut to = at as usize + index;
+    #[unroll]
+    for part in 0..parts.words.len() {
+        let words = parts.words.index(part);
+        let count = *parts.counts.index(part) as usize;
+        if index < count {
+            out[to] = words[index];
+        }
+        to += count;
     }
 }
 

@@ -29,7 +29,7 @@ fn rounded(high: i32, low: i32) -> f32 {
     f32::cast_from(high - (high & moved)) * HIGH + f32::cast_from(rest)
 }
 
-/// For each row (`CUBE_POS_X`): `residual` plus its experts to `sum`, and the norm of that to `out`.
+/// For each row (`CUBE_POS_X`): its experts, plus `residual` if `has_residual`, to `sum`, and the norm of that to `out`.
 ///
 /// `outputs` is `[n, top_k + 1, width]`. Only those count whose expert is in `table`, which has `expert_words` for each. If
 /// `has_others`, the sums begin with `others`, `[n, width, 2]`; a negative low word there is no number.
@@ -45,6 +45,7 @@ pub fn mix(
     out: &mut Array<u32>,
     expert_words: u32,
     has_others: u32,
+    has_residual: u32,
     #[comptime] top_k: usize,
 ) {
     let slots = comptime!(top_k + 1);
@@ -80,7 +81,11 @@ pub fn mix(
         let total = u32::reinterpret(rounded(high, low) * power_of_two(step));
         let routed = f32::reinterpret(select(is_number, total, NAN));
         let shared = outputs[(row * slots + top_k) * width + column];
-        sum[at] = residual[at] + select(held[top_k], routed + shared * weights[top_k], routed);
+        let mut value = select(held[top_k], routed + shared * weights[top_k], routed);
+        if has_residual != 0u32 {
+            value += residual[at];
+        }
+        sum[at] = value;
     }
     norm_row(sum, norm, out);
 }

@@ -30,9 +30,9 @@ pub fn turns(count: usize) -> usize {
     (count + CUBE_DIM as usize - 1usize - UNIT_POS as usize) / CUBE_DIM as usize
 }
 
-/// `1 / sqrt(mean(x^2) + eps)` of `width` values, for every thread of the cube.
+/// `mean(x^2)` of `width` values, for every thread of the cube.
 #[cube]
-pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
+pub fn mean_square(x: &Array<f32>, from: usize, width: usize) -> f32 {
     let mut held = SharedMemory::<f32>::new(HELD);
     let mut lanes = SharedMemory::<f32>::new(LANES);
     let thread = UNIT_POS as usize;
@@ -55,7 +55,13 @@ pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
         sync_cube();
         first += HELD;
     }
-    1.0f32 / f32::sqrt(tree(&lanes, 0usize) / f32::cast_from(width as u32) + eps)
+    tree(&lanes, 0usize) / f32::cast_from(width as u32)
+}
+
+/// `1 / sqrt(mean(x^2) + eps)` of `width` values, for every thread of the cube.
+#[cube]
+pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
+    1.0f32 / f32::sqrt(mean_square(x, from, width) + eps)
 }
 
 /// `weight * x / sqrt(mean(x^2) + eps)` of row `CUBE_POS_X`, in both forms.

@@ -6,7 +6,7 @@
 use cubecl::prelude::*;
 
 use super::{
-    norm::turns,
+    norm::{mean_square, turns},
     numbers::{exp, magnitude, sigmoid},
     product::UNIT_HEAD,
 };
@@ -102,15 +102,18 @@ fn keep_groups(
 ///
 /// Scores are sigmoids, or else a softmax. If `biased`, experts are chosen by their scores plus `selection_bias`. The shared
 /// expert's weight is the sigmoid of its `gate`, or one if `ungated`. There are at most [`THREADS`] `groups`.
+/// If `scaled`, weights are multiplied by `expert_scales`. If `squared`, the step follows the mean square of the `residual`.
 #[cube(launch_unchecked)]
 pub fn route(
     logits: &Array<f32>,
     gate: &Array<f32>,
     selection_bias: &Array<f32>,
+    expert_scales: &Array<f32>,
     residual: &Array<f32>,
     routes: &mut Array<u32>,
     width: u32,
     finer: i32,
+    step_min: i32,
     kept_groups: u32,
     scale: f32,
     ungated: u32,
@@ -119,6 +122,8 @@ pub fn route(
     #[comptime] normalized: bool,
     #[comptime] sigmoids: bool,
     #[comptime] biased: bool,
+    #[comptime] scaled: bool,
+    #[comptime] squared: bool,
     #[comptime] groups: usize,
 ) {
     let mut values = SharedMemory::<f32>::new(experts);
@@ -132,11 +137,17 @@ pub fn route(
     for turn in 0..turns(experts) {
         values[turn * THREADS + thread] = logits[row * experts + turn * THREADS + thread];
     }
-    let mean = mean_exponent(residual, width as usize);
+    let mut step = 0i32;
+    if comptime!(squared) {
+        step +=
+            i32::cast_from(magnitude(mean_square(residual, row * width as usize, width as usize)) >> 23u32) - 127i32;
+    } else {
+        step += mean_exponent(residual, width as usize);
+    }
     if thread == 0usize {
         routes[first + top_k] = comptime!(experts as u32);
         routes[pairs + first + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(gate[row]), 1.0f32));
-        routes[2usize * pairs + row] = u32::reinterpret(max(min(mean - finer, 120i32), -120i32));
+        routes[2usize * pairs + row] = u32::reinterpret(max(min(step - finer, 120i32), step_min));
     }
     if comptime!(sigmoids) {
         for turn in 0..turns(experts) {
@@ -196,8 +207,12 @@ pub fn route(
         if comptime!(normalized) {
             weight /= total;
         }
+        weight *= scale;
+        if comptime!(scaled) {
+            weight *= expert_scales[expert as usize];
+        }
         routes[place] = expert;
-        routes[pairs + place] = u32::reinterpret(weight * scale);
+        routes[pairs + place] = u32::reinterpret(weight);
     }
 }
 

@@ -9,7 +9,7 @@ use coel_kernels::{
 use cubecl::CubeCount;
 
 use super::{
-    GpuKernels, floats,
+    GpuKernels, floats, joined,
     products::{Pairs, Plan, expert_tables},
     terms::{ExpertTerms, Strided},
     words,
@@ -25,6 +25,8 @@ use crate::{
 const EXPERTS_MAX: usize = 2048;
 /// The low words of so many terms add up without overflow.
 const TOP_K_MAX: usize = 64;
+/// The exponent of the finest step, as on the host.
+const STEP_MIN: i8 = -120;
 /// A shortlist takes a round for each token. Longer ones are left to the host.
 const SHORTLIST_MAX: usize = 64;
 
@@ -50,6 +52,54 @@ fn two_words(whole: f64) -> [i32; 2] {
 impl<R: CubeRuntime> GpuKernels<R> {
     fn handle(&self, words: Words, dims: [usize; 2]) -> DeviceRows {
         DeviceRows::tagged::<Self>(self.rows(words, dims), self.tag)
+    }
+
+    fn buffers(&self, rows: &[&DeviceRows]) -> Vec<Words> {
+        self.tag.check(rows);
+        rows.iter().map(|rows| floats(rows.as_tensor::<Self>())).collect()
+    }
+
+    /// [`Routing::mix`], with or without a residual.
+    fn add_up(
+        &self,
+        residual: Option<&DeviceRows>,
+        outputs: &RoutedOutputs,
+        others: Option<&[f64]>,
+        norm: &DeviceVector,
+        eps: f32,
+    ) -> [DeviceRows; 2] {
+        let Outputs { values, routes, table, expert_words } = outputs.0.downcast_ref().expect("outputs of a GPU");
+        self.tag.check(&([residual, Some(&routes.words)], norm));
+        let [n, d] = [routes.rows(), norm.get::<Self>().values.len()];
+        assert!(residual.is_none_or(|residual| residual.dims() == [n, d]));
+        let residual = residual.map(|residual| words(residual.as_tensor::<Self>()));
+        assert!(values.len() == n * (routes.top_k + 1) * d && others.is_none_or(|others| others.len() == n * d));
+        let others = others.map(|others| self.queue.upload(&others.iter().copied().map(two_words).collect::<Vec<_>>()));
+        let (sum, (norm, out)) = (self.queue.empty(n * d), self.norm([n, d], norm.get::<Self>(), eps));
+        // SAFETY: routes, outputs and sums are those of these rows.
+        unsafe {
+            launch!(
+                mix::mix::Mix,
+                self.queue,
+                CubeCount::new_1d(n as u32),
+                norm::THREADS,
+                [
+                    residual.as_ref().unwrap_or(values).arg(),
+                    words(routes.words.as_tensor::<Self>()).arg(),
+                    values.arg(),
+                    table.arg(),
+                    others.as_ref().unwrap_or(table).arg(),
+                    norm,
+                    sum.arg(),
+                    out.arg(),
+                    *expert_words as u32,
+                    u32::from(others.is_some()),
+                    u32::from(residual.is_some())
+                ],
+                [routes.top_k]
+            );
+        }
+        [sum, out].map(|words| self.handle(words, [n, d]))
     }
 
     /// Sorts the pairs of `routes` by expert, of which there are so many.
@@ -91,11 +141,12 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let Scoring { logit_bias, sigmoid, selection_bias, groups, top_groups, scale, ungated_shared, .. } = scoring;
         let Router { matrix, shared_gate, top_k, norm_topk_prob, finer_bits } = router;
         self.tag.check(&([x, residual], (matrix, shared_gate)));
-        self.tag.check(&[logit_bias, selection_bias]);
+        let vectors = [logit_bias, selection_bias, scoring.expert_scales];
+        self.tag.check(&vectors);
         let ([n, d], experts) = (x.dims(), matrix.get::<Self>().rows);
         assert!(residual.dims() == x.dims() && (1..=experts).contains(&top_k));
-        let [logit_bias, selection_bias] = [logit_bias, selection_bias].map(|bias| bias.map(DeviceVector::get::<Self>));
-        assert!(experts.is_multiple_of(groups) && selection_bias.is_none_or(|bias| bias.values.len() == experts));
+        let vectors @ [logit_bias, selection_bias, scales] = vectors.map(|it| it.map(DeviceVector::get::<Self>));
+        assert!(experts.is_multiple_of(groups) && vectors.iter().flatten().all(|it| it.values.len() == experts));
         if experts > EXPERTS_MAX || top_k > TOP_K_MAX || groups > route::THREADS {
             return None;
         }
@@ -104,7 +155,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let logits = self.project(x.as_tensor::<Self>(), &matrices.collect::<Vec<_>>(), 1);
         let width = 2 * (top_k + 1) + 1;
         let routes = self.queue.empty(n * width);
-        // SAFETY: there are logits for each row. They stand in for a missing gate or bias, which nothing uses.
+        // SAFETY: there are logits for each row. They stand in for a missing gate or vector, which nothing uses.
         unsafe {
             launch!(
                 route::route::Route,
@@ -115,15 +166,26 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                     logits[0].arg(),
                     logits[logits.len() - 1].arg(),
                     selection_bias.map_or(&logits[0], |bias| &bias.words).arg(),
+                    scales.map_or(&logits[0], |scales| &scales.words).arg(),
                     words(residual.as_tensor::<Self>()).arg(),
                     routes.arg(),
                     d as u32,
                     finer_bits,
+                    i32::from(scoring.square_step_min.unwrap_or(STEP_MIN)),
                     top_groups as u32,
                     scale,
                     u32::from(ungated_shared)
                 ],
-                [experts, top_k, norm_topk_prob, sigmoid, selection_bias.is_some(), groups]
+                [
+                    experts,
+                    top_k,
+                    norm_topk_prob,
+                    sigmoid,
+                    selection_bias.is_some(),
+                    scales.is_some(),
+                    scoring.square_step_min.is_some(),
+                    groups
+                ]
             );
         }
         Some(Routes { words: self.handle(routes, [n, width]), top_k })
@@ -188,35 +250,24 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         norm: &DeviceVector,
         eps: f32,
     ) -> [DeviceRows; 2] {
-        let Outputs { values, routes, table, expert_words } = outputs.0.downcast_ref().expect("outputs of a GPU");
-        self.tag.check(&([residual, &routes.words], norm));
-        let [n, d] = residual.dims();
-        assert!(values.len() == n * (routes.top_k + 1) * d && others.is_none_or(|others| others.len() == n * d));
-        let others = others.map(|others| self.queue.upload(&others.iter().copied().map(two_words).collect::<Vec<_>>()));
-        let (sum, (norm, out)) = (self.queue.empty(n * d), self.norm([n, d], norm.get::<Self>(), eps));
-        // SAFETY: routes, outputs and sums are those of these rows.
-        unsafe {
-            launch!(
-                mix::mix::Mix,
-                self.queue,
-                CubeCount::new_1d(n as u32),
-                norm::THREADS,
-                [
-                    words(residual.as_tensor::<Self>()).arg(),
-                    words(routes.words.as_tensor::<Self>()).arg(),
-                    values.arg(),
-                    table.arg(),
-                    others.as_ref().unwrap_or(table).arg(),
-                    norm,
-                    sum.arg(),
-                    out.arg(),
-                    *expert_words as u32,
-                    u32::from(others.is_some())
-                ],
-                [routes.top_k]
-            );
-        }
-        [sum, out].map(|words| self.handle(words, [n, d]))
+        self.add_up(Some(residual), outputs, others, norm, eps)
+    }
+
+    fn normed_sum(
+        &mut self,
+        outputs: &RoutedOutputs,
+        others: Option<&[f64]>,
+        norm: &DeviceVector,
+        eps: f32,
+    ) -> Option<DeviceRows> {
+        let [_, normed] = self.add_up(None, outputs, others, norm, eps);
+        Some(normed)
+    }
+
+    fn concat(&self, parts: &[&DeviceRows]) -> Option<DeviceRows> {
+        let dims = [parts.iter().map(|part| part.dims()[0]).sum(), parts[0].dims()[1]];
+        assert!(parts.iter().all(|part| part.dims()[1] == dims[1]));
+        Some(self.handle(joined::join(&self.queue, &self.buffers(parts)), dims))
     }
 
     fn shortlist(&mut self, logits: &DeviceRows, count: usize) -> Option<Shortlists> {
@@ -241,8 +292,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
     }
 
     fn read(&self, rows: &[&DeviceRows]) -> PendingRead {
-        self.tag.check(rows);
-        self.queue.read(rows.iter().map(|rows| floats(rows.as_tensor::<Self>())).collect())
+        joined::read(&self.queue, self.buffers(rows))
     }
 
     fn flush(&self) {

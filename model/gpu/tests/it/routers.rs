@@ -1,4 +1,4 @@
-//! A grouped sigmoid router with biases on the device.
+//! Routers on the device, and how their results reach the host.
 
 use coel_kernels::routing::{Router, Scoring};
 use coel_weights::matrix::DType;
@@ -41,4 +41,39 @@ fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
         // The weights follow the experts of all rows, and a row's last is the shared expert's.
         assert_eq!(words[9 + 3 * row + 2], 1.0);
     }
+}
+
+#[test]
+fn expert_scales_change_only_weights_and_a_step_can_follow_the_mean_square() {
+    let Some(mut kernels) = gpu() else { return };
+    let x = kernels.upload([1.0, 0.0, 1.0].repeat(3), 3);
+    // Mean squares just above 2^10 and 2^-4, and zero.
+    let sizes = kernels.upload(vec![64.0, 0.0, 0.001, 0.25, -0.25, 0.3, 0.0, 0.0, 0.0], 3);
+    let identity: Vec<f32> = (0..9).map(|index| f32::from(index % 4 == 0)).collect();
+    let (matrix, scales) = (kernels.matrix(exact(&identity, DType::F32, 3)), kernels.vector(vec![2.0, 99.0, 3.0]));
+    let mut scoring = Scoring::default();
+    (scoring.expert_scales, scoring.square_step_min) = (Some(&scales), Some(-40));
+    let router = Router { matrix: &matrix, shared_gate: None, top_k: 2, norm_topk_prob: true, finer_bits: 28 };
+    let routes = kernels.routing().unwrap().scored_route(&x, &sizes, router, scoring).unwrap();
+    let words = kernels.download(routes.words.clone());
+    for (row, expected) in [10 - 28, -4 - 28, -40].into_iter().enumerate() {
+        let (chosen, step) = routes.row(&words, row);
+        let chosen = Vec::from_iter(chosen.map(|(expert, weight)| (expert, (1e4 * weight).round())));
+        assert_eq!((chosen, step), (vec![(0, 1e4), (2, 1.5e4)], expected));
+    }
+}
+
+#[test]
+fn many_buffers_are_joined_and_read_in_their_order() {
+    let Some(mut kernels) = gpu() else { return };
+    // Two are too large to be joined for a read, and the others take two launches.
+    let (counts, mut numbers) = ([1, 7000, 2, 100, 1, 5, 6000, 3, 90, 1, 4, 2], (0..).map(|number: u32| number as f32));
+    let values = counts.map(|rows: usize| Vec::from_iter(numbers.by_ref().take(3 * rows)));
+    let parts = values.clone().map(|values| kernels.upload(values, 3));
+    let device = kernels.routing().unwrap();
+    let before = device.counts();
+    assert!(device.read(&parts.each_ref())().iter().map(|read| read.to_vec()).eq(values.clone()));
+    assert_eq!((device.counts() - before).launches, 2);
+    let all = device.concat(&parts.each_ref()).unwrap();
+    assert!(all.dims()[1] == 3 && kernels.download(all) == values.concat());
 }

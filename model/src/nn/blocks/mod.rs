@@ -12,7 +12,7 @@ use coel_kernels::{
 };
 
 pub(crate) use self::{
-    fused::{Fused, SharedExpert},
+    fused::{DeviceOutputs, Fused, SharedExpert},
     interpreted::Interpreted,
 };
 use super::{

@@ -10,7 +10,7 @@ use crate::nn::{batch::Step, forward::ForwardContext, trunk::expert_weights_with
 const KNOWN: usize = 12;
 
 /// The model's rows after its final norm.
-fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, tokens: &[u32]) -> DeviceRows {
+fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, tokens: &[u32]) -> Vec<f32> {
     let cache = &mut KvCache::for_one_chunk(kernels, model.spec(), tokens.len());
     let mut context = ForwardContext { kernels, trunk, cache, gate_bias: None };
     let chunk = SequenceChunk { tokens: tokens.into(), past: 0, pages: vec![0], wanted: 1 };
@@ -23,7 +23,7 @@ fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, t
             context.run_experts(&batch, |index| experts.get(usize::from(index)), true).outputs(context.kernels);
         step = context.resume(&mut batch, outputs).unwrap();
     }
-    batch.normed
+    context.rows(&batch)
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn logits_are_those_of_llama_cpp() {
             wanted: rows,
         };
         let normed = final_rows(kernels, &model, &trunk, &tokens[..KNOWN]);
-        mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], &normed);
+        mtp.follow(kernels, &trunk, &[chunk(0, 5), chunk(5, KNOWN - 5)], normed);
         // Backwards, so that each step attends to what `follow` has stored.
         let mut row = Vec::new();
         for position in (KNOWN..tokens.len()).chain((0..KNOWN).rev()) {

@@ -62,6 +62,7 @@ impl Executor {
     /// Computes the layer's experts that are in memory. Once all outputs are there, goes on to the next layer's
     /// experts, or to the logits at the end.
     pub(crate) fn step(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
+        batch.batch.wants_final_rows = self.mtp.is_some();
         if batch.batch.is_between_layers() {
             return self.step_dense(&mut batch.batch);
         }

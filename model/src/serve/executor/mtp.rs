@@ -31,7 +31,10 @@ impl Executor {
 
     /// Shows the layer a batch that has been through the model.
     pub(crate) fn update_mtp(&mut self, batch: &Batch) {
-        self.with_mtp(|mtp, kernels, trunk| mtp.follow(kernels, trunk, batch.chunks(), &batch.normed));
+        self.with_mtp(|mtp, kernels, trunk| {
+            let rows = batch.normed_rows(kernels);
+            mtp.follow(kernels, trunk, batch.chunks(), rows);
+        });
     }
 
     /// See [`Mtp::propose`].

@@ -3,11 +3,8 @@
 use std::borrow::Cow;
 
 use coel_kernels::{
-    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated,
-    elementwise::Elementwise,
-    low_rank::AdaptedRows,
-    math,
-    routing::{Router, Routes, Routing, Scoring},
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated, elementwise::Elementwise,
+    low_rank::AdaptedRows, math,
 };
 use coel_weights::{
     config::{self, Experts, Shared},
@@ -18,9 +15,11 @@ use super::{
     ExpertResults, Stream,
     loader::{Loader, Norm, Projection},
 };
-use crate::nn::{adapter::block_rows, blocks::gated, sums::FINER_BITS};
+use crate::nn::{adapter::block_rows, blocks::gated};
 
-pub(super) struct FeedForward {
+pub(super) mod on_device;
+
+pub(crate) struct FeedForward {
     /// Gives the input of the dense block, or of the routed experts.
     pub(super) input_norm: Norm,
     block: Block,
@@ -35,13 +34,14 @@ enum Block {
 }
 
 /// A block with routed experts, which are held elsewhere.
-pub(super) struct Sparse {
+struct Sparse {
     spec: config::Router,
     /// Set where the router does not read the experts' input.
     router_norm: Option<Norm>,
     router: Projection,
     selection_bias: Option<DeviceVector>,
-    pub(super) shared: Option<SharedExpert>,
+    expert_scales: Option<DeviceVector>,
+    shared: Option<SharedExpert>,
 }
 
 /// The expert that computes every row.
@@ -106,6 +106,7 @@ impl Sparse {
             router_norm: (experts.shared == Shared::Normed).then(|| loader.stream_norm(Role::RouterNorm)),
             router: loader.projection(Role::Router, Role::RouterBias),
             selection_bias: loader.vector(Role::SelectionBias),
+            expert_scales: loader.vector(Role::ExpertScales),
             shared: experts.shared_width.map(|_| SharedExpert::load(loader, experts.shared)),
         }
     }
@@ -166,7 +167,7 @@ impl FeedForward {
         }
     }
 
-    pub(super) fn sparse(&self) -> Option<&Sparse> {
+    fn sparse(&self) -> Option<&Sparse> {
         match &self.block {
             Block::Sparse(sparse) => Some(sparse),
             Block::Dense(_) => None,
@@ -188,32 +189,6 @@ impl FeedForward {
         sparse.router.apply(kernels, &input)
     }
 
-    /// Has the device route the rows. `None` where it lacks this router, or cannot end this kind of layer by itself.
-    pub(super) fn route_on(&self, device: &mut dyn Routing, [residual, x]: [&DeviceRows; 2]) -> Option<Routes> {
-        let Sparse { spec, router: Projection { matrix, bias }, selection_bias, shared, .. } = self.sparse()?;
-        if self.output_norm.is_some() || self.scale.is_some() || spec.expert_scales {
-            return None;
-        }
-        let (shared_gate, ungated_shared) = match shared.as_ref().map(|shared| &shared.join) {
-            None => (None, false),
-            Some(Join::Gated(gate)) => (Some(gate), false),
-            Some(Join::Added) => (None, true),
-            Some(Join::Normed { .. }) => return None,
-        };
-        let router =
-            Router { matrix, shared_gate, top_k: spec.top_k, norm_topk_prob: spec.normalize, finer_bits: FINER_BITS };
-        let sigmoid = spec.scoring == config::Scoring::Sigmoid;
-        let is_biased = bias.is_some() || selection_bias.is_some();
-        if !(sigmoid || is_biased || ungated_shared) && spec.groups.is_none() && spec.scale == 1.0 {
-            return device.route(x, residual, router);
-        }
-        let mut scoring = Scoring::default();
-        (scoring.logit_bias, scoring.selection_bias) = (bias.as_ref(), selection_bias.as_ref());
-        (scoring.groups, scoring.top_groups) = spec.groups.map_or((1, 1), |groups| (groups.count, groups.kept));
-        (scoring.sigmoid, scoring.scale, scoring.ungated_shared) = (sigmoid, spec.scale, ungated_shared);
-        device.scored_route(x, residual, router, scoring)
-    }
-
     /// The residual stream after the layer, and its `next` norm.
     pub(super) fn apply(
         &self,
@@ -230,6 +205,11 @@ impl FeedForward {
         if let Some(norm) = &self.output_norm {
             output = norm.apply(kernels, &output);
         }
+        self.end(kernels, residual, output, next)
+    }
+
+    /// Adds the block's final `output` to the residual stream.
+    fn end(&self, kernels: &mut dyn DynKernels, residual: &DeviceRows, output: DeviceRows, next: &Norm) -> Stream {
         let [sum, normed] = next.of_sum(kernels, residual, output);
         let Some(scale) = self.scale else { return [sum, normed] };
         let scaled = kernels.elementwise(sum, Elementwise::Scale(scale));

@@ -6,11 +6,7 @@
 use std::{io, ops::Range};
 
 use coel_kernels::{
-    DeviceMatrix, DeviceRows, DynKernels,
-    angles::Angles,
-    elementwise::Elementwise,
-    low_rank::AdaptedRows,
-    routing::{Routes, Routing},
+    DeviceMatrix, DeviceRows, DynKernels, angles::Angles, elementwise::Elementwise, low_rank::AdaptedRows,
 };
 use coel_weights::{
     config::{self, ModelSpec},
@@ -20,7 +16,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 
-pub(crate) use self::feed_forward::SharedExpert;
+pub(crate) use self::feed_forward::{SharedExpert, on_device::DeviceOutputs};
 use self::{
     attention::Attention,
     delta_net::DeltaNet,
@@ -146,7 +142,7 @@ impl Fused {
 
     /// `None` for a layer without one, or outside the range.
     pub(crate) fn shared(&self, layer: usize) -> Option<&SharedExpert> {
-        self.layers.get(layer.checked_sub(self.first)?)?.feed_forward.sparse()?.shared.as_ref()
+        self.layers.get(layer.checked_sub(self.first)?)?.feed_forward.shared()
     }
 
     pub(crate) fn delta_net(&self, layer: usize) -> Option<&DeltaNet> {
@@ -158,9 +154,9 @@ impl Fused {
         self.layer(layer).feed_forward.scores(kernels, residual, None)
     }
 
-    /// Has the device route the rows of `layer`. `None` where the host has to.
-    pub(crate) fn route_on(&self, device: &mut dyn Routing, layer: usize, stream: [&DeviceRows; 2]) -> Option<Routes> {
-        self.layer(layer).feed_forward.route_on(device, stream)
+    /// The second half of `layer`.
+    pub(crate) fn block(&self, layer: usize) -> &FeedForward {
+        &self.layer(layer).feed_forward
     }
 
     /// The norm that is applied to the output of `layer`.

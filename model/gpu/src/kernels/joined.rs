@@ -1,0 +1,50 @@
+//! Joins buffers on the device, so that the routes of all layers reach the host in one copy.
+
+use coel_kernels::routing::{PendingRead, Values};
+use cubecl::Runtime;
+
+use crate::{
+    device::memory::{self, PARTS, PartsLaunch},
+    launch::launch,
+    queue::{Queue, Words, cubes},
+};
+
+/// A larger buffer, such as a row of logits, is worth a download of its own.
+const SMALL_WORDS_MAX: usize = 1 << 14;
+
+/// The words of all `parts`, in order.
+pub(super) fn join<R: Runtime>(queue: &Queue<R>, parts: &[Words]) -> Words {
+    let (out, mut at) = (queue.empty(parts.iter().map(Words::len).sum()), 0u32);
+    for parts in parts.chunks(PARTS) {
+        let counts = || (0..PARTS).map(|index| parts.get(index).map_or(0, Words::len) as u32);
+        let bound =
+            PartsLaunch::<R>::new(parts.iter().cycle().take(PARTS).map(Words::arg::<R>).collect(), counts().collect());
+        let count = cubes((counts().max().unwrap_or(0) as usize).div_ceil(memory::THREADS));
+        // SAFETY: `out` holds all parts, and nothing is read of one that only fills a binding.
+        unsafe { launch!(memory::join::Join, queue, count, memory::THREADS, [bound, out.arg(), at]) };
+        at += counts().sum::<u32>();
+    }
+    out
+}
+
+/// Like [`Queue::read`], with at most two downloads for the small buffers.
+pub(super) fn read<R: Runtime>(queue: &Queue<R>, all: Vec<Words>) -> PendingRead {
+    let (small, mut large): (Vec<_>, Vec<_>) = all.iter().cloned().partition(|words| words.len() <= SMALL_WORDS_MAX);
+    if small.len() <= 2 {
+        return queue.read(all);
+    }
+    large.push(join(queue, &small));
+    let (read, lengths) = (queue.read(large), Vec::from_iter(all.iter().map(Words::len)));
+    Box::new(move || {
+        let mut large = read().into_iter();
+        let (joined, mut end) = (large.next_back().expect("the joined buffer was read"), 0);
+        let values = lengths.into_iter().map(|length| -> Values {
+            if length > SMALL_WORDS_MAX {
+                return large.next().expect("every large buffer was read");
+            }
+            end += length;
+            Box::new(joined[end - length..end].to_vec())
+        });
+        values.collect()
+    })
+}

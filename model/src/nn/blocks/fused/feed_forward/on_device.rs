@@ -1,0 +1,107 @@
+//! A block with routed experts on a device that routes and adds up by itself. Nothing here waits for the device.
+
+use coel_kernels::{
+    DeviceExpert, DeviceRows, DynKernels,
+    low_rank::AdaptedRows,
+    routing::{RoutedOutputs, Router, Routes, Routing, Scoring},
+};
+use coel_weights::config;
+
+use super::{FeedForward, Join, Norm, Projection, SharedExpert, Sparse, Stream};
+use crate::nn::{
+    blocks::ADAPTS,
+    sums::{FINER_BITS, NORMED_MARGIN_BITS, SumStep},
+};
+
+/// The outputs of a layer's experts, on the device.
+pub(crate) struct DeviceOutputs {
+    routed: RoutedOutputs,
+    /// The shared expert's, if it has an input of its own. Otherwise they are among the routed ones.
+    shared: Option<DeviceRows>,
+}
+
+fn routing(kernels: &mut dyn DynKernels) -> &mut dyn Routing {
+    kernels.routing().expect("the device routes")
+}
+
+impl FeedForward {
+    pub(crate) fn shared(&self) -> Option<&SharedExpert> {
+        self.sparse()?.shared.as_ref()
+    }
+
+    /// Has the device route the rows. `None` where it lacks this router, or cannot end this kind of layer by itself.
+    pub(crate) fn route_on(&self, kernels: &mut dyn DynKernels, [residual, x]: [&DeviceRows; 2]) -> Option<Routes> {
+        kernels.routing()?;
+        let Sparse { spec, router_norm, router: Projection { matrix, bias }, selection_bias, expert_scales, shared } =
+            self.sparse()?;
+        let mut router = Router {
+            matrix,
+            shared_gate: None,
+            top_k: spec.top_k,
+            norm_topk_prob: spec.normalize,
+            finer_bits: FINER_BITS,
+        };
+        let (mut scoring, mut step_rows) = (Scoring::default(), residual);
+        match shared.as_ref().map(|shared| &shared.join) {
+            Some(Join::Normed { routed, .. }) if self.output_norm.is_some() => {
+                (step_rows, router.finer_bits) = (x, FINER_BITS + NORMED_MARGIN_BITS);
+                scoring.square_step_min = Some(SumStep::below_normed(&[0.0], routed.eps).exponent());
+            }
+            Some(Join::Normed { .. }) => return None,
+            _ if self.output_norm.is_some() || self.scale.is_some() => return None,
+            Some(Join::Gated(gate)) => router.shared_gate = Some(gate),
+            Some(Join::Added) => scoring.ungated_shared = true,
+            None => {}
+        }
+        let vectors = [bias, selection_bias, expert_scales].map(Option::as_ref);
+        [scoring.logit_bias, scoring.selection_bias, scoring.expert_scales] = vectors;
+        (scoring.groups, scoring.top_groups) = spec.groups.map_or((1, 1), |groups| (groups.count, groups.kept));
+        (scoring.sigmoid, scoring.scale) = (spec.scoring == config::Scoring::Sigmoid, spec.scale);
+        let has_options = scoring.sigmoid || scoring.ungated_shared || spec.groups.is_some() || spec.scale != 1.0;
+        if !has_options && router_norm.is_none() && vectors.iter().all(Option::is_none) {
+            return routing(kernels).route(x, residual, router);
+        }
+        let own = router_norm.as_ref().map(|norm| norm.apply(kernels, residual));
+        routing(kernels).scored_route(own.as_ref().unwrap_or(x), step_rows, router, scoring)
+    }
+
+    /// Computes the shared expert, and the pairs of the experts that are `held`. Those are all of `layer`, by index.
+    pub(crate) fn launch(
+        &self,
+        kernels: &mut dyn DynKernels,
+        layer: usize,
+        stream @ [_, x]: [&DeviceRows; 2],
+        routes: &Routes,
+        held: &[Option<&DeviceExpert>],
+        adapted: &[AdaptedRows<'_>],
+    ) -> DeviceOutputs {
+        let together = self.shared().filter(|shared| shared.shares_input()).map(|shared| &shared.expert);
+        let experts = [held, &[together]].concat();
+        let shared = self.shared().filter(|_| together.is_none()).map(|shared| shared.apply(kernels, stream, adapted));
+        let routed = match adapted {
+            [] => routing(kernels).routed_experts(layer, x, routes, &experts),
+            _ => routing(kernels).adapted_routed_experts(layer, x, routes, &experts, adapted).expect(ADAPTS),
+        };
+        DeviceOutputs { routed, shared }
+    }
+
+    /// The residual stream after the layer, and its `next` norm. `others` are the sums of the experts that were not held.
+    pub(crate) fn add_up(
+        &self,
+        kernels: &mut dyn DynKernels,
+        residual: &DeviceRows,
+        outputs: &DeviceOutputs,
+        others: Option<&[f64]>,
+        next: &Norm,
+    ) -> Stream {
+        let (Some(Join::Normed { output, routed, .. }), Some(shared), Some(last)) =
+            (self.shared().map(|shared| &shared.join), &outputs.shared, &self.output_norm)
+        else {
+            return routing(kernels).mix(residual, &outputs.routed, others, &next.weight, next.eps);
+        };
+        let sum = routing(kernels).normed_sum(&outputs.routed, others, &routed.weight, routed.eps);
+        let shared = output.apply(kernels, shared);
+        let [_, both] = last.of_sum(kernels, &shared, sum.expect("a device that routes this layer can norm its sum"));
+        self.end(kernels, residual, both, next)
+    }
+}

@@ -1,0 +1,76 @@
+"""Counts the calls that the CUDA driver gets for one decoded token, with all experts on the mock card.
+
+Usage: counts.py COEL [--all]
+
+Without --all, only the GGUF files of Gemma 4 and Qwen3.5 run.
+"""
+
+import argparse
+import itertools
+import json
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from devices import HERE, events, on_mock
+
+MODELS = HERE.parents[1] / "model/tests"
+# Uploads are bounded too, because CubeCL waits for the device after every 64.
+LIMITS = {"sync": 4, "download": 3, "upload": 7}
+# No model ends its text early after this prompt.
+PROMPT, TOKENS = "b", 5
+# Deeper than that interval.
+DEEP_LAYERS = 72
+
+
+def count(coel: str, model: Path) -> Counter[str]:
+    """The most calls of each kind in a token, after the first decode step has uploaded its tables."""
+    with tempfile.TemporaryDirectory() as home:
+        trace = Path(home, "trace")
+        flags = ["--model", str(model), "--device", "cuda:0", "--max-tokens", str(TOKENS), "--speculate", "off"]
+        environment = on_mock(home, {"MOCK_CUDA_TRACE": str(trace)})
+        command = [str(HERE / "with-mock"), coel, "generate", *flags, "--json", PROMPT]
+        done = subprocess.run(command, check=False, env=environment, input=b"", capture_output=True, timeout=900)
+        assert done.returncode == 0, f"{model}: {done.stderr.decode()}"
+        assert json.loads(done.stdout)["completion_tokens"] == TOKENS and events(home), model
+        calls = trace.read_text().splitlines()
+    # Greedy sampling launches this kernel once per token.
+    ends = [index for index, call in enumerate(calls) if call.startswith("launch shortlist")][1 - TOKENS :]
+    assert len(ends) == TOKENS - 1, f"{model}: only {len(ends)} tokens were traced"
+    most: Counter[str] = Counter()
+    for start, end in itertools.pairwise(ends):
+        most |= Counter(call.split()[0] for call in calls[start:end])
+    return most
+
+
+def deepened(coel: str, family: str, folder: str) -> Path:
+    out = Path(folder, f"{family}-{DEEP_LAYERS}-layers")
+    like = ["--like", str(MODELS / "families" / family), "--layers", str(DEEP_LAYERS)]
+    subprocess.run([coel, "model", "synth", *like, str(out)], check=True, capture_output=True)
+    return out
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("coel")
+    parser.add_argument("--all", action="store_true")
+    arguments = parser.parse_args()
+    failed = False
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as pool:
+        models = [MODELS / "gguf/gemma4.gguf", MODELS / "gguf/qwen3_5-moe.gguf"]
+        if arguments.all:
+            others = ("mixtral", "olmoe", "qwen2", "qwen2-moe-windows", "qwen3", "glm4-moe-lite", "gemma4-dense")
+            models = [*sorted(MODELS.glob("gguf/*.gguf")), *(MODELS / "families" / name for name in others)]
+            models += [deepened(arguments.coel, family, folder) for family in ("llama", "qwen3-moe")]
+        for model, counts in zip(models, pool.map(count, itertools.repeat(arguments.coel), models), strict=True):
+            print(f"{model.name:24}", *(f"{kind} {counts[kind]:<4}" for kind in ("launch", *LIMITS)), flush=True)
+            failed |= not all(0 < counts[kind] <= limit for kind, limit in LIMITS.items())
+    if failed:
+        sys.exit(f"a token may take at most {LIMITS}")
+
+
+if __name__ == "__main__":
+    main()
