@@ -7,6 +7,7 @@ use coel_adapters::ChatFormat;
 use coel_weights::config::ModelConfig;
 
 pub use crate::generation::rounds::generate_speculating;
+pub use crate::serve::device::{probe::select_for, workload::Workload};
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default};

@@ -46,6 +46,7 @@ def on_mock(home: str, card: dict[str, str]) -> dict[str, str]:
     kept = ("PATH", "CARGO_TARGET_DIR", "MOCK_CUDA_CACHE", "MOCK_CUDA_SOURCES")
     environment = {name: os.environ[name] for name in kept if name in os.environ}
     environment |= {"VK_ICD_FILENAMES": "/nonexistent", "VK_DRIVER_FILES": "/nonexistent", "COEL_GPU_TIMEOUT": "900"}
+    environment["COEL_TEST_GPU_SPEEDUP"] = "1e9"
     return environment | {"HOME": home, "MOCK_CUDA_LOG": f"{home}/mock.log"} | card
 
 
@@ -149,10 +150,28 @@ class Installation(Case):
             self.assert_answers(run, on_gpu=True)
             self.assertEqual({module.split()[-1] for module in run.logged("module")}, {"12.4"})
 
-    def test_an_integrated_gpu_that_is_slower_than_the_cpu_is_skipped(self) -> None:
-        run = generate("auto", MOCK_CUDA_INTEGRATED="1")
-        self.assert_answers(run, on_gpu=False)
-        self.assertIn("skipping cuda:0", run.stderr)
+
+class SlowCard(Case):
+    """The mock at its own speed."""
+
+    def test_it_is_skipped(self) -> None:
+        for executor in ("tuned", "burn"):
+            run = generate("auto", "--executor", executor, COEL_TEST_GPU_SPEEDUP="1")
+            self.assert_answers(run, on_gpu=False)
+            self.assertIn("skipping cuda:0: it is not clearly faster than the CPU on this model", run.stderr)
+
+    def test_a_node_skips_it(self) -> None:
+        run = self.serve({"COEL_TEST_GPU_SPEEDUP": "1"})
+        status, answer = run.json()
+        self.assertEqual((status["device"][:3], answer["choices"][0]["text"]), ("cpu", expected_text()))
+        self.assertEqual(run.stderr.count("not clearly faster than the CPU on this model"), 1)
+
+    def test_vram_asks_for_it(self) -> None:
+        self.assert_answers(generate("auto", "--vram", "96MiB", COEL_TEST_GPU_SPEEDUP="1"), on_gpu=True)
+
+    def test_an_integrated_one_is_skipped_without_a_model(self) -> None:
+        doctor = coel("doctor", MOCK_CUDA_INTEGRATED="1", COEL_TEST_GPU_SPEEDUP="1")
+        self.assertIn("not clearly faster than the CPU on a typical model", " ".join(doctor.stdout.split()))
 
 
 class Faults(Case):
@@ -224,7 +243,7 @@ class TwoCards(Case):
 
 class Report(Case):
     def test_a_healthy_card(self) -> None:
-        report = coel("bench", "--report", "--json", "--model", MODEL).json()
+        report = coel("bench", "--report", "--json", "--model", MODEL, COEL_TEST_GPU_SPEEDUP="1").json()
         self.assertEqual((report["device"], report["gpus"][0]["name"]), ("cuda:0", "Mock GPU (sm_89)"))
         self.assertIn("12.9", str(report["nvrtc"]))
         self.assertTrue(report["self_check"])

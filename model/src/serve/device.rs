@@ -8,6 +8,7 @@ use coel_gpu::pools::Pools;
 use coel_kernels::DynKernels;
 
 pub use self::{choice::Selection, probe::select};
+pub(crate) use self::{probe::select_for, workload::Workload};
 use super::setup::ExecutorKind;
 pub use super::{
     device_name::{Device, DeviceError},
@@ -17,6 +18,8 @@ pub use super::{
 mod choice;
 pub(crate) mod probe;
 pub(crate) mod self_check;
+mod timing;
+pub(crate) mod workload;
 
 impl Device {
     /// The device that [`select`] gives for the tuned kernels.

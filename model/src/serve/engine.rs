@@ -108,7 +108,9 @@ impl Engine {
             tracing::debug!(%device, class, "the compute thread runs");
             Ok(Self::new(queue, device, &class))
         };
-        let resolved = device::select(device, setup.executor)?.device;
+        let workload = (device == Device::Auto && spec.is_complete())
+            .then(|| device::Workload::inferred(&spec, [("exact", None); 2], options.threads));
+        let resolved = device::select_for(device, setup.executor, workload.as_ref())?.device;
         match start(resolved) {
             Err(error) if device == Device::Auto && resolved != Device::Cpu => {
                 tracing::warn!(%error, "{resolved} does not start; computing on the CPU");

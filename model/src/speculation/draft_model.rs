@@ -74,7 +74,8 @@ impl DraftModel {
         let folder = ModelFolder::open(dir)?;
         let (spec, config, inventory) = (folder.spec(), folder.config(), Inventory::of(&folder));
         let (kv, kv_tokens) = (KvPrecision::F16, CONTEXT_TOKENS.min(config.max_position_embeddings));
-        let device = device::select(setup.device, ExecutorKind::Tuned)?.device;
+        let workload = device::Workload::of_folder(&folder, [Precision::Exact; 2], setup.threads);
+        let device = device::select_for(setup.device, ExecutorKind::Tuned, Some(&workload))?.device;
         let bytes = inventory.trunk.exact
             + inventory.experts.exact
             + inventory.buffer_bytes

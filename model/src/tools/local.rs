@@ -208,7 +208,12 @@ impl LocalModel {
         let device_reserved = adapter.as_ref().map_or(0, |adapter| adapter.device_bytes());
         let loader =
             Loader { folder: &folder, trunk, process, reserved, device_reserved, options, executor, loads_mtp };
-        let device = device::select(options.device, executor).map_err(EngineError::from)?.device;
+        // --vram asks for a GPU.
+        let workload = options
+            .vram
+            .is_none()
+            .then(|| device::Workload::of_folder(&folder, [options.trunk, options.experts], options.threads));
+        let device = device::select_for(options.device, executor, workload.as_ref()).map_err(EngineError::from)?.device;
         let engine = match scratch::gpu_memory(device, executor, Some(folder.spec())) {
             None if options.vram.is_some() => return Err(LocalError::NoDevice),
             None => loader.load(device, Plan::single(options, loader.context()))?,
@@ -285,7 +290,7 @@ impl Loader<'_> {
         self.load(device, plan)
     }
 
-    fn load(&self, device: Device, Plan { kv_tokens, memories }: Plan) -> Result<Engine, LocalError> {
+    fn load(&self, device: Device, Plan { kv_tokens, memories, shared_bytes }: Plan) -> Result<Engine, LocalError> {
         let LocalOptions { kv, threads, readers, measure_recall, .. } = *self.options;
         check_pool(self.folder.spec(), kv_tokens, kv)?;
         let mut options = EngineOptions { kv_tokens, kv, threads, measure_recall, ..EngineOptions::default() };
@@ -294,7 +299,9 @@ impl Loader<'_> {
         }
         match memories {
             Memories::One(budget) => self.load_in_one_memory(device, options, budget),
-            Memories::Two { device_experts, host } => self.load_with_offload(device, options, device_experts, host),
+            Memories::Two { device_experts, host } => {
+                self.load_with_offload(device, options, device_experts, host, shared_bytes)
+            }
         }
     }
 
@@ -339,6 +346,7 @@ impl Loader<'_> {
         mut options: EngineOptions,
         device_experts: u64,
         host: Option<u64>,
+        shared_bytes: u64,
     ) -> Result<Engine, LocalError> {
         let needs = self.needs(options.kv_tokens);
         // Where everything fits the GPU, nothing is offloaded.
@@ -354,7 +362,9 @@ impl Loader<'_> {
         let HostFit { disk_cache, embedding_on_disk } = match host {
             Some(budget) => needs.fit_host(budget, device_experts)?,
             None if are_made(self.folder, self.options.experts) => unbounded,
-            None => needs.fit_host(memory_bytes() / 4 * 3, device_experts).unwrap_or(unbounded),
+            None => needs
+                .fit_host((memory_bytes() / 4 * 3).saturating_sub(shared_bytes), device_experts)
+                .or_else(|short| needs.fit_host(short.least, device_experts))?,
         };
         engine.predictor().set_spare_bytes(host.map_or(u64::MAX, |budget| needs.host_spare(budget, device_experts)));
         load_trunk(&engine, self.trunk.clone(), embedding_on_disk)?;

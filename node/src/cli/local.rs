@@ -155,6 +155,11 @@ impl LocalArgs {
         self.vram.map(|size| size.0)
     }
 
+    /// Replaces `--device`.
+    pub(super) fn set_device(&mut self, device: Device) {
+        self.device = device.to_string();
+    }
+
     /// The device that was asked for.
     pub fn device(&self) -> Result<Device, Failure> {
         crate::config::check_vram(self.vram()).map_err(Failure::usage)?;

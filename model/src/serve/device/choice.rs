@@ -5,8 +5,23 @@ use coel_gpu::hardware::{GpuKind, Unavailable};
 use super::Device;
 use crate::serve::{drivers::supports, setup::ExecutorKind};
 
-/// An integrated GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
+/// A GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
 const SPEEDUP_MIN: f64 = 1.1;
+/// Tokens of prompt for each generated one, in the request by which devices are compared. A guess.
+const PROMPT_RATIO: f64 = 2.0;
+
+/// The seconds that the matmuls of one token take.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TokenTimes {
+    pub(super) decode_s: f64,
+    pub(super) prefill_s: f64,
+}
+
+impl TokenTimes {
+    fn request_s(self) -> f64 {
+        self.decode_s + PROMPT_RATIO * self.prefill_s
+    }
+}
 
 /// The facts that the choice needs. Finding them is slow, so it asks only for those that it must know.
 pub(super) trait Machine {
@@ -16,8 +31,10 @@ pub(super) trait Machine {
     fn vulkan(&self) -> Result<Vec<GpuKind>, Unavailable>;
     /// Probes a GPU, and runs the self-check on it.
     fn check(&self, device: Device) -> Result<(), String>;
-    /// The bytes of experts that a device reads in a second while it decodes.
-    fn speed(&self, device: Device) -> Result<f64, String>;
+    /// Whether the model is known. Until it is, a discrete GPU is taken to be the faster device.
+    fn knows_model(&self) -> bool;
+    /// Times the model on a device, or a typical one if it is not known.
+    fn time(&self, device: Device) -> Result<TokenTimes, String>;
 }
 
 /// How much a skipped device matters to the user.
@@ -106,16 +123,18 @@ fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: G
     let faulty = |reason| (Cause::Faulty, reason);
     supports(executor, device).map_err(|reason| (Cause::Unsuitable, reason))?;
     machine.check(device).map_err(faulty)?;
-    if kind == GpuKind::Discrete {
+    if kind == GpuKind::Discrete && !machine.knows_model() {
         return Ok(());
     }
-    let (gpu, cpu) = (machine.speed(device).map_err(faulty)?, machine.speed(Device::Cpu).map_err(faulty)?);
-    if gpu >= SPEEDUP_MIN * cpu {
+    let (gpu, cpu) = (machine.time(device).map_err(faulty)?, machine.time(Device::Cpu).map_err(faulty)?);
+    if SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
         return Ok(());
     }
-    let (gpu, cpu) = (gpu / 1e9, cpu / 1e9);
+    let (decode, prefill) = (cpu.decode_s / gpu.decode_s, cpu.prefill_s / gpu.prefill_s);
+    let model = if machine.knows_model() { "this" } else { "a typical" };
     let reason = format!(
-        "this integrated GPU is not clearly faster than the CPU ({gpu:.1} against {cpu:.1} GB/s); --device {device} uses it anyway"
+        "it is not clearly faster than the CPU on {model} model ({decode:.2} times its speed in decode, {prefill:.2} in \
+         prefill); --device {device} uses it anyway"
     );
     Err((Cause::Unsuitable, reason))
 }
@@ -137,8 +156,9 @@ mod tests {
         vulkan: Vec<GpuKind>,
         lacks_drivers: bool,
         broken: Vec<Device>,
-        /// Over the CPU.
-        speedup: f64,
+        knows_model: bool,
+        /// Over the CPU, in decode and prefill, by device number. Other GPUs cannot be timed.
+        speedups: Vec<[f64; 2]>,
         measured: RefCell<Vec<Device>>,
     }
 
@@ -166,9 +186,17 @@ mod tests {
             if self.broken.contains(&device) { Err("differs".into()) } else { Ok(()) }
         }
 
-        fn speed(&self, device: Device) -> Result<f64, String> {
+        fn knows_model(&self) -> bool {
+            self.knows_model
+        }
+
+        fn time(&self, device: Device) -> Result<TokenTimes, String> {
             self.measured.borrow_mut().push(device);
-            Ok(if device == Cpu { 20e9 } else { self.speedup * 20e9 })
+            let [decode, prefill] = match device {
+                Cuda(number) | Vulkan(number) => *self.speedups.get(number).ok_or("out of memory")?,
+                _ => [1.0; 2],
+            };
+            Ok(TokenTimes { decode_s: 0.1 / decode, prefill_s: 0.02 / prefill })
         }
     }
 
@@ -183,7 +211,7 @@ mod tests {
         let selection = choose(&machine, Tuned);
         assert_eq!(selection.skipped[0], (Cuda(0), "differs".into()));
         assert!(selection.is_faulty(Vulkan(1)) && !selection.is_faulty(Vulkan(0)));
-        assert_eq!(*machine.measured.borrow(), [], "discrete GPUs are not measured");
+        assert_eq!(*machine.measured.borrow(), [], "without a model, discrete GPUs are not timed");
     }
 
     #[test]
@@ -195,15 +223,37 @@ mod tests {
 
     #[test]
     fn an_integrated_gpu_must_measure_faster_than_the_cpu() {
-        let laptop = |speedup| Fake { vulkan: vec![Other, Integrated], speedup, ..Fake::default() };
+        let laptop =
+            |speedup| Fake { vulkan: vec![Other, Integrated], speedups: vec![[speedup; 2]; 2], ..Fake::default() };
         assert_eq!(laptop(1.5).outcome(Tuned).0, Vulkan(1));
         for speedup in [0.5, 1.05, f64::NAN] {
             assert_eq!(laptop(speedup).outcome(Tuned), (Cpu, vec![(Cuda(0), Absent), (Vulkan(1), Unsuitable)]));
         }
-        assert!(choose(&laptop(0.5), Tuned).skipped[1].1.contains("(10.0 against 20.0 GB/s)"));
-        let both = Fake { vulkan: vec![Integrated, Discrete], speedup: 9.0, ..Fake::default() };
+        assert!(choose(&laptop(0.5), Tuned).skipped[1].1.contains("a typical model (0.50 times"));
+        let both = Fake { vulkan: vec![Integrated, Discrete], speedups: vec![[9.0; 2]; 2], ..Fake::default() };
         assert_eq!(both.outcome(Tuned).0, Vulkan(1));
-        assert_eq!(Fake { cuda: vec![Integrated], speedup: 0.5, ..Fake::default() }.outcome(Tuned).0, Cpu);
+        assert_eq!(Fake { cuda: vec![Integrated], speedups: vec![[0.5; 2]], ..Fake::default() }.outcome(Tuned).0, Cpu);
+    }
+
+    #[test]
+    fn every_gpu_must_serve_a_request_of_the_model_faster_than_the_cpu() {
+        let desktop = |speedups: &[[f64; 2]]| Fake {
+            cuda: vec![Discrete; speedups.len().max(1)],
+            knows_model: true,
+            speedups: speedups.into(),
+            ..Fake::default()
+        };
+        for (speedups, expected) in
+            [([3.0, 9.0], Cuda(0)), ([0.95, 9.0], Cuda(0)), ([0.7, 90.0], Cpu), ([2.0, 0.3], Cpu), ([1.0, 1.0], Cpu)]
+        {
+            assert_eq!(desktop(&[speedups]).outcome(Tuned).0, expected, "{speedups:?}");
+        }
+        let two = desktop(&[[0.5, 2.0], [4.0, 4.0]]);
+        assert_eq!(two.outcome(Tuned), (Cuda(1), vec![(Cuda(0), Unsuitable)]));
+        assert!(
+            choose(&two, Tuned).skipped[0].1.contains("this model (0.50 times its speed in decode, 2.00 in prefill)")
+        );
+        assert_eq!(desktop(&[]).outcome(Tuned), (Cpu, vec![(Cuda(0), Faulty), (Vulkan(0), Absent)]));
     }
 
     #[test]

@@ -1,24 +1,28 @@
 //! Tests and measures this machine's GPUs, to select a device. Each is tested once per process.
 
-use std::time::Duration;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    time::Duration,
+};
 
 use coel_gpu::hardware::{GpuKind, Unavailable};
-use coel_kernels::{
-    DynKernels,
-    speed::{ExpertSpeed, TokenExperts},
-};
-use coel_weights::{matrix::DType, slices::Precision};
+use coel_kernels::{DynKernels, fault::DeviceFault};
 
 use super::{
     Device, DeviceError,
-    choice::{Cause, Machine, Selection, choose},
+    choice::{Cause, Machine, Selection, TokenTimes, choose},
     self_check::{self, SelfCheck},
+    timing,
+    workload::Workload,
 };
 use crate::serve::{
     drivers::{Answers, cuda_gpus, open_with, probe, retire_this_thread, supports, vulkan_gpus, work_limit},
     setup::ExecutorKind,
     watchdog::{PROBE_LIMIT, limit, within},
 };
+
+/// For tests: multiplies the measured speed of every GPU, so that `auto` can choose the mock driver.
+const TEST_SPEEDUP: &str = "COEL_TEST_GPU_SPEEDUP";
 
 /// Probes a GPU and runs the self-check on it. The error says why the self-check could not run to its end.
 pub(crate) fn examine(device: Device, executor: ExecutorKind) -> Result<SelfCheck, String> {
@@ -34,18 +38,26 @@ pub(crate) fn examine(device: Device, executor: ExecutorKind) -> Result<SelfChec
 pub(crate) fn with_kernels<T: Send + 'static>(
     device: Device,
     executor: ExecutorKind,
+    threads: usize,
     measure: impl FnOnce(&mut dyn DynKernels) -> T + Send + 'static,
 ) -> Result<T, String> {
     within(work_limit(device)?.unwrap_or(Duration::MAX), move || {
-        let measured = measure(&mut *open_with(device, executor, 0)?);
-        retire_this_thread(device);
-        Ok(measured)
+        // A measurement that runs out of memory must return what it took.
+        let measured =
+            catch_unwind(AssertUnwindSafe(|| open_with(device, executor, threads).map(|mut it| measure(&mut *it))));
+        if measured
+            .as_ref()
+            .map_or_else(|cause| matches!(cause.downcast_ref(), Some(DeviceFault::Full { .. })), Result::is_ok)
+        {
+            retire_this_thread(device);
+        }
+        measured.unwrap_or_else(|cause| resume_unwind(cause))
     })?
 }
 
-struct ThisMachine(ExecutorKind);
+struct ThisMachine<'a>(ExecutorKind, Option<&'a Workload>);
 
-impl Machine for ThisMachine {
+impl Machine for ThisMachine<'_> {
     fn cuda(&self) -> Result<Vec<GpuKind>, Unavailable> {
         Ok(cuda_gpus()?.iter().map(|gpu| gpu.kind).collect())
     }
@@ -58,12 +70,17 @@ impl Machine for ThisMachine {
         examine(device, self.0)?.verdict().map_err(|why| format!("the self-check failed: {why}"))
     }
 
-    fn speed(&self, device: Device) -> Result<f64, String> {
-        // The experts of Qwen1.5-MoE-A2.7B, of which a measurement takes more than a CPU's caches hold.
-        let token =
-            TokenExperts { layers: 24, per_layer: 4, hidden_size: 2048, intermediate_size: 1408, dtype: DType::BF16 };
-        let speed = with_kernels(device, self.0, move |kernels| ExpertSpeed::measure(kernels, token));
-        Ok(speed.map_err(|why| format!("measuring {device} failed: {why}"))?.bytes_s[Precision::Q4 as usize])
+    fn knows_model(&self) -> bool {
+        self.1.is_some()
+    }
+
+    fn time(&self, device: Device) -> Result<TokenTimes, String> {
+        let workload = self.1.cloned().unwrap_or_else(Workload::typical);
+        let times = with_kernels(device, self.0, workload.threads, move |kernels| timing::measure(kernels, &workload));
+        let TokenTimes { decode_s, prefill_s } = times.map_err(|why| format!("measuring {device} failed: {why}"))?;
+        tracing::debug!(%device, decode_s, prefill_s, "timed the matmuls of a token");
+        let speedup = device.gpu().and_then(|_| std::env::var(TEST_SPEEDUP).ok()?.parse::<f64>().ok()).unwrap_or(1.0);
+        Ok(TokenTimes { decode_s: decode_s / speedup, prefill_s: prefill_s / speedup })
     }
 }
 
@@ -73,22 +90,38 @@ impl Machine for ThisMachine {
 /// # Errors
 /// Why a GPU that was asked for by its number cannot be used.
 pub fn select(device: Device, executor: ExecutorKind) -> Result<Selection, DeviceError> {
-    static AUTO: Answers<ExecutorKind, Selection> = Answers::new();
+    select_for(device, executor, None)
+}
+
+/// Like [`select`]. With a `workload`, [`Device::Auto`] also skips every GPU that is not faster on it than the CPU. The choice for
+/// a workload is made once per process.
+pub fn select_for(
+    device: Device,
+    executor: ExecutorKind,
+    workload: Option<&Workload>,
+) -> Result<Selection, DeviceError> {
+    static AUTO: Answers<(ExecutorKind, Option<Workload>), Selection> = Answers::new();
+    let machine = ThisMachine(executor, workload);
     let missing = |missing| DeviceError::Missing { device, missing };
     match device {
         Device::Cpu | Device::Emulated { .. } => Ok(Selection::of(device)),
-        Device::Cuda(_) | Device::Vulkan(_) => {
-            ThisMachine(executor).check(device).map(|()| Selection::of(device)).map_err(missing)
-        }
+        Device::Cuda(_) | Device::Vulkan(_) => machine.check(device).map(|()| Selection::of(device)).map_err(missing),
         Device::Auto => {
             // A mistake in the setting is no reason to skip a GPU.
             limit(PROBE_LIMIT).map_err(missing)?;
-            Ok(AUTO.get(executor, || logged(choose(&ThisMachine(executor), executor))))
+            Ok(AUTO.get((executor, workload.cloned()), || logged(choose(&machine, executor))))
         }
     }
 }
 
+/// Logs a selection, unless an earlier one for another model was the same.
 fn logged(selection: Selection) -> Selection {
+    static LOGGED: Answers<Selection, ()> = Answers::new();
+    LOGGED.get(selection.clone(), || log(&selection));
+    selection
+}
+
+fn log(selection: &Selection) {
     for ((device, reason), cause) in selection.skipped.iter().zip(&selection.causes) {
         match cause {
             Cause::Absent => tracing::debug!("skipping {device}: {reason}"),
@@ -98,5 +131,4 @@ fn logged(selection: Selection) -> Selection {
     if selection.causes.iter().any(|cause| *cause != Cause::Absent) {
         tracing::warn!("computing on {0}; --device {0} selects it without these warnings", selection.device);
     }
-    selection
 }

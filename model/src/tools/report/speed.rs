@@ -79,7 +79,7 @@ fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64
 pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, String> {
     match device.gpu() {
         // The tuned kernels copy for either executor, so that their shares can be compared.
-        Some(_) => probe::with_kernels(device, Default::default(), copy_gb_s)
+        Some(_) => probe::with_kernels(device, Default::default(), 0, copy_gb_s)
             .map_err(|why| format!("measuring the bandwidth of {device} failed: {why}")),
         None => Ok(read_gb_s(threads, 1 << 30, 5)),
     }

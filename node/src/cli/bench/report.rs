@@ -38,7 +38,11 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
     note(format_args!("checking and measuring; this takes about a minute"));
     let start = |device, kv_tokens| match is_synthetic {
         true => start_synthetic(device, executor, threads, kv_tokens).map_err(|error| error.to_string()),
-        false => local.open_with(Some(kv_tokens), false).map(|model| model.engine).map_err(|failure| failure.message),
+        false => {
+            // The report is about the GPU, even if the CPU is faster on this model.
+            local.set_device(device);
+            local.open_with(Some(kv_tokens), false).map(|model| model.engine).map_err(|failure| failure.message)
+        }
     };
     let report = DeviceReport::measure(release(), device, executor, threads, &model, start);
     if json {

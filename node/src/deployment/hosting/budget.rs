@@ -3,6 +3,7 @@
 //! A measured budget is never stored: every start, and every attempt to start the engine, derives it anew.
 
 use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
+use coel_model::internal::Workload;
 use coel_model::serve::device::Device;
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::serve::setup::ExecutorKind;
@@ -143,6 +144,15 @@ impl Request {
     /// Whether the CPU may replace a GPU that cannot run the model.
     pub fn may_use_cpu(&self) -> bool {
         self.device == Device::Auto && self.limits.vram_bytes.is_none()
+    }
+
+    /// What a GPU must be faster on than `threads` of the CPU: the model at the highest accepted precisions. `None` if the user
+    /// has chosen the device.
+    pub(super) fn workload(&self, sizes: &ModelSizes, threads: usize) -> Option<Workload> {
+        let (trunk, experts) = (sizes.trunk_bounds(&self.limits).highest(), self.limits.experts.highest());
+        let held = [(trunk, sizes.trunk_bytes(trunk)), (experts, sizes.experts_bytes(experts))];
+        let held = held.map(|(precision, bytes)| (sizes.rungs().name(precision), Some(bytes)));
+        self.may_use_cpu().then(|| Workload::inferred(sizes.spec(), held, threads))
     }
 
     /// The limits on `gpu`, or on the CPU, whatever the model.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use coel_model::internal::compute_threads;
+use coel_model::internal::{compute_threads, select_for};
 use coel_model::kernels::fault::DeviceFault;
-use coel_model::serve::device::{self, Device, DeviceError};
+use coel_model::serve::device::{Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::serve::setup::EngineSetup;
@@ -90,8 +90,9 @@ impl Driver {
     pub(super) async fn probe(&self, devices: Vec<Device>) -> Result<Event, Stop> {
         let (meta, executor) = (self.meta()?, self.settings.request.executor);
         self.node.offer.set_disk(self.node.disk().offered_bytes(meta.id).await);
+        let workload = self.settings.request.workload(&meta.sizes, compute_threads());
         let probe = move |wanted| {
-            let device = device::select(wanted, executor)?.device;
+            let device = select_for(wanted, executor, workload.as_ref())?.device;
             Ok((device, gpu_memory(device, executor, Some(meta.sizes.spec()))))
         };
         let probed = run_blocking(move || devices.into_iter().map(probe).collect::<Result<_, DeviceError>>()).await;

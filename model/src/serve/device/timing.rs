@@ -1,0 +1,160 @@
+//! Times a [`Workload`] on a device, with a sample of random weights for each tensor type.
+
+use std::{
+    hint::black_box,
+    time::{Duration, Instant},
+};
+
+use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, Gated};
+use coel_weights::{
+    internal::Resident,
+    matrix::Matrix,
+    memory::WeightBytes,
+    slices::{GROUP, Precision, Slice, Sliced, Weight},
+};
+
+use super::{
+    choice::TokenTimes,
+    workload::{Part, Phase, TensorType, Workload},
+};
+
+/// The most bytes of a sample: more than the caches of most processors hold.
+const SAMPLE_BYTES: f64 = (64 << 20) as f64;
+/// The most multiplications of one call, which bounds the time that a slow device takes.
+const CALL_PRODUCTS: usize = 1 << 30;
+/// A pass waits for the device once, as a token does. It grows to this length or to a whole step, so that the wait does not dominate.
+const PASS: Duration = Duration::from_millis(10);
+/// Passes are repeated for so long, and the fastest counts: a GPU has to raise its clock, and other programs use the CPU.
+const PHASE: Duration = Duration::from_millis(80);
+
+pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> TokenTimes {
+    let mut times = TokenTimes { decode_s: 0.0, prefill_s: 0.0 };
+    for part in &workload.parts {
+        let sample = Sample::new(kernels, workload.hidden, part);
+        times.decode_s += sample.token_s(kernels, part.phases[0]);
+        times.prefill_s += sample.token_s(kernels, part.phases[1]);
+    }
+    times
+}
+
+/// Gated blocks of one type and shape. Together they are no larger than what a token reads, unless a single one is.
+struct Sample {
+    blocks: Vec<DeviceExpert>,
+    hidden: usize,
+    block_weights: usize,
+}
+
+impl Sample {
+    fn new(kernels: &dyn DynKernels, hidden: usize, &Part { kind, width, phases: [decode, _] }: &Part) -> Self {
+        let cols = if let TensorType::Packed(encoding) = kind { encoding.block_cols().max(GROUP) } else { GROUP };
+        let (hidden, weights) =
+            (hidden.next_multiple_of(cols), decode.weights.min((SAMPLE_BYTES / kind.bytes()) as usize));
+        let width = (width.min(weights / (3 * hidden * decode.blocks)) / cols).max(1) * cols;
+        let matrix = |rows, cols| weight(kind, rows, cols).expect("rows are whole blocks");
+        let block = |_| {
+            kernels.expert(Gated {
+                gate: matrix(width, hidden),
+                up: matrix(width, hidden),
+                down: matrix(hidden, width),
+            })
+        };
+        let block_weights = 3 * hidden * width;
+        Self { blocks: (0..(weights / block_weights).max(1)).map(block).collect(), hidden, block_weights }
+    }
+
+    /// The seconds that this type takes of a token.
+    fn token_s(&self, kernels: &mut dyn DynKernels, phase: Phase) -> f64 {
+        if phase.weights == 0 {
+            return 0.0;
+        }
+        let pairs = (CALL_PRODUCTS / self.block_weights).max(1);
+        let rows = Vec::from_iter(0..phase.rows.min(pairs) as u32);
+        let work = Vec::from_iter(self.blocks.iter().map(|expert| DeviceWork { expert, rows: &rows }));
+        let per_call = phase.blocks.min(pairs / rows.len()).min(work.len());
+        let call_weights = per_call * self.block_weights;
+        let input = kernels.upload(vec![0.5; rows.len() * self.hidden], self.hidden);
+        // A pass continues where the last one ended, so that it does not find its weights in a cache.
+        let mut next = work.chunks_exact(per_call).cycle();
+        let mut pass = |calls: usize| {
+            let (since, mut output) = (Instant::now(), input.clone());
+            next.by_ref().take(calls).for_each(|work| output = kernels.experts(&input, work));
+            black_box(kernels.download(kernels.select(&output, &[(0, 1)])));
+            since.elapsed()
+        };
+        // This one compiles kernels.
+        pass(1);
+        let (began, mut calls, mut call_s) = (Instant::now(), 1, f64::INFINITY);
+        for _ in (0..).take_while(|passes| *passes < 2 || began.elapsed() < PHASE) {
+            let time = pass(calls);
+            call_s = call_s.min(time.as_secs_f64() / calls as f64);
+            if time < PASS {
+                calls = (4 * calls).min(phase.weights.div_ceil(call_weights));
+            }
+        }
+        call_s * phase.weights as f64 / (call_weights * rows.len()) as f64
+    }
+}
+
+fn weight(kind: TensorType, rows: usize, cols: usize) -> Option<Weight> {
+    // A small, normal number in every float type.
+    let filled = |bytes: usize| mapped(&vec![0x3c; bytes]);
+    match kind {
+        TensorType::Float(dtype) => {
+            Matrix::new(filled(rows * cols * dtype.size()), dtype, rows, cols).map(Weight::Exact)
+        }
+        TensorType::Packed(encoding) => {
+            let matrix = Matrix::random(encoding, rows, cols, 1)?;
+            matrix.with_memory(mapped(matrix.bytes())).map(Weight::Exact)
+        }
+        TensorType::Sliced(precision) => {
+            let slice = |slice: Slice| filled(slice.shape(rows, cols).iter().product());
+            let refine = (precision == Precision::Q8).then(|| slice(Slice::Refine));
+            Sliced::new(rows, cols, slice(Slice::Base), refine).map(Weight::Sliced)
+        }
+    }
+}
+
+/// A copy in memory that returns to the system afterwards, which heap memory might not.
+fn mapped(bytes: &[u8]) -> WeightBytes {
+    let Ok(mut pages) = Resident::new(bytes.len()) else { return bytes.to_vec().into() };
+    pages.as_mut().copy_from_slice(bytes);
+    pages.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_kernels::{cpu::CpuKernels, emulated::EmulatedKernels};
+    use coel_weights::{matrix::DType, packed::Encoding};
+
+    use super::*;
+
+    fn part(kind: TensorType) -> Part {
+        let weights = 8 * 3 * 64 * 64;
+        Part {
+            kind,
+            width: 64,
+            phases: [Phase { weights, blocks: 2, rows: 1 }, Phase { weights, blocks: 4, rows: 32 }],
+        }
+    }
+
+    #[test]
+    fn decode_is_bound_by_memory_and_prefill_by_arithmetic() {
+        let workload = Workload { hidden: 64, parts: vec![part(TensorType::Float(DType::BF16))], threads: 0 };
+        // A BF16 weight takes two bytes and two operations.
+        let work = 2.0 * workload.parts[0].phases[0].weights as f64;
+        let times = measure(&mut EmulatedKernels::new(work / 0.04, work / 0.002), &workload);
+        assert!((0.03..0.16).contains(&times.decode_s) && (0.0015..0.012).contains(&times.prefill_s), "{times:?}");
+    }
+
+    #[test]
+    fn every_type_has_a_sample_whatever_the_shape() {
+        let sliced = [Precision::Q4, Precision::Q8].map(TensorType::Sliced);
+        let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
+        for kind in Encoding::ALL.iter().copied().map(TensorType::Packed).chain(sliced) {
+            let Sample { blocks, hidden, .. } = Sample::new(kernels, 40, &Part { width: 7, ..part(kind) });
+            let input = kernels.upload(vec![0.5; hidden], hidden);
+            let output = kernels.experts(&input, &[DeviceWork { expert: &blocks[0], rows: &[0] }]);
+            assert!(kernels.download(output).iter().all(|value| value.is_finite()), "{kind:?}");
+        }
+    }
+}

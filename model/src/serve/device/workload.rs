@@ -1,0 +1,210 @@
+//! The matmuls of one token, by tensor type: what `auto` times devices on. Pure.
+
+use std::collections::BTreeMap;
+
+use coel_weights::{
+    config::ModelSpec,
+    folder::ModelFolder,
+    layout::{self, ExpertId, TensorSpec},
+    matrix::DType,
+    packed::Encoding,
+    slices::{Precision, is_sliced},
+    tensors::ElementType,
+};
+
+use crate::{budget::footprint::measured_blocks, nn::batch::CHUNK_ROWS};
+
+/// A type with less than this fraction of a token's weights is not timed.
+const SHARE_DIVISOR: usize = 50;
+
+/// How a matrix is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TensorType {
+    Float(DType),
+    Packed(Encoding),
+    Sliced(Precision),
+}
+
+impl TensorType {
+    /// Bytes of a weight.
+    pub(super) fn bytes(self) -> f64 {
+        match self {
+            Self::Float(dtype) => dtype.size() as f64,
+            Self::Packed(encoding) => encoding.block_bytes() as f64 / encoding.block_cols() as f64,
+            Self::Sliced(Precision::Q4) => Self::Packed(Encoding::Q4_0).bytes(),
+            Self::Sliced(_) => Self::Packed(Encoding::Q8_0).bytes(),
+        }
+    }
+
+    /// The main type of weights that take so many `bytes` each in a file that is named after `quantization`. Many files store
+    /// their trunk in a wider type than their name says.
+    fn infer(quantization: &str, bytes: Option<f64>) -> Self {
+        use Encoding::{IQ2_S, IQ3_S, Q2_K, Q3_K, Q4_K, Q5_K, Q6_K, Q8_0};
+        let mut names = Encoding::ALL.iter().map(|it| (it.name(), *it)).chain([("IQ2", IQ2_S), ("IQ3", IQ3_S)]);
+        let float = Self::Float(DType::BF16);
+        let named = names.find(|(name, _)| quantization.contains(*name)).map_or(float, |(_, it)| Self::Packed(it));
+        let Some(bytes) = bytes.filter(|bytes| !(0.8..1.25).contains(&(bytes / named.bytes()))) else { return named };
+        let common = [Q2_K, Q3_K, Q4_K, Q5_K, Q6_K, Q8_0].map(Self::Packed).into_iter().chain([float]);
+        let distance = |it: &Self| (it.bytes() - bytes).abs();
+        common.min_by(|a, b| distance(a).total_cmp(&distance(b))).unwrap_or(named)
+    }
+}
+
+/// The matrices of one type in the trunk or in the experts, as gated blocks of about their size.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Part {
+    pub(super) kind: TensorType,
+    /// The inner width of a block.
+    pub(super) width: usize,
+    /// For decode, and for prefill.
+    pub(super) phases: [Phase; 2],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Phase {
+    /// The weights that a token is multiplied with.
+    pub(super) weights: usize,
+    /// The blocks of one call, and the rows of each.
+    pub(super) blocks: usize,
+    pub(super) rows: usize,
+}
+
+/// What a model asks of a device.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Workload {
+    pub(super) hidden: usize,
+    pub(super) parts: Vec<Part>,
+    /// Of the CPU; 0 is one for each core.
+    pub(super) threads: usize,
+}
+
+fn weights(tensor: &TensorSpec) -> usize {
+    tensor.shape.iter().product()
+}
+
+/// The trunk's tensors, and those of the first expert of each layer.
+fn tensors(spec: &ModelSpec) -> [Vec<TensorSpec>; 2] {
+    let first = |layer| layout::expert_tensors(spec, ExpertId { layer: layer as u16, index: 0 });
+    let sparse = (0..spec.layers().len()).filter(|layer| spec.layers()[*layer].experts().is_some());
+    [layout::trunk_tensors(spec), sparse.flat_map(first).collect()]
+}
+
+impl Workload {
+    /// Of a local model, with the `precisions` of its trunk and of its experts.
+    pub(crate) fn of_folder(folder: &ModelFolder, precisions: [Precision; 2], threads: usize) -> Self {
+        let stored = |name: &str| {
+            let ModelFolder::Checkpoint(checkpoint) = folder else { return None };
+            match (checkpoint.tensors().encoding(name), checkpoint.tensors().get(name)?.element) {
+                (Some(encoding), _) => Some(TensorType::Packed(encoding)),
+                (None, ElementType::Weight(dtype)) => Some(TensorType::Float(dtype)),
+                (None, _) => None,
+            }
+        };
+        Self::new(folder.spec(), threads, |group, TensorSpec { name, shape }| match precisions[group] {
+            precision if precision != Precision::Exact && is_sliced(name, shape) => TensorType::Sliced(precision),
+            _ => stored(name).unwrap_or(TensorType::Float(folder.config().dtype)),
+        })
+    }
+
+    /// Of a model whose weights have not been fetched. For the trunk and for all experts, `held` has the name of their precision
+    /// or rung, and their bytes if those are known.
+    pub fn inferred(spec: &ModelSpec, held: [(&str, Option<u64>); 2], threads: usize) -> Self {
+        let [trunk, experts] = tensors(spec).map(|tensors| tensors.iter().map(weights).sum::<usize>() as f64);
+        let counts = [trunk, experts * spec.config().num_experts as f64];
+        let kinds = [0, 1].map(|group: usize| {
+            let (name, bytes) = (held[group].0, held[group].1.map(|bytes| bytes as f64 / counts[group]));
+            match (Precision::ALL.into_iter().find(|it| it.name() == name), spec.quantization()) {
+                (Some(Precision::Exact), None) => TensorType::Float(spec.config().dtype),
+                (Some(Precision::Exact), Some(quantization)) => TensorType::infer(quantization, bytes),
+                (Some(precision), _) => TensorType::Sliced(precision),
+                (None, _) => TensorType::infer(name, bytes),
+            }
+        });
+        Self::new(spec, threads, |group, _| kinds[group])
+    }
+
+    /// Qwen1.5-MoE-A2.7B at Q4_K, for when no model is known.
+    pub(super) fn typical() -> Self {
+        let spec = ModelSpec::parse(r#"{"model_type": "qwen2_moe"}"#).expect("every key has a default");
+        Self::new(&spec, 0, |_, _| TensorType::Packed(Encoding::Q4_K))
+    }
+
+    /// `kind` gives the type of a matrix of the trunk (0) or of an expert (1).
+    fn new(spec: &ModelSpec, threads: usize, kind: impl Fn(usize, &TensorSpec) -> TensorType) -> Self {
+        let (config, blocks) = (spec.config(), measured_blocks(spec));
+        let (hidden, experts) = (config.hidden_size, config.num_experts.max(1));
+        let head = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
+        let is_multiplied = |it: &&TensorSpec| it.shape.len() > 1 && (it.name != layout::EMBED || it.name == head);
+        let mut counts = BTreeMap::<_, [usize; 2]>::new();
+        for (group, tensors) in tensors(spec).iter().enumerate() {
+            for tensor in tensors.iter().filter(is_multiplied) {
+                let [decode, prefill] = counts.entry((group, kind(group, tensor))).or_default();
+                let count = weights(tensor) * [1, blocks.per_layer][group];
+                *decode += count;
+                *prefill += if tensor.name == head { 0 } else { count };
+            }
+        }
+        let least = counts.values().map(|[decode, _]| decode).sum::<usize>() / SHARE_DIVISOR;
+        let parts = counts.into_iter().filter(|(_, [decode, _])| *decode >= least).map(|((group, kind), counts)| {
+            let (width, chosen, all) = [(hidden, 1, 1), (blocks.intermediate_size, blocks.per_layer, experts)][group];
+            let decode = Phase { weights: counts[0], blocks: chosen, rows: 1 };
+            let prefill = Phase { weights: counts[1], blocks: all, rows: (CHUNK_ROWS * chosen).div_ceil(all) };
+            Part { kind, width, phases: [decode, prefill] }
+        });
+        Self { hidden, parts: parts.collect(), threads }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use Encoding::*;
+    use TensorType::{Float, Packed, Sliced};
+
+    use super::*;
+
+    fn open(path: &str) -> ModelFolder {
+        ModelFolder::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
+    }
+
+    fn kinds(workload: &Workload) -> Vec<TensorType> {
+        workload.parts.iter().map(|part| part.kind).collect()
+    }
+
+    #[test]
+    fn a_model_is_timed_on_the_types_that_it_is_held_in() {
+        let (gguf, plain) = (open("tests/gguf/gpt-oss-mxfp4.gguf"), open("fixture"));
+        let exact = [Precision::Exact; 2];
+        assert!(matches!(kinds(&Workload::of_folder(&gguf, exact, 0))[..], [Float(_), .., Packed(MXFP4)]));
+        let inferred = |folder: &ModelFolder, names: [&str; 2]| {
+            Workload::inferred(folder.spec(), names.map(|name| (name, None)), 0)
+        };
+        assert_eq!(kinds(&inferred(&gguf, ["Q6_K", "exact"])), [Packed(Q6_K), Packed(MXFP4)]);
+        let mixed = Workload::of_folder(&plain, [Precision::Exact, Precision::Q4], 0);
+        assert_eq!(kinds(&mixed), [Float(plain.config().dtype), Sliced(Precision::Q4)]);
+        assert_eq!(mixed, inferred(&plain, ["exact", "q4"]));
+    }
+
+    #[test]
+    fn a_token_reads_its_own_experts_and_a_prompt_skips_the_head() {
+        let [trunk, experts] = Workload::typical().parts[..] else { panic!("one type in each group") };
+        assert_eq!(trunk.phases[0].weights - trunk.phases[1].weights, 151_936 * 2048);
+        let weights = 24 * 4 * 3 * 2048 * 1408;
+        assert_eq!(experts.phases, [Phase { weights, blocks: 4, rows: 1 }, Phase { weights, blocks: 60, rows: 18 }]);
+    }
+
+    #[test]
+    fn the_size_overrules_the_name() {
+        for (name, bits, expected) in [
+            ("Q4_K_M", 5.2, Packed(Q4_K)),
+            ("UD-Q4_K_XL", 8.3, Packed(Q8_0)),
+            ("IQ3_M", 3.6, Packed(IQ3_S)),
+            ("IQ2_XS", 2.4, Packed(IQ2_XS)),
+            ("MXFP4", 16.0, Float(DType::BF16)),
+            ("unknown", 6.5, Packed(Q6_K)),
+        ] {
+            assert_eq!(TensorType::infer(name, Some(bits / 8.0)), expected, "{name}");
+        }
+    }
+}
