@@ -1,10 +1,10 @@
 //! The backends that this build lacks. Their probes fail with the reason, so callers need no conditional code for them.
 
-/// CUDA without the `gpu` feature, or elsewhere than on Linux.
+/// CUDA without the `gpu` feature, or elsewhere than on Linux and Windows.
 pub mod cuda {
     use crate::hardware::{CPU_ONLY, DeviceMemory, GpuInfo, Unavailable, has_nvidia_gpu};
 
-    const REASON: &str = if cfg!(target_os = "linux") { CPU_ONLY } else { "CUDA is used on Linux only" };
+    const REASON: &str = if cfg!(any(target_os = "linux", windows)) { CPU_ONLY } else { "CUDA needs Linux or Windows" };
 
     pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
         Err(Unavailable::new(REASON, has_nvidia_gpu()))

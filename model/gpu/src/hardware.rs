@@ -1,8 +1,10 @@
-//! What the drivers say about a GPU, in the same terms for CUDA and Vulkan.
+//! What the drivers say about a GPU, in the same terms for CUDA, Vulkan and Metal.
 
 use std::{fs, path::Path};
 
 pub(crate) const CPU_ONLY: &str = "this is a CPU-only build (for GPUs, build coel without --no-default-features)";
+
+pub(crate) const USES_METAL: bool = cfg!(target_os = "macos");
 
 /// How a device relates to the machine's memory and processors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +65,7 @@ impl DeviceMemory {
     }
 }
 
-/// Whether the PCI bus has an NVIDIA GPU, with or without a driver.
+/// Whether the PCI bus has an NVIDIA GPU, with or without a driver. Only Linux tells.
 pub fn has_nvidia_gpu() -> bool {
     const NVIDIA: &str = "0x10de";
     const DISPLAY: &str = "0x03";

@@ -1,7 +1,13 @@
 //! Items that are public only for the workspace's other crates. They are unsupported, and may change in any release.
 
+#[cfg(feature = "gpu")]
+pub use crate::matmul::matmul;
+
 /// Whether this build has the GPU backends.
 pub const HAS_BACKENDS: bool = cfg!(feature = "gpu");
+
+/// The API behind [`vulkan`](crate::vulkan) on this system, as in the names of devices and kernel classes.
+pub const WGPU_API: &str = if crate::hardware::USES_METAL { "metal" } else { "vulkan" };
 
 /// Why a build without them cannot use a GPU.
 pub const CPU_ONLY: &str = crate::hardware::CPU_ONLY;

@@ -1,4 +1,4 @@
-//! The GPU's kernels: CubeCL over weights packed in device memory, one source for CUDA and Vulkan.
+//! The GPU's kernels: CubeCL over weights packed in device memory, one source for CUDA, Vulkan and Metal.
 //!
 //! | room | what it owns |
 //! |---|---|
@@ -6,6 +6,7 @@
 //! | [`hardware`] | what drivers say about a device and its memory |
 //! | [`kernels`] | [`GpuKernels`](kernels::GpuKernels), the implementation of `Kernels` and `Routing` |
 //! | `device` | the kernels themselves, in CubeCL |
+//! | `matmul` | the burn executor's tiled f32 matmul |
 //! | `arena`, `ranges`, `matrix` | device memory: slabs, the ranges in them, matrices |
 //! | `cache`, `kv_cache`, `state_pool` | keys and values, latent rows, recurrent state |
 //! | `tables` | where matrices lie and which rows pass them, as kernels read it |
@@ -16,13 +17,13 @@
 //! The invariant is every kernel class's: a row's bits are the same alone and in any batch. Nothing here knows sessions, or
 //! where else an expert is.
 
-#[cfg(not(all(feature = "gpu", target_os = "linux")))]
+#[cfg(not(all(feature = "gpu", any(target_os = "linux", windows))))]
 mod absent;
 #[cfg(feature = "gpu")]
 mod arena;
 #[cfg(feature = "gpu")]
 mod cache;
-#[cfg(all(feature = "gpu", target_os = "linux"))]
+#[cfg(all(feature = "gpu", any(target_os = "linux", windows)))]
 pub mod cuda;
 #[cfg(feature = "gpu")]
 mod device;
@@ -35,6 +36,8 @@ pub mod kernels;
 mod kv_cache;
 #[cfg(feature = "gpu")]
 mod launch;
+#[cfg(feature = "gpu")]
+mod matmul;
 #[cfg(feature = "gpu")]
 pub mod matrix;
 pub mod pools;
@@ -53,5 +56,5 @@ pub mod vulkan;
 #[cfg(feature = "gpu")]
 pub mod watch;
 
-#[cfg(not(all(feature = "gpu", target_os = "linux")))]
+#[cfg(not(all(feature = "gpu", any(target_os = "linux", windows))))]
 pub use absent::*;

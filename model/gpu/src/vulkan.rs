@@ -1,4 +1,4 @@
-//! Vulkan devices: which there are, and one of them opened.
+//! wgpu's devices, which are Metal's on macOS and Vulkan's elsewhere: which there are, and one of them opened.
 //!
 //! Owns the probe and [`open`]. Devices are numbered as the driver lists them. Where there is no loader or no driver the
 //! list is empty, which is an error that says what to install. A device is opened once in a process and then shared, since a
@@ -13,17 +13,25 @@ use cubecl::{
     future::block_on,
     wgpu::{RuntimeOptions, WgpuDevice, WgpuSetup, init_device},
 };
-use wgpu::{Adapter, AdapterInfo, Backend, Backends, DeviceType, Features, Instance, InstanceDescriptor, MemoryHints};
+use wgpu::{Adapter, AdapterInfo, Backend, DeviceType, Features, Instance, InstanceDescriptor, MemoryHints};
 
 use crate::{
-    hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable},
+    hardware::{DeviceMemory, GpuInfo, GpuKind, USES_METAL, Unavailable},
     pools::Pools,
     watch::Lost,
 };
 
+#[cfg_attr(target_os = "macos", path = "vulkan/metal.rs")]
 mod budget;
 
-const NO_DRIVER: &str = "no Vulkan driver is installed (Debian and Ubuntu: apt-get install mesa-vulkan-drivers)";
+const BACKEND: Backend = if USES_METAL { Backend::Metal } else { Backend::Vulkan };
+const NO_DRIVER: &str = if USES_METAL {
+    "Metal lists no device"
+} else if cfg!(windows) {
+    "no Vulkan driver is installed; install the GPU vendor's driver"
+} else {
+    "no Vulkan driver is installed (Debian and Ubuntu: apt-get install mesa-vulkan-drivers)"
+};
 
 /// An open device.
 #[derive(Clone, Debug)]
@@ -33,13 +41,14 @@ pub struct Opened {
     pub name: String,
     pub(crate) number: usize,
     pub(crate) lost: Lost,
+    pub(crate) has_shuffles: bool,
 }
 
 fn adapters() -> (Instance, Vec<Adapter>) {
     let descriptor =
-        InstanceDescriptor { backends: Backends::VULKAN, ..InstanceDescriptor::new_without_display_handle() };
+        InstanceDescriptor { backends: BACKEND.into(), ..InstanceDescriptor::new_without_display_handle() };
     let instance = Instance::new(descriptor);
-    let adapters = block_on(instance.enumerate_adapters(Backends::VULKAN));
+    let adapters = block_on(instance.enumerate_adapters(BACKEND.into()));
     (instance, adapters)
 }
 
@@ -47,7 +56,7 @@ fn adapters() -> (Instance, Vec<Adapter>) {
 fn pick(found: usize, number: usize) -> Result<(), String> {
     match found {
         0 => Err(NO_DRIVER.into()),
-        found if number >= found => Err(format!("the Vulkan drivers list {found} device(s)")),
+        found if number >= found => Err(format!("the {BACKEND:?} drivers list {found} device(s)")),
         _ => Ok(()),
     }
 }
@@ -63,7 +72,8 @@ fn listed() -> &'static [GpuInfo] {
             DeviceType::Cpu => GpuKind::Software,
             DeviceType::VirtualGpu | DeviceType::Other => GpuKind::Other,
         };
-        GpuInfo { name, kind, driver: format!("{driver} {driver_info}"), rated_bytes_s: None }
+        let driver = if USES_METAL { "Metal".into() } else { format!("{driver} {driver_info}") };
+        GpuInfo { name, kind, driver, rated_bytes_s: None }
     };
     LISTED.get_or_init(|| adapters().1.iter().map(describe).collect())
 }
@@ -109,9 +119,9 @@ pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
         [] => Err(Unavailable::new(NO_DRIVER, true)),
         devices if best(devices.iter().map(|device| device.kind)).is_some() => Ok(devices.to_vec()),
         _ => {
-            let reason = "Vulkan lists only software or virtual devices; install the GPU's Vulkan driver, and check that this \
-                          user may open /dev/dri/renderD*";
-            Err(Unavailable::new(reason, true))
+            let reason = "Vulkan lists only software or virtual devices; install the GPU's Vulkan driver";
+            let access = if cfg!(windows) { "" } else { ", and check that this user may open /dev/dri/renderD*" };
+            Err(Unavailable::new(format!("{reason}{access}"), true))
         }
     }
 }
@@ -144,9 +154,10 @@ pub fn open(number: usize) -> Result<Opened, String> {
     let noted = lost.clone();
     device.set_device_lost_callback(move |_, why| _ = noted.set(format!("it was reset or removed: {why}")));
     let memory_config = Pools::vulkan().configuration(device.limits().max_storage_buffer_binding_size);
-    let setup = WgpuSetup { instance, adapter, device, queue, backend: Backend::Vulkan };
+    let has_shuffles = device.features().contains(Features::SUBGROUP);
+    let setup = WgpuSetup { instance, adapter, device, queue, backend: BACKEND };
     let device = init_device(setup, RuntimeOptions { memory_config, ..Default::default() });
-    let opened = Opened { device, name, number, lost };
+    let opened = Opened { device, name, number, lost, has_shuffles };
     open.insert(number, opened.clone());
     Ok(opened)
 }
@@ -187,6 +198,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn what_is_missing_is_said() {
         assert!(pick(0, 0).unwrap_err().contains("apt-get install mesa-vulkan-drivers"));
         assert_eq!(pick(1, 1).unwrap_err(), "the Vulkan drivers list 1 device(s)");

@@ -2,18 +2,19 @@
 
 use std::{fmt, str::FromStr};
 
-use coel_gpu::reclaim::Gpu;
+use coel_gpu::{internal::WGPU_API, reclaim::Gpu};
 
 /// The device asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Device {
-    /// The first that works of CUDA, a real GPU through Vulkan, and the CPU.
+    /// The first GPU that works and is faster than the CPU, CUDA before Vulkan; or else the CPU.
     #[default]
     Auto,
     Cpu,
     /// The CUDA device of this number.
     Cuda(usize),
     /// The Vulkan device of this number, as the drivers list them. A software one only if it is asked for.
+    /// On macOS this is a Metal device, written `metal:N`.
     Vulkan(usize),
     /// A stand-in for a machine that reads so many megabytes and does so many million operations in a second. Its answers mean
     /// nothing. For measurements of a mesh; people are not told of it.
@@ -26,7 +27,7 @@ pub enum Device {
 /// Why a device cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    #[error("{0:?} is not a device; expected auto, cpu, cuda:N or vulkan:N")]
+    #[error("{0:?} is not a device; expected auto, cpu, cuda:N or {WGPU_API}:N")]
     Unknown(String),
     #[error("{device} cannot be used: {missing}; --device cpu works without it")]
     Missing { device: Device, missing: String },
@@ -41,7 +42,9 @@ impl FromStr for Device {
             None if text == "auto" => Ok(Device::Auto),
             None if text == "cpu" => Ok(Device::Cpu),
             Some(("cuda", number)) => Ok(Device::Cuda(number.parse().map_err(|_| unknown())?)),
-            Some(("vulkan", number)) => Ok(Device::Vulkan(number.parse().map_err(|_| unknown())?)),
+            Some((api, number)) if ["vulkan", WGPU_API].contains(&api) => {
+                Ok(Device::Vulkan(number.parse().map_err(|_| unknown())?))
+            }
             Some(("emulated", speed)) => {
                 let (mb_s, mflop_s) = speed.split_once(':').ok_or_else(unknown)?;
                 let number = |text: &str| text.parse().ok().filter(|number| *number > 0).ok_or_else(unknown);
@@ -58,7 +61,7 @@ impl fmt::Display for Device {
             Device::Auto => f.write_str("auto"),
             Device::Cpu => f.write_str("cpu"),
             Device::Cuda(number) => write!(f, "cuda:{number}"),
-            Device::Vulkan(number) => write!(f, "vulkan:{number}"),
+            Device::Vulkan(number) => write!(f, "{WGPU_API}:{number}"),
             Device::Emulated { mb_s, mflop_s } => write!(f, "emulated:{mb_s}:{mflop_s}"),
         }
     }

@@ -1,17 +1,21 @@
-//! What coel keeps in the user's cache folder for CUDA: compiled kernels, and a repair of incomplete headers.
+//! What coel keeps in the user's cache folder for CUDA: compiled kernels, repaired headers, and on Windows a copy of NVRTC.
 
 use std::{
-    env, fs,
+    fs,
     hash::{DefaultHasher, Hash, Hasher},
     io,
-    os::unix::fs::symlink,
     path::{Path, PathBuf},
+};
+
+use coel_os::{
+    file::{link_file, link_folder},
+    folders,
+    path::canonicalize,
 };
 
 /// The folder for `key` under `coel/kernels`, if it can be written.
 pub(super) fn folder(key: impl Hash) -> Option<PathBuf> {
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let root = absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")))?;
+    let root = folders::cache()?;
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     let folder = root.join(format!("coel/kernels/{:016x}", hasher.finish()));
@@ -34,9 +38,14 @@ fn link_headers(root: &Path, folder: &Path) -> io::Result<()> {
     let include = folder.join("include");
     fs::create_dir_all(&include)?;
     fs::write(include.join("mma.h"), "")?;
-    for entry in fs::read_dir(root.canonicalize()?.join("include"))? {
+    for entry in fs::read_dir(canonicalize(root)?.join("include"))? {
         let entry = entry?;
-        match symlink(entry.path(), include.join(entry.file_name())) {
+        let (target, link) = (entry.path(), include.join(entry.file_name()));
+        if link.exists() {
+            continue;
+        }
+        let linked = if target.is_dir() { link_folder(target, link) } else { link_file(target, link) };
+        match linked {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }

@@ -11,7 +11,10 @@ use cudarc::driver::{
     sys::{self, CUdevice_attribute as Attribute, CUresult},
 };
 
-use super::rules::{Target, Version};
+use super::{
+    rules::{Target, Version},
+    search::NAMES,
+};
 use crate::hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable, has_nvidia_gpu};
 
 /// Starts the driver, and counts its devices; there is at least one.
@@ -20,7 +23,8 @@ pub(super) fn device_count() -> Result<usize, Unavailable> {
     let count = || {
         // SAFETY: the driver's initializers have no preconditions.
         if !unsafe { sys::is_culib_present() } {
-            let (reason, has_hardware) = ("no NVIDIA driver (libcuda.so) is installed", has_nvidia_gpu());
+            let (reason, has_hardware) =
+                (format!("no NVIDIA driver ({}) is installed", NAMES.driver), has_nvidia_gpu());
             let advice = if has_hardware { "; install it, or start the container with --gpus all" } else { "" };
             return Err(Unavailable::new(format!("{reason}{advice}"), has_hardware));
         }
@@ -122,27 +126,7 @@ impl Card {
         let (free, total) = result::mem_get_info().map_err(failed("report free memory"))?;
         let is_integrated = self.is_integrated()?;
         // On an integrated device the driver counts the page cache as used, although the kernel would give it up.
-        let meminfo = is_integrated.then(|| fs::read_to_string("/proc/meminfo").ok()).flatten();
-        let free = meminfo.as_deref().and_then(available_bytes).unwrap_or(free as u64);
+        let free = is_integrated.then(coel_os::machine::available_bytes).flatten().unwrap_or(free as u64);
         Ok(DeviceMemory::new(free, total as u64, is_integrated))
-    }
-}
-
-/// `MemAvailable` in the text of `/proc/meminfo`.
-fn available_bytes(meminfo: &str) -> Option<u64> {
-    let figure = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    figure.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn available_memory_includes_the_page_cache() {
-        let meminfo = "MemTotal:        8000 kB\nMemFree:          100 kB\nMemAvailable:    6000 kB\n";
-        assert_eq!(available_bytes(meminfo), Some(6000 * 1024));
-        assert_eq!(available_bytes("MemFree: 100 kB\n"), None);
-        assert_eq!(available_bytes("MemAvailable: much kB\n"), None);
     }
 }

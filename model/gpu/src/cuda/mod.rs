@@ -19,9 +19,13 @@ use crate::{
 mod bind;
 mod cache;
 mod driver;
+mod library;
 mod nvrtc;
 mod rules;
 mod search;
+#[cfg_attr(windows, path = "windows.rs")]
+#[cfg_attr(not(windows), path = "linux.rs")]
+mod system;
 mod toolchain;
 
 /// The compiler of this process. cudarc loads NVRTC only once, so the first choice is final.

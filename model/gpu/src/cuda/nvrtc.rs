@@ -1,53 +1,19 @@
 //! One installed copy of NVRTC, loaded so that it can be questioned and tried before cudarc commits to it.
 
 use std::{
-    ffi::{CStr, CString, OsStr, c_char, c_int, c_void},
-    mem::{MaybeUninit, transmute_copy},
-    os::unix::ffi::OsStrExt,
+    ffi::{CStr, CString, c_char, c_int, c_void},
     path::{Path, PathBuf},
     ptr::{null, null_mut},
 };
 
-use super::rules::{Target, Version};
+use super::{
+    library::Library,
+    rules::{Target, Version},
+    system,
+};
 
 /// Includes what the generated kernels include.
 const TRIAL: &CStr = c"#include <cuda_runtime.h>\n#include <cuda_fp16.h>\nextern \"C\" __global__ void trial() {}\n";
-
-/// An open shared library. It is never closed.
-pub(super) struct Library(*mut c_void);
-
-// SAFETY: a handle of the dynamic loader may be used on any thread.
-unsafe impl Send for Library {}
-
-impl Library {
-    /// The error is the dynamic loader's.
-    pub(super) fn open(name: &Path) -> Result<Self, String> {
-        let name = CString::new(name.as_os_str().as_bytes()).map_err(|error| error.to_string())?;
-        // SAFETY: the name is a valid string, and the initializers of NVIDIA's libraries have no preconditions. After a
-        // failure, `dlerror` returns a string or null.
-        unsafe {
-            let handle = libc::dlopen(name.as_ptr(), libc::RTLD_LAZY | libc::RTLD_LOCAL);
-            if !handle.is_null() {
-                return Ok(Self(handle));
-            }
-            let error = libc::dlerror();
-            Err(if error.is_null() { "unknown error".into() } else { CStr::from_ptr(error).to_string_lossy().into() })
-        }
-    }
-
-    pub(super) fn address(&self, name: &CStr) -> Result<*mut c_void, String> {
-        // SAFETY: the handle is live and the name is a valid string.
-        let address = unsafe { libc::dlsym(self.0, name.as_ptr()) };
-        if address.is_null() { Err(format!("it lacks {}", name.to_string_lossy())) } else { Ok(address) }
-    }
-
-    /// # Safety
-    /// `F` must be the function pointer type of the symbol.
-    unsafe fn function<F: Copy>(&self, name: &CStr) -> Result<F, String> {
-        // SAFETY: the caller's.
-        self.address(name).map(|address| unsafe { transmute_copy(&address) })
-    }
-}
 
 pub(super) struct Nvrtc {
     pub(super) library: Library,
@@ -60,19 +26,17 @@ impl Nvrtc {
     /// Loads a file, or a soname from the dynamic loader's path.
     pub(super) fn open(name: &Path) -> Result<Self, String> {
         let library = Library::open(name)?;
-        let (mut major, mut minor, mut info) = (0, 0, MaybeUninit::<libc::Dl_info>::zeroed());
-        // SAFETY: this is the documented signature, the pointers are valid, and `dladdr` fills `info` when it succeeds.
-        let path = unsafe {
+        let (mut major, mut minor) = (0, 0);
+        // SAFETY: this is the documented signature, and the pointers are valid.
+        let file = unsafe {
             let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int = library.function(c"nvrtcVersion")?;
-            if version(&mut major, &mut minor) != 0 || libc::dladdr(version as *const c_void, info.as_mut_ptr()) == 0 {
-                return Err("it does not report its version".into());
-            }
-            Path::new(OsStr::from_bytes(CStr::from_ptr(info.assume_init().dli_fname).to_bytes()))
+            system::loaded_file(name, version as *const c_void).filter(|_| version(&mut major, &mut minor) == 0)
         };
-        let (path, version) =
-            (path.canonicalize().map_err(|error| error.to_string())?, Version(major as u32, minor as u32));
-        // NVRTC opens this by its soname when it compiles, and older releases do not look in their own folder.
-        let _ = Library::open(&path.with_file_name(format!("libnvrtc-builtins.so.{version}")));
+        let file = file.ok_or("it does not report its version")?;
+        let path = coel_os::path::canonicalize(file).map_err(|error| error.to_string())?;
+        let version = Version(major as u32, minor as u32);
+        // NVRTC opens this by its name when it compiles, and older releases do not look in their own folder.
+        let _ = Library::open(&path.with_file_name(system::builtins(version)));
         Ok(Self { library, path, version })
     }
 

@@ -6,42 +6,87 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coel_os::{folders, path::canonicalize};
+
 use super::rules::Version;
 
 /// Every generated kernel includes this header.
 pub(super) const HEADER: &str = "include/cuda_runtime.h";
-/// For the dynamic loader to resolve. Not `libnvrtc.so`: opening that name would decide which library cudarc gets.
-const SONAMES: [&str; 3] = ["libnvrtc.so.13", "libnvrtc.so.12", "libnvrtc.so.11.2"];
+
+/// What a system calls NVIDIA's libraries, and where it keeps them.
+pub(super) struct Names {
+    pub(super) driver: &'static str,
+    /// The name that cudarc tries first.
+    pub(super) nvrtc: &'static str,
+    /// Lists the dynamic loader's folders.
+    pub(super) path_variable: &'static str,
+    /// How the names of NVRTC's files start.
+    prefix: &'static str,
+    /// For the dynamic loader to resolve. Not `nvrtc`: opening that name would decide which library cudarc gets.
+    sonames: &'static [&'static str],
+    /// Where a toolkit or a wheel has its libraries.
+    folders: &'static [&'static str],
+}
+
+const LINUX: Names = Names {
+    driver: "libcuda.so",
+    nvrtc: "libnvrtc.so",
+    path_variable: "LD_LIBRARY_PATH",
+    prefix: "libnvrtc.so",
+    sonames: &["libnvrtc.so.13", "libnvrtc.so.12", "libnvrtc.so.11.2"],
+    folders: &["lib64", "lib"],
+};
+const WINDOWS: Names = Names {
+    driver: "nvcuda.dll",
+    nvrtc: "nvrtc.dll",
+    path_variable: "PATH",
+    prefix: "nvrtc64_",
+    sonames: &[],
+    folders: &["bin/x64", "bin/x86_64", "bin"],
+};
+pub(super) const NAMES: Names = if cfg!(windows) { WINDOWS } else { LINUX };
 
 /// The folders to search, each list in order of preference.
 #[derive(Debug, Default)]
 pub(super) struct Places {
     pub(super) cuda_path: Option<PathBuf>,
     library_path: Vec<PathBuf>,
-    /// Folders with `lib` or `lib64` and `include`: toolkits, and the packages of pip wheels.
+    /// Folders with libraries and `include`: toolkits, and the packages of pip wheels.
     roots: Vec<PathBuf>,
 }
 
 impl Places {
     pub(super) fn of_this_machine() -> Self {
         let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let user = variable("HOME").map(|home| home.join(".local"));
-        let environments = [variable("VIRTUAL_ENV"), variable("CONDA_PREFIX"), user].into_iter().flatten();
-        let library_path = env::split_paths(&env::var_os("LD_LIBRARY_PATH").unwrap_or_default())
+        // A wheel installs coel in `bin` or `Scripts` of an environment, which need not be activated.
+        let own = env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.to_owned()));
+        let environments = [variable("VIRTUAL_ENV"), variable("CONDA_PREFIX"), own].into_iter().flatten();
+        let roots = if cfg!(windows) {
+            let folders = [("APPDATA", "Python"), ("LOCALAPPDATA", "Programs/Python"), ("ProgramFiles", "")];
+            let folders = folders.into_iter().filter_map(|(name, below)| Some(variable(name)?.join(below)));
+            let pythons = folders.flat_map(|folder| newest_first(&folder, "Python3"));
+            windows_roots(variable("ProgramFiles"), environments.chain(pythons).collect())
+        } else {
+            roots(Path::new("/"), environments.chain(folders::home().map(|home| home.join(".local"))).collect())
+        };
+        let library_path = env::split_paths(&env::var_os(NAMES.path_variable).unwrap_or_default())
             .filter(|folder| !folder.as_os_str().is_empty())
             .collect();
-        Self { cuda_path: variable("CUDA_PATH"), library_path, roots: roots(Path::new("/"), environments.collect()) }
+        Self { cuda_path: variable("CUDA_PATH"), library_path, roots }
     }
 
-    /// What to pass to `dlopen`: paths of files that exist, and sonames that may.
-    pub(super) fn libraries(&self) -> Vec<PathBuf> {
+    /// What to pass to the dynamic loader: paths of files that exist, and sonames that may.
+    pub(super) fn libraries(&self, names: &Names) -> Vec<PathBuf> {
         let in_folder = |folder: &Path| {
-            let files = newest_first(folder, "libnvrtc.so").into_iter();
-            files.filter_map(|file| file.canonicalize().ok()).collect::<Vec<_>>()
+            let files = newest_first(folder, names.prefix).into_iter();
+            // Some releases include a second build of the same compiler.
+            let files = files.filter(|file| !file.to_string_lossy().ends_with(".alt.dll"));
+            files.filter_map(|file| canonicalize(file).ok()).collect::<Vec<_>>()
         };
-        let in_root = |root: &PathBuf| [in_folder(&root.join("lib64")), in_folder(&root.join("lib"))].concat();
+        let in_root =
+            |root: &PathBuf| names.folders.iter().flat_map(|folder| in_folder(&root.join(folder))).collect::<Vec<_>>();
         let asked = self.cuda_path.iter().flat_map(in_root).chain(self.library_path.iter().flat_map(|f| in_folder(f)));
-        distinct(asked.chain(SONAMES.map(PathBuf::from)).chain(self.roots.iter().flat_map(in_root)))
+        distinct(asked.chain(names.sonames.iter().map(PathBuf::from)).chain(self.roots.iter().flat_map(in_root)))
     }
 
     /// The folders that have [`HEADER`], for NVRTC `version` in the file `library`: those of that version first, then those of
@@ -70,14 +115,30 @@ fn roots(system: &Path, environments: Vec<PathBuf>) -> Vec<PathBuf> {
         // conda installs a toolkit into the environment itself.
         roots.push(prefix.join(format!("targets/{}-linux", env::consts::ARCH)));
         for python in newest_first(&prefix.join("lib"), "python3") {
-            for packages in ["site-packages/nvidia", "dist-packages/nvidia"] {
-                roots.extend(["cu13", "cuda_nvrtc", "cuda_runtime"].map(|wheel| python.join(packages).join(wheel)));
-            }
+            roots.extend(["site-packages", "dist-packages"].iter().flat_map(|packages| wheels(&python.join(packages))));
         }
         roots.push(prefix);
     }
     roots.retain(|root| root.is_dir());
     roots
+}
+
+/// The same on Windows.
+fn windows_roots(program_files: Option<PathBuf>, environments: Vec<PathBuf>) -> Vec<PathBuf> {
+    let toolkits = program_files.map(|folder| newest_first(&folder.join("NVIDIA GPU Computing Toolkit/CUDA"), "v"));
+    let mut roots = toolkits.unwrap_or_default();
+    for prefix in environments {
+        roots.extend(["Lib/site-packages", "site-packages"].iter().flat_map(|packages| wheels(&prefix.join(packages))));
+        // conda's toolkit.
+        roots.extend([prefix.join("Library"), prefix]);
+    }
+    roots.retain(|root| root.is_dir());
+    roots
+}
+
+/// Where NVIDIA's wheels go in a folder of Python packages.
+fn wheels(packages: &Path) -> [PathBuf; 3] {
+    ["cu13", "cuda_nvrtc", "cuda_runtime"].map(|wheel| packages.join("nvidia").join(wheel))
 }
 
 /// The entries of `folder` whose names start with `prefix`: the bare prefix, then by the numbers that follow it, descending.
@@ -86,7 +147,7 @@ fn newest_first(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let mut found: Vec<_> = entries
         .filter_map(|entry| {
             let name = entry.file_name();
-            let parts = name.to_str()?.strip_prefix(prefix)?.split('.');
+            let parts = name.to_str()?.strip_prefix(prefix)?.split(['.', '_']);
             let numbers: Vec<u32> = parts.filter_map(|part| part.parse().ok()).collect();
             Some((!numbers.is_empty(), Reverse(numbers), entry.path()))
         })
@@ -125,7 +186,7 @@ mod tests {
     #[test]
     fn libraries_that_the_user_names_come_first_and_wheels_last() {
         let dir = tempfile::tempdir().unwrap();
-        let system = dir.path().canonicalize().unwrap();
+        let system = canonicalize(dir.path()).unwrap();
         let wheel = format!("{WHEELS}/cuda_nvrtc/lib/libnvrtc.so.12");
         let files = [
             "mine/lib64/libnvrtc.so.13.0.88",
@@ -137,6 +198,7 @@ mod tests {
         ];
         files.iter().for_each(|file| write(system.join(file), ""));
         write(system.join("libs/libnvrtc-builtins.so.12.4"), "");
+        #[cfg(unix)]
         std::os::unix::fs::symlink(system.join(files[0]), system.join("mine/lib64/libnvrtc.so")).unwrap();
         let places = Places {
             cuda_path: Some(system.join("mine")),
@@ -144,8 +206,31 @@ mod tests {
             roots: roots(&system, vec![system.join("venv")]),
         };
         let mut expected = files.map(|file| system.join(file)).to_vec();
-        expected.splice(3..3, SONAMES.map(PathBuf::from));
-        assert_eq!(places.libraries(), expected);
+        expected.splice(3..3, LINUX.sonames.iter().map(PathBuf::from));
+        assert_eq!(places.libraries(&LINUX), expected);
+    }
+
+    #[test]
+    fn windows_toolkits_and_wheels_are_found_with_their_headers() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = canonicalize(dir.path()).unwrap();
+        let (toolkits, wheels) =
+            (system.join("NVIDIA GPU Computing Toolkit/CUDA"), system.join("venv/Lib/site-packages/nvidia"));
+        let installed = [
+            (toolkits.join("v13.0/bin/x64/nvrtc64_130_0.dll"), toolkits.join("v13.0")),
+            (toolkits.join("v12.4/bin/nvrtc64_120_0.dll"), toolkits.join("v12.4")),
+            (wheels.join("cu13/bin/x86_64/nvrtc64_130_0.dll"), wheels.join("cu13")),
+            (wheels.join("cuda_nvrtc/bin/nvrtc64_120_0.dll"), wheels.join("cuda_runtime")),
+        ];
+        for (library, headers) in &installed {
+            for file in [library.clone(), library.with_extension("alt.dll"), headers.join(HEADER)] {
+                write(file, "");
+            }
+        }
+        let places =
+            Places { roots: windows_roots(Some(system.clone()), vec![system.join("venv")]), ..Places::default() };
+        let with_headers = |library: PathBuf| (library.clone(), places.headers(&library, Version(12, 4)).remove(0));
+        assert_eq!(places.libraries(&WINDOWS).into_iter().map(with_headers).collect::<Vec<_>>(), installed);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::{
     bind, cache,
     nvrtc::Nvrtc,
     rules::{Target, header_advice, names_missing_file},
-    search::Places,
+    search::{NAMES, Names, Places},
 };
 
 pub(super) struct Toolchain {
@@ -21,7 +21,7 @@ impl Toolchain {
     pub(super) fn choose(places: &Places, target: Target, all_cards: &[Target]) -> Result<Self, String> {
         let mut for_target_only = None;
         let (mut tried, mut refusals, mut lacks_headers) = (Vec::new(), Vec::new(), None);
-        for name in places.libraries() {
+        for name in places.libraries(&NAMES) {
             let nvrtc = match Nvrtc::open(&name) {
                 Ok(nvrtc) if !tried.contains(&nvrtc.path) => nvrtc,
                 Err(why) if name.is_absolute() => {
@@ -54,7 +54,7 @@ impl Toolchain {
             return Ok(toolchain);
         }
         if refusals.is_empty() {
-            refusals.push("NVRTC (libnvrtc.so) is not installed".into());
+            refusals.push(format!("NVRTC ({}) is not installed", NAMES.nvrtc));
         }
         Err(format!("{}; {}", refusals.join("; "), lacks_headers.map_or_else(|| target.advice(), header_advice)))
     }
@@ -63,8 +63,9 @@ impl Toolchain {
     pub(super) fn activate(self) -> Result<Self, String> {
         bind::library(&self.nvrtc).map_err(|why| {
             let folder = self.nvrtc.path.parent().unwrap_or(&self.nvrtc.path).display();
+            let Names { nvrtc, path_variable, .. } = NAMES;
             format!(
-                "{} cannot be selected: {why}; link it as libnvrtc.so in {folder}, and put that first in LD_LIBRARY_PATH",
+                "{} cannot be selected: {why}; link it as {nvrtc} in {folder}, and put that first in {path_variable}",
                 name(&self.nvrtc)
             )
         })?;

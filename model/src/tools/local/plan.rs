@@ -13,6 +13,8 @@ const KV_SHARE_DIVISOR: u64 = 4;
 pub(super) struct Plan {
     pub kv_tokens: usize,
     pub memories: Memories,
+    /// What a GPU without memory of its own takes from the host, and so from the default budget for offload.
+    pub shared_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +28,11 @@ pub(super) enum Memories {
 impl Plan {
     /// Everything on one device, within `--memory`. `context` is the model's context length.
     pub fn single(options: &LocalOptions, context: usize) -> Self {
-        Self { kv_tokens: options.kv_tokens.unwrap_or(context), memories: Memories::One(options.memory) }
+        Self {
+            kv_tokens: options.kv_tokens.unwrap_or(context),
+            memories: Memories::One(options.memory),
+            shared_bytes: 0,
+        }
     }
 
     /// The plan for `gpu`. `needs` describes the model with a KV cache of the given size, without the GPU's overhead.
@@ -71,7 +77,8 @@ impl Plan {
             // Too little is left to offload to, so experts go straight from disk to the GPU.
             Some(_) => Memories::One(Some(usable + needs.process)),
         };
-        Ok(Self { kv_tokens, memories })
+        let unused = device_experts.saturating_sub(needs.experts);
+        Ok(Self { kv_tokens, memories, shared_bytes: if gpu.is_shared { budget - unused } else { 0 } })
     }
 }
 
@@ -120,6 +127,16 @@ mod tests {
         assert_eq!(with(1024), two(1024, 0, None));
         let short = with(1023).unwrap_err();
         assert_eq!((short.least, short.kv, short.buffers), (FIXED + 1024, 1024, 2000));
+    }
+
+    #[test]
+    fn unified_memory_is_not_budgeted_twice() {
+        let shared = |free, is_shared| {
+            let gpu = GpuMemory { overhead: 1500, is_shared, ..GpuMemory::discrete(free, 0) };
+            Plan::on_gpu(&LocalOptions::default(), 1024, gpu, needs).unwrap().shared_bytes
+        };
+        assert_eq!([shared(50_000, false), shared(50_000, true)], [0, 50_000]);
+        assert_eq!(shared(1 << 30, true), FIXED + 1024 + EXPERTS, "only what the model fills counts");
     }
 
     #[test]

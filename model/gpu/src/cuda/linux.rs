@@ -1,0 +1,156 @@
+//! What selecting an NVRTC needs from the dynamic loader and the environment on Linux.
+
+use std::{
+    env,
+    ffi::{CStr, CString, OsStr, c_char, c_void},
+    fs::File,
+    io::{self, Read, Write},
+    mem::MaybeUninit,
+    os::{
+        fd::{FromRawFd, IntoRawFd},
+        unix::ffi::OsStrExt,
+    },
+    path::{Path, PathBuf},
+    ptr::null_mut,
+    sync::atomic::{AtomicPtr, Ordering},
+};
+
+use super::{library::Library, rules::Version};
+
+/// The library that NVRTC `version` loads when it compiles.
+pub(super) fn builtins(version: Version) -> String {
+    format!("libnvrtc-builtins.so.{version}")
+}
+
+/// The file of the library that defines `symbol`. Its name may have been a soname.
+pub(super) fn loaded_file(_name: &Path, symbol: *const c_void) -> Option<PathBuf> {
+    let mut info = MaybeUninit::<libc::Dl_info>::zeroed();
+    // SAFETY: `dladdr` accepts any address, and fills `info` when it succeeds.
+    let name =
+        unsafe { (libc::dladdr(symbol, info.as_mut_ptr()) != 0).then(|| CStr::from_ptr(info.assume_init().dli_fname)) };
+    Some(OsStr::from_bytes(name?.to_bytes()).into())
+}
+
+/// Makes `dlopen(name)` return the symbols of `target`, whatever the library path holds.
+///
+/// The loader matches a name against the sonames of loaded libraries before it searches, and `dlsym` also looks in a library's
+/// dependencies. So it is enough to load an empty library that has the soname `name` and depends on `target`.
+pub(super) fn alias(name: &str, target: &Path) -> Result<Library, String> {
+    let write = || {
+        let mut header = [0; HEADER_BYTES];
+        File::open(target)?.read_exact(&mut header)?;
+        // SAFETY: the name is a valid string, and a new descriptor has no other owner.
+        let mut file = match unsafe { libc::memfd_create(c"coel-alias".as_ptr(), libc::MFD_CLOEXEC) } {
+            -1 => return Err(io::Error::last_os_error()),
+            // SAFETY: as above.
+            descriptor => unsafe { File::from_raw_fd(descriptor) },
+        };
+        file.write_all(&empty_library(&header, name, target))?;
+        // It stays open: the loader would mistake a later file with the same number for this one.
+        Ok(file.into_raw_fd())
+    };
+    let descriptor = write().map_err(|error| error.to_string())?;
+    Library::open(Path::new(&format!("/proc/self/fd/{descriptor}")))
+}
+
+/// Sizes of the ELF64 structures.
+const HEADER_BYTES: usize = 64;
+const SEGMENT_BYTES: usize = 56;
+const SYMBOL_BYTES: usize = 24;
+
+/// A 64-bit shared object without code or symbols, for the same machine as the one whose ELF header is `like`.
+fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<u8> {
+    const DT_NULL: usize = 0;
+    const DT_NEEDED: usize = 1;
+    const DT_HASH: usize = 4;
+    const DT_STRTAB: usize = 5;
+    const DT_SYMTAB: usize = 6;
+    const DT_STRSZ: usize = 10;
+    const DT_SYMENT: usize = 11;
+    const DT_SONAME: usize = 14;
+    const SEGMENTS: usize = 3;
+    const DYNAMIC_BYTES: usize = 8 * 16;
+    /// A multiple of every page size.
+    const PAGE: usize = 1 << 16;
+
+    let strings = [b"\0", soname.as_bytes(), b"\0", needed.as_os_str().as_bytes(), b"\0"].concat();
+    // One empty bucket, and a chain for the null symbol.
+    let hash = [1u32, 1, 0, 0].map(u32::to_ne_bytes).concat();
+    let dynamic_at = HEADER_BYTES + SEGMENTS * SEGMENT_BYTES;
+    let symbols_at = dynamic_at + DYNAMIC_BYTES;
+    let hash_at = symbols_at + SYMBOL_BYTES;
+    let strings_at = hash_at + hash.len();
+    let words = |values: &[usize]| values.iter().flat_map(|value| (*value as u64).to_ne_bytes()).collect::<Vec<_>>();
+
+    // Identification, type, machine and version; then the entry point, and the offsets of the segment and section tables.
+    let mut file = [&like[..24], &words(&[0, HEADER_BYTES, 0]), &like[48..52]].concat();
+    file.extend([HEADER_BYTES, SEGMENT_BYTES, SEGMENTS, 0, 0, 0].iter().flat_map(|size| (*size as u16).to_ne_bytes()));
+    let segments: [_; SEGMENTS] = [
+        (libc::PT_LOAD, 0, strings_at + strings.len(), PAGE),
+        (libc::PT_DYNAMIC, dynamic_at, DYNAMIC_BYTES, 8),
+        // Without this one, the loader would make every stack executable.
+        (libc::PT_GNU_STACK, 0, 0, 16),
+    ];
+    for (kind, at, bytes, alignment) in segments {
+        file.extend([kind, libc::PF_R | libc::PF_W].map(u32::to_ne_bytes).concat());
+        file.extend(words(&[at, at, at, bytes, bytes, alignment]));
+    }
+    let dynamic = [
+        [DT_SONAME, 1],
+        [DT_NEEDED, soname.len() + 2],
+        [DT_HASH, hash_at],
+        [DT_SYMTAB, symbols_at],
+        [DT_SYMENT, SYMBOL_BYTES],
+        [DT_STRTAB, strings_at],
+        [DT_STRSZ, strings.len()],
+        [DT_NULL, 0],
+    ];
+    [file, words(dynamic.as_flattened()), vec![0; SYMBOL_BYTES], hash, strings].concat()
+}
+
+/// Sets an environment variable while other threads run. `setenv` may free the array that another thread's `getenv` is reading,
+/// so this publishes a new array and leaves the old one intact. A reader sees either array whole.
+///
+/// This bypasses the locks of std and libc, so a change that another thread makes at the same moment can be lost. The only
+/// caller holds the toolchain's lock, and coel changes its environment nowhere else.
+pub(super) fn set_variable(name: &str, value: &Path) {
+    unsafe extern "C" {
+        static mut environ: *mut *mut c_char;
+    }
+    let others = env::vars_os().filter(|(other, _)| other != name);
+    let entries = others.chain([(name.into(), value.into())]).filter_map(|(name, value)| {
+        CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()).ok().map(CString::into_raw)
+    });
+    let array = entries.chain([null_mut()]).collect::<Vec<_>>().leak();
+    // SAFETY: `environ` is an aligned pointer that lives as long as the process. The new array ends with null, and neither it
+    // nor its strings are ever freed.
+    unsafe { AtomicPtr::from_ptr(&raw mut environ) }.store(array.as_mut_ptr(), Ordering::Release);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_env = "gnu")]
+    fn an_alias_wins_over_the_library_path() {
+        let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+        let target = maps.split_whitespace().find(|word| word.ends_with("/libgcc_s.so.1")).unwrap();
+        // glibc installs a library of this name, and it has no such symbol.
+        let (name, symbol) = ("libBrokenLocale.so.1", c"_Unwind_Resume");
+        alias(name, Path::new(target)).unwrap();
+        let address = |name| Library::open(Path::new(name)).unwrap().address(symbol).unwrap();
+        assert_eq!(address(name), address(target));
+        assert!(alias("libnothing.so", Path::new("/nonexistent/libnothing.so")).is_err());
+    }
+
+    #[test]
+    fn a_variable_is_added_and_replaced_and_the_others_stay() {
+        let (name, before) = ("COEL_TEST_BOUND_PATH", env::vars_os().count());
+        for value in ["/first", "/second"] {
+            set_variable(name, Path::new(value));
+            assert_eq!(env::var(name).unwrap(), value);
+            assert_eq!(env::vars_os().count(), before + 1);
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! Asks Metal how much memory a device may use. wgpu does not expose it.
+
+use objc2::rc::autoreleasepool;
+use objc2_metal::{MTLCopyAllDevices, MTLDevice};
+
+use crate::hardware::DeviceMemory;
+
+/// The recommended working set of the first device that has this name, or of the next one for each of `namesakes`. On Apple
+/// silicon it is a part of the machine's memory, and other programs do not reduce it.
+pub(super) fn memory(name: &str, namesakes: usize) -> Option<DeviceMemory> {
+    autoreleasepool(|_| {
+        let devices = MTLCopyAllDevices().to_vec();
+        let device = devices.iter().filter(|device| device.name().to_string() == name).nth(namesakes)?;
+        let total = device.recommendedMaxWorkingSetSize();
+        let free = total.saturating_sub(device.currentAllocatedSize() as u64);
+        Some(DeviceMemory::new(free, total, device.hasUnifiedMemory()))
+    })
+}
