@@ -10,43 +10,79 @@ on:
 permissions:
   contents: read
 
+defaults:
+  run:
+    shell: bash
+
 jobs:
-  package:
+  test:
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, windows-2025]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 180
+    env:
+      CARGO_INCREMENTAL: "0"
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - name: Install Rust
         run: |
-          rustup toolchain install stable --profile minimal
+          rustup toolchain install stable --profile minimal --no-self-update
+          rustup default stable
+      - name: Run all tests
+        if: runner.os == 'Linux'
+        run: cargo test --release --locked --no-fail-fast --workspace
+      # Many of the other tests inject faults with Linux's tools.
+      - name: Test the OS layer, the kernels and the golden logits
+        if: runner.os != 'Linux'
+        run: |
+          cargo test --release --locked --no-fail-fast -p coel-os -p coel-kernels -p coel-gpu
+          cargo test --release --locked -p coel-model --test golden
+
+  package:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, windows-2025]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install Rust
+        run: |
+          rustup toolchain install stable --profile minimal --no-self-update
           rustup default stable
       - name: Check that the tag matches the version
         if: github.ref_type == 'tag'
         run: |
           version=$(cargo pkgid -p coel-node | sed 's/.*[#@]//')
           test "$GITHUB_REF_NAME" = "v$version"
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
       - name: Build the packages
-        run: .ci/package --out "$RUNNER_TEMP/packages"
+        run: python .ci/package.py --out "$RUNNER_TEMP/packages"
+      - name: Allow the user namespaces that hide the checkout
+        if: runner.os == 'Linux'
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - name: Test the packages
-        # Ubuntu restricts the user namespaces that hide the checkout.
-        run: |
-          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-          .ci/install "$RUNNER_TEMP/packages"
+        env:
+          PYTHONUTF8: "1"
+        run: python .ci/install.py "$RUNNER_TEMP/packages"
       - uses: actions/upload-artifact@v4
         with:
-          name: packages-${{ runner.arch }}
+          name: packages-${{ runner.os }}-${{ runner.arch }}
           path: ${{ runner.temp }}/packages
           if-no-files-found: error
 
   release:
     if: github.ref_type == 'tag'
-    needs: package
+    needs: [test, package]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -61,4 +97,4 @@ jobs:
         run: |
           cat packages-*/SHA256SUMS > SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes \
-            packages-*/*.tar.gz packages-*/*.deb SHA256SUMS
+            packages-*/*.{tar.gz,zip,whl,deb} SHA256SUMS
