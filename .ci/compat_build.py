@@ -16,7 +16,7 @@ from typing import Any
 Externs = dict[str, Path]
 
 # Members that are not libraries for other programs.
-INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit"}
+INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit", "coel_os"}
 
 
 @dataclass(frozen=True)

@@ -2,11 +2,14 @@
 
 #![allow(deprecated)]
 
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use coel_os::{
+    access::{Open, open_private},
+    durable,
+};
 use libp2p::PeerId;
 use tokio::sync::broadcast;
 
@@ -55,10 +58,9 @@ impl Identity {
 /// Atomically and durably writes a file that only its owner can read.
 fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    let mut file = open_private(&temporary, Open::Truncate)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    durable::sync(&file)?;
+    durable::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), durable::sync_folder)
 }

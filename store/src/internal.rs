@@ -1,8 +1,6 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::blobs::background::{blob_changes, spare_room_bytes};
-#[cfg(target_os = "linux")]
-pub use crate::blobs::uncached::read as read_uncached;
 pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;

@@ -11,7 +11,8 @@ use toml::Table;
 const LEAVES: [&str; 3] = ["gossip", "model", "store"];
 const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
 /// The crates inside of others, each with those it may depend on.
-const INNER: [(&str, &[&str]); 16] = [
+const INNER: [(&str, &[&str]); 17] = [
+    (OS, &[]),
     ("model/weights", &[]),
     ("model/kernels", &["weights"]),
     ("model/common", &["kernels", "weights"]),
@@ -31,6 +32,8 @@ const INNER: [(&str, &[&str]); 16] = [
 ];
 /// The crate without code that gives every dependency one set of features.
 const UNIFY: &str = ".cargo/unify";
+/// The operating-system layer, which is below every other crate.
+const OS: &str = "node/os";
 /// The module with a crate's deprecated paths. It may import any other, and nothing may use it.
 const COMPAT: &str = "compat";
 /// The module with the items that are public only for another crate. It is above all others.
@@ -38,6 +41,11 @@ const INTERNAL: &str = "internal";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+}
+
+/// From the root, with forward slashes.
+fn relative(path: &Path) -> String {
+    path.strip_prefix(root()).unwrap().to_string_lossy().replace('\\', "/")
 }
 
 /// Rust files of a crate, with their text.
@@ -59,7 +67,7 @@ fn sources(name: &str) -> Vec<(PathBuf, String)> {
     sources
 }
 
-/// The `coel-*` crates that a crate depends on in any way, including for builds and tests.
+/// The `coel-*` crates that a crate depends on in any way, including for builds and tests, except for [`OS`].
 fn dependencies(name: &str) -> Vec<String> {
     fn collect(table: &Table, found: &mut Vec<String>) {
         for (key, value) in table {
@@ -76,6 +84,7 @@ fn dependencies(name: &str) -> Vec<String> {
     collect(&manifest.parse().unwrap(), &mut found);
     found.sort();
     found.dedup();
+    found.retain(|name| name != "os");
     assert_eq!(found.iter().position(|name| name == "unify").map(|index| found.remove(index)), Some("unify".into()));
     found
 }
@@ -251,6 +260,55 @@ fn the_pure_crates_do_not_depend_on_the_gpu_stack() {
     }
 }
 
+/// Code that may call the system directly: the layer, the loading of GPU drivers, and the testnet's tools for Linux.
+const NATIVE: [&str; 13] = [
+    "node/os/",
+    "model/gpu/src/absent.rs",
+    "model/gpu/src/cuda/",
+    "model/gpu/src/hardware.rs",
+    "model/gpu/src/lib.rs",
+    "model/gpu/src/vulkan",
+    "testnet/src/bench/",
+    "testnet/src/faults/power_cut.rs",
+    "testnet/src/network/",
+    "testnet/src/system/linux.rs",
+    "testnet/src/system/namespaces.rs",
+    "testnet/src/system/priority.rs",
+    "testnet/src/system/slowdown.rs",
+];
+
+/// The first thing in a line that depends on the operating system.
+fn os_call(line: &str) -> Option<&'static str> {
+    let crates = ["libc::", "rustix::", "windows_sys::", "memmap2::", "sysinfo::"];
+    let modules = ["std::os::", " os::", "{os::", "::unix::", "::windows::", "UnixStream", "UnixListener"];
+    // These compile everywhere, and then misbehave.
+    let calls = ["\"/proc", "\"/sys/", "sync_all", ".sync_data(", "fs::rename", ".canonicalize(", "fs::canonicalize"];
+    crates.into_iter().chain(modules).chain(calls).find(|mark| line.contains(mark))
+}
+
+#[test]
+fn only_the_os_layer_calls_the_operating_system() {
+    assert!(os_call("use std::{fs, os::fd::AsFd};").is_some() && os_call("use coel_os::file;").is_none());
+    let mut found = Vec::new();
+    for (path, text) in CRATES.into_iter().flat_map(sources) {
+        let name = relative(&path);
+        if !name.contains("tests") && !NATIVE.iter().any(|native| name.starts_with(native)) {
+            let call = |(number, line): (u32, &str)| Some(format!("{name}:{number}: {}", os_call(line)?));
+            found.extend((1..).zip(code(&text).lines()).filter_map(call));
+        }
+    }
+    assert!(found.is_empty(), "use coel_os instead: {found:#?}");
+}
+
+#[test]
+fn sampling_does_not_use_the_math_library_of_the_platform() {
+    let is_sampling = |name: String| name.contains("sampling") && !name.contains("tests");
+    for (path, text) in sources("model/src/text").into_iter().filter(|(path, _)| is_sampling(relative(path))) {
+        let calls = [".exp(", ".exp2(", ".exp_m1(", ".ln(", ".ln_1p(", ".log(", ".log2(", ".powf(", ".powi("];
+        assert_eq!(calls.iter().find(|call| code(&text).contains(**call)), None, "{}: use libm", path.display());
+    }
+}
+
 #[test]
 fn compat_modules_are_only_re_exported() {
     for name in CRATES.into_iter().filter(|&name| name != "tests") {
@@ -278,7 +336,7 @@ fn core_code_does_not_read_the_released_views() {
         ".state().borrow",
     ];
     for (path, text) in sources("node") {
-        let name = path.strip_prefix(root()).unwrap().to_string_lossy();
+        let name = relative(&path);
         // The API crate has a stricter test of its own, and uses the `extensions` of HTTP requests.
         if name.starts_with("node/api") || name.contains(COMPAT) || name.contains("tests") || name.ends_with("lib.rs") {
             continue;

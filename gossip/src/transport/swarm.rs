@@ -1,7 +1,7 @@
 //! The libp2p swarm: transports, behaviours, and what its errors mean.
 //!
 //! Owns: how the swarm is put together and made to listen. Invariant: only a failing transport or listen address is fatal;
-//! without multicast or a resolver the node runs on with a warning.
+//! without QUIC, multicast or a resolver the node runs on with a warning.
 //! Deliberately does not know: members and gossip.
 
 use std::io;
@@ -19,8 +19,6 @@ use libp2p::multiaddr::Protocol;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::{DialError, NetworkBehaviour, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Swarm, SwarmBuilder, TransportError, identify, mdns, ping, quic, relay, tcp, yamux};
-#[cfg(target_os = "linux")]
-use socket2::SockRef;
 
 use super::advertiser::Advertiser;
 use super::newcomers::Newcomers;
@@ -45,7 +43,6 @@ const NO_FAMILY: i32 = 97;
 /// Connections that the limits leave room for per member: one dialled by each side, each being replaced.
 const CONNECTIONS_PER_MEMBER: u32 = 4;
 /// How long the other side may take nothing of what is sent to it. A connection that nobody reads would never close.
-#[cfg(target_os = "linux")]
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(NetworkBehaviour)]
@@ -108,8 +105,7 @@ pub(crate) fn connection_limits(strangers_max: u32, members: usize) -> Connectio
 fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<Newcomers<(PeerId, StreamMuxerBox)>> {
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
         .map(|stream, _| {
-            #[cfg(target_os = "linux")]
-            if let Err(error) = SockRef::from(&stream.0).set_tcp_user_timeout(Some(UNREAD_TIMEOUT)) {
+            if let Err(error) = coel_os::net::limit_unread(&stream.0, UNREAD_TIMEOUT) {
                 tracing::debug!(%error, "a connection keeps its options");
             }
             stream
@@ -162,24 +158,43 @@ pub(crate) struct Listening {
 }
 
 /// Makes `swarm` listen on every address of the configuration, and waits until each has led to a concrete one.
+///
+/// Beside TCP, a QUIC listener may fail. A port in use is still an error, so that the caller can wait for it.
 pub(crate) async fn listen(swarm: &mut Swarm<Behaviour>, config: &Config) -> Result<Listening, StartError> {
     if config.listen.is_empty() {
         return Err(StartError::NoListenAddress);
     }
+    let has_tcp = config.listen.iter().flatten().any(|part| matches!(part, Protocol::Tcp(_)));
+    let may_fail = |address: &Multiaddr, error: &StartError| {
+        has_tcp
+            && address.iter().any(|part| part == Protocol::QuicV1)
+            && !matches!(error, StartError::PortInUse { .. } | StartError::Unsupported { .. })
+    };
     // All before the first listener: a wildcard of one family may cover the other.
-    config.listen.iter().try_for_each(probe)?;
+    for address in &config.listen {
+        probe(address).or_else(|error| if may_fail(address, &error) { Ok(()) } else { Err(error) })?;
+    }
     let mut listening = Listening { addresses: Vec::new(), listeners: Vec::new(), early: Vec::new() };
     for address in &config.listen {
+        match listening.add(swarm, address).await {
+            Err(error) if may_fail(address, &error) => tracing::warn!(%error, "QUIC is unavailable; continuing on TCP"),
+            added => added?,
+        }
+    }
+    Ok(listening)
+}
+
+impl Listening {
+    async fn add(&mut self, swarm: &mut Swarm<Behaviour>, address: &Multiaddr) -> Result<(), StartError> {
         let listener = swarm.listen_on(address.clone()).map_err(|error| match error {
             TransportError::MultiaddrNotSupported(_) => StartError::Unsupported { address: address.clone() },
             TransportError::Other(cause) => listen_error(address, cause),
         })?;
-        listening.listeners.push(listener);
         let first = async {
             loop {
                 match swarm.select_next_some().await {
                     SwarmEvent::NewListenAddr { listener_id, address } => {
-                        listening.addresses.push(address);
+                        self.addresses.push(address);
                         if listener_id == listener {
                             return Ok(());
                         }
@@ -187,14 +202,14 @@ pub(crate) async fn listen(swarm: &mut Swarm<Behaviour>, config: &Config) -> Res
                     SwarmEvent::ListenerClosed { listener_id, reason: Err(cause), .. } if listener_id == listener => {
                         return Err(listen_error(address, cause));
                     }
-                    other => listening.early.push(other),
+                    other => self.early.push(other),
                 }
             }
         };
         let timeout = StartError::NoAddress { address: address.clone(), after: LISTEN_TIMEOUT };
-        tokio::time::timeout(LISTEN_TIMEOUT, first).await.unwrap_or(Err(timeout))?;
+        let found = tokio::time::timeout(LISTEN_TIMEOUT, first).await.unwrap_or(Err(timeout));
+        found.map(|()| self.listeners.push(listener)).inspect_err(|_| _ = swarm.remove_listener(listener))
     }
-    Ok(listening)
 }
 
 /// Finds out whether a port is taken, by binding it for a moment. The TCP transport shares its port with any other

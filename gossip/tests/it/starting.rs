@@ -27,6 +27,20 @@ async fn an_address_that_is_not_ours_or_not_spoken_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_quic_listener_is_fatal_only_without_tcp() {
+    for port in [0, 4600] {
+        // No interface has this address, so it cannot be bound.
+        let quic = || config(&Identity::generate(), &format!("/ip4/192.0.2.1/udp/{port}/quic-v1"));
+        assert!(matches!(coel_gossip::start(quic()).await, Err(StartError::Listen { .. })));
+        let mut both = quic();
+        both.listen.push(TCP.parse().expect("a multiaddress"));
+        let node = coel_gossip::start(both).await.expect("continues on TCP");
+        assert!(matches!(&node.listen_addresses()[..], [only] if only.to_string().contains("/tcp/")));
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_port_is_free_again_after_shutdown() {
     let first = node(TCP).await;
     let address = first.listen_addresses()[0].to_string();

@@ -2,7 +2,7 @@
 //!
 //! `cargo run --release -p coel-autodiff --example speed -- MODEL [TOKENS [KEPT_LAYERS [PRECISION [STEPS]]]]`
 
-use std::{collections::BTreeMap, env, error::Error, fs, path::Path, time::Instant};
+use std::{collections::BTreeMap, env, error::Error, path::Path, time::Instant};
 
 use coel_adapters::{LayerAdapter, Target as Matrix};
 use coel_autodiff::{Device, Keep, Label, Memory, Model, Target, pack, source};
@@ -54,7 +54,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let parameters: u64 = adapter.values().map(LayerAdapter::bytes).sum();
     let bound = memory.total(layers, kept.min(layers)) + memory.head;
     println!("working memory at most {} MiB; adapter and gradients {} MiB", bound >> 20, (2 * parameters) >> 20);
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    status.lines().filter_map(|line| line.strip_prefix("VmHWM:")).for_each(|peak| println!("peak RSS {}", peak.trim()));
+    println!("peak RSS {} MiB", coel_os::process::memory(std::process::id()).unwrap_or_default().peak_bytes >> 20);
     Ok(())
 }

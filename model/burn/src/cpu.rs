@@ -10,6 +10,7 @@ use burn::{
     tensor::{DType, Element, FloatDType, TensorData, TensorMetadata, f16, ops::FloatTensorOps},
 };
 use bytemuck::Pod;
+use coel_os::priority;
 use half::slice::HalfFloatSliceExt;
 use rayon::{ThreadPool, ThreadPoolBuilder, prelude::*};
 
@@ -24,6 +25,8 @@ impl Cpu {
     pub(crate) fn new(threads: usize) -> Self {
         let threads = pool_size(threads, cores());
         let builder = ThreadPoolBuilder::new().num_threads(threads).thread_name(|index| format!("coel-burn-{index}"));
+        let nice = priority::current();
+        let builder = builder.start_handler(move |_| priority::lower_to(nice));
         Self { pool: (threads > 1).then(|| builder.build().expect("the system starts compute threads")) }
     }
 }

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coel_os::clock::{set_timer_slack, thread_cpu_time};
 use coel_weights::slices::Weight;
 
 use crate::{
@@ -47,27 +48,16 @@ struct Begun {
     computed: Duration,
 }
 
-/// What the calling thread has computed in all.
-fn thread_time() -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the time outlives the call.
-    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
 impl EmulatedKernels {
     /// To be called by the thread that computes.
     pub fn new(bytes_per_s: f64, flop_per_s: f64) -> Self {
-        // SAFETY: the call takes numbers only. Without it the thread may be woken 50 µs late.
-        #[cfg(target_os = "linux")]
-        unsafe {
-            libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong)
-        };
-        Self { cpu: CpuKernels::default(), bytes_per_s, flop_per_s, late: Duration::ZERO, computed: thread_time() }
+        // Without it the thread may be woken 50 µs late.
+        set_timer_slack(Duration::from_nanos(1));
+        Self { cpu: CpuKernels::default(), bytes_per_s, flop_per_s, late: Duration::ZERO, computed: thread_cpu_time() }
     }
 
     fn begin(&self) -> Begun {
-        Begun { at: Instant::now(), computed: thread_time().saturating_sub(self.computed) }
+        Begun { at: Instant::now(), computed: thread_cpu_time().saturating_sub(self.computed) }
     }
 
     /// Waits until the operation has taken its time.
@@ -78,7 +68,7 @@ impl EmulatedKernels {
         let ends = begun.at + (takes - shorter);
         thread::sleep(ends.saturating_duration_since(Instant::now()));
         self.late = owed - shorter + ends.elapsed();
-        self.computed = thread_time();
+        self.computed = thread_cpu_time();
     }
 }
 

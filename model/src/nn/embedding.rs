@@ -6,6 +6,7 @@
 
 use std::{fs::File, path::PathBuf};
 
+use coel_os::{file::FileExt, page_cache};
 use coel_weights::{
     matrix::{DType, Matrix},
     memory::{FileRange, ReadError, WeightBytes},
@@ -109,31 +110,17 @@ impl Stored {
 impl Region {
     fn open(place: &FileRange<'_>) -> Result<Self, ReadError> {
         let failed = |error: std::io::Error| ReadError::Io { file: place.file.to_owned(), why: error.to_string() };
-        let file = File::open(place.file).map_err(failed)?;
-        // Without it a row would bring megabytes along. A file system that does not take the advice costs time only.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        // With readahead, a row would bring megabytes along.
+        let file = page_cache::open_random(place.file).map_err(failed)?;
         Ok(Self { path: place.file.to_owned(), file, offset: place.offset })
     }
 
     fn read(&self, at: u64, bytes: usize) -> Result<WeightBytes, ReadError> {
         let mut buffer = vec![0; bytes];
-        let read = read_exact_at(&self.file, &mut buffer, self.offset + at);
+        let read = self.file.read_exact_at(&mut buffer, self.offset + at);
         read.map_err(|error| ReadError::Io { file: self.path.clone(), why: error.to_string() })?;
         Ok(buffer.into())
     }
-}
-
-#[cfg(unix)]
-fn read_exact_at(file: &File, into: &mut [u8], offset: u64) -> std::io::Result<()> {
-    std::os::unix::fs::FileExt::read_exact_at(file, into, offset)
-}
-
-#[cfg(not(unix))]
-fn read_exact_at(mut file: &File, into: &mut [u8], offset: u64) -> std::io::Result<()> {
-    use std::io::{Read, Seek};
-    file.seek(std::io::SeekFrom::Start(offset))?;
-    file.read_exact(into)
 }
 
 #[cfg(test)]

@@ -40,26 +40,9 @@ fn parse(text: &str) -> Result<Duration, String> {
 
 /// Gives up on a driver after `limit`, and returns the message that says so.
 pub(crate) fn give_up(limit: Duration) -> String {
-    exit_without_destructors();
+    // A driver's exit handlers wait for its locks and threads, so a hung one would keep the process from exiting.
+    coel_os::process::skip_exit_handlers();
     format!("the driver did not respond within {} s ({VARIABLE} sets this limit)", limit.as_secs_f64())
-}
-
-/// A driver's exit handlers wait for its locks and threads, so a hung one would keep the process from exiting. The handler that
-/// is registered last runs first, and this one ends the process before them. Rust has flushed stdout by then.
-fn exit_without_destructors() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    {
-        use std::ffi::{c_int, c_void};
-        unsafe extern "C" {
-            fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
-        }
-        extern "C" fn exit_now(status: c_int, _: *mut c_void) {
-            // SAFETY: `_exit` has no preconditions.
-            unsafe { libc::_exit(status) }
-        }
-        // SAFETY: this is glibc's signature, and the handler ignores its argument.
-        unsafe { on_exit(exit_now, std::ptr::null_mut()) };
-    }
 }
 
 /// Runs `call` on its own thread, and waits for it no longer than `limit`. A panic is an error too.

@@ -10,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-use rustix::time::{ClockId, clock_gettime};
-
-use super::{
+use coel_os::{
+    clock::{monotonic, process_cpu_time, thread_cpu_time},
     cores::{Ticks, physical_cores},
-    throttle::Throttle,
 };
+
+use super::throttle::Throttle;
 
 /// The least time between two looks at a CPU clock, which takes a system call.
 const SLICE: Duration = Duration::from_millis(2);
@@ -87,22 +87,22 @@ impl Guest {
 
     /// Pauses for other programs, for as long as `may_pause` accepts the time so far.
     pub(crate) fn give_way(&mut self, threads: usize, may_pause: impl Fn(Duration) -> bool) {
-        let began = time(ClockId::Monotonic);
+        let began = monotonic();
         if began < self.resumed + SLICE {
             return;
         }
-        let (clock, parts) =
-            if self.takes_part { (ClockId::ThreadCPUTime, 1) } else { (ClockId::ProcessCPUTime, threads as u32) };
-        let (mut now, mut used) = (began, time(clock));
+        let (clock, parts): (fn() -> Duration, _) =
+            if self.takes_part { (thread_cpu_time, 1) } else { (process_cpu_time, threads as u32) };
+        let (mut now, mut used) = (began, clock());
         let mut cost = used.saturating_sub(self.used.unwrap_or(used)) / parts;
-        let read = || Some((Ticks::read()?, time(ClockId::ProcessCPUTime)));
+        let read = || Some((Ticks::read()?, process_cpu_time()));
         while let Some(pause) = self.throttle.pause(now, std::mem::take(&mut cost), threads, read) {
             if !may_pause(now - began) {
                 self.throttle.forgive();
                 break;
             }
             thread::sleep(pause);
-            (now, used) = (time(ClockId::Monotonic), time(clock));
+            (now, used) = (monotonic(), clock());
         }
         (self.resumed, self.used) = (now, Some(used));
     }
@@ -111,8 +111,4 @@ impl Guest {
     pub(crate) fn threads_max(&self) -> usize {
         self.throttle.threads_max()
     }
-}
-
-fn time(clock: ClockId) -> Duration {
-    clock_gettime(clock).try_into().unwrap_or_default()
 }

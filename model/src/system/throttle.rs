@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::cores::Ticks;
+use coel_os::cores::Ticks;
 
 /// The kernel counts in ticks of 10 ms.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(200);

@@ -2,8 +2,8 @@
 //!
 //! Owns the sampling parameters with their ranges, and the random stream of one generation. The invariant:
 //! the same logits, history, parameters and number of earlier choices give the same token. Sums run in a
-//! fixed order in f64 and the random stream is ChaCha, whose output is specified, so only the last bit of
-//! `exp` can differ between platforms.
+//! fixed order in f64, the random stream is ChaCha, whose output is specified, and `exp` and `ln` are those
+//! of the `libm` crate, so every platform agrees.
 //!
 //! The filters apply in the order of Hugging Face's generation: penalties and biases, temperature, top-k,
 //! top-p, min-p, each on what the one before left. Temperature 0 is greedy: the largest logit after the
@@ -416,7 +416,7 @@ pub fn logprobs(logits: &[f32], token: u32, count: usize) -> Result<Logprobs, Sa
 
 fn model_logprobs(logits: &[f32], token: u32, count: usize) -> Logprobs {
     let best = f64::from(Scores::new(blocks(logits)).best);
-    let normaliser = best + logits.iter().map(|logit| (f64::from(*logit) - best).exp()).sum::<f64>().ln();
+    let normaliser = best + libm::log(logits.iter().map(|logit| libm::exp(f64::from(*logit) - best)).sum());
     let logprob = |logit: f32| (f64::from(logit) - normaliser) as f32;
 
     let count = count.min(logits.len());

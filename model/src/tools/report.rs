@@ -2,8 +2,9 @@
 //!
 //! A report is most useful when something is broken, so a failure becomes a part of it instead of ending it.
 
-use std::{fmt, fs};
+use std::fmt;
 
+use coel_os::machine;
 use serde::Serialize;
 
 use self::speed::Speed;
@@ -139,21 +140,12 @@ fn gpus(wanted: Device, works: bool) -> Vec<Gpu> {
     described.collect()
 }
 
-/// What follows `key` and a separator on the first such line of a file.
-fn field(path: &str, key: &str) -> Option<String> {
-    let text = fs::read_to_string(path).ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix(key))?;
-    Some(value.trim_matches([' ', '\t', ':', '=', '"']).to_owned())
-}
-
 fn os() -> String {
-    let name = field("/etc/os-release", "PRETTY_NAME").unwrap_or_else(|| std::env::consts::OS.to_owned());
-    let kernel = field("/proc/sys/kernel/osrelease", "").map(|release| format!(", Linux {release}"));
-    format!("{name}{}, {}", kernel.unwrap_or_default(), std::env::consts::ARCH)
+    format!("{}, {}", machine::system_name(), std::env::consts::ARCH)
 }
 
 fn cpu(threads: usize) -> String {
-    let name = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown".to_owned());
+    let name = machine::cpu_name().unwrap_or_else(|| "unknown".to_owned());
     format!("{name}, {threads} threads, {:.1} GiB", gib(machine_bytes()))
 }
 

@@ -5,8 +5,6 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     ops::Range,
-    os::fd::AsRawFd,
-    os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -17,6 +15,10 @@ use crate::text::{
         Tokenizer, TokenizerError,
         splice::{Cuts, SpliceError, Splicer},
     },
+};
+use coel_os::{
+    file::{self, FileExt, Scratch},
+    path::is_standard_stream,
 };
 use coel_weights::{
     input::{fault, text::Reader},
@@ -35,6 +37,7 @@ pub(crate) fn open(path: &Path) -> Result<Reader<File>, EvalError> {
 pub fn check<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), EvalError> {
     paths.into_iter().try_for_each(|path| match fs::metadata(path) {
         Ok(found) if found.is_dir() => Err(failed(path)(fault::at(path)(io::ErrorKind::IsADirectory.into()))),
+        Err(_) if is_standard_stream(path) => Ok(()),
         found => found.map(drop).map_err(fault::at(path)).map_err(failed(path)),
     })
 }
@@ -48,30 +51,24 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> EvalError {
     }
 }
 
-/// A file without a name in `folder`, which is gone however the process ends.
+/// A file in `folder`, which is gone however the process ends.
 pub(crate) fn scratch_file(folder: &Path) -> Result<File, EvalError> {
-    let path = folder.join(format!(".coel-{:016x}", rand::random::<u64>()));
-    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
-    file.and_then(|file| fs::remove_file(&path).map(|()| file)).map_err(failed(folder))
+    file::temporary(folder).map_err(failed(folder))
 }
 
 /// Copies the bytes of a pipe to a temporary file, and maps that.
 pub(crate) fn map_pipe(path: &Path) -> io::Result<WeightBytes> {
-    let mut copy = scratch_file(&std::env::temp_dir()).map_err(io::Error::other)?;
-    io::copy(&mut File::open(path)?, &mut copy)?;
-    WeightBytes::map(&path_of(&copy))
-}
-
-/// A path that opens `file` again, from its start, for as long as it is open.
-fn path_of(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+    let folder = std::env::temp_dir();
+    let copy = Scratch::new(&folder).map_err(failed(&folder)).map_err(io::Error::other)?;
+    io::copy(&mut file::open(path)?, &mut copy.file())?;
+    WeightBytes::map(copy.path())
 }
 
 /// A path that can be read several times. A pipe is copied to a temporary file, which lasts as long as this value.
 #[derive(Debug)]
 pub struct Rereadable {
     path: PathBuf,
-    _copy: Option<File>,
+    _copy: Option<Scratch>,
 }
 
 impl Rereadable {
@@ -80,11 +77,11 @@ impl Rereadable {
             return Ok(Self { path: path.to_owned(), _copy: None });
         }
         let (mut reader, folder) = (open(path)?, std::env::temp_dir());
-        let mut copy = scratch_file(&folder)?;
+        let copy = Scratch::new(&folder).map_err(failed(&folder))?;
         while let Some(chunk) = reader.next_chunk().map_err(failed(path))? {
-            copy.write_all(chunk.as_bytes()).map_err(failed(&folder))?;
+            copy.file().write_all(chunk.as_bytes()).map_err(failed(&folder))?;
         }
-        Ok(Self { path: path_of(&copy), _copy: Some(copy) })
+        Ok(Self { path: copy.path().into(), _copy: Some(copy) })
     }
 
     pub fn path(&self) -> &Path {
@@ -194,9 +191,10 @@ impl StoredTokens {
     }
 
     pub fn push(&mut self, tokens: &[u32]) -> Result<(), EvalError> {
+        let end = 4 * self.count as u64;
         self.count += tokens.len();
         let bytes: Vec<u8> = tokens.iter().flat_map(|token| token.to_ne_bytes()).collect();
-        self.file.write_all(&bytes).map_err(failed(&self.folder))
+        self.file.write_all_at(&bytes, end).map_err(failed(&self.folder))
     }
 
     pub fn count(&self) -> usize {

@@ -81,7 +81,7 @@ pub fn write_trace(model: &LocalModel, files: &[PathBuf], out: &Path) -> Result<
     // The header needs the number of tokens. The temporary folder may be in memory, so it is the second choice.
     let beside = out.ancestors().skip(1).map(|folder| Path::new(".").join(folder)).find(|folder| folder.is_dir());
     let scratch = || {
-        let beside = beside.as_ref().filter(|folder| !folder.starts_with("/dev"));
+        let beside = beside.as_ref().filter(|folder| !coel_os::path::is_device(folder));
         beside.and_then(|folder| scratch_file(folder).ok()).map_or_else(|| scratch_file(&std::env::temp_dir()), Ok)
     };
     let (mut weights, mut experts, mut tokens) = (scratch()?, scratch()?, 0);

@@ -1,7 +1,7 @@
 //! Checkpoint folders as they lie in caches and downloads: whatever other engines load of them loads here, and what is
 //! refused is refused for what it is.
 
-use std::{fs, os::unix::fs::symlink, path::Path};
+use std::{fs, path::Path};
 
 use coel_model::{
     nn::batch::Want,
@@ -154,7 +154,7 @@ fn a_snapshot_of_hugging_faces_cache_is_a_checkpoint() {
     fs::create_dir_all(&snapshot).unwrap();
     for file in ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"] {
         fs::copy(fixture().join(file), blobs.join(format!("sha-of-{file}"))).unwrap();
-        symlink(format!("../../blobs/sha-of-{file}"), snapshot.join(file)).unwrap();
+        coel_os::file::link_file(format!("../../blobs/sha-of-{file}"), snapshot.join(file)).unwrap();
     }
     for dir in [&snapshot, &repository] {
         assert_eq!(hub_cache::repository(dir).as_deref(), Some("org/tiny"));

@@ -233,6 +233,7 @@ fn a_flipped_bit_in_a_slice_is_found() {
     check_names(folder.verify(q8, q8).unwrap_err(), &[name, "slice the checkpoint again into"]);
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn a_file_damaged_while_slicing_was_interrupted_is_made_again() {
     let (from, whole, out) = (small(5), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

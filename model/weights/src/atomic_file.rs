@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coel_os::durable;
+
 /// Bytes buffered before they are written.
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -42,16 +44,10 @@ impl TemporaryFile {
     /// Syncs the file and renames it to `name`. Returns its [`checksum`](Self::checksum).
     pub(crate) fn keep(mut self, name: &Path) -> io::Result<String> {
         self.writer().flush()?;
-        self.writer().get_ref().sync_all()?;
-        fs::rename(&self.path, name)?;
+        durable::sync_ordered(self.writer().get_ref())?;
+        durable::rename(&self.path, name)?;
         self.file = None;
-        if let Some(dir) = name.parent() {
-            match File::open(dir)?.sync_all() {
-                // Some network shares and shared folders of virtual machines cannot sync a folder.
-                Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
-                synced => synced?,
-            }
-        }
+        name.parent().map_or(Ok(()), durable::sync_folder)?;
         Ok(self.checksum())
     }
 }

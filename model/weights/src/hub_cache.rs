@@ -13,7 +13,7 @@ const PREFIX: &str = "models--";
 
 /// `ORG/NAME` of the repository that `dir` is a snapshot of, or the folder of, by the name that it is given or by its own.
 pub fn repository(dir: &Path) -> Option<String> {
-    named(dir).or_else(|| named(&dir.canonicalize().ok()?))
+    named(dir).or_else(|| named(&coel_os::path::canonicalize(dir).ok()?))
 }
 
 fn named(dir: &Path) -> Option<String> {

@@ -1,8 +1,8 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
-pub use crate::memory::resident::Resident;
 pub use crate::mtp::{MTP_PART, MtpSpec};
 pub use crate::slicing::tee::digest_part;
+pub use coel_os::mapping::Resident;
 
 use crate::{checkpoint::Checkpoint, parts::Part, tensors::Tensors};
 

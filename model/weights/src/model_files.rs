@@ -26,7 +26,7 @@ pub fn is_extra(name: &str) -> bool {
 pub fn template_name(file: &str) -> Option<&str> {
     let name = file.strip_prefix(TEMPLATE_DIR)?.strip_prefix('/')?.strip_suffix(".jinja")?;
     let is_plain = !name.is_empty() && !name.contains(|c: char| matches!(c, '/' | '\\') || c.is_control());
-    is_plain.then_some(name)
+    (is_plain && !coel_os::path::is_reserved(name)).then_some(name)
 }
 
 /// The files of `dir` that belong to a model beside its weights, as (name, path): [`FILES`], then the extra files. A

@@ -5,8 +5,6 @@
 //! | `readings` | one sample of the machine, as plain values |
 //! | `estimate` | readings to the two status bytes, with smoothing; pure |
 //! | `sensor` | takes readings of the real machine |
-//! | `cgroup` | the sensor's source besides `sysinfo` and the GPU's driver |
-//! | `files` | keeps the sensor's files open |
 //! | `imposed` | replaces measurement in process tests |
 //! | `shares` | divides the allowance among the loaded models; pure |
 //! | `driver` | samples periodically, and publishes the status and the allowance |
@@ -15,10 +13,8 @@
 //!
 //! Invariant: the node's own CPU use, and the memory in its ledger, are never load.
 
-mod cgroup;
 mod driver;
 mod estimate;
-mod files;
 mod imposed;
 mod readings;
 mod sensor;

@@ -73,7 +73,7 @@ impl Cache {
         fs::create_dir_all(link.parent().unwrap_or(&link))?;
         let _ = fs::remove_file(&link);
         let up = "../".repeat(name.split('/').count() + 1);
-        std::os::unix::fs::symlink(format!("{up}blobs/{hash}"), link)
+        coel_os::file::link_file(format!("{up}blobs/{hash}"), link)
     }
 
     /// Records the commit of a branch or tag.
@@ -90,7 +90,7 @@ impl Cache {
 /// The real path of a cached file, if it exists and has the expected size.
 pub(crate) fn usable(path: &Path, bytes: Option<u64>) -> Option<PathBuf> {
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-    bytes.is_none_or(|bytes| bytes == found.len()).then(|| path.canonicalize().ok())?
+    bytes.is_none_or(|bytes| bytes == found.len()).then(|| coel_os::path::canonicalize(path).ok())?
 }
 
 /// Whether `text` is a SHA-256 or a Git object hash, by which the Hub names contents.

@@ -51,7 +51,9 @@ impl Environment {
             let name = name.into_string().ok().filter(|name| Self::reads(name))?;
             Some((name, value.into_string().ok()?))
         });
-        Self(variables.collect()).with_absolute_paths()
+        // Windows has another name for it.
+        let home = coel_os::folders::home().and_then(|home| Some(("HOME".to_owned(), home.to_str()?.to_owned())));
+        Self(variables.chain(home).collect()).with_absolute_paths()
     }
 
     /// Whether a variable of this name can affect access to the cloud. Keys of a provider's other products, such as

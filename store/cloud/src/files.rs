@@ -5,7 +5,7 @@ use crate::location::is_inside;
 use crate::names::INDEX;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{MAIN_SEPARATOR, Path};
 
 /// How many files a repository may have.
 pub(crate) const FILES_MAX: usize = 20_000;
@@ -55,7 +55,7 @@ pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
                 Ok(data) if data.is_dir() => folders.push(path),
                 Ok(data) => {
                     let name = path.strip_prefix(folder).ok().and_then(Path::to_str);
-                    found.extend(name.map(|name| (name.to_owned(), data.len())));
+                    found.extend(name.map(|name| (name.replace(MAIN_SEPARATOR, "/"), data.len())));
                 }
                 Err(_) => {}
             }

@@ -7,7 +7,7 @@ use crate::gguf::{self, Choice, is_gguf};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 use url::Url;
 
@@ -193,7 +193,7 @@ pub(crate) fn is_commit(revision: &str) -> bool {
 /// Whether a relative name stays inside of the folder that it is relative to.
 pub(crate) fn is_inside(name: &str) -> bool {
     name.len() <= LENGTH_MAX
-        && name.split('/').all(|part| !matches!(part, "" | "." | ".."))
+        && name.split('/').all(|part| !matches!(part, "" | "." | "..") && !coel_os::path::is_reserved(part))
         && !name.chars().any(|c| c.is_control() || c == '\\')
 }
 
@@ -210,8 +210,7 @@ impl FromStr for Location {
         let is_hub_link = HUB_HOSTS.iter().any(|host| text.starts_with(&format!("https://{host}/")));
         let text = text.strip_suffix("?download=true").filter(|_| is_hub_link).unwrap_or(text);
         let Some((scheme, rest)) = text.split_once("://") else {
-            let is_folder =
-                ["/", "./", "../"].iter().any(|start| text.starts_with(start)) || [".", ".."].contains(&text);
+            let is_folder = !matches!(Path::new(text).components().next(), None | Some(Component::Normal(_)));
             let page = HUB_HOSTS.iter().find_map(|host| hub_page(text.strip_prefix(host)?.strip_prefix('/')?));
             return if is_folder { folder(text) } else { page.or_else(|| hugging_face(text)) }.ok_or_else(unknown);
         };

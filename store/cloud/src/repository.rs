@@ -170,7 +170,7 @@ impl Cloud {
             }
             Place::Web(url) => (location.0.clone(), Source::Web(url.clone())),
             Place::Folder(path) => {
-                let path = tokio::fs::canonicalize(path).await.map_err(Problem::from)?;
+                let path = coel_os::path::canonicalize(path).map_err(Problem::from)?;
                 let folder = Folder::of_machine(&path)?;
                 (Place::Folder(path), Source::Store(folder))
             }

@@ -16,12 +16,11 @@ pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
 
 /// The bytes that spare copies may still take. It is zero on a file system that does not report its size.
 pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
-    let Ok(found) = rustix::fs::statvfs(&blobs.0.partial) else { return 0 };
-    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    let Ok(found) = coel_os::file::space(&blobs.0.partial) else { return 0 };
     // The quota has charged interrupted downloads in full, so finishing them takes no more of it.
     let (mut usage, begun) = (blobs.usage(), quota::files(&blobs.0.partial).unwrap_or_default());
     usage.used_bytes = usage.used_bytes.saturating_sub(begun.iter().map(|(_, bytes)| bytes).sum());
-    room(bytes(found.f_blocks.saturating_sub(found.f_bfree)), bytes(found.f_bavail), usage)
+    room(found.used_bytes, found.available_bytes, usage)
 }
 
 /// As for `df`, a file system's size is what is used plus what is available. Reserved blocks are neither.

@@ -12,12 +12,12 @@ use super::segment::{self, Keep, Record, Segment};
 use super::store::{Blobs, CHUNKS_SUFFIX, DRAFT_PREFIX, RECORD_BYTES_MAX, index_key, put_record};
 use super::verified;
 use crate::cbor;
-use crate::disk::writeback::{begin_writing, check_written, sync_together};
 use crate::disk::{Renames, WriteBatch};
 use crate::ids::BlobId;
 use crate::manifest::tree;
 use crate::manifest::{BlobEntry, BlobHasher, CHUNK_BYTES, Slices};
 use crate::sync::lock;
+use coel_os::durable::{begin_writing, check_written, sync_ordered, sync_together};
 use std::fs::{self, File};
 use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -242,7 +242,7 @@ impl Blobs {
                 count += 1;
             }
         }
-        let sync = if sync_together(&self.0.partial, count) { check_written } else { File::sync_all };
+        let sync = if sync_together(&self.0.partial, count) { check_written } else { sync_ordered };
         let mut batch = WriteBatch::default();
         let mut renames = Renames::default();
         let (mut kept, mut replaced) = (Vec::with_capacity(parts.len()), Vec::new());
@@ -308,7 +308,7 @@ impl Blobs {
     /// # Errors
     /// [`BlobError::MadeOther`] where it has become another one.
     pub fn keep_as(&self, mut draft: Draft, wanted: &BlobEntry) -> Result<(), BlobError> {
-        let made = draft.finish(File::sync_all)?;
+        let made = draft.finish(sync_ordered)?;
         if !made.same_content(wanted) {
             return Err(BlobError::MadeOther { id: wanted.id, got: made.id });
         }
@@ -317,7 +317,7 @@ impl Blobs {
 
     /// Keeps a draft as the blob that it has become.
     pub fn keep_draft(&self, mut draft: Draft) -> Result<BlobEntry, BlobError> {
-        let made = draft.finish(File::sync_all)?;
+        let made = draft.finish(sync_ordered)?;
         self.mark_used([made.id]);
         self.keep_finished(&draft, &made)?;
         Ok(made)

@@ -33,8 +33,6 @@ mod quota;
 mod references;
 mod segment;
 mod store;
-#[cfg(target_os = "linux")]
-pub(crate) mod uncached;
 mod verified;
 
 pub use draft::{Draft, NewPart, NewSlices, PartKey};

@@ -11,13 +11,13 @@ use super::quota;
 use super::segment::{Keep, Record};
 use super::store::Blobs;
 use crate::disk::Renames;
-use crate::disk::writeback::{begin_writing, check_written, sync_together};
 use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
 use crate::sync::lock;
-use std::fs::{self, File};
+use coel_os::durable::{begin_writing, check_written, rename, sync_ordered, sync_together};
+use coel_os::file::FileExt;
+use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ impl Partial {
         let complete = blobs.path(&entry.id);
         if !path.exists() && complete.exists() {
             // The file got its name but no index record, or it was cut short: its chunks are checked again.
-            match fs::rename(&complete, &path) {
+            match rename(&complete, &path) {
                 // It has just been set back.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 renamed => renamed.map_err(io(&complete))?,
@@ -149,7 +149,7 @@ impl Partial {
 
     /// Makes the complete blob part of the store.
     pub fn finish(mut self) -> Result<(), BlobError> {
-        self.sync(File::sync_all)?;
+        self.sync(sync_ordered)?;
         Self::keep(std::slice::from_mut(&mut self))
     }
 
@@ -162,7 +162,7 @@ impl Partial {
         }
         let (mut whole, mut finished) = (Vec::new(), Vec::new());
         for mut partial in partials {
-            match partial.sync(if is_synced { check_written } else { File::sync_all }) {
+            match partial.sync(if is_synced { check_written } else { sync_ordered }) {
                 Ok(()) => whole.push(partial),
                 Err(error) => finished.push((partial.entry.id, Err(Arc::new(error)))),
             }

@@ -71,6 +71,9 @@ pub(super) fn files(folder: &Path) -> Result<Vec<(String, u64)>, BlobError> {
     let mut files = Vec::new();
     for entry in entries {
         let entry = entry.map_err(io(folder))?;
+        if coel_os::removal::sweep(&entry) {
+            continue;
+        }
         let metadata = match entry.metadata() {
             // It was deleted meanwhile.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,

@@ -4,9 +4,9 @@
 
 use super::error::{BlobError, io};
 use crate::ids::BlobId;
+use coel_os::{file::FileExt, page_cache::read_uncached};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 /// A piece of a referenced blob.
@@ -180,8 +180,7 @@ impl Reader {
         let Some((_, file)) = &mut self.open else {
             return Ok(());
         };
-        #[cfg(target_os = "linux")]
-        if !self.caches && super::uncached::read(file, offset, target).map_err(io(&path))? {
+        if !self.caches && read_uncached(file, offset, target).map_err(io(&path))? {
             return Ok(());
         }
         match file.read_exact_at(target, offset) {

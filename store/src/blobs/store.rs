@@ -14,6 +14,7 @@ use crate::disk::{
 use crate::ids::{BlobId, hex};
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
 use crate::sync::lock;
+use coel_os::{durable, removal};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -127,7 +128,7 @@ fn open_index(dir: &Path) -> Result<(Disk, bool), BlobError> {
             if kept.exists() {
                 fs::remove_dir_all(&kept).map_err(io(&kept))?;
             }
-            fs::rename(&path, &kept).map_err(io(&path))?;
+            durable::rename(&path, &kept).map_err(io(&path))?;
             sync_folder(dir).map_err(io(dir))?;
             let (file, kept) = (file.display(), kept.display());
             tracing::warn!(%file, error, %kept, "the index of the weights is damaged; moving it aside and rebuilding \
@@ -402,7 +403,7 @@ impl Blobs {
     /// Deletes a file. Returns whether it was there.
     pub(super) fn delete(&self, path: &Path) -> Result<bool, BlobError> {
         let bytes = quota::length(path);
-        match fs::remove_file(path) {
+        match removal::remove_file(path) {
             Ok(()) => {
                 self.0.quota.give_back(bytes);
                 self.0.deletions.fetch_add(1, Ordering::Relaxed);

@@ -5,7 +5,7 @@
 //! not know who writes there.
 
 use super::room::{DATABASE_RESERVE_BYTES, Room};
-use rustix::fs::{FallocateFlags, fallocate};
+use coel_os::file::allocate;
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -34,7 +34,7 @@ pub fn take_ballast(folder: &Path) {
     if has_ballast(folder) || Room::of(folder, BYTES).check(BYTES).is_err() {
         return;
     }
-    let taken = File::create(&path).and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, BYTES)?));
+    let taken = File::create(&path).and_then(|file| allocate(&file, BYTES));
     if let Err(error) = taken {
         tracing::debug!(%error, "no room is set aside for a start on a full disk");
         // What was begun takes no room for nothing.

@@ -3,10 +3,11 @@
 //! The procedure is the same everywhere: write beside the target, fsync the file, rename it, fsync the folder. Renames of
 //! several files share the last step. What the files mean is not known here.
 
-use super::writeback::sync_together;
+use coel_os::access::{Open, open_private};
+use coel_os::{durable, removal};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -16,9 +17,9 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Renames(BTreeSet<PathBuf>);
 
 impl Renames {
-    /// Puts `from`, whose content is on the disk already, in the place of `to`.
+    /// Puts `from`, whose content is on the disk already, in the place of `to`, which may be mapped.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)?;
+        removal::rename_over(from, to)?;
         if let Some(folder) = to.parent() {
             self.0.insert(folder.to_owned());
         }
@@ -27,10 +28,7 @@ impl Renames {
 
     /// Makes every rename durable.
     pub fn sync(self) -> io::Result<()> {
-        if self.0.first().is_some_and(|folder| sync_together(folder, self.0.len())) {
-            return Ok(());
-        }
-        self.0.iter().try_for_each(|folder| sync_folder(folder))
+        durable::sync_folders(&Vec::from_iter(self.0))
     }
 }
 
@@ -39,7 +37,7 @@ impl Renames {
 /// # Errors
 /// Whatever the system refuses. The temporary file beside `path` may remain then; the next call overwrites it.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, File::options().write(true).create(true).truncate(true))
+    replace(path, bytes, |path| File::create(path))
 }
 
 /// Like [`replace_file`], and only the file's owner may read it.
@@ -47,35 +45,24 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// Those of [`replace_file`].
 pub fn replace_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    use std::os::unix::fs::OpenOptionsExt;
-    replace(path, bytes, File::options().write(true).create(true).truncate(true).mode(0o600))
+    replace(path, bytes, |path| open_private(path, Open::Truncate))
 }
 
-fn replace(path: &Path, bytes: &[u8], options: &OpenOptions) -> io::Result<()> {
+fn replace(path: &Path, bytes: &[u8], create: fn(&Path) -> io::Result<File>) -> io::Result<()> {
     let mut name = path.file_name().map_or_else(OsString::new, ToOwned::to_owned);
     name.push(".tmp");
     let temporary = path.with_file_name(name);
-    let mut file = options.open(&temporary)?;
+    let mut file = create(&temporary)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    let mut renames = Renames::default();
-    renames.rename(&temporary, path)?;
-    renames.sync()
-}
-
-/// Makes the entries of a folder durable.
-pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    match File::open(path)?.sync_all() {
-        // Some network shares and shared folders of virtual machines cannot sync a folder.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
-        synced => synced,
-    }
+    durable::sync_ordered(&file)?;
+    durable::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), durable::sync_folder)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn a_replaced_file_is_whole_and_alone() {
@@ -90,10 +77,9 @@ mod tests {
 
     #[test]
     fn a_secret_file_is_readable_by_its_owner_only() {
-        use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
         replace_secret_file(&path, b"secret").unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert!(coel_os::access::is_private(&path).unwrap());
     }
 }

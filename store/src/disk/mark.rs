@@ -6,9 +6,9 @@
 //!
 //! Invariant: the mark never names a write that is not on the disk. It is not synced itself, so a power cut may set it back.
 
+use coel_os::file::FileExt;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The name of the file. sled has none like it.

@@ -13,10 +13,10 @@ mod mark;
 mod room;
 pub(crate) mod simulated;
 mod sled_database;
-pub(crate) mod writeback;
 
 pub use ballast::{drop_ballast, take_ballast};
-pub(crate) use files::{Renames, sync_folder};
+pub(crate) use coel_os::durable::sync_folder;
+pub(crate) use files::Renames;
 pub use files::{replace_file, replace_secret_file};
 pub use room::{FullDisk, free_disk_bytes};
 pub(crate) use room::{Room, WEIGHTS_RESERVE_BYTES, WhenFull};

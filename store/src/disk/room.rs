@@ -57,8 +57,8 @@ fn fits(free: u64, needed: u64, reserve: u64) -> bool {
 /// # Errors
 /// Those of the file system.
 pub fn free_disk_bytes(folder: &Path) -> io::Result<u64> {
-    let found = rustix::fs::statvfs(folder)?;
-    Ok(if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(found.f_frsize) })
+    let found = coel_os::file::space(folder)?;
+    Ok(if found.total_bytes == 0 { u64::MAX } else { found.available_bytes })
 }
 
 type FreeBytes = dyn Fn(&Path) -> io::Result<u64> + Send + Sync;

@@ -17,6 +17,7 @@ use super::mark::Mark;
 use super::room::{DATABASE_RESERVE_BYTES, FullDisk, Hold, Room, WhenFull};
 use super::{Ack, Database, DiskError, Keys, OpenError, Write, WriteBatch, sync_folder};
 use crate::sync::lock;
+use coel_os::{clock::set_timer_slack, durable};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -118,7 +119,7 @@ impl SledDatabase {
         settle(path).map_err(failed)?;
         let db = open_sled(path).map_err(unless_full)?;
         // sled does not sync it when it creates it, and does not open with half of it.
-        File::open(path.join("conf")).and_then(|conf| conf.sync_all()).map_err(failed)?;
+        durable::sync_path(&path.join("conf")).map_err(failed)?;
         let (mark, acknowledged) = Mark::open(path).map_err(failed)?;
         let number = check(&db, path, acknowledged).map_err(unless_full)?;
         // The entries of the folders themselves must survive too.
@@ -128,7 +129,7 @@ impl SledDatabase {
         }
         let file = File::options().read(true).write(true).open(path.join("db")).map_err(failed)?;
         let (queue, jobs) = sync_channel(QUEUE_MAX);
-        let sync = sync.unwrap_or_else(|| Box::new(|file, _| file.sync_data()));
+        let sync = sync.unwrap_or_else(|| Box::new(|file, _| durable::sync_data(file)));
         let hold = Arc::<Hold>::default();
         let mut writer = Writer {
             path: path.into(),
@@ -351,7 +352,7 @@ fn settle(path: &Path) -> std::io::Result<()> {
                 fs::remove_file(entry.path())?;
             }
         } else if name == "db" || name == "conf" {
-            File::open(entry.path())?.sync_data()?;
+            durable::sync_path(&entry.path())?;
         }
     }
     Ok(())
@@ -395,16 +396,9 @@ fn is_of_system(error: &std::io::Error) -> bool {
 /// Threads that `work` starts inherit an hour of timer slack. sled keeps seven I/O threads, which are woken when there is work, but
 /// also time out every second for no purpose.
 fn with_slack_timers<T>(work: impl FnOnce() -> T) -> T {
-    let set_slack = |_seconds: libc::c_ulong| {
-        // SAFETY: this option takes a number, and affects only the calling thread. 0 restores the default.
-        #[cfg(target_os = "linux")]
-        unsafe {
-            libc::prctl(libc::PR_SET_TIMERSLACK, _seconds.saturating_mul(1_000_000_000));
-        }
-    };
-    set_slack(3600);
+    set_timer_slack(Duration::from_secs(3600));
     let output = work();
-    set_slack(0);
+    set_timer_slack(Duration::ZERO);
     output
 }
 

@@ -1,11 +1,12 @@
 //! Finds the files of an adapter, and replaces them safely.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write},
     path::{Path, PathBuf},
 };
 
+use coel_os::durable;
 use coel_weights::{
     atomic_file::write_file,
     hub_cache,
@@ -108,7 +109,7 @@ pub(super) fn write(
 ) -> Result<(), AdapterError> {
     check_destination(dir, overwrite)?;
     target::create_folder(dir).map_err(AdapterError::Io)?;
-    let folder = File::open(dir).map_err(at(dir))?;
+    let folder = coel_os::file::folder_lock(dir).map_err(at(dir))?;
     // Concurrent exports take turns. Some network file systems can neither lock nor sync a folder.
     let _ = folder.lock();
     check_destination(dir, overwrite)?;
@@ -134,13 +135,13 @@ pub(super) fn write(
         }
         stale.iter().try_for_each(|file| fs::remove_file(dir.join(file)))?;
         templates::write(dir, chat)?;
-        fs::rename(dir.join(&new_weights), dir.join(WEIGHTS_FILE))?;
-        fs::rename(dir.join(&new_config), dir.join(CONFIG_FILE))
+        durable::rename(dir.join(&new_weights), dir.join(WEIGHTS_FILE))?;
+        durable::rename(dir.join(&new_config), dir.join(CONFIG_FILE))
     };
     let replaced = replace().map_err(at(dir));
     for name in [&new_weights, &new_config] {
         let _ = fs::remove_file(dir.join(name));
     }
-    let _ = folder.sync_all();
+    let _ = durable::sync_folder(dir);
     replaced
 }

@@ -5,6 +5,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use coel_os::priority;
 use rayon::{ThreadPool, ThreadPoolBuildError, ThreadPoolBuilder};
 
 /// The calling thread and its helpers.
@@ -17,6 +18,8 @@ impl Threads {
     pub fn new(count: usize) -> Result<Self, ThreadPoolBuildError> {
         let helpers = count.saturating_sub(1);
         let builder = ThreadPoolBuilder::new().num_threads(helpers).thread_name(|index| format!("coel-train-{index}"));
+        let nice = priority::current();
+        let builder = builder.start_handler(move |_| priority::lower_to(nice));
         Ok(Self((helpers > 0).then(|| builder.build()).transpose()?))
     }
 

@@ -89,7 +89,7 @@ impl Pool {
         for index in 0..wanted {
             let shared = shared.clone();
             let builder = thread::Builder::new().name(format!("coel-helper-{}", index + 1));
-            match builder.spawn(move || shared.help(index)) {
+            match builder.spawn(coel_os::priority::inherited(move || shared.help(index))) {
                 Ok(handle) => helpers.push((handle.thread().clone(), Some(handle))),
                 Err(error) => {
                     tracing::warn!(%error, "computing with {} threads instead of {threads}", index + 1);

@@ -16,6 +16,7 @@ use std::{
     },
 };
 
+use coel_os::{file::FileExt, page_cache};
 use coel_weights::{
     memory::{Buffer, PAGE, ReadError, WeightBytes},
     tensors::Tensors,
@@ -126,15 +127,7 @@ struct Reading<'a> {
 impl<'a> Reading<'a> {
     /// Opens a file for reads that bypass the page cache, where the file system allows it.
     fn open(path: &'a Path) -> Result<Self, ReadError> {
-        #[cfg(target_os = "linux")]
-        {
-            use std::os::unix::fs::OpenOptionsExt;
-            let opened = File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
-            if let Ok(file) = opened {
-                return Ok(Self { path, file, direct: true });
-            }
-        }
-        Self::open_cached(path)
+        page_cache::open_direct(path).map(|file| Self { path, file, direct: true }).or_else(|_| Self::open_cached(path))
     }
 
     fn open_cached(path: &'a Path) -> Result<Self, ReadError> {
@@ -149,7 +142,7 @@ impl<'a> Reading<'a> {
                 return Err(ReadError::Abandoned);
             }
             let end = into.len().min(done + READ_BYTES);
-            match self.read_some(run.offset + done as u64, &mut into[done..end]) {
+            match self.file.read_at(&mut into[done..end], run.offset + done as u64) {
                 Ok(0) => {
                     let found = run.offset + done as u64;
                     return Err(ReadError::Truncated {
@@ -169,36 +162,14 @@ impl<'a> Reading<'a> {
             }
         }
         if !self.direct {
-            drop_cached(&self.file, run.offset, run.bytes);
+            page_cache::evict(&self.file, run.offset, run.bytes);
         }
         Ok(done as u64)
-    }
-
-    #[cfg(unix)]
-    fn read_some(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        std::os::unix::fs::FileExt::read_at(&self.file, into, offset)
-    }
-
-    #[cfg(not(unix))]
-    fn read_some(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        use std::io::{Read, Seek};
-        let mut file = &self.file;
-        file.seek(io::SeekFrom::Start(offset))?;
-        file.read(into)
     }
 }
 
 fn failed(path: &Path, error: &io::Error) -> ReadError {
     ReadError::Io { file: path.to_owned(), why: error.to_string() }
-}
-
-/// Tells the system that it need not cache what was read of a file.
-fn drop_cached(file: &File, offset: u64, bytes: u64) {
-    // A file system that does not take the advice costs memory of the page cache only.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::fs::fadvise(file, offset, std::num::NonZeroU64::new(bytes), rustix::fs::Advice::DontNeed);
-    #[cfg(not(target_os = "linux"))]
-    let _ = (file, offset, bytes);
 }
 
 #[cfg(test)]

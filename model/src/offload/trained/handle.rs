@@ -10,6 +10,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use coel_os::durable;
 use coel_weights::input::target;
 
 use super::{
@@ -137,8 +138,8 @@ impl PredictorHandle {
         } else {
             let mut partial = file.as_os_str().to_owned();
             partial.push(".partial");
-            let synced = write(partial.as_ref()).and_then(|()| File::open(&partial)?.sync_all());
-            synced.and_then(|()| fs::rename(&partial, file)).inspect_err(|_| _ = fs::remove_file(&partial))
+            let synced = write(partial.as_ref()).and_then(|()| durable::sync_path(partial.as_ref()));
+            synced.and_then(|()| durable::rename(&partial, file)).inspect_err(|_| _ = fs::remove_file(&partial))
         };
         written.map_err(|source| PredictorError::Io { file: file.to_owned(), source })
     }

@@ -75,7 +75,7 @@ impl<'a> Scores<'a> {
 
     /// The unnormalised probability of a score. The best has 1.
     pub fn weight(&self, score: f32, temperature: f32) -> f64 {
-        ((f64::from(score) - f64::from(self.best)) / f64::from(temperature)).exp()
+        libm::exp((f64::from(score) - f64::from(self.best)) / f64::from(temperature))
     }
 
     /// Appends the wanted tokens of a block, which are expected to be few.

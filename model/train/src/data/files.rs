@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use coel_os::path::canonicalize;
 use coel_weights::input::{fault, json, target::is_clutter, text};
 use serde_json::{Value, json, value::RawValue};
 
@@ -33,7 +34,7 @@ impl Dataset {
     ///
     /// A folder's test split is left out. Its validation split is used as such, unless the job has other validation data.
     pub fn read(paths: &[PathBuf], other_uses: &[PathBuf]) -> Self {
-        let other_uses: Vec<_> = other_uses.iter().filter_map(|path| path.canonicalize().ok()).collect();
+        let other_uses: Vec<_> = other_uses.iter().filter_map(|path| canonicalize(path).ok()).collect();
         let mut dataset = Self::default();
         for path in paths {
             let before = dataset.records.len() + dataset.problems.len();
@@ -114,7 +115,7 @@ impl Dataset {
         for path in paths {
             let name = path.file_name().unwrap_or_default();
             let is_hidden = name.as_encoded_bytes().starts_with(b".") || name == "__MACOSX" || is_clutter(name);
-            if is_hidden || is_output(&path) || path.canonicalize().is_ok_and(|path| other_uses.contains(&path)) {
+            if is_hidden || is_output(&path) || canonicalize(&path).is_ok_and(|path| other_uses.contains(&path)) {
                 continue;
             }
             match kind(&path) {

@@ -12,9 +12,8 @@ mod tests;
 
 use std::{
     collections::BTreeMap,
-    fs::{DirBuilder, File, TryLockError},
+    fs::{File, TryLockError},
     mem,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -280,7 +279,7 @@ impl Run {
 fn lock(dir: &Path) -> Result<File, Error> {
     target::check_folder(dir)?;
     dir.parent().filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), target::create_folder)?;
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(fault::at(dir))?;
+    coel_os::access::create_private_folder(dir).map_err(fault::at(dir))?;
     let path = dir.join("lock");
     let file = File::create(&path).map_err(fault::at(&path))?;
     match file.try_lock() {

@@ -3,12 +3,16 @@
 //! An errno says neither which component is at fault nor why. Errors that are not the system's keep their message.
 
 use std::{
-    fs, io,
-    os::unix::fs::MetadataExt,
+    fs,
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
 
-use super::users;
+use coel_os::{
+    access::{Ownership, ownership},
+    file::{Stamp, is_link_loop},
+    path::canonicalize,
+};
 
 /// Links that are followed to find the folder that denies access.
 const LINKS_MAX: usize = 8;
@@ -26,16 +30,22 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
 /// Why an operation on `path` failed with `error`.
 pub fn cause(path: &Path, error: &io::Error) -> String {
     let plain = without_errno(&error.to_string());
-    let found = match error.raw_os_error() {
-        Some(libc::ENOENT) => obstacle(path).or_else(|| missing(path)),
-        Some(libc::ENOTDIR | libc::EEXIST | libc::ELOOP) => obstacle(path).or_else(|| not_a_folder(path)),
-        Some(libc::EISDIR) => Some("it is a folder, not a file".into()),
-        Some(libc::EACCES) => denied(path, LINKS_MAX).map(|why| format!("{plain} {why}")),
-        Some(libc::EROFS) => mount_point(path).map(|mount| format!("{plain} (mounted at {})", mount.display())),
-        Some(libc::ENOSPC) => {
+    let is_own =
+        error.get_ref().is_none() && matches!(error.kind(), ErrorKind::IsADirectory | ErrorKind::NotADirectory);
+    let found = match error.kind() {
+        _ if error.raw_os_error().is_none() && !is_own => None,
+        _ if is_link_loop(error) => obstacle(path),
+        ErrorKind::NotFound => obstacle(path).or_else(|| missing(path)),
+        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => obstacle(path).or_else(|| not_a_folder(path)),
+        ErrorKind::IsADirectory => Some("it is a folder, not a file".into()),
+        ErrorKind::PermissionDenied => denied(path, LINKS_MAX).map(|why| format!("{plain} {why}")),
+        ErrorKind::ReadOnlyFilesystem => {
+            mount_point(path).map(|mount| format!("{plain} (mounted at {})", mount.display()))
+        }
+        ErrorKind::StorageFull => {
             mount_point(path).map(|mount| format!("the disk is full (mounted at {})", mount.display()))
         }
-        Some(libc::EFBIG) => {
+        ErrorKind::FileTooLarge => {
             Some("the file is too large for this file system (FAT32 allows 4 GiB) or for `ulimit -f`".into())
         }
         _ => None,
@@ -78,7 +88,7 @@ fn obstacle(path: &Path) -> Option<String> {
     let part = existing_part(path);
     let name = subject(&part, path);
     match (fs::metadata(&part), fs::read_link(&part)) {
-        (Err(error), Ok(_)) if error.raw_os_error() == Some(libc::ELOOP) => Some(format!("{name} is a loop of links")),
+        (Err(error), Ok(_)) if is_link_loop(&error) => Some(format!("{name} is a loop of links")),
         (Err(_), Ok(target)) => Some(format!(
             "{name} is a dangling link: its target {} does not exist (is a disk not mounted?)",
             target.display()
@@ -122,25 +132,24 @@ fn denied(path: &Path, links: usize) -> Option<String> {
     let Ok(found) = fs::metadata(part) else {
         return denied(&part.parent()?.join(fs::read_link(part).ok()?), links.checked_sub(1)?);
     };
-    let user = |id| users::by_id(id).map_or_else(|| id.to_string(), |user| user.name);
-    let (own, owner, mode) = (user(users::own_id()), user(found.uid()), found.mode() & 0o7777);
-    Some(format!("for user {own}: {} belongs to {owner} and has mode {mode:o}", subject(part, path)))
+    let Ownership { user, owner, mode } = ownership(&found)?;
+    Some(format!("for user {user}: {} belongs to {owner} and has mode {mode:o}", subject(part, path)))
 }
 
 fn mount_point(path: &Path) -> Option<PathBuf> {
-    let real = or_current(&existing_part(path)).canonicalize().ok()?;
-    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    let real = canonicalize(or_current(&existing_part(path))).ok()?;
+    let device = |path: &Path| Stamp::of(path).ok().map(|found| found.device);
     real.ancestors().take_while(|above| device(above) == device(&real)).last().map(Path::to_owned)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{io::ErrorKind, os::unix::fs::symlink};
-
     use super::*;
 
+    #[cfg(unix)]
     #[test]
     fn the_component_at_fault_is_named() {
+        use std::os::unix::fs::{MetadataExt, symlink};
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         fs::write(path("File"), "").unwrap();

@@ -7,4 +7,3 @@ pub mod json;
 pub mod path;
 pub mod target;
 pub mod text;
-mod users;

@@ -5,13 +5,16 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    os::unix::ffi::{OsStrExt, OsStringExt},
-    path::{Path, PathBuf},
+    path::{PathBuf, is_separator},
 };
 
+use coel_os::{
+    access::home_of,
+    path::{HAS_DRIVES, from_bytes},
+};
 use percent_encoding::percent_decode;
 
-use super::{fault::existing_part, users};
+use super::fault::existing_part;
 
 /// What editors, Windows dialogs and web pages leave around a path, beside ASCII white space.
 const INVISIBLE: [&str; 5] = ["\u{feff}", "\u{a0}", "\u{200b}", "\u{202a}", "\u{202c}"];
@@ -40,20 +43,16 @@ pub enum PathError {
 pub fn clean(path: impl AsRef<OsStr>) -> Result<PathBuf, PathError> {
     let variable = |name: &str| match std::env::var_os(name).filter(|value| !value.is_empty()) {
         // System services run without HOME.
-        None if name == "HOME" => users::by_id(users::own_id()).map(|user| user.home.into()),
+        None if name == "HOME" => coel_os::folders::home().or_else(|| home_of(None)).map(Into::into),
         value => value,
     };
-    clean_with(path.as_ref().as_bytes(), &variable).map(|bytes| OsString::from_vec(bytes).into())
+    clean_with(path.as_ref().as_encoded_bytes(), &variable).map(|bytes| from_bytes(&bytes))
 }
 
 type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
-fn as_path(bytes: &[u8]) -> &Path {
-    Path::new(OsStr::from_bytes(bytes))
-}
-
 fn exists(bytes: &[u8]) -> bool {
-    as_path(bytes).symlink_metadata().is_ok()
+    from_bytes(bytes).symlink_metadata().is_ok()
 }
 
 fn lossy(bytes: &[u8]) -> String {
@@ -114,6 +113,7 @@ fn with_slashes(path: &[u8]) -> Vec<u8> {
 /// Translates a path with a drive letter where WSL has mounted that drive, and one that begins with `.\` or `~\`.
 fn from_windows(path: Vec<u8>) -> Result<Vec<u8>, PathError> {
     match path.as_slice() {
+        _ if HAS_DRIVES => Ok(path),
         [drive, b':', rest @ ..] if drive.is_ascii_alphabetic() && matches!(rest, [] | [b'\\' | b'/', ..]) => {
             let mount = [b"/mnt/".as_slice(), &[drive.to_ascii_lowercase()]].concat();
             if exists(&mount) { Ok([mount, with_slashes(rest)].concat()) } else { Err(PathError::Windows) }
@@ -126,20 +126,20 @@ fn from_windows(path: Vec<u8>) -> Result<Vec<u8>, PathError> {
 }
 
 fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
-    let (first, rest) = path.split_at(path.iter().position(|byte| *byte == b'/').unwrap_or(path.len()));
+    let (first, rest) = path.split_at(path.iter().position(|byte| is_separator((*byte).into())).unwrap_or(path.len()));
     let home = match first {
         b"~" | b"%h" => Some(variable("HOME").ok_or(PathError::NoHome)?),
-        [b'~', name @ ..] => users::by_name(name).map(|user| user.home.into()),
+        [b'~', name @ ..] => home_of(Some(name)).map(Into::into),
         // Another specifier of systemd, or a variable of Windows.
         [b'%', b'A'..=b'Z' | b'a'..=b'z', more @ ..] if more.is_empty() || more.contains(&b'%') => {
             return Err(PathError::Unexpanded(lossy(first)));
         }
         _ => None,
     };
-    let path = home.map_or_else(|| path.to_vec(), |home| [home.as_bytes(), rest].concat());
+    let path = home.map_or_else(|| path.to_vec(), |home| [home.as_encoded_bytes(), rest].concat());
     // A dollar sign in the name of an existing folder is literal.
-    let literal = existing_part(as_path(&path));
-    let literal = if path.starts_with(literal.as_os_str().as_bytes()) { literal.as_os_str().len() } else { 0 };
+    let literal = existing_part(&from_bytes(&path));
+    let literal = if path.starts_with(literal.as_os_str().as_encoded_bytes()) { literal.as_os_str().len() } else { 0 };
     let (mut expanded, mut rest) = (path[..literal].to_vec(), &path[literal..]);
     while let Some(at) = rest.iter().position(|byte| *byte == b'$') {
         expanded.extend(&rest[..at]);
@@ -155,7 +155,7 @@ fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
         let begins_name = expanded.last().is_none_or(|byte| *byte == b'/');
         let is_meant = braced.is_some() || begins_name && name.starts_with(|c: char| c.is_ascii_uppercase());
         match variable(&name) {
-            Some(value) => expanded.extend(value.as_bytes()),
+            Some(value) => expanded.extend(value.as_encoded_bytes()),
             None if is_meant => return Err(PathError::Unset(name)),
             None => expanded.extend(format!("${name}").bytes()),
         }
@@ -166,8 +166,6 @@ fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
 
     fn cleaned(text: &str) -> Result<String, PathError> {
@@ -176,6 +174,7 @@ mod tests {
         clean_with(text.as_bytes(), &variable).map(|bytes| lossy(&bytes))
     }
 
+    #[cfg(unix)]
     #[test]
     fn paths_are_read_as_they_were_meant() {
         for text in [
@@ -197,15 +196,24 @@ mod tests {
         }
         assert_eq!(cleaned("~").unwrap(), "/home/ada");
         assert_eq!(cleaned(".\\new\\x").unwrap(), "./new/x");
-        assert_eq!(as_path(cleaned("~root/x").unwrap().as_bytes()), users::by_id(0).unwrap().home.join("x"));
+        assert_eq!(from_bytes(cleaned("~root/x").unwrap().as_bytes()), home_of(Some(b"root")).unwrap().join("x"));
         for same in
             ["new/", "../new", "a~b", "./~", "~no-such-user/x", "50%20#1", "it's", "a$b", "$5", "https://h/$A%20"]
         {
             assert_eq!(cleaned(same).as_deref(), Ok(same));
         }
-        assert_eq!(clean(OsStr::from_bytes(b"'caf\xe9'\r")).unwrap(), as_path(b"caf\xe9"));
+        assert_eq!(clean(from_bytes(b"'caf\xe9'\r")).unwrap(), from_bytes(b"caf\xe9"));
     }
 
+    #[cfg(windows)]
+    #[test]
+    fn windows_paths_stay_as_they_are() {
+        assert_eq!(cleaned(r#""Q:\my models""#).unwrap(), r"Q:\my models");
+        assert_eq!(cleaned("file:///Q:/my%20models").unwrap(), "Q:/my models");
+        assert_eq!(cleaned(r"~\models").unwrap(), r"/home/ada\models");
+    }
+
+    #[cfg(unix)]
     #[test]
     fn what_cannot_be_resolved_is_refused() {
         for (text, error) in [
@@ -227,12 +235,13 @@ mod tests {
         assert_eq!(clean_with(b"~/x", &|_| None), Err(PathError::NoHome));
     }
 
+    #[cfg(unix)]
     #[test]
     fn an_existing_path_wins() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| format!("{}/{name}", dir.path().display());
         for name in ["space ", "$USER", "a%20b", "a b"] {
-            fs::create_dir(path(name)).unwrap();
+            std::fs::create_dir(path(name)).unwrap();
             assert_eq!(cleaned(&path(name)), Ok(path(name)));
         }
         assert_eq!(cleaned(&path("$USER/new-$USER")), Ok(path("$USER/new-ada")));

@@ -3,11 +3,16 @@
 //! A target folder is always written in place. It may be a mount point or a link, so it is never replaced.
 
 use std::{
-    ffi::{CString, OsStr},
+    ffi::OsStr,
     fs::{self, File},
     io::{self, ErrorKind},
-    os::unix::{ffi::OsStrExt, fs::MetadataExt},
-    path::Path,
+    path::{Path, is_separator},
+};
+
+use coel_os::{
+    access::check_writable,
+    file::{self, Stamp},
+    path::is_standard_stream,
 };
 
 use super::fault::{at, existing_part, or_current};
@@ -65,17 +70,17 @@ pub fn create_folder(dir: &Path) -> io::Result<()> {
 
 /// Checks that [`create_file`] could write `path`, and that this would not destroy one of `inputs`. Changes nothing.
 pub fn check_file(path: &Path, inputs: &[impl AsRef<Path>]) -> io::Result<()> {
-    let is_same = |found: &fs::Metadata, input: &Path| {
-        found.is_file()
-            && fs::metadata(input).is_ok_and(|input| (input.dev(), input.ino()) == (found.dev(), found.ino()))
-    };
+    let id = |path: &Path| Stamp::of(path).ok().map(|stamp| (stamp.device, stamp.inode));
+    let is_same =
+        |found: &fs::Metadata, input: &Path| found.is_file() && id(input).is_some_and(|input| Some(input) == id(path));
     let checked = match fs::metadata(path) {
-        Ok(found) if found.is_dir() => Err(io::Error::from_raw_os_error(libc::EISDIR)),
+        Ok(found) if found.is_dir() => Err(ErrorKind::IsADirectory.into()),
         Ok(found) if inputs.iter().any(|input| is_same(&found, input.as_ref())) => {
             Err(io::Error::new(ErrorKind::InvalidInput, "it is also an input, which would be overwritten"))
         }
-        Ok(_) => access(path, libc::W_OK),
-        Err(_) if path.as_os_str().as_bytes().ends_with(b"/") => {
+        Ok(_) => check_writable(path),
+        Err(_) if is_standard_stream(path) => Ok(()),
+        Err(_) if path.to_string_lossy().ends_with(is_separator) => {
             Err(io::Error::new(ErrorKind::InvalidInput, "it ends with a slash; name a file"))
         }
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -91,7 +96,8 @@ pub fn check_file(path: &Path, inputs: &[impl AsRef<Path>]) -> io::Result<()> {
 
 /// Creates or truncates the file `path`, and creates its missing parents.
 pub fn create_file(path: &Path) -> io::Result<File> {
-    path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| File::create(path)).map_err(at(path))
+    let parent = path.parent().filter(|_| !is_standard_stream(path));
+    parent.map_or(Ok(()), fs::create_dir_all).and_then(|()| file::create(path)).map_err(at(path))
 }
 
 /// Checks that writing `contents` to `path` would destroy nothing. As with [`std::fs`], the error does not name the path.
@@ -110,26 +116,13 @@ pub fn check_replaceable(path: &Path, contents: &[u8]) -> io::Result<()> {
 fn writable_folder(path: &Path) -> io::Result<()> {
     let part = existing_part(path);
     if !fs::metadata(or_current(&part))?.is_dir() {
-        return Err(io::Error::from_raw_os_error(libc::ENOTDIR));
+        return Err(ErrorKind::NotADirectory.into());
     }
-    access(or_current(&part), libc::W_OK | libc::X_OK)
-}
-
-fn access(path: &Path, mode: libc::c_int) -> io::Result<()> {
-    let path = CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: `path` is a terminated string that outlives the call.
-    if unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) } == 0 {
-        return Ok(());
-    }
-    // Some sandboxes refuse the question itself. The write will tell.
-    let error = io::Error::last_os_error();
-    if matches!(error.raw_os_error(), Some(libc::EACCES | libc::EROFS)) { Err(error) } else { Ok(()) }
+    check_writable(or_current(&part))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
-
     use super::*;
 
     #[test]
@@ -142,6 +135,7 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
     #[test]
     fn targets_are_checked_without_a_change() {
         let dir = tempfile::tempdir().unwrap();
@@ -149,7 +143,7 @@ mod tests {
         fs::write(path("input"), "text").unwrap();
         fs::create_dir(path("disk")).unwrap();
         for (target, link) in [("disk", "mounted"), ("gone/x", "dangling"), ("input", "alias"), ("disk/new", "ahead")] {
-            symlink(target, path(link)).unwrap();
+            file::link_file(target, path(link)).unwrap();
         }
         let folder = |name| check_folder(&path(name)).map_err(|error| error.to_string());
         let file = |name| check_file(&path(name), &[path("input")]).map_err(|error| error.to_string());

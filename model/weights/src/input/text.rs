@@ -186,11 +186,10 @@ pub struct Reader<R> {
 impl Reader<File> {
     /// Opens a file or a pipe.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let file = File::open(path).map_err(fault::at(path))?;
-        if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
-            return Err(fault::at(path)(io::Error::from_raw_os_error(libc::EISDIR)));
+        if path.is_dir() {
+            return Err(fault::at(path)(ErrorKind::IsADirectory.into()));
         }
-        Ok(Self::new(file, path))
+        Ok(Self::new(coel_os::file::open(path).map_err(fault::at(path))?, path))
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use memmap2::MmapMut;
+use coel_os::mapping::Pages;
 
 /// Alignment of buffers and of direct reads into them, bytes: a multiple of every disk's block size and, on all but a few
 /// machines, the size of a page.
@@ -14,32 +14,27 @@ pub const PAGE: usize = 4096;
 
 /// Whole pages of this process's own memory.
 #[derive(Debug)]
-pub struct Buffer(MmapMut);
+pub struct Buffer(Pages);
 
 impl Buffer {
     /// `bytes` zeros, which take no memory until they are written. Dropping the buffer returns all of it to the system, on
     /// whichever thread; an allocator's arenas would keep it.
     pub fn new(bytes: usize) -> io::Result<Self> {
-        let map = MmapMut::map_anon(bytes)?;
-        #[cfg(target_os = "linux")]
-        if let Err(error) = map.advise(memmap2::Advice::HugePage) {
-            tracing::trace!("no huge pages: {error}");
-        }
-        Ok(Self(map))
+        Pages::new(bytes).map(Self)
     }
 
     #[inline]
     pub fn as_slice(&self) -> &[u8] {
-        &self.0
+        self.0.as_slice()
     }
 
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
-        &mut self.0
+        self.0.as_mut_slice()
     }
 
     /// Its size, bytes.
     pub fn bytes(&self) -> u64 {
-        self.0.len() as u64
+        self.as_slice().len() as u64
     }
 }
 

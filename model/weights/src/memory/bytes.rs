@@ -5,47 +5,23 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
-    fs::File,
-    io,
+    fmt, io,
     ops::Range,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, Weak},
 };
 
-use memmap2::Mmap;
-#[cfg(unix)]
-use memmap2::UncheckedAdvice;
+use coel_os::mapping::{MappedFile, Resident, is_any_lost};
 
-use super::{
-    Buffer, ReadError,
-    lost::{Watch, is_any_lost},
-    resident::Resident,
-};
+use super::{Buffer, ReadError};
 
-/// Granularity of a release. The page cache maps files in folios of up to 2 MiB, so reading a tensor also maps its neighbours.
-#[cfg(unix)]
-const PAGE: usize = 2 << 20;
-
-struct Mapped {
-    // Before the mapping: it is watched for as long as it is there.
-    watch: Option<Watch>,
-    map: Mmap,
-    path: PathBuf,
-}
-
-impl Mapped {
-    fn intact(&self) -> Result<(), ReadError> {
-        match self.watch.as_ref().is_some_and(Watch::is_lost) {
-            true => Err(ReadError::Lost { file: self.path.clone() }),
-            false => Ok(()),
-        }
-    }
+fn intact(mapped: &MappedFile) -> Result<(), ReadError> {
+    if mapped.is_lost() { Err(ReadError::Lost { file: mapped.path().into() }) } else { Ok(()) }
 }
 
 #[derive(Clone)]
 enum Owner {
-    Map(Arc<Mapped>),
+    Map(Arc<MappedFile>),
     Heap(Arc<Vec<u8>>),
     Buffer(Arc<Buffer>),
     Resident(Arc<Resident>),
@@ -71,23 +47,15 @@ impl WeightBytes {
     ///
     /// What can no longer be read of it reads as zeros, and [`intact`](Self::intact) names the file.
     pub fn map(path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
-        if file.metadata()?.len() == 0 {
-            return Ok(Vec::new().into());
-        }
-        // SAFETY: the mapping is read-only. Nobody writes to files of weights; if one is truncated, the watch puts zeros in its place.
-        let map = unsafe { Mmap::map(&file)? };
-        let range = 0..map.len();
-        let watch = Watch::new(map.as_ptr(), map.len());
-        Ok(Self { owner: Owner::Map(Arc::new(Mapped { watch, map, path: path.to_owned() })), range })
+        let Some(mapped) = MappedFile::open(path)? else { return Ok(Vec::new().into()) };
+        Ok(Self { range: 0..mapped.as_slice().len(), owner: Owner::Map(Arc::new(mapped)) })
     }
 
     /// Like [`map`](Self::map), for a file of which little will be read: the system is told not to read ahead.
     pub fn map_sparsely(path: &Path) -> io::Result<Self> {
         let bytes = Self::map(path)?;
-        #[cfg(unix)]
         if let Owner::Map(mapped) = &bytes.owner {
-            mapped.map.advise(memmap2::Advice::Random)?;
+            mapped.advise_random()?;
         }
         Ok(bytes)
     }
@@ -101,7 +69,7 @@ impl WeightBytes {
     #[inline]
     pub fn as_slice(&self) -> &[u8] {
         match &self.owner {
-            Owner::Map(mapped) => &mapped.map[self.range.clone()],
+            Owner::Map(mapped) => &mapped.as_slice()[self.range.clone()],
             Owner::Heap(bytes) => &bytes[self.range.clone()],
             Owner::Buffer(buffer) => &buffer.as_slice()[self.range.clone()],
             Owner::Resident(memory) => &memory.as_slice()[self.range.clone()],
@@ -120,20 +88,10 @@ impl WeightBytes {
     /// Tells the system that this process will not read these bytes again soon. The pages of a mapped file that hold them
     /// (and their neighbours on those pages) leave this process's memory and come back from the file when they are read.
     pub fn release(&self) {
-        #[cfg(unix)]
-        if let Owner::Map(mapped) = &self.owner {
-            // Rounded outwards: small weights share pages with others, and together they are not small.
-            let start = self.range.start / PAGE * PAGE;
-            let end = self.range.end.next_multiple_of(PAGE).min(mapped.map.len());
-            if start < end {
-                // SAFETY: the range is inside the mapping, which is read-only and backed by the file, so that dropped pages
-                // come back with the bytes they had.
-                let advised =
-                    unsafe { mapped.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
-                if let Err(error) = advised {
-                    tracing::debug!("mapped weights stay in memory: {error}");
-                }
-            }
+        if let Owner::Map(mapped) = &self.owner
+            && let Err(error) = mapped.release(self.range.clone())
+        {
+            tracing::debug!("mapped weights stay in memory: {error}");
         }
     }
 
@@ -156,7 +114,7 @@ impl WeightBytes {
     /// [`ReadError::Lost`] names the file: what was computed with it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
         match &self.owner {
-            Owner::Map(mapped) => mapped.intact(),
+            Owner::Map(mapped) => intact(mapped),
             Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => Ok(()),
         }
     }
@@ -170,7 +128,7 @@ impl WeightBytes {
     pub fn place(&self) -> Option<FileRange<'_>> {
         match &self.owner {
             Owner::Map(mapped) => {
-                Some(FileRange { file: &mapped.path, offset: self.range.start as u64, bytes: self.range.len() as u64 })
+                Some(FileRange { file: mapped.path(), offset: self.range.start as u64, bytes: self.range.len() as u64 })
             }
             Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => None,
         }
@@ -179,16 +137,16 @@ impl WeightBytes {
 
 /// The mapped files that somebody computes with, each for as long as it is mapped.
 #[derive(Default)]
-pub struct MappedFiles(BTreeMap<usize, Weak<Mapped>>);
+pub struct MappedFiles(BTreeMap<usize, Weak<MappedFile>>);
 
 impl MappedFiles {
     /// Adds the file that holds `bytes`, if they are mapped.
     pub fn add(&mut self, bytes: &WeightBytes) {
         if let Owner::Map(mapped) = &bytes.owner
-            && let Some(watch) = &mapped.watch
+            && let Some(index) = mapped.watch_index()
         {
             // A number is given again only after its mapping is gone.
-            self.0.insert(watch.index(), Arc::downgrade(mapped));
+            self.0.insert(index, Arc::downgrade(mapped));
         }
     }
 
@@ -199,7 +157,7 @@ impl MappedFiles {
     /// [`ReadError::Lost`] names a file: what was computed with it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
         match is_any_lost() {
-            true => self.0.values().filter_map(Weak::upgrade).try_for_each(|mapped| mapped.intact()),
+            true => self.0.values().filter_map(Weak::upgrade).try_for_each(|mapped| intact(&mapped)),
             false => Ok(()),
         }
     }
@@ -252,5 +210,30 @@ mod tests {
         assert_eq!(inner.slice(1..2).unwrap().as_slice(), [3]);
         assert!(inner.slice(0..3).is_none());
         assert!(inner.slice(usize::MAX..usize::MAX).is_none());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_mapped_file_that_became_shorter_is_named_and_ends_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, other] = ["weights", "other"].map(|name| dir.path().join(name));
+        let [bytes, whole] = [&path, &other].map(|path| {
+            std::fs::write(path, vec![7u8; 1 << 20]).unwrap();
+            WeightBytes::map(path).unwrap()
+        });
+        let (mut both, mut one) = (MappedFiles::default(), MappedFiles::default());
+        both.add(&bytes);
+        both.add(&whole);
+        one.add(&whole);
+        assert_eq!((bytes.as_slice()[9], both.intact()), (7, Ok(())));
+        std::fs::File::options().write(true).open(&path).unwrap().set_len(4096).unwrap();
+        let sum: u64 = bytes.as_slice().iter().map(|byte| u64::from(*byte)).sum();
+        assert_eq!(sum, 7 * 4096, "what is gone reads as zeros");
+        let lost = Err(ReadError::Lost { file: path });
+        assert_eq!((both.intact(), bytes.intact()), (lost.clone(), lost));
+        assert_eq!((one.intact(), whole.intact()), (Ok(()), Ok(())), "who computes with other files goes on");
+        assert!(bytes.owned().is_err(), "no copy is made of what is not there");
+        drop(bytes);
+        assert_eq!(both.intact(), Ok(()), "nobody computes with it any more");
     }
 }

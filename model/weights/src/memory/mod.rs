@@ -14,8 +14,6 @@ pub use self::{
 
 mod buffer;
 mod bytes;
-mod lost;
-pub(crate) mod resident;
 
 /// Why weights cannot stay on disk or cannot be read from it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

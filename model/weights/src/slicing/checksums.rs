@@ -17,6 +17,7 @@ use std::{
     thread,
 };
 
+use coel_os::file::Stamp;
 use serde::{Deserialize, Serialize};
 
 use crate::{atomic_file::write_file, error::LoadError};
@@ -37,19 +38,9 @@ struct Verified {
 }
 
 impl Verified {
-    #[cfg(unix)]
     fn now(path: &Path, checksum: &str) -> io::Result<Self> {
-        use std::os::unix::fs::MetadataExt;
-        let found = fs::metadata(path)?;
-        // The time of change moves with every write and cannot be set back.
-        let changed_ns = i128::from(found.ctime()) * 1_000_000_000 + i128::from(found.ctime_nsec());
-        Ok(Self { blake3: checksum.to_owned(), inode: found.ino(), bytes: found.len(), changed_ns })
-    }
-
-    /// Without inodes a rewritten file cannot be told from an old one, so every file is read.
-    #[cfg(not(unix))]
-    fn now(_: &Path, _: &str) -> io::Result<Self> {
-        Err(io::ErrorKind::Unsupported.into())
+        let Stamp { inode, changed_ns, .. } = Stamp::of(path)?;
+        Ok(Self { blake3: checksum.to_owned(), inode, bytes: fs::metadata(path)?.len(), changed_ns })
     }
 }
 

@@ -47,11 +47,10 @@ impl ReadAt for [WeightBytes] {
 }
 
 /// Opened files, read where they lie and not kept in this process's memory.
-#[cfg(unix)]
 impl ReadAt for [File] {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let file = self.get(file).ok_or(io::ErrorKind::NotFound)?;
-        std::os::unix::fs::FileExt::read_exact_at(file, into, offset)
+        coel_os::file::FileExt::read_exact_at(file, into, offset)
     }
 }
 
@@ -88,7 +87,7 @@ impl SourceFiles {
         for path in paths {
             let open = || {
                 let file = File::open(path)?;
-                let identity = Identity::new(&path.canonicalize()?, &file.metadata()?)?;
+                let identity = Identity::new(&coel_os::path::canonicalize(path)?, &file.metadata()?)?;
                 Ok((file, identity))
             };
             let (file, identity) = open().map_err(|source| SourceError::Io { path: path.clone(), source })?;
@@ -122,7 +121,6 @@ impl SourceFiles {
     }
 }
 
-#[cfg(unix)]
 impl ReadAt for SourceFiles {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.files[..].read_at(file, offset, into)

@@ -104,7 +104,7 @@ impl Environment {
         if command.get("HF_ENDPOINT").is_some_and(|url| url != self.hugging_face_endpoint()) {
             // The token file of the node counts as one of its credentials.
             let file = command.hugging_face_token_file().and_then(|file| file.into_os_string().into_string().ok());
-            merged.insert("HF_TOKEN_PATH".into(), file.unwrap_or_else(|| "/dev/null".into()));
+            merged.insert("HF_TOKEN_PATH".into(), file.unwrap_or_else(|| coel_os::file::NULL.into()));
         }
         Self(merged)
     }

@@ -7,6 +7,7 @@ use super::hub::HubSource;
 use super::{Repository, Source};
 use crate::cache::{Cache, usable};
 use crate::error::{Error, Problem};
+use coel_os::durable;
 use futures::{StreamExt, TryStreamExt, stream};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use std::fs::TryLockError;
@@ -98,7 +99,8 @@ impl Download<'_> {
                     return Err(self.error(Problem::Malformed(format!("the download does not have the hash {id}"))));
                 }
             }
-            fs::rename(&partial, &blob).await.map_err(self.io(&blob))?;
+            let (from, to) = (partial, blob.clone());
+            blocking(move || durable::rename(from, to)).await.map_err(self.io(&blob))?;
         }
         (self.progress)(self.bytes);
         cache.link(&hub.commit, self.name, &id).map_err(self.io(&cache.snapshot(&hub.commit)))
@@ -123,7 +125,8 @@ impl Download<'_> {
         };
         file.flush().await.map_err(self.io(path))?;
         received?;
-        file.get_ref().sync_all().await.map_err(self.io(path))?;
+        let file = file.into_inner().into_std().await;
+        blocking(move || durable::sync(&file)).await.map_err(self.io(path))?;
         Ok(done == self.bytes && hash.is_none_or(|hash| hex(hasher) == hash))
     }
 
@@ -144,10 +147,14 @@ impl Download<'_> {
     }
 }
 
+async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work).await?
+}
+
 /// Takes an exclusive lock, which is released when the file is dropped.
 async fn lock(path: &Path) -> io::Result<std::fs::File> {
     fs::create_dir_all(path.parent().unwrap_or(path)).await?;
-    let file = File::options().create(true).append(true).open(path).await?.into_std().await;
+    let file = File::options().create(true).write(true).truncate(false).open(path).await?.into_std().await;
     let mut has_warned = false;
     loop {
         match file.try_lock() {

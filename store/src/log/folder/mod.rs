@@ -16,6 +16,7 @@ use crate::ids::MeshId;
 use crate::log::error::{DamagedLog, LogError};
 use crate::log::raft::sled_log::{Identity, SledLog, StoreError, has_entries};
 use crate::log::raft::state_machine::snapshot;
+use coel_os::durable;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -60,7 +61,7 @@ pub fn open_fresh(dir: &Path) -> Result<Disk, LogError> {
         if is_begun || foreign.is_some() {
             let kept = free_name(dir, "former-log");
             tracing::warn!(kept = %kept.display(), "the data folder has a log without an owner; it is kept");
-            fs::rename(&path, &kept).map_err(io_error(&kept))?;
+            durable::rename(&path, &kept).map_err(io_error(&kept))?;
         } else {
             fs::remove_dir_all(&path).map_err(io_error(&path))?;
         }
@@ -153,7 +154,7 @@ pub async fn set_aside(dir: &Path) -> Result<PathBuf, LogError> {
         Err(LogError::Damaged(damaged)) => damaged.kept,
         Err(error) => return Err(error),
     };
-    fs::rename(log_dir(dir), &kept).map_err(io_error(&kept))?;
+    durable::rename(log_dir(dir), &kept).map_err(io_error(&kept))?;
     crate::disk::sync_folder(dir).map_err(io_error(dir))?;
     Ok(kept)
 }

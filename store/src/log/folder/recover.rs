@@ -16,6 +16,7 @@ use crate::log::raft::state_machine::{apply_entry, replace, snapshot, snapshot_b
 use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote};
 use crate::log::rollback::history::History;
 use crate::state::mesh::MeshState;
+use coel_os::durable;
 use openraft::CommittedLeaderId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -152,7 +153,7 @@ fn keep_copy(dir: &Path, mesh: MeshId) -> Result<(), LogError> {
         fs::remove_dir_all(&partial).map_err(io_error(&partial))?;
     }
     copy_folder(&log_dir(dir), &partial)?;
-    fs::rename(&partial, &kept).map_err(io_error(&kept))?;
+    durable::rename(&partial, &kept).map_err(io_error(&kept))?;
     sync_folder(dir).map_err(io_error(dir))
 }
 
@@ -166,7 +167,7 @@ fn copy_folder(from: &Path, to: &Path) -> Result<(), LogError> {
             copy_folder(&source, &target)?;
         } else {
             fs::copy(&source, &target).map_err(io_error(&source))?;
-            fs::File::open(&target).and_then(|file| file.sync_all()).map_err(io_error(&target))?;
+            durable::sync_path(&target).map_err(io_error(&target))?;
         }
     }
     sync_folder(to).map_err(io_error(to))

@@ -131,34 +131,3 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
         };
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use std::fs::File;
-
-    use crate::memory::{MappedFiles, ReadError, WeightBytes};
-
-    #[test]
-    fn a_mapped_file_that_became_shorter_is_named_and_ends_nothing() {
-        let dir = tempfile::tempdir().unwrap();
-        let [path, other] = ["weights", "other"].map(|name| dir.path().join(name));
-        let [bytes, whole] = [&path, &other].map(|path| {
-            std::fs::write(path, vec![7u8; 1 << 20]).unwrap();
-            WeightBytes::map(path).unwrap()
-        });
-        let (mut both, mut one) = (MappedFiles::default(), MappedFiles::default());
-        both.add(&bytes);
-        both.add(&whole);
-        one.add(&whole);
-        assert_eq!((bytes.as_slice()[9], both.intact()), (7, Ok(())));
-        File::options().write(true).open(&path).unwrap().set_len(4096).unwrap();
-        let sum: u64 = bytes.as_slice().iter().map(|byte| u64::from(*byte)).sum();
-        assert_eq!(sum, 7 * 4096, "what is gone reads as zeros");
-        let lost = Err(ReadError::Lost { file: path });
-        assert_eq!((both.intact(), bytes.intact()), (lost.clone(), lost));
-        assert_eq!((one.intact(), whole.intact()), (Ok(()), Ok(())), "who computes with other files goes on");
-        assert!(bytes.owned().is_err(), "no copy is made of what is not there");
-        drop(bytes);
-        assert_eq!(both.intact(), Ok(()), "nobody computes with it any more");
-    }
-}

@@ -11,15 +11,23 @@ use std::{
 /// What bounds the memory of a group: two files in version 2 (beyond `memory.high` its processes are slowed down), one in version 1.
 const LIMITS: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
-/// The least limit of this process' group and of the groups around it, bytes. `read` has the text of a file, if there is one.
-pub fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let files = folders("memory", &read).into_iter().flat_map(|folder| LIMITS.map(|limit| folder.join(limit)));
+/// The least limit of this process' group and of the groups around it, bytes.
+pub fn memory_limit() -> Option<u64> {
+    memory_limit_by(|file| crate::procfs::read(file))
+}
+
+fn memory_limit_by(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let files = folders_by("memory", &read).into_iter().flat_map(|folder| LIMITS.map(|limit| folder.join(limit)));
     // Without a limit the text is `max`, or more than any machine has.
     files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
 }
 
 /// The folders of this process's group and of its ancestors, in every hierarchy that may have `controller`.
-pub fn folders(controller: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<PathBuf> {
+pub fn folders(controller: &str) -> Vec<PathBuf> {
+    folders_by(controller, |file| crate::procfs::read(file))
+}
+
+fn folders_by(controller: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<PathBuf> {
     let [groups, mounts] =
         ["/proc/self/cgroup", "/proc/self/mountinfo"].map(|file| read(Path::new(file)).unwrap_or_default());
     mounts.lines().filter_map(|mount| group_folders(controller, mount, &groups)).flatten().collect()
@@ -48,6 +56,7 @@ fn group_folders(controller: &str, mount: &str, groups: &str) -> Option<impl Ite
     Some(outwards.take_while(move |folder| folder.starts_with(&top)))
 }
 
+#[cfg(unix)]
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -65,7 +74,7 @@ mod tests {
             "/proc/self/mountinfo" => Some(mounts.to_owned()),
             path => files.iter().find(|(file, _)| *file == path).map(|(_, text)| format!("{text}\n")),
         };
-        assert_eq!(memory_limit(read), expected);
+        assert_eq!(memory_limit_by(read), expected);
     }
 
     #[test]
@@ -106,7 +115,7 @@ mod tests {
 
     #[test]
     fn what_is_not_there_or_makes_no_sense_is_no_limit() {
-        assert_eq!(memory_limit(|_| None), None);
+        assert_eq!(memory_limit_by(|_| None), None);
         for (groups, mounts) in [("", ""), ("x", "y - z"), ("0::", "1 2 3 - cgroup2 c rw"), ("4:memory", V1)] {
             check(groups, mounts, &[], None);
         }

@@ -7,11 +7,9 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{OFlags, fcntl_setfl};
-
-use crate::sync::lock;
 
 /// Shorter reads gain more from readahead.
 const BYTES_MIN: usize = 128 << 10;
@@ -68,7 +66,9 @@ fn read_aligned(file: &File, offset: u64, target: &mut [u8]) -> bool {
         return fill(target);
     }
     let free = BUFFERS.iter().find_map(|buffer| buffer.try_lock().ok());
-    let mut buffer = free.unwrap_or_else(|| lock(&BUFFERS[file.as_raw_fd() as usize % BUFFERS.len()]));
+    let mut buffer = free.unwrap_or_else(|| {
+        BUFFERS[file.as_raw_fd() as usize % BUFFERS.len()].lock().unwrap_or_else(PoisonError::into_inner)
+    });
     *buffer = buffer.take().or_else(huge_page);
     let Some(blocks) = buffer.as_mut().and_then(|page| page.get_mut(..len)) else { return false };
     let is_read = fill(blocks);

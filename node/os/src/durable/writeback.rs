@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::Path;
 
 /// Starts writing the file's changed pages, and leaves them in the page cache. This makes nothing durable.
-pub(crate) fn begin_writing(_file: &File) {
+pub fn begin_writing(_file: &File) {
     // SAFETY: the call takes only numbers, and the descriptor is open.
     #[cfg(target_os = "linux")]
     unsafe {
@@ -16,7 +16,7 @@ pub(crate) fn begin_writing(_file: &File) {
 }
 
 /// Syncs the file system of `path` if that is cheaper than `count` fsyncs. Returns whether everything on it is durable now.
-pub(crate) fn sync_together(_path: &Path, _count: usize) -> bool {
+pub fn sync_together(_path: &Path, _count: usize) -> bool {
     #[cfg(target_os = "linux")]
     return linux::sync_together(_path, _count).unwrap_or(false);
     #[cfg(not(target_os = "linux"))]
@@ -24,7 +24,7 @@ pub(crate) fn sync_together(_path: &Path, _count: usize) -> bool {
 }
 
 /// Reports a failed write of a file that was [synced together](sync_together) with others. `syncfs` reports it to one caller only.
-pub(crate) fn check_written(_file: &File) -> std::io::Result<()> {
+pub fn check_written(_file: &File) -> std::io::Result<()> {
     #[cfg(target_os = "linux")]
     {
         let descriptor = std::os::fd::AsRawFd::as_raw_fd(_file);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::readings::Memory;
+use super::Memory;
 
 /// The group's memory, if it has a limit below `machine_bytes`. Page cache does not count as used.
 pub(super) fn memory(read: impl Fn(&str) -> Option<String>, machine_bytes: u64) -> Option<Memory> {

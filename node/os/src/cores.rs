@@ -1,12 +1,24 @@
 //! The CPUs that this process may use: how many physical cores they are, and how their time is spent.
 
-use std::{collections::BTreeSet, fs::read_to_string};
+use std::collections::BTreeSet;
+
+use crate::procfs::{self, read};
 
 /// Physical cores within this process's affinity, but no more than its cgroup quota.
-pub(super) fn physical_cores() -> usize {
+pub fn physical_cores() -> usize {
     let logical = std::thread::available_parallelism().map_or(1, usize::from);
-    let siblings = |cpu| read_to_string(format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")).ok();
-    allowed().and_then(|cpus| count_cores(&cpus, siblings)).map_or(logical, |cores| cores.clamp(1, logical))
+    let siblings = |cpu| read(format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list"));
+    let cores = if procfs::EXISTS { allowed().and_then(|cpus| count_cores(&cpus, siblings)) } else { machine_cores() };
+    cores.map_or(logical, |cores| cores.clamp(1, logical))
+}
+
+fn machine_cores() -> Option<usize> {
+    // Each step waits for its slowest thread, so only the fastest kind of core counts.
+    #[cfg(target_os = "macos")]
+    if let Some(cores) = crate::macos::sysctl_number(c"hw.perflevel0.physicalcpu") {
+        return Some(cores as usize);
+    }
+    sysinfo::System::physical_core_count()
 }
 
 fn count_cores(cpus: &BTreeSet<usize>, siblings: impl Fn(usize) -> Option<String>) -> Option<usize> {
@@ -14,22 +26,12 @@ fn count_cores(cpus: &BTreeSet<usize>, siblings: impl Fn(usize) -> Option<String
 }
 
 fn allowed() -> Option<BTreeSet<usize>> {
-    let status = read_to_string("/proc/thread-self/status").ok()?;
-    parse_list(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?)
-}
-
-fn parse_list(list: &str) -> Option<BTreeSet<usize>> {
-    let mut cpus = BTreeSet::new();
-    for range in list.trim().split(',') {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        cpus.extend(first.parse::<usize>().ok()?..=last.parse().ok()?);
-    }
-    Some(cpus)
+    procfs::allowed_cpus(&read("/proc/thread-self/status")?)
 }
 
 /// Clock ticks since boot, summed over the allowed CPUs.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Ticks {
+pub struct Ticks {
     pub cpus: usize,
     /// In the kernel, and in threads of normal priority.
     pub normal: u64,
@@ -39,8 +41,9 @@ pub(super) struct Ticks {
 }
 
 impl Ticks {
+    /// `None` on macOS and Windows, where a low priority alone makes a thread yield to other programs.
     pub fn read() -> Option<Self> {
-        Self::parse(&read_to_string("/proc/stat").ok()?, &allowed()?)
+        Self::parse(&read("/proc/stat")?, &allowed()?)
     }
 
     fn parse(stat: &str, allowed: &BTreeSet<usize>) -> Option<Self> {
@@ -71,9 +74,14 @@ mod tests {
             8..10 => Some(cpu.to_string()),
             _ => None,
         };
-        let cores =
-            ["\t0-9\n", "0-3", "0,4", "1,4-5,9", "9-10", ""].map(|list| count_cores(&parse_list(list)?, siblings));
+        let cores = ["\t0-9\n", "0-3", "0,4", "1,4-5,9", "9-10", ""]
+            .map(|list| count_cores(&procfs::parse_list(list)?, siblings));
         assert_eq!(cores, [Some(6), Some(4), Some(1), Some(3), None, None]);
+    }
+
+    #[test]
+    fn the_machine_has_at_least_the_cores_of_this_process() {
+        assert!((physical_cores()..=crate::machine::processors()).contains(&machine_cores().unwrap()));
     }
 
     #[test]

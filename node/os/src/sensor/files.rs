@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
+
+use crate::file::FileExt;
 
 /// The files that have been read; `None` for those that do not exist.
 #[derive(Default)]

@@ -1,0 +1,58 @@
+//! Who may use a file: modes on Unix, and access control lists on Windows.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+#[cfg_attr(unix, path = "unix.rs")]
+#[cfg_attr(windows, path = "windows.rs")]
+mod system;
+#[cfg(unix)]
+mod users;
+
+pub use system::{check_writable, create_private_folder, home_of, is_private, owner_id, ownership};
+
+/// What to do with a file that exists. It keeps its permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Open {
+    Truncate,
+    Append,
+    /// Fail.
+    New,
+}
+
+/// What explains a denied access.
+pub struct Ownership {
+    /// The user of this process.
+    pub user: String,
+    pub owner: String,
+    pub mode: u32,
+}
+
+/// Opens a file for reading and writing. If it is missing, it is created so that no other user can ever open it.
+pub fn open_private(path: &Path, how: Open) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true).append(how == Open::Append).truncate(how == Open::Truncate);
+    system::open_private(path, &mut options, how == Open::New)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, io::Write};
+
+    use super::*;
+
+    #[test]
+    fn private_files_and_folders_admit_only_their_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let (folder, file) = (dir.path().join("a/b"), dir.path().join("key"));
+        (0..2).for_each(|_| create_private_folder(&folder).unwrap());
+        for (how, expected) in [(Open::New, "x"), (Open::Append, "xx"), (Open::Truncate, "x")] {
+            open_private(&file, how).unwrap().write_all(b"x").unwrap();
+            assert_eq!(fs::read_to_string(&file).unwrap(), expected);
+        }
+        assert_eq!(open_private(&file, Open::New).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert!(is_private(&folder).unwrap() && is_private(&file).unwrap());
+        assert!(!is_private(dir.path().ancestors().last().unwrap()).unwrap());
+    }
+}

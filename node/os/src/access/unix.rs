@@ -1,0 +1,50 @@
+//! Owners and modes.
+
+use std::ffi::CString;
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use super::{Ownership, users};
+
+pub(super) fn open_private(path: &Path, options: &mut OpenOptions, is_new: bool) -> io::Result<File> {
+    options.create(true).create_new(is_new).mode(0o600).open(path)
+}
+
+/// Creates a folder for its owner alone, with its parents, unless it exists.
+pub fn create_private_folder(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Whether other users have no access, except for administrators.
+pub fn is_private(path: &Path) -> io::Result<bool> {
+    Ok(fs::metadata(path)?.mode() & 0o077 == 0)
+}
+
+pub fn owner_id(path: &Path) -> Option<u32> {
+    fs::metadata(path).ok().map(|found| found.uid())
+}
+
+pub fn ownership(found: &Metadata) -> Option<Ownership> {
+    let name = |id| users::by_id(id).map_or_else(|| id.to_string(), |user| user.name);
+    Some(Ownership { user: name(users::own_id()), owner: name(found.uid()), mode: found.mode() & 0o7777 })
+}
+
+/// The home folder of a user, or of this process's, without a look at the environment.
+pub fn home_of(user: Option<&[u8]>) -> Option<PathBuf> {
+    user.map_or_else(|| users::by_id(users::own_id()), users::by_name).map(|user| user.home)
+}
+
+/// Fails if it is certain that an existing file or folder cannot be written. Changes nothing.
+pub fn check_writable(path: &Path) -> io::Result<()> {
+    let mode = if path.is_dir() { libc::W_OK | libc::X_OK } else { libc::W_OK };
+    let path = CString::new(path.as_os_str().as_encoded_bytes())?;
+    // SAFETY: `path` is a terminated string that outlives the call.
+    if unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) } == 0 {
+        return Ok(());
+    }
+    // Some sandboxes refuse the question itself. The write will tell.
+    let error = io::Error::last_os_error();
+    if matches!(error.raw_os_error(), Some(libc::EACCES | libc::EROFS)) { Err(error) } else { Ok(()) }
+}

@@ -1,0 +1,63 @@
+//! Files on Linux and macOS.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+pub use std::os::unix::fs::{FileExt, symlink as link_file, symlink as link_folder};
+use std::path::Path;
+
+use super::{Space, Stamp};
+use crate::access::{Open, open_private};
+
+/// The path of a file that is always empty.
+pub const NULL: &str = "/dev/null";
+
+/// [`File::open`], which knows `/dev/stdin` on every system.
+pub fn open(path: &Path) -> io::Result<File> {
+    File::open(path)
+}
+
+/// [`File::create`], which knows `/dev/stdout` on every system.
+pub fn create(path: &Path) -> io::Result<File> {
+    File::create(path)
+}
+
+/// A file whose lock stands for `folder`. Nothing is created in the folder.
+pub fn folder_lock(folder: &Path) -> io::Result<File> {
+    File::open(folder)
+}
+
+/// Gives an empty file this length, and the disk blocks for it.
+pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
+    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
+}
+
+pub fn space(folder: &Path) -> io::Result<Space> {
+    #[cfg(not(target_os = "macos"))]
+    let (unit, found) = rustix::fs::statvfs(folder).map(|found| (found.f_frsize, found))?;
+    // Its statvfs counts blocks in 32 bits.
+    #[cfg(target_os = "macos")]
+    let (unit, found) = rustix::fs::statfs(folder).map(|found| (u64::from(found.f_bsize), found))?;
+    let [total_bytes, used_bytes, available_bytes] =
+        [found.f_blocks, found.f_blocks.saturating_sub(found.f_bfree), found.f_bavail]
+            .map(|blocks| blocks.saturating_mul(unit));
+    Ok(Space { total_bytes, used_bytes, available_bytes })
+}
+
+pub fn is_link_loop(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::ELOOP)
+}
+
+pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
+    fs::metadata(path).map(|found| Stamp {
+        device: found.dev(),
+        inode: found.ino(),
+        links: found.nlink(),
+        allocated_bytes: found.blocks() * 512,
+        changed_ns: i128::from(found.ctime()) * 1_000_000_000 + i128::from(found.ctime_nsec()),
+    })
+}
+
+pub(super) fn temporary(path: &Path) -> io::Result<File> {
+    open_private(path, Open::New).and_then(|file| fs::remove_file(path).map(|()| file))
+}

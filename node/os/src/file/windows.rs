@@ -1,0 +1,153 @@
+//! Files on Windows. `unix.rs` documents the functions.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::windows::fs::{FileExt as _, OpenOptionsExt, symlink_dir, symlink_file};
+use std::os::windows::io::{AsHandle, AsRawHandle};
+use std::path::{Path, PathBuf};
+
+use windows_sys::Win32::Foundation::ERROR_CANT_RESOLVE_FILENAME;
+use windows_sys::Win32::Storage::FileSystem::{
+    BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_FLAG_DELETE_ON_CLOSE, FILE_READ_ATTRIBUTES, FILE_STANDARD_INFO,
+    FileBasicInfo, FileStandardInfo, GetDiskFreeSpaceExW, GetFileInformationByHandle, GetFileInformationByHandleEx,
+};
+
+use super::{Space, Stamp};
+use crate::access::{Open, open_private};
+use crate::windows::{check, has_code, open_any, wide_path};
+
+pub const NULL: &str = r"\\.\NUL";
+/// 1970 in units of 100 ns since 1601.
+const UNIX_EPOCH: i128 = 116_444_736_000_000_000;
+
+/// Like Unix's, except that every call moves the file's cursor.
+pub trait FileExt {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+}
+
+impl FileExt for File {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.seek_read(buffer, offset)
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        At(self, offset).read_exact(buffer)
+    }
+
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        At(self, offset).write_all(bytes)
+    }
+}
+
+struct At<'a>(&'a File, u64);
+
+impl Read for At<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.seek_read(buffer, self.1).inspect(|read| self.1 += *read as u64)
+    }
+}
+
+impl Write for At<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.seek_write(bytes, self.1).inspect(|written| self.1 += *written as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub fn open(path: &Path) -> io::Result<File> {
+    if path == "/dev/stdin" { io::stdin().as_handle().try_clone_to_owned().map(File::from) } else { File::open(path) }
+}
+
+pub fn create(path: &Path) -> io::Result<File> {
+    if path == "/dev/stdout" {
+        io::stdout().as_handle().try_clone_to_owned().map(File::from)
+    } else {
+        File::create(path)
+    }
+}
+
+/// A symbolic link needs a privilege. Without it this makes a hard link, or else a copy.
+pub fn link_file(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
+    let link = link.as_ref();
+    link_or(target.as_ref(), link, symlink_file, |target| {
+        fs::hard_link(target, link).or_else(|_| {
+            let partial = link.with_added_extension("incomplete");
+            let copied = fs::copy(target, &partial).and_then(|_| crate::durable::rename(&partial, link));
+            copied.inspect_err(|_| _ = fs::remove_file(&partial))
+        })
+    })
+}
+
+/// Without the privilege this makes a junction.
+pub fn link_folder(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result<()> {
+    link_or(target.as_ref(), link.as_ref(), symlink_dir, |target| junction::create(target, &link))
+}
+
+fn link_or<'a>(
+    target: &Path,
+    link: &'a Path,
+    symlink: fn(PathBuf, &'a Path) -> io::Result<()>,
+    otherwise: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    if link.symlink_metadata().is_ok() {
+        return Err(ErrorKind::AlreadyExists.into());
+    }
+    // A target must not have forward slashes. Wine reports success without making a link.
+    let linked = symlink(target.components().collect(), link).and_then(|()| link.symlink_metadata());
+    linked.map(drop).or_else(|_| otherwise(&link.with_file_name(target)))
+}
+
+/// Folders cannot be locked, so this is a file in the user's temporary folder.
+pub fn folder_lock(folder: &Path) -> io::Result<File> {
+    let Stamp { device, inode, .. } = stamp(folder)?;
+    open_private(&std::env::temp_dir().join(format!("coel-{device:x}-{inode:x}.lock")), Open::Append)
+}
+
+/// Files are not sparse by default.
+pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
+    file.set_len(bytes)
+}
+
+pub fn space(folder: &Path) -> io::Result<Space> {
+    // The name of a network share must end with a separator.
+    let (name, mut available_bytes, mut total_bytes) = (wide_path(&folder.join(""))?, 0, 0);
+    // SAFETY: the name is terminated, and the last result is optional.
+    check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut available_bytes, &mut total_bytes, std::ptr::null_mut()) })?;
+    Ok(Space { total_bytes, used_bytes: total_bytes.saturating_sub(available_bytes), available_bytes })
+}
+
+pub fn is_link_loop(error: &io::Error) -> bool {
+    has_code(error, &[ERROR_CANT_RESOLVE_FILENAME])
+}
+
+pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
+    let file = open_any(path, File::options().access_mode(FILE_READ_ATTRIBUTES))?;
+    let (mut ids, mut times, mut sizes) =
+        <(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_STANDARD_INFO)>::default();
+    // SAFETY: the handle is open, and each structure is that of its class.
+    unsafe {
+        let query = |class, size, into| check(GetFileInformationByHandleEx(file.as_raw_handle(), class, into, size));
+        check(GetFileInformationByHandle(file.as_raw_handle(), &mut ids))?;
+        query(FileBasicInfo, size_of_val(&times) as u32, (&raw mut times).cast())?;
+        query(FileStandardInfo, size_of_val(&sizes) as u32, (&raw mut sizes).cast())?;
+    }
+    // FAT has no change time.
+    let changed = times.ChangeTime.max(times.LastWriteTime).max(times.CreationTime);
+    Ok(Stamp {
+        device: ids.dwVolumeSerialNumber.into(),
+        inode: u64::from(ids.nFileIndexHigh) << 32 | u64::from(ids.nFileIndexLow),
+        links: ids.nNumberOfLinks.into(),
+        allocated_bytes: sizes.AllocationSize.cast_unsigned(),
+        changed_ns: (i128::from(changed) - UNIX_EPOCH) * 100,
+    })
+}
+
+pub(super) fn temporary(path: &Path) -> io::Result<File> {
+    open_private(path, Open::New)?;
+    File::options().read(true).write(true).custom_flags(FILE_FLAG_DELETE_ON_CLOSE).open(path)
+}

@@ -1,0 +1,32 @@
+//! What coel needs of Linux, macOS and Windows, behind one interface. It is unsupported outside coel, and may change in any release.
+//!
+//! A hint that a system lacks does nothing there, and a reading that it lacks is `None`. This crate knows nothing of models or
+//! meshes. `docs/design/os.md` lists what each system provides.
+
+pub mod access;
+pub mod cgroup;
+pub mod channel;
+pub mod child;
+pub mod clock;
+pub mod cores;
+pub mod durable;
+pub mod file;
+pub mod folders;
+pub mod machine;
+#[cfg(target_os = "macos")]
+mod macos;
+pub mod mapping;
+pub mod net;
+pub mod page_cache;
+pub mod path;
+mod portable;
+pub mod priority;
+pub mod process;
+mod procfs;
+pub mod removal;
+pub mod sensor;
+pub mod service;
+pub mod signals;
+pub mod terminal;
+#[cfg(windows)]
+mod windows;

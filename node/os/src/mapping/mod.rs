@@ -1,0 +1,114 @@
+//! Mapped files, and memory that comes straight from the system.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use memmap2::Mmap;
+
+#[cfg(unix)]
+mod lost;
+mod pages;
+mod resident;
+
+pub use pages::Pages;
+pub use resident::Resident;
+
+/// Granularity of a release. Linux maps files in folios of up to 2 MiB, so reading a tensor also maps its neighbours.
+const RELEASE_BYTES: usize = 2 << 20;
+
+/// A whole file, read-only.
+///
+/// On Unix, what can no longer be read of it reads as zeros. On Windows it cannot be truncated, and the loss of its disk ends the
+/// process.
+pub struct MappedFile {
+    // The fields are dropped in this order.
+    #[cfg(unix)]
+    watch: Option<lost::Watch>,
+    map: Mmap,
+    name: Name,
+}
+
+struct Name(PathBuf);
+
+impl Drop for Name {
+    fn drop(&mut self) {
+        crate::removal::finish(&self.0);
+    }
+}
+
+impl MappedFile {
+    /// `None` if the file is empty.
+    pub fn open(path: &Path) -> io::Result<Option<Self>> {
+        let file = File::open(path)?;
+        if file.metadata()?.len() == 0 {
+            return Ok(None);
+        }
+        // SAFETY: the mapping is read-only. Nobody writes to files of weights; if one is truncated, the watch puts zeros in its place.
+        let map = unsafe { Mmap::map(&file)? };
+        Ok(Some(Self {
+            #[cfg(unix)]
+            watch: lost::Watch::new(map.as_ptr(), map.len()),
+            map,
+            name: Name(path.to_owned()),
+        }))
+    }
+
+    #[inline]
+    pub fn as_slice(&self) -> &[u8] {
+        &self.map
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.name.0
+    }
+
+    /// Turns off readahead.
+    pub fn advise_random(&self) -> io::Result<()> {
+        #[cfg(unix)]
+        self.map.advise(memmap2::Advice::Random)?;
+        Ok(())
+    }
+
+    /// Takes the pages of `range` and their neighbours out of this process's memory, until they are read again.
+    pub fn release(&self, range: Range<usize>) -> io::Result<()> {
+        let start = range.start / RELEASE_BYTES * RELEASE_BYTES;
+        let end = range.end.next_multiple_of(RELEASE_BYTES).min(self.map.len());
+        if start < end {
+            // SAFETY: the range is inside the mapping, which is read-only, so its pages come back with the bytes they had.
+            unsafe {
+                #[cfg(unix)]
+                self.map.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, end - start)?;
+                // For pages that are not locked, this trims the working set and reports an error.
+                #[cfg(windows)]
+                windows_sys::Win32::System::Memory::VirtualUnlock(self.map[start..].as_ptr().cast(), end - start);
+            }
+        }
+        Ok(())
+    }
+
+    /// A small number that no other mapping has now, if a loss of this one would be noticed.
+    pub fn watch_index(&self) -> Option<usize> {
+        #[cfg(unix)]
+        return self.watch.as_ref().map(lost::Watch::index);
+        #[cfg(windows)]
+        None
+    }
+
+    /// Whether zeros were read in place of its content.
+    pub fn is_lost(&self) -> bool {
+        #[cfg(unix)]
+        return self.watch.as_ref().is_some_and(lost::Watch::is_lost);
+        #[cfg(windows)]
+        false
+    }
+}
+
+/// Whether any mapping was ever lost. It costs one load.
+pub fn is_any_lost() -> bool {
+    #[cfg(unix)]
+    return lost::is_any_lost();
+    #[cfg(windows)]
+    false
+}

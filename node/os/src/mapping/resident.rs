@@ -1,0 +1,87 @@
+//! Resident weights that share huge pages.
+//!
+//! A mapping per expert gets no huge page if the expert is smaller than one. Filling it then takes a page fault per 4 KiB, and each
+//! token misses the TLB. So [`Resident`] ranges are cut from large mappings without gaps, and each is unmapped on its own. The unused
+//! rest of the current mapping takes at most one huge page of memory. Other systems have no transparent huge pages.
+
+use std::io;
+
+use super::Pages;
+
+#[cfg(target_os = "linux")]
+const SLAB_BYTES: usize = 256 << 20;
+/// Anything larger gets its own mapping.
+#[cfg(target_os = "linux")]
+const SHARED_BYTES_MAX: usize = SLAB_BYTES / 8;
+
+/// Page-aligned zeros that are about to be filled. Dropping them returns them to the system.
+#[derive(Debug)]
+pub struct Resident {
+    pages: Pages,
+    len: usize,
+}
+
+impl Resident {
+    #[cfg(not(target_os = "linux"))]
+    pub fn new(len: usize) -> io::Result<Self> {
+        Ok(Self { pages: Pages::new(len)?, len })
+    }
+
+    #[cfg(target_os = "linux")]
+    pub fn new(len: usize) -> io::Result<Self> {
+        use std::sync::{Mutex, PoisonError};
+        static SLAB: Mutex<Option<Pages>> = Mutex::new(None);
+        Self::cut(&mut SLAB.lock().unwrap_or_else(PoisonError::into_inner), len)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn cut(slab: &mut Option<Pages>, len: usize) -> io::Result<Self> {
+        if len > SHARED_BYTES_MAX {
+            return Ok(Self { pages: Pages::new(len)?, len });
+        }
+        // SAFETY: sysconf has no preconditions.
+        let bytes = len.next_multiple_of(unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize);
+        loop {
+            match slab.as_mut().and_then(|rest| rest.split(bytes)) {
+                Some(pages) => return Ok(Self { pages, len }),
+                None => *slab = Some(Pages::new(SLAB_BYTES).or_else(|_| Pages::new(bytes))?),
+            }
+        }
+    }
+
+    #[inline]
+    pub fn as_slice(&self) -> &[u8] {
+        &self.pages.as_slice()[..self.len]
+    }
+}
+
+impl AsMut<[u8]> for Resident {
+    fn as_mut(&mut self) -> &mut [u8] {
+        &mut self.pages.as_mut_slice()[..self.len]
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbours_leave_no_gap_and_outlive_each_other() {
+        let mut slab = None;
+        let [first, second, empty, third] = [(1 << 20, 1), (70_001, 2), (0, 0), (5, 3)].map(|(len, value)| {
+            let mut resident = Resident::cut(&mut slab, len).unwrap();
+            assert_eq!(resident.as_slice(), vec![0; len]);
+            resident.as_mut().fill(value);
+            resident
+        });
+        assert_eq!(first.as_slice().as_ptr_range().end, second.as_slice().as_ptr());
+        drop((second, empty));
+        for len in [SHARED_BYTES_MAX; 9].into_iter().chain([SLAB_BYTES + 1]) {
+            assert_eq!(Resident::cut(&mut slab, len).unwrap().as_slice()[len - 1], 0);
+        }
+        drop(slab);
+        assert!(first.as_slice().iter().all(|byte| *byte == 1));
+        assert_eq!(third.as_slice(), [3; 5]);
+    }
+}

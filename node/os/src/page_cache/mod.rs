@@ -1,0 +1,58 @@
+//! Keeps weights out of the page cache. A file system that ignores these hints costs only time or cache.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+#[cfg(target_os = "linux")]
+mod uncached;
+
+#[cfg(target_os = "linux")]
+pub use uncached::read as read_uncached;
+
+/// Only Linux tells what is cached, so an ordinary read is always next.
+#[cfg(not(target_os = "linux"))]
+pub fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
+    Ok(false)
+}
+
+/// Opens a file for reads that bypass the cache. Their offsets, lengths and addresses must be multiples of 4096.
+pub fn open_direct(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(target_os = "linux")]
+    std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options, libc::O_DIRECT);
+    #[cfg(windows)]
+    std::os::windows::fs::OpenOptionsExt::custom_flags(
+        &mut options,
+        windows_sys::Win32::Storage::FileSystem::FILE_FLAG_NO_BUFFERING,
+    );
+    let file = options.read(true).open(path)?;
+    #[cfg(target_os = "macos")]
+    rustix::fs::fcntl_nocache(&file, true)?;
+    Ok(file)
+}
+
+/// Opens a file without readahead.
+pub fn open_random(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(windows)]
+    std::os::windows::fs::OpenOptionsExt::custom_flags(
+        &mut options,
+        windows_sys::Win32::Storage::FileSystem::FILE_FLAG_RANDOM_ACCESS,
+    );
+    let file = options.read(true).open(path)?;
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+    // SAFETY: the descriptor is open, and the command takes a number.
+    #[cfg(target_os = "macos")]
+    unsafe {
+        libc::fcntl(std::os::fd::AsRawFd::as_raw_fd(&file), libc::F_RDAHEAD, 0);
+    }
+    Ok(file)
+}
+
+/// Drops a range from the cache, on Linux. 0 bytes mean the rest of the file.
+pub fn evict(_file: &File, _offset: u64, _bytes: u64) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(_file, _offset, std::num::NonZeroU64::new(_bytes), rustix::fs::Advice::DontNeed);
+}

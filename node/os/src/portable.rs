@@ -1,0 +1,60 @@
+//! What replaces `/proc`: readings through `sysinfo`. They are compiled everywhere, so that tests on Linux can compare the two.
+
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sysinfo::{CpuRefreshKind, MemoryRefreshKind, Pid, ProcessRefreshKind, ProcessesToUpdate, RefreshKind, System};
+
+fn system() -> MutexGuard<'static, System> {
+    static SYSTEM: LazyLock<Mutex<System>> = LazyLock::new(Mutex::default);
+    SYSTEM.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Total and available bytes.
+pub(crate) fn memory() -> (u64, u64) {
+    let mut system = system();
+    system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+    // On macOS, `available_memory` includes what running programs use.
+    (system.total_memory(), system.total_memory().saturating_sub(system.used_memory()))
+}
+
+pub(crate) fn cpu_time(id: u32) -> Option<Duration> {
+    let (mut system, id) = (system(), Pid::from_u32(id));
+    let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), true, kind);
+    Some(Duration::from_millis(system.process(id)?.accumulated_cpu_time()))
+}
+
+pub(crate) fn cpu_name() -> Option<String> {
+    let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing()));
+    Some(system.cpus().first()?.brand().trim().to_owned()).filter(|name| !name.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{clock, procfs};
+
+    #[test]
+    fn cpu_time_agrees_with_the_clock_and_with_proc() {
+        let slack = Duration::from_millis(40);
+        while clock::thread_cpu_time() < 2 * slack {}
+        let (id, before) = (std::process::id(), clock::process_cpu_time());
+        for found in [cpu_time(id), crate::process::cpu_time(id)] {
+            assert!((before - slack..clock::process_cpu_time() + slack).contains(&found.unwrap()), "{found:?}");
+        }
+        assert_eq!(cpu_time(1 << 30), None);
+    }
+
+    #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+    fn the_machine_is_described_as_in_proc() {
+        let ((total, available), info) = (memory(), procfs::read("/proc/meminfo").unwrap());
+        assert_eq!(Some(total), procfs::bytes_field(&info, "MemTotal:"));
+        assert!(available.abs_diff(procfs::bytes_field(&info, "MemAvailable:").unwrap()) < total / 16);
+        assert_eq!(System::host_name().unwrap(), procfs::read("/proc/sys/kernel/hostname").unwrap().trim());
+        if cfg!(target_arch = "x86_64") {
+            assert_eq!(cpu_name().as_deref(), procfs::field(&procfs::read("/proc/cpuinfo").unwrap(), "model name"));
+        }
+    }
+}

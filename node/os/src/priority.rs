@@ -1,0 +1,89 @@
+//! Lowers the CPU priority of the calling thread, for good. Priorities are Unix's nice values, from 0 (normal) to 19.
+
+use std::cell::Cell;
+use std::io;
+
+thread_local! {
+    static NICE: Cell<i32> = const { Cell::new(0) };
+}
+
+/// A thread that is lower already stays so.
+pub fn lower_to(nice: i32) {
+    let nice = nice.min(19);
+    if nice > current() {
+        match set(nice) {
+            Ok(()) => NICE.set(nice),
+            Err(error) => tracing::debug!(%error, "the thread keeps its priority"),
+        }
+    }
+}
+
+pub fn lower_by(steps: i32) {
+    lower_to(current() + steps);
+}
+
+/// Wraps the body of a new thread so that it runs at the caller's priority. Only Linux does that by itself.
+pub fn inherited<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let nice = current();
+    move || {
+        lower_to(nice);
+        work()
+    }
+}
+
+/// The calling thread's nice value.
+pub fn current() -> i32 {
+    #[cfg(target_os = "linux")]
+    if let Ok(nice) = rustix::process::getpriority_process(None) {
+        return nice;
+    }
+    NICE.get()
+}
+
+#[cfg(target_os = "linux")]
+fn set(nice: i32) -> io::Result<()> {
+    // On Linux, no process means the calling thread.
+    Ok(rustix::process::setpriority_process(None, nice)?)
+}
+
+/// A low quality-of-service class would also throttle the thread's I/O and move it to the efficiency cores.
+#[cfg(target_os = "macos")]
+fn set(nice: i32) -> io::Result<()> {
+    const NORMAL: i32 = 31;
+    // SAFETY: all zeros are a valid sched_param, which outlives the call.
+    let code = unsafe {
+        let mut parameters: libc::sched_param = std::mem::zeroed();
+        parameters.sched_priority = (NORMAL - nice).max(libc::sched_get_priority_min(libc::SCHED_OTHER));
+        libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_OTHER, &parameters)
+    };
+    if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code)) }
+}
+
+#[cfg(windows)]
+fn set(nice: i32) -> io::Result<()> {
+    use windows_sys::Win32::System::Threading::{
+        GetCurrentThread, SetThreadPriority, THREAD_PRIORITY_BELOW_NORMAL, THREAD_PRIORITY_LOWEST,
+    };
+    let priority = if nice <= 10 { THREAD_PRIORITY_BELOW_NORMAL } else { THREAD_PRIORITY_LOWEST };
+    // SAFETY: the handle of the current thread is always valid.
+    crate::windows::check(unsafe { SetThreadPriority(GetCurrentThread(), priority) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::spawn;
+
+    use super::*;
+
+    #[test]
+    fn a_priority_only_falls_and_reaches_only_new_threads() {
+        let before = current();
+        let lowered = spawn(|| {
+            lower_to(10);
+            lower_to(3);
+            lower_by(2);
+            spawn(inherited(current)).join().unwrap()
+        });
+        assert_eq!((lowered.join().unwrap(), current()), ((before.max(10) + 2).min(19), before));
+    }
+}

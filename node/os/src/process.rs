@@ -1,0 +1,155 @@
+//! The resources of a process: memory, CPU time, the heap and open files.
+
+use std::time::Duration;
+
+#[cfg(unix)]
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::{portable, procfs};
+
+const OPEN_FILES_WANTED: u64 = 1 << 16;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Memory {
+    pub resident_bytes: u64,
+    /// The most that was resident. On macOS, mapped files count only while they are.
+    pub peak_bytes: u64,
+    /// Resident and not backed by a file. On Windows, this is an upper bound.
+    pub anonymous_bytes: u64,
+}
+
+#[cfg(target_os = "linux")]
+pub fn memory(id: u32) -> Option<Memory> {
+    // In a PID namespace, /proc may count in another one.
+    let name = if id == std::process::id() { "self".to_owned() } else { id.to_string() };
+    let status = procfs::read(format!("/proc/{name}/status"))?;
+    let resident_bytes = procfs::bytes_field(&status, "VmRSS:")?;
+    let [peak_bytes, anonymous_bytes] =
+        ["VmHWM:", "RssAnon:"].map(|key| procfs::bytes_field(&status, key).unwrap_or(resident_bytes));
+    Some(Memory { resident_bytes, peak_bytes, anonymous_bytes })
+}
+
+#[cfg(target_os = "macos")]
+pub fn memory(id: u32) -> Option<Memory> {
+    // SAFETY: all zeros are a valid value, and the structure is that of the flavor.
+    let usage = unsafe {
+        let mut usage: libc::rusage_info_v4 = std::mem::zeroed();
+        (libc::proc_pid_rusage(id.cast_signed(), libc::RUSAGE_INFO_V4, (&raw mut usage).cast()) == 0)
+            .then_some(usage)?
+    };
+    Some(Memory {
+        resident_bytes: usage.ri_resident_size,
+        peak_bytes: usage.ri_lifetime_max_phys_footprint.max(usage.ri_resident_size),
+        anonymous_bytes: usage.ri_phys_footprint,
+    })
+}
+
+#[cfg(windows)]
+pub fn memory(id: u32) -> Option<Memory> {
+    use std::os::windows::io::{AsRawHandle, HandleOrNull, OwnedHandle};
+    use windows_sys::Win32::System::ProcessStatus::{K32GetProcessMemoryInfo, PROCESS_MEMORY_COUNTERS};
+    use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_QUERY_LIMITED_INFORMATION};
+    let mut counters = PROCESS_MEMORY_COUNTERS::default();
+    let size = size_of_val(&counters) as u32;
+    // SAFETY: the handle is null or ours to close, and `counters` has `size` bytes.
+    unsafe {
+        let process = HandleOrNull::from_raw_handle(OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, 0, id));
+        let process = OwnedHandle::try_from(process).ok()?;
+        crate::windows::check(K32GetProcessMemoryInfo(process.as_raw_handle(), &mut counters, size)).ok()?;
+    }
+    Some(Memory {
+        resident_bytes: counters.WorkingSetSize as u64,
+        peak_bytes: counters.PeakWorkingSetSize as u64,
+        anonymous_bytes: counters.PagefileUsage.min(counters.WorkingSetSize) as u64,
+    })
+}
+
+pub fn cpu_time(id: u32) -> Option<Duration> {
+    if procfs::EXISTS { procfs::cpu_time(&procfs::read(format!("/proc/{id}/stat"))?) } else { portable::cpu_time(id) }
+}
+
+/// Returns free heap memory to the system. glibc keeps an arena per thread, and an arena keeps what finished work freed.
+pub fn trim_heap() {
+    // SAFETY: malloc_trim has no preconditions; it takes the locks it needs.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+/// Bounds the free memory at the top of each thread's arena, which `trim_heap` cannot return, by a share of `budget_bytes`.
+///
+/// glibc keeps up to 64 MiB there. A node with a large budget needs that, or each layer of a prefill faults its buffers in again.
+pub fn limit_free_heap(budget_bytes: u64) {
+    const GLIBC_MAX: u64 = 64 << 20;
+    let kept_bytes = (budget_bytes / 32).max(1 << 20);
+    if kept_bytes < GLIBC_MAX {
+        // SAFETY: mallopt takes only numbers. Setting one threshold stops glibc from raising the other, so both are set.
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        unsafe {
+            libc::mallopt(libc::M_TRIM_THRESHOLD, kept_bytes as libc::c_int);
+            libc::mallopt(libc::M_MMAP_THRESHOLD, (GLIBC_MAX / 2) as libc::c_int);
+        }
+    }
+}
+
+/// Files and connections that this process may have open.
+pub fn open_files_max() -> usize {
+    #[cfg(unix)]
+    return getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
+    // Windows allows millions. Limits that are derived from this stay as on Linux.
+    #[cfg(windows)]
+    return OPEN_FILES_WANTED as usize;
+}
+
+/// Raises that limit if it can. Unix starts a process with a low one.
+pub fn raise_open_files() {
+    #[cfg(unix)]
+    {
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let wanted = OPEN_FILES_WANTED.min(maximum.unwrap_or(u64::MAX));
+        #[cfg(target_os = "macos")]
+        let wanted =
+            crate::macos::sysctl_number(c"kern.maxfilesperproc").map_or(wanted, |most| wanted.min(most.into()));
+        if current.is_some_and(|current| current < wanted)
+            && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+        {
+            tracing::debug!(%error, "the limit of open files stays as it is");
+        }
+    }
+}
+
+/// With glibc, makes the process exit without the exit handlers that libraries have registered so far. The handler that is
+/// registered last runs first, and this one ends the process. Rust has flushed stdout by then.
+pub fn skip_exit_handlers() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        use std::ffi::{c_int, c_void};
+        unsafe extern "C" {
+            fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
+        }
+        extern "C" fn exit_now(status: c_int, _: *mut c_void) {
+            // SAFETY: `_exit` has no preconditions.
+            unsafe { libc::_exit(status) }
+        }
+        // SAFETY: this is glibc's signature, and the handler ignores its argument.
+        unsafe { on_exit(exit_now, std::ptr::null_mut()) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn written_pages_count_as_memory_until_they_are_dropped() {
+        let mut pages = crate::mapping::Pages::new(128 << 20).unwrap();
+        std::hint::black_box(pages.as_mut_slice()).fill(1);
+        let with = memory(std::process::id()).unwrap();
+        drop(pages);
+        let without = memory(std::process::id()).unwrap();
+        assert!(with.resident_bytes > without.resident_bytes + (64 << 20), "{with:?} {without:?}");
+        assert!(with.anonymous_bytes > without.anonymous_bytes + (64 << 20), "{with:?} {without:?}");
+        assert!(without.peak_bytes > 120 << 20 && memory(1 << 30).is_none(), "{without:?}");
+    }
+}
