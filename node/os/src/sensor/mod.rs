@@ -7,8 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use sysinfo::System;
-
 use self::files::OpenFiles;
 use crate::cgroup::folders;
 use crate::procfs::{self, bytes_field};
@@ -17,6 +15,7 @@ use crate::{clock, portable, process};
 mod cgroup;
 mod files;
 mod pressure;
+mod usage;
 
 /// How often the process's cgroups are looked up again. It can be moved to another one.
 const CGROUPS_PERIOD: Duration = Duration::from_secs(2);
@@ -57,7 +56,7 @@ pub struct Cpu {
 /// The machine, as this process sees it.
 #[derive(Default)]
 pub struct Sensor {
-    system: System,
+    usage: usage::Usage,
     files: OpenFiles,
     cgroups: Cgroups,
     rates: Rates,
@@ -166,19 +165,11 @@ impl Sensor {
     }
 
     fn cpu(&mut self, allowed: Option<&BTreeSet<usize>>) -> Vec<Cpu> {
-        self.system.refresh_cpu_usage();
+        let (count, used) = self.usage.read(allowed);
         let Some(own) = self.rates.of(Counter::OwnCpu, Some(clock::process_cpu_time())) else { return Vec::new() };
         let joined = self.own.0.iter().filter_map(|&id| self.rates.of(Counter::ProcessCpu(id), process::cpu_time(id)));
         let own = own + joined.sum::<f64>();
         let shared = |cores: f64, used: f64| Cpu { cores, used_by_others: (used - own).max(0.0) };
-
-        let is_allowed = |name: &str| match (allowed, name.trim_start_matches("cpu").parse::<usize>()) {
-            (Some(allowed), Ok(number)) => allowed.contains(&number),
-            _ => true,
-        };
-        let cores = self.system.cpus().iter().filter(|core| is_allowed(core.name()));
-        let (count, used) =
-            cores.fold((0.0, 0.0), |(count, used), core| (count + 1.0, used + f64::from(core.cpu_usage()) / 100.0));
         let quotas = self.cgroups.cpu.iter().filter_map(|folder| {
             let read_file = |file: &str| self.files.read(&folder.join(file));
             let quota = cgroup::quota(read_file)?;

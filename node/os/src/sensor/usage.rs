@@ -1,0 +1,40 @@
+//! How busy the machine's CPUs are.
+
+use std::collections::BTreeSet;
+
+#[cfg(unix)]
+#[derive(Default)]
+pub(super) struct Usage(sysinfo::System);
+
+#[cfg(unix)]
+impl Usage {
+    /// The number of allowed CPUs, and how many of them were busy since the last call.
+    pub fn read(&mut self, allowed: Option<&BTreeSet<usize>>) -> (f64, f64) {
+        self.0.refresh_cpu_usage();
+        let is_allowed = |name: &str| match (allowed, name.trim_start_matches("cpu").parse::<usize>()) {
+            (Some(allowed), Ok(number)) => allowed.contains(&number),
+            _ => true,
+        };
+        let cores = self.0.cpus().iter().filter(|core| is_allowed(core.name()));
+        cores.fold((0.0, 0.0), |(count, used), core| (count + 1.0, used + f64::from(core.cpu_usage()) / 100.0))
+    }
+}
+
+/// The last idle, kernel and user times. `sysinfo` reads performance counters, and takes one that fails for a busy CPU.
+#[cfg(windows)]
+#[derive(Default)]
+pub(super) struct Usage([u64; 3]);
+
+#[cfg(windows)]
+impl Usage {
+    pub fn read(&mut self, _: Option<&BTreeSet<usize>>) -> (f64, f64) {
+        let before = self.0;
+        let [idle, kernel, user] = self.0.each_mut().map(|time| std::ptr::from_mut(time).cast());
+        // SAFETY: a FILETIME has the layout of a little-endian u64.
+        unsafe { windows_sys::Win32::System::Threading::GetSystemTimes(idle, kernel, user) };
+        let [idle, kernel, user] = [0, 1, 2].map(|at| self.0[at].saturating_sub(before[at]));
+        // Kernel time includes idle time.
+        let (count, all) = (crate::machine::processors() as f64, kernel + user);
+        (count, count * all.saturating_sub(idle) as f64 / all.max(1) as f64)
+    }
+}
