@@ -2,5 +2,5 @@
 
 fn main() -> std::process::ExitCode {
     coel_node::system::set_commit(coel_commit::commit!());
-    coel_node::cli::run(std::env::args_os())
+    coel_os::terminal::run_main(|| coel_node::cli::run(std::env::args_os()))
 }

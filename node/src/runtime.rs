@@ -15,19 +15,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_base::internal::limit_free_heap;
-use coel_gossip::{Access, Handle, Identity, PeerId, StartError};
+use coel_gossip::{Access, Handle, Identity, Multiaddr, PeerId, StartError};
 use coel_model::internal::set_cpu_use;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
+use coel_os::channel::{PATH_BYTES_MAX, short_temp_dir};
+use coel_os::process::limit_free_heap;
 use coel_store::internal::hand_over_vote;
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
 use futures::FutureExt;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::{open_files_max, raise_open_files, run_blocking};
@@ -70,8 +71,6 @@ const PORT_PATIENCE: Duration = Duration::from_secs(1);
 /// handshake after 10 s.
 const OWN_PORT_PATIENCE: Duration = Duration::from_secs(15);
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
-/// Longest path of a Unix socket that every system accepts.
-const SOCKET_PATH_MAX: usize = 100;
 
 /// How a node gets into a mesh.
 #[derive(Debug)]
@@ -335,12 +334,14 @@ async fn run_once(
     }
 }
 
-/// Starts the network, once its ports are free.
+/// Starts the network, once its ports are free. If only a UDP port stays in use, it starts without QUIC.
 async fn start_network(config: &NodeConfig, identity: Identity, port_patience: Duration) -> Result<Handle, RunError> {
     let deadline = tokio::time::Instant::now() + port_patience;
+    let mut listen = config.listen.clone();
+    let is_tcp = |address: &Multiaddr| address.protocol_stack().any(|name| name == "tcp");
     loop {
         let mut swarm = coel_gossip::Config::new(identity.clone());
-        swarm.listen = config.listen.clone();
+        swarm.listen = listen.clone();
         swarm.peers = config.peers.clone();
         swarm.mdns = config.mdns;
         swarm.strangers_max = strangers_max();
@@ -351,7 +352,18 @@ async fn start_network(config: &NodeConfig, identity: Identity, port_patience: D
             Err(StartError::PortInUse { .. }) if tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }
-            started => return Ok(started?),
+            Err(StartError::PortInUse { address })
+                if !is_tcp(&address) && listen.contains(&address) && listen.iter().any(is_tcp) =>
+            {
+                listen.retain(|other| *other != address);
+            }
+            Err(error) => return Err(error.into()),
+            Ok(gossip) => {
+                for address in config.listen.iter().filter(|address| !listen.contains(address)) {
+                    warn!(%address, "the UDP port is in use, so QUIC is unavailable; continuing on TCP");
+                }
+                return Ok(gossip);
+            }
         }
     }
 }
@@ -382,7 +394,8 @@ fn forget_mesh(data: &Path) -> Result<(), RunError> {
 /// [`RunError::InUse`] where another process has it.
 pub fn lock(data: &Path) -> Result<File, RunError> {
     let path = data.join("lock");
-    let file = File::options().append(true).create(true).open(&path).map_err(data_fault(&path))?;
+    // Windows cannot lock a file that is open only for appending.
+    let file = File::options().read(true).append(true).create(true).open(&path).map_err(data_fault(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(RunError::InUse(data.to_owned())),
@@ -559,25 +572,11 @@ fn bind_control(data: &Path) -> Result<(PathBuf, Listener), RunError> {
         Ok(listener) => Ok((path, listener)),
         Err(error) => Err(io("the control socket")(fault::at(&path)(error))),
     };
-    let fits = |path: &PathBuf| path.is_absolute() && path.to_str().is_some_and(|text| text.len() <= SOCKET_PATH_MAX);
+    let fits = |path: &PathBuf| path.is_absolute() && path.to_str().is_some_and(|text| text.len() <= PATH_BYTES_MAX);
     let mut preferred = [beside, std::env::temp_dir().join(&name)].into_iter().filter(fits);
-    preferred.find_map(|path| bind(path).ok()).map_or_else(|| bind(Path::new("/tmp").join(&name)), Ok)
+    preferred.find_map(|path| bind(path).ok()).map_or_else(|| bind(short_temp_dir().join(&name)), Ok)
 }
 
 fn data_fault(path: &Path) -> impl Fn(std::io::Error) -> RunError + '_ {
     move |error| io("cannot use the data folder")(fault::at(path)(error))
-}
-
-#[cfg(test)]
-mod tests {
-    use rustix::process::{Signal, getpid, kill_process};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_signal_that_comes_while_a_node_starts_anew_ends_it() {
-        let mut signals = Signals::new(Shutdown::default()).unwrap();
-        kill_process(getpid(), Signal::TERM).unwrap();
-        signals.received().await;
-    }
 }

@@ -16,7 +16,7 @@
 //!
 //! The invariant: nothing of a testnet outlives it, neither a process nor a folder. It deliberately does not know how a node
 //! works: it sees what a
-//! user sees (command line, control socket, HTTP, `/proc`), and the manifest that an import leaves ([`assigned`]).
+//! user sees (command line, control socket, HTTP, process statistics), and the manifest that an import leaves ([`assigned`]).
 
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -53,8 +53,9 @@ pub use system::process;
 pub fn main() -> ExitCode {
     laboratory::load::programs::run_if_requested();
     laboratory::load::machine::install();
+    #[cfg(target_os = "linux")]
     system::slowdown::install();
-    cli::main()
+    coel_os::terminal::run_main(cli::main)
 }
 
 /// The folder of the bundled model. It is embedded in the binary, and unpacked into the user's cache folder on first use.

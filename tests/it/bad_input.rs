@@ -73,6 +73,7 @@ async fn spoilt_checkpoints_are_refused_by_name() {
     assert!(!crate::support::coel_at(&data, ["model", "ls"]).await.printed().contains(MODEL));
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_checkpoint_that_is_cut_while_it_is_used_ends_the_command_with_its_name() {
     let _turn = turn().await;

@@ -3,14 +3,12 @@
 //! Owns the process and the pipe to it, on which each message ends with a zero byte. The invariant: what the page complained of on its
 //! console is kept, whatever the test asked meanwhile. It knows no page.
 
-use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixStream as Socket;
 use std::path::Path;
 use std::process::Stdio;
 
+use coel_os::channel::Stream;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use crate::support::{guarded, skip};
@@ -20,7 +18,7 @@ const PROGRAMS: [&str; 4] = ["chromium-headless-shell", "chromium", "chromium-br
 
 pub struct Browser {
     _process: Child,
-    pipe: BufReader<UnixStream>,
+    pipe: BufReader<Stream>,
     session: Option<String>,
     calls: u64,
     /// How many documents have begun to load.
@@ -36,7 +34,7 @@ impl Browser {
             skip("COEL_REQUIRE_CHROMIUM", &format!("the dashboard needs one of {PROGRAMS:?}"));
             return None;
         };
-        let pipe = BufReader::new(UnixStream::from_std(pipe).unwrap());
+        let pipe = BufReader::new(pipe);
         let mut browser =
             Self { _process: process, pipe, session: None, calls: 0, navigations: 0, complaints: Vec::new() };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" })).await;
@@ -152,9 +150,17 @@ impl Browser {
     }
 }
 
+/// Windows has no numbered descriptors to pass.
+#[cfg(windows)]
+fn launch(_: &str) -> Option<(Child, Stream)> {
+    None
+}
+
 /// Starts the program with one end of a pipe as its descriptors 3 and 4, where it expects commands and answers.
-fn launch(program: &str) -> Option<(Child, Socket)> {
-    let (ours, theirs) = Socket::pair().unwrap();
+#[cfg(unix)]
+fn launch(program: &str) -> Option<(Child, Stream)> {
+    use std::os::fd::AsRawFd;
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     ours.set_nonblocking(true).unwrap();
     let mut command = Command::new(program);
     // Its sandbox does not start for root, and it sees no page but ours.
@@ -169,5 +175,5 @@ fn launch(program: &str) -> Option<(Child, Socket)> {
             if is_done { Ok(()) } else { Err(std::io::Error::last_os_error()) }
         });
     }
-    Some((command.spawn().ok()?, ours))
+    Some((command.spawn().ok()?, Stream::from_std(ours).unwrap()))
 }

@@ -3,8 +3,6 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::os::fd::FromRawFd;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -59,8 +57,11 @@ struct Terminal {
     unread: String,
 }
 
+#[cfg(target_os = "linux")]
 impl Terminal {
     fn start(mut command: Command) -> Self {
+        use std::os::fd::FromRawFd;
+        use std::os::unix::process::CommandExt;
         let (mut master, mut slave) = (0, 0);
         let (name, mode, size) = (std::ptr::null_mut(), std::ptr::null(), std::ptr::null());
         // SAFETY: the optional arguments are null, and on success both descriptors are new and owned by nothing else.
@@ -156,8 +157,9 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     let lines = piped(command(data, &["chat"], ""), &format!("{QUESTION}\n\n{QUESTION}\n")).await;
     assert!(lines.starts_with(PARIS) && lines.lines().count() == 2, "{lines}");
 
-    let full = || File::options().write(true).open("/dev/full").unwrap();
+    #[cfg(target_os = "linux")]
     for mut command in [command(data, &["chat", QUESTION], ""), launcher().coel(["completions", "bash"])] {
+        let full = || File::options().write(true).open("/dev/full").unwrap();
         command.stdout(full()).stderr(full());
         assert_eq!(guarded(spawn(command).wait()).await.unwrap().code(), Some(1));
     }
@@ -165,6 +167,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     assert!(guarded(node.wait()).await.unwrap().success());
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_characters() {
     // The editor turns on bracketed paste once it reads keys.

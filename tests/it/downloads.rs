@@ -2,12 +2,12 @@
 //! nobody speaks of a problem any more.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::FileExt;
 
 use coel_cloud::testing::Hub;
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
+use coel_os::file::FileExt;
 use coel_testnet::node::{NodeSpec, Start};
 
 use crate::precision::{all_serve, is_settled};

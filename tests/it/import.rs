@@ -122,7 +122,7 @@ async fn a_snapshot_of_a_cache_is_named_by_its_repository_and_outlives_a_new_dow
     for file in std::fs::read_dir(copy.dir()).unwrap().flatten().filter(|file| file.path().is_file()) {
         let blob = blobs.join(file.file_name());
         std::fs::rename(file.path(), &blob).unwrap();
-        std::os::unix::fs::symlink(blob, snapshot.join(file.file_name())).unwrap();
+        coel_os::file::link_file(blob, snapshot.join(file.file_name())).unwrap();
     }
     let model = import(&mesh, 0, snapshot.clone()).await;
     assert_eq!(model.name, "org/tiny");

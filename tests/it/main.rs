@@ -3,6 +3,10 @@
 //! Each module is one promise to a user. The tests measure no time: every wait ends with an event, and time limits are
 //! only hang guards. Tests that start processes take turns: a few at a time (`support::turn`), or alone where load could
 //! change the result (`support::exclusive_turn`).
+//!
+//! Other systems leave out the tests that need Linux or a Unix shell, and with them the only users of some helpers.
+
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
 
 mod adapters;
 mod agents;
@@ -33,14 +37,17 @@ mod hostile;
 mod http_client;
 mod hub;
 mod import;
+#[cfg(target_os = "linux")]
 mod interfaces;
 mod killed_tools;
+#[cfg(target_os = "linux")]
 mod laboratory;
 mod ladder;
 mod lifecycle;
 mod local_mode;
 mod lossy;
 mod main_job;
+#[cfg(target_os = "linux")]
 mod manual;
 mod many_experts;
 mod membership;
@@ -56,10 +63,12 @@ mod ollama;
 mod page;
 mod paging;
 mod partition;
+#[cfg(unix)]
 mod paths;
 mod perception;
 mod planning;
 mod policies;
+#[cfg(target_os = "linux")]
 mod power_cut;
 mod precision;
 mod predictor;
@@ -80,7 +89,9 @@ mod stages;
 mod storage;
 mod strangers;
 mod support;
+#[cfg(unix)]
 mod text;
+#[cfg(target_os = "linux")]
 mod threads;
 mod tidy;
 mod traffic;

@@ -48,7 +48,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
         assert!(
             node.rss_bytes > 0 && node.rss_bytes - node.rss_before_bytes <= node.memory_budget_bytes + RSS_SLACK_BYTES
         );
-        assert!(!Path::new(&format!("/proc/{}", node.pid)).exists(), "{} still runs", node.name);
+        assert!(!runs(node), "{} still runs", node.name);
         assert_eq!((node.applied, &node.state_hash), (report.nodes[0].applied, &report.nodes[0].state_hash));
     }
     let fetched: Vec<_> = report.nodes.iter().map(|node| node.bytes_fetched > 0).collect();
@@ -123,6 +123,11 @@ async fn a_split_model_gives_the_golden_tokens_and_withstands_floods_and_bad_req
     assert_eq!(mesh.shut_down().await, Vec::<String>::new());
 }
 
+fn runs(node: &NodeReport) -> bool {
+    coel_os::process::cpu_time(node.pid).is_some()
+}
+
+#[cfg(unix)]
 #[tokio::test]
 async fn ctrl_c_and_even_a_kill_leave_no_process() {
     let _turn = turn().await;
@@ -134,7 +139,6 @@ async fn ctrl_c_and_even_a_kill_leave_no_process() {
         let mut lines = BufReader::new(testnet.stdout.take().unwrap()).lines();
         let document = guarded(lines.next_line()).await.unwrap().expect("no document");
         let report: Report = serde_json::from_str(&document).unwrap();
-        let runs = |node: &NodeReport| Path::new(&format!("/proc/{}", node.pid)).exists();
         assert!(report.nodes.iter().all(runs), "it stays up after the answer");
         assert_eq!(get(&format!("{}/readyz", report.nodes[0].api)).await.0, 200);
 

@@ -156,6 +156,7 @@ async fn a_node_imports_pulls_and_exports_through_any_spelling() {
     node("weights|verify").await.printed();
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_folder_name_need_not_be_utf8() {
     let _turn = turn().await;

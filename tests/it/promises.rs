@@ -1,12 +1,13 @@
 //! Text files of the local tools, health checks, waiting pulls, signals and the service unit.
 
+#[cfg(unix)]
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coel_cloud::testing::{Fault, Hub};
 use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::node::{NodeSpec, Start};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use crate::support::{coel, coel_at, fixture, guarded, launcher, program, run, spec, turn, unloaded};
@@ -66,6 +67,7 @@ async fn a_service_keeps_its_secrets_and_waits_for_its_disk() {
         unloaded(["service", "install", "--print", "--data", data.to_str().unwrap(), "--", "--api-key", "s3cret"]);
     install.envs([("HF_TOKEN", "s3cret"), ("https_proxy", "http://me:s3cret@proxy"), ("CUDA_VISIBLE_DEVICES", "1")]);
     let ended = run(install).await;
+    #[cfg(target_os = "linux")]
     for part in [" --require-mesh\n", "\nEnvironment=CUDA_VISIBLE_DEVICES=1\n", "\nEnvironmentFile=/"] {
         assert!(ended.printed().contains(part), "{part}: {ended:#?}");
     }
@@ -81,6 +83,7 @@ async fn a_service_keeps_its_secrets_and_waits_for_its_disk() {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_testnet_ends_on_signals_and_closed_pipes_as_coel_does() {
     let _turn = turn().await;
@@ -121,6 +124,18 @@ async fn the_testnet_ends_on_signals_and_closed_pipes_as_coel_does() {
     }
 }
 
+#[tokio::test]
+async fn a_node_whose_udp_port_is_taken_continues_on_tcp() {
+    let _turn = turn().await;
+    let mut mesh = crate::support::lone_node().await;
+    let node = mesh.node(0);
+    assert!(node.stop().await);
+    let _taken = std::net::UdpSocket::bind(("127.0.0.1", node.port())).unwrap();
+    node.start(&Start::Again).await.unwrap();
+    assert!(std::fs::read_to_string(node.log()).unwrap().contains("continuing on TCP"), "{}", node.tail());
+    std::net::TcpStream::connect(("127.0.0.1", node.port())).unwrap();
+}
+
 /// Whether a process has installed a handler for `signal`.
 fn handles(pid: u32, signal: i32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
@@ -128,6 +143,7 @@ fn handles(pid: u32, signal: i32) -> bool {
     u64::from_str_radix(caught.trim(), 16).unwrap() >> (signal - 1) & 1 == 1
 }
 
+#[cfg_attr(target_os = "macos", ignore = "its loopback interface has one IPv4 address")]
 #[tokio::test]
 async fn commands_find_a_node_as_soon_as_it_is_healthy() {
     let _turn = turn().await;

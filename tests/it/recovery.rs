@@ -200,13 +200,10 @@ async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
 
     // It goes on in the same process, under a new id, with its weights. The others are paused until a command is connected, which
     // holds on to the blob store across the restart.
-    let others = [1, 2].map(|index| mesh.nodes()[index].pid().unwrap().cast_signed());
-    // SAFETY: kill has no memory preconditions, and the children are not reaped yet.
-    let signal_others = |signal| assert_eq!(others.map(|pid| unsafe { libc::kill(pid, signal) }), [0, 0]);
-    signal_others(libc::SIGSTOP);
+    (1..=2).for_each(|other| mesh.node(other).suspend());
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
-    let _command = tokio::net::UnixStream::connect(NodeFile::read(&data).unwrap().socket).await.unwrap();
-    signal_others(libc::SIGCONT);
+    let _command = coel_os::channel::connect(&NodeFile::read(&data).unwrap().socket).await.unwrap();
+    (1..=2).for_each(|other| mesh.node(other).resume());
     let is_new = |status: &Status| has_loaded(status) && status.node_id > before.node_id;
     let after = until(&mut mesh, CREATOR, "service under a new id", is_new).await;
     assert_eq!((&after.mesh, &after.peer_id, after.own.bytes_fetched), (&before.mesh, &before.peer_id, 0));

@@ -139,7 +139,14 @@ pub fn start<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item = S>) ->
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap()
 }
 
+/// Kills the command, because Windows sends Ctrl-C only to all processes of a console.
+#[cfg(windows)]
+pub async fn interrupt(mut command: Child) {
+    command.kill().await.unwrap();
+}
+
 /// Presses Ctrl-C, and checks that the command says how it goes on.
+#[cfg(unix)]
 pub async fn interrupt(mut command: Child) {
     let pid = command.id().unwrap().cast_signed();
     // SAFETY: kill has no memory preconditions, and the child is not reaped yet.

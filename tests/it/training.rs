@@ -66,6 +66,7 @@ async fn an_adapter_passes_the_gate_or_is_kept_and_then_changes_replies() {
     assert!(continued["accepted"] == true && continued["replay_examples"] == 8, "{continued}");
 }
 
+#[cfg(unix)]
 #[tokio::test]
 async fn a_killed_or_interrupted_run_resumes_to_the_same_adapter() {
     const FLAGS: &str = "--json --force --steps 24 --batch-size 2 --rank 2 --kl-weight 0 --checkpoint-every 1";

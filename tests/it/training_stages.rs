@@ -8,6 +8,7 @@ use coel_adapters::{Adapter, peft};
 use coel_model::text::model::TextModel;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_node::control::NodeFile;
+use coel_os::channel::{Listener, connect};
 use coel_store::{Precision, Split, cbor};
 use coel_testnet::client::Client;
 use coel_testnet::layout::Route;
@@ -18,7 +19,6 @@ use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, MODEL};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
 
 use crate::support::{Copy, coel, coel_at, fixture, guarded, launcher, start, turn};
 
@@ -116,21 +116,26 @@ fn request(model: &str, max_tokens: usize) -> Value {
 /// Makes `folder` look like the data folder `data`, and records all that commands send to the node through it.
 fn record_commands(data: &Path, folder: &Path) -> Arc<Mutex<Vec<u8>>> {
     let (real, socket) = (NodeFile::read(data).unwrap(), folder.join("s"));
-    let (listener, recorded) = (UnixListener::bind(&socket).unwrap(), Arc::<Mutex<Vec<u8>>>::default());
+    let (mut listener, recorded) = (Listener::bind(&socket).unwrap(), Arc::<Mutex<Vec<u8>>>::default());
     NodeFile { socket, ..real.clone() }.write(folder).unwrap();
     let all = recorded.clone();
     tokio::spawn(async move {
         loop {
-            let (mut from_command, mut to_command) = listener.accept().await.unwrap().0.into_split();
-            let (mut from_node, mut to_node) = UnixStream::connect(&real.socket).await.unwrap().into_split();
-            tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_command).await });
+            let (mut from_command, mut to_command) = tokio::io::split(listener.accept().await.unwrap());
+            let (mut from_node, mut to_node) = tokio::io::split(connect(&real.socket).await.unwrap());
             let all = all.clone();
-            tokio::spawn(async move {
+            let record = async move {
                 let mut bytes = Vec::with_capacity(1 << 18);
                 while matches!(from_command.read_buf(&mut bytes).await, Ok(1..)) {
                     all.lock().unwrap().extend_from_slice(&bytes);
                     let _ = to_node.write_all(&bytes).await;
                     bytes.clear();
+                }
+            };
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = record => {}
+                    _ = tokio::io::copy(&mut from_node, &mut to_command) => {}
                 }
             });
         }

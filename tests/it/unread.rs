@@ -77,5 +77,6 @@ async fn an_answer_that_nobody_reads_is_not_computed_on() {
     let chunks = read.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
     let text: String = chunks.filter_map(|chunk| Some(chunk["choices"][0]["text"].as_str()?.to_owned())).collect();
     assert_eq!(whole["choices"][0]["text"], text);
+    #[cfg(unix)]
     crate::hostile::idle_clients_leave_room_for_others(&mut mesh).await;
 }

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
-use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_node::control::Request;
 use coel_node::control::weights::{Did, Listing, Report, SliceRow};
 use coel_node::service::ModelInfo;
+use coel_os::file::FileExt;
 use coel_store::{BlobId, ExpertId};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
@@ -28,6 +27,7 @@ pub async fn ls(data: &Path, args: &[&str]) -> Listing {
 }
 
 /// Root's next program may not read what its permissions forbid. For everybody else that holds anyway.
+#[cfg(target_os = "linux")]
 fn obey_permissions() -> std::io::Result<()> {
     const CAP_DAC_OVERRIDE: libc::c_ulong = 1;
     const CAP_DAC_READ_SEARCH: libc::c_ulong = 2;
@@ -213,13 +213,18 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     coel_at(&first, ["weights".as_ref(), "export".as_ref(), rest.as_os_str()]).await.printed();
     assert_eq!(hashes(&rest), source());
     // Another user's folder.
-    let closed = |mode| std::fs::set_permissions(&first, Permissions::from_mode(mode)).unwrap();
-    closed(0o000);
-    let mut command = launcher().coel(["weights".as_ref(), "ls".as_ref(), "--data".as_ref(), first.as_os_str()]);
-    // SAFETY: it makes system calls alone.
-    unsafe { command.pre_exec(obey_permissions) };
-    run(command).await.refused(1, &["Permission denied", "run this as the node's user"]);
-    closed(0o700);
+    #[cfg(target_os = "linux")]
+    {
+        use std::os::unix::fs::PermissionsExt;
+        use std::os::unix::process::CommandExt;
+        let closed = |mode| std::fs::set_permissions(&first, Permissions::from_mode(mode)).unwrap();
+        closed(0o000);
+        let mut command = launcher().coel(["weights".as_ref(), "ls".as_ref(), "--data".as_ref(), first.as_os_str()]);
+        // SAFETY: it makes system calls alone.
+        unsafe { command.pre_exec(obey_permissions) };
+        run(command).await.refused(1, &["Permission denied", "run this as the node's user"]);
+        closed(0o700);
+    }
     // Its own checkpoint is recognised, and left alone.
     let model = mesh.nodes()[0].folder().join("model");
     let before = hashes(&model);

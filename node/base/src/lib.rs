@@ -3,8 +3,6 @@
 // These macros panic if the write fails.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-#[doc(hidden)]
-pub mod internal;
 pub mod metrics;
 pub mod signals;
 pub mod system;

@@ -1,17 +1,20 @@
 //! What a node asks of the operating system: memory, processor time, disk space, signals, threads for blocking work.
 //!
-//! Every `unsafe` block of a node is here. It decides nothing and knows nothing of models or meshes.
+//! The calls themselves are in `coel-os`. This module decides nothing and knows nothing of models or meshes.
 
 use std::net::{IpAddr, UdpSocket};
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use coel_model::system::{machine_bytes, memory_bytes};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::time::{ClockId, clock_gettime};
+use coel_os::{machine, priority};
 use serde::{Deserialize, Serialize};
 
 pub use coel_model::system::resident_bytes;
+pub use coel_os::clock::process_cpu_time as cpu_time;
+pub use coel_os::process::{open_files_max, raise_open_files, trim_heap};
+pub use coel_os::signals::end_on_closed_pipe;
+#[doc(hidden)]
+pub use coel_os::terminal::TerminalMode;
 pub use coel_store::free_disk_bytes;
 
 static RELEASE: OnceLock<String> = OnceLock::new();
@@ -48,96 +51,19 @@ pub struct Allowance {
 impl Allowance {
     /// As it is now.
     pub fn now() -> Self {
-        // SAFETY: sysconf has no preconditions.
-        let machine_processors = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
         Self {
             memory_bytes: memory_bytes(),
             machine_memory_bytes: machine_bytes(),
             processors: std::thread::available_parallelism().map_or(1, usize::from),
-            machine_processors: usize::try_from(machine_processors).unwrap_or(1),
+            machine_processors: machine::processors(),
             open_files: open_files_max(),
-        }
-    }
-}
-
-/// Returns free heap memory to the system. The allocator keeps an arena per thread, and an arena keeps what finished work freed.
-pub fn trim_heap() {
-    // SAFETY: malloc_trim has no preconditions; it takes the locks it needs.
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
-
-/// Processor time of this process so far. The compute thread uses nearly all of it.
-pub fn cpu_time() -> Duration {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
-    Duration::new(time.tv_sec.max(0) as u64, time.tv_nsec.max(0) as u32)
-}
-
-/// Lets a closed pipe end this process quietly, as it ends other commands: `coel generate ... | head`. Call it before any other
-/// thread starts.
-pub fn end_on_closed_pipe() {
-    // SAFETY: no other thread runs yet, and the default action needs no handler.
-    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
-}
-
-/// The mode of the terminal on stdin, which is restored on drop.
-#[doc(hidden)]
-pub struct TerminalMode(Option<libc::termios>);
-
-impl TerminalMode {
-    pub fn save() -> Self {
-        let mut mode = std::mem::MaybeUninit::uninit();
-        // SAFETY: the pointer is valid for writes, and tcgetattr has initialized the value if it returns 0.
-        Self(unsafe { (libc::tcgetattr(libc::STDIN_FILENO, mode.as_mut_ptr()) == 0).then(|| mode.assume_init()) })
-    }
-
-    /// Leaves the terminal as it is.
-    pub fn dismiss(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for TerminalMode {
-    fn drop(&mut self) {
-        /// Turns off bracketed paste, which is not part of termios, and ends the line.
-        const RESET: &[u8] = b"\x1b[?2004l\n";
-        if let Some(mode) = &self.0 {
-            // SAFETY: both pointers are valid for reads of the given sizes.
-            unsafe {
-                libc::tcsetattr(libc::STDIN_FILENO, libc::TCSANOW, mode);
-                libc::write(libc::STDIN_FILENO, RESET.as_ptr().cast(), RESET.len());
-            }
         }
     }
 }
 
 /// Puts the calling thread below every other one, for good.
 pub fn yield_to_everybody() {
-    // On Linux, no process means the calling thread. Elsewhere the whole process would yield.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::setpriority_process(None, 19) {
-        tracing::debug!(%error, "the thread keeps its priority");
-    }
-}
-
-/// Files and connections that this process may have open.
-pub fn open_files_max() -> usize {
-    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
-}
-
-/// Lets this process have many files and connections open, if it may ask for that: systems start it with few.
-pub fn raise_open_files() {
-    const ENOUGH: u64 = 1 << 16;
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(ENOUGH, |maximum| maximum.min(ENOUGH));
-    if current.is_none_or(|current| current >= wanted) {
-        return;
-    }
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }) {
-        tracing::debug!(%error, "the limit of open files stays as it is");
-    }
+    priority::lower_to(19);
 }
 
 /// This machine's own addresses on its ways to others: an IPv4 and an IPv6 one at most.
@@ -163,7 +89,7 @@ pub fn has_nvidia_gpu() -> bool {
 
 /// This machine's name, cut to 32 characters; `node` where it has none.
 pub fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = machine::host_name().unwrap_or_default();
     let name: String = name.trim().chars().take(32).collect();
     if name.is_empty() { "node".into() } else { name }
 }

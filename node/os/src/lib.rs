@@ -7,6 +7,7 @@ pub mod access;
 pub mod cgroup;
 pub mod channel;
 pub mod child;
+pub mod claim;
 pub mod clock;
 pub mod cores;
 pub mod durable;
@@ -27,6 +28,7 @@ pub mod removal;
 pub mod sensor;
 pub mod service;
 pub mod signals;
+pub mod stdin;
 pub mod terminal;
 #[cfg(windows)]
 mod windows;

@@ -6,9 +6,9 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use coel_base::internal::Alarm;
 use coel_gossip::internal::Source;
 pub(crate) use coel_gossip::internal::{PERIOD, sleep, timeout};
+use coel_os::clock::Alarm;
 use tokio::sync::Notify;
 
 use super::system::cpu_time;

@@ -475,10 +475,7 @@ fn median(values: &[f64]) -> Option<f64> {
 
 /// Most memory this process ever had resident; 0 where the system does not say.
 fn peak_rss_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+    coel_os::process::memory(std::process::id()).map_or(0, |memory| memory.peak_bytes)
 }
 
 impl Report {

@@ -11,8 +11,8 @@ use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 use clap::Args;
+use coel_os::signals::{Stop, StopSignals};
 use serde_json::{Value, json};
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::console::{ReplyText, note};
 use super::{Failure, interruptible, stdin, until_ctrl_c};
@@ -99,11 +99,11 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
     let mut conversation = Conversation { nodes, messages: Vec::new(), route: None };
     if args.prompt.is_none() && io::stdin().is_terminal() {
         note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model_name));
-        let mut terminate = signal(SignalKind::terminate())?;
+        let mut terminate = StopSignals::new(&[Stop::Terminate])?;
         // Dropping the chat restores the terminal.
         return tokio::select! {
             ended = interactive(&mut conversation, data) => ended,
-            _ = terminate.recv() => Err(Failure::new("terminated")),
+            _ = terminate.next() => Err(Failure::new("terminated")),
         };
     }
     match scripted(&mut conversation, args).await {

@@ -2,14 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use coel_model::weights::input::fault;
-use rustix::process::{Pid, Signal, kill_process, setsid};
+use coel_os::access::{Open, open_private};
+use coel_os::{child, durable};
 use tokio::time::sleep;
 
 use super::console::note;
@@ -52,7 +52,7 @@ impl DetachArgs {
         match (self.detach, std::env::var_os(MARKER)) {
             (false, _) => Ok(Role::Foreground),
             (true, None) => Ok(Role::Launcher),
-            (true, Some(_)) => Ok(setsid().map(|_| Role::Background)?),
+            (true, Some(_)) => child::finish_detaching().map(|()| Role::Background),
         }
     }
 }
@@ -63,7 +63,7 @@ impl DetachArgs {
 pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let mut node = Background::spawn(data, input)?;
     let Some(started) = until_ctrl_c(node.started()).await else {
-        let _ = kill_process(Pid::from_child(&node.process), Signal::TERM);
+        let _ = child::terminate_detached(&mut node.process);
         return Err(Failure::new("interrupted; the node is stopping"));
     };
     started?;
@@ -95,7 +95,7 @@ impl<'a> Background<'a> {
         let mut command = Command::new(&program);
         command.args(std::env::args_os().skip(1)).env(MARKER, "1");
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
-        let mut process = command.spawn().map_err(fault::at(&program))?;
+        let mut process = child::spawn_detached(&mut command).map_err(fault::at(&program))?;
         if let Some(mut stdin) = process.stdin.take() {
             // This fails only if the process has ended, which `started` reports.
             let _ = stdin.write_all(input.as_bytes());
@@ -136,9 +136,9 @@ impl<'a> Background<'a> {
 /// Opens the log for appending, and for reading what is appended.
 fn open_log(path: &Path) -> io::Result<(File, File)> {
     if fs::metadata(path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
-        fs::rename(path, path.with_extension("log.1"))?;
+        durable::rename(path, path.with_extension("log.1"))?;
     }
-    let writer = File::options().append(true).create(true).mode(0o600).open(path)?;
+    let writer = open_private(path, Open::Append)?;
     let mut reader = File::open(path)?;
     reader.seek(SeekFrom::End(0))?;
     Ok((writer, reader))
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(io::read_to_string(reader).unwrap(), "new\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "old\nnew\n");
 
-        writer.set_len(LOG_BYTES_MAX + 1).unwrap();
+        File::create(&path).unwrap().set_len(LOG_BYTES_MAX + 1).unwrap();
         open_log(&path).unwrap();
         let sizes = [LOG_NAME, "coel.log.1"].map(|name| fs::metadata(folder.path().join(name)).unwrap().len());
         assert_eq!(sizes, [0, LOG_BYTES_MAX + 1]);

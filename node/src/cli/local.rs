@@ -54,7 +54,7 @@ pub struct LocalArgs {
     /// A LoRA adapter for the model, as a folder in PEFT's format. It counts against --memory.
     #[arg(long, value_name = "DIR")]
     adapter: Option<PathBuf>,
-    /// `auto`, `cpu`, `cuda:N` or `vulkan:N`.
+    /// `auto`, `cpu`, `cuda:N` or `vulkan:N` (`metal:N` on macOS).
     #[arg(long, env = "COEL_DEVICE", default_value = "auto")]
     device: String,
     /// `tuned` (coel's own kernels) or `burn` (burn's tensor operations: slower, and not batch-invariant).

@@ -41,6 +41,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use coel_model::weights::input::fault::without_errno;
+use coel_os::signals::{Stop, StopSignals, is_stdout_closed};
 
 use crate::base::system::end_on_closed_pipe;
 use crate::config::{DataArgs, StartArgs, spelling};
@@ -166,7 +167,7 @@ enum Command {
     ///
     /// Takes the flags of `coel up`, to check a node that is not running. Exits with 1 if it finds a problem.
     Doctor(Box<doctor::Doctor>),
-    /// Run the node as a systemd service.
+    /// Run the node as a service that starts at login or at boot.
     #[command(subcommand)]
     Service(service::Service),
     /// Compare the current placement with a new plan, or plan for machines that you describe.
@@ -386,6 +387,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     match execute(cli) {
         Ok(()) => ExitCode::SUCCESS,
+        // Windows has no SIGPIPE to end `coel ... | head` quietly.
+        Err(failure) if cfg!(windows) && failure.code == 1 && is_stdout_closed() => ExitCode::FAILURE,
         Err(failure) => {
             // Not `note`, which may drop a message if the reader is slow.
             let _ = writeln!(std::io::stderr(), "{ERROR_PREFIX}{}", console::message(&without_errno(&failure.message)));
@@ -486,9 +489,10 @@ async fn interruptible<T>(work: impl Future<Output = Result<T, Failure>>) -> Res
 
 /// `None` if Ctrl-C comes first. Once this has been called, Ctrl-C no longer ends the process by itself.
 async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
+    let Ok(mut interrupt) = StopSignals::new(&[Stop::Interrupt]) else { return Some(work.await) };
     tokio::select! {
         done = work => Some(done),
-        Ok(()) = tokio::signal::ctrl_c() => None,
+        _ = interrupt.next() => None,
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::any::TypeId;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -127,10 +127,13 @@ pub(super) struct FileForNode {
 
 impl FileForNode {
     pub fn new(path: &Path, data: &Path) -> Result<Self, Failure> {
-        if let Some(real) = path.canonicalize().ok().filter(|real| real.is_file() && real.to_str().is_some()) {
+        if let Some(real) =
+            coel_os::path::canonicalize(path).ok().filter(|real| real.is_file() && real.to_str().is_some())
+        {
             return Ok(Self { path: real, is_copy: false });
         }
-        let bytes = fs::read(path).map_err(fault::at(path))?;
+        let mut bytes = Vec::new();
+        coel_os::file::open(path).and_then(|mut file| file.read_to_end(&mut bytes)).map_err(fault::at(path))?;
         let copy = Self { path: for_node(&data.join(format!("input-{}.tmp", std::process::id())))?, is_copy: true };
         fs::write(&copy.path, bytes).map_err(fault::at(&copy.path))?;
         Ok(copy)

@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 /// Gone when dropped.
@@ -19,7 +18,7 @@ impl StandIn {
     pub fn of(data: &Path) -> io::Result<Self> {
         let own = Self(std::env::temp_dir().join(format!("coel-{:016x}", rand::random::<u64>())));
         copy(&data.join("index"), &own.0.join("index"))?;
-        symlink(std::path::absolute(data.join("blobs"))?, own.0.join("blobs"))?;
+        coel_os::file::link_folder(std::path::absolute(data.join("blobs"))?, own.0.join("blobs"))?;
         Ok(own)
     }
 

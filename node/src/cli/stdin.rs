@@ -3,16 +3,12 @@
 //! Stdin is often open without being meant for this command: a script reads it in a loop, or ssh or a scheduler holds it
 //! and never writes. Invariants: such input is neither consumed nor awaited for long, and no input is skipped silently.
 
-mod processes;
-
-use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read, Seek};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileTypeExt;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use coel_model::weights::input::text::{DecodeError, decode_lines};
+use coel_os::stdin::{self, Kind};
 
 use super::console::note;
 use crate::config::Size;
@@ -64,17 +60,15 @@ fn too_large() -> io::Error {
 }
 
 fn piped_text(is_forced: bool) -> io::Result<String> {
-    let mut stdin = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let kind = stdin.metadata()?.file_type();
-    let is_stream = kind.is_fifo() || kind.is_socket();
+    let (mut stdin, kind) = stdin::open()?;
+    let is_stream = kind == Kind::Stream;
     if !is_forced {
-        if !is_stream && !kind.is_file() {
+        if kind == Kind::Other {
             return Ok(String::new());
         }
-        let is_shared = if is_stream { processes::caller_reads_stdin() } else { stdin.stream_position()? > 0 };
+        let is_shared = if is_stream { stdin::caller_reads_stdin() } else { stdin.stream_position()? > 0 };
         if is_shared {
-            let has_data = rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
-            if has_data || (is_stream && processes::pipeline_is_running()) {
+            if stdin::has_data(&stdin) || (is_stream && stdin::pipeline_is_running()) {
                 note("Stdin was left to the calling script; pass --stdin to use it, or add </dev/null.");
             }
             return Ok(String::new());
@@ -83,14 +77,14 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
     // Someone who types is not waiting for us.
     let timeout = if stdin.is_terminal() { Duration::MAX } else { SILENCE_TIMEOUT };
     let bytes = collect(&read_chunks(stdin.try_clone()?)?, timeout, |has_begun| {
-        let waits = is_forced || has_begun || processes::pipeline_is_running();
+        let waits = is_forced || has_begun || stdin::pipeline_is_running();
         note(match waits {
             true => "Waiting for the end of stdin.",
             false => "Ignoring stdin, which has no data yet; pass --stdin to wait for it, or add </dev/null.",
         });
         waits
     })?;
-    if kind.is_file() && !is_forced {
+    if kind == Kind::File && !is_forced {
         // The offset is shared with the calling script, which may not have begun to read yet.
         stdin.rewind()?;
     }
@@ -108,7 +102,7 @@ fn decode(bytes: &[u8], lines_read: u64) -> io::Result<String> {
 }
 
 /// Reads on its own thread, so that the read can be abandoned. The channel closes at the end of the input.
-fn read_chunks(mut input: File) -> io::Result<Receiver<io::Result<Vec<u8>>>> {
+fn read_chunks(mut input: impl Read + Send + 'static) -> io::Result<Receiver<io::Result<Vec<u8>>>> {
     let (sender, chunks) = sync_channel(1);
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         let mut buffer = vec![0; CHUNK_BYTES];
@@ -184,7 +178,7 @@ mod tests {
 
     #[test]
     fn endless_input_is_refused() {
-        let chunks = read_chunks(File::open("/dev/zero").unwrap()).unwrap();
+        let chunks = read_chunks(io::repeat(0)).unwrap();
         let error = collect(&chunks, Duration::MAX, |_| true).unwrap_err();
         assert_eq!(error.to_string(), format!("the message is larger than {}", Size(16 << 20)));
     }

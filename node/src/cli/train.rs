@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use coel_adapters::{Adapter, AdapterError, peft};
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::input::{self, path::clean};
+use coel_os::path::canonicalize;
+use coel_os::signals::{Stop, StopSignals};
 use coel_train::{Dataset, Error, Job, LocalModel, Pipeline, Run, StageError, examples_folder};
-use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) use self::args::Train;
 use self::display::{Destination, Display};
@@ -96,7 +97,7 @@ impl Train {
         let is_stdin = |path: &Path| path == Path::new("-") && !path.exists();
         let files = self.files.iter().map(|path| if is_stdin(path) { "/dev/stdin".into() } else { path.clone() });
         let files: Vec<_> = files.collect();
-        let real = |path: &PathBuf| path.canonicalize().ok().filter(|path| path.is_file());
+        let real = |path: &PathBuf| canonicalize(path).ok().filter(|path| path.is_file());
         if self.general_text.iter().filter_map(real).any(|text| files.iter().filter_map(real).any(|file| file == text))
         {
             return Err(Failure::usage("--general-text must not be part of the training data"));
@@ -259,7 +260,7 @@ impl Train {
 
 /// `DIR.training`, beside the adapter's folder so that sharing the adapter does not share its examples.
 fn folder_work_dir(out: &Path) -> Result<PathBuf, Failure> {
-    let out = if out.file_name().is_some() { out.components().collect() } else { out.canonicalize()? };
+    let out = if out.file_name().is_some() { out.components().collect() } else { canonicalize(out)? };
     let mut dir = out.into_os_string();
     dir.push(".training");
     Ok(dir.into())
@@ -282,18 +283,16 @@ fn wait<T, E: Into<Failure>>(call: impl Future<Output = Result<T, E>>) -> Result
 /// A flag that Ctrl-C or SIGTERM sets. A second signal ends the process.
 fn stop_on_signal() -> Result<Arc<AtomicBool>, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (mut interrupt, mut terminate) = {
+    let mut signals = {
         let _context = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+        StopSignals::new(&[Stop::Interrupt, Stop::Terminate])?
     };
     let stop = Arc::new(AtomicBool::new(false));
     let flag = stop.clone();
     let watch = async move {
         let mut next = async || {
-            tokio::select! {
-                _ = interrupt.recv() => Instant::now(),
-                _ = terminate.recv() => Instant::now(),
-            }
+            signals.next().await;
+            Instant::now()
         };
         let first = next().await;
         flag.store(true, Ordering::Relaxed);

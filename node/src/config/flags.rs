@@ -68,7 +68,7 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_KV_TOKENS", value_name = "N", help_heading = RESOURCES)]
     #[serde(deserialize_with = "keys::tokens")]
     pub kv_tokens: Option<usize>,
-    /// Compute device: `auto`, `cpu`, `cuda:N`, `vulkan:N`, or a list of GPUs such as `cuda:0,cuda:1` [default: auto].
+    /// Compute device: `auto`, `cpu`, `cuda:N`, `vulkan:N` (`metal:N` on macOS), or a list of GPUs such as `cuda:0,cuda:1` [default: auto].
     ///
     /// Each GPU of a list runs a pipeline stage: a range of layers, with their KV cache and experts.
     #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]

@@ -37,11 +37,11 @@ use coel_api::http::{self, Auth, Cors};
 use coel_base::system;
 
 pub use crate::compat::in_config::*;
+pub use coel_os::folders::user_folder;
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
 pub(crate) use devices::{check_vram, parse_devices};
 pub(crate) use flags::Flags;
-pub use folder::user_folder;
 pub(crate) use remembered::Settings;
 pub(crate) use startup::{StartArgs, Startup};
 use toml_file::Document;

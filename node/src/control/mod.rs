@@ -1,4 +1,4 @@
-//! How a command on this machine talks to the running node: JSON lines over a Unix socket beside the data.
+//! How a command on this machine talks to the running node: JSON lines over a Unix socket beside the data, or a named pipe on Windows.
 //!
 //! One request per connection; the node answers with any number of [`Reply::Progress`] lines and one last [`Reply::Done`] or
 //! [`Reply::Failed`]. A request that reads from the cloud carries the command's variables for it, which may hold secrets and are never
@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use crate::import::Until;
 use coel_cloud::{Environment, Location, Wait};
+use coel_os::channel::{self, Stream};
 use coel_store::{Bounds, ExpertId, NodeId, Preference, Split, replace_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
 
 use adapters::AdapterRequest;
 use models::ModelRequest;
@@ -134,7 +134,7 @@ pub struct NodeFile {
     pub name: String,
     /// `http://ADDRESS:PORT`.
     pub api: String,
-    /// The Unix socket.
+    /// The Unix socket, or on Windows the file that names the pipe.
     pub socket: PathBuf,
 }
 
@@ -280,12 +280,12 @@ pub async fn converse<T: DeserializeOwned>(
 }
 
 /// Connects to the node, and sends the request line.
-async fn connect(scope: Scope<'_>, request: impl Serialize) -> Result<(NodeFile, UnixStream), ControlError> {
+async fn connect(scope: Scope<'_>, request: impl Serialize) -> Result<(NodeFile, Stream), ControlError> {
     let data = scope.data;
     let not_running = || ControlError::NotRunning(data.to_owned());
     let broken = |error: &dyn std::fmt::Display| ControlError::Broken(error.to_string());
     let node = NodeFile::read(data).ok_or_else(not_running)?;
-    let mut stream = UnixStream::connect(&node.socket).await.map_err(|error| match error.kind() {
+    let mut stream = channel::connect(&node.socket).await.map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => ControlError::Denied(data.to_owned()),
         _ => not_running(),
     })?;
@@ -359,7 +359,7 @@ impl Incoming {
 /// The node's end of one conversation.
 #[derive(Debug)]
 pub struct Conversation {
-    stream: UnixStream,
+    stream: Stream,
     environment: Option<Environment>,
     /// The `--split` of `coel plan`.
     split: Option<Split>,
@@ -436,8 +436,7 @@ impl Conversation {
 /// The node's socket; removed when dropped.
 #[derive(Debug)]
 pub struct Listener {
-    listener: UnixListener,
-    path: PathBuf,
+    listener: channel::Listener,
     /// That no connection can be accepted has been said.
     is_told: bool,
 }
@@ -449,18 +448,14 @@ impl Listener {
     /// # Errors
     /// Those of the operating system.
     pub fn bind(path: &Path) -> std::io::Result<Self> {
-        use std::os::unix::fs::PermissionsExt;
-        let _ = std::fs::remove_file(path);
-        let listener = UnixListener::bind(path)?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-        Ok(Self { listener, path: path.to_owned(), is_told: false })
+        Ok(Self { listener: channel::Listener::bind(path)?, is_told: false })
     }
 
     /// The next conversation. Where the process has no descriptors left, some are free again soon; that is said once.
     pub async fn next(&mut self) -> Conversation {
         loop {
             match self.listener.accept().await {
-                Ok((stream, _)) => {
+                Ok(stream) => {
                     self.is_told = false;
                     return Conversation {
                         stream,
@@ -482,10 +477,9 @@ impl Listener {
     }
 }
 
+// The released type has this impl. Its field removes the socket.
 impl Drop for Listener {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.path);
-    }
+    fn drop(&mut self) {}
 }
 
 #[cfg(test)]

@@ -16,6 +16,6 @@ pub(super) async fn converse(mut conversation: Conversation, training: Option<Tr
         return conversation.say(&Reply::Failed("this node does not support training".into())).await;
     };
     conversation.say(&Reply::Done(serde_json::Value::Null)).await;
-    let process = conversation.stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
+    let process = coel_os::channel::peer_pid(&conversation.stream);
     training.assist(Link::to_command(conversation.stream), process).await;
 }

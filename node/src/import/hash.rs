@@ -13,8 +13,7 @@ use coel_model::weights::parts::Part;
 use coel_model::weights::slicing::source::SourceFiles;
 use coel_model::weights::slicing::writer::PartError;
 use coel_model::weights::slicing::{Digest, ReadAt};
-#[cfg(target_os = "linux")]
-use coel_store::internal::read_uncached;
+use coel_os::page_cache::read_uncached;
 use coel_store::{BlobEntry, BlobHasher};
 use serde_json::Value;
 
@@ -28,11 +27,6 @@ const RUN_PARTS: usize = 256;
 const FAST_DISK: f64 = 8e8;
 /// Slow reads after which a thread reads through the page cache, from where the weights are then loaded.
 const SLOW_READS_MAX: u32 = 256;
-
-#[cfg(not(target_os = "linux"))]
-fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
-    Ok(false)
-}
 
 /// Opens `path` again, unless the file that `origin` identifies has been replaced.
 fn reopen(path: &Path, origin: &Value) -> Option<File> {
@@ -110,9 +104,8 @@ pub(super) fn hash_parts<E: Send>(
         let (sender, hashed) = sync_channel::<Result<Vec<(usize, BlobEntry)>, PartError<E>>>(2 * threads);
         for sender in vec![sender; threads.min(runs.len())] {
             scope.spawn(move || {
-                // The peers finish last, so uploads to them go first. On Linux this affects only the calling thread.
-                #[cfg(target_os = "linux")]
-                let _ = rustix::process::nice(7);
+                // The peers finish last, so uploads to them go first.
+                coel_os::priority::lower_by(7);
                 let reader = Reader {
                     source,
                     paths,

@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use coel_cloud::Location;
 use coel_model::weights::checkpoint::folder_of;
 use coel_model::weights::hub_cache;
+use coel_os::path::canonicalize;
 
 /// The real path of a checkpoint. A GGUF file keeps its name: in the Hugging Face cache it is a link to a blob, and its
 /// shards are found by that name.
 pub(super) fn canonical(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(folder_of(path))?;
     match path.parent().zip(path.file_name()).filter(|_| path.is_file()) {
-        Some((folder, name)) => Ok(folder.canonicalize()?.join(name)),
-        None => path.canonicalize(),
+        Some((folder, name)) => Ok(canonicalize(folder)?.join(name)),
+        None => canonicalize(path),
     }
 }
 

@@ -14,9 +14,7 @@ use crate::base::ids;
 
 /// Equal for processes that share a loopback interface.
 static MACHINE: LazyLock<Option<u64>> = LazyLock::new(|| {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let network = std::fs::read_link("/proc/self/ns/net").ok()?;
-    let hash = blake3::hash(format!("{boot}{}", network.display()).as_bytes());
+    let hash = blake3::hash(coel_os::machine::loopback_id()?.as_bytes());
     hash.as_bytes().first_chunk().copied().map(u64::from_le_bytes)
 });
 
@@ -24,7 +22,7 @@ static MACHINE: LazyLock<Option<u64>> = LazyLock::new(|| {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ApiAddress {
     listens: SocketAddr,
-    /// Absent on systems other than Linux.
+    /// Absent if the system does not tell.
     machine: Option<u64>,
 }
 

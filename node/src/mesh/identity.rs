@@ -47,7 +47,6 @@ pub fn load_or_create(path: &Path) -> Result<Identity, IdentityError> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 
@@ -58,7 +57,7 @@ mod tests {
         let first = load_or_create(&path).expect("created");
         let again = load_or_create(&path).expect("loaded");
         assert_eq!(first.peer_id(), again.peer_id());
-        assert_eq!(fs::metadata(&path).expect("exists").permissions().mode() & 0o777, 0o600);
+        assert!(coel_os::access::is_private(&path).expect("exists"));
         assert_eq!(fs::read_dir(folder.path()).expect("listable").count(), 1, "no temporary file is left");
     }
 

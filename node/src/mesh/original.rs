@@ -3,13 +3,10 @@
 //! Owns the folder's note of where its node listens, and the claim to an identity among the processes of one machine. Members that both
 //! processes know tell them apart later; the only node of a mesh has none.
 
-#[cfg(target_os = "linux")]
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use coel_gossip::{Handle, Identity, Multiaddr, StartError, original_at};
+use coel_os::file::Stamp;
 use coel_store::replace_file;
 
 use tracing::{info, warn};
@@ -26,8 +23,8 @@ fn fingerprint_path(data: &Path) -> PathBuf {
 
 /// The identity file's inode and change time, which a file copy cannot preserve. A disk clone or snapshot does.
 fn fingerprint(data: &Path) -> Option<String> {
-    let file = std::fs::metadata(data.join("identity.key")).ok()?;
-    Some(format!("{} {}.{:09}\n", file.ino(), file.ctime(), file.ctime_nsec()))
+    let Stamp { inode, changed_ns, .. } = Stamp::of(&data.join("identity.key")).ok()?;
+    Some(format!("{inode} {}.{:09}\n", changed_ns / 1_000_000_000, changed_ns % 1_000_000_000))
 }
 
 /// Whether the folder was copied or restored since a node last ran on it.
@@ -88,22 +85,11 @@ pub async fn find(data: &Path, identity: &Identity) -> Result<Option<Multiaddr>,
 }
 
 /// The claim to an identity, until it is dropped.
-pub struct Claim(#[expect(dead_code, reason = "it only has to be open")] Option<UnixListener>);
+pub struct Claim(#[expect(dead_code, reason = "it only has to be open")] coel_os::claim::Claim);
 
-/// Claims an identity; `None` where another process of this machine has it. It is a socket without a file, which ends with its process. Only
-/// Linux has such.
+/// Claims an identity; `None` where another process of this machine has it.
 pub fn claim(identity: &Identity) -> Option<Claim> {
-    #[cfg(target_os = "linux")]
-    {
-        let name = format!("coel/{}", identity.peer_id());
-        let address = std::os::unix::net::SocketAddr::from_abstract_name(name);
-        match address.and_then(|address| UnixListener::bind_addr(&address)) {
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => None,
-            bound => Some(Claim(bound.ok())),
-        }
-    }
-    #[cfg(not(target_os = "linux"))]
-    Some(Claim(None))
+    coel_os::claim::Claim::new(&identity.peer_id().to_string()).map(Claim)
 }
 
 #[cfg(test)]

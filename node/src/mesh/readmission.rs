@@ -73,10 +73,7 @@ pub fn remove_note(path: &Path) -> std::io::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         removed => removed?,
     }
-    match path.parent() {
-        Some(folder) => std::fs::File::open(folder)?.sync_all(),
-        None => Ok(()),
-    }
+    path.parent().map_or(Ok(()), coel_os::durable::sync_folder)
 }
 
 /// Tells the log how far those of the others have got, as they say, until the node stops.

@@ -20,7 +20,7 @@ use super::gate::Gate;
 use super::link::Link;
 use super::weights::{self, StoredPart};
 use super::wire::{self, Capacity, Fault, HELLO_BYTES_MAX, Hello, Job, Open, Packet, Ready};
-use super::{ModelTraining, Training, lower_priority};
+use super::{ModelTraining, Training};
 use crate::base::metrics::Metrics;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::base::training::{Counted, Share};
@@ -213,7 +213,7 @@ impl ModelTraining<'_> {
         let ((calls, queued), (start, started), nice) = (mpsc::channel::<Call>(), oneshot::channel(), self.nice());
         let run = move || {
             let lease = lease;
-            lower_priority(nice);
+            coel_os::priority::lower_to(nice);
             let mut worker = match Worker::new(meta.sizes.spec(), layers, source, device, memory_bytes) {
                 Ok(worker) => worker,
                 Err(error) => return drop(start.send(Err(error))),

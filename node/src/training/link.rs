@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use coel_gossip::{FrameStream, StreamError};
+use coel_os::channel::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::wire::{Assembler, Fault, HEARTBEAT, Packet, SILENCE};
@@ -20,7 +20,7 @@ pub(crate) enum Link {
         heard_at: Option<Instant>,
     },
     /// The operating system tells when the command has gone, so it needs no heartbeats.
-    Command { stream: UnixStream, received: BytesMut, unsent: Bytes },
+    Command { stream: Stream, received: BytesMut, unsent: Bytes },
 }
 
 fn lost(cause: impl std::fmt::Display) -> Fault {
@@ -45,7 +45,7 @@ impl Link {
         Self::Peer { stream: Box::new(stream), metrics, heard_at: None }
     }
 
-    pub fn to_command(stream: UnixStream) -> Self {
+    pub fn to_command(stream: Stream) -> Self {
         Self::Command { stream, received: BytesMut::new(), unsent: Bytes::new() }
     }
 
@@ -156,14 +156,17 @@ impl Link {
 mod tests {
     use super::*;
 
-    fn pair() -> (Link, Link) {
-        let (one, other) = UnixStream::pair().unwrap();
+    async fn pair() -> (Link, Link) {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("s");
+        let mut listener = coel_os::channel::Listener::bind(&path).unwrap();
+        let (one, other) = tokio::try_join!(listener.accept(), coel_os::channel::connect(&path)).unwrap();
         (Link::to_command(one), Link::to_command(other))
     }
 
     #[tokio::test]
     async fn work_ends_when_the_other_side_has_gone() {
-        let (mut host, command) = pair();
+        let (mut host, command) = pair().await;
         drop(command);
         let ended = host.during(std::future::pending::<Result<(), _>>(), || Packet::Alive).await;
         assert!(matches!(ended, Err(Fault::Lost(_))));
@@ -171,7 +174,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_sender_of_an_oversized_message_reads_why_it_was_refused() {
-        let (mut host, mut command) = pair();
+        let (mut host, mut command) = pair().await;
         let host = tokio::spawn(async move {
             let received = host.recv_message(1 << 20).await;
             host.finish(received.map(drop)).await;

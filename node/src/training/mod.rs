@@ -101,13 +101,3 @@ impl ModelTraining<'_> {
         self.node.view.model_meta(self.model).ok_or_else(|| Fault::Lost("it has not loaded the model yet".into()))
     }
 }
-
-/// Lowers the priority of the calling thread, and of the threads that it starts afterwards.
-pub(crate) fn lower_priority(nice: i32) {
-    // On Linux, no process means the calling thread. Elsewhere the whole node would be slowed.
-    if cfg!(target_os = "linux")
-        && let Err(error) = rustix::process::setpriority_process(None, nice)
-    {
-        tracing::debug!(%error, "the training thread keeps its priority");
-    }
-}

@@ -2,13 +2,13 @@
 //! against hanging.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Access, FrameStream, Handle, Identity};
+use coel_os::file::FileExt;
 use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES};
 use tempfile::TempDir;
 use tokio::sync::mpsc;

@@ -108,8 +108,5 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
 
 /// Memory of a process that is no page of a file.
 fn own_bytes(pid: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line =
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("this system does not report RssAnon")?;
-    Ok(line.trim().trim_end_matches("kB").trim().parse::<u64>()? * 1024)
+    Ok(coel_os::process::memory(pid).context("the node has exited")?.anonymous_bytes)
 }

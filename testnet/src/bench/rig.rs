@@ -94,11 +94,8 @@ impl Rig {
 
 /// The first two cores that this process may use.
 pub(super) fn two_cores() -> Result<[usize; 2]> {
-    // SAFETY: all zeros are an empty set, which outlives the call that fills it; the indices are within it.
-    let cores: Vec<_> = unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::sched_getaffinity(0, size_of_val(&set), &raw mut set);
-        (0..libc::CPU_SETSIZE as usize).filter(|core| libc::CPU_ISSET(*core, &set)).collect()
-    };
-    cores.first_chunk().copied().context("this benchmark needs two cores, one for each machine")
+    crate::system::linux::allowed_cores()?
+        .first_chunk()
+        .copied()
+        .context("this benchmark needs two cores, one for each machine")
 }

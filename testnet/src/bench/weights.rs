@@ -460,7 +460,7 @@ pub(crate) async fn synthesize(folder: &Path, layers: u16) -> Result<(PathBuf, u
 
 /// Flips a bit in the middle of every large blob.
 fn spoil(blobs: &Path) -> Result<()> {
-    use std::os::unix::fs::FileExt;
+    use coel_os::file::FileExt;
     for folder in std::fs::read_dir(blobs)? {
         for blob in std::fs::read_dir(folder?.path())? {
             let file = std::fs::File::options().read(true).write(true).open(blob?.path())?;

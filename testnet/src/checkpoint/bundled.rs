@@ -5,13 +5,11 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
 use coel_model::weights::input::target;
-use coel_node::config::user_folder;
 
 /// Nodes name a model after its folder; this is the name that it has in the repository.
 const FOLDER_NAME: &str = "fixture";
@@ -45,7 +43,7 @@ pub fn model() -> Result<PathBuf> {
     if let Some(folder) = UNPACKED.get() {
         return Ok(folder.clone());
     }
-    let cache = user_folder("XDG_CACHE_HOME", ".cache")
+    let cache = coel_os::folders::cache()
         .context("cannot unpack the bundled model: set HOME or XDG_CACHE_HOME to an absolute path")?;
     let folder = unpack(coel_bundled::FILES, &cache).with_context(|| {
         format!("cannot unpack the bundled model into {}; set XDG_CACHE_HOME to a writable folder", cache.display())
@@ -70,7 +68,7 @@ fn unpack(files: &[(&str, &[u8])], cache: &Path) -> io::Result<PathBuf> {
         // Outside the model's folder, which another process may be reading.
         let mut file = tempfile::NamedTempFile::new_in(folder.parent().unwrap_or(cache))?;
         file.write_all(contents)?;
-        file.as_file().set_permissions(fs::Permissions::from_mode(0o644))?;
+        crate::system::linux::set_mode(file.path(), 0o644)?;
         // If another process was faster, keep its file: a node may have registered it already.
         if let Err(taken) = file.persist_noclobber(&path)
             && !is_intact()
@@ -84,7 +82,6 @@ fn unpack(files: &[(&str, &[u8])], cache: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::os::unix::fs::MetadataExt;
 
     use super::*;
 
@@ -111,7 +108,7 @@ mod tests {
     fn damaged_files_are_replaced_and_intact_ones_are_kept() {
         let cache = tempfile::tempdir().unwrap();
         let folder = unpack(FILES, cache.path()).unwrap();
-        let inode = || fs::metadata(folder.join("config.json")).unwrap().ino();
+        let inode = || coel_os::file::Stamp::of(&folder.join("config.json")).unwrap().inode;
         let before = inode();
         fs::write(folder.join("golden/chat.txt"), "jello").unwrap();
         assert_eq!(unpack(FILES, cache.path()).unwrap(), folder);

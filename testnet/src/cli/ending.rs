@@ -1,8 +1,7 @@
 //! How the testnet ends: the exit status is the one that `coel` would have, and no process or temporary file is left.
 
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,12 +11,14 @@ use coel_node::cli::console::{message, note};
 use coel_node::runtime::signals::{Stop, StopSignals, is_stdout_closed};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::system::process;
+use crate::system::linux::unmount_below;
 
 /// How long a computation may keep the main task from seeing a signal.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts to remove a folder to which a thread or a dying process still adds files.
 const REMOVALS_MAX: usize = 20;
+/// On Windows, a killed process holds its files for a moment.
+const REMOVAL_PAUSE: Duration = Duration::from_millis(20);
 
 /// The error of a command that was ended by a signal.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +44,7 @@ impl Ending {
 
     /// Ends the children that are left, and removes the folder or says that it is kept.
     pub fn clean_up(&self) {
-        process::kill_all();
+        coel_os::child::kill_all();
         if self.keeps {
             return note(format_args!("kept: {}", self.folder.display()));
         }
@@ -52,21 +53,9 @@ impl Ending {
                 return;
             }
             unmount_below(&self.folder);
+            std::thread::sleep(REMOVAL_PAUSE);
         }
         note(format_args!("cannot remove {}", self.folder.display()));
-    }
-}
-
-/// Detaches the disks that scenarios give to nodes.
-fn unmount_below(folder: &Path) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir())
-            && let Ok(path) = std::ffi::CString::new(entry.path().as_os_str().as_bytes())
-        {
-            // SAFETY: the path is a valid C string. The call fails for a folder that is not a mount point.
-            unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) };
-            unmount_below(&entry.path());
-        }
     }
 }
 

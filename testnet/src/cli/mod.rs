@@ -43,8 +43,8 @@ use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
 use crate::main_job::{assigned, checks};
 use crate::progress::{Progress, print_report};
-use crate::system::namespaces;
 use crate::system::process::{Launcher, NODE_ARGUMENT};
+use crate::system::{linux, namespaces};
 
 mod ending;
 mod manuals;
@@ -107,9 +107,9 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a scenario: nodes, links, faults, a workload and expected results.
+    /// Run a scenario: nodes, links, faults, a workload and expected results. Needs Linux.
     Run(Run),
-    /// Run a benchmark.
+    /// Run a benchmark. Those that shape links or control scheduling need Linux.
     #[command(subcommand)]
     Bench(Bench),
     /// Print the folder of the bundled model, for use as `--model` of `coel`.
@@ -280,6 +280,7 @@ pub fn main() -> ExitCode {
         Err(error) => return console::print_usage(error),
     };
     if let Some(Command::Run(run)) = &args.command
+        && cfg!(target_os = "linux")
         && run.is_household()
         && !namespaces::is_entered()
         && let Err(error) = household::download(run)
@@ -296,6 +297,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> Result<()> {
+    if matches!(args.command, Some(Command::Bench(Bench::FullSize(_) | Bench::Weights { .. }))) {
+        linux::require("this benchmark controls how nodes are scheduled, which")?;
+    }
     if args.model.is_none() {
         bundled::model()?;
     }
@@ -308,7 +312,7 @@ fn run(args: &Args) -> Result<()> {
     let ending = Ending { stays, folder: mesh.folder().to_owned(), keeps: args.keeps() };
     // All other temporary files go into the same folder, so that removing it is enough.
     // SAFETY: no other thread runs yet.
-    unsafe { std::env::set_var("TMPDIR", mesh.folder()) };
+    unsafe { std::env::set_var(if cfg!(windows) { "TMP" } else { "TMPDIR" }, mesh.folder()) };
     console::drop_messages_when_stalled();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;

@@ -3,12 +3,13 @@
 //! Owns the temporary folder and the nodes. The invariant: when a [`Mesh`] is gone, so are its processes, and its folder
 //! unless it was to be kept; [`Mesh::shut_down`] does it gently, dropping does it at once.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use coel_model::weights::input::{fault, path, target};
 use coel_node::control::Request;
 use coel_node::status::Status;
+use coel_os::channel::short_temp_dir;
 use coel_store::Split;
 use tempfile::TempDir;
 
@@ -37,8 +38,8 @@ impl Mesh {
     /// Those of the file system.
     pub fn new(launcher: Launcher) -> Result<Self> {
         let short = path::clean(std::env::temp_dir()).ok().and_then(|folder| std::path::absolute(folder).ok());
-        let short = short.filter(|folder| folder.to_str().is_some()).unwrap_or_else(|| "/tmp".into());
-        let base = if short.as_os_str().len() <= 40 { short } else { PathBuf::from("/tmp") };
+        let short = short.filter(|folder| folder.to_str().is_some()).unwrap_or_else(short_temp_dir);
+        let base = if short.as_os_str().len() <= 40 { short } else { short_temp_dir() };
         let usable = std::fs::metadata(&base).map_err(fault::at(&base)).and_then(|_| target::check_folder(&base));
         let folder = usable.and_then(|()| tempfile::Builder::new().prefix("coel-").rand_bytes(6).tempdir_in(&base));
         let folder = folder.with_context(|| format!("cannot create a folder in {} (TMPDIR)", base.display()))?;

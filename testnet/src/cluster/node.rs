@@ -2,7 +2,7 @@
 //!
 //! Owns the process, its folder (`data`, `log`) and the flags it is started with, so that it can be killed, stopped and
 //! started again as the same node. The invariant: what is told about a node was read from the node itself (control
-//! socket, `/proc`, its log), never remembered from an earlier answer.
+//! socket, its process, its log), never remembered from an earlier answer.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -16,9 +16,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::control::{self, NodeFile, Request};
 use coel_node::status::Status;
+use coel_os::child::Signal;
 use serde::de::DeserializeOwned;
 
 use crate::network::Host;
+use crate::system::linux;
 use crate::system::process::{self, Launcher, Process, describe};
 
 /// How long a node may take until its control socket answers. It binds that before anything else; the rest is a hang guard.
@@ -327,33 +329,28 @@ impl Node {
 
     /// SIGSTOP: it falls silent, and its connections stay.
     pub fn suspend(&mut self) {
-        self.signal(libc::SIGSTOP);
+        self.signal(Signal::Suspend);
     }
 
     /// SIGCONT: it goes on where it was suspended.
     pub fn resume(&mut self) {
-        self.signal(libc::SIGCONT);
+        self.signal(Signal::Resume);
     }
 
-    /// Lets its threads run only where no other process wants to.
+    /// Lets its threads run only where no other process wants to. Only on Linux.
     pub fn give_way(&self) {
-        let threads = self.pid().and_then(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
-        let ids = threads.into_iter().flatten().filter_map(|thread| thread.ok()?.file_name().to_str()?.parse().ok());
-        for id in ids {
-            // SAFETY: the parameters outlive the call, and a thread that has ended is refused.
-            unsafe { libc::sched_setscheduler(id, libc::SCHED_IDLE, &libc::sched_param { sched_priority: 0 }) };
-        }
+        self.pid().into_iter().for_each(linux::give_way);
     }
 
-    pub(crate) fn signal(&mut self, signal: libc::c_int) {
+    pub(crate) fn signal(&mut self, signal: Signal) {
         if let Some(process) = &mut self.process {
-            process.signal(signal);
+            process.send(signal);
         }
     }
 
     /// SIGTERM: it ends in order, and nobody waits for that.
     pub fn terminate(&mut self) {
-        self.signal(libc::SIGTERM);
+        self.signal(Signal::Terminate);
     }
 
     /// SIGKILL.
@@ -374,7 +371,7 @@ impl Node {
             return true;
         };
         if !asked {
-            process.signal(libc::SIGTERM);
+            process.send(Signal::Terminate);
         }
         let ended = process.wait(STOP_LIMIT).await.is_some();
         process.kill();
@@ -442,7 +439,7 @@ mod tests {
     fn node(root: &Path) -> Node {
         let flags = vec!["--peer".into(), "x".into()];
         let spec = NodeSpec { name: "a".into(), memory_bytes: 7, kv_tokens: 9, flags, ..NodeSpec::default() };
-        Node::new(root, Launcher::of("/bin/false"), spec).unwrap()
+        Node::new(root, Launcher::of("false"), spec).unwrap()
     }
 
     #[test]
@@ -454,6 +451,7 @@ mod tests {
         assert!(again.contains(&"--memory".into()) && again.contains(&"7".into()) && again.ends_with(&["x".into()]));
     }
 
+    #[cfg(unix)]
     #[tokio::test]
     async fn a_process_that_ends_at_once_is_told_with_its_log() {
         let root = tempfile::tempdir().unwrap();

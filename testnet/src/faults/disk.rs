@@ -18,6 +18,7 @@ const FILLER: &str = "filler";
 /// # Errors
 /// The system's.
 pub fn mount(folder: &Path, options: &str) -> Result<()> {
+    crate::system::linux::require("giving a node a disk of its own")?;
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(folder).output();
     let mounted = mounted.context("cannot run mount")?;

@@ -6,7 +6,6 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -15,6 +14,7 @@ use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::layout;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::parts::{Part, PartKind, TensorRange, parts};
+use coel_os::file::FileExt;
 use serde_json::{Map, json};
 
 /// What is done to the importer's copy.
@@ -96,7 +96,7 @@ pub fn flip_bit(path: &Path, offset: u64) -> Result<()> {
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset)?;
         file.write_all_at(&[byte[0] ^ 1], offset)?;
-        file.sync_all()
+        coel_os::durable::sync(&file)
     };
     flip().with_context(|| format!("cannot damage {}", path.display()))
 }

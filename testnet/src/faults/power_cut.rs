@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::io::{Error, ErrorKind, Result};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
+use coel_os::file::Stamp;
 use rand::Rng;
 
 /// The unit in which a disk writes a page or loses it.
@@ -26,6 +25,7 @@ const SOURCE: &str = include_str!("power_cut.c");
 /// # Errors
 /// No C compiler; those of the file system.
 pub fn compile(folder: &Path) -> Result<PathBuf> {
+    crate::system::linux::require("emulating power cuts")?;
     let (source, library) = (folder.join("power_cut.c"), folder.join("power_cut.so"));
     fs::write(&source, SOURCE)?;
     let mut compiler = Command::new("cc");
@@ -41,9 +41,10 @@ pub fn compile(folder: &Path) -> Result<PathBuf> {
 /// A file, whatever its name: its inode and its time of birth.
 type Key = String;
 
-fn key(metadata: &fs::Metadata) -> Key {
-    let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-    format!("{}-{}.{:09}", metadata.ino(), born.as_secs(), born.subsec_nanos())
+fn key(path: &Path) -> Result<Key> {
+    let born =
+        path.metadata()?.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    Ok(format!("{}-{}.{:09}", Stamp::of(path)?.inode, born.as_secs(), born.subsec_nanos()))
 }
 
 struct Entry {
@@ -57,7 +58,7 @@ impl Entry {
         let mut parts = line.splitn(3, |byte| *byte == b' ');
         let (kind, key, name) = (parts.next()?, parts.next()?, parts.next()?);
         let key = String::from_utf8(key.into()).ok()?;
-        Some(Self { is_folder: kind == b"d", key, name: OsString::from_vec(name.into()) })
+        Some(Self { is_folder: kind == b"d", key, name: coel_os::path::from_bytes(name).into() })
     }
 }
 
@@ -81,18 +82,18 @@ impl Content {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let (path, metadata) = (entry.path(), entry.metadata()?);
-            let (is_folder, key) = (metadata.is_dir(), key(&metadata));
+            let is_folder = metadata.is_dir();
             if is_folder {
                 self.add(&path)?;
             } else if metadata.is_file() {
-                self.files.insert(key.clone(), fs::read(&path)?);
+                self.files.insert(key(&path)?, fs::read(&path)?);
             } else {
                 // A socket is nothing on the disk.
                 continue;
             }
-            entries.push(Entry { is_folder, key, name: entry.file_name() });
+            entries.push(Entry { is_folder, key: key(&path)?, name: entry.file_name() });
         }
-        self.folders.insert(key(&fs::metadata(folder)?), entries);
+        self.folders.insert(key(folder)?, entries);
         Ok(())
     }
 
@@ -128,7 +129,7 @@ impl Content {
             for Entry { is_folder, key, name } in entries {
                 let kind = if *is_folder { 'd' } else { 'f' };
                 text.extend(format!("{kind} {key} ").into_bytes());
-                text.extend(name.as_bytes());
+                text.extend(name.as_encoded_bytes());
                 text.push(b'\n');
             }
             fs::write(shadow.join("names").join(key), text)?;
@@ -182,7 +183,7 @@ impl Disk {
         let (synced, later) = (Content::read(&self.shadow)?, Content::of(&self.data)?);
         // Once in a while nothing more had reached the disk than had to.
         let share = if rng.random_bool(0.3) { 0.0 } else { rng.random_range(0.0..1.0) };
-        let root = key(&fs::metadata(&self.data)?);
+        let root = key(&self.data)?;
         fs::remove_dir_all(&self.data)?;
         Torn { synced, later, share, rng }.write(&root, &self.data)?;
         self.settle()
@@ -237,6 +238,7 @@ impl<R: Rng> Torn<'_, R> {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use rand::SeedableRng;

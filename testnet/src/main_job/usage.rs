@@ -1,12 +1,12 @@
 //! What the main job cost each node: downloads, peak memory and disk space.
 //!
-//! Downloads come from the node's metrics; the rest is measured from outside, in `/proc` and in its data folder.
+//! Downloads come from the node's metrics; the rest is measured from outside, on its process and in its data folder.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use coel_node::config::Size;
+use coel_os::file::Stamp;
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
 
@@ -114,7 +114,7 @@ fn disk_bytes(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let bytes = entries.filter_map(|entry| {
         let metadata = entry.metadata().ok()?;
-        Some(if metadata.is_dir() { disk_bytes(&entry.path()) } else { metadata.blocks() * 512 })
+        Some(if metadata.is_dir() { disk_bytes(&entry.path()) } else { Stamp::of(&entry.path()).ok()?.allocated_bytes })
     });
     bytes.sum()
 }

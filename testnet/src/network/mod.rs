@@ -6,9 +6,7 @@
 //! [`Host`], and everything is gone with this process.
 
 use std::fs::File;
-use std::io;
 use std::net::Ipv4Addr;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,12 +17,29 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use self::switch::Switch;
+use crate::system::linux;
 use crate::system::process::{self, Process};
 
 pub mod link;
 pub mod nat;
+#[cfg(target_os = "linux")]
 mod relay;
 pub mod switch;
+
+#[cfg(not(target_os = "linux"))]
+mod relay {
+    use std::io::{ErrorKind, Result};
+
+    use super::{Arc, File, Mutex, Switch};
+
+    pub fn device(_: &str) -> Result<File> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub fn start(_: Vec<File>, _: &Arc<Mutex<Switch>>) -> Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+}
 
 /// How long the system may take to begin a namespace.
 const BEGIN_LIMIT: Duration = Duration::from_secs(10);
@@ -57,6 +72,7 @@ pub struct Host {
 /// # Errors
 /// A system without `ip` or `/dev/net/tun`, or one that does not let the caller make networks.
 pub async fn hosts(count: u8, seed: u64, folder: &Path) -> Result<(Links, Vec<Host>)> {
+    linux::require("emulating links")?;
     let (mut hosts, mut devices) = (Vec::new(), Vec::new());
     for machine in 0..usize::from(count) {
         let (host, device) = Host::new(machine, folder).await?;
@@ -143,8 +159,10 @@ where
     let (mut sender, result) = oneshot::channel();
     let visit = move || {
         let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let output =
-            File::open(namespace).and_then(|namespace| enter(&namespace)).and_then(|()| runtime()).map(|runtime| {
+        let output = File::open(namespace)
+            .and_then(|namespace| linux::enter_network(&namespace))
+            .and_then(|()| runtime())
+            .map(|runtime| {
                 runtime.block_on(async {
                     tokio::select! {
                         output = task() => Some(output),
@@ -166,15 +184,6 @@ pub async fn round_trip(to: Ipv4Addr) -> Duration {
     let begun = Instant::now();
     let _ = TcpStream::connect((to, CLOSED_PORT)).await;
     begun.elapsed()
-}
-
-/// Moves the calling thread to another network namespace, for good.
-fn enter(namespace: &File) -> io::Result<()> {
-    // SAFETY: the descriptor is open, and the call has no other preconditions.
-    match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 fn finish(mut command: Command) -> Result<()> {

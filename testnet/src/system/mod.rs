@@ -1,6 +1,12 @@
 //! Child processes and namespaces.
 
+#[cfg_attr(not(target_os = "linux"), path = "not_linux.rs")]
+pub(crate) mod linux;
 pub(crate) mod namespaces;
 pub(crate) mod priority;
 pub mod process;
+#[cfg(target_os = "linux")]
 pub(crate) mod slowdown;
+
+/// The variable that makes a node on one core compute this many times as slowly.
+pub(crate) const SLOWDOWN_VARIABLE: &str = "TESTNET_SLOWDOWN";

@@ -3,10 +3,11 @@
 //! Owns how this program runs itself again as the root of namespaces of its own, in which [`crate::network`] and [`crate::faults::disk`] work. The
 //! invariant: whatever it makes there is gone with it, and the machine's own network and disks stay as they are.
 
-use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+
+use super::linux;
 
 /// In the environment of a program that has namespaces of its own.
 const ENTERED: &str = "COEL_TESTNET_ENTERED";
@@ -21,6 +22,7 @@ pub(crate) fn is_entered() -> bool {
 /// # Errors
 /// A system that gives nobody such namespaces, with what to do. Otherwise the call does not return to the program that was called.
 pub fn enter(keeps_privileges: bool) -> Result<()> {
+    linux::require("this command emulates links in network namespaces, which")?;
     if is_entered() {
         return Ok(());
     }
@@ -43,6 +45,6 @@ pub fn enter(keeps_privileges: bool) -> Result<()> {
         String::from_utf8_lossy(&probe.stderr).trim()
     );
     let program = std::env::current_exe().context("cannot tell which program this is")?;
-    let error = unshare().arg(program).args(std::env::args_os().skip(1)).env(ENTERED, "1").exec();
-    Err(error).context("cannot run unshare")
+    linux::exec(unshare().arg(program).args(std::env::args_os().skip(1)).env(ENTERED, "1"))
+        .context("cannot run unshare")
 }

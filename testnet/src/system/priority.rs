@@ -3,10 +3,11 @@
 /// Has the calling thread run as soon as it wakes, even while every core computes. That takes real-time priority if the process
 /// may have it, and otherwise a short time slice, with which Linux 6.12 and later usually preempt other threads.
 pub(crate) fn prioritize_thread() {
-    const SLICE_NS: u64 = 100_000;
     // SAFETY: all zeros are valid attributes, and the pointers outlive the calls. Without the timer slack setting, a thread may
     // be woken 50 µs late.
+    #[cfg(target_os = "linux")]
     unsafe {
+        const SLICE_NS: u64 = 100_000;
         libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong);
         if libc::sched_setscheduler(0, libc::SCHED_FIFO, &libc::sched_param { sched_priority: 1 }) != 0 {
             let (size, sched_nice) = (size_of::<libc::sched_attr>() as u32, libc::getpriority(libc::PRIO_PROCESS, 0));

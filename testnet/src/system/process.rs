@@ -1,23 +1,16 @@
 //! Child processes that cannot outlive this one.
 //!
-//! Owns how a node process is started, signalled, measured and reaped. The invariant: a child dies with this process,
-//! however that ends. The kernel sees to it (`PR_SET_PDEATHSIG`), so it holds for `kill -9` too. Because that signal is
-//! sent when the *thread* that forked ends, all children are forked by one thread that never does.
-//!
-//! Each child leads a process group of its own: Ctrl-C in the terminal reaches this process only, which then ends its
-//! children in order. It does not know what a node is, or when one is well.
+//! Owns how a node process is started and measured. It does not know what a node is, or when one is well.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
-use std::thread;
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use coel_model::serve::setup::ExecutorKind;
+use coel_os::child::{Signal, Tied, ending_signal};
+use coel_os::process::memory;
 use coel_store::Split;
 
 /// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
@@ -26,20 +19,6 @@ pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "T
 pub const NODE_ARGUMENT: &str = "__node";
 /// How often a child that is expected to end is looked at.
 const REAP_POLL: Duration = Duration::from_millis(20);
-
-/// The children that have not been reaped, whose ids therefore cannot be another process's.
-fn children() -> MutexGuard<'static, BTreeSet<u32>> {
-    static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-    CHILDREN.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Kills every [`Process`] that still runs, with whatever it started.
-pub(crate) fn kill_all() {
-    for child in children().iter() {
-        // SAFETY: kill has no memory preconditions; the child is not reaped yet, so the group id is still its own.
-        unsafe { libc::kill(-child.cast_signed(), libc::SIGKILL) };
-    }
-}
 
 /// The program that children run: one that is all of `coel` behind [`NODE_ARGUMENT`].
 #[derive(Debug, Clone)]
@@ -135,10 +114,7 @@ impl Launcher {
 
 /// A running child. Dropping it kills it.
 #[derive(Debug)]
-pub struct Process {
-    child: Child,
-    ended: Option<ExitStatus>,
-}
+pub struct Process(Tied);
 
 impl Process {
     /// Starts `command` in a process group of its own, with nothing to read and both outputs appended to `log`.
@@ -147,50 +123,28 @@ impl Process {
     /// Those of opening the log and of the start.
     pub fn start(mut command: Command, log: &Path) -> io::Result<Self> {
         let log = std::fs::File::options().create(true).append(true).open(log)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
-        let parent = std::process::id();
-        // SAFETY: between fork and exec only async-signal-safe calls are made: prctl, getppid.
-        unsafe {
-            command.pre_exec(move || {
-                if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
-                    return Err(io::Error::last_os_error());
-                }
-                // The parent may have gone before the request was made.
-                if libc::getppid().cast_unsigned() == parent {
-                    Ok(())
-                } else {
-                    Err(io::Error::from(io::ErrorKind::Interrupted))
-                }
-            });
-        }
-        let child = fork(command)?;
-        children().insert(child.id());
-        Ok(Self { child, ended: None })
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        Tied::spawn(command).map(Self)
     }
 
     /// Its process id.
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.0.pid()
     }
 
     /// How it ended, if it has.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_none() {
-            let mut children = children();
-            self.ended = self.child.try_wait().unwrap_or_default();
-            if self.ended.is_some() {
-                children.remove(&self.child.id());
-            }
-        }
-        self.ended
+        self.0.ended()
     }
 
     /// Sends a signal to it and whatever it started.
-    pub fn signal(&mut self, signal: libc::c_int) {
-        if self.ended().is_none() {
-            // SAFETY: kill has no memory preconditions; the child is not reaped yet, so the group id is still its own.
-            unsafe { libc::kill(-self.child.id().cast_signed(), signal) };
-        }
+    #[cfg(unix)]
+    pub fn signal(&mut self, signal: std::ffi::c_int) {
+        self.send(Signal::Raw(signal));
+    }
+
+    pub(crate) fn send(&mut self, signal: Signal) {
+        self.0.signal(signal);
     }
 
     /// Waits for its end, at most `limit`.
@@ -204,34 +158,23 @@ impl Process {
 
     /// SIGKILL, and reaps it.
     pub fn kill(&mut self) {
-        self.signal(libc::SIGKILL);
-        if self.ended.is_none() {
-            children().remove(&self.child.id());
-            self.ended = self.child.wait().ok();
-        }
+        self.0.kill();
     }
 
-    /// Resident memory in bytes (`VmRSS`); `None` once it has ended.
+    /// Resident memory in bytes; `None` once it has ended.
     pub fn rss_bytes(&self) -> Option<u64> {
         rss_bytes(self.pid())
     }
 
-    /// Peak resident memory in bytes (`VmHWM`); `None` once it has ended.
+    /// Peak resident memory in bytes; `None` once it has ended.
     pub(crate) fn peak_rss_bytes(&self) -> Option<u64> {
-        status_bytes(self.pid(), "VmHWM:")
+        memory(self.pid()).map(|memory| memory.peak_bytes)
     }
 }
 
 /// Resident memory of a process in bytes; `None` once it has ended.
 pub(crate) fn rss_bytes(pid: u32) -> Option<u64> {
-    status_bytes(pid, "VmRSS:")
-}
-
-fn status_bytes(pid: u32, field: &str) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
+    memory(pid).map(|memory| memory.resident_bytes)
 }
 
 impl Drop for Process {
@@ -264,38 +207,18 @@ pub(crate) fn pinned(cores: &[usize], command: &Command) -> Command {
 
 /// An exit status in words.
 pub fn describe(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
+    match (status.code(), ending_signal(status)) {
         (Some(code), _) => format!("ended with exit code {code}"),
         (None, Some(signal)) => format!("was ended by signal {signal}"),
         (None, None) => "ended".into(),
     }
 }
 
-struct Fork {
-    command: Command,
-    child: mpsc::Sender<io::Result<Child>>,
-}
-
-/// Has the thread that never ends start the child.
-fn fork(command: Command) -> io::Result<Child> {
-    static FORKS: OnceLock<mpsc::Sender<Fork>> = OnceLock::new();
-    let gone = || io::Error::other("the thread that starts processes has gone");
-    let forks = FORKS.get_or_init(|| {
-        let (sender, receiver) = mpsc::channel::<Fork>();
-        thread::spawn(move || {
-            for mut fork in receiver {
-                let _ = fork.child.send(fork.command.spawn());
-            }
-        });
-        sender
-    });
-    let (child, reply) = mpsc::channel();
-    forks.send(Fork { command, child }).map_err(|_| gone())?;
-    reply.recv().map_err(|_| gone())?
-}
-
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
     use super::*;
 
     fn sleeper() -> (tempfile::TempDir, Process) {

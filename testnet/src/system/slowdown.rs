@@ -5,11 +5,9 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-const VARIABLE: &str = "TESTNET_SLOWDOWN";
 const COMPUTE_THREAD: &str = "coel-cpu";
 /// Shorter than one pass of the benchmark with which a node measures its speed.
 const PERIOD: Duration = Duration::from_micros(500);
@@ -22,14 +20,9 @@ thread_local! {
     static CHARGED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The variable that makes a node on one core compute `times` as slowly.
-pub(crate) fn variable(times: u32) -> (OsString, OsString) {
-    (VARIABLE.into(), times.to_string().into())
-}
-
 /// In a node's process: starts slowing its compute threads, if the variable asks for that.
 pub(crate) fn install() {
-    let Some(times) = std::env::var(VARIABLE).ok().and_then(|times| times.parse().ok()) else { return };
+    let Some(times) = std::env::var(super::SLOWDOWN_VARIABLE).ok().and_then(|times| times.parse().ok()) else { return };
     TIMES.store(times, Ordering::Relaxed);
     // SAFETY: the handler only reads a clock and sleeps. glibc and musl restart the calls that it interrupts.
     unsafe { libc::signal(libc::SIGURG, pause as *const () as libc::sighandler_t) };

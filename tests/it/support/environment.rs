@@ -1,7 +1,6 @@
 //! Sets the variables of a test run before `main`, because Cargo has no setting for one test target's environment.
 
 use std::ffi::OsString;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::program;
@@ -11,13 +10,15 @@ pub const CALIBRATIONS: &str = "TEST_CALIBRATIONS";
 
 /// Each build of the binary has its own folder.
 fn calibrations() -> std::io::Result<OsString> {
-    let built = program().metadata()?.mtime();
+    let built = program().metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs();
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("calibrations/{built}"));
     std::fs::create_dir_all(&folder).map(|()| folder.into())
 }
 
 #[used]
-#[unsafe(link_section = ".init_array")]
+#[cfg_attr(target_os = "linux", unsafe(link_section = ".init_array"))]
+#[cfg_attr(target_os = "macos", unsafe(link_section = "__DATA,__mod_init_func,mod_init_funcs"))]
+#[cfg_attr(windows, unsafe(link_section = ".CRT$XCU"))]
 static SET_DEFAULTS: extern "C" fn() = {
     extern "C" fn set_defaults() {
         // libtest starts one thread per core, and a test that awaits its turn occupies one. More keep the turns filled.

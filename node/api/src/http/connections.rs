@@ -20,6 +20,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
+use coel_os::net;
 use futures::FutureExt;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
@@ -41,7 +42,6 @@ const DEPARTURE_CHECK: Duration = Duration::from_secs(1);
 
 /// Bytes that wait to be sent to a client. With more in the system's buffers, an answer would be computed on for long after its client
 /// has stopped reading.
-#[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
 
 /// What a client may take.
@@ -132,12 +132,8 @@ fn set_options(connection: &TcpStream, limits: Limits) -> io::Result<()> {
     // A client that has vanished takes nothing and says nothing. What is written to it waits in the system's buffers.
     let socket = SockRef::from(connection);
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(limits.unread))?;
-    #[cfg(target_os = "linux")]
-    {
-        socket.set_tcp_user_timeout(Some(limits.unread))?;
-        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-    }
-    Ok(())
+    net::limit_unread(connection, limits.unread)?;
+    net::limit_unsent(connection, UNSENT_BYTES_MAX)
 }
 
 /// Answers the requests of one connection, one after the other.

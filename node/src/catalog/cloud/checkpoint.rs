@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -21,6 +20,7 @@ use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::FORMAT;
 use coel_model::weights::slicing::quantized::ExactOnly;
 use coel_model::weights::tensors::{HEADER_BYTES_MAX, TensorView};
+use coel_os::file::FileExt;
 use coel_store::PartKey;
 
 use coel_base::system::run_blocking;
@@ -364,6 +364,7 @@ async fn read_gguf_header(
 fn write_sparse(path: &Path, pieces: &[(u64, Vec<u8>)], bytes: u64) -> io::Result<()> {
     std::fs::create_dir_all(path.parent().unwrap_or(path))?;
     let file = std::fs::File::create(path)?;
+    coel_os::file::make_sparse(&file);
     pieces.iter().try_for_each(|(offset, piece)| file.write_all_at(piece, *offset))?;
     file.set_len(bytes)
 }
@@ -545,7 +546,7 @@ mod tests {
         let snapshot = dir.path().join("models--coel--tiny/snapshots/0123abcd");
         std::fs::create_dir_all(&snapshot).unwrap();
         for file in std::fs::read_dir(fixture()).unwrap().flatten().filter(|file| file.path().is_file()) {
-            std::os::unix::fs::symlink(file.path().canonicalize().unwrap(), snapshot.join(file.file_name())).unwrap();
+            coel_os::file::link_file(file.path().canonicalize().unwrap(), snapshot.join(file.file_name())).unwrap();
         }
         let models = CloudModels::new(dir.path().join("cloud"));
         // The snapshot, and the folder of its repository.

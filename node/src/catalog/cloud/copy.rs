@@ -8,16 +8,17 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use coel_base::system::run_blocking;
+use coel_os::durable;
+use coel_os::file::folder_lock;
 
 use super::checkpoint::{CloudCheckpoint, CloudError, io_error};
 
 /// The file that says which state of the model the others are of.
 const STATE: &str = "state.json";
 
-/// `$XDG_CACHE_HOME/coel/downloads`.
+/// `coel/downloads` in the user's cache folder.
 pub(super) fn folder() -> Option<PathBuf> {
-    let path = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-    Some(path("XDG_CACHE_HOME").or_else(|| Some(path("HOME")?.join(".cache")))?.join("coel/downloads"))
+    Some(coel_os::folders::cache()?.join("coel/downloads"))
 }
 
 /// Copies what is missing of the checkpoint's files to a folder in `downloads`, and returns that folder.
@@ -29,7 +30,7 @@ pub(super) async fn download(
     let dir = downloads.join(&blake3::hash(checkpoint.location().to_string().as_bytes()).to_hex()[..16]);
     let locked = dir.clone();
     let lock = run_blocking(move || {
-        let folder = fs::create_dir_all(&locked).and_then(|()| File::open(&locked))?;
+        let folder = fs::create_dir_all(&locked).and_then(|()| folder_lock(&locked))?;
         // Some network shares have no locks.
         let _ = folder.lock();
         Ok(folder)
@@ -37,7 +38,7 @@ pub(super) async fn download(
     let _lock = lock.await.map_err(io_error(&dir))?;
     let (state, note) = (serde_json::json!(checkpoint.states()).to_string(), dir.join(STATE));
     if fs::read_to_string(&note).ok().as_ref() != Some(&state) {
-        let remove = |entry: std::io::Result<fs::DirEntry>| fs::remove_file(entry?.path());
+        let remove = |entry: std::io::Result<fs::DirEntry>| coel_os::removal::remove_file(&entry?.path());
         fs::read_dir(&dir).and_then(|mut entries| entries.try_for_each(remove)).map_err(io_error(&dir))?;
         fs::write(&note, state).map_err(io_error(&note))?;
     }
@@ -57,7 +58,7 @@ pub(super) async fn download(
                 progress(done, total);
             }
         }
-        to.sync_all().and_then(|()| fs::rename(&partial, path(&file.name))).map_err(io_error(&partial))?;
+        durable::sync(&to).and_then(|()| durable::rename(&partial, path(&file.name))).map_err(io_error(&partial))?;
     }
     Ok(dir)
 }

@@ -2,12 +2,11 @@
 //!
 //! Reads block, so each runs on its own thread. Invariant: abandoning a read leaves the terminal as it was.
 
-use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use coel_os::access::{Open, open_private};
 use rustyline::error::ReadlineError;
 use rustyline::{Behavior, Config, DefaultEditor};
 use tokio::sync::oneshot;
@@ -42,7 +41,7 @@ impl LineEditor {
         let history = data.join(HISTORY_FILE);
         // To create the file, rustyline would change the umask of the process, in which a node may be running.
         // The chat works without a history, so errors are ignored.
-        let _ = File::options().append(true).create(true).mode(0o600).open(&history);
+        let _ = open_private(&history, Open::Append);
         let _ = editor.load_history(&history);
         Ok(Self { editor: Arc::new(Mutex::new(editor)), history })
     }

@@ -1,33 +1,27 @@
-//! `coel service`: systemd runs the node of a data folder.
+//! `coel service`: the system's service manager runs the node of a data folder.
 //!
-//! Writes a unit file and, for secrets, an environment file beside it, and has `systemctl` do the rest. The data folder stays what it is.
+//! Writes the service's definition and a file for its secrets, and has the manager do the rest. The data folder stays what it is.
 
-mod unit;
 mod variables;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use clap::{Args, Subcommand};
 use coel_model::weights::input::{fault, path};
+use coel_os::access::{self, Open};
+use coel_os::durable;
+use coel_os::service::{self, Manager, Unit};
 use coel_store::Log;
 
 use super::console::{note, stdout};
 use super::up::Up;
 use super::{Cli, Failure};
-use crate::config::{DataArgs, user_folder};
+use crate::config::DataArgs;
 use crate::runtime::{self, RunError};
-use unit::{Unit, assigned_names};
-use variables::{Variables, is_url_with_secret};
-
-/// The unit's name.
-const UNIT: &str = "coel.service";
-/// The file with its secrets.
-const ENVIRONMENT: &str = "coel.env";
+use variables::is_url_with_secret;
 
 /// `coel service`.
 #[derive(Debug, Subcommand)]
@@ -41,7 +35,7 @@ pub enum Service {
         scope: Scope,
         #[command(flatten)]
         data: DataArgs,
-        /// Print the unit file without installing it.
+        /// Print the service definition without installing it.
         #[arg(long)]
         print: bool,
         /// Flags for `coel up`, after `--`. The service also uses coel.toml and remembered settings.
@@ -53,7 +47,7 @@ pub enum Service {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Stop the service and remove its unit and environment files. The data folder is kept.
+    /// Stop the service and remove its files. The data folder is kept.
     Uninstall {
         #[command(flatten)]
         scope: Scope,
@@ -63,7 +57,7 @@ pub enum Service {
 /// Whose service it is.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Scope {
-    /// Use a system service instead of a user service. Requires root; the node runs as the owner of the data folder.
+    /// Use a system service instead of a user service. Requires root; the node runs as the owner of the data folder. Not on Windows.
     #[arg(long)]
     system: bool,
 }
@@ -71,27 +65,30 @@ pub struct Scope {
 impl Service {
     /// Does it, and says what was done.
     pub fn run(self) -> Result<(), Failure> {
+        let (Self::Install { scope, .. } | Self::Status { scope } | Self::Uninstall { scope }) = self;
+        let manager = &*service::manager(scope.system).map_err(Failure::usage)?;
         match self {
-            Self::Install { scope, data, print, flags } => {
-                let unit = unit(scope, &data.dir, flags)?;
+            Self::Install { data, print, flags, .. } => {
+                let unit = unit(manager, scope, &data.dir, flags)?;
+                let definition = manager.definition(&unit).map_err(Failure::usage)?;
                 if print {
-                    write!(io::stdout(), "{unit}")?;
+                    write!(io::stdout(), "{definition}")?;
                     carried(&unit).iter().for_each(note);
-                    if unit.environment().is_some() {
+                    if !unit.variables.private.is_empty() {
                         note("--print does not write that file, and the unit does not start without it.");
                     }
                     return Ok(());
                 }
-                scope.install(&unit)
+                install(manager, &unit)
             }
-            Self::Status { scope } => scope.status(),
-            Self::Uninstall { scope } => scope.uninstall(),
+            Self::Status { .. } => status(manager),
+            Self::Uninstall { .. } => uninstall(manager),
         }
     }
 }
 
 /// The unit for the node on `data`. Refuses what `coel up` would refuse.
-fn unit(scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure> {
+fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure> {
     let data = std::path::absolute(data)?;
     let up = ["coel".into(), "up".into(), "--data".into(), data.clone().into()];
     let Cli { command, .. } = super::arguments::parse(up.into_iter().chain(flags.iter().cloned()))
@@ -103,7 +100,7 @@ fn unit(scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure
         ));
     };
     if detach.detach {
-        return Err(Failure::usage("a service cannot use --detach; systemd already runs it in the background"));
+        return Err(Failure::usage("a service cannot use --detach; it already runs in the background"));
     }
     for (flag, path) in
         [("--model", model.and_then(|model| path::clean(model).ok())), ("--draft", node.args.draft.clone())]
@@ -114,15 +111,14 @@ fn unit(scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure
     }
     let key = node.args.api_key.clone().map(|key| ("COEL_API_KEY".into(), key.into()));
     node.resolve(&data).map_err(Failure::usage)?;
-    let variables = Variables::select(std::env::vars_os().chain(key), &std::env::current_dir().unwrap_or_default());
+    let variables = variables::select(std::env::vars_os().chain(key), &std::env::current_dir().unwrap_or_default());
     Ok(Unit {
         program: std::env::current_exe()?,
-        owner: if scope.system { std::fs::metadata(&data).ok().map(|data| data.uid()) } else { None },
+        owner: if scope.system { access::owner_id(&data) } else { None },
         variables: variables.map_err(Failure::usage)?,
         // `--print` works without a home folder.
-        environment_file: scope.folder().unwrap_or_else(|_| data.clone()).join(ENVIRONMENT),
+        environment_file: manager.environment_path().unwrap_or_else(|_| data.join("coel.env")),
         flags: public_flags(flags).map_err(Failure::usage)?,
-        is_system: scope.system,
         data,
     })
 }
@@ -132,7 +128,7 @@ fn public_flags(flags: Vec<OsString>) -> Result<Vec<String>, String> {
     let (mut flags, mut public) = (flags.into_iter(), Vec::new());
     while let Some(flag) = flags.next() {
         let flag =
-            flag.into_string().map_err(|flag| format!("{} is not UTF-8, which systemd requires", flag.display()))?;
+            flag.into_string().map_err(|flag| format!("{} is not UTF-8, which a service requires", flag.display()))?;
         if flag == "--api-key" {
             flags.next();
         } else if !flag.starts_with("--api-key=") && flag != "--require-mesh" {
@@ -162,21 +158,22 @@ fn carried(unit: &Unit) -> Vec<String> {
 }
 
 /// Writes the unit to `path`, and writes or removes its environment file. Returns the variables that only the previous files had.
-fn write_files(unit: &Unit, path: &Path) -> io::Result<BTreeSet<String>> {
+fn write_files(manager: &dyn Manager, unit: &Unit, path: &Path) -> io::Result<BTreeSet<String>> {
     let file = &unit.environment_file;
     let before = [path, file].map(|path| std::fs::read_to_string(path).unwrap_or_default()).join("\n");
-    let mut dropped: BTreeSet<_> = assigned_names(&before).map(str::to_owned).collect();
+    let mut dropped: BTreeSet<_> =
+        before.lines().filter_map(|line| manager.assigned_name(line)).map(str::to_owned).collect();
     for (name, _) in unit.variables.public.iter().chain(&unit.variables.private) {
         dropped.remove(name);
     }
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).map_err(fault::at(folder))?;
     }
-    match unit.environment() {
-        Some(text) => write_private(file, &text).map_err(fault::at(file))?,
-        None => remove_if_present(file)?,
+    match unit.variables.private.is_empty() {
+        false => write_private(file, &manager.environment(unit)).map_err(fault::at(file))?,
+        true => remove_if_present(file)?,
     }
-    write_private(path, &unit.to_string()).map_err(fault::at(path))?;
+    write_private(path, &manager.definition(unit)?).map_err(fault::at(path))?;
     Ok(dropped)
 }
 
@@ -187,123 +184,62 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
     }
 }
 
-impl Scope {
-    fn install(self, unit: &Unit) -> Result<(), Failure> {
-        let path = self.path()?;
-        if !Log::exists(&unit.data) {
-            let message =
-                format!("{}; select the folder of the service with --data", RunError::NoMesh(unit.data.clone()));
-            return Err(failed(message));
-        }
-        // Of the service as it was, if there was one.
-        let _ = self.systemctl(&["stop", UNIT]);
-        // A node that somebody started by hand.
-        drop(runtime::lock(&unit.data)?);
-        let dropped = write_files(unit, &path)?;
-        self.systemctl(&["daemon-reload"])?;
-        self.systemctl(&["enable", "--now", UNIT])?;
-        let mut out = stdout();
-        writeln!(out, "installed {}", path.display())?;
-        carried(unit).iter().try_for_each(|line| writeln!(out, "{line}"))?;
-        if !dropped.is_empty() {
-            writeln!(out, "Removed, because they are not set now: {}", Vec::from_iter(dropped).join(", "))?;
-        }
-        writeln!(
-            out,
-            "{}",
-            match self.system {
-                true => "The node has been started, and will start at boot.",
-                false =>
-                    "The node has been started, and will start when you log in. Use `loginctl enable-linger` to start it at boot.",
-            }
-        )?;
-        Ok(writeln!(out, "Logs: {}", self.journal())?)
+fn install(manager: &dyn Manager, unit: &Unit) -> Result<(), Failure> {
+    manager.check()?;
+    let path = manager.path()?;
+    if !Log::exists(&unit.data) {
+        let message = format!("{}; select the folder of the service with --data", RunError::NoMesh(unit.data.clone()));
+        return Err(Failure::new(message));
     }
-
-    fn status(self) -> Result<(), Failure> {
-        let path = self.installed()?;
-        // These fail where the answer is no, and say so.
-        let says = |question| self.ask(&[question, UNIT]).map_or_else(|failure| failure.message, |(_, answer)| answer);
-        let mut out = stdout();
-        writeln!(out, "{} is {} and {}", path.display(), says("is-enabled"), says("is-active"))?;
-        Ok(writeln!(out, "Logs: {}", self.journal())?)
+    // Of the service as it was, if there was one.
+    let _ = manager.stop();
+    // A node that somebody started by hand.
+    drop(runtime::lock(&unit.data)?);
+    let dropped = write_files(manager, unit, &path)?;
+    let started = manager.start(unit)?;
+    let mut out = stdout();
+    writeln!(out, "installed {}", path.display())?;
+    carried(unit).iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    if !dropped.is_empty() {
+        writeln!(out, "Removed, because they are not set now: {}", Vec::from_iter(dropped).join(", "))?;
     }
-
-    fn uninstall(self) -> Result<(), Failure> {
-        let (path, environment) = (self.path()?, self.folder()?.join(ENVIRONMENT));
-        if !path.exists() {
-            // The unit may have been deleted by hand.
-            remove_if_present(&environment)?;
-        }
-        self.installed()?;
-        self.systemctl(&["disable", "--now", UNIT])?;
-        remove_if_present(&environment)?;
-        remove_if_present(&path)?;
-        self.systemctl(&["daemon-reload"])?;
-        Ok(writeln!(stdout(), "stopped the node and removed {}; its data folder is kept", path.display())?)
-    }
-
-    /// Where the unit file belongs, if systemd runs here.
-    fn path(self) -> Result<PathBuf, Failure> {
-        if !Path::new("/run/systemd/system").is_dir() {
-            let message = "systemd is not running on this machine. Configure your service manager to run `coel up`; \
-                           `coel service install --print` shows the equivalent unit";
-            return Err(failed(message));
-        }
-        Ok(self.folder()?.join(UNIT))
-    }
-
-    fn folder(self) -> Result<PathBuf, Failure> {
-        let folder = match self.system {
-            true => PathBuf::from("/etc/systemd"),
-            false => user_folder("XDG_CONFIG_HOME", ".config")
-                .ok_or_else(|| failed("HOME is not set, so a user service cannot be installed; use --system"))?
-                .join("systemd"),
-        };
-        Ok(folder.join(if self.system { "system" } else { "user" }))
-    }
-
-    fn installed(self) -> Result<PathBuf, Failure> {
-        let path = self.path()?;
-        match path.exists() {
-            true => Ok(path),
-            false => Err(failed(format!("{} does not exist; create it with `coel service install`", path.display()))),
-        }
-    }
-
-    fn journal(self) -> String {
-        format!("journalctl {}-u coel -f", if self.system { "" } else { "--user " })
-    }
-
-    /// Runs `systemctl`; whether it succeeded, and what it said.
-    fn ask(self, args: &[&str]) -> Result<(bool, String), Failure> {
-        let scope = if self.system { "--system" } else { "--user" };
-        let done = Command::new("systemctl").arg(scope).args(args).output();
-        let done = done.map_err(|error| failed(format!("systemctl: {error}")))?;
-        let said = if done.stdout.is_empty() { done.stderr } else { done.stdout };
-        Ok((done.status.success(), String::from_utf8_lossy(&said).trim().to_owned()))
-    }
-
-    fn systemctl(self, args: &[&str]) -> Result<(), Failure> {
-        match self.ask(args)? {
-            (true, _) => Ok(()),
-            (false, said) => Err(failed(format!("systemctl {}: {said}", args.join(" ")))),
-        }
-    }
+    Ok(writeln!(out, "{started}\nLogs: {}", manager.logs()?)?)
 }
 
-fn failed(message: impl Into<String>) -> Failure {
-    Failure { message: message.into(), code: 1 }
+fn status(manager: &dyn Manager) -> Result<(), Failure> {
+    manager.check()?;
+    let path = manager.path()?;
+    if !path.exists() {
+        return Err(not_installed(&path));
+    }
+    Ok(writeln!(stdout(), "{} is {}\nLogs: {}", path.display(), manager.state(), manager.logs()?)?)
+}
+
+fn uninstall(manager: &dyn Manager) -> Result<(), Failure> {
+    manager.check()?;
+    let (path, environment) = (manager.path()?, manager.environment_path()?);
+    if !path.exists() {
+        // The unit may have been deleted by hand.
+        remove_if_present(&environment)?;
+        return Err(not_installed(&path));
+    }
+    manager.uninstall(&|| remove_if_present(&environment).and_then(|()| remove_if_present(&path)))?;
+    Ok(writeln!(stdout(), "stopped the node and removed {}; its data folder is kept", path.display())?)
+}
+
+fn not_installed(path: &Path) -> Failure {
+    Failure::new(format!("{} does not exist; create it with `coel service install`", path.display()))
 }
 
 /// Replaces a file with one that only its owner can read. Whoever has the old one open does not see the new text.
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    use std::os::unix::fs::OpenOptionsExt;
     let draft = path.with_file_name(".coel.new");
     let _ = std::fs::remove_file(&draft);
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-    let written =
-        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&draft, path));
+    let mut file = access::open_private(&draft, Open::New)?;
+    let written = file
+        .write_all(text.as_bytes())
+        .and_then(|()| durable::sync(&file))
+        .and_then(|()| durable::rename(&draft, path));
     written.inspect_err(|_| drop(std::fs::remove_file(&draft)))
 }
 
@@ -322,23 +258,22 @@ mod tests {
     #[test]
     fn a_reinstall_replaces_the_environment_file_and_names_what_it_drops() {
         let folder = tempfile::tempdir().unwrap();
-        let [path, file] = [UNIT, ENVIRONMENT].map(|name| folder.path().join(name));
+        let [path, file] = ["coel.service", "coel.env"].map(|name| folder.path().join(name));
         let install = |names: &[&str]| {
             let all = names.iter().map(|name| (name.into(), "value".into()));
             let unit = Unit {
                 program: "/bin/coel".into(),
                 data: "/data".into(),
                 flags: Vec::new(),
-                variables: Variables::select(all, Path::new("/")).unwrap(),
+                variables: variables::select(all, Path::new("/")).unwrap(),
                 environment_file: file.clone(),
                 owner: None,
-                is_system: false,
             };
-            Vec::from_iter(write_files(&unit, &path).unwrap())
+            Vec::from_iter(write_files(&*service::manager(false).unwrap(), &unit, &path).unwrap())
         };
         std::fs::write(&file, "").unwrap();
         assert!(install(&["HF_TOKEN", "COEL_API_KEY", "COEL_NAME"]).is_empty());
-        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
+        assert!(access::is_private(&file).unwrap());
         assert_eq!(install(&["HF_TOKEN"]), ["COEL_API_KEY", "COEL_NAME"]);
         assert!(!std::fs::read_to_string(&file).unwrap().contains("COEL_API_KEY"));
         assert_eq!(install(&[]), ["HF_TOKEN"]);

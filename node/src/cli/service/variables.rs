@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use coel_cloud::Environment;
+use coel_os::service::Variables;
 
 /// Prefixes of the variables of coel itself, and of GPU drivers and loaders.
 const PREFIXES: [&str; 7] = ["COEL_", "CUDA_", "NVIDIA_", "VK_", "MESA_VK_", "CUBECL_", "WGPU_"];
@@ -18,44 +19,33 @@ const NAMES: [&str; 8] = [
     "RUST_LOG",
     "RUST_BACKTRACE",
 ];
-/// The unit names the data folder, a member needs no invite, and systemd sets the home folder of the service's user.
-const LEFT_OUT: [&str; 3] = ["COEL_DATA", "COEL_INVITE", "HOME"];
+/// The unit names the data folder, a member needs no invite, and the system sets the home folder of the service's user.
+const LEFT_OUT: [&str; 3] = ["COEL_DATA", "COEL_INVITE", coel_os::folders::HOME];
 /// A name with one of these words holds a secret, unless it holds a path.
 const SECRET_WORDS: [&str; 9] =
     ["TOKEN", "KEY", "SECRET", "PASSWORD", "PASSWD", "CREDENTIALS", "AUTH", "AUTHORIZATION", "SAS"];
 /// Last words of names that hold a path.
 const PATH_WORDS: [&str; 10] =
     ["HOME", "CACHE", "PATH", "FILE", "DIR", "PREFIX", "ENV", "FILES", "FILENAMES", "MODELS"];
-/// Variables that hold paths separated by colons.
+/// Variables that hold lists of paths.
 const PATH_LISTS: [&str; 5] =
     ["LD_LIBRARY_PATH", "SSL_CERT_DIR", "VK_DRIVER_FILES", "VK_ADD_DRIVER_FILES", "VK_ICD_FILENAMES"];
 
-/// Names and values, sorted by name.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Variables {
-    /// For the unit, whose variables every user of the machine can read through systemd.
-    pub public: Vec<(String, String)>,
-    /// For the environment file.
-    pub private: Vec<(String, String)>,
-}
-
-impl Variables {
-    /// Those of `all` that a node reads. Relative paths are resolved against `folder`, since a service starts elsewhere.
-    pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path) -> Result<Self, String> {
-        let named = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-        let wanted: std::collections::BTreeMap<_, _> = named.filter(|(name, _)| is_carried(name)).collect();
-        let mut variables = Self::default();
-        for (name, value) in wanted {
-            let value = value.into_string().ok().filter(|value| !value.contains('\u{feff}')).ok_or_else(|| {
-                format!("{name} is not UTF-8 or has a byte order mark, which systemd rejects; correct it or unset it")
-            })?;
-            let value = with_absolute_paths(&name, value, folder);
-            // Units cannot hold control characters in variables.
-            let is_private = is_secret(&name, &value) || value.contains(char::is_control);
-            if is_private { &mut variables.private } else { &mut variables.public }.push((name, value));
-        }
-        Ok(variables)
+/// Those of `all` that a node reads. Relative paths are resolved against `folder`, since a service starts elsewhere.
+pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path) -> Result<Variables, String> {
+    let named = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+    let wanted: std::collections::BTreeMap<_, _> = named.filter(|(name, _)| is_carried(name)).collect();
+    let mut variables = Variables::default();
+    for (name, value) in wanted {
+        let value = value.into_string().ok().filter(|value| !value.contains('\u{feff}')).ok_or_else(|| {
+            format!("{name} is not UTF-8 or has a byte order mark, which a service cannot use; correct it or unset it")
+        })?;
+        let value = with_absolute_paths(&name, value, folder);
+        // Units cannot hold control characters in variables.
+        let is_private = is_secret(&name, &value) || value.contains(char::is_control);
+        if is_private { &mut variables.private } else { &mut variables.public }.push((name, value));
     }
+    Ok(variables)
 }
 
 fn is_carried(name: &str) -> bool {
@@ -93,7 +83,10 @@ fn with_absolute_paths(name: &str, value: String, folder: &Path) -> String {
         false => folder.join(path).display().to_string(),
     };
     match holds_path(name) {
-        true if PATH_LISTS.contains(&name) => value.split(':').map(absolute).collect::<Vec<_>>().join(":"),
+        true if PATH_LISTS.contains(&name) => {
+            let paths = std::env::split_paths(&value).map(|path| absolute(&path.to_string_lossy()));
+            std::env::join_paths(paths).map_or_else(|_| value.clone(), |paths| paths.display().to_string())
+        }
         true => absolute(&value),
         false => value,
     }
@@ -101,12 +94,10 @@ fn with_absolute_paths(name: &str, value: String, folder: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::ffi::OsStringExt;
-
     use super::*;
 
     fn select(name: &str, value: &str) -> Variables {
-        Variables::select([(name.into(), value.into())], Path::new("/work")).unwrap()
+        super::select([(name.into(), value.into())], Path::new("/work")).unwrap()
     }
 
     #[test]
@@ -148,13 +139,28 @@ mod tests {
 
     #[test]
     fn other_variables_stay_behind() {
-        for name in ["PATH", "HOME", "COEL_DATA", "COEL_INVITE", "GITHUB_TOKEN", "AZURE_OPENAI_API_KEY", "HF_A-B"] {
+        for name in [
+            "PATH",
+            coel_os::folders::HOME,
+            "COEL_DATA",
+            "COEL_INVITE",
+            "GITHUB_TOKEN",
+            "AZURE_OPENAI_API_KEY",
+            "HF_A-B",
+        ] {
             assert_eq!(select(name, "x"), Variables::default(), "{name}");
         }
-        let latin = [("HF_HOME".into(), OsString::from_vec(vec![0xe9]))];
-        assert!(Variables::select(latin, Path::new("/")).unwrap_err().starts_with("HF_HOME is not UTF-8"));
     }
 
+    #[cfg(unix)]
+    #[test]
+    fn a_value_must_be_utf8() {
+        use std::os::unix::ffi::OsStringExt;
+        let latin = [("HF_HOME".into(), OsString::from_vec(vec![0xe9]))];
+        assert!(super::select(latin, Path::new("/")).unwrap_err().starts_with("HF_HOME is not UTF-8"));
+    }
+
+    #[cfg(unix)]
     #[test]
     fn relative_paths_become_absolute() {
         for (name, value, expected) in [

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use coel_adapters::stored::Manifest;
 use coel_adapters::{Adapter, AdapterError};
 use coel_model::weights::config::ModelSpec;
+use coel_os::channel::Stream;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 
 use super::{AdapterRequest, Published};
 use crate::control::{ControlError, Reply, Scope, connect};
@@ -75,7 +75,7 @@ async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: AdapterRequest) -> 
 }
 
 /// A request that has been sent.
-struct Call(BufReader<UnixStream>);
+struct Call(BufReader<Stream>);
 
 /// A line from the node that is not a failure.
 enum Line {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use coel_model::weights::config::ModelSpec;
 use coel_model::weights::memory::{Buffer, WeightBytes};
 use coel_model::weights::slices::{PartBlobs, Precision};
 use coel_model::weights::tensors::Tensors;
+use coel_os::channel::{BlockingStream, connect_blocking};
 use coel_store::{ModelId, cbor};
 use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Request, Stage, StageError};
 use serde::de::DeserializeOwned;
@@ -22,7 +22,6 @@ use super::TAG;
 use crate::base::ids;
 use crate::control::{ControlError, NodeFile, Reply, Scope};
 use crate::training::entry::{Ask, ModelFiles, Plan};
-use crate::training::lower_priority;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
 
 /// Routes that are tried in a row when nodes fail before training begins.
@@ -106,7 +105,7 @@ impl Mesh {
                 Err(why) => tracing::warn!("waiting for the mesh: {}", single_line(&why)),
             }
         };
-        lower_priority(plan.nice);
+        coel_os::priority::lower_to(plan.nice);
         // All nodes prepare at the same time.
         let mut remotes = Vec::new();
         for (node, name, open) in plan.stages {
@@ -212,7 +211,7 @@ impl Stage for Remote {
     }
 }
 
-struct Connection(BufReader<UnixStream>);
+struct Connection(BufReader<BlockingStream>);
 
 fn lost(error: io::Error) -> Fault {
     Fault::Lost(match error.kind() {
@@ -225,12 +224,10 @@ impl Connection {
     fn open(data: &Path, ask: &Ask) -> anyhow::Result<Self> {
         let not_running = || ControlError::NotRunning(data.to_owned());
         let node = NodeFile::read(data).ok_or_else(not_running)?;
-        let mut stream = UnixStream::connect(&node.socket).map_err(|error| match error.kind() {
+        let mut stream = connect_blocking(&node.socket, SILENCE).map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => ControlError::Denied(data.to_owned()),
             _ => not_running(),
         })?;
-        stream.set_read_timeout(Some(SILENCE))?;
-        stream.set_write_timeout(Some(SILENCE))?;
         stream.write_all(format!("{{\"do\":\"{TAG}\"}}\n").as_bytes()).map_err(lost)?;
         let (mut connection, mut line) = (Self(BufReader::new(stream)), String::new());
         connection.0.read_line(&mut line).map_err(lost)?;

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
@@ -20,6 +19,8 @@ use coel_model::weights::input::{self, target};
 use coel_model::weights::matrix::DType;
 use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, part_kinds};
+use coel_os::durable;
+use coel_os::file::{FileExt, Stamp, folder_lock};
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_bytes, replace_file};
 
 use super::stock::Stock;
@@ -333,7 +334,7 @@ impl Target {
             let opened = opened.map_err(fault(&partial))?;
             let there = opened.metadata().map_err(fault(&partial))?;
             is_fresh &= there.len() == 0;
-            missing += file.bytes.saturating_sub(there.blocks() * 512);
+            missing += file.bytes.saturating_sub(Stamp::of(&partial).map_err(fault(&partial))?.allocated_bytes);
             files.push((opened, State::Partial));
         }
         let free = free_disk_bytes(dir).unwrap_or(u64::MAX);
@@ -409,7 +410,7 @@ impl Target {
         let files_of = self.files.iter().zip(&self.assembly.files).enumerate();
         for (index, ((file, _), of)) in files_of.filter(|(_, ((_, state), _))| *state == State::Partial) {
             let partial = self.dir.join(format!("{}{PARTIAL}", of.name));
-            let named = file.sync_all().and_then(|()| fs::rename(partial, self.dir.join(&of.name)));
+            let named = durable::sync(file).and_then(|()| durable::rename(partial, self.dir.join(&of.name)));
             named.map_err(|error| self.explain(index, &error))?;
         }
         let index = self.assembly.index.iter().map(|index| (INDEX, index));
@@ -429,7 +430,7 @@ impl Target {
 
 /// Locks the folder. Another export to it may just have been given up, and be writing its last.
 fn take_turn(dir: &Path) -> Result<File, String> {
-    let (since, folder) = (Instant::now(), File::open(dir).map_err(|error| explain(dir, &error))?);
+    let (since, folder) = (Instant::now(), folder_lock(dir).map_err(|error| explain(dir, &error))?);
     loop {
         match folder.try_lock() {
             Ok(()) => return Ok(folder),

@@ -191,7 +191,7 @@ fn weights_that_changed_after_hashing_give_no_slices() {
     let (blobs, checkpoint) = (Blobs::open(data.path()).unwrap(), Checkpoint::open(dir.path()).unwrap());
     let (mut manifest, parts) = (hashed(&checkpoint, &blobs).unwrap(), parts(&checkpoint));
     let file = fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, &[1, 2], parts[0].tensors[0].offset).unwrap();
+    coel_os::file::FileExt::write_all_at(&file, &[1, 2], parts[0].tensors[0].offset).unwrap();
     let made = complete(&mut Alone(&blobs, usize::MAX), &mut manifest, &announce(checkpoint.spec(), &parts), true);
     assert!(made.is_err_and(|why| why.contains("model.safetensors")) && files(data.path()).is_empty());
 }

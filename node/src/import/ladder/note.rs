@@ -94,7 +94,7 @@ mod tests {
         (rungs[0].is_registered, rungs[2].location) = (true, Some("hf://org/name:c.gguf".into()));
         Note { rungs, files: [("B".into(), LocalFile::open(&path).unwrap().0)].into() }.write(data, model).unwrap();
         assert_eq!(names().unwrap(), "ABC");
-        std::fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        std::fs::File::options().write(true).open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         assert_eq!(names().unwrap(), "AC");
     }
 }

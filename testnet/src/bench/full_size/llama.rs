@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
+use coel_os::child::Signal;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
@@ -51,7 +52,7 @@ impl Llama {
 
     /// Waits for the next test, and returns its tokens per second. All prompts run before all generations.
     pub async fn next_test(&mut self) -> Result<f64> {
-        self.bench.signal(libc::SIGCONT);
+        self.bench.send(Signal::Resume);
         let begun = Instant::now();
         loop {
             let ended = self.bench.wait(POLL).await;
@@ -68,7 +69,7 @@ impl Llama {
 
     /// Stops it until [`next_test`](Self::next_test). It needs `--delay`, or that test's clock may be running already.
     pub fn suspend(&mut self) {
-        self.bench.signal(libc::SIGSTOP);
+        self.bench.send(Signal::Suspend);
     }
 }
 

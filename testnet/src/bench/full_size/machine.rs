@@ -2,12 +2,14 @@
 
 use std::fs::File;
 use std::io::{self, BufReader};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use coel_model::weights::input::fault;
 use coel_node::config::Size;
+
+use crate::system::linux;
+pub(super) use crate::system::linux::cpu_s;
 
 /// Of disk and of memory, for what no budget counts.
 const MARGIN_BYTES: u64 = 1 << 30;
@@ -18,10 +20,8 @@ pub(super) fn check_disk(folder: &Path, bytes: u64) -> Result<()> {
 }
 
 pub(super) fn check_memory(bytes: u64) -> Result<()> {
-    let text = std::fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
-    let field = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.strip_suffix("kB"));
-    let kib: u64 = field.context("/proc/meminfo has no MemAvailable")?.trim().parse()?;
-    check("memory", bytes, (kib << 10).min(coel_model::system::memory_bytes()))
+    let free = coel_os::machine::available_bytes().context("this system does not report its free memory")?;
+    check("memory", bytes, free.min(coel_model::system::memory_bytes()))
 }
 
 fn check(what: &str, bytes: u64, free: u64) -> Result<()> {
@@ -53,12 +53,11 @@ pub(super) fn bytes_of(path: &Path) -> Result<u64> {
 
 /// Drops a file or a folder from the page cache.
 pub(super) fn evict(path: &Path) -> Result<()> {
-    // SAFETY: sync has no preconditions. Dirty pages would stay cached.
-    unsafe { libc::sync() };
+    // Dirty pages would stay cached.
+    linux::sync()?;
     let drop_pages = |file: File| {
-        // SAFETY: the descriptor is open, and the advice changes no data.
-        let error = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-        if error == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(error)) }
+        coel_os::page_cache::evict(&file, 0, 0);
+        Ok(())
     };
     visit(path, drop_pages).map(drop)
 }
@@ -70,17 +69,6 @@ pub(super) fn preload(path: &Path) -> Result<()> {
         io::copy(&mut BufReader::with_capacity(1 << 20, file), &mut io::sink()).map(drop)
     };
     visit(path, read).map(drop)
-}
-
-/// The CPU time of a process. The ticks in `/proc` are too coarse for an idle node.
-pub(super) fn cpu_s(pid: u32) -> Option<f64> {
-    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: both pointers are to locals that outlive the calls.
-    let is_read = unsafe {
-        libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) == 0
-            && libc::clock_gettime(clock, &raw mut time) == 0
-    };
-    is_read.then(|| time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ mod rounds;
 mod setup;
 mod shapes;
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::fs;
 use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result, ensure};
@@ -239,8 +238,8 @@ fn ample(model_bytes: u64) -> u64 {
 /// Starts nodes from a plain `coel`, through a script in `folder` that drops the testnet's first argument.
 fn launcher_of(coel: &Path, folder: &Path) -> Result<Launcher> {
     let script = folder.join("baseline");
-    symlink(coel.canonicalize().map_err(fault::at(coel))?, folder.join("baseline-coel"))?;
+    coel_os::file::link_file(coel.canonicalize().map_err(fault::at(coel))?, folder.join("baseline-coel"))?;
     fs::write(&script, "#!/bin/sh\nshift\nexec \"$0-coel\" \"$@\"\n")?;
-    fs::set_permissions(&script, Permissions::from_mode(0o700))?;
+    crate::system::linux::set_mode(&script, 0o700)?;
     Ok(Launcher::of(script))
 }

@@ -37,7 +37,7 @@ impl Nodes {
             let start = if machine == 0 { Start::New } else { Start::Join(mesh.invite(1).await?) };
             let (name, cores) = (format!("m{machine}"), setup.cores(machine)?);
             let node = mesh.add(NodeSpec { name, cores, memory_bytes: setup.memory_bytes, ..NodeSpec::default() })?;
-            std::os::unix::fs::symlink(setup.new_log(node.name())?, node.log())?;
+            coel_os::file::link_file(setup.new_log(node.name())?, node.log())?;
             // Otherwise it shares its core with a peer or with llama.cpp, and would take that for outside load.
             if setup.machines == 2 {
                 node.sense_load();

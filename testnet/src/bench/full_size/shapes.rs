@@ -1,12 +1,12 @@
 //! GGUF files with random weights, written by an embedded copy of `model/scripts/random_gguf.py`.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use coel_model::weights::input::fault;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
+use coel_os::file::Stamp;
 use tokio::process::Command;
 
 use super::machine;
@@ -36,7 +36,7 @@ impl<'a> Shape<'a> {
     /// Writes the file unless it exists, provided that `node_bytes` then remain for the nodes' folders.
     pub async fn write(&self, node_bytes: u64) -> Result<()> {
         let (temporary, missing) = (std::env::temp_dir(), if self.path.exists() { 0 } else { self.bytes });
-        let is_one_disk = self.folder.metadata()?.dev() == temporary.metadata()?.dev();
+        let is_one_disk = Stamp::of(self.folder)?.device == Stamp::of(&temporary)?.device;
         machine::check_disk(&temporary, node_bytes + if is_one_disk { missing } else { 0 })?;
         if missing > 0 {
             machine::check_disk(self.folder, missing)?;

@@ -25,8 +25,9 @@ use crate::cluster::node::{NodeSpec, Start, clone_data};
 use crate::cluster::steps::import;
 use crate::laboratory::command::Run;
 use crate::progress::{Progress, print_report};
+use crate::system::SLOWDOWN_VARIABLE;
+use crate::system::linux::pin;
 use crate::system::process::Launcher;
-use crate::system::slowdown;
 
 const MODELS: [(&str, &str); 2] =
     [("granite", "ibm-granite/granite-3.1-1b-a400m-instruct"), ("smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct")];
@@ -119,7 +120,11 @@ impl Household {
                 alone.add(spec.clone())?;
                 home.add(spec)?;
             } else {
-                home.add(NodeSpec { cores: vec![cores[1]], env: vec![slowdown::variable(SLOWDOWN)], ..spec })?;
+                home.add(NodeSpec {
+                    cores: vec![cores[1]],
+                    env: vec![(SLOWDOWN_VARIABLE.into(), SLOWDOWN.to_string().into())],
+                    ..spec
+                })?;
             }
         }
         home.mesh.node(DESKTOP).start(&Start::New).await?;
@@ -211,18 +216,4 @@ impl Household {
         }
         Ok(())
     }
-}
-
-/// Moves every thread of a running process to one core.
-fn pin(pid: u32, core: usize) -> Result<()> {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
-    for id in threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok()) {
-        // SAFETY: all zeros are an empty set, which outlives the call. The call fails only if the thread has ended.
-        unsafe {
-            let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::CPU_SET(core, &mut set);
-            libc::sched_setaffinity(id, size_of_val(&set), &raw const set);
-        }
-    }
-    Ok(())
 }

@@ -93,7 +93,7 @@ async fn kill_once(machines: &mut Machines, standby: bool) -> Result<Kill> {
     let (mut last, mut pause) = (Instant::now(), Duration::ZERO);
     let victim = mesh.node(victim);
     // Without reaping it, which takes as long as freeing its memory.
-    victim.signal(libc::SIGKILL);
+    victim.signal(coel_os::child::Signal::Kill);
     for _ in 0..TOKENS_AFTER {
         if !reply.receives(reply.received() + 1).await {
             reply.finish().await?.complete()?;

@@ -43,7 +43,8 @@ impl Machine {
     pub fn write(&self, node_folder: &Path) -> Result<()> {
         let path = node_folder.join(FILE_NAME);
         let draft = path.with_extension("new");
-        let written = std::fs::write(&draft, serde_json::to_vec(self)?).and_then(|()| std::fs::rename(&draft, &path));
+        let written =
+            std::fs::write(&draft, serde_json::to_vec(self)?).and_then(|()| coel_os::durable::rename(&draft, &path));
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 }

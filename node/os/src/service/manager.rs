@@ -1,0 +1,75 @@
+//! What the service managers have in common.
+
+use std::io;
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::Unit;
+use crate::child::without_console;
+
+pub trait Manager {
+    /// Fails if it does not run on this machine.
+    fn check(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Where the service's definition belongs.
+    fn path(&self) -> io::Result<PathBuf>;
+
+    /// Where the file for secrets belongs.
+    fn environment_path(&self) -> io::Result<PathBuf> {
+        Ok(self.path()?.with_file_name("coel.env"))
+    }
+
+    /// The text of the definition. Fails for a value that it cannot hold.
+    fn definition(&self, unit: &Unit) -> io::Result<String>;
+
+    /// The text of the file for secrets.
+    fn environment(&self, unit: &Unit) -> String {
+        unit.shell_environment()
+    }
+
+    /// The variable that a line of either file sets.
+    fn assigned_name<'a>(&self, line: &'a str) -> Option<&'a str>;
+
+    /// Enables and starts the service once its files are written. Returns a sentence on when it starts again.
+    fn start(&self, unit: &Unit) -> io::Result<&'static str>;
+
+    /// Returns once the node has ended.
+    fn stop(&self) -> io::Result<()>;
+
+    /// Stops the service for good, and calls `remove_files`.
+    fn uninstall(&self, remove_files: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        self.stop()?;
+        remove_files()
+    }
+
+    /// Such as "enabled and active".
+    fn state(&self) -> String;
+
+    /// Where the node's log is, or the command that shows it.
+    fn logs(&self) -> io::Result<String>;
+}
+
+pub(super) const AT_BOOT: &str = "The node has been started, and will start at boot.";
+pub(super) const AT_LOGIN: &str = "The node has been started, and will start when you log in.";
+
+pub(super) fn no_home() -> io::Error {
+    io::Error::other("HOME is not set, so a user service cannot be installed; use --system")
+}
+
+/// Runs a command, and returns whether it succeeded and what it printed.
+pub(super) fn ask(command: &mut Command) -> io::Result<(bool, String)> {
+    let done = without_console(command).output();
+    let done = done.map_err(|error| io::Error::other(format!("{}: {error}", command.get_program().display())))?;
+    let said = if done.stdout.is_empty() { done.stderr } else { done.stdout };
+    Ok((done.status.success(), String::from_utf8_lossy(&said).trim().to_owned()))
+}
+
+/// Runs a command that has to succeed, and returns what it printed.
+pub(super) fn run(command: &mut Command) -> io::Result<String> {
+    let (succeeded, said) = ask(command)?;
+    let words: Vec<_> =
+        [command.get_program()].into_iter().chain(command.get_args()).map(|word| word.to_string_lossy()).collect();
+    if succeeded { Ok(said) } else { Err(io::Error::other(format!("{}: {said}", words.join(" ")))) }
+}

@@ -1,0 +1,29 @@
+//! Has the system start a node: systemd on Linux, launchd on macOS, the Startup folder on Windows.
+//!
+//! A manager says what its files are and runs its commands; the caller writes the files. All three are built and tested on
+//! every system.
+
+mod launchd;
+mod manager;
+mod startup;
+mod systemd;
+mod unit;
+
+use std::io;
+
+pub use manager::Manager;
+pub use unit::{Unit, Variables};
+
+/// This system's manager of the machine's services, or of the user's.
+pub fn manager(is_system: bool) -> io::Result<Box<dyn Manager>> {
+    Ok(match std::env::consts::OS {
+        "windows" if is_system => {
+            return Err(io::Error::other(
+                "--system is not supported on Windows; without it, the node starts when you log in",
+            ));
+        }
+        "windows" => Box::new(startup::Startup),
+        "macos" => Box::new(launchd::Launchd { is_system }),
+        _ => Box::new(systemd::Systemd { is_system }),
+    })
+}

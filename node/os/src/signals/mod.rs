@@ -1,0 +1,72 @@
+//! How a process learns that it is to stop, and how it ends after cleaning up.
+
+#[cfg_attr(unix, path = "unix.rs")]
+#[cfg_attr(windows, path = "windows.rs")]
+mod system;
+
+use std::io;
+use std::task::Poll;
+
+pub use system::{end_on_closed_pipe, is_stdout_closed};
+
+/// Why a process is to end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Stop {
+    /// SIGINT, or Ctrl-C on Windows.
+    Interrupt,
+    /// SIGTERM. On Windows: Ctrl-Break, the closing of the console, or a shutdown.
+    Terminate,
+    /// SIGHUP. Windows has none.
+    Hangup,
+    /// SIGPIPE. It is never listened for: see [`is_stdout_closed`].
+    ClosedPipe,
+}
+
+impl Stop {
+    /// Ends this process as if the signal had not been handled, so that its parent sees the usual status.
+    pub fn end_process(self) -> ! {
+        system::end_process(self)
+    }
+}
+
+/// Listens for the signals that ask a process to stop. One that comes while nobody waits for it is not lost.
+#[derive(Debug)]
+pub struct StopSignals(Vec<(Stop, system::Receiver)>);
+
+impl StopSignals {
+    /// Handles `stops` from now on, except for a SIGHUP that the process was started to ignore, as by `nohup`.
+    ///
+    /// # Errors
+    /// Those of the operating system.
+    pub fn new(stops: &[Stop]) -> io::Result<Self> {
+        let mut receivers = Vec::new();
+        for &stop in stops {
+            receivers.extend(system::listen(stop)?.map(|receiver| (stop, receiver)));
+        }
+        Ok(Self(receivers))
+    }
+
+    /// Waits for the next one. Cancel safe.
+    pub async fn next(&mut self) -> Stop {
+        std::future::poll_fn(|context| {
+            let stop =
+                self.0.iter_mut().find_map(|(stop, receiver)| receiver.poll_recv(context).is_ready().then_some(*stop));
+            stop.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn a_signal_that_comes_while_nobody_waits_is_kept() {
+        use super::*;
+        let mut signals = StopSignals::new(&[Stop::Terminate]).unwrap();
+        // SAFETY: raise has no preconditions.
+        unsafe { libc::raise(libc::SIGTERM) };
+        assert_eq!(signals.next().await, Stop::Terminate);
+    }
+}
