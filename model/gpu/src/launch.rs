@@ -9,6 +9,7 @@ use crate::device::{
     append::{Projected, ProjectedLaunch},
     attention::{Pages, PagesLaunch},
     delta::{Rates, RatesLaunch},
+    memory::{Parts, PartsLaunch},
     norm::{Norm, NormLaunch},
     product::{Product, ProductLaunch},
 };
@@ -38,6 +39,7 @@ arguments! {
     ArrayArg<R> => Array<u32>,
     NormLaunch<R> => Norm,
     PagesLaunch<R> => Pages,
+    PartsLaunch<R> => Parts,
     ProductLaunch<R> => Product,
     ProjectedLaunch<R> => Projected,
     RatesLaunch<R> => Rates,

@@ -30,7 +30,7 @@ use cubecl::{
 
 pub use self::tensor_cores::TensorCores;
 use self::{
-    products::{ExpertTables, Pairs},
+    products::{ExpertTables, Instructions, Pairs},
     terms::{Factors, Operands, Strided},
 };
 use crate::{
@@ -43,6 +43,7 @@ use crate::{
         product::LINEAR,
         quantize::{self, GROUP_WORDS},
     },
+    internal::WGPU_API,
     kv_cache::PagedCache,
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
@@ -55,6 +56,7 @@ use crate::{
 
 #[doc(hidden)]
 pub mod compat;
+mod joined;
 mod products;
 mod routing;
 mod tensor_cores;
@@ -74,6 +76,7 @@ pub struct GpuKernels<R: CubeRuntime> {
     tag: DeviceTag,
     queue: Queue<R>,
     class: String,
+    instructions: Instructions,
     tensor_cores: TensorCores,
     arena: RefCell<Arena>,
     /// See [`matrix::codebooks()`].
@@ -94,7 +97,7 @@ pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
     Box::new(GpuKernels::cuda(index, tensor_cores))
 }
 
-/// The kernels on an open Vulkan device. What a driver rounds and fuses is its own, so its name is part of the class.
+/// The kernels on an open Vulkan or Metal device. What a driver rounds and fuses is its own, so its name is part of the class.
 pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
     Box::new(GpuKernels::vulkan(opened, tensor_cores))
 }
@@ -102,14 +105,24 @@ pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernel
 impl GpuKernels<CudaRuntime> {
     fn cuda(index: usize, tensor_cores: TensorCores) -> Self {
         let (device, tag) = (CudaDevice::new(index), DeviceTag::unique("cuda", index));
-        cuda::with_kernel_cache(index, || Self::new(device, tag, Lost::default(), "cuda".into(), tensor_cores))
+        cuda::with_kernel_cache(index, || {
+            Self::new(device, tag, Lost::default(), "cuda".into(), Instructions::CUDA, tensor_cores)
+        })
     }
 }
 
 impl GpuKernels<WgpuRuntime> {
     fn vulkan(opened: Opened, tensor_cores: TensorCores) -> Self {
-        let Opened { device, name, number, lost } = opened;
-        Self::new(device, DeviceTag::unique("vulkan", number), lost, format!("vulkan-{name}"), tensor_cores)
+        let instructions = Instructions::wgsl(&opened);
+        let Opened { device, name, number, lost, .. } = opened;
+        Self::new(
+            device,
+            DeviceTag::unique(WGPU_API, number),
+            lost,
+            format!("{WGPU_API}-{name}"),
+            instructions,
+            tensor_cores,
+        )
     }
 }
 
@@ -128,14 +141,33 @@ fn floats<R: CubeRuntime>(rows: &Rows<R>) -> Words {
 
 impl<R: CubeRuntime> GpuKernels<R> {
     /// `class` names what gives equal bits.
-    fn new(device: R::Device, tag: DeviceTag, lost: Lost, class: String, tensor_cores: TensorCores) -> Self {
+    fn new(
+        device: R::Device,
+        tag: DeviceTag,
+        lost: Lost,
+        class: String,
+        instructions: Instructions,
+        tensor_cores: TensorCores,
+    ) -> Self {
         let queue = Queue::new(R::client(&device), lost);
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let codebooks = queue.upload(&matrix::codebooks());
         queue.flush();
         let (projections, layers, pairs, factors) = Default::default();
-        let mut kernels =
-            Self { device, tag, queue, class, tensor_cores, arena, codebooks, projections, layers, pairs, factors };
+        let mut kernels = Self {
+            device,
+            tag,
+            queue,
+            class,
+            instructions,
+            tensor_cores,
+            arena,
+            codebooks,
+            projections,
+            layers,
+            pairs,
+            factors,
+        };
         if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
             kernels.tensor_cores = TensorCores::Off;
         }
@@ -238,7 +270,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         }
         assert!(selected.iter().all(|row| (*row as usize) < n));
         let out = self.queue.empty(selected.len() * width);
-        let selection = self.queue.upload(&selected);
+        let [selection] = self.queue.upload_recurring([&selected]);
         // SAFETY: every row selected is one of `rows`.
         unsafe {
             launch!(
