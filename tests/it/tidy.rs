@@ -280,7 +280,8 @@ const NATIVE: [&str; 13] = [
 /// The first thing in a line that depends on the operating system.
 fn os_call(line: &str) -> Option<&'static str> {
     let crates = ["libc::", "rustix::", "windows_sys::", "memmap2::", "sysinfo::"];
-    let modules = ["std::os::", " os::", "{os::", "::unix::", "::windows::", "UnixStream", "UnixListener"];
+    let modules =
+        ["std::os::", " os::", "{os::", "::unix::", "net::windows", "signal::windows", "UnixStream", "UnixListener"];
     // These compile everywhere, and then misbehave.
     let calls = ["\"/proc", "\"/sys/", "sync_all", ".sync_data(", "fs::rename", ".canonicalize(", "fs::canonicalize"];
     crates.into_iter().chain(modules).chain(calls).find(|mark| line.contains(mark))

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 #[cfg_attr(windows, path = "windows.rs")]
 mod system;
 
-pub use system::{FileExt, NULL, allocate, create, folder_lock, is_link_loop, link_file, link_folder, open, space};
+pub use system::{
+    FileExt, NULL, allocate, create, folder_lock, is_link_loop, link_file, link_folder, make_sparse, open, space,
+};
 
 /// What tells a file from its copies and from its earlier contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

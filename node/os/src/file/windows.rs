@@ -5,12 +5,14 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::windows::fs::{FileExt as _, OpenOptionsExt, symlink_dir, symlink_file};
 use std::os::windows::io::{AsHandle, AsRawHandle};
 use std::path::{Path, PathBuf};
+use std::ptr::{null, null_mut};
 
 use windows_sys::Win32::Foundation::ERROR_CANT_RESOLVE_FILENAME;
 use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_FLAG_DELETE_ON_CLOSE, FILE_READ_ATTRIBUTES, FILE_STANDARD_INFO,
     FileBasicInfo, FileStandardInfo, GetDiskFreeSpaceExW, GetFileInformationByHandle, GetFileInformationByHandleEx,
 };
+use windows_sys::Win32::System::{IO::DeviceIoControl, Ioctl::FSCTL_SET_SPARSE};
 
 use super::{Space, Stamp};
 use crate::access::{Open, open_private};
@@ -113,11 +115,16 @@ pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     file.set_len(bytes)
 }
 
+pub fn make_sparse(file: &File) {
+    // SAFETY: the handle is open and synchronous, and this control code needs no buffers.
+    unsafe { DeviceIoControl(file.as_raw_handle(), FSCTL_SET_SPARSE, null(), 0, null_mut(), 0, &mut 0, null_mut()) };
+}
+
 pub fn space(folder: &Path) -> io::Result<Space> {
     // The name of a network share must end with a separator.
     let (name, mut available_bytes, mut total_bytes) = (wide_path(&folder.join(""))?, 0, 0);
     // SAFETY: the name is terminated, and the last result is optional.
-    check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut available_bytes, &mut total_bytes, std::ptr::null_mut()) })?;
+    check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut available_bytes, &mut total_bytes, null_mut()) })?;
     Ok(Space { total_bytes, used_bytes: total_bytes.saturating_sub(available_bytes), available_bytes })
 }
 
