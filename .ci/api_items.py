@@ -90,7 +90,9 @@ class Libraries:
                     yield from walk((*path, name), child)
 
         for name, crate in self.crates.items():
-            yield from walk((name,), self.find(name, crate["root"]))
+            # Its items are public only where another library re-exports them.
+            if name != "coel_os":
+                yield from walk((name,), self.find(name, crate["root"]))
 
     def implementations(self) -> Iterator[Item]:
         for name, crate in self.crates.items():

@@ -16,7 +16,7 @@ from typing import Any
 Externs = dict[str, Path]
 
 # Members that are not libraries for other programs.
-INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit", "coel_os"}
+INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit"}
 
 
 @dataclass(frozen=True)
