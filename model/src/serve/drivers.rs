@@ -98,7 +98,7 @@ pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, String> {
 pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), String> {
     match (executor, device) {
         (ExecutorKind::Burn, Device::Vulkan(_)) => {
-            Err("the burn executor runs only on CUDA and the CPU, and Vulkan needs --executor tuned".into())
+            Err("the burn executor runs only on CUDA and the CPU, and Vulkan or Metal needs --executor tuned".into())
         }
         _ => Ok(()),
     }

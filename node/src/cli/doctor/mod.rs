@@ -119,8 +119,10 @@ fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     };
     let is_idle = selection.device != Device::Cpu && runs_on("cpu");
     let chosen = running.clone().unwrap_or_else(|| selection.device.to_string());
-    let skipped =
-        selection.skipped.iter().filter(|(device, _)| matches!(device, Device::Cuda(_)) || !runs_on("vulkan"));
+    let skipped = selection
+        .skipped
+        .iter()
+        .filter(|(device, _)| matches!(device, Device::Cuda(_)) || !(runs_on("vulkan") || runs_on("metal")));
     let skipped = skipped.map(|(device, reason)| checks::skipped(*device, reason, selection.is_faulty(*device)));
     let idle = is_idle.then(|| checks::idle_gpu(selection.device));
     [checks::device(Ok(chosen))].into_iter().chain(skipped).chain(idle).collect()
