@@ -4,8 +4,8 @@
 //!
 //! | Modules | Job |
 //! |---|---|
-//! | `system`, [`progress`], [`ask`], `faults` | Child processes, terminal output, an API client, storage faults |
-//! | `checkpoint`, [`network`] | Models and their budgets; emulated links |
+//! | `system`, [`progress`], [`ask`] | Child processes, terminal output, an API client |
+//! | `checkpoint`, [`network`], `faults` | Models and their budgets; emulated links; storage faults |
 //! | `cluster` | Node processes, and the mesh that they form |
 //! | `main_job`, [`laboratory`] | The main job; scenarios |
 //! | `bench` | Benchmarks, the kill test and the soak test |

@@ -298,7 +298,7 @@ pub fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<()> {
     if matches!(args.command, Some(Command::Bench(Bench::FullSize(_) | Bench::Weights { .. }))) {
-        linux::require("this benchmark controls how nodes are scheduled, which")?;
+        linux::require("this benchmark controls how nodes are scheduled, so it")?;
     }
     if args.model.is_none() {
         bundled::model()?;

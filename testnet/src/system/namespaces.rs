@@ -22,7 +22,7 @@ pub(crate) fn is_entered() -> bool {
 /// # Errors
 /// A system that gives nobody such namespaces, with what to do. Otherwise the call does not return to the program that was called.
 pub fn enter(keeps_privileges: bool) -> Result<()> {
-    linux::require("this command emulates links in network namespaces, which")?;
+    linux::require("this command creates network namespaces, so it")?;
     if is_entered() {
         return Ok(());
     }

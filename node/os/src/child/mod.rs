@@ -116,11 +116,12 @@ mod tests {
     /// Copies stdin to stderr, itself or through a tied child.
     #[test]
     fn helper_process() {
+        let mut output = io::stderr();
         match std::env::var(ROLE).as_deref() {
-            Ok("echo") => io::stdin().lines().for_each(|line| writeln!(io::stderr(), "{}", line.unwrap()).unwrap()),
+            Ok("echo") => io::stdin().lines().for_each(|line| writeln!(output, "{}", line.unwrap()).unwrap()),
             Ok(_) => {
                 let mut tied = Tied::spawn(command("echo")).unwrap();
-                writeln!(io::stderr(), "tied").unwrap();
+                writeln!(output, "tied").unwrap();
                 tied.child.wait().unwrap();
             }
             Err(_) => {}

@@ -204,7 +204,7 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
         let direction = if offset > 0 { "ahead of" } else { "behind" };
         (ahead >= CLOCK_OFFSET_MIN).then(|| {
             let found = format!("the clock of {} is {} {direction} this machine's", peer.name, format_duration(ahead));
-            let remedy = "Enable NTP on both machines (`timedatectl set-ntp true`): invites expire by the clock of the \
+            let remedy = "Enable NTP on both machines (on Linux, `timedatectl set-ntp true`): invites expire by the clock of the \
                           member that checks them";
             wrong("clock", found, remedy)
         })

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// How long an address may take that does not refuse.
-const PATIENCE: Duration = Duration::from_millis(1500);
+/// How long an address may take that does not refuse. Windows retries a refused connection for 2 s.
+const PATIENCE: Duration = Duration::from_millis(if cfg!(windows) { 3000 } else { 1500 });
 /// A datagram may be lost.
 const DATAGRAMS: u32 = 3;
 /// Shorter ones get no answer.
@@ -82,6 +82,8 @@ pub async fn knock(endpoint: Endpoint) -> (Endpoint, Reply) {
     let reply = match answered {
         Ok(Ok(())) => Reply::Answer,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Reply::Refusal,
+        // How Windows reports a closed UDP port.
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionReset => Reply::Refusal,
         _ => Reply::Silence,
     };
     (endpoint, reply)
