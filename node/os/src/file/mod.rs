@@ -17,7 +17,6 @@ pub use system::{
 pub struct Stamp {
     pub device: u64,
     pub inode: u64,
-    pub links: u64,
     pub allocated_bytes: u64,
     /// Since 1970. It moves with every write, and copying does not preserve it.
     pub changed_ns: i128,

@@ -55,7 +55,6 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
     fs::metadata(path).map(|found| Stamp {
         device: found.dev(),
         inode: found.ino(),
-        links: found.nlink(),
         allocated_bytes: found.blocks() * 512,
         changed_ns: i128::from(found.ctime()) * 1_000_000_000 + i128::from(found.ctime_nsec()),
     })

@@ -148,7 +148,6 @@ pub(super) fn stamp(path: &Path) -> io::Result<Stamp> {
     Ok(Stamp {
         device: ids.dwVolumeSerialNumber.into(),
         inode: u64::from(ids.nFileIndexHigh) << 32 | u64::from(ids.nFileIndexLow),
-        links: ids.nNumberOfLinks.into(),
         allocated_bytes: sizes.AllocationSize.cast_unsigned(),
         changed_ns: (i128::from(changed) - UNIX_EPOCH) * 100,
     })
