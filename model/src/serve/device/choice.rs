@@ -127,10 +127,11 @@ fn judge(machine: &impl Machine, executor: ExecutorKind, device: Device, kind: G
         return Ok(());
     }
     let (gpu, cpu) = (machine.time(device).map_err(faulty)?, machine.time(Device::Cpu).map_err(faulty)?);
-    if SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
+    let (decode, prefill) = (cpu.decode_s / gpu.decode_s, cpu.prefill_s / gpu.prefill_s);
+    // A loss in either phase would slow down some requests, whatever the gain in the other.
+    if decode.min(prefill) >= 1.0 && SPEEDUP_MIN * gpu.request_s() <= cpu.request_s() {
         return Ok(());
     }
-    let (decode, prefill) = (cpu.decode_s / gpu.decode_s, cpu.prefill_s / gpu.prefill_s);
     let model = if machine.knows_model() { "this" } else { "a typical" };
     let reason = format!(
         "it is not clearly faster than the CPU on {model} model ({decode:.2} times its speed in decode, {prefill:.2} in \
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn every_gpu_must_serve_a_request_of_the_model_faster_than_the_cpu() {
+    fn a_gpu_must_beat_the_cpu_on_the_model_and_lose_in_neither_phase() {
         let desktop = |speedups: &[[f64; 2]]| Fake {
             cuda: vec![Discrete; speedups.len().max(1)],
             knows_model: true,
@@ -244,7 +245,7 @@ mod tests {
             ..Fake::default()
         };
         for (speedups, expected) in
-            [([3.0, 9.0], Cuda(0)), ([0.95, 9.0], Cuda(0)), ([0.7, 90.0], Cpu), ([2.0, 0.3], Cpu), ([1.0, 1.0], Cpu)]
+            [([3.0, 9.0], Cuda(0)), ([1.0, 9.0], Cuda(0)), ([0.95, 90.0], Cpu), ([9.0, 0.9], Cpu), ([1.0, 1.2], Cpu)]
         {
             assert_eq!(desktop(&[speedups]).outcome(Tuned).0, expected, "{speedups:?}");
         }
