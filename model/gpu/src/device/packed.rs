@@ -72,9 +72,12 @@ pub fn packed(
         let layout = layout(product, &tile, output);
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let round = ROUND_BYTES / layout.span_bytes * SPAN;
-        // Loops over rows are left for the driver to unroll: the time to compile WGSL grows with the square of its length.
+        // Unrolling keeps these arrays in registers. WGSL leaves it to the driver, since its compile time grows with the square
+        // of its length.
+        let unrolled = comptime!(language == Language::Cuda);
         let mut sums = Array::<f32>::new(rows);
         let mut sources = Array::<usize>::new(rows);
+        #[unroll(unrolled)]
         for row in 0..rows {
             sums[row] = 0.0f32;
             sources[row] = int8_input(product, &tile, min(row, tile.rows - 1usize));
@@ -87,6 +90,7 @@ pub fn packed(
             for span in 0..(count + (SPAN - 1) - lane) / SPAN {
                 let (levels, constants) = decode(&words, codebooks, &layout, start + span * layout.span_bytes);
                 let group = first + span * SPAN + lane;
+                #[unroll(unrolled)]
                 for row in 0..rows {
                     if row < tile.rows {
                         let at = sources[row] + group * GROUP_WORDS;
