@@ -47,13 +47,16 @@ pub fn pools(device: Device) -> Option<Pools> {
 
 #[cfg(test)]
 mod tests {
+    use coel_gpu::internal::WGPU_API;
+
     use super::*;
 
     #[test]
     fn devices_are_read_as_written() {
-        for text in ["auto", "cpu", "cuda:0", "cuda:3", "vulkan:1", "emulated:200:1500"] {
+        for text in ["auto", "cpu", "cuda:0", "cuda:3", format!("{WGPU_API}:1").as_str(), "emulated:200:1500"] {
             assert_eq!(text.parse::<Device>().unwrap().to_string(), text);
         }
+        assert_eq!("vulkan:1".parse(), Ok(Device::Vulkan(1)));
         for text in
             ["", "cuda", "cuda:", "cuda:x", "vulkan", "vulkan:-1", "gpu", "cpu:0", "emulated:25", "emulated:0:1"]
         {
@@ -79,7 +82,7 @@ mod tests {
     fn burn_on_vulkan_is_refused_with_the_reason() {
         let error = select(Device::Vulkan(0), ExecutorKind::Burn).unwrap_err().to_string();
         assert!(
-            error.starts_with("vulkan:0 cannot be used: the burn executor runs only on CUDA and the CPU"),
+            error.starts_with(&format!("{WGPU_API}:0 cannot be used: the burn executor runs only on CUDA and the CPU")),
             "{error}"
         );
         assert!(open_with(Device::Vulkan(0), ExecutorKind::Burn, 1).is_err());

@@ -143,7 +143,7 @@ fn the_order_is_the_portable_kernels() {
 fn the_device_works() {
     let Some(mut kernels) = gpu() else { return };
     assert!(kernels.works());
-    assert!(kernels.class().starts_with("vulkan-") || kernels.class() == "cuda");
+    assert!(kernels.class().starts_with(&format!("{}-", coel_gpu::internal::WGPU_API)) || kernels.class() == "cuda");
     writeln!(stderr(), "{}: multiply-adds are fused: {}", kernels.class(), fuses(&mut *kernels)).unwrap();
 }
 
