@@ -1,9 +1,16 @@
 //! Routers on the device, and how their results reach the host.
 
-use coel_kernels::routing::{Router, Scoring};
-use coel_weights::matrix::DType;
+use coel_kernels::{
+    Gated,
+    routing::{Router, Scoring},
+};
+use coel_weights::{matrix::DType, slices::Precision};
 
-use crate::{device::gpu, kernels::exact};
+use crate::{
+    device::gpu,
+    kernels::{distance, exact},
+    support::{experts, rng, rows, weight},
+};
 
 #[test]
 fn the_selection_bias_chooses_groups_and_experts_but_not_weights() {
@@ -76,4 +83,33 @@ fn many_buffers_are_joined_and_read_in_their_order() {
     assert_eq!((device.counts() - before).launches, 2);
     let all = device.concat(&parts.each_ref()).unwrap();
     assert!(all.dims()[1] == 3 && kernels.download(all) == values.concat());
+}
+
+#[test]
+fn a_normed_sum_has_the_chosen_experts_and_no_residual() {
+    let Some(mut kernels) = gpu() else { return };
+    let (n, d, eps, rng) = (3, 64, 1e-6, &mut rng(31));
+    let x = rows(n, d, rng);
+    let mut random = |outputs| weight(Precision::Exact, outputs, d, rng);
+    let blocks = [(); 4].map(|()| Gated { gate: random(d), up: random(d), down: random(d) });
+    let held = blocks.clone().map(|block| kernels.expert(block));
+    // The last place is that of the shared expert.
+    let held = Vec::from_iter(held.iter().map(Some).chain([None]));
+    let (input, matrix, norm) = (kernels.upload(x.clone(), d), kernels.matrix(random(4)), kernels.vector(vec![1.0; d]));
+    let router = Router { matrix: &matrix, shared_gate: None, top_k: 2, norm_topk_prob: true, finer_bits: 22 };
+    let device = kernels.routing().unwrap();
+    let routes = device.route(&input, &input, router).unwrap();
+    let outputs = device.routed_experts(0, &input, &routes, &held);
+    let found = device.normed_sum(&outputs, None, &norm, eps).unwrap();
+
+    let (words, mut sums) = (kernels.download(routes.words.clone()), vec![0.0f32; n * d]);
+    for (row, sums) in sums.chunks_mut(d).enumerate() {
+        for (expert, share) in routes.row(&words, row).0 {
+            let output = experts(&mut *kernels, &x, &blocks, &[(expert.into(), vec![row as u32])]).concat();
+            sums.iter_mut().zip(output).for_each(|(sum, value)| *sum += share * value);
+        }
+    }
+    let sums = kernels.upload(sums, d);
+    let expected = kernels.rms_norm(&sums, &norm, eps);
+    assert!(distance(&kernels.download(found), &kernels.download(expected)) < 1e-5);
 }
