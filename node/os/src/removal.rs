@@ -27,18 +27,21 @@ fn pending() -> MutexGuard<'static, BTreeMap<PathBuf, Vec<PathBuf>>> {
 
 /// Removes a file's name. Its mappings stay readable.
 pub fn remove_file(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if is_in_use(&error) && path.is_file() => move_aside(path).map(|()| finish(path)),
-        removed => removed,
+    // Even if Windows accepts the deletion, the file may keep its name for as long as it is open.
+    if cfg!(windows) && path.is_file() && move_aside(path).is_ok() {
+        finish(path);
+        return Ok(());
     }
+    fs::remove_file(path)
 }
 
-/// Renames `from` over a file that can be made again: on Windows, a crash may leave `to` missing.
+/// Renames `from` over a file that can be made again: on Windows, a crash may leave `to` missing if it was in use.
 pub fn rename_over(from: &Path, to: &Path) -> io::Result<()> {
     if cfg!(windows) && to.is_file() && from.is_file() {
-        // A deleted file may keep its name for as long as it is open.
-        move_aside(to)?;
-        finish(to);
+        if fs::rename(from, to).is_ok() {
+            return Ok(());
+        }
+        remove_file(to)?;
     }
     rename(from, to)
 }

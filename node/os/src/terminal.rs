@@ -1,6 +1,7 @@
 //! The modes of the terminal or console.
 
 /// The mode of the terminal on stdin, which is restored on drop.
+#[doc(hidden)]
 pub struct TerminalMode(Option<system::Mode>);
 
 impl TerminalMode {

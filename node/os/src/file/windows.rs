@@ -16,6 +16,7 @@ use windows_sys::Win32::System::{IO::DeviceIoControl, Ioctl::FSCTL_SET_SPARSE};
 
 use super::{Space, Stamp};
 use crate::access::{Open, open_private};
+use crate::durable::{rename, sync_path};
 use crate::windows::{check, has_code, open_any, wide_path};
 
 pub const NULL: &str = r"\\.\NUL";
@@ -79,7 +80,8 @@ pub fn link_file(target: impl AsRef<Path>, link: impl AsRef<Path>) -> io::Result
     link_or(target.as_ref(), link, symlink_file, |target| {
         fs::hard_link(target, link).or_else(|_| {
             let partial = link.with_added_extension("incomplete");
-            let copied = fs::copy(target, &partial).and_then(|_| crate::durable::rename(&partial, link));
+            let copied =
+                fs::copy(target, &partial).and_then(|_| sync_path(&partial)).and_then(|()| rename(&partial, link));
             copied.inspect_err(|_| _ = fs::remove_file(&partial))
         })
     })

@@ -35,6 +35,8 @@ impl Manager for Startup {
         let [program, data, secrets] =
             [&unit.program, &unit.data, &unit.environment_file].map(|path| argument(&path.to_string_lossy()));
         let (up, public) = (words.join(" "), assignments(&variables.public));
+        // `call` expands its line a second time.
+        let secrets = secrets.replace('%', "%%");
         let private = if variables.private.is_empty() { String::new() } else { format!("call {secrets}\n") };
         // Code page 65001 is UTF-8. `pause` keeps an error on the screen.
         let text = format!(
@@ -116,6 +118,7 @@ mod tests {
         let text = Startup.definition(&unit("s3cret")).unwrap();
         assert!(text.contains(r#" "up" "--data" "D:\100%% data\\" "--require-mesh" --detach"#), "{text}");
         assert!(text.contains("\r\nset \"COEL_NAME=R&D 5%%\"\r\ncall ") && !text.contains("s3cret"), "{text}");
+        assert!(text.contains(r#"call "/home/ada/100%%%% [mine]/coel.env""#), "{text}");
         let both = text + &Startup.environment(&unit("s3cret"));
         let names: Vec<_> = both.lines().filter_map(|line| Startup.assigned_name(line)).collect();
         assert_eq!(names, ["COEL_NAME", "HF_TOKEN"]);

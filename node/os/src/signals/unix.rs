@@ -47,7 +47,8 @@ pub fn end_on_closed_pipe() {
 
 /// Whether stdout is a pipe or socket that nobody reads any more.
 pub fn is_stdout_closed() -> bool {
-    let mut stdout = libc::pollfd { fd: libc::STDOUT_FILENO, events: 0, revents: 0 };
+    // macOS ignores an entry without events.
+    let mut stdout = libc::pollfd { fd: libc::STDOUT_FILENO, events: libc::POLLOUT, revents: 0 };
     // SAFETY: the pointer is valid for one entry.
     let ready = unsafe { libc::poll(&raw mut stdout, 1, 0) };
     ready == 1 && stdout.revents & (libc::POLLERR | libc::POLLHUP) != 0

@@ -1,18 +1,28 @@
 //! Console control events. After a close or a shutdown, Windows ends the process within a few seconds.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::windows::io::AsRawHandle;
-use std::ptr::null_mut;
 use std::task::{Context, Poll};
 
 use tokio::signal::windows::{
     CtrlBreak, CtrlC, CtrlClose, CtrlShutdown, ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown,
 };
-use windows_sys::Win32::Foundation::STATUS_CONTROL_C_EXIT;
-use windows_sys::Win32::Storage::FileSystem::WriteFile;
+use windows_sys::Win32::Foundation::{HANDLE, NTSTATUS, STATUS_CONTROL_C_EXIT};
+use windows_sys::Win32::System::IO::IO_STATUS_BLOCK;
 
 use super::Stop;
-use crate::windows::check;
+
+// Win32 tells of a closed pipe only on a write, and a reader may take an empty write for the end.
+#[link(name = "ntdll")]
+unsafe extern "system" {
+    fn NtQueryInformationFile(
+        file: HANDLE,
+        status: *mut IO_STATUS_BLOCK,
+        into: *mut u32,
+        bytes: u32,
+        class: i32,
+    ) -> NTSTATUS;
+}
 
 #[derive(Debug)]
 pub enum Receiver {
@@ -54,7 +64,12 @@ pub fn end_on_closed_pipe() {}
 
 /// Whether stdout is a pipe that nobody reads any more.
 pub fn is_stdout_closed() -> bool {
-    // SAFETY: no bytes are read, and an invalid handle only fails the call.
-    let written = unsafe { WriteFile(io::stdout().as_raw_handle(), b"".as_ptr(), 0, &mut 0, null_mut()) };
-    check(written).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
+    const PIPE_LOCAL_INFORMATION: i32 = 24;
+    const CLOSING: u32 = 4;
+    let (mut status, mut fields) = (IO_STATUS_BLOCK::default(), [0_u32; 10]);
+    let (stdout, bytes) = (io::stdout().as_raw_handle(), size_of_val(&fields) as u32);
+    // SAFETY: `fields` has the layout of FILE_PIPE_LOCAL_INFORMATION, and a handle that is no pipe only fails the call.
+    unsafe { NtQueryInformationFile(stdout, &mut status, fields.as_mut_ptr(), bytes, PIPE_LOCAL_INFORMATION) };
+    let [.., state, _end] = fields;
+    state == CLOSING
 }
