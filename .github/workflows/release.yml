@@ -34,7 +34,10 @@ jobs:
           rustup default stable
       - name: Run all tests
         if: runner.os == 'Linux'
-        run: cargo test --release --locked --no-fail-fast --workspace
+        # Ubuntu restricts the user namespaces that scenarios need.
+        run: |
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+          cargo test --release --locked --no-fail-fast --workspace
       # Many of the other tests inject faults with Linux's tools.
       - name: Test the OS layer, the kernels and the golden logits
         if: runner.os != 'Linux'

@@ -54,10 +54,14 @@ class Node:
 
     def run(self, *command: str) -> str:
         arguments = [*self.program, *command, "--data", self.data]
-        ended = subprocess.run(arguments, capture_output=True, env=ENVIRONMENT, timeout=TIMEOUT_S, check=False)
-        if ended.returncode:
-            raise RuntimeError(f"coel {' '.join(command)} on {self.name}: {(ended.stdout + ended.stderr).decode()}")
-        return ended.stdout.decode().strip()
+        # Not pipes: a command that starts Wine's services leaves its outputs open in them.
+        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
+            code = subprocess.call(arguments, stdout=out, stderr=errors, env=ENVIRONMENT, timeout=TIMEOUT_S)
+            out.seek(0)
+            errors.seek(0)
+            if code:
+                raise RuntimeError(f"coel {' '.join(command)} on {self.name}: {(out.read() + errors.read()).decode()}")
+            return out.read().decode().strip()
 
     def wait(self, stages: int = 0) -> Json:
         """The status once the node runs, and serves on a route of `stages` if that is not 0."""
@@ -132,6 +136,8 @@ def main() -> None:
     parser.add_argument("--model", default="ibm-granite/granite-3.1-1b-a400m-instruct")
     parser.add_argument("--memory", default="2GiB", help="enough for half of the model, and not for all of it")
     options = parser.parse_args()
+    # Sets Wine up, which two commands must not do at once.
+    subprocess.check_call([WINE, options.exe, "--version"])
     with tempfile.TemporaryDirectory() as folder:
         linux = Node("linux", [options.coel], f"{folder}/linux", Path(folder, "linux.log"))
         data = f"Z:{folder}/Zoë's data".replace("/", "\\")
