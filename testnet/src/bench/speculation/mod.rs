@@ -9,7 +9,7 @@ mod results;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use coel_model::weights::input::target;
 use coel_node::cli::console::note;
@@ -22,6 +22,7 @@ use super::pipeline::machines::Machines;
 use crate::ask::Transcript;
 use crate::checkpoint::remote;
 use crate::cluster::client::Client;
+use crate::cluster::layout::{Hop, Route};
 use crate::cluster::stages::MODEL;
 use crate::progress::{Progress, print_report};
 use crate::system::process::Launcher;
@@ -37,6 +38,7 @@ const BATCH_REQUESTS: usize = 16;
 const BATCH_TOKENS: u16 = 64;
 /// Enough for the concurrent requests, which share their prompts.
 const KV_TOKENS: usize = 4096;
+const STARTS_MAX: usize = 20;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Speculation {
@@ -97,6 +99,31 @@ impl Speculation {
         setups
     }
 
+    /// The meshes without and with speculation. A cut follows noisy startup measurements, and a few layers change throughput by
+    /// more than speculation may. So the older mesh is replaced until both have the same cut.
+    async fn start(
+        &self,
+        launcher: &Launcher,
+        model: &Path,
+        keep: &Path,
+        progress: &mut Progress,
+    ) -> Result<Vec<Machines>> {
+        let (mut meshes, mut previous_cut) = ([None, None], None);
+        for speculates in [false, true].into_iter().cycle().take(STARTS_MAX) {
+            let slot = &mut meshes[usize::from(speculates)];
+            drop(slot.take());
+            let launcher = launcher.clone().with_split(self.split).with_speculation(speculates);
+            let machines = slot.insert(Machines::start(launcher, model, Some(keep), "low", KV_TOKENS, progress).await?);
+            let reply = machines.two.client()?.complete(request(PROMPTS[Workload::Prose as usize], 2)).await?;
+            let cut = Some(Vec::from_iter(Route::of_usage(&reply.usage).0.iter().map(Hop::range)));
+            if cut == previous_cut || previous_cut.is_some() && !self.has(Part::Lan) && !self.has(Part::Wan) {
+                return Ok(meshes.into_iter().flatten().collect());
+            }
+            previous_cut = cut;
+        }
+        bail!("no two consecutive meshes of {STARTS_MAX} cut the model alike; is the machine busy?")
+    }
+
     async fn measure(&self, launcher: &Launcher, scratch: &Path, progress: &mut Progress) -> Result<Results> {
         let is_measured = |workload: &Workload| !self.setups(*workload, 0).is_empty();
         ensure!(self.workloads.iter().any(is_measured), "--workloads batch needs --parts one or lan");
@@ -106,11 +133,7 @@ impl Speculation {
         let keep = self.keep.as_deref().unwrap_or(scratch);
         target::check_folder(keep)?;
         let model = remote::folder(self.model.as_deref(), progress).await?;
-        let mut meshes = Vec::new();
-        for speculates in [false, true] {
-            let launcher = launcher.clone().with_split(self.split).with_speculation(speculates);
-            meshes.push(Machines::start(launcher, &model, Some(keep), "low", KV_TOKENS, progress).await?);
-        }
+        let mut meshes = self.start(launcher, &model, keep, progress).await?;
         let llama = match files {
             Some((server, gguf)) => Some(Servers::start(&server, gguf, &meshes[0]).await?),
             None => None,
