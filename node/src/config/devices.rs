@@ -71,7 +71,7 @@ mod tests {
             ("cuda:0,cuda:1,cuda:00", "cuda:0 is listed twice"),
             ("auto,cuda:1", "auto cannot be in a list"),
             ("cuda:0,cpu", "cpu cannot be in a list"),
-            ("cuda:0,vulkan:1", "cuda:0 and vulkan:1 use different APIs"),
+            ("cuda:0,vulkan:1", format!("cuda:0 and {} use different APIs", Device::Vulkan(1)).as_str()),
             (&cards(Slot::DEVICES_MAX + 1), "at most 16 devices, not 17"),
         ] {
             let error = parse_devices(text).unwrap_err();
