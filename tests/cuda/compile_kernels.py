@@ -83,6 +83,8 @@ def main() -> None:
     declared = declared_kernels()
     missing = (declared | INSTRUCTIONS.keys()) - set(map(native_kernel, sources.values()))
     missing |= {architecture for architecture in ARCHITECTURES if not any(folder.glob(f"*.{architecture}.cu"))}
+    if not any(folder.glob("packed.*.sm_60.cu")):
+        missing.add("packed on sm_60")
     tensor_cores = {name for name, file in sources.items() if "mma.sync" in file.read_text()}
     if missing or not declared:
         sys.exit(f"no CUDA source was generated for: {', '.join(sorted(missing))}")
@@ -95,7 +97,7 @@ def main() -> None:
     # Turing lacks the instruction, so CubeCL does not offer it there.
     jobs = [(name, arch) for name in sources for arch in ARCHITECTURES if arch != "sm_75" or name not in tensor_cores]
     # Cards before sm_61 take a loop in place of dp4a.
-    jobs += [(name, "sm_60") for name in sources if name.startswith("packed.")][:1]
+    jobs += [(name, "sm_60") for name, file in sources.items() if file.name.endswith(".sm_60.cu")]
     new = [(name, arch) for name, arch in jobs if not (done / f"{name}.{arch}").exists()]
     done.mkdir(parents=True, exist_ok=True)
     failures = 0
