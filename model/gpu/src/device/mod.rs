@@ -38,6 +38,7 @@ pub(crate) mod sliced;
 pub(crate) mod tiled;
 
 /// The text of every kernel. Compiled kernels are cached by it.
+#[cfg(any(test, target_os = "linux", windows))]
 pub(crate) const SOURCES: &[&str] = &[
     include_str!("append.rs"),
     include_str!("attention.rs"),
