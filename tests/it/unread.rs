@@ -42,6 +42,7 @@ async fn ask(api: &str) -> TcpStream {
 #[ignore = "slow; run by .ci/full slow"]
 async fn an_answer_that_nobody_reads_is_not_computed_on() {
     let _turn = turn().await;
+    #[cfg_attr(not(unix), expect(unused_mut))]
     let (mut mesh, _, _) = mesh(1, 100).await;
     let api = mesh.nodes()[0].api().unwrap();
     let (_, whole) = post(&format!("{api}/v1/completions"), story(TOKENS, false)).await;

@@ -18,7 +18,7 @@ use coel_model::{
         matrix::DType,
         parts::parts,
         slices::Precision,
-        slicing::{Material, ReadAt, SlicingError, slice_checkpoint, sliced_folder::SlicedFolder, write_slices},
+        slicing::{Material, ReadAt, slice_checkpoint, sliced_folder::SlicedFolder, write_slices},
         tensors::Tensors,
     },
 };
@@ -203,7 +203,7 @@ fn a_full_disk_leaves_nothing_half_done() {
         // Every write to this path fails, as on a full disk.
         std::os::unix::fs::symlink("/dev/full", out.path().join(format!("{name}.partial"))).unwrap();
         let error = slice_checkpoint(from.path(), out.path(), |_, _| {}).unwrap_err();
-        assert!(matches!(error, SlicingError::Full { .. }), "{error}");
+        assert!(matches!(error, coel_model::weights::slicing::SlicingError::Full { .. }), "{error}");
         check_names(error, &["disk is full", name, "of 14 parts", "same command again"]);
         assert!(!out.path().join(name).exists() && names(out.path()).iter().all(|name| !name.ends_with(".partial")));
         assert!(!SlicedFolder::is_one(out.path()));
