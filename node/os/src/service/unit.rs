@@ -67,4 +67,3 @@ pub(super) fn shell_name(line: &str) -> Option<&str> {
 pub(super) fn backslashed(text: &str, special: &str) -> String {
     text.chars().flat_map(|c| special.contains(c).then_some('\\').into_iter().chain([c])).collect()
 }
-
