@@ -7,11 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use coel_os::{
-    file::{link_file, link_folder},
-    folders,
-    path::canonicalize,
-};
+use coel_os::{file::link_file, folders, path::canonicalize};
 
 /// The folder for `key` under `coel/kernels`, if it can be written.
 pub(super) fn folder(key: impl Hash) -> Option<PathBuf> {
@@ -38,13 +34,19 @@ fn link_headers(root: &Path, folder: &Path) -> io::Result<()> {
     let include = folder.join("include");
     fs::create_dir_all(&include)?;
     fs::write(include.join("mma.h"), "")?;
-    for entry in fs::read_dir(canonicalize(root)?.join("include"))? {
+    link_files(&canonicalize(root)?.join("include"), &include)
+}
+
+/// Links file by file, because not every file system on Windows can link a folder.
+fn link_files(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (target, link) = (entry.path(), include.join(entry.file_name()));
-        if link.exists() {
+        let (target, link) = (entry.path(), to.join(entry.file_name()));
+        if link.is_file() {
             continue;
         }
-        let linked = if target.is_dir() { link_folder(target, link) } else { link_file(target, link) };
+        let linked = if target.is_dir() { link_files(&target, &link) } else { link_file(target, link) };
         match linked {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -61,13 +63,13 @@ mod tests {
     fn only_mma_h_is_replaced_and_the_original_is_untouched() {
         let [root, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let (root, folder) = (root.path(), folder.path());
-        fs::create_dir(root.join("include")).unwrap();
-        for name in ["mma.h", "cuda_runtime.h"] {
+        fs::create_dir_all(root.join("include/nv")).unwrap();
+        for name in ["mma.h", "cuda_runtime.h", "nv/target"] {
             fs::write(root.join("include").join(name), name).unwrap();
             link_headers(root, folder).unwrap();
         }
         let read = |root: &Path, name| fs::read_to_string(root.join("include").join(name)).unwrap();
         assert_eq!([read(folder, "mma.h"), read(folder, "cuda_runtime.h")], ["", "cuda_runtime.h"]);
-        assert_eq!(read(root, "mma.h"), "mma.h");
+        assert_eq!([read(root, "mma.h"), read(folder, "nv/target")], ["mma.h", "nv/target"]);
     }
 }
