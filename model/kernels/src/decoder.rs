@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use coel_weights::{config::ModelSpec, error::LoadError, tensors::Tensors};
 
-use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows, recurrent::StateSpan};
+use crate::{DeviceCache, DeviceRows, kv::Span, low_rank::AdaptedRows, recurrent::StateSpan, side::Sides};
 
 /// Builds decoders on one device.
 pub trait Interpreter {
@@ -17,7 +17,30 @@ pub trait Interpreter {
     fn load(&self, spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Box<dyn Decoder>, LoadError>;
 }
 
-/// A range of layers on a device. Layers have their index in the whole model, and rows are `[n, hidden_size]`.
+/// What the first half of a layer reads besides the residual stream.
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct Mixing<'a> {
+    pub cache: &'a mut DeviceCache,
+    /// The layer's index in `cache`.
+    pub slot: usize,
+    pub spans: &'a [Span<'a>],
+    /// One for each span in a recurrent layer, and otherwise none.
+    pub states: &'a [StateSpan],
+    pub adapted: &'a [AdaptedRows<'a>],
+    pub sides: Sides<'a>,
+    /// The rows' n-gram embeddings, if the layer has a table.
+    pub ngrams: Option<&'a DeviceRows>,
+}
+
+impl<'a> Mixing<'a> {
+    pub fn new(cache: &'a mut DeviceCache, slot: usize, spans: &'a [Span<'a>]) -> Self {
+        Self { cache, slot, spans, states: &[], adapted: &[], sides: Sides::default(), ngrams: None }
+    }
+}
+
+/// A range of layers on a device. Layers have their index in the whole model. Residual rows have
+/// [`residual_width`](ModelSpec::residual_width) values, and the inputs and outputs of blocks `hidden_size`.
 pub trait Decoder: Send {
     /// The residual stream for rows of the embedding table.
     fn embed(&self, rows: DeviceRows) -> DeviceRows;
@@ -44,6 +67,18 @@ pub trait Decoder: Send {
         _spans: &[StateSpan],
     ) -> Option<[DeviceRows; 2]> {
         None
+    }
+
+    /// Like [`mix`](Self::mix), for a layer of any kind. `None` where the decoder does not support something in `of`.
+    #[doc(hidden)]
+    fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
+        let Mixing { cache, slot, spans, states, adapted, sides, .. } = of;
+        match (states, adapted) {
+            _ if !sides.is_empty() => None,
+            ([], []) => Some(self.mix(layer, residual, cache, slot, spans)),
+            ([], _) => self.adapted_mix(layer, residual, cache, slot, spans, adapted),
+            _ => self.recurrent_mix(layer, residual, cache, slot, states),
+        }
     }
 
     /// The router's logits, `[n, experts]`, for a layer with experts.

@@ -21,11 +21,14 @@ use crate::{
     cpu::low_rank::experts_on_host,
     decoder::Interpreter,
     elementwise::Elementwise,
+    groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     operations::{erased_handle as handle, erased_methods, forwarding_methods, method, operations},
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
     routing::Routing,
+    streams::{StreamGates, Streams},
 };
 
 mod convert;

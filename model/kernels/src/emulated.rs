@@ -17,9 +17,12 @@ use crate::{
     angles::{Angles, Rotary},
     attention::Attend,
     cpu::CpuKernels,
+    groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::GatedPairs,
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
+    streams::{StreamGates, Streams},
 };
 
 /// So small a matrix takes less time than a wait can keep to, so it is computed. (The check of a new device has such matrices.)
@@ -231,6 +234,93 @@ impl Kernels for EmulatedKernels {
         weights: DeltaNet<'_, Vec<f32>>,
     ) -> Rows<Self> {
         self.cpu.delta_net(cache, layer, spans, rows, weights)
+    }
+
+    fn has_stream_operations(&self) -> bool {
+        true
+    }
+
+    fn group_norm(&mut self, x: &Rows<Self>, weight: &Vec<f32>, run: usize, eps: f32) -> Rows<Self> {
+        self.cpu.group_norm(x, weight, run, eps)
+    }
+
+    fn rotate(&mut self, x: Rows<Self>, how: Rotation<'_, Vec<f32>>) -> Rows<Self> {
+        self.cpu.rotate(x, how)
+    }
+
+    fn store_rows(
+        &mut self,
+        cache: &mut Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        x: &Rows<Self>,
+        rest: Option<&Rows<Self>>,
+    ) {
+        self.cpu.store_rows(cache, layer, spans, x, rest);
+    }
+
+    fn pool_groups(
+        &mut self,
+        cache: &Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Pooling<'_, Vec<f32>>,
+    ) -> Rows<Self> {
+        self.cpu.pool_groups(cache, layer, spans, how)
+    }
+
+    fn top_groups(
+        &mut self,
+        q: &Rows<Self>,
+        weights: Option<&Rows<Self>>,
+        cache: &Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        ratio: usize,
+        count: usize,
+    ) -> Rows<Self> {
+        self.cpu.top_groups(q, weights, cache, layer, spans, ratio, count)
+    }
+
+    fn attend_groups(
+        &mut self,
+        q: Rows<Self>,
+        cache: &Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, Vec<f32>>,
+        groups: Groups<'_, Rows<Self>, Self::Cache>,
+    ) -> Rows<Self> {
+        self.cpu.attend_groups(q, cache, layer, spans, how, groups)
+    }
+
+    fn stream_gates(&mut self, logits: Rows<Self>, how: StreamGates<'_, Vec<f32>>) -> Rows<Self> {
+        self.cpu.stream_gates(logits, how)
+    }
+
+    fn read_streams(&mut self, x: &Rows<Self>, gates: &Rows<Self>, streams: Streams) -> Rows<Self> {
+        self.cpu.read_streams(x, gates, streams)
+    }
+
+    fn write_streams(&mut self, x: &Rows<Self>, y: &Rows<Self>, gates: &Rows<Self>, streams: Streams) -> Rows<Self> {
+        self.cpu.write_streams(x, y, gates, streams)
+    }
+
+    fn ngram_gate(&mut self, keys: &Rows<Self>, queries: &Rows<Self>, value: &Rows<Self>) -> Rows<Self> {
+        self.cpu.ngram_gate(keys, queries, value)
+    }
+
+    fn add_convolution(
+        &mut self,
+        a: &Rows<Self>,
+        b: &Rows<Self>,
+        cache: &Self::Cache,
+        layer: usize,
+        spans: &[Span<'_>],
+        weights: &Vec<f32>,
+        dilation: usize,
+    ) -> Rows<Self> {
+        self.cpu.add_convolution(a, b, cache, layer, spans, weights, dilation)
     }
 
     fn experts(&mut self, x: &Rows<Self>, work: &[ExpertWork<'_, Weight>]) -> Rows<Self> {

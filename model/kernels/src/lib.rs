@@ -20,11 +20,14 @@ use self::{
     attention::Attend,
     decoder::Interpreter,
     elementwise::Elementwise,
+    groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     operations::{method, operations, typed_handle as handle, typed_methods},
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
     routing::Routing,
+    streams::{StreamGates, Streams},
 };
 
 pub mod angles;
@@ -37,13 +40,19 @@ mod dynamic;
 pub mod elementwise;
 pub mod emulated;
 pub mod fault;
+mod groups;
+#[doc(hidden)]
+pub mod internal;
 pub mod kv;
 pub mod low_rank;
 pub mod math;
 mod operations;
 pub mod recurrent;
+mod rotation;
 pub mod routing;
+mod side;
 pub mod speed;
+mod streams;
 
 /// Rows of f32, `[n, width]`, on a class's backend.
 pub type Rows<K> = Tensor<<K as Kernels>::Backend, 2>;

@@ -7,11 +7,13 @@
 //! therefore computes the same bits.
 
 use std::{
+    collections::BTreeMap,
     ops::Range,
     sync::{Arc, OnceLock},
 };
 
 use coel_weights::{
+    layout::Role,
     matrix::{DType, Matrix},
     slices::BLOCK_ROWS,
 };
@@ -128,6 +130,21 @@ pub struct LayerPairs {
     pub output: Option<LowRank>,
     /// Of the dense block or the shared expert.
     pub block: Option<GatedPairs>,
+    /// Of the mixer's other projections.
+    pub others: BTreeMap<Role, LowRank>,
+}
+
+impl LayerPairs {
+    /// The pair of one of the mixer's projections.
+    pub fn get(&self, role: Role) -> Option<&LowRank> {
+        match role {
+            Role::Query => self.qkv[0].as_ref(),
+            Role::Key => self.qkv[1].as_ref(),
+            Role::Value => self.qkv[2].as_ref(),
+            Role::Output => self.output.as_ref(),
+            _ => self.others.get(&role),
+        }
+    }
 }
 
 /// Consecutive rows of a batch, and their adapter's pairs for a layer.
@@ -156,6 +173,19 @@ impl<'a> Term<'a> {
         let terms = adapted.iter().flat_map(|(rows, pairs)| {
             let pairs = select(pairs).into_iter().enumerate();
             pairs.filter_map(move |(matrix, pair)| Some(Self::new(matrix, pair?, rows.clone())))
+        });
+        terms.collect()
+    }
+
+    /// Like [`all`](Self::all), for the mixer's projections with these roles.
+    pub fn of_roles(adapted: &[AdaptedRows<'a>], roles: impl IntoIterator<Item = Role>) -> Vec<Self> {
+        if adapted.is_empty() {
+            return Vec::new();
+        }
+        let roles: Vec<_> = roles.into_iter().collect();
+        let terms = adapted.iter().flat_map(|(rows, pairs)| {
+            let term = |(matrix, role): (usize, &Role)| Some(Self::new(matrix, pairs.get(*role)?, rows.clone()));
+            roles.iter().enumerate().filter_map(term)
         });
         terms.collect()
     }

@@ -5,7 +5,7 @@
 //!
 //! To add an operation, declare it here and implement it for each device. Give it a body that uses other operations: both traits
 //! are public, so a method without a default would break their implementations elsewhere. Where that is impossible, the default
-//! is [`unsupported`], and the loader checks `has_extended_operations`.
+//! is [`unsupported`], and the loader checks `has_extended_operations` or `has_stream_operations`.
 
 /// The default of an operation that other operations cannot express.
 pub(crate) fn unsupported(operation: &str) -> ! {
@@ -184,6 +184,150 @@ macro_rules! operations {
                 _weights: DeltaNet<'_, handle![Vector]>
             ) -> handle![Rows] {
                 $crate::operations::unsupported("delta_net")
+            };
+
+            /// Whether the device has the operations below, and DeltaNet's sigmoid gate. Layers with several residual streams, an
+            /// indexer or compressed attention are refused at load otherwise.
+            #[doc(hidden)]
+            fn has_stream_operations(self: &Self) -> bool {
+                false
+            };
+
+            /// Norm of each `run` values, with a weight for every column of `x`.
+            #[doc(hidden)]
+            fn group_norm(
+                self: &mut Self,
+                _x: &handle![Rows],
+                _weight: &handle![Vector],
+                _run: usize,
+                _eps: f32
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("group_norm")
+            };
+
+            /// Norms and rotates the heads of `x [n, heads * head_dim]`.
+            #[doc(hidden)]
+            fn rotate(self: &mut Self, _x: handle![Rows], _how: Rotation<'_, handle![Vector]>) -> handle![Rows] {
+                $crate::operations::unsupported("rotate")
+            };
+
+            /// Stores each row of `x`, followed by that of `rest`, in a latent cache. No span is empty.
+            #[doc(hidden)]
+            fn store_rows(
+                self: &mut Self,
+                _cache: &mut handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _x: &handle![Rows],
+                _rest: Option<&handle![Rows]>
+            ) -> () {
+                $crate::operations::unsupported("store_rows")
+            };
+
+            /// One row for each group that `spans` complete, from the rows stored in a latent cache. There is at least one.
+            #[doc(hidden)]
+            fn pool_groups(
+                self: &mut Self,
+                _cache: &handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _how: Pooling<'_, handle![Vector]>
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("pool_groups")
+            };
+
+            /// The best `count` of the groups that each row sees, `[n, count]`: their numbers as f32, ascending, and then -1.
+            /// `cache` has a key for each group, whose score is `sum_h weights[h] * max(q[h] . key, 0)` for `q [n, heads * head_dim]`
+            /// and `weights [n, heads]`, which default to 1. The earlier of two equal groups is better.
+            #[doc(hidden)]
+            #[allow(clippy::too_many_arguments)]
+            fn top_groups(
+                self: &mut Self,
+                _q: &handle![Rows],
+                _weights: Option<&handle![Rows]>,
+                _cache: &handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _ratio: usize,
+                _count: usize
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("top_groups")
+            };
+
+            /// Like `attend`, with one softmax over the stored rows that `groups` selects. Values are as wide as keys.
+            #[doc(hidden)]
+            fn attend_groups(
+                self: &mut Self,
+                _q: handle![Rows],
+                _cache: &handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _how: Attend<'_, handle![Vector]>,
+                _groups: Groups<'_, handle![Rows], handle![Cache]>
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("attend_groups")
+            };
+
+            /// The gates of mixed streams, in the shape of `logits`: `[n, streams]` or `[n, streams * (streams + 2)]`.
+            #[doc(hidden)]
+            fn stream_gates(
+                self: &mut Self,
+                _logits: handle![Rows],
+                _how: StreamGates<'_, handle![Vector]>
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("stream_gates")
+            };
+
+            /// A block's input: `x [n, streams * d] -> [n, d]`.
+            #[doc(hidden)]
+            fn read_streams(
+                self: &mut Self,
+                _x: &handle![Rows],
+                _gates: &handle![Rows],
+                _streams: Streams
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("read_streams")
+            };
+
+            /// The streams `x [n, streams * d]` after a block with the output `y [n, d]`.
+            #[doc(hidden)]
+            fn write_streams(
+                self: &mut Self,
+                _x: &handle![Rows],
+                _y: &handle![Rows],
+                _gates: &handle![Rows],
+                _streams: Streams
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("write_streams")
+            };
+
+            /// `sigmoid(sign(t) * sqrt(|t|)) * value [n, d]` for each stream of `keys` and `queries [n, streams * d]`, where
+            /// `t = key . query / sqrt(d)`. `|t|` is raised to `NGRAM_SCORE_MIN`.
+            #[doc(hidden)]
+            fn ngram_gate(
+                self: &mut Self,
+                _keys: &handle![Rows],
+                _queries: &handle![Rows],
+                _value: &handle![Rows]
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("ngram_gate")
+            };
+
+            /// `a + (b + silu(c))`, where `c` is the depthwise convolution of the rows in a latent cache with `weights [taps, width]`.
+            /// The last tap reads the row's own position, and each other one `dilation` positions before the next.
+            #[doc(hidden)]
+            #[allow(clippy::too_many_arguments)]
+            fn add_convolution(
+                self: &mut Self,
+                _a: &handle![Rows],
+                _b: &handle![Rows],
+                _cache: &handle![Cache],
+                _layer: usize,
+                _spans: &[Span<'_>],
+                _weights: &handle![Vector],
+                _dilation: usize
+            ) -> handle![Rows] {
+                $crate::operations::unsupported("add_convolution")
             };
         }
     };

@@ -94,11 +94,13 @@ pub struct DeltaNet<'a, V> {
     pub eps: f32,
     /// Value head `h` uses key head `h % key_heads` if set, and `h / (value_heads / key_heads)` otherwise.
     pub tiled: bool,
+    /// Whether the output is multiplied by `sigmoid(z)` instead of `silu(z)`.
+    pub sigmoid_gate: bool,
 }
 
 impl<'a, V> DeltaNet<'a, V> {
     pub fn new([convolution, decay, step_bias, norm]: [&'a V; 4], eps: f32, tiled: bool) -> Self {
-        Self { convolution, decay, step_bias, norm, eps, tiled }
+        Self { convolution, decay, step_bias, norm, eps, tiled, sigmoid_gate: false }
     }
 
     /// The vectors, in the order that [`new`](Self::new) takes.

@@ -33,6 +33,8 @@ pub struct Scoring<'a> {
     pub logit_bias: Option<&'a DeviceVector>,
     /// Whether a score is the sigmoid of its logit, instead of the softmax over all logits.
     pub sigmoid: bool,
+    /// Whether a score is `sqrt(softplus(logit))` instead. It is never set together with `sigmoid`.
+    pub sqrt_softplus: bool,
     /// Added to the scores to choose experts, but not to weight them, `[num_experts]`.
     pub selection_bias: Option<&'a DeviceVector>,
     /// Equal groups of consecutive experts. A group ranks by the sum of its two best biased scores.
@@ -47,6 +49,8 @@ pub struct Scoring<'a> {
     pub expert_scales: Option<&'a DeviceVector>,
     /// If set, a row's step follows the mean square of its `residual` instead of the mean exponent, and has at least this exponent.
     pub square_step_min: Option<i8>,
+    /// Each row's distinct experts in any order, `[n, top_k]`, where they do not depend on the scores. Those only weight them.
+    pub chosen: Option<&'a [u16]>,
 }
 
 impl Default for Scoring<'_> {
@@ -54,6 +58,7 @@ impl Default for Scoring<'_> {
         Self {
             logit_bias: None,
             sigmoid: false,
+            sqrt_softplus: false,
             selection_bias: None,
             groups: 1,
             top_groups: 1,
@@ -61,6 +66,7 @@ impl Default for Scoring<'_> {
             ungated_shared: false,
             expert_scales: None,
             square_step_min: None,
+            chosen: None,
         }
     }
 }
@@ -192,6 +198,11 @@ pub trait Routing {
         _norm: &DeviceVector,
         _eps: f32,
     ) -> Option<DeviceRows> {
+        None
+    }
+
+    /// The weighted `outputs` and `others` alone, for a layer with several residual streams. `None` where the device lacks it.
+    fn sum(&mut self, _outputs: &RoutedOutputs, _others: Option<&[f64]>) -> Option<DeviceRows> {
         None
     }
 

@@ -245,7 +245,7 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
         // SAFETY: as above.
         let scale = 1.0 / (unsafe { dot::<V>(out, out) } / value_dim as f32 + weights.eps).sqrt();
         for ((out, weight), z) in out.iter_mut().zip(weights.norm).zip(&z[first..]) {
-            *out = weight * (*out * scale) * math::silu(*z);
+            *out = weight * (*out * scale) * if weights.sigmoid_gate { math::sigmoid(*z) } else { math::silu(*z) };
         }
     }
 }

@@ -336,14 +336,24 @@ unsafe fn activate_body<V: Lanes, const R: usize, const C: usize>(
             }
         }
         Activation::ClampedSwiglu { alpha, limit } => {
-            // Comparisons instead of `min` and `max`, which would drop a NaN.
             for (gate, u) in gate.iter_mut().zip(up) {
-                let g = if *gate > limit { limit } else { *gate };
-                let u = if *u > limit { limit } else { *u };
-                let u = if u < -limit { -limit } else { u };
+                let (g, u) = clamped(*gate, *u, limit);
                 *gate = g * math::sigmoid(alpha * g) * (u + 1.0);
+            }
+        }
+        Activation::ClampedSilu { limit } => {
+            for (gate, u) in gate.iter_mut().zip(up) {
+                let (g, u) = clamped(*gate, *u, limit);
+                *gate = math::silu(g) * u;
             }
         }
         other => unreachable!("{other:?} is not computed here"),
     }
+}
+
+/// Limits `gate` from above and `up` from both sides. It compares, because `min` and `max` would drop a NaN.
+#[inline(always)]
+fn clamped(gate: f32, up: f32, limit: f32) -> (f32, f32) {
+    let at_most = |value: f32| if value > limit { limit } else { value };
+    (at_most(gate), if up < -limit { -limit } else { at_most(up) })
 }

@@ -5,39 +5,70 @@ use coel_weights::{matrix::Matrix, slices::Weight};
 use super::{
     activations::Quantized,
     isa::Isa,
+    primitives::rms_norm,
     product::linears,
     threads::{Pool, Shares},
 };
-use crate::angles::Angles;
+use crate::{angles::Angles, rotation::Rotation};
+
+/// The weights of one head from which all threads share it. Smaller heads are many, and each is one worker's.
+const LARGE_HEAD: usize = 1 << 20;
 
 /// Rotary embedding of rows of `width` values. In each head of `head_dim` values, those from `first` on are rotated, two for each angle.
 pub(super) fn rotate(values: &mut [f32], width: usize, head_dim: usize, first: usize, angles: &Angles) {
     for (row, values) in values.chunks_exact_mut(width).enumerate() {
-        let (cos, sin) = angles.row(row);
         for head in values.chunks_exact_mut(head_dim) {
-            let (low, high) = head[first..].split_at_mut(cos.len());
-            for (((a, b), cos), sin) in low.iter_mut().zip(high).zip(cos).zip(sin) {
-                (*a, *b) = (*a * cos - *b * sin, *b * cos + *a * sin);
-            }
+            let (low, high) = head[first..].split_at_mut(angles.half());
+            turn(low.iter_mut().zip(high), angles.row(row), 1.0);
         }
     }
 }
 
-/// `x [n, heads * in] -> [n, heads * out]` with the stacked `matrix [heads * out, in]`. Each head is one worker's.
+/// Applies `how` to the heads of row `row`.
+pub(super) fn rotate_row(isa: Isa, row: usize, values: &mut [f32], how: &Rotation<'_, Vec<f32>>) {
+    let (angles, sign, mut copy) = (how.angles.row(row), if how.inverse { -1.0 } else { 1.0 }, Vec::new());
+    for head in values.chunks_exact_mut(how.head_dim) {
+        if let Some(weight) = how.norm {
+            head.clone_into(&mut copy);
+            rms_norm(isa, &copy, weight, how.eps, head);
+        }
+        let rotated = &mut head[how.first..][..2 * how.angles.half()];
+        if how.interleaved {
+            turn(rotated.as_chunks_mut().0.iter_mut().map(|[a, b]| (a, b)), angles, sign);
+        } else {
+            let (low, high) = rotated.split_at_mut(how.angles.half());
+            turn(low.iter_mut().zip(high), angles, sign);
+        }
+    }
+}
+
+#[inline(always)]
+fn turn<'a>(pairs: impl Iterator<Item = (&'a mut f32, &'a mut f32)>, (cos, sin): (&[f32], &[f32]), sign: f32) {
+    for (((a, b), cos), sin) in pairs.zip(cos).zip(sin) {
+        let sin = sign * sin;
+        (*a, *b) = (*a * cos - *b * sin, *b * cos + *a * sin);
+    }
+}
+
+/// `x [n, heads * in] -> [n, heads * out]` with the stacked `matrix [heads * out, in]`.
 pub(super) fn head_linear(pool: &mut Pool, isa: Isa, x: &[f32], matrix: &Matrix, heads: usize) -> Vec<f32> {
     let (inputs, outputs) = (matrix.cols(), matrix.rows() / heads);
     let n = x.len() / (heads * inputs);
     assert!(x.len() == n * heads * inputs && matrix.rows() == heads * outputs);
     let mut out = vec![0.0; n * matrix.rows()];
     let shares = Shares::of(&mut out);
-    pool.each(heads, 1, |_, head| {
+    let product = |pool: &mut Pool, head: usize| {
         let weight = Weight::Exact(matrix.row_range(head * outputs..(head + 1) * outputs).expect("inside"));
         let x = x.chunks_exact(inputs).skip(head).step_by(heads).collect::<Vec<_>>().concat();
-        let products = linears(&mut Pool::new(1), isa, &mut Quantized::default(), &x, &[(&weight, None)], &[]);
+        let products = linears(pool, isa, &mut Quantized::default(), &x, &[(&weight, None)], &[]);
         for (row, values) in products[0].chunks_exact(outputs).enumerate() {
             // SAFETY: only this piece writes the head's columns.
             unsafe { shares.part((row * heads + head) * outputs, outputs) }.copy_from_slice(values);
         }
-    });
+    };
+    match inputs * outputs >= LARGE_HEAD {
+        true => (0..heads).for_each(|head| product(pool, head)),
+        false => pool.each(heads, 1, |_, head| product(&mut Pool::new(1), head)),
+    }
     out
 }

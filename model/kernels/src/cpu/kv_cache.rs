@@ -11,6 +11,7 @@ use half::{f16, slice::HalfFloatSliceExt};
 
 use super::{
     delta_net::StatePool,
+    isa::{fetch_far, per_isa},
     lanes::{LANES, Lanes},
 };
 use crate::{
@@ -85,6 +86,14 @@ impl CpuCache {
         &self.bytes.as_slice()[at..at + self.shape.page_tokens * self.shape.precision.row_bytes(self.shape.head_dim)]
     }
 
+    /// The session and the position of each row of `spans`.
+    pub(super) fn positions<'a>(&'a self, layer: usize, spans: &[Span<'a>]) -> Vec<(SessionRows<'a>, usize)> {
+        let rows = spans.iter().flat_map(|&Span { rows, past, pages }| {
+            (past..past + rows).map(move |position| (SessionRows { cache: self, layer, pages }, position))
+        });
+        rows.collect()
+    }
+
     /// Stores `rows [n, kv_heads * head_dim]`, the rows of `spans`.
     pub fn store(&mut self, layer: usize, half: Half, spans: &[Span<'_>], rows: &[f32]) {
         let CacheShape { kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
@@ -98,6 +107,62 @@ impl CpuCache {
                     store(precision, values, &mut self.bytes.as_mut_slice()[at..at + row_bytes]);
                 }
             }
+        }
+    }
+}
+
+/// What one session has stored in one layer.
+#[derive(Clone, Copy)]
+pub(super) struct SessionRows<'a> {
+    pub(super) cache: &'a CpuCache,
+    layer: usize,
+    pub(super) pages: &'a [u32],
+}
+
+impl<'a> SessionRows<'a> {
+    #[inline]
+    pub(super) fn row(self, position: usize, half: Half, head: usize) -> &'a [u8] {
+        let CacheShape { page_tokens, head_dim, precision, .. } = self.cache.shape;
+        let page = self.cache.head(self.pages[position / page_tokens], self.layer, half, head);
+        let bytes = precision.row_bytes(head_dim);
+        &page[position % page_tokens * bytes..][..bytes]
+    }
+}
+
+per_isa! {
+    /// Converts stored `rows` to f32, each padded to whole lanes and `stride` values after the one before it.
+    pub(super) fn widen(shape: CacheShape, rows: &[&[u8]], stride: usize, out: &mut [f32]) = widen_body
+}
+
+#[inline(always)]
+unsafe fn widen_body<V: Lanes, const R: usize, const C: usize>(
+    shape: CacheShape,
+    rows: &[&[u8]],
+    stride: usize,
+    out: &mut [f32],
+) {
+    // SAFETY: the caller enables the instruction set of `V`.
+    unsafe {
+        match shape.precision {
+            KvPrecision::F32 => widen_stored::<V, F32>(shape.head_dim, rows, stride, out),
+            KvPrecision::F16 => widen_stored::<V, F16>(shape.head_dim, rows, stride, out),
+            KvPrecision::Q8 => widen_stored::<V, Q8>(shape.head_dim, rows, stride, out),
+        }
+    }
+}
+
+#[inline(always)]
+unsafe fn widen_stored<V: Lanes, S: Stored>(dim: usize, rows: &[&[u8]], stride: usize, out: &mut [f32]) {
+    /// The rows may be scattered, which defeats hardware prefetch.
+    const ROWS_AHEAD: usize = 4;
+    for (index, row) in rows.iter().enumerate() {
+        assert!(row.len() == S::PRECISION.row_bytes(dim));
+        let later = rows.get(index + ROWS_AHEAD).unwrap_or(row).as_ptr();
+        let out = &mut out[index * stride..][..dim.next_multiple_of(LANES)];
+        for at in (0..dim).step_by(LANES) {
+            fetch_far(later.wrapping_add(at * S::BYTES));
+            // SAFETY: the caller enables the instruction set of `V`, and both rows are padded to whole lanes.
+            unsafe { S::load::<V>(row.as_ptr(), at).store(out.as_mut_ptr().add(at)) };
         }
     }
 }

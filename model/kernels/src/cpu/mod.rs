@@ -25,9 +25,12 @@ use crate::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
+    groups::{Groups, Pooling, completed},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
+    streams::{StreamGates, Streams},
 };
 
 pub mod activations;
@@ -42,9 +45,12 @@ pub mod kv_cache;
 mod lanes;
 pub(crate) mod low_rank;
 mod packed;
+mod pooling;
 pub mod primitives;
 mod product;
 pub mod sliced;
+mod sparse;
+mod streams;
 mod stripe;
 pub mod threads;
 
@@ -61,6 +67,8 @@ pub struct CpuKernels {
     attention: Vec<attention::Scratch>,
     /// The same for DeltaNet.
     delta_net: Vec<delta_net::Scratch>,
+    /// The same for attention over groups.
+    sparse: Vec<sparse::Scratch>,
 }
 
 impl CpuKernels {
@@ -74,12 +82,29 @@ impl CpuKernels {
             hidden: Default::default(),
             attention: Vec::new(),
             delta_net: Vec::new(),
+            sparse: Vec::new(),
         }
     }
 
     /// Threads in use, the caller's included.
     pub fn threads(&self) -> usize {
         self.pool.threads()
+    }
+
+    /// A tensor `[n, width]`. `f` gets each row's index, the same row of all `inputs`, and the row itself as zeros.
+    fn map_rows<const N: usize>(
+        &mut self,
+        inputs: [&FlexRows; N],
+        [n, width]: [usize; 2],
+        f: impl Fn(Isa, usize, [&[f32]; N], &mut [f32]) + Sync,
+    ) -> FlexRows {
+        assert!(inputs.iter().all(|input| input.dims()[0] == n));
+        let (isa, inputs, mut out) = (self.isa, inputs.map(storage), vec![0.0; n * width]);
+        let inputs = inputs.each_ref().map(FlexTensor::storage::<f32>);
+        self.pool.each_row(&mut out, width, &|row, out| {
+            f(isa, row, inputs.map(|all| &all[row * (all.len() / n)..][..all.len() / n]), out);
+        });
+        tensor(out, width)
     }
 }
 
@@ -312,6 +337,133 @@ impl Kernels for CpuKernels {
         let (width, rows) = (rows[1].dims()[1], rows.map(primitive));
         let rows = rows.each_ref().map(|rows| rows.storage());
         tensor(delta_net::delta_net(pool, *isa, scratch, cache.states(), layer, spans, rows, &weights), width)
+    }
+
+    fn has_stream_operations(&self) -> bool {
+        true
+    }
+
+    fn group_norm(&mut self, x: &FlexRows, weight: &Vec<f32>, run: usize, eps: f32) -> FlexRows {
+        assert!(weight.len() == x.dims()[1] && weight.len().is_multiple_of(run));
+        self.map_rows([x], x.dims(), |isa, _, [x], out| {
+            for ((x, weight), out) in x.chunks_exact(run).zip(weight.chunks_exact(run)).zip(out.chunks_exact_mut(run)) {
+                primitives::rms_norm(isa, x, weight, eps, out);
+            }
+        })
+    }
+
+    fn rotate(&mut self, x: FlexRows, how: Rotation<'_, Vec<f32>>) -> FlexRows {
+        let (isa, width, mut x) = (self.isa, x.dims()[1], values(x));
+        self.pool.each_row(&mut x, width, &|row, values| heads::rotate_row(isa, row, values, &how));
+        tensor(x, width)
+    }
+
+    fn store_rows(
+        &mut self,
+        cache: &mut CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        x: &FlexRows,
+        rest: Option<&FlexRows>,
+    ) {
+        let ([n, first], width) = (x.dims(), cache.shape().head_dim);
+        assert!(cache.is_latent() && width == first + rest.map_or(0, |rest| rest.dims()[1]));
+        let joined = rest.map(|rest| {
+            self.map_rows([x, rest], [n, width], |_, _, [x, rest], out| {
+                out[..first].copy_from_slice(x);
+                out[first..].copy_from_slice(rest);
+            })
+        });
+        cache.store(layer, Half::Keys, spans, storage(joined.as_ref().unwrap_or(x)).storage());
+    }
+
+    fn pool_groups(
+        &mut self,
+        cache: &CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Pooling<'_, Vec<f32>>,
+    ) -> FlexRows {
+        let spans: Vec<_> = spans.iter().map(|span| completed(span, how.ratio)).collect();
+        let groups = cache.positions(layer, &spans);
+        self.map_rows([], [groups.len(), how.dim(cache.shape().head_dim)], |isa, row, [], out| {
+            let (session, group) = groups[row];
+            pooling::pool(isa, session, group, &how, out);
+        })
+    }
+
+    fn top_groups(
+        &mut self,
+        q: &FlexRows,
+        weights: Option<&FlexRows>,
+        cache: &CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        ratio: usize,
+        count: usize,
+    ) -> FlexRows {
+        let Self { pool, isa, sparse: scratch, .. } = self;
+        let (mut rows, weights) = (cache.positions(layer, spans), weights.map(storage));
+        rows.iter_mut().for_each(|(_, seen)| *seen = (*seen + 1) / ratio);
+        let weights = weights.as_ref().map(FlexTensor::storage);
+        tensor(sparse::top_groups(pool, *isa, scratch, storage(q).storage(), weights, &rows, count), count)
+    }
+
+    fn attend_groups(
+        &mut self,
+        q: FlexRows,
+        cache: &CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, Vec<f32>>,
+        groups: Groups<'_, FlexRows, CpuCache>,
+    ) -> FlexRows {
+        let Self { pool, isa, sparse: scratch, .. } = self;
+        let (width, mut q, chosen) = (q.dims()[1], values(q), groups.chosen.map(storage));
+        let chosen = chosen.as_ref().map(FlexTensor::storage);
+        let groups = Groups { ratio: groups.ratio, chosen: chosen.as_ref(), pooled: groups.pooled };
+        sparse::attend_groups(pool, *isa, scratch, &mut q, &cache.positions(layer, spans), &how, &groups);
+        tensor(q, width)
+    }
+
+    fn stream_gates(&mut self, logits: FlexRows, how: StreamGates<'_, Vec<f32>>) -> FlexRows {
+        let (width, mut gates) = (logits.dims()[1], values(logits));
+        self.pool.each_row(&mut gates, width, &|_, row| streams::gates(row, &how));
+        tensor(gates, width)
+    }
+
+    fn read_streams(&mut self, x: &FlexRows, gates: &FlexRows, streams: Streams) -> FlexRows {
+        let dims = [x.dims()[0], x.dims()[1] / streams.count()];
+        self.map_rows([x, gates], dims, |isa, _, [x, gates], out| streams::read(isa, x, gates, streams, out))
+    }
+
+    fn write_streams(&mut self, x: &FlexRows, y: &FlexRows, gates: &FlexRows, streams: Streams) -> FlexRows {
+        self.map_rows([x, y, gates], x.dims(), |isa, _, [x, y, gates], out| {
+            streams::write(isa, x, y, gates, streams, out);
+        })
+    }
+
+    fn ngram_gate(&mut self, keys: &FlexRows, queries: &FlexRows, value: &FlexRows) -> FlexRows {
+        self.map_rows([keys, queries, value], keys.dims(), |isa, _, [keys, queries, value], out| {
+            streams::ngram_gate(isa, keys, queries, value, out);
+        })
+    }
+
+    fn add_convolution(
+        &mut self,
+        a: &FlexRows,
+        b: &FlexRows,
+        cache: &CpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        weights: &Vec<f32>,
+        dilation: usize,
+    ) -> FlexRows {
+        let rows = cache.positions(layer, spans);
+        self.map_rows([a, b], a.dims(), |isa, row, addends, out| {
+            let (session, position) = rows[row];
+            pooling::add_convolution(isa, session, position, weights, dilation, addends, out);
+        })
     }
 
     fn experts(&mut self, x: &FlexRows, work: &[ExpertWork<'_, Weight>]) -> FlexRows {

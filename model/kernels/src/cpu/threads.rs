@@ -165,6 +165,15 @@ impl Pool {
             }
         });
     }
+
+    /// Calls `f(index, row)` for every row of `width` values.
+    pub(super) fn each_row(&mut self, values: &mut [f32], width: usize, f: &(dyn Fn(usize, &mut [f32]) + Sync)) {
+        /// Fewer values are not worth a second thread.
+        const GRAIN: usize = 4096;
+        let (count, shares) = (values.len() / width, Shares::of(values));
+        // SAFETY: each piece has its own row.
+        self.each(count, GRAIN / width, |_, row| f(row, unsafe { shares.part(row * width, width) }));
+    }
 }
 
 /// The pieces that one worker has left, on a cache line of its own. Pieces never return to a run that they have left,

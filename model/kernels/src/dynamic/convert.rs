@@ -6,9 +6,12 @@ use crate::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
+    groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::Term,
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
+    streams::{StreamGates, Streams},
 };
 
 /// An argument of an erased operation.
@@ -63,10 +66,12 @@ arguments! {
     CacheShape => Value<Self>, Value;
     StateShape => Value<Self>, Value;
     Elementwise => Value<Self>, Value;
+    Streams => Value<Self>, Value;
     DeviceRows => Value<Rows<K>>, |rows| Value(rows.into_tensor::<K>());
     [DeviceRows; 3] => Value<[Rows<K>; 3]>, |rows| Value(rows.map(DeviceRows::into_tensor::<K>));
     [DeviceRows; 4] => Value<[Rows<K>; 4]>, |rows| Value(rows.map(DeviceRows::into_tensor::<K>));
     &'a DeviceRows => Value<&'a Rows<K>>, |rows| Value(rows.as_tensor::<K>());
+    Option<&'a DeviceRows> => Value<Option<&'a Rows<K>>>, |rows| Value(rows.map(DeviceRows::as_tensor::<K>));
     &'a DeviceMatrix => Value<&'a K::Matrix>, |matrix| Value(matrix.get::<K>());
     &'a DeviceVector => Value<&'a K::Vector>, |vector| Value(vector.get::<K>());
     Option<&'a DeviceVector> => Value<Option<&'a K::Vector>>, |vector| Value(vector.map(DeviceVector::get::<K>));
@@ -79,7 +84,23 @@ arguments! {
         Value(Attend { scale, window, sinks: sinks.map(DeviceVector::get::<K>), latent })
     };
     DeltaNet<'a, DeviceVector> => Value<DeltaNet<'a, K::Vector>>, |weights| {
-        Value(DeltaNet::new(weights.vectors().map(DeviceVector::get::<K>), weights.eps, weights.tiled))
+        let typed = DeltaNet::new(weights.vectors().map(DeviceVector::get::<K>), weights.eps, weights.tiled);
+        Value(DeltaNet { sigmoid_gate: weights.sigmoid_gate, ..typed })
+    };
+    Rotation<'a, DeviceVector> => Value<Rotation<'a, K::Vector>>, |how| {
+        let Rotation { head_dim, first, interleaved, inverse, norm, eps, angles } = how;
+        Value(Rotation { head_dim, first, interleaved, inverse, norm: norm.map(DeviceVector::get::<K>), eps, angles })
+    };
+    Pooling<'a, DeviceVector> => Value<Pooling<'a, K::Vector>>, |Pooling { ratio, overlap, bias }| {
+        Value(Pooling { ratio, overlap, bias: bias.map(DeviceVector::get::<K>) })
+    };
+    Groups<'a, DeviceRows, DeviceCache> => Value<Groups<'a, Rows<K>, K::Cache>>, |Groups { ratio, chosen, pooled }| {
+        let pooled = pooled.map(|(cache, layer, spans)| (cache.get::<K>(), layer, spans));
+        Value(Groups { ratio, chosen: chosen.map(DeviceRows::as_tensor::<K>), pooled })
+    };
+    StreamGates<'a, DeviceVector> => Value<StreamGates<'a, K::Vector>>, |how| {
+        let StreamGates { streams, scale, bias, iterations, eps } = how;
+        Value(StreamGates { streams, scale: scale.get::<K>(), bias: bias.get::<K>(), iterations, eps })
     };
     &'a [(&'a DeviceMatrix, Option<&'a DeviceVector>)] => List<(&'a K::Matrix, Option<&'a K::Vector>)>, |all| {
         List(all.iter().map(|(matrix, bias)| (matrix.get::<K>(), bias.map(DeviceVector::get::<K>))).collect())
@@ -102,6 +123,12 @@ impl<K> Output<K> for Vec<f32> {
     fn erase(values: Self, _: DeviceTag) -> Self {
         values
     }
+}
+
+impl<K> Output<K> for () {
+    type Typed = Self;
+
+    fn erase((): Self, _: DeviceTag) -> Self {}
 }
 
 impl<K> Output<K> for bool {

@@ -13,9 +13,12 @@ use crate::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
+    groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::Term,
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
+    streams::{StreamGates, Streams},
 };
 
 /// Identifies the kernels that may use a handle.
@@ -94,6 +97,13 @@ handles! {
     [] Rotary<'_, DeviceVector> => |rotary, visit| rotary.norms.each_tag(visit);
     [] Attend<'_, DeviceVector> => |how, visit| how.sinks.each_tag(visit);
     [] DeltaNet<'_, DeviceVector> => |weights, visit| weights.vectors().each_tag(visit);
+    [] Rotation<'_, DeviceVector> => |how, visit| how.norm.each_tag(visit);
+    [] Pooling<'_, DeviceVector> => |how, visit| how.bias.each_tag(visit);
+    [] StreamGates<'_, DeviceVector> => |how, visit| [how.scale, how.bias].each_tag(visit);
+    [] Groups<'_, DeviceRows, DeviceCache> => |groups, visit| {
+        (groups.chosen, groups.pooled.map(|(cache, ..)| cache)).each_tag(visit)
+    };
+    [] Streams => |_, _| ();
     [] Angles => |_, _| ();
     [] CacheShape => |_, _| ();
     [] StateShape => |_, _| ();

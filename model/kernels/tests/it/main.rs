@@ -1,8 +1,11 @@
 //! Tests of the CPU kernels as their users see them, in one binary.
 
+mod definitions;
+mod groups;
 mod kernels;
 mod low_rank;
 mod mixers;
 mod packed;
 mod sliced;
+mod streams;
 mod support;

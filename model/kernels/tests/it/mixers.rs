@@ -11,33 +11,10 @@ use coel_kernels::{
 };
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::Precision};
 
-use crate::support::{bits, linear, oracle, rng, rows, weight};
-
-fn wide(values: &[f32]) -> Vec<f64> {
-    values.iter().copied().map(f64::from).collect()
-}
-
-fn dot(a: &[f64], b: &[f64]) -> f64 {
-    a.iter().zip(b).map(|(a, b)| a * b).sum()
-}
-
-fn sigmoid(x: f64) -> f64 {
-    1.0 / (1.0 + (-x).exp())
-}
-
-#[track_caller]
-fn check_near(found: &[f32], expected: &[f64]) {
-    assert_eq!(found.len(), expected.len());
-    let size = expected.iter().fold(0.0, |most, value| value.abs().max(most));
-    for (index, (found, expected)) in found.iter().zip(expected).enumerate() {
-        assert!((f64::from(*found) - expected).abs() <= 2e-5 * size, "value {index}: {found}, expected {expected}");
-    }
-}
-
-/// Every instruction set, each on another number of threads.
-fn all_kernels() -> impl Iterator<Item = CpuKernels> {
-    Isa::available().into_iter().zip(2..).map(|(isa, threads)| CpuKernels::new(isa, threads))
-}
+use crate::{
+    definitions::{all_kernels, check_near, dot, sigmoid, wide},
+    support::{bits, linear, oracle, rng, rows, weight},
+};
 
 /// A DeltaNet layer, and its inputs for one sequence.
 struct Delta {
@@ -270,9 +247,13 @@ fn latent_attention_mixes_the_normed_part_of_its_keys() {
 
 #[test]
 fn each_head_gets_the_product_with_its_own_rows() {
-    let (rng, n, heads, inputs, outputs) = (&mut rng(4), 5, 3, 32, 20);
-    let packed = Matrix::random(Encoding::Q8_0, heads * outputs, inputs, 1).unwrap();
-    for weight in [weight(Precision::Exact, heads * outputs, inputs, rng), packed.into()] {
+    let rng = &mut rng(4);
+    let packed = |rows, cols| Matrix::random(Encoding::Q8_0, rows, cols, 1).unwrap().into();
+    // The last heads are large enough for all threads to share each.
+    for (weight, heads, n) in
+        [(weight(Precision::Exact, 60, 32, rng), 3, 5), (packed(60, 32), 3, 5), (packed(2048, 1024), 2, 2)]
+    {
+        let (inputs, outputs) = (weight.cols(), weight.rows() / heads);
         let (x, mut kernels) = (rows(n, heads * inputs, rng), CpuKernels::new(Isa::best(), 2));
         let all = linear(&mut kernels, &x, &weight);
         let own =

@@ -104,12 +104,13 @@ fn experts_apply_their_biases_and_activation() {
         Activation::GeluTanh => {
             0.5 * g * (1.0 + ((2.0 / std::f32::consts::PI).sqrt() * (g + 0.044_715 * g.powi(3))).tanh()) * u
         }
+        Activation::ClampedSilu { .. } => g.min(3.0) / (1.0 + (-g.min(3.0)).exp()) * u.clamp(-3.0, 3.0),
         _ => g.min(3.0) / (1.0 + (-1.702 * g.min(3.0)).exp()) * (u.clamp(-3.0, 3.0) + 1.0),
     };
     let affine = |x: &[f32], weight: &Weight| -> Vec<f32> {
         linear(&mut oracle(), x, weight).iter().zip(weight.bias().unwrap().iter().cycle()).map(|(y, b)| y + b).collect()
     };
-    for activation in [Activation::Silu, Activation::GeluTanh, clamped] {
+    for activation in [Activation::Silu, Activation::GeluTanh, clamped, Activation::ClampedSilu { limit: 3.0 }] {
         let [gate, up, down] = [[width, d], [width, d], [d, width]].map(|[outputs, cols]| {
             weight(Precision::Exact, outputs, cols, rng).with_bias(rows(1, outputs, rng)).unwrap()
         });

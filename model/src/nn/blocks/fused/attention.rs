@@ -1,10 +1,11 @@
 //! Grouped-query attention, composed from the tuned kernels.
 
-use coel_kernels::{DeviceRows, DeviceVector, DynKernels, angles::Rotary, attention::Attend, low_rank::Term};
+use coel_kernels::{DeviceRows, DeviceVector, DynKernels, angles::Rotary, attention::Attend, internal::Groups};
 use coel_weights::{config, layout::Role};
 
 use super::{
     Sequences,
+    groups::{Indexer, Pairs},
     loader::{Loader, Norm, Projection, project},
 };
 use crate::nn::rope::{Rope, Ropes};
@@ -20,6 +21,7 @@ pub(super) struct Attention {
     norms: Option<[DeviceVector; 2]>,
     value_norm: Option<Norm>,
     sinks: Option<DeviceVector>,
+    indexer: Option<Indexer>,
     eps: f32,
     clip: Option<f32>,
     window: Option<usize>,
@@ -36,7 +38,6 @@ impl Attention {
             true => (rope.scaled(loader.scaling.rotary(spec.head_dim)), None),
             false => (rope, Some(loader.scaling.scores(spec.head_dim))),
         };
-        let eps = layer.norm.eps;
         Self {
             query: loader.projection(Role::Query, Role::QueryBias),
             key: loader.projection(Role::Key, Role::KeyBias),
@@ -44,9 +45,10 @@ impl Attention {
             gate: spec.output_gate.then(|| loader.projection(Role::AttentionGate, None)),
             output: loader.projection(Role::Output, Role::OutputBias),
             norms: loader.vector(Role::QueryNorm).zip(loader.vector(Role::KeyNorm)).map(Into::into),
-            value_norm: spec.value_norm.then(|| Norm { weight: loader.kernels.vector(vec![1.0; spec.head_dim]), eps }),
+            value_norm: spec.value_norm.then(|| loader.unit_norm(spec.head_dim)),
             sinks: loader.vector(Role::Sinks),
-            eps,
+            indexer: spec.indexer.map(|indexer| Indexer::load(loader, indexer, &rope, Pairs::Leading)),
+            eps: layer.norm.eps,
             clip: spec.clip_qkv,
             window: layer.cache.window(),
             scale,
@@ -54,41 +56,49 @@ impl Attention {
         }
     }
 
-    /// Stores keys and values. Returns the rotated queries, and the rows of `gate`.
+    /// Stores keys and values. Returns the rotated queries, the rows of `gate`, and the groups that an indexer chose.
     pub(super) fn append(
         &self,
         kernels: &mut dyn DynKernels,
         x: &DeviceRows,
         gate: Option<&Projection>,
         of: &mut Sequences<'_>,
-    ) -> (DeviceRows, Option<DeviceRows>) {
-        let terms = Term::all(of.adapted, |pairs| pairs.qkv.each_ref().map(Option::as_ref));
-        let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(gate);
-        let mut projected = project(kernels, x, projections, &terms);
+    ) -> (DeviceRows, Option<DeviceRows>, Option<DeviceRows>) {
+        let index_keys = self.indexer.iter().flat_map(|indexer| indexer.keys.projections());
+        let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(gate).chain(index_keys);
+        let mut projected = project(kernels, x, projections, of.adapted);
         let (q, k) = (projected.take(), projected.take());
         let mut v = if self.value.is_some() { projected.take() } else { k.clone() };
         if let Some(norm) = &self.value_norm {
             v = norm.apply(kernels, &v);
         }
         let norms = self.norms.as_ref().map(<[_; 2]>::each_ref);
-        let rotary = Rotary { norms, eps: self.eps, clip: self.clip, angles: &of.angles[self.rope] };
-        (kernels.append(of.cache, of.slot, of.spans, [q, k, v], rotary), gate.map(|_| projected.take()))
+        let (gate, angles) = (gate.map(|_| projected.take()), &of.angles[self.rope]);
+        let chosen =
+            self.indexer.as_ref().and_then(|indexer| indexer.choose(kernels, &mut projected, [x, x], angles, of));
+        let rotary = Rotary { norms, eps: self.eps, clip: self.clip, angles };
+        (kernels.append(of.cache, of.slot, of.spans, [q, k, v], rotary), gate, chosen)
     }
 
     pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
-        let (q, gate) = self.append(kernels, x, self.gate.as_ref(), &mut of);
+        let (q, gate, chosen) = self.append(kernels, x, self.gate.as_ref(), &mut of);
         let mut mixed = match self.scale {
             None => kernels.attention(q, of.cache, of.slot, self.window, of.spans),
             Some(scale) => {
                 let mut how = Attend::new(scale);
                 (how.window, how.sinks) = (self.window, self.sinks.as_ref());
-                kernels.attend(q, of.cache, of.slot, of.spans, how)
+                match &self.indexer {
+                    None => kernels.attend(q, of.cache, of.slot, of.spans, how),
+                    Some(indexer) => {
+                        let groups = Groups { ratio: indexer.keys.spec.block, chosen: chosen.as_ref(), pooled: None };
+                        kernels.attend_groups(q, of.cache, of.slot, of.spans, how, groups)
+                    }
+                }
             }
         };
         if let Some(gate) = gate {
             mixed = kernels.sigmoid_gate(mixed, &gate);
         }
-        let terms = Term::all(of.adapted, |pairs| [pairs.output.as_ref()]);
-        project(kernels, &mixed, [&self.output], &terms).take()
+        self.output.apply(kernels, &mixed, of.adapted)
     }
 }

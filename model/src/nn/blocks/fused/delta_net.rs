@@ -19,13 +19,12 @@ pub(crate) struct DeltaNet {
     output: Projection,
     eps: f32,
     tiled: bool,
+    sigmoid_gate: bool,
 }
 
 impl DeltaNet {
     pub(super) fn load(loader: &Loader<'_>, spec: &config::DeltaNet) -> Self {
-        let by_channel = loader.values(Role::Convolution);
-        let tap = |tap: usize| by_channel.iter().copied().skip(tap).step_by(spec.conv_kernel);
-        let by_tap = (0..spec.conv_kernel).flat_map(tap).collect();
+        let by_tap = loader.convolution(Role::Convolution, spec.conv_kernel);
         let [decay, bias, norm] = [Role::DecayRate, Role::DecayBias, Role::DeltaNorm].map(|role| loader.values(role));
         let inputs = [Role::DeltaInput, Role::DeltaGate, Role::DeltaBeta, Role::DeltaAlpha];
         Self {
@@ -34,6 +33,7 @@ impl DeltaNet {
             output: loader.projection(Role::Output, None),
             eps: loader.spec.norm.eps,
             tiled: spec.tiled_values,
+            sigmoid_gate: spec.sigmoid_gate,
         }
     }
 
@@ -44,14 +44,14 @@ impl DeltaNet {
         x: &DeviceRows,
         of: Sequences<'_>,
     ) -> DeviceRows {
-        let mut projected = project(kernels, x, &self.inputs, &[]);
+        let mut projected = project(kernels, x, &self.inputs, of.adapted);
         let rows = std::array::from_fn(|_| projected.take());
         let Extended { inputs, spans, own_rows } = journal::extend(kernels, layer, rows, of.spans, of.journals);
         let mut mixed = self.recur(kernels, of.cache, of.slot, &spans, inputs);
         if let Some(own_rows) = own_rows {
             mixed = kernels.select(&mixed, &own_rows);
         }
-        self.output.apply(kernels, &mixed)
+        self.output.apply(kernels, &mixed, of.adapted)
     }
 
     /// The layer without its projections.
@@ -63,7 +63,8 @@ impl DeltaNet {
         spans: &[StateSpan],
         inputs: Inputs,
     ) -> DeviceRows {
-        let weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
+        let mut weights = recurrent::DeltaNet::new(self.vectors.each_ref(), self.eps, self.tiled);
+        weights.sigmoid_gate = self.sigmoid_gate;
         kernels.delta_net(cache, slot, spans, inputs, weights)
     }
 }

@@ -8,11 +8,13 @@ use coel_kernels::{
 };
 use coel_weights::{
     config::{self, Experts, Shared},
+    internal::StreamRoles,
     layout::Role,
 };
 
 use super::{
     ExpertResults, Stream,
+    connection::Connection,
     loader::{Loader, Norm, Projection},
 };
 use crate::nn::{adapter::block_rows, blocks::gated};
@@ -21,7 +23,7 @@ pub(super) mod on_device;
 
 pub(crate) struct FeedForward {
     /// Gives the input of the dense block, or of the routed experts.
-    pub(super) input_norm: Norm,
+    pub(super) input: Connection,
     block: Block,
     output_norm: Option<Norm>,
     /// Multiplies the residual stream at the end of the layer.
@@ -91,7 +93,7 @@ impl SharedExpert {
     pub(crate) fn apply(
         &self,
         kernels: &mut dyn DynKernels,
-        [residual, x]: [&DeviceRows; 2],
+        Stream { residual, input: x, .. }: &Stream,
         adapted: &[AdaptedRows<'_>],
     ) -> DeviceRows {
         let own = if let Join::Normed { input, .. } = &self.join { Some(input.apply(kernels, residual)) } else { None };
@@ -115,7 +117,7 @@ impl Sparse {
     fn joined(
         &self,
         kernels: &mut dyn DynKernels,
-        stream @ [_, x]: [&DeviceRows; 2],
+        stream @ Stream { input: x, .. }: &Stream,
         experts: ExpertResults<'_>,
         adapted: &[AdaptedRows<'_>],
     ) -> DeviceRows {
@@ -148,7 +150,7 @@ impl Sparse {
 }
 
 impl FeedForward {
-    pub(super) fn load(loader: &Loader<'_>) -> Self {
+    pub(super) fn load(loader: &Loader<'_>) -> Option<Self> {
         let (block, input) = match loader.spec.experts() {
             None => {
                 let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| loader.weight(role));
@@ -159,12 +161,12 @@ impl FeedForward {
                 (Block::Sparse(Box::new(Sparse::load(loader, experts))), input)
             }
         };
-        Self {
-            input_norm: loader.stream_norm(input),
+        Some(Self {
+            input: Connection::load(loader, StreamRoles { norm: input, ..StreamRoles::FEED_FORWARD })?,
             block,
             output_norm: loader.output_norm(Role::FeedForwardOutputNorm),
             scale: loader.spec.scaled.then(|| loader.values(Role::LayerScale)[0]),
-        }
+        })
     }
 
     fn sparse(&self) -> Option<&Sparse> {
@@ -184,37 +186,37 @@ impl FeedForward {
         let sparse = self.sparse().expect("a layer with experts");
         let input = match (&sparse.router_norm, normed) {
             (None, Some(normed)) => normed.clone(),
-            (own, _) => own.as_ref().unwrap_or(&self.input_norm).apply(kernels, residual),
+            (None, None) => self.input.read(kernels, residual.clone()).input,
+            (Some(own), _) => own.apply(kernels, residual),
         };
-        sparse.router.apply(kernels, &input)
+        sparse.router.apply(kernels, &input, &[])
     }
 
-    /// The residual stream after the layer, and its `next` norm.
+    /// The residual stream after the layer, as `next` reads it.
     pub(super) fn apply(
         &self,
         kernels: &mut dyn DynKernels,
-        stream @ [residual, x]: [&DeviceRows; 2],
+        stream: &Stream,
         experts: Option<ExpertResults<'_>>,
         adapted: &[AdaptedRows<'_>],
-        next: &Norm,
+        next: &Connection,
     ) -> Stream {
         let mut output = match &self.block {
-            Block::Dense(block) => every_row(kernels, x, block, adapted),
+            Block::Dense(block) => every_row(kernels, &stream.input, block, adapted),
             Block::Sparse(sparse) => sparse.joined(kernels, stream, experts.expect("the experts have run"), adapted),
         };
         if let Some(norm) = &self.output_norm {
             output = norm.apply(kernels, &output);
         }
-        self.end(kernels, residual, output, next)
+        self.end(kernels, stream, output, next)
     }
 
     /// Adds the block's final `output` to the residual stream.
-    fn end(&self, kernels: &mut dyn DynKernels, residual: &DeviceRows, output: DeviceRows, next: &Norm) -> Stream {
-        let [sum, normed] = next.of_sum(kernels, residual, output);
-        let Some(scale) = self.scale else { return [sum, normed] };
-        let scaled = kernels.elementwise(sum, Elementwise::Scale(scale));
-        let normed = next.apply(kernels, &scaled);
-        [scaled, normed]
+    fn end(&self, kernels: &mut dyn DynKernels, stream: &Stream, output: DeviceRows, next: &Connection) -> Stream {
+        let sum = next.add_and_read(kernels, stream, output);
+        let Some(scale) = self.scale else { return sum };
+        let scaled = kernels.elementwise(sum.residual, Elementwise::Scale(scale));
+        next.read(kernels, scaled)
     }
 }
 

@@ -44,11 +44,11 @@ impl Latent {
     /// Stores the compressed rows, and returns the queries.
     pub(super) fn append(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, of: &mut Sequences<'_>) -> DeviceRows {
         let (spec, Norm { weight, eps }) = (&self.spec, &self.latent_norm);
-        let mut projected = project(kernels, x, &self.inputs, &[]);
+        let mut projected = project(kernels, x, &self.inputs, of.adapted);
         let (mut q, compressed) = (projected.take(), projected.take());
         if let Some((norm, up)) = &self.query_up {
             let normed = norm.apply(kernels, &q);
-            q = up.apply(kernels, &normed);
+            q = up.apply(kernels, &normed, of.adapted);
         }
         let plain = kernels.columns(&q, spec.head_dim(), 0, spec.nope_dim);
         let rotary = kernels.columns(&q, spec.head_dim(), spec.nope_dim, spec.rope_dim);
@@ -62,6 +62,6 @@ impl Latent {
         how.latent = Some(spec.kv_rank);
         let mixed = kernels.attend(q, of.cache, of.slot, of.spans, how);
         let values = kernels.head_linear(&mixed, &self.value_up, spec.heads);
-        self.output.apply(kernels, &values)
+        self.output.apply(kernels, &values, of.adapted)
     }
 }

@@ -1,17 +1,19 @@
 //! Copies a layer's weights to a device, by role.
 
-use coel_kernels::{DeviceMatrix, DeviceRows, DeviceVector, DynKernels, low_rank::Term};
+use coel_kernels::{
+    DeviceMatrix, DeviceRows, DeviceVector, DynKernels,
+    low_rank::{AdaptedRows, Term},
+};
 use coel_weights::{config::LayerSpec, layer_weights::LayerWeights, layout::Role, slices::Weight};
 
-use super::Stream;
 use crate::nn::scaling::Scaling;
 
 const IN_LAYOUT: &str = "the layout has every tensor that the layer's spec implies";
 
 /// An RMS norm.
-pub(crate) struct Norm {
-    pub(crate) weight: DeviceVector,
-    pub(crate) eps: f32,
+pub(super) struct Norm {
+    pub(super) weight: DeviceVector,
+    pub(super) eps: f32,
 }
 
 impl Norm {
@@ -19,8 +21,13 @@ impl Norm {
         kernels.rms_norm(x, &self.weight, self.eps)
     }
 
+    /// The norm of each `run` values, for weights that are as wide as a row.
+    pub(super) fn of_runs(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, run: usize) -> DeviceRows {
+        kernels.group_norm(x, &self.weight, run, self.eps)
+    }
+
     /// `a + b`, and its norm.
-    pub(super) fn of_sum(&self, kernels: &mut dyn DynKernels, a: &DeviceRows, b: DeviceRows) -> Stream {
+    pub(super) fn of_sum(&self, kernels: &mut dyn DynKernels, a: &DeviceRows, b: DeviceRows) -> [DeviceRows; 2] {
         kernels.add_norm(a, b, &self.weight, self.eps)
     }
 }
@@ -28,11 +35,18 @@ impl Norm {
 pub(super) struct Projection {
     pub(super) matrix: DeviceMatrix,
     pub(super) bias: Option<DeviceVector>,
+    /// Selects the terms of adapters.
+    role: Role,
 }
 
 impl Projection {
-    pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows) -> DeviceRows {
-        kernels.linear(x, &self.matrix, self.bias.as_ref())
+    pub(super) fn apply(
+        &self,
+        kernels: &mut dyn DynKernels,
+        x: &DeviceRows,
+        adapted: &[AdaptedRows<'_>],
+    ) -> DeviceRows {
+        project(kernels, x, [self], adapted).take()
     }
 }
 
@@ -50,12 +64,13 @@ pub(super) fn project<'a>(
     kernels: &mut dyn DynKernels,
     x: &DeviceRows,
     projections: impl IntoIterator<Item = &'a Projection>,
-    terms: &[Term<'_>],
+    adapted: &[AdaptedRows<'_>],
 ) -> Projected {
-    let matrices: Vec<_> = projections.into_iter().map(|each| (&each.matrix, each.bias.as_ref())).collect();
-    let outputs = match terms {
+    let (matrices, roles): (Vec<_>, Vec<_>) =
+        projections.into_iter().map(|each| ((&each.matrix, each.bias.as_ref()), each.role)).unzip();
+    let outputs = match &Term::of_roles(adapted, roles)[..] {
         [] => kernels.linears(x, &matrices),
-        _ => kernels.adapted_linears(x, &matrices, terms),
+        terms => kernels.adapted_linears(x, &matrices, terms),
     };
     Projected(outputs.into_iter())
 }
@@ -87,7 +102,23 @@ impl Loader<'_> {
 
     /// With the `bias`, if the layer has it.
     pub(super) fn projection(&self, matrix: Role, bias: impl Into<Option<Role>>) -> Projection {
-        Projection { matrix: self.matrix(matrix), bias: bias.into().and_then(|bias| self.vector(bias)) }
+        Projection { matrix: self.matrix(matrix), bias: bias.into().and_then(|bias| self.vector(bias)), role: matrix }
+    }
+
+    /// `None` if the layer has no such matrix.
+    pub(super) fn optional_projection(&self, role: Role) -> Option<Projection> {
+        self.weights.matrix(role).map(|weight| Projection { matrix: self.kernels.matrix(weight), bias: None, role })
+    }
+
+    /// A depthwise convolution's weights as `[taps, channels]`.
+    pub(super) fn convolution(&self, role: Role, taps: usize) -> Vec<f32> {
+        let by_channel = self.values(role);
+        (0..taps).flat_map(|tap| by_channel.iter().copied().skip(tap).step_by(taps)).collect()
+    }
+
+    /// A norm without weights.
+    pub(super) fn unit_norm(&self, width: usize) -> Norm {
+        Norm { weight: self.kernels.vector(vec![1.0; width]), eps: self.spec.norm.eps }
     }
 
     pub(super) fn norm(&self, role: Role, eps: f32) -> Norm {

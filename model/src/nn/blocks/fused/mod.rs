@@ -1,9 +1,9 @@
 //! Layer specs composed from the tuned kernels.
 //!
-//! Each residual addition is fused with the norm that follows it, so a layer ends by applying the next layer's first norm. All
-//! matrices stay packed.
+//! Each residual addition is fused with the norm that follows it, so a layer ends by applying the next layer's first norm, or by
+//! reading several streams for it. All matrices stay packed.
 
-use std::{io, ops::Range};
+use std::{io, iter::repeat_n, ops::Range};
 
 use coel_kernels::{
     DeviceMatrix, DeviceRows, DynKernels, angles::Angles, elementwise::Elementwise, low_rank::AdaptedRows,
@@ -11,6 +11,7 @@ use coel_kernels::{
 use coel_weights::{
     config::{self, ModelSpec},
     error::LoadError,
+    internal::StreamRoles,
     layer_weights::{LayerWeights, final_norm},
     layout::{self, Role},
     tensors::Tensors,
@@ -19,28 +20,38 @@ use coel_weights::{
 pub(crate) use self::feed_forward::{SharedExpert, on_device::DeviceOutputs};
 use self::{
     attention::Attention,
+    compressed::Compressed,
+    connection::Connection,
     delta_net::DeltaNet,
     feed_forward::FeedForward,
     latent::Latent,
     loader::{Loader, Norm},
+    ngrams::Ngrams,
 };
 use super::{Blocks, ExpertResults, Sequences, Stream};
 use crate::nn::{rope::Ropes, scaling::Scaling};
 
 mod attention;
+mod compressed;
+mod connection;
 mod delta_net;
 mod feed_forward;
+mod groups;
 mod latent;
 mod loader;
+mod ngrams;
 
 enum Mixer {
     Attention(Box<Attention>),
     Latent(Box<Latent>),
     DeltaNet(Box<DeltaNet>),
+    Compressed(Box<Compressed>),
 }
 
 struct Layer {
-    input_norm: Norm,
+    input: Connection,
+    /// N-grams change the streams, so the mixer's connection follows them and `input` reads nothing.
+    ngrams: Option<(Ngrams, Connection)>,
     mixer: Mixer,
     mixer_output_norm: Option<Norm>,
     feed_forward: FeedForward,
@@ -52,17 +63,34 @@ impl Layer {
         if !loader.spec.is_plain() && !loader.kernels.has_extended_operations() {
             return None;
         }
-        let mixer = match &loader.spec.mixer {
+        let spec = loader.spec;
+        let needs_streams = spec.streams.is_some()
+            || spec.compressed().is_some()
+            || spec.indexer().is_some()
+            || spec.delta_net().is_some_and(|net| net.sigmoid_gate);
+        if needs_streams && !loader.kernels.has_stream_operations() {
+            return None;
+        }
+        let connection = Connection::load(loader, StreamRoles::MIXER)?;
+        let (input, ngrams) = match &spec.ngrams {
+            Some(ngrams) => {
+                (Connection::Unread(connection.streams()?), Some((Ngrams::load(loader, ngrams), connection)))
+            }
+            None => (connection, None),
+        };
+        let mixer = match &spec.mixer {
             config::Mixer::Attention(spec) => Mixer::Attention(Box::new(Attention::load(loader, spec, ropes))),
             config::Mixer::Latent(spec) => Mixer::Latent(Box::new(Latent::load(loader, spec, ropes))),
             config::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(DeltaNet::load(loader, spec))),
+            config::Mixer::Compressed(spec) => Mixer::Compressed(Box::new(Compressed::load(loader, spec, ropes))),
             _ => return None,
         };
         Some(Self {
-            input_norm: loader.stream_norm(Role::InputNorm),
+            input,
+            ngrams,
             mixer,
             mixer_output_norm: loader.output_norm(Role::MixerOutputNorm),
-            feed_forward: FeedForward::load(loader),
+            feed_forward: FeedForward::load(loader)?,
         })
     }
 }
@@ -71,10 +99,12 @@ pub(crate) struct Fused {
     first: usize,
     layers: Vec<Layer>,
     ropes: Ropes,
+    /// Of one stream.
     width: usize,
+    streams: usize,
     embedding_scale: f32,
-    /// The model's final norm. In a range that ends earlier it has unit weights, and its result is not used.
-    last_norm: Norm,
+    /// Gives the output head's input. In a range that ends earlier, that input is not used.
+    last: Connection,
     head: Option<DeviceMatrix>,
     softcap: Option<f32>,
 }
@@ -110,15 +140,25 @@ impl Fused {
                 LoadError::Io { file: "config.json".into(), source: io::Error::new(io::ErrorKind::Unsupported, why) }
             })
         });
-        let layers = layers.collect::<Result<_, LoadError>>()?;
-        let mut last_norm = vec![1.0; width];
-        if range.end == spec.layers().len() {
-            last_norm = final_norm(spec, tensors)?;
-            last_norm.iter_mut().for_each(|weight| *weight *= scaling.logits);
-        }
-        let last_norm = Norm { weight: kernels.vector(last_norm), eps: scaling.residual_eps(spec.rms_norm_eps()) };
+        let layers: Vec<_> = layers.collect::<Result<_, LoadError>>()?;
+        let ends_model = range.end == spec.layers().len();
+        let last = match layers.first().and_then(|layer| layer.input.streams()) {
+            None => {
+                let mut weight = if ends_model { final_norm(spec, tensors)? } else { vec![1.0; width] };
+                weight.iter_mut().for_each(|weight| *weight *= scaling.logits);
+                let eps = scaling.residual_eps(spec.rms_norm_eps());
+                Connection::Single(Norm { weight: kernels.vector(weight), eps })
+            }
+            Some(_) if ends_model => {
+                let weights = LayerWeights::head(spec, tensors)?;
+                let loader = Loader { kernels, scaling, spec: &spec.layers()[range.start], weights: &weights };
+                Connection::load(&loader, StreamRoles::MIXER).expect("the head has the streams of the layers")
+            }
+            Some(streams) => Connection::Unread(streams),
+        };
+        let streams = spec.residual_width() / width;
         let (embedding_scale, softcap) = (scaling.embedding, spec.logit_softcap());
-        Ok(Self { first: range.start, layers, ropes, width, embedding_scale, last_norm, head: None, softcap })
+        Ok(Self { first: range.start, layers, ropes, width, streams, embedding_scale, last, head: None, softcap })
     }
 
     fn layer(&self, layer: usize) -> &Layer {
@@ -127,16 +167,16 @@ impl Fused {
 
     /// Starts the range's first layer from a residual stream on the device.
     pub(crate) fn start(&self, kernels: &mut dyn DynKernels, residual: DeviceRows) -> Stream {
-        let normed = self.layer(self.first).input_norm.apply(kernels, &residual);
-        [residual, normed]
+        self.layer(self.first).input.read(kernels, residual)
     }
 
-    /// Updates the cache of `layer` for its input `x`, without attending.
+    /// Updates the cache of `layer` for its input `x`, without attending where that is a separate step.
     pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
         match &self.layer(layer).mixer {
             Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),
             Mixer::Latent(latent) => drop(latent.append(kernels, x, &mut of)),
             Mixer::DeltaNet(delta_net) => drop(delta_net.apply(kernels, layer, x, of)),
+            Mixer::Compressed(compressed) => drop(compressed.apply(kernels, x, of)),
         }
     }
 
@@ -159,9 +199,21 @@ impl Fused {
         &self.layer(layer).feed_forward
     }
 
-    /// The norm that is applied to the output of `layer`.
-    pub(crate) fn norm_after(&self, layer: usize) -> &Norm {
-        self.layers.get(layer + 1 - self.first).map_or(&self.last_norm, |next| &next.input_norm)
+    /// Ends `layer` on a device that has routed it. `others` are the sums of the experts that were computed elsewhere.
+    pub(crate) fn add_up(
+        &self,
+        kernels: &mut dyn DynKernels,
+        layer: usize,
+        stream: &Stream,
+        outputs: &DeviceOutputs,
+        others: Option<&[f64]>,
+    ) -> Stream {
+        self.block(layer).add_up(kernels, stream, outputs, others, self.after(layer))
+    }
+
+    /// What reads the output of `layer`.
+    fn after(&self, layer: usize) -> &Connection {
+        self.layers.get(layer + 1 - self.first).map_or(&self.last, |next| &next.input)
     }
 }
 
@@ -172,11 +224,15 @@ impl Blocks for Fused {
 
     fn embed(&self, kernels: &mut dyn DynKernels, mut rows: Vec<f32>) -> Stream {
         rows.iter_mut().for_each(|value| *value *= self.embedding_scale);
+        if self.streams > 1 {
+            rows =
+                rows.chunks_exact(self.width).flat_map(|row| repeat_n(row, self.streams)).collect::<Vec<_>>().concat();
+        }
         self.enter(kernels, rows)
     }
 
     fn enter(&self, kernels: &mut dyn DynKernels, residual: Vec<f32>) -> Stream {
-        let residual = kernels.upload(residual, self.width);
+        let residual = kernels.upload(residual, self.streams * self.width);
         self.start(kernels, residual)
     }
 
@@ -184,38 +240,38 @@ impl Blocks for Fused {
         residual
     }
 
-    fn mix(
-        &self,
-        kernels: &mut dyn DynKernels,
-        layer: usize,
-        [residual, x]: [&DeviceRows; 2],
-        of: Sequences<'_>,
-    ) -> Stream {
-        let Layer { mixer, mixer_output_norm, feed_forward, .. } = self.layer(layer);
+    fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream, mut of: Sequences<'_>) -> Stream {
+        let Layer { ngrams, mixer, mixer_output_norm, feed_forward, .. } = self.layer(layer);
+        let with_ngrams = ngrams.as_ref().map(|(ngrams, connection)| {
+            let residual = ngrams.apply(kernels, &stream.residual, &mut of);
+            connection.read(kernels, residual)
+        });
+        let stream @ Stream { input: x, .. } = with_ngrams.as_ref().unwrap_or(stream);
         let mut output = match mixer {
             Mixer::Attention(attention) => attention.apply(kernels, x, of),
             Mixer::Latent(latent) => latent.apply(kernels, x, of),
+            Mixer::Compressed(compressed) => compressed.apply(kernels, x, of),
             Mixer::DeltaNet(delta_net) => delta_net.apply(kernels, layer, x, of),
         };
         if let Some(norm) = mixer_output_norm {
             output = norm.apply(kernels, &output);
         }
-        feed_forward.input_norm.of_sum(kernels, residual, output)
+        feed_forward.input.add_and_read(kernels, stream, output)
     }
 
-    fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, [residual, normed]: [&DeviceRows; 2]) -> DeviceRows {
-        self.layer(layer).feed_forward.scores(kernels, residual, Some(normed))
+    fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream) -> DeviceRows {
+        self.layer(layer).feed_forward.scores(kernels, &stream.residual, Some(&stream.input))
     }
 
     fn feed_forward(
         &self,
         kernels: &mut dyn DynKernels,
         layer: usize,
-        stream: [&DeviceRows; 2],
+        stream: &Stream,
         experts: Option<ExpertResults<'_>>,
         adapted: &[AdaptedRows<'_>],
     ) -> Stream {
-        self.layer(layer).feed_forward.apply(kernels, stream, experts, adapted, self.norm_after(layer))
+        self.layer(layer).feed_forward.apply(kernels, stream, experts, adapted, self.after(layer))
     }
 
     fn logits(&self, kernels: &mut dyn DynKernels, input: &DeviceRows) -> DeviceRows {

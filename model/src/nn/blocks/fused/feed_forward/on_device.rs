@@ -7,7 +7,7 @@ use coel_kernels::{
 };
 use coel_weights::config;
 
-use super::{FeedForward, Join, Norm, Projection, SharedExpert, Sparse, Stream};
+use super::{Connection, FeedForward, Join, Projection, SharedExpert, Sparse, Stream};
 use crate::nn::{
     blocks::ADAPTS,
     sums::{FINER_BITS, NORMED_MARGIN_BITS, SumStep},
@@ -29,11 +29,17 @@ impl FeedForward {
         self.sparse()?.shared.as_ref()
     }
 
-    /// Has the device route the rows. `None` where it lacks this router, or cannot end this kind of layer by itself.
-    pub(crate) fn route_on(&self, kernels: &mut dyn DynKernels, [residual, x]: [&DeviceRows; 2]) -> Option<Routes> {
+    /// Has the device route the rows. `None` where it lacks this router, or cannot end this kind of layer by itself. A hashed router
+    /// needs the experts `chosen` for each row, `[n, top_k]`.
+    pub(crate) fn route_on(
+        &self,
+        kernels: &mut dyn DynKernels,
+        Stream { residual, input: x, .. }: &Stream,
+        chosen: Option<&[u16]>,
+    ) -> Option<Routes> {
         kernels.routing()?;
-        let Sparse { spec, router_norm, router: Projection { matrix, bias }, selection_bias, expert_scales, shared } =
-            self.sparse()?;
+        let Sparse { spec, router_norm, router, selection_bias, expert_scales, shared } = self.sparse()?;
+        let Projection { matrix, bias, .. } = router;
         let mut router = Router {
             matrix,
             shared_gate: None,
@@ -57,7 +63,10 @@ impl FeedForward {
         [scoring.logit_bias, scoring.selection_bias, scoring.expert_scales] = vectors;
         (scoring.groups, scoring.top_groups) = spec.groups.map_or((1, 1), |groups| (groups.count, groups.kept));
         (scoring.sigmoid, scoring.scale) = (spec.scoring == config::Scoring::Sigmoid, spec.scale);
-        let has_options = scoring.sigmoid || scoring.ungated_shared || spec.groups.is_some() || spec.scale != 1.0;
+        scoring.sqrt_softplus = spec.scoring == config::Scoring::SqrtSoftplus;
+        scoring.chosen = if spec.hashed { Some(chosen?) } else { None };
+        let is_top_softmax = spec.scoring == config::Scoring::Softmax && !spec.hashed;
+        let has_options = !is_top_softmax || scoring.ungated_shared || spec.groups.is_some() || spec.scale != 1.0;
         if !has_options && router_norm.is_none() && vectors.iter().all(Option::is_none) {
             return routing(kernels).route(x, residual, router);
         }
@@ -70,7 +79,7 @@ impl FeedForward {
         &self,
         kernels: &mut dyn DynKernels,
         layer: usize,
-        stream @ [_, x]: [&DeviceRows; 2],
+        stream @ Stream { input: x, .. }: &Stream,
         routes: &Routes,
         held: &[Option<&DeviceExpert>],
         adapted: &[AdaptedRows<'_>],
@@ -85,23 +94,28 @@ impl FeedForward {
         DeviceOutputs { routed, shared }
     }
 
-    /// The residual stream after the layer, and its `next` norm. `others` are the sums of the experts that were not held.
-    pub(crate) fn add_up(
+    /// The residual stream after the layer, as `next` reads it. `others` are the sums of the experts that were not held.
+    pub(in super::super) fn add_up(
         &self,
         kernels: &mut dyn DynKernels,
-        residual: &DeviceRows,
+        stream: &Stream,
         outputs: &DeviceOutputs,
         others: Option<&[f64]>,
-        next: &Norm,
+        next: &Connection,
     ) -> Stream {
         let (Some(Join::Normed { output, routed, .. }), Some(shared), Some(last)) =
             (self.shared().map(|shared| &shared.join), &outputs.shared, &self.output_norm)
         else {
-            return routing(kernels).mix(residual, &outputs.routed, others, &next.weight, next.eps);
+            if let Connection::Single(norm) = next {
+                return routing(kernels).mix(&stream.residual, &outputs.routed, others, &norm.weight, norm.eps).into();
+            }
+            let sum =
+                routing(kernels).sum(&outputs.routed, others).expect("a device with streams can add up experts alone");
+            return self.end(kernels, stream, sum, next);
         };
         let sum = routing(kernels).normed_sum(&outputs.routed, others, &routed.weight, routed.eps);
         let shared = output.apply(kernels, shared);
         let [_, both] = last.of_sum(kernels, &shared, sum.expect("a device that routes this layer can norm its sum"));
-        self.end(kernels, residual, both, next)
+        self.end(kernels, stream, both, next)
     }
 }

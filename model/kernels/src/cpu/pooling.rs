@@ -1,0 +1,102 @@
+//! Sums over a few stored positions, column by column: the pooling of a group, and a dilated convolution.
+//!
+//! A row's own position is read from the cache too, so the result does not depend on where a batch starts.
+
+use super::{
+    isa::{Isa, per_isa},
+    kv_cache::{Half, SessionRows, widen},
+    lanes::{LANES, Lanes},
+};
+use crate::{groups::Pooling, math};
+
+/// The stored rows at `positions` as f32, and the distance between two of them.
+fn read(isa: Isa, session: SessionRows<'_>, positions: impl Iterator<Item = usize>) -> (Vec<f32>, usize) {
+    let shape = session.cache.shape();
+    let stored: Vec<_> = positions.map(|position| session.row(position, Half::Keys, 0)).collect();
+    let stride = shape.head_dim.next_multiple_of(LANES);
+    let mut rows = vec![0.0; stored.len() * stride];
+    widen(isa, shape, &stored, stride, &mut rows);
+    (rows, stride)
+}
+
+/// The row of `group`. `out` starts as zeros.
+pub(super) fn pool(isa: Isa, session: SessionRows<'_>, group: usize, how: &Pooling<'_, Vec<f32>>, out: &mut [f32]) {
+    let Pooling { ratio, overlap, bias } = *how;
+    let positions = group.saturating_sub(overlap.into()) * ratio..(group + 1) * ratio;
+    let (rows, stride) = read(isa, session, positions.clone());
+    let Some(bias) = bias else {
+        assert!(!overlap, "a mean has no halves");
+        for row in rows.chunks_exact(stride) {
+            out.iter_mut().zip(row).for_each(|(out, value)| *out += value);
+        }
+        return out.iter_mut().for_each(|out| *out /= ratio as f32);
+    };
+    let (dim, width) = (out.len(), bias.len() / ratio);
+    let terms = rows.chunks_exact(stride).zip(positions).map(|(row, position)| {
+        let first = if position / ratio == group { width - dim } else { 0 };
+        [row, &row[width..], &bias[position % ratio * width..]].map(|part| &part[first..first + dim])
+    });
+    softmax_sum(isa, &terms.collect::<Vec<_>>(), out);
+}
+
+per_isa! {
+    /// Each term has values, logits and the logits' bias.
+    fn softmax_sum(terms: &[[&[f32]; 3]], out: &mut [f32]) = softmax_sum_body
+}
+
+#[inline(always)]
+unsafe fn softmax_sum_body<V: Lanes, const R: usize, const C: usize>(terms: &[[&[f32]; 3]], out: &mut [f32]) {
+    let dim = out.len();
+    let (mut highest, mut sums) = (vec![f32::NEG_INFINITY; dim], vec![0.0; dim]);
+    for &[_, logits, bias] in terms {
+        for ((highest, logit), bias) in highest.iter_mut().zip(logits).zip(bias) {
+            *highest = highest.max(logit + bias);
+        }
+    }
+    for &[values, logits, bias] in terms {
+        assert!(values.len() == dim && logits.len() == dim && bias.len() == dim);
+        for at in 0..dim {
+            let weight = math::exp(logits[at] + bias[at] - highest[at]);
+            sums[at] += weight;
+            out[at] += weight * values[at];
+        }
+    }
+    out.iter_mut().zip(sums).for_each(|(out, sum)| *out /= sum);
+}
+
+/// `a + (b + silu(convolution))` at `position`, for `addends = [a, b]`. `out` starts as zeros.
+pub(super) fn add_convolution(
+    isa: Isa,
+    session: SessionRows<'_>,
+    position: usize,
+    weights: &[f32],
+    dilation: usize,
+    addends: [&[f32]; 2],
+    out: &mut [f32],
+) {
+    let taps = (weights.len() / out.len()).min(position / dilation + 1);
+    let (rows, stride) = read(isa, session, (0..taps).rev().map(|back| position - back * dilation));
+    convolve(isa, &rows, stride, &weights[weights.len() - taps * out.len()..], addends, out);
+}
+
+per_isa! {
+    fn convolve(rows: &[f32], stride: usize, weights: &[f32], addends: [&[f32]; 2], out: &mut [f32]) = convolve_body
+}
+
+#[inline(always)]
+unsafe fn convolve_body<V: Lanes, const R: usize, const C: usize>(
+    rows: &[f32],
+    stride: usize,
+    weights: &[f32],
+    [a, b]: [&[f32]; 2],
+    out: &mut [f32],
+) {
+    for (row, weights) in rows.chunks_exact(stride).zip(weights.chunks_exact(out.len())) {
+        for ((out, x), weight) in out.iter_mut().zip(row).zip(weights) {
+            *out += x * weight;
+        }
+    }
+    for ((out, a), b) in out.iter_mut().zip(a).zip(b) {
+        *out = a + (b + math::silu(*out));
+    }
+}

@@ -1,0 +1,19 @@
+//! The arguments of rotary embedding as an operation of its own.
+
+use crate::angles::Angles;
+
+/// An optional norm of each head, and then a rotation of one pair of its values for each angle.
+pub struct Rotation<'a, V> {
+    pub head_dim: usize,
+    /// The first rotated value of a head.
+    pub first: usize,
+    /// Whether a pair is two adjacent values. Otherwise it has one from each half of the rotated values.
+    pub interleaved: bool,
+    /// Whether the angles are negated.
+    pub inverse: bool,
+    /// `[head_dim]`
+    pub norm: Option<&'a V>,
+    pub eps: f32,
+    /// One position for each row.
+    pub angles: &'a Angles,
+}

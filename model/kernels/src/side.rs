@@ -1,0 +1,96 @@
+//! The caches that a layer has besides its main one.
+//!
+//! Each is a latent cache whose rows are addressed by position. A repeated or rolled-back step therefore overwrites them, and a
+//! cached prefix shares them, as it does keys and values.
+
+use coel_weights::config::{LayerSpec, Pool};
+
+use crate::{
+    DeviceCache,
+    groups::GroupPages,
+    kv::{CacheShape, KvPrecision, Span},
+};
+
+/// What a side cache holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Side {
+    /// The pooled rows that compressed attention attends to.
+    Compressed,
+    /// The projections that they are pooled from.
+    CompressorInputs,
+    /// The indexer's pooled keys.
+    IndexKeys,
+    /// The projections that they are pooled from.
+    IndexInputs,
+    /// The inputs of the convolution over n-gram embeddings.
+    NgramInputs,
+}
+
+/// The rows of one layer's side cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SideShape {
+    pub side: Side,
+    /// Values in a row.
+    pub width: usize,
+    /// Positions per row.
+    pub ratio: usize,
+    /// The positions that a token reads, including its own. `None` if it may read all.
+    pub window: Option<usize>,
+}
+
+impl SideShape {
+    /// The side caches of `layer`.
+    pub fn of_layer(layer: &LayerSpec) -> Vec<Self> {
+        let inputs = |side, width, window| Self { side, width, ratio: 1, window: Some(window) };
+        let pooled = |pool: Pool, side, from| {
+            [
+                Self { side, width: pool.width, ratio: pool.block, window: None },
+                inputs(from, pool.input_width(), pool.span()),
+            ]
+        };
+        let attended = layer.compressed().and_then(|attention| attention.pool);
+        let attended = attended.map(|pool| pooled(pool, Side::Compressed, Side::CompressorInputs));
+        let index = layer.indexer().map(|indexer| pooled(indexer.keys, Side::IndexKeys, Side::IndexInputs));
+        let ngrams = layer.ngrams.as_ref().map(|ngrams| inputs(Side::NgramInputs, ngrams.channels, ngrams.reach() + 1));
+        attended.into_iter().chain(index).flatten().chain(ngrams).collect()
+    }
+
+    /// The latent cache for one layer, beside a main cache of precision `kv`.
+    pub fn cache_shape(self, pages: usize, page_tokens: usize, kv: KvPrecision) -> CacheShape {
+        // A row of inputs has values of different magnitudes, which one 8-bit scale cannot cover.
+        let precision = if kv == KvPrecision::Q8 && self.window.is_some() { KvPrecision::F16 } else { kv };
+        let shape =
+            CacheShape { layers: 1, pages, page_tokens, heads: 1, kv_heads: 1, head_dim: self.width, precision };
+        GroupPages::new(page_tokens, self.ratio).shape(shape)
+    }
+}
+
+/// A layer's part of a cache, and where the rows of a batch are in it.
+pub struct Paged<'a> {
+    pub cache: &'a mut DeviceCache,
+    /// The layer's index in `cache`.
+    pub slot: usize,
+    /// They count positions. In a cache with a row per group, their pages are from [`GroupPages::table`].
+    pub spans: Vec<Span<'a>>,
+}
+
+/// The side caches of one layer.
+#[derive(Default)]
+pub struct Sides<'a>(Vec<(Side, Paged<'a>)>);
+
+impl<'a> Sides<'a> {
+    pub fn insert(&mut self, side: Side, paged: Paged<'a>) {
+        self.0.push((side, paged));
+    }
+
+    /// # Panics
+    /// If the layer has no such cache, or it was taken before.
+    pub fn take(&mut self, side: Side) -> Paged<'a> {
+        let index = self.0.iter().position(|(known, _)| *known == side);
+        self.0.swap_remove(index.expect("a layer has the side caches that its spec implies")).1
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}

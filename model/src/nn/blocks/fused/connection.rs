@@ -1,0 +1,129 @@
+//! How a block gets its input from the residual, and how the output of the block before it is added.
+
+use std::iter::repeat_n;
+
+use coel_kernels::{
+    DeviceRows, DeviceVector, DynKernels,
+    elementwise::Elementwise,
+    internal::{StreamGates, Streams},
+};
+use coel_weights::{
+    config::{self, Mixing},
+    internal::StreamRoles,
+};
+
+use super::{
+    Stream,
+    loader::{Loader, Norm, Projection, project},
+};
+
+/// The start of a block, or of the output head. See [`Mixing`] for the forms with several streams.
+pub(super) enum Connection {
+    Single(Norm),
+    Gated(Box<Gated>),
+    Mixed(Box<Mixed>),
+    /// Several streams that are not read yet, so [`Stream::input`] means nothing.
+    Unread(Streams),
+}
+
+pub(super) struct Gated {
+    count: usize,
+    norm: Norm,
+    down: Projection,
+    up: Projection,
+    /// The head has none.
+    write_gates: Option<Projection>,
+}
+
+pub(super) struct Mixed {
+    count: usize,
+    /// Over all streams, with unit weights.
+    unit_norm: Norm,
+    logits: Projection,
+    scale: DeviceVector,
+    bias: DeviceVector,
+    iterations: usize,
+    eps: f32,
+    norm: Norm,
+}
+
+impl Connection {
+    /// `None` for an unknown kind of mixing.
+    pub(super) fn load(loader: &Loader<'_>, roles: StreamRoles) -> Option<Self> {
+        let norm = loader.stream_norm(roles.norm);
+        let Some(config::Streams { count, mixing, .. }) = loader.spec.streams else { return Some(Self::Single(norm)) };
+        match mixing {
+            Mixing::Gated { .. } => {
+                let [down, up] = [roles.down, roles.up].map(|role| loader.projection(role, None));
+                let write_gates = loader.optional_projection(roles.mix);
+                Some(Self::Gated(Box::new(Gated { count, norm, down, up, write_gates })))
+            }
+            Mixing::Sinkhorn { iterations, eps } => {
+                let scales = loader.values(roles.scale).into_iter().zip([count, count, count * count]);
+                Some(Self::Mixed(Box::new(Mixed {
+                    count,
+                    unit_norm: loader.unit_norm(loader.weight(roles.mix).cols()),
+                    logits: loader.projection(roles.mix, None),
+                    scale: loader.kernels.vector(scales.flat_map(|(scale, logits)| repeat_n(scale, logits)).collect()),
+                    bias: loader.kernels.vector(loader.values(roles.bias)),
+                    iterations,
+                    eps,
+                    norm,
+                })))
+            }
+            _ => None,
+        }
+    }
+
+    /// `None` for a single stream.
+    pub(super) fn streams(&self) -> Option<Streams> {
+        match self {
+            Self::Single(_) => None,
+            Self::Gated(gated) => Some(Streams::Gated(gated.count)),
+            Self::Mixed(mixed) => Some(Streams::Mixed(mixed.count)),
+            Self::Unread(streams) => Some(*streams),
+        }
+    }
+
+    pub(super) fn read(&self, kernels: &mut dyn DynKernels, residual: DeviceRows) -> Stream {
+        let (input, gates) = match self {
+            Self::Single(norm) => (norm.apply(kernels, &residual), None),
+            Self::Gated(gated) => gated.read(kernels, &residual),
+            Self::Mixed(mixed) => mixed.read(kernels, &residual),
+            Self::Unread(_) => (residual.clone(), None),
+        };
+        Stream { residual, input, gates }
+    }
+
+    /// Adds the `output` of the block that read `stream`, and reads the result.
+    pub(super) fn add_and_read(&self, kernels: &mut dyn DynKernels, stream: &Stream, output: DeviceRows) -> Stream {
+        if let Self::Single(norm) = self {
+            return norm.of_sum(kernels, &stream.residual, output).into();
+        }
+        let (gates, streams) = stream.gates.as_ref().zip(self.streams()).expect("all blocks have the same streams");
+        let residual = kernels.write_streams(&stream.residual, &output, gates, streams);
+        self.read(kernels, residual)
+    }
+}
+
+impl Gated {
+    fn read(&self, kernels: &mut dyn DynKernels, residual: &DeviceRows) -> (DeviceRows, Option<DeviceRows>) {
+        let normed = self.norm.of_runs(kernels, residual, residual.dims()[1] / self.count);
+        let mut projected = project(kernels, &normed, [&self.down].into_iter().chain(&self.write_gates), &[]);
+        let hidden = kernels.elementwise(projected.take(), Elementwise::ScaledSilu(1.0 / self.count as f32));
+        let read_gates = self.up.apply(kernels, &hidden, &[]);
+        let input = kernels.read_streams(&normed, &read_gates, Streams::Gated(self.count));
+        (input, self.write_gates.as_ref().map(|_| projected.take()))
+    }
+}
+
+impl Mixed {
+    fn read(&self, kernels: &mut dyn DynKernels, residual: &DeviceRows) -> (DeviceRows, Option<DeviceRows>) {
+        let Self { count: streams, ref scale, ref bias, iterations, eps, .. } = *self;
+        let normed = self.unit_norm.of_runs(kernels, residual, residual.dims()[1]);
+        let logits = self.logits.apply(kernels, &normed, &[]);
+        let gates = kernels.stream_gates(logits, StreamGates { streams, scale, bias, iterations, eps });
+        let sum = kernels.read_streams(residual, &gates, Streams::Mixed(streams));
+        (self.norm.apply(kernels, &sum), Some(gates))
+    }
+}

@@ -1,0 +1,132 @@
+//! Pooling groups of positions and choosing among them, for both kinds of sparse attention.
+
+use coel_kernels::{
+    DeviceRows, DeviceVector, DynKernels,
+    angles::Angles,
+    internal::{Paged, Pooling, Rotation, Side, completed},
+};
+use coel_weights::{config, internal::PoolRoles, layout::Role};
+
+use super::{
+    Sequences,
+    loader::{Loader, Norm, Projected, Projection},
+};
+use crate::nn::rope::Rope;
+
+/// Which values of a head a mixer rotates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pairs {
+    /// The first ones, with a pair's values in two halves.
+    Leading,
+    /// The last ones, in adjacent pairs.
+    Trailing,
+}
+
+impl Pairs {
+    pub(super) fn rotation<'a>(
+        self,
+        head_dim: usize,
+        norm: Option<&'a Norm>,
+        angles: &'a Angles,
+    ) -> Rotation<'a, DeviceVector> {
+        let interleaved = self == Self::Trailing;
+        let first = if interleaved { head_dim - 2 * angles.half() } else { 0 };
+        let (norm, eps) = norm.map_or((None, 0.0), |norm| (Some(&norm.weight), norm.eps));
+        Rotation { head_dim, first, interleaved, inverse: false, norm, eps, angles }
+    }
+}
+
+/// Keeps one row for each group of positions.
+pub(super) struct Pool {
+    pub(super) spec: config::Pool,
+    value: Projection,
+    gate: Option<Projection>,
+    bias: Option<DeviceVector>,
+    norm: Norm,
+    rope: Rope,
+    pairs: Pairs,
+}
+
+impl Pool {
+    pub(super) fn load(loader: &Loader<'_>, spec: config::Pool, roles: PoolRoles, rope: &Rope, pairs: Pairs) -> Self {
+        Self {
+            spec,
+            value: loader.projection(roles.value, None),
+            gate: loader.optional_projection(roles.gate),
+            bias: loader.vector(roles.bias),
+            norm: loader.norm(roles.norm, loader.spec.norm.eps),
+            rope: rope.clone(),
+            pairs,
+        }
+    }
+
+    /// Of the mixer's input, which the mixer computes together with its own.
+    pub(super) fn projections(&self) -> impl Iterator<Item = &Projection> {
+        [&self.value].into_iter().chain(&self.gate)
+    }
+
+    /// Stores the next outputs of `projected` in `inputs`, and the rows of the groups that they complete in `pooled`, which it
+    /// returns.
+    pub(super) fn append<'a>(
+        &self,
+        kernels: &mut dyn DynKernels,
+        projected: &mut Projected,
+        [inputs, pooled]: [Paged<'a>; 2],
+    ) -> Paged<'a> {
+        let (values, logits) = (projected.take(), self.gate.as_ref().map(|_| projected.take()));
+        kernels.store_rows(inputs.cache, inputs.slot, &inputs.spans, &values, logits.as_ref());
+        let (ratio, overlap) = (self.spec.block, self.spec.pooling == config::Pooling::Overlapping);
+        let spans: Vec<_> =
+            pooled.spans.iter().map(|span| completed(span, ratio)).filter(|span| span.rows > 0).collect();
+        if !spans.is_empty() {
+            let how = Pooling { ratio, overlap, bias: self.bias.as_ref() };
+            let rows = kernels.pool_groups(inputs.cache, inputs.slot, &inputs.spans, how);
+            let groups = spans.iter().flat_map(|span| span.past..span.past + span.rows);
+            let angles = self.rope.angles(groups.map(|group| group * ratio));
+            let rows = kernels.rotate(rows, self.pairs.rotation(self.spec.width, Some(&self.norm), &angles));
+            kernels.store_rows(pooled.cache, pooled.slot, &spans, &rows, None);
+        }
+        pooled
+    }
+}
+
+/// Chooses the groups that a row attends to. It leaves out the constant factors of scores, which do not change their order.
+pub(super) struct Indexer {
+    pub(super) keys: Pool,
+    query: Projection,
+    query_norm: Option<Norm>,
+    weights: Option<Projection>,
+    top_k: usize,
+}
+
+impl Indexer {
+    pub(super) fn load(loader: &Loader<'_>, spec: config::Indexer, rope: &Rope, pairs: Pairs) -> Self {
+        Self {
+            keys: Pool::load(loader, spec.keys, PoolRoles::INDEX, rope, pairs),
+            query: loader.projection(Role::IndexQuery, None),
+            query_norm: loader.vector(Role::IndexQueryNorm).map(|weight| Norm { weight, eps: loader.spec.norm.eps }),
+            weights: loader.optional_projection(Role::IndexWeights),
+            top_k: spec.top_k,
+        }
+    }
+
+    /// Stores keys from the next outputs of `projected`, and returns each row's groups. `None` while every row keeps all that it sees.
+    pub(super) fn choose(
+        &self,
+        kernels: &mut dyn DynKernels,
+        projected: &mut Projected,
+        [x, query_input]: [&DeviceRows; 2],
+        angles: &Angles,
+        of: &mut Sequences<'_>,
+    ) -> Option<DeviceRows> {
+        let sides = [Side::IndexInputs, Side::IndexKeys].map(|side| of.sides.take(side));
+        let (keys, config::Pool { block, width, .. }) = (self.keys.append(kernels, projected, sides), self.keys.spec);
+        if of.spans.iter().all(|span| (span.past + span.rows) / block <= self.top_k) {
+            return None;
+        }
+        let q = self.query.apply(kernels, query_input, &[]);
+        let q = kernels.rotate(q, self.keys.pairs.rotation(width, self.query_norm.as_ref(), angles));
+        let weights = self.weights.as_ref().map(|weights| weights.apply(kernels, x, &[]));
+        Some(kernels.top_groups(&q, weights.as_ref(), keys.cache, keys.slot, &keys.spans, block, self.top_k))
+    }
+}
