@@ -7,6 +7,9 @@
 //! The tokenizer and the chat template are not interpreted here; a checkpoint only says which files there are. For a
 //! GGUF file, [`gguf`] generates them and gives the tensors their names.
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     cell::Cell,
     collections::BTreeSet,
@@ -24,11 +27,13 @@ use crate::{
     error::LoadError,
     gguf, hub_cache,
     input::{fault, json, target::is_clutter},
-    layout::{self, ExpertId},
+    layout::{self, ExpertId, TensorSpec},
     memory::{ReadError, WeightBytes},
-    model_files::is_extra,
+    model_files::{TIKTOKEN, is_extra},
     mtp::{self, MtpSpec},
+    ngram_table,
     packed::Encoding,
+    slices::format::is_on_disk,
     tensors::{TensorView, Tensors},
 };
 
@@ -54,6 +59,8 @@ pub struct Checkpoint {
     pub(crate) mtp: Option<Tensors>,
     /// The output head, where it is stored although it is the embeddings.
     copied_head: Option<TensorView>,
+    /// The stored copies of the constants that hash n-grams.
+    pub(crate) hash_constants: Tensors,
     /// The files that a GGUF file's metadata becomes; empty for a folder.
     generated: Arc<[(String, Vec<u8>)]>,
 }
@@ -64,6 +71,7 @@ impl Checkpoint {
     /// `dir` may also be a GGUF file, any shard of a split one, or a folder with one GGUF model and no safetensors.
     pub fn open(dir: &Path) -> Result<Self, LoadError> {
         let checkpoint = Self::open_headers(dir)?;
+        ngram_table::check_constants(&checkpoint.spec, &checkpoint.hash_constants)?;
         match checkpoint.copied_head() {
             Some([head, embeddings]) if !is_same(head, embeddings)? => Err(checkpoint.untied()),
             _ => Ok(checkpoint),
@@ -115,11 +123,20 @@ impl Checkpoint {
         for (whole, pieces) in config.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
             tensors.cut(&whole, pieces)?;
         }
+        let hash_constants = ngram_table::arrange(&spec, &mut tensors)?;
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
         let copied_head = config.tie_word_embeddings.then(|| tensors.take(layout::HEAD)).flatten();
         let mtp = mtp.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
-        let checkpoint =
-            Self { dir: dir.to_owned(), spec, weight_files, tensors, mtp, copied_head, generated: [].into() };
+        let checkpoint = Self {
+            dir: dir.to_owned(),
+            spec,
+            weight_files,
+            tensors,
+            mtp,
+            copied_head,
+            hash_constants,
+            generated: [].into(),
+        };
         checkpoint.check_complete()?;
         Ok(checkpoint)
     }
@@ -141,7 +158,16 @@ impl Checkpoint {
         let shards = weight_files.iter().map(map).collect::<Result<Vec<_>, _>>()?;
         let gguf::Model { spec, tensors, mtp, files } = gguf::Model::read(&shards)?;
         let dir = weight_files[0].clone();
-        Ok(Self { dir, spec, weight_files, tensors, mtp, copied_head: None, generated: files.into() })
+        Ok(Self {
+            dir,
+            spec,
+            weight_files,
+            tensors,
+            mtp,
+            copied_head: None,
+            hash_constants: Tensors::default(),
+            generated: files.into(),
+        })
     }
 
     /// The path that opens this checkpoint: its folder, or its first GGUF file.
@@ -169,10 +195,14 @@ impl Checkpoint {
         &self.weight_files
     }
 
-    /// The trunk's tensors, in place.
+    /// The trunk's tensors and any n-gram tables, in place.
     pub fn trunk(&self) -> Tensors {
-        let specs = layout::trunk_tensors(&self.spec);
+        let specs: Vec<_> = self.trunk_and_tables().collect();
         self.tensors.select(specs.iter().map(|spec| spec.name.as_str()))
+    }
+
+    fn trunk_and_tables(&self) -> impl Iterator<Item = TensorSpec> {
+        layout::trunk_tensors(&self.spec).into_iter().chain(layout::table_parts(&self.spec).map(|(_, shard)| shard))
     }
 
     /// One expert's tensors, in place; empty for an expert the model does not have.
@@ -242,10 +272,10 @@ impl Checkpoint {
         }
         let mut expected = BTreeSet::new();
         let experts = layout::experts(self.config()).flat_map(|id| layout::expert_tensors(&self.spec, id));
-        for spec in layout::trunk_tensors(&self.spec).into_iter().chain(experts) {
+        for spec in self.trunk_and_tables().chain(experts) {
             let view = self.tensors.get(&spec.name).ok_or_else(|| self.tensors.missing(&spec.name))?;
             self.tensors.check(&spec.name, view, &spec.shape)?;
-            if self.tensors.packing(&spec.name).is_some() {
+            if self.tensors.packing(&spec.name).is_some_and(|packing| !packing.is_integers()) {
                 if self.spec.quantization().is_none() {
                     return Err(self.tensors.wrong_type(
                         &spec.name,
@@ -253,7 +283,7 @@ impl Checkpoint {
                         "BF16, F16 and F32 without a quantization_config",
                     ));
                 }
-                self.tensors.check_scales(&spec.name, self.spec.fp8_block())?;
+                self.tensors.check_scales(&spec.name, self.spec.fp8_block().filter(|_| !is_on_disk(&spec.name)))?;
             }
             expected.insert(spec.name);
         }
@@ -274,7 +304,11 @@ pub fn folder_of(path: &Path) -> &Path {
         Ok(names) => name == INDEX || names.iter().any(|weights| weights == name),
         Err(_) => name == "slices.json" || PICKLED.contains(&name),
     };
-    if path.is_file() && (FILES.contains(&name) || is_extra(name) || is_weights()) { dir } else { path }
+    if path.is_file() && (FILES.contains(&name) || name == TIKTOKEN || is_extra(name) || is_weights()) {
+        dir
+    } else {
+        path
+    }
 }
 
 /// The GGUF file that `path` is, or that is the only model in this folder. Safetensors and their `config.json` come first.

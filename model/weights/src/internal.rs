@@ -1,10 +1,42 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
+pub use crate::gguf::model::check_gguf_architecture;
+pub use crate::layer_weights::modules::{Cut, cuts, modules, rearranged_weights};
+pub use crate::layer_weights::token_experts::token_experts;
+pub use crate::layout::{
+    head::head_tensors,
+    roles::{PoolRoles, StreamRoles},
+    tables::{table_layer, table_shards},
+};
 pub use crate::mtp::{MTP_PART, MtpSpec};
+pub use crate::ngram_table::NgramTable;
+pub use crate::slices::format::is_on_disk;
 pub use crate::slicing::tee::digest_part;
 pub use coel_os::mapping::Resident;
 
-use crate::{checkpoint::Checkpoint, parts::Part, tensors::Tensors};
+use std::path::Path;
+
+use crate::{checkpoint::Checkpoint, config::ModelSpec, error::LoadError, parts::Part, tensors::Tensors};
+
+/// Reads and validates the `config.json` of a folder.
+pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
+    crate::checkpoint::read_spec(dir)
+}
+
+/// Whether the model's `config.json` is that of a multimodal model around it.
+pub fn is_wrapped(spec: &ModelSpec) -> bool {
+    spec.is_wrapped
+}
+
+/// The small tensors that [`check_hash_constants`] reads. They are in no part.
+pub fn hash_constants(checkpoint: &Checkpoint) -> &Tensors {
+    &checkpoint.hash_constants
+}
+
+/// Checks the n-gram hash that a checkpoint stores against its configuration, which [`Checkpoint::open_headers`] does not.
+pub fn check_hash_constants(checkpoint: &Checkpoint, stored: &Tensors) -> Result<(), LoadError> {
+    crate::ngram_table::check_constants(checkpoint.spec(), stored)
+}
 
 /// The tensors of a checkpoint's MTP layer, in place.
 pub fn mtp_tensors(checkpoint: &Checkpoint) -> Option<&Tensors> {

@@ -4,13 +4,19 @@
 //! projections in one matrix. This module undoes all of that without changing a value, so executors see one form, which
 //! [`Role`] describes. A matrix is copied only if it has to be rearranged.
 
+mod arrangement;
+pub(crate) mod modules;
 mod rearrange;
+pub(crate) mod token_experts;
 
 use std::collections::BTreeMap;
 
-use self::rearrange::{select_rows, transpose_runs};
+use self::{
+    arrangement::{arrangement, runs},
+    rearrange::{select_rows, transpose_runs},
+};
 use crate::{
-    config::{Attention, ExpertForm, LatentAttention, Mixer, ModelSpec, Storage},
+    config::{ExpertForm, LayerSpec, ModelSpec, Storage},
     error::LoadError,
     layout::{self, ExpertId, Role, TensorSpec, expert_tensors, layer_tensors},
     slices::Weight,
@@ -33,29 +39,40 @@ impl LayerWeights {
     /// # Panics
     /// If the model has no such layer.
     pub fn read(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Self, LoadError> {
-        let mut weights = Self { matrices: BTreeMap::new(), vectors: BTreeMap::new() };
-        for (role, tensor) in layer_tensors(spec, layer) {
-            if let [rows, cols] = tensor.shape[..] {
-                let weight = match role {
-                    Role::KeyValueUp | Role::KeyUp | Role::ValueUp => {
-                        tensors.matrix(&tensor.name, &tensor.shape)?.into()
-                    }
-                    Role::Gate => {
-                        tensors.weight(&tensor.name, [rows, cols])?.with_activation(spec.layers()[layer].activation)
-                    }
-                    _ => tensors.weight(&tensor.name, [rows, cols])?,
-                };
-                weights.matrices.insert(role, weight);
-            } else {
-                weights.vectors.insert(role, normalized(role, values(tensors, &tensor)?, spec.storage()));
+        let (of, storage) = (&spec.layers()[layer], spec.storage());
+        let mut weights = Self::of_table(layer_tensors(spec, layer), storage, tensors)?;
+        if let Some(gate) = weights.matrices.remove(&Role::Gate) {
+            weights.matrices.insert(Role::Gate, gate.with_activation(of.activation));
+        }
+        weights.arrange(of, storage);
+        Ok(weights)
+    }
+
+    /// The final norm, as `InputNorm`, and the `MixerStream*` tensors with which the output head reads several streams.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub fn head(spec: &ModelSpec, tensors: &Tensors) -> Result<Self, LoadError> {
+        Self::of_table(layout::head_roles(spec), spec.storage(), tensors)
+    }
+
+    fn of_table(table: Vec<(Role, TensorSpec)>, storage: Storage, tensors: &Tensors) -> Result<Self, LoadError> {
+        let (mut matrices, mut vectors) = (BTreeMap::new(), BTreeMap::new());
+        for (role, tensor) in table {
+            match (role, &tensor.shape[..]) {
+                (Role::TokenExperts, _) => {}
+                (Role::KeyValueUp | Role::KeyUp | Role::ValueUp | Role::OutputDown, shape) => {
+                    matrices.insert(role, tensors.matrix(&tensor.name, shape)?.into());
+                }
+                (_, &[rows, cols]) if !matches!(role, Role::PoolBias | Role::IndexPoolBias) => {
+                    matrices.insert(role, tensors.weight(&tensor.name, [rows, cols])?);
+                }
+                _ => {
+                    vectors.insert(role, normalized(role, values(tensors, &tensor)?, storage));
+                }
             }
         }
-        match &spec.layers()[layer].mixer {
-            Mixer::Attention(attention) => weights.arrange_attention(attention, spec.storage()),
-            Mixer::Latent(latent) => weights.arrange_latent(latent, spec.storage()),
-            Mixer::DeltaNet(_) => {}
-        }
-        Ok(weights)
+        Ok(Self { matrices, vectors })
     }
 
     /// Every role for which the layer has a matrix or a vector.
@@ -73,51 +90,25 @@ impl LayerWeights {
         self.vectors.get(&role).cloned()
     }
 
-    fn arrange_attention(&mut self, attention: &Attention, storage: Storage) {
-        let Attention { heads, kv_heads, head_dim, .. } = *attention;
-        if attention.output_gate {
-            let both = self.take(Role::Query);
-            for (role, first) in [(Role::Query, 0), (Role::AttentionGate, head_dim)] {
-                let rows = of_each_head(heads, 2 * head_dim, first..first + head_dim);
-                self.matrices.insert(role, select_rows(&both, &rows));
-            }
-            both.release();
+    fn arrange(&mut self, layer: &LayerSpec, storage: Storage) {
+        let stored = self.matrices.clone();
+        for (from, to, rows) in arrangement(layer, storage) {
+            self.matrices.insert(to, select_rows(&stored[&from], &rows));
+            stored[&from].release();
+            let bias = match to {
+                Role::Query => Role::QueryBias,
+                Role::Key => Role::KeyBias,
+                _ => continue,
+            };
+            self.vectors.entry(bias).and_modify(|bias| *bias = rows.iter().map(|row| bias[*row]).collect());
         }
-        if storage.interleaved_rotary {
-            for (matrix, bias, heads) in [(Role::Query, Role::QueryBias, heads), (Role::Key, Role::KeyBias, kv_heads)] {
-                let rows = half_split(heads, 0, head_dim);
-                self.reorder(matrix, &rows);
-                if let Some(bias) = self.vectors.get_mut(&bias) {
-                    *bias = rows.iter().map(|row| bias[*row]).collect();
-                }
-            }
-        }
-    }
-
-    fn arrange_latent(&mut self, latent: &LatentAttention, storage: Storage) {
-        let LatentAttention { heads, kv_rank, nope_dim, rope_dim, value_dim, .. } = *latent;
-        if storage.interleaved_rotary {
-            self.reorder(Role::Query, &half_split(heads, nope_dim, rope_dim));
-            self.reorder(Role::KeyValueDown, &half_split(1, kv_rank, rope_dim));
-        }
-        if let Some(Weight::Exact(both)) = self.matrices.remove(&Role::KeyValueUp) {
-            let width = nope_dim + value_dim;
-            let select = |rows| both.select_rows(of_each_head(heads, width, rows)).expect("the shape was checked");
-            self.matrices.insert(Role::KeyUp, transpose_runs(&select(0..nope_dim), nope_dim).into());
-            self.matrices.insert(Role::ValueUp, select(nope_dim..width).into());
+        if let (Some(latent), Some(Weight::Exact(both))) = (layer.latent(), self.matrices.remove(&Role::KeyValueUp)) {
+            let rows = runs(latent.heads, [latent.nope_dim, latent.value_dim]);
+            let [keys, values] = rows.map(|rows| both.select_rows(rows).expect("the shape was checked"));
+            self.matrices.insert(Role::KeyUp, transpose_runs(&keys, latent.nope_dim).into());
+            self.matrices.insert(Role::ValueUp, values.into());
             both.memory().release();
         }
-    }
-
-    fn take(&mut self, role: Role) -> Weight {
-        self.matrices.remove(&role).expect("the layout lists this role for the layer's mixer")
-    }
-
-    /// Replaces a matrix by a copy with its rows in the order `rows`.
-    fn reorder(&mut self, role: Role, rows: &[usize]) {
-        let stored = self.take(role);
-        self.matrices.insert(role, select_rows(&stored, rows));
-        stored.release();
     }
 }
 
@@ -126,7 +117,8 @@ impl LayerWeights {
 /// # Errors
 /// [`LoadError`] if it is missing or has the wrong shape or type.
 pub fn final_norm(spec: &ModelSpec, tensors: &Tensors) -> Result<Vec<f32>, LoadError> {
-    norm(spec, layout::NORM, tensors)
+    let (role, tensor) = &layout::head_roles(spec)[0];
+    Ok(normalized(*role, values(tensors, tensor)?, spec.storage()))
 }
 
 /// The same for any norm of the hidden size.
@@ -147,7 +139,7 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
     let mut biases = biases.iter().map(|bias| values(tensors, bias)).collect::<Result<Vec<_>, _>>()?;
     let read = |TensorSpec { name, shape }: &TensorSpec| match form {
         ExpertForm::Separate | ExpertForm::Interleaved => tensors.weight(name, [shape[0], shape[1]]),
-        ExpertForm::Transposed => {
+        ExpertForm::Transposed | ExpertForm::TransposedHalves => {
             let stored = tensors.matrix(name, shape)?;
             let transposed = transpose_runs(&stored, stored.rows());
             stored.memory().release();
@@ -156,6 +148,11 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
     };
     let weights = match form {
         ExpertForm::Separate => [read(&matrices[0])?, read(&matrices[1])?, read(&matrices[2])?],
+        ExpertForm::TransposedHalves => {
+            let both = read(&matrices[0])?;
+            let [gate, up] = runs(1, [both.rows() / 2; 2]).map(|rows| select_rows(&both, &rows));
+            [gate, up, read(&matrices[1])?]
+        }
         ExpertForm::Interleaved | ExpertForm::Transposed => {
             let (both, both_biases) = (read(&matrices[0])?, biases.remove(0));
             let [gate, up] = [0, 1].map(|first| {
@@ -186,7 +183,17 @@ fn values(tensors: &Tensors, tensor: &TensorSpec) -> Result<Vec<f32>, LoadError>
 /// A vector as its role describes it.
 fn normalized(role: Role, mut values: Vec<f32>, storage: Storage) -> Vec<f32> {
     match role {
-        Role::InputNorm | Role::FeedForwardNorm | Role::QueryNorm | Role::KeyNorm if storage.offset_norms => {
+        Role::InputNorm
+        | Role::FeedForwardNorm
+        | Role::QueryNorm
+        | Role::KeyNorm
+        | Role::IndexQueryNorm
+        | Role::IndexPoolNorm
+        | Role::NgramKeyNorm
+        | Role::NgramQueryNorm
+        | Role::NgramConvolutionNorm
+            if storage.offset_norms =>
+        {
             values.iter_mut().for_each(|value| *value += 1.0);
         }
         // In f64, so that the rounded result does not depend on the platform's `exp`.
@@ -200,15 +207,4 @@ fn normalized(role: Role, mut values: Vec<f32>, storage: Storage) -> Vec<f32> {
         _ => {}
     }
     values
-}
-
-/// The rows `rows` of each of `heads` heads that have `width` rows.
-fn of_each_head(heads: usize, width: usize, rows: impl Iterator<Item = usize> + Clone) -> Vec<usize> {
-    (0..heads).flat_map(|head| rows.clone().map(move |row| head * width + row)).collect()
-}
-
-/// The order that moves the first row of every rotary pair to the first half. A head has `plain` rows, then `rotated` ones.
-fn half_split(heads: usize, plain: usize, rotated: usize) -> Vec<usize> {
-    let width = plain + rotated;
-    of_each_head(heads, width, (0..plain).chain((plain..width).step_by(2)).chain((plain + 1..width).step_by(2)))
 }

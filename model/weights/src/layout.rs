@@ -1,20 +1,26 @@
 //! Which tensors a model has: their names, shapes and parts, from the configuration alone.
 //!
-//! This is the only place that builds tensor names. `roles` has the table of a layer's tensors, which every list here derives
+//! This is the only place that builds tensor names. `layer` has the table of a layer's tensors, which every list here derives
 //! from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a model belongs
 //! to exactly one part, and [`experts`] lists exactly the experts that exist.
 //!
 //! Tensors are listed as checkpoints store them. The functions that name a layer's or an expert's tensors from a
 //! [`ModelConfig`] are right only for what it describes; use those that take a [`ModelSpec`] for any family.
 
-mod roles;
+pub(crate) mod head;
+mod layer;
+pub(crate) mod roles;
+pub(crate) mod tables;
 #[cfg(test)]
 mod tests;
 
 use std::ops::Range;
 
+pub(crate) use head::{head_roles, head_tensors};
 pub use roles::Role;
+use roles::{PoolRoles, StreamRoles};
 use serde::{Deserialize, Serialize};
+pub(crate) use tables::{table_layer, table_name, table_parts, table_shards};
 
 use crate::config::{
     ExpertForm, Family, FeedForward, FusedNames, LayerSpec, ModelConfig, ModelSpec, Spelling, Storage,
@@ -124,8 +130,22 @@ pub(crate) fn is_buffer(name: &str) -> bool {
 /// The name that the layout has for a tensor of a checkpoint; `None` for one that is not part of the text model. Those are
 /// vision and audio encoders and the layers for multi-token prediction.
 pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
-    const OTHER_MODELS: [&str; 7] =
-        ["mtp", "visual", "vision_tower", "embed_vision", "audio_tower", "embed_audio", "multi_modal_projector"];
+    const OTHER_MODELS: [&str; 8] = [
+        "mtp",
+        "visual",
+        "vision_tower",
+        "embed_vision",
+        "audio_tower",
+        "embed_audio",
+        "multi_modal_projector",
+        "mm_projector",
+    ];
+    // compressed-tensors stores the shape of each packed matrix.
+    if spec.quantization().is_some() && stored.ends_with(".weight_shape") {
+        return None;
+    }
+    let renamed = spec.family().spelling().rename.map_or_else(|| Some(stored.to_owned()), |rename| rename(stored))?;
+    let stored = renamed.as_str();
     let inner = stored.strip_prefix("model.").unwrap_or(stored);
     let (module, rest) = inner.split_once('.').unwrap_or((inner, ""));
     if spec.family().is_multimodal() {
@@ -133,6 +153,9 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
             "language_model" => Some(format!("model.{rest}")),
             _ => (!OTHER_MODELS.contains(&module)).then(|| stored.to_owned()),
         };
+    }
+    if module == "mtp" && spec.storage().prediction_layers > 0 {
+        return None;
     }
     let layer = rest.split('.').next().and_then(|layer| layer.parse::<usize>().ok()).filter(|_| module == "layers");
     let past_last = layer.and_then(|layer| layer.checked_sub(spec.layers().len()));
@@ -183,7 +206,7 @@ fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(Tensor
     };
     let mut wholes = match spec.storage().experts {
         ExpertForm::Separate => vec![whole(gates_and_ups, &[2 * width, d], 0..2), whole(downs, &[d, width], 2..3)],
-        ExpertForm::Interleaved | ExpertForm::Transposed => {
+        ExpertForm::Interleaved | ExpertForm::Transposed | ExpertForm::TransposedHalves => {
             let biases = [format!("{gates_and_ups}_bias"), format!("{downs}_bias")];
             let named = [gates_and_ups, downs].into_iter().chain(biases).zip(expert_tensors(spec, id(0)));
             named.enumerate().map(|(at, (name, piece))| whole(name, &piece.shape, at..at + 1)).collect()
@@ -197,7 +220,7 @@ fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(Tensor
 /// The tensors of layer `layer`, except those of its routed experts.
 pub fn layer(config: &ModelConfig, layer: usize) -> Vec<TensorSpec> {
     let names = LayerNames::new(config, layer);
-    let table = roles::table(&names, &config.layer_spec(layer), config.hidden_size, Storage::default());
+    let table = layer::table(&names, &config.layer_spec(layer), config, Storage::default());
     table.into_iter().map(|(_, tensor)| tensor).collect()
 }
 
@@ -206,41 +229,45 @@ pub fn layer(config: &ModelConfig, layer: usize) -> Vec<TensorSpec> {
 /// # Panics
 /// If the model has no such layer.
 pub fn layer_tensors(spec: &ModelSpec, layer: usize) -> Vec<(Role, TensorSpec)> {
+    layer_tensors_as(spec, layer, spec.storage())
+}
+
+/// The same as a checkpoint with the conventions `storage` would have them.
+pub(crate) fn layer_tensors_as(spec: &ModelSpec, layer: usize, storage: Storage) -> Vec<(Role, TensorSpec)> {
     let names = LayerNames::of_family(spec.family(), layer);
-    roles::table(&names, &spec.layers()[layer], spec.config().hidden_size, spec.storage())
+    layer::table(&names, &spec.layers()[layer], spec.config(), storage)
 }
 
 /// Every tensor that does not belong to a routed expert: the embeddings, each layer's, then the head's.
+/// N-gram tables, which stay on disk, are not listed.
 pub fn trunk_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
     range_tensors(spec, 0..spec.layers().len())
 }
 
 /// The tensors of one routed expert: its matrices, then their biases if it has any. The matrices are gate, up and down,
-/// except in gpt-oss's safetensors, where gate and up are one.
+/// except in the safetensors of gpt-oss and Qwen3-VL, where gate and up are one.
 pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
     let (config, layer) = (spec.config(), usize::from(id.layer));
     let (names, d, width) =
         (LayerNames::of_family(spec.family(), layer), config.hidden_size, config.moe_intermediate_size);
+    let has_biases = spec.layers().get(layer).and_then(LayerSpec::experts).is_some_and(|experts| experts.biases);
     let shapes = match spec.storage().experts {
         ExpertForm::Separate => {
             let matrices = names.expert(config, id.index);
-            let has_biases =
-                spec.layers().get(layer).and_then(LayerSpec::experts).is_some_and(|experts| experts.biases);
             let bias =
                 |matrix: &TensorSpec| TensorSpec::new(matrix.name.replace(".weight", ".bias"), &matrix.shape[..1]);
             let biases: Vec<_> = matrices.iter().filter(|_| has_biases).map(bias).collect();
             return matrices.into_iter().chain(biases).collect();
         }
         ExpertForm::Interleaved => [[2 * width, d], [d, width]],
-        ExpertForm::Transposed => [[d, 2 * width], [width, d]],
+        ExpertForm::Transposed | ExpertForm::TransposedHalves => [[d, 2 * width], [width, d]],
     };
     let tensor = |name, shape: &[usize]| TensorSpec::new(names.of(&format!("mlp.experts.{}.{name}", id.index)), shape);
-    vec![
-        tensor("gate_up_proj", &shapes[0]),
-        tensor("down_proj", &shapes[1]),
-        tensor("gate_up_proj_bias", &[2 * width]),
-        tensor("down_proj_bias", &[d]),
-    ]
+    let mut tensors = vec![tensor("gate_up_proj", &shapes[0]), tensor("down_proj", &shapes[1])];
+    if has_biases {
+        tensors.extend([tensor("gate_up_proj_bias", &[2 * width]), tensor("down_proj_bias", &[d])]);
+    }
+    tensors
 }
 
 /// The tensors needed to run `layers`, except those of routed experts. A range that starts the model needs the embedding
@@ -257,14 +284,14 @@ pub fn range_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<TensorSpec> 
     }
     tensors.extend(layers.flat_map(|layer| layer_tensors(spec, layer)).map(|(_, tensor)| tensor));
     if is_last {
-        tensors.extend(head(config));
+        tensors.extend(head_tensors(spec));
     }
     tensors
 }
 
 /// The width over which queries or keys are normed, which are `projection` wide in all.
 pub fn norm_width(config: &ModelConfig, projection: usize) -> Option<usize> {
-    config.qk_norm.map(|norm| roles::norm_width(norm, config.head_dim, projection))
+    config.qk_norm.map(|norm| layer::norm_width(norm, config.head_dim, projection))
 }
 
 /// The width of the feed-forward block of a layer without experts; `None` for a layer with experts.

@@ -14,6 +14,7 @@
 //! | [`checkpoint`], [`parts`] | checkpoints in either format, and how they are cut into blobs |
 //! | [`layer_weights`] | a layer's tensors by role |
 //! | `mtp` | the tensors of the multi-token prediction layer |
+//! | `ngram_table` | n-gram embeddings, read from disk by row |
 //! | [`slicing`] | slices as files: written part by part, checked, read back |
 //! | [`folder`] | a model folder, whichever form its weights have |
 //!
@@ -38,6 +39,7 @@ pub mod matrix;
 pub mod memory;
 pub mod model_files;
 mod mtp;
+mod ngram_table;
 pub mod packed;
 pub mod parts;
 pub mod slices;

@@ -82,6 +82,8 @@ pub enum Activation {
     GeluTanh,
     /// gpt-oss: with `g = min(g, limit)` and `u = clamp(u, -limit, limit)`, `g * sigmoid(alpha * g) * (u + 1)`.
     ClampedSwiglu { alpha: f32, limit: f32 },
+    /// With the same clamps, `g * sigmoid(g) * u`.
+    ClampedSilu { limit: f32 },
 }
 
 /// What is applied to the outputs of a matrix.

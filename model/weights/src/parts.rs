@@ -27,7 +27,7 @@ const ALIGNMENT: usize = 64;
 /// What a part holds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PartKind {
-    /// `embeddings`, `layer.N` or `head`.
+    /// `embeddings`, `layer.N`, `head`, or `table.N.S` for a shard of the n-gram table of layer N.
     Trunk {
         name: String,
     },
@@ -61,7 +61,7 @@ pub struct TensorRange {
 }
 
 impl TensorRange {
-    /// Whether this is a quantized tensor or MXFP4's scales, whose bytes are not floats.
+    /// Whether this is a quantized tensor, scales of one byte each or a table of integers, whose bytes are not floats.
     pub fn is_packed(&self) -> bool {
         self.packing().is_some()
     }
@@ -76,12 +76,9 @@ impl TensorRange {
         self.packing().map_or(&self.name, |(_, plain)| plain)
     }
 
-    fn packing(&self) -> Option<(Packing, &str)> {
+    pub(crate) fn packing(&self) -> Option<(Packing, &str)> {
         let elements = self.shape.iter().fold(1u64, |elements, side| elements.saturating_mul(*side as u64));
-        if self.dtype != DType::F32 || self.bytes == elements.saturating_mul(4) {
-            return None;
-        }
-        Packing::of_name(&self.name).or((self.bytes == elements).then_some((Packing::Fp8, self.name.as_str())))
+        Packing::of_range(&self.name, elements, self.bytes).filter(|_| self.dtype == DType::F32)
     }
 }
 
@@ -167,9 +164,14 @@ impl Part {
         self.tensors.iter().map(|tensor| tensor.bytes).sum()
     }
 
-    /// Whether any of the tensors is [packed](TensorRange::is_packed).
+    /// Whether any of the tensors is quantized.
     pub fn is_packed(&self) -> bool {
-        self.tensors.iter().any(TensorRange::is_packed)
+        self.tensors.iter().filter_map(TensorRange::packing).any(|(packing, _)| !packing.is_integers())
+    }
+
+    /// Whether this is a shard of an n-gram table.
+    pub(crate) fn is_table(&self) -> bool {
+        matches!(&self.kind, PartKind::Trunk { name } if layout::table_layer(name).is_some())
     }
 
     /// The expert's id, if this part is an expert.
@@ -221,25 +223,29 @@ pub fn frame(metadata: Option<&str>, entries: &[Entry<'_>]) -> Vec<u8> {
 
 /// Like [`part_kinds`], for a model that a [`ModelConfig`] fully describes.
 pub fn kinds(config: &ModelConfig) -> Vec<(PartKind, Vec<TensorSpec>)> {
-    kinds_with(config, |layer| layout::layer(config, layer), |id| layout::expert(config, id))
+    let head = vec![("head".into(), layout::head(config))];
+    kinds_with(config, head, |layer| layout::layer(config, layer), |id| layout::expert(config, id))
 }
 
-/// The parts of a model and the tensors each has: embeddings, one per layer, the head, then every expert in ascending
-/// order. In a quantized checkpoint, a part also has the separate scales of its tensors.
+/// The parts of a model and the tensors each has: embeddings, one per layer, the head, the shards of n-gram tables,
+/// then every expert in ascending order. In a quantized checkpoint, a part also has its tensors' separate scales.
 pub fn part_kinds(spec: &ModelSpec) -> Vec<(PartKind, Vec<TensorSpec>)> {
     let layer = |layer| layout::layer_tensors(spec, layer).into_iter().map(|(_, tensor)| tensor).collect();
-    kinds_with(spec.config(), layer, |id| layout::expert_tensors(spec, id))
+    let mut after_layers = vec![("head".into(), layout::head_tensors(spec))];
+    after_layers.extend(layout::table_parts(spec).map(|(name, shard)| (name, vec![shard])));
+    kinds_with(spec.config(), after_layers, layer, |id| layout::expert_tensors(spec, id))
 }
 
 fn kinds_with(
     config: &ModelConfig,
+    after_layers: Vec<(String, Vec<TensorSpec>)>,
     layer: impl Fn(usize) -> Vec<TensorSpec>,
     expert: impl Fn(ExpertId) -> Vec<TensorSpec>,
 ) -> Vec<(PartKind, Vec<TensorSpec>)> {
     let trunk = |name: String, specs: Vec<TensorSpec>| (PartKind::Trunk { name }, specs);
     let mut kinds = vec![trunk("embeddings".into(), layout::embeddings(config))];
     kinds.extend((0..config.num_hidden_layers).map(|index| trunk(format!("layer.{index}"), layer(index))));
-    kinds.push(trunk("head".into(), layout::head(config)));
+    kinds.extend(after_layers.into_iter().map(|(name, specs)| trunk(name, specs)));
     kinds.extend(layout::experts(config).map(|id| (PartKind::Expert(id), expert(id))));
     kinds
 }

@@ -25,7 +25,7 @@ use crate::{
     packed::Encoding,
     slices::{
         FORMAT, FORMAT_KEY, PartBlobs, Precision, SLICE_KEY, Slice, SliceError, Sliced, Weight, encode::slice_matrix,
-        is_sliced,
+        format::is_on_disk, is_sliced,
     },
 };
 
@@ -142,7 +142,8 @@ impl Tensors {
         let mut tensors = Self::of_sources(vec![file()]);
         for (name, info) in metadata.tensors() {
             let Some(name) = rename(&name).filter(|name| !layout::is_buffer(name)) else { continue };
-            let packed = Packing::of_stored(&name, info.dtype, &info.shape).filter(|_| slice.is_none());
+            let packed = Packing::of_stored(&name, info.dtype, &info.shape)
+                .filter(|(packing, ..)| slice.is_none() || packing.is_integers() || is_on_disk(&name));
             let element = match info.dtype {
                 _ if packed.is_some() => ElementType::Weight(DType::F32),
                 Dtype::BF16 => ElementType::Weight(DType::BF16),
@@ -161,7 +162,7 @@ impl Tensors {
             let range = start + info.data_offsets.0..start + info.data_offsets.1;
             let view = slice_of_pieces(pieces, range.clone()).filter(|view| {
                 let elements = info.shape.iter().try_fold(1usize, |product, side| product.checked_mul(*side));
-                let size = if packed.is_some() { 1 } else { element.size() };
+                let size = packed.as_ref().map_or(element.size(), |(packing, ..)| packing.stored_size());
                 elements.and_then(|elements| elements.checked_mul(size)) == Some(view.len())
             });
             let view = view.ok_or_else(|| header(format!("tensor {name} extends outside the file")))?;
@@ -272,7 +273,7 @@ impl Tensors {
         let mut start = 0;
         for TensorSpec { name, shape } in pieces {
             let length = match packing {
-                Some(packing) => packing.stored_shape(&shape).iter().product(),
+                Some(packing) => packing.stored_shape(&shape).iter().product::<usize>() * packing.stored_size(),
                 None => shape.iter().product::<usize>() * view.element.size(),
             };
             let bytes = view.bytes.slice(start..start + length).expect("the pieces make up the whole");
@@ -308,7 +309,7 @@ impl Tensors {
 
     /// Whether any tensor has an [`encoding`](Self::encoding).
     pub fn is_packed(&self) -> bool {
-        !self.packings.is_empty()
+        self.packings.values().any(|packing| !packing.is_integers())
     }
 
     /// The names of the files or blobs that the tensors came from.
@@ -333,9 +334,9 @@ impl Tensors {
         self.entries.is_empty()
     }
 
-    /// Bytes of all tensors together.
+    /// Bytes of all tensors together, except n-gram tables, which take no memory.
     pub fn data_bytes(&self) -> u64 {
-        self.entries.values().map(TensorView::data_bytes).sum()
+        self.entries.iter().filter(|(name, _)| !is_on_disk(name)).map(|(_, view)| view.data_bytes()).sum()
     }
 
     /// Tells the system that this process will not read these tensors again soon: see [`WeightBytes::release`].
@@ -408,10 +409,10 @@ impl Tensors {
     }
 
     /// The same tensors in other memory: `put` takes each range of bytes, always in the same order, and returns where these
-    /// bytes are now.
+    /// bytes are now. N-gram tables stay where they are.
     pub fn moved<E>(&self, mut put: impl FnMut(&str, &WeightBytes) -> Result<WeightBytes, E>) -> Result<Self, E> {
         let mut moved = self.clone();
-        for (name, view) in &mut moved.entries {
+        for (name, view) in moved.entries.iter_mut().filter(|(name, _)| !is_on_disk(name)) {
             view.bytes = put(name, &view.bytes)?;
             if let Some(refine) = &view.refine {
                 view.refine = Some(put(name, refine)?);

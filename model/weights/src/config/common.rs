@@ -3,14 +3,14 @@
 //! As in transformers, a missing key takes the family's [default](Defaults), and a family ignores the keys of others.
 //! Everything in a [`Common`] is validated, so a family's file checks only the keys that it reads itself.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::RangeInclusive};
 
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{
-    Attention, CacheKind, ConfigError, Family, FeedForward, LayerSpec, Mixer, RopeScaling, Rotary, RotaryScaling,
-    SIZE_MAX,
+    Attention, CacheKind, ConfigError, Family, FeedForward, LayerSpec, Mixer, Mixing, RopeScaling, Rotary,
+    RotaryScaling, SIZE_MAX, Streams,
     families::RotaryKeys,
     invalid, refuse_if, rope,
     storage::{self, Source},
@@ -56,6 +56,11 @@ pub(super) struct Common<'a> {
 }
 
 impl<'a> Common<'a> {
+    /// Whether the keys are a `text_config`.
+    pub fn is_wrapped(&self) -> bool {
+        matches!(self.json, Cow::Owned(_))
+    }
+
     pub fn parse(json: &'a str) -> Result<Self, ConfigError> {
         let (mut raw, mut json): (Raw, _) = (json::parse_text(json)?, Cow::Borrowed(json));
         let family = raw.family()?;
@@ -121,6 +126,13 @@ impl<'a> Common<'a> {
         size("intermediate_size", self.intermediate_size)
     }
 
+    /// Residual streams, whose `count` is the value of `field`.
+    pub fn streams(&self, field: &'static str, count: usize, mixing: Mixing) -> Result<Streams, ConfigError> {
+        within(field, count, 2..=Streams::COUNT_MAX, "it must be between 2 and 8")?;
+        product(field, count, self.hidden_size)?;
+        Ok(Streams { count, mixing })
+    }
+
     /// One layer for each of `caches`, all with the same attention and feed-forward block.
     pub fn layers(&self, attention: Attention, feed_forward: FeedForward, caches: Vec<CacheKind>) -> Vec<LayerSpec> {
         let layer = LayerSpec::new(self.rms_norm_eps, Mixer::Attention(attention), feed_forward, CacheKind::Full);
@@ -134,7 +146,10 @@ fn text_model(json: &str) -> Result<String, ConfigError> {
     let Value::Object(mut text) = whole["text_config"].clone() else {
         return Err(invalid("text_config", &whole["text_config"], "it must be an object"));
     };
-    for key in ["tie_word_embeddings", "eos_token_id", "dtype", "torch_dtype", "quantization_config", "gguf"] {
+    // N-gram embeddings use the text model's own end token.
+    text.insert("text_eos_token_id".into(), whole["text_config"]["eos_token_id"].clone());
+    let storage = ["dtype", "torch_dtype", "quantization_config", "gguf", "transformers_version"];
+    for key in ["tie_word_embeddings", "eos_token_id"].into_iter().chain(storage) {
         if !whole[key].is_null() {
             text.insert(key.into(), whole[key].clone());
         }
@@ -150,9 +165,24 @@ pub(super) fn product(field: &'static str, value: usize, other: usize) -> Result
 
 /// Checks the value of a key that is a size.
 pub(super) fn size(field: &'static str, value: usize) -> Result<usize, ConfigError> {
-    match value {
-        1..=SIZE_MAX => Ok(value),
-        _ => Err(invalid(field, value, "it must be between 1 and 2^24")),
+    within(field, value, 1..=SIZE_MAX, "it must be between 1 and 2^24")
+}
+
+/// Checks that the value of a key is in `range`, which `why` states.
+pub(super) fn within(
+    field: &'static str,
+    value: usize,
+    range: RangeInclusive<usize>,
+    why: &'static str,
+) -> Result<usize, ConfigError> {
+    if range.contains(&value) { Ok(value) } else { Err(invalid(field, value, why)) }
+}
+
+/// Checks the number of values of a head that are rotated.
+pub(super) fn rotated(field: &'static str, width: usize, head_dim: usize) -> Result<usize, ConfigError> {
+    match (2..=head_dim).contains(&width) && width.is_multiple_of(2) {
+        true => Ok(width),
+        false => Err(invalid(field, width, "it must select an even number of a head's values")),
     }
 }
 

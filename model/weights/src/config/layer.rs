@@ -3,7 +3,7 @@
 //! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors read
 //! these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
 
-use super::{Activation, QkNorm, Rotary};
+use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Rotary, Streams};
 
 /// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`.
 ///
@@ -11,9 +11,8 @@ use super::{Activation, QkNorm, Rotary};
 /// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a norm is
 /// `rms(v) * weight`.
 ///
-/// Layers exchange one residual stream of `hidden_size` values per token, which is also what crosses the boundary of a
-/// range of layers. A family with several streams (hyper-connections, for example) would add a field here that says how
-/// a block reads and updates them; a boundary row would then hold all streams of a token, one after the other.
+/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] one after the other. That is
+/// also what crosses the boundary of a range of layers.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct LayerSpec {
@@ -25,20 +24,33 @@ pub struct LayerSpec {
     pub activation: Activation,
     /// Whether the layer ends with `x *= LayerScale[0]`, after both blocks have been added.
     pub scaled: bool,
+    /// `None` for one residual stream.
+    pub streams: Option<Streams>,
+    /// Only a layer with streams and a delta net has them.
+    pub ngrams: Option<Ngrams>,
 }
 
 impl LayerSpec {
     /// A layer with SwiGLU and without norms or scales on its outputs.
     pub(super) fn new(eps: f32, mixer: Mixer, feed_forward: FeedForward, cache: CacheKind) -> Self {
         let norm = Norm { eps, outputs: false };
-        Self { norm, mixer, feed_forward, cache, activation: Activation::Silu, scaled: false }
+        Self {
+            norm,
+            mixer,
+            feed_forward,
+            cache,
+            activation: Activation::Silu,
+            scaled: false,
+            streams: None,
+            ngrams: None,
+        }
     }
 
     /// The mixer, if it is grouped-query attention.
     pub fn attention(&self) -> Option<&Attention> {
         match &self.mixer {
             Mixer::Attention(attention) => Some(attention),
-            Mixer::Latent(_) | Mixer::DeltaNet(_) => None,
+            _ => None,
         }
     }
 
@@ -46,7 +58,7 @@ impl LayerSpec {
     pub fn latent(&self) -> Option<&LatentAttention> {
         match &self.mixer {
             Mixer::Latent(latent) => Some(latent),
-            Mixer::Attention(_) | Mixer::DeltaNet(_) => None,
+            _ => None,
         }
     }
 
@@ -54,8 +66,36 @@ impl LayerSpec {
     pub fn delta_net(&self) -> Option<&DeltaNet> {
         match &self.mixer {
             Mixer::DeltaNet(delta_net) => Some(delta_net),
-            Mixer::Attention(_) | Mixer::Latent(_) => None,
+            _ => None,
         }
+    }
+
+    /// The mixer, if it is compressed attention.
+    pub fn compressed(&self) -> Option<&CompressedAttention> {
+        match &self.mixer {
+            Mixer::Compressed(compressed) => Some(compressed),
+            _ => None,
+        }
+    }
+
+    /// The mixer's indexer, if it has one.
+    pub fn indexer(&self) -> Option<&Indexer> {
+        match &self.mixer {
+            Mixer::Attention(attention) => attention.indexer.as_ref(),
+            Mixer::Compressed(compressed) => compressed.indexer.as_ref(),
+            Mixer::Latent(_) | Mixer::DeltaNet(_) => None,
+        }
+    }
+
+    /// The pool whose entries are attended to, then the indexer's, as far as the layer has them.
+    pub fn pools(&self) -> impl Iterator<Item = Pool> + use<> {
+        let attended = self.compressed().and_then(|compressed| compressed.pool);
+        attended.into_iter().chain(self.indexer().map(|indexer| indexer.keys))
+    }
+
+    /// Whether the layer needs token ids as well as the residual.
+    pub fn reads_tokens(&self) -> bool {
+        self.ngrams.is_some() || self.experts().is_some_and(|experts| experts.router.hashed)
     }
 
     /// The layer's rotary embedding and the number of values of a head that it turns, which is what
@@ -64,6 +104,7 @@ impl LayerSpec {
         match &self.mixer {
             Mixer::Attention(attention) => Some((&attention.rotary, attention.rotary_dim)),
             Mixer::Latent(latent) => Some((&latent.rotary, latent.rope_dim)),
+            Mixer::Compressed(compressed) => Some((&compressed.rotary, compressed.rope_dim)),
             Mixer::DeltaNet(_) => None,
         }
     }
@@ -73,6 +114,7 @@ impl LayerSpec {
         match &self.mixer {
             Mixer::Attention(attention) => 2 * attention.kv_width(),
             Mixer::Latent(latent) => latent.row_width(),
+            Mixer::Compressed(compressed) => compressed.head_dim,
             Mixer::DeltaNet(_) => 0,
         }
     }
@@ -87,12 +129,15 @@ impl LayerSpec {
     pub fn is_plain(&self) -> bool {
         let attention = self.attention().is_some_and(|attention| {
             let Attention { output_gate, sinks, value_norm, value_from_key, rotary_dim, head_dim, .. } = *attention;
-            !(output_gate || sinks || value_norm || value_from_key) && rotary_dim == head_dim
+            !(output_gate || sinks || value_norm || value_from_key)
+                && rotary_dim == head_dim
+                && attention.indexer.is_none()
         });
         let experts = self.experts().is_none_or(|Experts { shared, biases, router, .. }| {
             *shared == Shared::Gated && !biases && *router == Router::softmax(router.top_k, router.normalize)
         });
-        attention && experts && self.activation == Activation::Silu && !self.norm.outputs && !self.scaled
+        let residual = !self.norm.outputs && !self.scaled && self.streams.is_none();
+        attention && experts && residual && self.activation == Activation::Silu
     }
 
     /// The routed experts, if the layer has any.
@@ -122,6 +167,7 @@ pub enum Mixer {
     Attention(Attention),
     Latent(LatentAttention),
     DeltaNet(DeltaNet),
+    Compressed(CompressedAttention),
 }
 
 /// Causal grouped-query attention. Queries and keys are projected, normed, clipped and rotated, in that order.
@@ -158,6 +204,8 @@ pub struct Attention {
     /// Whether the layer has no value projection, and values start as the key projection's output before its norm and
     /// rotation. Keys and values differ after those steps, so both are cached.
     pub value_from_key: bool,
+    /// With an indexer, a token attends only to the tokens of the chosen blocks and to those after the last complete block.
+    pub indexer: Option<Indexer>,
 }
 
 impl Attention {
@@ -177,6 +225,7 @@ impl Attention {
             sinks: false,
             value_norm: false,
             value_from_key: false,
+            indexer: None,
         }
     }
 
@@ -278,6 +327,8 @@ pub struct DeltaNet {
     /// Whether value heads cycle through the key heads (0, 1, 0, 1), as in GGUF files, instead of being grouped by key head
     /// (0, 0, 1, 1). Only [`key_head`](Self::key_head) depends on it.
     pub tiled_values: bool,
+    /// Whether `DeltaGate x` passes through a sigmoid in place of `silu`.
+    pub sigmoid_gate: bool,
 }
 
 impl DeltaNet {
@@ -370,7 +421,7 @@ pub enum Shared {
 /// ```text
 /// scores  = scoring(Router x + RouterBias)
 /// chosen  = the top_k of scores + SelectionBias, among the experts of the kept groups
-/// weights = scores[chosen], divided by their sum (plus 1e-20 for sigmoids) if normalize
+/// weights = scores[chosen], divided by their sum (plus 1e-20 except after a softmax) if normalize
 /// weights = weights * scale * ExpertScales[chosen]
 /// ```
 #[derive(Clone, Debug, PartialEq)]
@@ -390,6 +441,8 @@ pub struct Router {
     pub scale: f32,
     /// Whether the layer has `ExpertScales`.
     pub expert_scales: bool,
+    /// Whether `chosen` is the token's row of `TokenExperts`, whatever the scores. The layer then has no `SelectionBias`.
+    pub hashed: bool,
 }
 
 impl Router {
@@ -404,6 +457,7 @@ impl Router {
             groups: None,
             scale: 1.0,
             expert_scales: false,
+            hashed: false,
         }
     }
 }
@@ -416,6 +470,8 @@ pub enum Scoring {
     Softmax,
     /// Of each logit by itself.
     Sigmoid,
+    /// `sqrt(softplus(logit))`, with the `softplus` of [`DeltaNet`].
+    SqrtSoftplus,
 }
 
 /// Experts in `count` equal groups of consecutive indices, at least two in each. A group's score is the sum of its two

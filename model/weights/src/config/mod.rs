@@ -7,13 +7,17 @@
 //! overflow.
 
 mod common;
+mod compressed;
 mod families;
 mod layer;
+mod ngram_keys;
+mod ngrams;
 mod rope;
 mod rotary;
 mod sparse;
 mod spec;
 mod storage;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -21,16 +25,19 @@ mod windows;
 
 use std::collections::BTreeSet;
 
+pub use compressed::{CompressedAttention, Indexer, Pool, Pooling};
 pub use families::Family;
 pub(crate) use families::{FusedNames, Spelling};
 pub use layer::{
     Attention, CacheKind, DeltaNet, Experts, FeedForward, Groups, LatentAttention, LayerSpec, Mixer, Norm, Router,
     Scoring, Shared,
 };
+pub use ngrams::Ngrams;
 pub use rope::{RopeScaling, Yarn};
 pub use rotary::{Llama3, Rotary, RotaryScaling};
 pub use spec::{ModelSpec, Multipliers};
 pub(crate) use storage::{ExpertForm, Storage};
+pub use streams::{Mixing, Streams};
 
 pub use crate::matrix::Activation;
 use crate::matrix::DType;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::de::Error as _;
 
 use super::{
-    ConfigError, ExpertForm, Family, LayerSpec, ModelConfig, RotaryScaling, Storage, common::Common, invalid,
+    ConfigError, ExpertForm, Family, LayerSpec, ModelConfig, RotaryScaling, Storage, Streams, common::Common, invalid,
     storage::Source, view,
 };
 use crate::input::text;
@@ -39,6 +39,8 @@ pub struct ModelSpec {
     logit_softcap: Option<f32>,
     storage: Storage,
     source: Source,
+    /// It changes only the names in PEFT folders, so equality ignores it.
+    pub(crate) is_wrapped: bool,
 }
 
 impl ModelSpec {
@@ -69,6 +71,7 @@ impl ModelSpec {
             multipliers: description.multipliers,
             logit_softcap: description.logit_softcap,
             storage: description.storage,
+            is_wrapped: common.is_wrapped(),
             source: common.source,
         })
     }
@@ -90,6 +93,16 @@ impl ModelSpec {
     /// spec.
     pub fn config(&self) -> &Arc<ModelConfig> {
         &self.config
+    }
+
+    /// `None` if the model has one residual stream.
+    pub fn streams(&self) -> Option<Streams> {
+        self.layers.first()?.streams
+    }
+
+    /// Values per token that pass from one layer to the next.
+    pub fn residual_width(&self) -> usize {
+        self.config.hidden_size * self.streams().map_or(1, |streams| streams.count)
     }
 
     /// The epsilon of the final norm.
@@ -122,18 +135,20 @@ impl ModelSpec {
         self.source.is_gguf()
     }
 
-    /// False if the experts are stored in a form that is never [sliced](crate::slices::is_sliced), as in gpt-oss's
-    /// safetensors.
+    /// False if the experts are stored in a form that is never [sliced](crate::slices::is_sliced), as in the safetensors
+    /// of gpt-oss and Qwen3-VL.
     pub fn has_sliceable_experts(&self) -> bool {
         self.storage.experts == ExpertForm::Separate
     }
 
-    /// The model followed by its MTP layer, which has the model's attention and experts.
+    /// The model followed by its MTP layer, which has the model's attention and feed-forward block.
     pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
         let last = |is: fn(&LayerSpec) -> bool| self.layers.iter().rev().find(|layer| is(layer));
         let attending = last(|layer| layer.delta_net().is_none() && layer.cache.window().is_none());
         let mut layer = attending.filter(|_| self.storage.prediction_layers > 0)?.clone();
-        layer.feed_forward = last(|layer| layer.experts().is_some())?.feed_forward.clone();
+        if let Some(sparse) = last(|layer| layer.experts().is_some()) {
+            layer.feed_forward = sparse.feed_forward.clone();
+        }
         Some(Self { layers: self.layers.iter().cloned().chain([layer]).collect(), ..self.clone() })
     }
 
@@ -152,7 +167,17 @@ impl PartialEq for ModelSpec {
         // NaN differs from itself, so the epsilon is compared by its bits. The layers of an incomplete spec hold that NaN
         // too, and follow from its view.
         let key = |spec: &Self| {
-            let Self { family, layers, config, rms_norm_eps, multipliers, logit_softcap, storage, source } = spec;
+            let Self {
+                family,
+                layers,
+                config,
+                rms_norm_eps,
+                multipliers,
+                logit_softcap,
+                storage,
+                source,
+                is_wrapped: _,
+            } = spec;
             let config = ModelConfig { rms_norm_eps: 0.0, ..ModelConfig::clone(config) };
             let scalars = (rms_norm_eps.to_bits(), *multipliers, *logit_softcap);
             (*family, spec.is_complete().then(|| layers.clone()), config, scalars, *storage, source.clone())
@@ -171,6 +196,7 @@ impl From<Arc<ModelConfig>> for ModelSpec {
             logit_softcap: None,
             storage: Storage::default(),
             source: Source::Plain,
+            is_wrapped: false,
             config,
         }
     }

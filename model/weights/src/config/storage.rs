@@ -3,7 +3,7 @@
 //! [`layout`](crate::layout) lists tensors as they are stored, and [`layer_weights`](crate::layer_weights) undoes these
 //! conventions when it loads them.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{ConfigError, SIZE_MAX, invalid};
 
@@ -18,6 +18,12 @@ pub(crate) struct Storage {
     pub interleaved_rotary: bool,
     /// Latent attention has `KeyUp` and `ValueUp` in place of `KeyValueUp`.
     pub split_key_value_up: bool,
+    /// `DeltaInput` includes `DeltaGate`. Each key head has its query, its key, its values and their gates together.
+    pub fused_delta_input: bool,
+    /// `DeltaBeta` includes `DeltaAlpha`. Each key head has its rows of the one, then of the other.
+    pub fused_delta_rates: bool,
+    /// `IndexQuery` is followed by the rows of `IndexPoolValue`.
+    pub fused_indexer: bool,
     pub experts: ExpertForm,
     /// Layers for multi-token prediction that may follow the model's own. Only the first is used.
     pub prediction_layers: usize,
@@ -33,6 +39,8 @@ pub(crate) enum ExpertForm {
     Interleaved,
     /// The same, and both matrices are `[inputs, outputs]`.
     Transposed,
+    /// Like `Transposed`, but all outputs of the gate come first.
+    TransposedHalves,
 }
 
 /// What `config.json` says about the file format and the number format of the weights.
@@ -45,8 +53,10 @@ pub(super) enum Source {
     Fp8 { block: [usize; 2] },
     /// Safetensors whose experts are MXFP4.
     Mxfp4,
+    /// Safetensors with compressed-tensors' packed 4-bit integers.
+    Int4,
     /// The configuration was generated from a GGUF file's metadata.
-    Gguf { file_type: Option<String>, split_kv_b: bool },
+    Gguf { file_type: Option<String>, split_kv_b: bool, fused_qkvz: bool },
 }
 
 impl Source {
@@ -56,7 +66,8 @@ impl Source {
             (_, Some(quantization)) => Self::quantized(quantization),
             (Some(gguf), None) => {
                 let file_type = gguf["type"].as_str().filter(|name| !["BF16", "F16", "F32"].contains(name));
-                Ok(Self::Gguf { file_type: file_type.map(str::to_owned), split_kv_b: gguf["split_kv_b"] == true })
+                let [split_kv_b, fused_qkvz] = ["split_kv_b", "fused_qkvz"].map(|key| gguf[key] == true);
+                Ok(Self::Gguf { file_type: file_type.map(str::to_owned), split_kv_b, fused_qkvz })
             }
             (None, None) => Ok(Self::Plain),
         }
@@ -65,9 +76,10 @@ impl Source {
     fn quantized(config: &Value) -> Result<Self, ConfigError> {
         match config["quant_method"].as_str() {
             Some("mxfp4") => Ok(Self::Mxfp4),
+            Some("compressed-tensors") => Self::compressed_tensors(config),
             Some("fp8") => {
-                for (key, known) in [("fmt", "e4m3"), ("activation_scheme", "dynamic")] {
-                    if !config[key].is_null() && config[key] != known {
+                for (key, known) in [("fmt", &["e4m3", "float8_e4m3fn"][..]), ("activation_scheme", &["dynamic"])] {
+                    if !config[key].is_null() && known.iter().all(|known| config[key] != *known) {
                         let supported = "it reads fp8 with fmt e4m3 and activation_scheme dynamic";
                         return Err(unsupported(format!("{key} {}", config[key]), supported));
                     }
@@ -85,9 +97,34 @@ impl Source {
             }
             method => {
                 let value = method.map_or_else(|| config.to_string(), |method| format!("quant_method {method}"));
-                Err(unsupported(value, "it reads BF16, F16, F32, block fp8, mxfp4 and GGUF files"))
+                Err(unsupported(
+                    value,
+                    "it reads BF16, F16, F32, block fp8, mxfp4, compressed-tensors int4 and GGUF files",
+                ))
             }
         }
+    }
+
+    fn compressed_tensors(config: &Value) -> Result<Self, ConfigError> {
+        let refuse = |key: &str, value: &Value| {
+            let supported = "it reads pack-quantized weights of symmetric int4 in groups of 32";
+            Err(unsupported(format!("quant_method compressed-tensors with {key} {value}"), supported))
+        };
+        let Some(groups) = config["config_groups"].as_object() else {
+            return refuse("config_groups", &config["config_groups"]);
+        };
+        let mut expected = vec![(config, "format", json!("pack-quantized"))];
+        for group in groups.values() {
+            let weights =
+                [("type", json!("int")), ("num_bits", json!(4)), ("group_size", json!(32)), ("symmetric", json!(true))];
+            expected.extend(weights.map(|(key, value)| (&group["weights"], key, value)));
+            expected.push((group, "input_activations", Value::Null));
+        }
+        if config["transform_config"] != json!({}) {
+            expected.push((config, "transform_config", Value::Null));
+        }
+        let wrong = expected.into_iter().find(|(object, key, value)| object[key] != *value);
+        wrong.map_or(Ok(Self::Int4), |(object, key, _)| refuse(key, &object[key]))
     }
 
     pub fn is_gguf(&self) -> bool {
@@ -100,6 +137,7 @@ impl Source {
             Self::Plain => None,
             Self::Fp8 { .. } => Some("FP8"),
             Self::Mxfp4 => Some("MXFP4"),
+            Self::Int4 => Some("INT4"),
             Self::Gguf { file_type, .. } => file_type.as_deref(),
         }
     }

@@ -70,7 +70,8 @@ impl Common<'_> {
         let Some(types) = self.keys::<Keys>()?.layer_types else {
             return Ok((0..self.num_hidden_layers).map(usual).collect());
         };
-        if let Some(unknown) = types.iter().find(|kind| !["full_attention", other].contains(&kind.as_str())) {
+        let full = self.family.definition().dialect.full_attention;
+        if let Some(unknown) = types.iter().find(|kind| *kind != other && !full.contains(&kind.as_str())) {
             return Err(unsupported_types(unknown, supported));
         }
         if types.len() != self.num_hidden_layers {

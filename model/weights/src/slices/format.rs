@@ -88,23 +88,37 @@ impl SliceError {
     }
 }
 
-/// Whether a tensor is sliced: every matrix except small ones that decide routes or a delta net's decay, and those that are
-/// transposed when they are loaded.
+/// Whether a tensor is sliced: every matrix except small ones that decide routes, a delta net's decay or the mixing of
+/// streams, those that are transposed or cut into heads when they are loaded, and lookup tables other than the embeddings.
 pub fn is_sliced(name: &str, shape: &[usize]) -> bool {
-    const EXACT: [&str; 10] = [
+    const EXACT: &[&str] = &[
         "gate.weight",
         "mlp.router.weight",
         "router.proj.weight",
         "in_proj_a.weight",
         "in_proj_b.weight",
+        "in_proj_ba.weight",
+        "_hc.fn",
+        ".hc_fn",
+        ".block_inject_weight.weight",
+        ".weights_proj.weight",
+        ".position_bias",
+        ".tid2eid",
+        ".tid2eid@I32",
+        ".o_a_proj.weight",
         "kv_b_proj.weight",
         ".k_b_proj.weight",
         ".v_b_proj.weight",
-        // gpt-oss's experts. Other families' names end in `.weight`.
+        // The experts of gpt-oss and Qwen3-VL. Other families' names end in `.weight`.
         ".gate_up_proj",
         ".down_proj",
     ];
-    shape.len() == 2 && !EXACT.iter().any(|suffix| name.ends_with(suffix))
+    shape.len() == 2 && !EXACT.iter().any(|suffix| name.ends_with(suffix)) && !is_on_disk(name)
+}
+
+/// Whether a tensor belongs to an n-gram table, which is read by row and never loaded.
+pub fn is_on_disk(name: &str) -> bool {
+    name.contains(".ngram_embedding.")
 }
 
 /// The blobs of a part that a store has: the exact blob, the base blob, or base and refine.

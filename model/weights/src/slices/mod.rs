@@ -32,6 +32,6 @@ pub use self::{
 mod cell;
 pub mod constants;
 pub mod encode;
-mod format;
+pub(crate) mod format;
 mod precision;
 mod sliced;

@@ -32,6 +32,7 @@ use crate::{
     input::{self, fault, target},
     parts::{Part, PartKind, parts},
     slices::{FORMAT, Precision, SliceError},
+    tensors::Packing,
 };
 
 /// What is being sliced; there until the folder is complete.
@@ -80,19 +81,21 @@ pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) 
     // Open maps the weights, but only their headers are read through the mapping.
     let checkpoint = Checkpoint::open(dir)?;
     let refuse = |why: String| Err(io_error(dir)(io::Error::new(io::ErrorKind::Unsupported, why)));
+    let tensors = checkpoint.tensors();
+    let has_fp4 = tensors.iter().any(|(name, _)| tensors.packing(name) == Some(Packing::Fp4));
     match SourceType::of(checkpoint.spec()) {
-        Some(source) if source.exceeds(Precision::Q4) => tracing::warn!("{}", source.quantized_twice(Precision::Q4)),
-        Some(source) => {
+        Some(source) if !source.exceeds(Precision::Q4) => {
             return refuse(format!(
                 "its weights are {source} already, so slices would quantize them twice and be no smaller; use it as it \
                  is, which also works with --memory, or slice the model's original BF16 checkpoint"
             ));
         }
-        None if !checkpoint.spec().has_sliceable_experts() => {
+        _ if has_fp4 || !checkpoint.spec().has_sliceable_experts() => {
             return refuse(
                 "its experts are stored in a form that has no slices; use it as it is, or a GGUF of it".into(),
             );
         }
+        Some(source) => tracing::warn!("{}", source.quantized_twice(Precision::Q4)),
         None => {}
     }
     let opened = SourceFiles::open(checkpoint.weight_files())?;

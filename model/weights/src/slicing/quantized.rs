@@ -83,13 +83,14 @@ pub struct ExactOnly {
 
 impl ExactOnly {
     pub fn of(spec: &ModelSpec, parts: &[Part]) -> Self {
-        let is_packed = |experts| parts.iter().any(|part| part.expert().is_some() == experts && part.is_packed());
+        let packed = || parts.iter().filter(|part| part.is_packed() && !part.is_table());
+        let is_packed = |experts| packed().any(|part| part.expert().is_some() == experts);
         Self { trunk: is_packed(false), experts: is_packed(true) || !spec.has_sliceable_experts() }
     }
 
     /// Whether `part` gets no slices.
     pub fn includes(self, part: &Part) -> bool {
-        if part.expert().is_some() { self.experts } else { self.trunk }
+        if part.expert().is_some() { self.experts } else { self.trunk || part.is_table() }
     }
 }
 

@@ -1,24 +1,24 @@
 //! A checkpoint whose packed tensors read as F32, so that they can be sliced like any other.
 
-use std::io;
+use std::{cell::RefCell, io};
 
 use super::source::{ReadAt, SourceError, SourceFiles};
 use crate::{
     checkpoint::Checkpoint,
-    matrix::DType,
+    matrix::{DType, Matrix},
     parts::{Part, TensorRange},
 };
 
-/// What the scales of an FP8 matrix have behind its name.
-const SCALES: &str = "_scale_inv";
 const F32_BYTES: usize = DType::F32.size();
 
 /// `parts` with F32 tensors in place of packed ones. These are in files of their own, numbered from `first_file` on.
 pub fn widened_parts(mut parts: Vec<Part>, first_file: usize) -> Vec<Part> {
     let mut files = first_file..;
-    for part in parts.iter_mut().filter(|part| part.is_packed()) {
-        part.tensors.retain(|tensor| !tensor.name.ends_with(SCALES));
-        for (tensor, file) in part.tensors.iter_mut().filter(|tensor| tensor.is_packed()).zip(&mut files) {
+    for part in parts.iter_mut().filter(|part| part.is_packed() && !part.is_table()) {
+        let packings = part.tensors.iter().filter_map(TensorRange::packing);
+        let scales: Vec<_> = packings.filter_map(|(packing, plain)| packing.scales_name(plain)).collect();
+        part.tensors.retain(|tensor| !scales.contains(&tensor.name));
+        for (tensor, file) in part.tensors.iter_mut().filter(|tensor| tensor.encoding().is_some()).zip(&mut files) {
             let (name, shape) = (tensor.plain_name().to_owned(), tensor.shape.clone());
             let bytes = shape.iter().map(|side| *side as u64).product::<u64>() * F32_BYTES as u64;
             *tensor = TensorRange { name, dtype: DType::F32, shape, file, offset: 0, bytes };
@@ -33,13 +33,15 @@ pub(super) struct Widened<'a> {
     files: &'a SourceFiles,
     /// The tensor of each file that follows the checkpoint's own.
     packed: Vec<&'a TensorRange>,
+    /// The matrix that was read last, and its file. Making one may copy the whole tensor.
+    current: RefCell<Option<(usize, Matrix)>>,
 }
 
 impl<'a> Widened<'a> {
     pub(super) fn new(checkpoint: &'a Checkpoint, files: &'a SourceFiles, parts: &'a [Part]) -> Self {
         let tensors = parts.iter().flat_map(|part| &part.tensors);
         let packed = tensors.filter(|tensor| tensor.file >= checkpoint.weight_files().len()).collect();
-        Self { checkpoint, files, packed }
+        Self { checkpoint, files, packed, current: RefCell::default() }
     }
 }
 
@@ -51,7 +53,10 @@ impl ReadAt for Widened<'_> {
         let end = offset + into.len() as u64;
         let tensor = self.packed.get(index).filter(|tensor| end <= tensor.bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
         let tensors = self.checkpoint.tensors();
-        let matrix = tensors.matrix(&tensor.name, &tensor.shape).map_err(io::Error::other)?;
+        let matrix = match self.current.take() {
+            Some((last, matrix)) if last == file => matrix,
+            _ => tensors.matrix(&tensor.name, &tensor.shape).map_err(io::Error::other)?,
+        };
         let (mut row, first) = (vec![0.0; matrix.cols()], offset as usize / F32_BYTES);
         for (at, value) in (first..).zip(into.as_chunks_mut::<F32_BYTES>().0) {
             if at == first || at.is_multiple_of(row.len()) {
@@ -59,6 +64,7 @@ impl ReadAt for Widened<'_> {
             }
             *value = row[at % row.len()].to_le_bytes();
         }
+        self.current.replace(Some((file, matrix)));
         let view = tensors.get(&tensor.name).ok_or(io::ErrorKind::NotFound)?;
         if end == tensor.bytes {
             view.release();

@@ -3,21 +3,33 @@
 //! | source | stored as |
 //! |---|---|
 //! | ggml blocks, in blobs and exported folders | `NAME@Q4_K`: U8, with a row's bytes as the last dimension |
-//! | block FP8 | `NAME`: F8_E4M3, and `NAME_scale_inv`: one float per block |
+//! | block FP8 | `NAME`: F8_E4M3, and `NAME_scale_inv`: one float or F8_E8M0 per block |
 //! | MXFP4 | `NAME_blocks`: U8 `[.., cols / 32, 16]`, and `NAME_scales`: U8 `[.., cols / 32]` |
+//! | DeepSeek's MXFP4 | `NAME`: I8 `[.., cols / 2]`, and `NAME_scale_inv`: F8_E8M0 `[.., cols / 32]` |
+//! | compressed-tensors int4 | `NAME_packed`: I32 `[.., cols / 8]`, and `NAME_scale`: floats `[.., cols / 32]` |
+//! | a hashed router's table | `NAME`: I64 or I32; in blobs the latter is `NAME@I32` |
 //!
-//! The last two are the published forms. [`Tensors`] lists each under `NAME` with its logical shape. It keeps the scales
-//! under their own name, because they may come from another shard, but does not list them.
+//! Names without `@` are published forms. [`Tensors`] lists each under `NAME` with its logical shape. It keeps the
+//! scales under their own name, because they may come from another shard, but does not list them.
 
+use half::f16;
 use safetensors::{Dtype, tensor::Metadata};
 
 use super::{TensorView, Tensors};
-use crate::{error::LoadError, matrix::Matrix, packed::Encoding};
+use crate::{
+    error::LoadError,
+    matrix::{DType, Matrix},
+    packed::Encoding,
+};
 
 const FP8_SCALES: &str = "_scale_inv";
 const MXFP4_VALUES: &str = "_blocks";
 const MXFP4_SCALES: &str = "_scales";
-/// Elements of an MXFP4 block.
+const INT4_VALUES: &str = "_packed";
+const INT4_SCALES: &str = "_scale";
+/// Tells I32 from F32 in a part, which records only lengths.
+const I32_MARK: &str = "@I32";
+/// Elements of an MXFP4 or int4 block.
 const MXFP4_BLOCK: usize = 32;
 
 /// How a tensor is stored that is neither floats nor slices.
@@ -30,6 +42,15 @@ pub(crate) enum Packing {
     Mxfp4,
     /// The scales of MXFP4, one byte each.
     Exponents,
+    /// The bytes of `Mxfp4` in DeepSeek's names and types.
+    Fp4,
+    /// The same for `Exponents`. They may scale FP8 too.
+    E8m0,
+    /// Integers from -8 to 7, plus 8, two consecutive ones in a byte.
+    Int4,
+    /// Indices of experts, which decode to floats exactly.
+    I32,
+    I64,
 }
 
 impl Packing {
@@ -40,7 +61,17 @@ impl Packing {
         if shape.is_empty() || shape.contains(&0) {
             return None;
         }
+        let indices = Some(name.strip_suffix(I32_MARK).unwrap_or(name)).filter(|name| name.ends_with(".tid2eid"));
         match (dtype, Self::of_name(name), shape) {
+            (Dtype::I32, None, _) => Some((Self::I32, indices?, shape.to_vec())),
+            (Dtype::I64, None, _) => Some((Self::I64, indices?, shape.to_vec())),
+            (Dtype::F8_E8M0, None, _) if name.ends_with(FP8_SCALES) => Some((Self::E8m0, name, shape.to_vec())),
+            (Dtype::I8, None, [rows, bytes]) if name.contains(".mlp.experts.") && bytes.is_multiple_of(16) => {
+                Some((Self::Fp4, name, with_cols(&[*rows], *bytes, 2)?))
+            }
+            (Dtype::I32, Some((Self::Int4, plain)), [rows, words]) if words.is_multiple_of(4) => {
+                Some((Self::Int4, plain, with_cols(&[*rows], *words, 8)?))
+            }
             (Dtype::F8_E4M3, None, [_, _, ..]) => Some((Self::Fp8, name, shape.to_vec())),
             (Dtype::U8, Some((packing @ Self::Blocks(encoding), plain)), [outer @ .., bytes]) => {
                 let blocks = bytes.is_multiple_of(encoding.block_bytes()).then(|| bytes / encoding.block_bytes())?;
@@ -54,13 +85,25 @@ impl Packing {
         }
     }
 
+    /// The packing and plain name of a part's tensor, from its stored name and its length; `None` for F32.
+    pub fn of_range(stored: &str, elements: u64, bytes: u64) -> Option<(Self, &str)> {
+        let has_bits = |bits: u128| u128::from(elements) * bits == u128::from(bytes) * 8;
+        if has_bits(32) {
+            return stored.strip_suffix(I32_MARK).map(|plain| (Self::I32, plain));
+        }
+        let byte = if stored.ends_with(FP8_SCALES) { Self::E8m0 } else { Self::Fp8 };
+        let by_size = [(4, Self::Fp4), (8, byte), (64, Self::I64)].into_iter().find(|(bits, _)| has_bits(*bits));
+        Self::of_name(stored).or(by_size.map(|(_, packing)| (packing, stored)))
+    }
+
     /// What a stored name says about a tensor of bytes, and its plain name. The name of an FP8 tensor says nothing.
-    pub fn of_name(stored: &str) -> Option<(Self, &str)> {
+    fn of_name(stored: &str) -> Option<(Self, &str)> {
         if let Some((plain, encoding)) = stored.rsplit_once('@') {
             let encoding = Encoding::from_name(encoding).filter(|encoding| encoding.ggml_type().is_some())?;
             return Some((Self::Blocks(encoding), plain));
         }
         let values = stored.strip_suffix(MXFP4_VALUES).map(|plain| (Self::Mxfp4, plain));
+        let values = values.or_else(|| stored.strip_suffix(INT4_VALUES).map(|plain| (Self::Int4, plain)));
         values.or_else(|| stored.ends_with(MXFP4_SCALES).then_some((Self::Exponents, stored)))
     }
 
@@ -68,22 +111,47 @@ impl Packing {
         match self {
             Self::Blocks(encoding) => format!("{plain}@{encoding}"),
             Self::Mxfp4 => format!("{plain}{MXFP4_VALUES}"),
-            Self::Fp8 | Self::Exponents => plain.to_owned(),
+            Self::Int4 => format!("{plain}{INT4_VALUES}"),
+            Self::I32 => format!("{plain}{I32_MARK}"),
+            Self::Fp8 | Self::Exponents | Self::Fp4 | Self::E8m0 | Self::I64 => plain.to_owned(),
         }
     }
 
     /// The type in a header.
     pub fn stored_dtype(self) -> &'static str {
-        if self == Self::Fp8 { "F8_E4M3" } else { "U8" }
+        match self {
+            Self::Blocks(_) | Self::Mxfp4 | Self::Exponents => "U8",
+            Self::Fp8 => "F8_E4M3",
+            Self::E8m0 => "F8_E8M0",
+            Self::Fp4 => "I8",
+            Self::Int4 | Self::I32 => "I32",
+            Self::I64 => "I64",
+        }
     }
 
-    /// The shape in a header, whose elements are bytes, of a tensor whose rows are whole blocks.
+    /// Bytes of an element of that type.
+    pub fn stored_size(self) -> usize {
+        match self {
+            Self::Int4 | Self::I32 => 4,
+            Self::I64 => 8,
+            _ => 1,
+        }
+    }
+
+    /// Whether the tensor holds indices, and so does not make a checkpoint a quantized one.
+    pub fn is_integers(self) -> bool {
+        matches!(self, Self::I32 | Self::I64)
+    }
+
+    /// The shape in a header of a tensor whose rows are whole blocks.
     pub fn stored_shape(self, shape: &[usize]) -> Vec<usize> {
         match (self, shape) {
             (Self::Blocks(encoding), [outer @ .., cols]) => {
                 [outer, &[cols / encoding.block_cols() * encoding.block_bytes()]].concat()
             }
             (Self::Mxfp4, [outer @ .., cols]) => [outer, &[cols / MXFP4_BLOCK, MXFP4_BLOCK / 2]].concat(),
+            (Self::Fp4, [outer @ .., cols]) => [outer, &[cols / 2]].concat(),
+            (Self::Int4, [outer @ .., cols]) => [outer, &[cols / 8]].concat(),
             _ => shape.to_vec(),
         }
     }
@@ -91,19 +159,21 @@ impl Packing {
     /// The name of the tensor with the scales of `plain`, if they are separate.
     pub fn scales_name(self, plain: &str) -> Option<String> {
         match self {
-            Self::Fp8 => Some(format!("{plain}{FP8_SCALES}")),
+            Self::Fp8 | Self::Fp4 => Some(format!("{plain}{FP8_SCALES}")),
             Self::Mxfp4 => Some(format!("{plain}{MXFP4_SCALES}")),
-            Self::Blocks(_) | Self::Exponents => None,
+            Self::Int4 => Some(format!("{plain}{INT4_SCALES}")),
+            Self::Blocks(_) | Self::Exponents | Self::E8m0 | Self::I32 | Self::I64 => None,
         }
     }
 
-    /// The encoding of the matrix that is made from it; `None` for scales.
+    /// The encoding of the matrix that is made from it; `None` for scales and indices.
     pub fn encoding(self) -> Option<Encoding> {
         match self {
             Self::Blocks(encoding) => Some(encoding),
             Self::Fp8 => Some(Encoding::FP8),
-            Self::Mxfp4 => Some(Encoding::MXFP4),
-            Self::Exponents => None,
+            Self::Mxfp4 | Self::Fp4 => Some(Encoding::MXFP4),
+            Self::Int4 => Some(Encoding::Q4_0),
+            Self::Exponents | Self::E8m0 | Self::I32 | Self::I64 => None,
         }
     }
 }
@@ -119,8 +189,8 @@ pub(super) struct Scales<'a> {
 impl Tensors {
     /// Whether `name` holds the scales of another of these tensors.
     pub(super) fn is_scales(&self, name: &str) -> bool {
-        let scales = |suffix, packing| name.strip_suffix(suffix).is_some_and(|of| self.packing(of) == Some(packing));
-        scales(FP8_SCALES, Packing::Fp8) || scales(MXFP4_SCALES, Packing::Mxfp4)
+        let mut scaled = [FP8_SCALES, MXFP4_SCALES, INT4_SCALES].into_iter().filter_map(|end| name.strip_suffix(end));
+        scaled.any(|of| self.scales_name(of).is_some_and(|scales| scales == name))
     }
 
     /// The separate scales of `name`, checked against its shape; `None` if it has none.
@@ -130,9 +200,13 @@ impl Tensors {
         let (Some(packing), Some(values)) = (self.packing(name), self.get(name)) else { return Ok(None) };
         let Some(scales) = packing.scales_name(name) else { return Ok(None) };
         let view = self.get(&scales).ok_or_else(|| self.missing(&scales))?;
-        let wanted = (packing == Packing::Mxfp4).then_some(Packing::Exponents);
-        if self.packing(&scales) != wanted || !matches!(view.element, super::ElementType::Weight(_)) {
-            return Err(self.wrong_type(&scales, view, if wanted.is_some() { "U8" } else { "BF16, F16 and F32" }));
+        let (fits, accepted) = match (packing, self.packing(&scales)) {
+            (Packing::Mxfp4, found) => (found == Some(Packing::Exponents), "U8"),
+            (Packing::Fp4, found) | (Packing::Fp8, found @ Some(_)) => (found == Some(Packing::E8m0), "F8_E8M0"),
+            (_, found) => (found.is_none(), "BF16, F16 and F32"),
+        };
+        if !fits || !matches!(view.element, super::ElementType::Weight(_)) {
+            return Err(self.wrong_type(&scales, view, accepted));
         }
         let side = |length: usize, count: usize| {
             let side = length.div_ceil(count.max(1)).checked_next_power_of_two()?;
@@ -171,7 +245,7 @@ impl Tensors {
         Err(LoadError::invalid(&self.sources[scales.view.source], why))
     }
 
-    /// The packed tensor `name` as a matrix. MXFP4 is copied into ggml's layout; the rest stays in place.
+    /// The packed tensor `name` as a matrix. MXFP4 and int4 are copied into ggml's layout; other weights stay in place.
     pub(super) fn packed_matrix(
         &self,
         name: &str,
@@ -179,23 +253,53 @@ impl Tensors {
         rows: usize,
         cols: usize,
     ) -> Result<Matrix, LoadError> {
+        let bytes = view.bytes.as_slice();
         let matrix = match (self.packing(name), self.scales(name)?) {
             (Some(Packing::Blocks(encoding)), _) => Matrix::packed(view.bytes.clone(), encoding, rows, cols),
             (Some(Packing::Fp8), Some(scales)) if view.shape.len() == 2 => {
                 Matrix::fp8(view.bytes.clone(), rows, cols, self.floats(&scales.name)?.1, scales.block)
             }
-            (Some(Packing::Mxfp4), Some(scales)) => {
-                let blocks = mxfp4_blocks(view.bytes.as_slice(), scales.view.bytes.as_slice());
+            (Some(packing @ (Packing::Mxfp4 | Packing::Fp4 | Packing::Int4)), Some(scales)) => {
+                let (blocks, encoding) = match packing {
+                    Packing::Int4 => (nibble_blocks(bytes, &self.half_scales(&scales)?), Encoding::Q4_0),
+                    _ => (nibble_blocks(bytes, scales.view.bytes.as_slice().as_chunks::<1>().0), Encoding::MXFP4),
+                };
                 for copied in [view, scales.view] {
                     copied.intact()?;
                     copied.release();
                 }
-                Matrix::packed(blocks.into(), Encoding::MXFP4, rows, cols)
+                Matrix::packed(blocks.into(), encoding, rows, cols)
             }
+            (Some(Packing::E8m0), _) => decoded(bytes, [rows, cols], |[exponent]| match exponent {
+                0 => f32::MIN_POSITIVE / 2.0,
+                u8::MAX => f32::NAN,
+                _ => f32::from_bits(u32::from(exponent) << 23),
+            }),
+            (Some(Packing::I32), _) => decoded(bytes, [rows, cols], |raw| i32::from_le_bytes(raw) as f32),
+            (Some(Packing::I64), _) => decoded(bytes, [rows, cols], |raw| i64::from_le_bytes(raw) as f32),
             _ => None,
         };
         matrix.ok_or_else(|| self.wrong_type(name, view, "BF16, F16 and F32 there"))
     }
+
+    /// Int4's scales as the F16 of Q4_0. BF16 converts exactly from 2^-17 on; smaller scales change by at most 2^-25.
+    fn half_scales(&self, scales: &Scales) -> Result<Vec<[u8; 2]>, LoadError> {
+        let convert = |scale: f32| {
+            let half = f16::from_f32(scale);
+            if (half.to_f32() - scale).abs() <= f16::MIN_POSITIVE_SUBNORMAL.to_f32() / 2.0 {
+                return Ok(half.to_le_bytes());
+            }
+            let why = format!("tensor {} has the scale {scale:e}; int4 scales must be values of F16", scales.name);
+            Err(LoadError::invalid(&self.sources[scales.view.source], why))
+        };
+        self.floats(&scales.name)?.1.into_iter().map(convert).collect()
+    }
+}
+
+/// An F32 matrix of elements that have `N` bytes each.
+fn decoded<const N: usize>(bytes: &[u8], [rows, cols]: [usize; 2], decode: fn([u8; N]) -> f32) -> Option<Matrix> {
+    let floats: Vec<u8> = bytes.as_chunks().0.iter().flat_map(|raw| decode(*raw).to_le_bytes()).collect();
+    Matrix::new(floats.into(), DType::F32, rows, cols)
 }
 
 /// Names the first tensor that a file of `file_bytes` bytes, whose data begins at `start`, does not hold in full. `None` if
@@ -210,18 +314,18 @@ pub(super) fn truncation(metadata: &Metadata, start: u64, file_bytes: u64) -> Op
     ))
 }
 
-/// Joins MXFP4 values and their scales into ggml's blocks: the scale, then elements `j` and `j + 16` in byte `j`.
-fn mxfp4_blocks(values: &[u8], scales: &[u8]) -> Vec<u8> {
-    let mut blocks = vec![[0; 17]; scales.len()];
-    for ((block, values), scale) in blocks.iter_mut().zip(values.as_chunks::<16>().0).zip(scales) {
-        block[0] = *scale;
+/// Joins 4-bit values and their scales into ggml's blocks: the scale, then elements `j` and `j + 16` in byte `j`.
+fn nibble_blocks<const N: usize>(values: &[u8], scales: &[[u8; N]]) -> Vec<u8> {
+    let mut blocks = vec![0; (N + 16) * scales.len()];
+    for ((block, values), scale) in blocks.chunks_exact_mut(N + 16).zip(values.as_chunks::<16>().0).zip(scales) {
+        block[..N].copy_from_slice(scale);
         for pair in 0..8 {
             let (low, high) = (values[pair], values[pair + 8]);
-            block[1 + 2 * pair] = low & 0x0F | high << 4;
-            block[2 + 2 * pair] = low >> 4 | high & 0xF0;
+            block[N + 2 * pair] = low & 0x0F | high << 4;
+            block[N + 1 + 2 * pair] = low >> 4 | high & 0xF0;
         }
     }
-    blocks.into_flattened()
+    blocks
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let experts = match common.source {
         Source::Gguf { .. } => ExpertForm::Separate,
         Source::Mxfp4 => ExpertForm::Interleaved,
-        Source::Plain | Source::Fp8 { .. } => ExpertForm::Transposed,
+        Source::Plain | Source::Fp8 { .. } | Source::Int4 => ExpertForm::Transposed,
     };
     Ok(Description { storage: Storage { experts, ..Storage::default() }, ..layers.into() })
 }

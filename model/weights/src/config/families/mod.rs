@@ -4,27 +4,36 @@
 //! from its `config.json` to layer specs. To add one, write that file and list it here; see `docs/models.md`.
 
 mod deepseek_v3;
+mod deepseek_v4;
 mod gemma4;
 mod glm4_moe;
 mod glm4_moe_lite;
 mod gpt_oss;
 mod granite_moe;
+mod kimi_k2;
 mod llama;
+mod minimax_m2;
 mod mixtral;
 mod olmoe;
 mod qwen2;
 mod qwen2_moe;
 mod qwen3;
+mod qwen3_5;
 mod qwen3_5_moe;
 mod qwen3_moe;
+mod qwen3_next;
+mod qwen3_vl_moe;
+mod qwen4_exp;
 #[cfg(test)]
 mod tests;
 
 use super::{
-    Activation, Architecture, Attention, CacheKind, ConfigError, DeltaNet, ExpertForm, Experts, FeedForward, Groups,
-    LatentAttention, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, Scoring, Shared, Storage,
-    common::{Common, Defaults, given, positive, product, size},
+    Activation, Architecture, Attention, CacheKind, CompressedAttention, ConfigError, DeltaNet, ExpertForm, Experts,
+    FeedForward, Groups, Indexer, LatentAttention, LayerSpec, Mixer, Mixing, Multipliers, Pool, Pooling, QkNorm,
+    Rotary, Scoring, Shared, Storage,
+    common::{Common, Defaults, given, positive, product, rotated, size, within},
     invalid, refuse_if,
+    rope::Fields,
     sparse::{ExpertDefaults, SparsePattern, routed},
     storage::Source,
 };
@@ -66,6 +75,13 @@ families! {
     DeepseekV3 => deepseek_v3,
     Glm4Moe => glm4_moe,
     Glm4MoeLite => glm4_moe_lite,
+    Qwen35 => qwen3_5,
+    Qwen3Next => qwen3_next,
+    Qwen3VlMoe => qwen3_vl_moe,
+    KimiK2 => kimi_k2,
+    MinimaxM2 => minimax_m2,
+    Qwen4Exp => qwen4_exp,
+    DeepseekV4 => deepseek_v4,
 }
 
 /// What a family's file defines.
@@ -90,11 +106,18 @@ pub(super) struct Dialect {
     pub rotary: RotaryKeys,
     /// Whether GGUF files have the rows of queries and keys in [interleaved](Storage::interleaved_rotary) order.
     pub gguf_interleaves_rotary: bool,
+    /// What `layer_types` may call a layer that caches every token.
+    pub full_attention: &'static [&'static str],
 }
 
 impl Dialect {
-    const USUAL: Self =
-        Self { multimodal: None, tied: false, rotary: RotaryKeys::Whole, gguf_interleaves_rotary: false };
+    const USUAL: Self = Self {
+        multimodal: None,
+        tied: false,
+        rotary: RotaryKeys::Whole,
+        gguf_interleaves_rotary: false,
+        full_attention: &["full_attention"],
+    };
 }
 
 /// What a family's rotary parameters can say.
@@ -136,6 +159,8 @@ pub(crate) struct Spelling {
     pub sparse_block: &'static str,
     /// The router's module, if it is not `gate` in the sparse block.
     pub router: Option<&'static str>,
+    /// The module with the router's selection bias, if it is not the router.
+    pub selection_bias: Option<&'static str>,
     /// The shared expert's module.
     pub shared_expert: &'static str,
     /// The gate, up and down projections of a routed expert.
@@ -144,6 +169,8 @@ pub(crate) struct Spelling {
     pub published: Option<FusedNames>,
     /// Other fused forms that a checkpoint may have.
     pub fused: &'static [FusedNames],
+    /// Translates other names that checkpoints use, and keeps the layout's. `None` skips a tensor.
+    pub rename: Option<fn(&str) -> Option<String>>,
 }
 
 impl Spelling {
@@ -154,10 +181,12 @@ impl Spelling {
     const USUAL: Self = Self {
         sparse_block: "mlp",
         router: None,
+        selection_bias: None,
         shared_expert: "mlp.shared_expert",
         expert: ["gate_proj", "up_proj", "down_proj"],
         published: None,
         fused: &[Self::FUSED],
+        rename: None,
     };
 }
 

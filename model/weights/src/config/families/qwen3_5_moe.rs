@@ -1,4 +1,5 @@
 //! Qwen3.5-MoE and Qwen3.6-MoE: gated delta nets with gated attention in every few layers, and Qwen2-MoE's experts.
+//! Dense Qwen3.5, Qwen3-Next and Qwen3.8-Flash-Next build on these layers.
 
 use serde::Deserialize;
 
@@ -52,22 +53,33 @@ struct Keys {
 }
 
 fn describe(common: &Common) -> Result<Description, ConfigError> {
+    hybrid(common, experts(common, EXPERTS, true)?)
+}
+
+/// Routed experts and a gated shared one.
+pub(super) fn experts(common: &Common, default: ExpertDefaults, normalize: bool) -> Result<FeedForward, ConfigError> {
+    let keys: Keys = common.keys()?;
+    let width = size("moe_intermediate_size", keys.moe_intermediate_size.unwrap_or(512))?;
+    let mut experts = common.experts(default, width, normalize)?;
+    let shared_width = keys.shared_expert_intermediate_size.unwrap_or(512);
+    experts.shared_width = Some(size("shared_expert_intermediate_size", shared_width)?);
+    Ok(FeedForward::Sparse(experts))
+}
+
+/// A model of delta nets and gated attention, each followed by `feed_forward`.
+pub(super) fn hybrid(common: &Common, feed_forward: FeedForward) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
     refuse_if("attention_bias", keys.attention_bias.filter(|bias| *bias), "it computes this family without biases")?;
     refuse_if("attn_output_gate", keys.attn_output_gate.filter(|gate| !gate), "this family's attention is gated")?;
     let attention = Attention { qk_norm: Some(QkNorm::Head), output_gate: true, ..common.attention.clone() };
     let delta_net = delta_net(&keys, common.source.is_gguf())?;
-    let width = size("moe_intermediate_size", keys.moe_intermediate_size.unwrap_or(512))?;
-    let mut experts = common.experts(EXPERTS, width, true)?;
-    let shared_width = keys.shared_expert_intermediate_size.unwrap_or(512);
-    experts.shared_width = Some(size("shared_expert_intermediate_size", shared_width)?);
     let interval = size("full_attention_interval", keys.full_attention_interval.unwrap_or(4))?;
     let layer = |is_linear| {
         let (mixer, cache) = match is_linear {
             true => (Mixer::DeltaNet(delta_net.clone()), CacheKind::Recurrent),
             false => (Mixer::Attention(attention.clone()), CacheKind::Full),
         };
-        LayerSpec::new(common.rms_norm_eps, mixer, FeedForward::Sparse(experts.clone()), cache)
+        LayerSpec::new(common.rms_norm_eps, mixer, feed_forward.clone(), cache)
     };
     let supported = "it computes full_attention and linear_attention in this family";
     let linear = common.layer_types("linear_attention", supported, |layer| !(layer + 1).is_multiple_of(interval))?;
@@ -85,6 +97,7 @@ fn delta_net(keys: &Keys, tiled_values: bool) -> Result<DeltaNet, ConfigError> {
         value_dim: size("linear_value_head_dim", keys.linear_value_head_dim.unwrap_or(128))?,
         conv_kernel: size("linear_conv_kernel_dim", keys.linear_conv_kernel_dim.unwrap_or(4))?,
         tiled_values,
+        sigmoid_gate: false,
     };
     if !net.value_heads.is_multiple_of(net.key_heads) {
         let why = "it must be a multiple of linear_num_key_heads";

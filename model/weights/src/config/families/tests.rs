@@ -57,6 +57,54 @@ fn glm4_moe_lite() -> Value {
         "partial_rotary_factor": 1.0, "rope_scaling": null, "rope_theta": 1_000_000, "topk_method": "noaux_tc"})
 }
 
+fn qwen3_5_dense() -> Value {
+    json!({"architectures": ["Qwen3_5ForConditionalGeneration"], "model_type": "qwen3_5",
+        "text_config": {"hidden_size": 5120, "intermediate_size": 17_408, "linear_num_value_heads": 48,
+            "num_attention_heads": 24, "num_hidden_layers": 64}})
+}
+
+fn qwen3_next() -> Value {
+    json!({"architectures": ["Qwen3NextForCausalLM"], "model_type": "qwen3_next"})
+}
+
+fn qwen3_vl() -> Value {
+    json!({"architectures": ["Qwen3VLMoeForConditionalGeneration"], "model_type": "qwen3_vl_moe",
+        "text_config": {"head_dim": 128, "moe_intermediate_size": 768, "num_attention_heads": 32, "num_experts": 128,
+            "num_experts_per_tok": 8, "num_hidden_layers": 48, "num_key_value_heads": 4}})
+}
+
+fn int4(group_size: usize, symmetric: bool) -> Value {
+    let weights = json!({"type": "int", "num_bits": 4, "group_size": group_size, "symmetric": symmetric});
+    json!({"quantization_config": {"quant_method": "compressed-tensors", "format": "pack-quantized",
+        "config_groups": {"group_0": {"weights": weights}}}})
+}
+
+fn kimi_k25() -> Value {
+    let config = json!({"architectures": ["KimiK25ForConditionalGeneration"], "model_type": "kimi_k25",
+        "text_config": {"first_k_dense_replace": 1, "n_group": 1, "topk_group": 1, "n_routed_experts": 384,
+            "num_attention_heads": 64, "vocab_size": 163_840}});
+    changed(config, &int4(32, true))
+}
+
+fn minimax_m2() -> Value {
+    json!({"architectures": ["MiniMaxM2ForCausalLM"], "model_type": "minimax_m2", "rotary_dim": 64,
+        "quantization_config": {"quant_method": "fp8", "fmt": "float8_e4m3fn"}})
+}
+
+fn qwen4_exp() -> Value {
+    json!({"architectures": ["Qwen4ExpForConditionalGeneration"], "model_type": "qwen4_exp",
+        "text_config": {"eos_token_id": 248_044, "hidden_size": 2560, "indexer_budget": 2048, "indexer_n_heads": 4,
+            "indexer_compress_ratio": 4, "indexer_head_dim": 128, "linear_num_value_heads": 48, "ple_layer_ids": [2],
+            "moe_intermediate_size": 640, "shared_expert_intermediate_size": 640, "num_attention_heads": 24,
+            "num_hidden_layers": 48, "partial_rotary_factor": 0.25, "split_ngram_parts": 128}})
+}
+
+fn deepseek_v4() -> Value {
+    let ratios = [vec![0, 0], [4, 128].repeat(20), vec![4, 0]].concat();
+    json!({"architectures": ["DeepseekV4ForCausalLM"], "model_type": "deepseek_v4", "compress_ratios": ratios,
+        "rope_scaling": {"type": "yarn", "factor": 16, "original_max_position_embeddings": 65_536}})
+}
+
 fn parse(config: &Value) -> ModelSpec {
     ModelSpec::parse(&config.to_string()).unwrap()
 }
@@ -68,7 +116,7 @@ fn changed(mut config: Value, keys: &Value) -> Value {
     config
 }
 
-/// The counts are those of the text models that transformers 5.27 builds from the same keys.
+/// The counts are those of the text models that transformers 5.27 builds from the same keys, without n-gram tables.
 #[test]
 fn every_parameter_is_in_the_layout() {
     for (config, family, parameters) in [
@@ -78,6 +126,13 @@ fn every_parameter_is_in_the_layout() {
         (deepseek_v3(), Family::DeepseekV3, 671_026_419_200),
         (glm4_moe(), Family::Glm4Moe, 106_852_251_264),
         (glm4_moe_lite(), Family::Glm4MoeLite, 29_943_393_920),
+        (qwen3_5_dense(), Family::Qwen35, 26_895_998_464),
+        (qwen3_next(), Family::Qwen3Next, 79_674_391_296),
+        (qwen3_vl(), Family::Qwen3VlMoe, 30_532_122_624),
+        (kimi_k25(), Family::KimiK2, 1_026_408_232_448),
+        (minimax_m2(), Family::MinimaxM2, 228_689_764_864),
+        (qwen4_exp(), Family::Qwen4Exp, 125_743_653_760),
+        (deepseek_v4(), Family::DeepseekV4, 284_334_567_511),
     ] {
         let spec = parse(&config);
         let experts = layout::experts(spec.config()).flat_map(|id| layout::expert_tensors(&spec, id));
@@ -126,8 +181,47 @@ fn layers_follow_each_familys_pattern() {
 }
 
 #[test]
+fn the_ngram_hash_has_the_published_constants() {
+    let mut config = qwen4_exp();
+    config["eos_token_id"] = json!([248_046, 248_044]);
+    let spec = parse(&config);
+    let (ngrams, end) = (spec.layers()[1].ngrams.as_ref().unwrap(), 248_044);
+    assert_eq!(*ngrams.multipliers, [23_703_573_157_769, 20_109_073_645_365, 8_052_911_324_071]);
+    assert_eq!((ngrams.heads[15].clone(), ngrams.separator), (300_001_275..320_001_446, end));
+    let shapes: Vec<_> = layout::table_shards(&spec, 1).into_iter().map(|shard| shard.shape).collect();
+    assert_eq!(shapes, [[2_500_012, 160]; 128]);
+
+    // An end token hides what precedes it from later tokens, but not from itself.
+    assert_eq!(ngrams.rows(&[5, end, 7]), ngrams.rows(&[7]));
+    assert_ne!(ngrams.rows(&[5, end]), ngrams.rows(&[end]));
+    let [one, other] = [4, 5].map(|first| ngrams.rows(&[first, 6, 7]));
+    assert!(one[..8] == other[..8] && one[8..] != other[8..]);
+}
+
+#[test]
+fn qwen3_vl_experts_have_the_form_of_the_transformers_that_saved_them() {
+    for (version, shape) in [("4.57.0.dev0", [128, 2048, 1536]), ("5.27.1", [128, 1536, 2048])] {
+        let mut config = qwen3_vl();
+        config["transformers_version"] = json!(version);
+        assert_eq!(layout::published_fused(&parse(&config)).next().unwrap().0.shape, shape);
+    }
+}
+
+/// An exported checkpoint has the layout's names.
+#[test]
+fn renaming_keeps_the_names_of_the_layout() {
+    for spec in [deepseek_v4(), kimi_k25(), minimax_m2()].iter().map(parse) {
+        let expert = layout::expert_tensors(&spec, layout::ExpertId { layer: 1, index: 0 });
+        for tensor in layout::trunk_tensors(&spec).into_iter().chain(expert) {
+            assert_eq!(layout::canonical(&spec, &tensor.name), Some(tensor.name));
+        }
+    }
+}
+
+#[test]
 fn what_is_not_computed_is_refused_by_name() {
     let fp8 = |key: &str, value: Value| json!({"quantization_config": {"quant_method": "fp8", key: value}});
+    let hash = json!({"multipliers": [1, 3, 5], "offsets": [0, 5], "sizes": [5, 7], "rows": 11, "separator": 0});
     for (config, keys, words) in [
         (qwen3_5(), json!({"attention_bias": true}), "attention_bias = true"),
         (qwen3_5(), json!({"attn_output_gate": false}), "attn_output_gate = false"),
@@ -160,6 +254,24 @@ fn what_is_not_computed_is_refused_by_name() {
         (glm4_moe(), json!({"quantization_config": {"quant_method": "awq"}}), "quant_method awq"),
         (glm4_moe(), json!({"quantization_config": {"quant_method": "mxfp4"}}), "gpt-oss only"),
         (glm4_moe(), json!({"rope_scaling": {"rope_type": "divisors", "divisors": [1]}}), "1 divisors"),
+        (kimi_k25(), int4(128, true), "group_size 128"),
+        (kimi_k25(), int4(32, false), "symmetric false"),
+        (minimax_m2(), json!({"rotary_dim": 130}), "rotary_dim = 130"),
+        (qwen4_exp(), json!({"hc_count": 9}), "hc_count = 9"),
+        (qwen4_exp(), json!({"output_gate_type": "relu"}), "output_gate_type = relu"),
+        (qwen4_exp(), json!({"indexer_budget": 6}), "indexer_budget = 6"),
+        (qwen4_exp(), json!({"indexer_head_dim": 32}), "indexer_head_dim = 32"),
+        (qwen4_exp(), json!({"ple_layer_ids": [0]}), "ple_layer_ids = 0"),
+        (qwen4_exp(), json!({"ple_layer_ids": [4]}), "ple_layer_ids = 4"),
+        (qwen4_exp(), json!({"ngram_size": 1}), "ngram_size = 1"),
+        (qwen4_exp(), json!({"eos_token_id": null}), "lacks `eos_token_id`"),
+        (qwen4_exp(), json!({"heads_per_ngram": 1, "ngram_hash": hash}), "rows inside the table"),
+        (deepseek_v4(), json!({"compress_ratios": [0, 8]}), "compress_ratios = 8"),
+        (deepseek_v4(), json!({"compress_ratios": [0, 4]}), "it must name every layer"),
+        (deepseek_v4(), json!({"compress_rate_csa": 0}), "compress_rates = 0"),
+        (deepseek_v4(), json!({"o_groups": 5}), "o_groups = 5"),
+        (deepseek_v4(), json!({"index_head_dim": 32}), "index_head_dim = 32"),
+        (deepseek_v4(), json!({"scoring_func": "softmax"}), "scoring_func = softmax"),
         (glm4_moe_lite(), json!({"mlp_layer_types": ["dense"]}), "it must name every layer"),
     ] {
         let message = ModelSpec::parse(&changed(config, &keys).to_string()).unwrap_err().to_string();
@@ -179,6 +291,10 @@ fn only_the_text_model_is_loaded() {
         (gemma4(), "model.embed_vision.embedding_projection.weight", None),
         (deepseek_v3(), "model.layers.60.mlp.gate.weight", own("model.layers.60.mlp.gate.weight")),
         (deepseek_v3(), "model.layers.61.eh_proj.weight", None),
+        (qwen3_next(), "mtp.fc.weight", None),
+        (deepseek_v4(), "mtp.0.attn.wkv.scale", None),
+        (kimi_k25(), "language_model.lm_head.weight", own("lm_head.weight")),
+        (kimi_k25(), "mm_projector.proj.0.weight", None),
         // These stay, so that the checkpoint is refused for having them.
         (deepseek_v3(), "model.layers.62.mlp.gate.weight", own("model.layers.62.mlp.gate.weight")),
         (json!({"model_type": "llama"}), "model.layers.32.x", own("model.layers.32.x")),

@@ -1,0 +1,16 @@
+//! The tensors after the last layer, for any family.
+
+use super::{HEAD, LayerNames, Role, TensorSpec, layer};
+use crate::config::ModelSpec;
+
+/// The tensors that turn the residual into the input of the output head. The final norm is the first.
+pub(crate) fn head_roles(spec: &ModelSpec) -> Vec<(Role, TensorSpec)> {
+    let names = LayerNames { prefix: "model".into(), spelling: spec.family().spelling() };
+    layer::head(&names, spec.streams(), spec.config().hidden_size)
+}
+
+/// The same tensors and, unless it is tied to the embeddings, the output head.
+pub fn head_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
+    let output = super::head(spec.config()).into_iter().filter(|tensor| tensor.name == HEAD);
+    head_roles(spec).into_iter().map(|(_, tensor)| tensor).chain(output).collect()
+}

@@ -1,0 +1,274 @@
+//! The table of a layer's tensors: the role, name and shape of each, derived from the layer's spec.
+
+use super::{LayerNames, NORM, PoolRoles, Role, SHARED_GATE, StreamRoles, TensorSpec};
+use crate::config::{
+    Attention, CompressedAttention, DeltaNet, Experts, FeedForward, Indexer, LatentAttention, LayerSpec, Mixer, Mixing,
+    ModelConfig, Ngrams, Pool, QkNorm, Shared, Storage, Streams,
+};
+
+/// The tensors of a layer, except those of its routed experts.
+///
+/// This is the order of the tensors in the layer's blob, so changing it changes the ids of stored models.
+pub(super) fn table(
+    names: &LayerNames,
+    layer: &LayerSpec,
+    config: &ModelConfig,
+    storage: Storage,
+) -> Vec<(Role, TensorSpec)> {
+    let hidden = config.hidden_size;
+    let mut table = Table { names, hidden, tensors: Vec::new() };
+    if let Some(streams) = layer.streams {
+        table.streams(streams);
+    } else {
+        table.block_norms(layer.norm.outputs);
+    }
+    if let Some(ngrams) = &layer.ngrams {
+        table.ngrams(ngrams);
+    }
+    match &layer.mixer {
+        Mixer::Attention(spec) => table.attention(spec, storage),
+        Mixer::Latent(spec) => table.latent(spec, storage),
+        Mixer::DeltaNet(spec) => table.delta_net(spec, storage),
+        Mixer::Compressed(spec) => table.compressed(spec),
+    }
+    match &layer.feed_forward {
+        FeedForward::Dense { width } => table.gated(names.dense(hidden, *width)),
+        FeedForward::Sparse(experts) => table.sparse(experts, config.vocab_size),
+    }
+    if layer.scaled {
+        table.add(Role::LayerScale, "layer_scalar", &[1]);
+    }
+    table.tensors
+}
+
+/// The final norm, as `InputNorm`, and the tensors with which the output head reads `streams`.
+pub(super) fn head(names: &LayerNames, streams: Option<Streams>, hidden: usize) -> Vec<(Role, TensorSpec)> {
+    let (mut table, roles) = (Table { names, hidden, tensors: Vec::new() }, StreamRoles::MIXER);
+    if let Some(Streams { count, mixing: Mixing::Gated { rank } }) = streams {
+        table.stream_gate(roles, "hyper_connection_mixer", count, rank);
+        return table.tensors;
+    }
+    table.tensors.push((roles.norm, TensorSpec::new(NORM, &[hidden])));
+    if let Some(Streams { count, .. }) = streams {
+        table.stream_mix(roles, "hc_head.hc_", [count, count * hidden], 1);
+    }
+    table.tensors
+}
+
+/// A layer's table while it is built.
+struct Table<'a> {
+    names: &'a LayerNames,
+    hidden: usize,
+    tensors: Vec<(Role, TensorSpec)>,
+}
+
+impl Table<'_> {
+    fn add(&mut self, role: Role, suffix: &str, shape: &[usize]) {
+        self.tensors.push((role, TensorSpec::new(self.names.of(suffix), shape)));
+    }
+
+    fn norm(&mut self, role: Role, module: &str) {
+        self.add(role, &format!("{module}.weight"), &[self.hidden]);
+    }
+
+    fn gated(&mut self, tensors: [TensorSpec; 3]) {
+        self.tensors.extend([Role::Gate, Role::Up, Role::Down].into_iter().zip(tensors));
+    }
+
+    fn block_norms(&mut self, outputs: bool) {
+        self.norm(Role::InputNorm, "input_layernorm");
+        if outputs {
+            self.norm(Role::MixerOutputNorm, "post_attention_layernorm");
+            self.norm(Role::FeedForwardNorm, "pre_feedforward_layernorm");
+            self.norm(Role::FeedForwardOutputNorm, "post_feedforward_layernorm");
+        } else {
+            self.norm(Role::FeedForwardNorm, "post_attention_layernorm");
+        }
+    }
+
+    fn streams(&mut self, Streams { count, mixing }: Streams) {
+        let (blocks, width) = ([StreamRoles::MIXER, StreamRoles::FEED_FORWARD].into_iter(), count * self.hidden);
+        match mixing {
+            Mixing::Gated { rank } => {
+                for (roles, module) in blocks.zip(["attn_hyper_connection", "mlp_hyper_connection"]) {
+                    self.stream_gate(roles, module, count, rank);
+                    self.add(roles.mix, &format!("{module}.block_inject_weight.weight"), &[count, width]);
+                }
+            }
+            Mixing::Sinkhorn { .. } => {
+                self.block_norms(false);
+                for (roles, prefix) in blocks.zip(["attn_hc.", "ffn_hc."]) {
+                    self.stream_mix(roles, prefix, [count * (2 + count), width], 3);
+                }
+            }
+        }
+    }
+
+    fn stream_gate(&mut self, roles: StreamRoles, module: &str, count: usize, rank: usize) {
+        let width = count * self.hidden;
+        self.add(roles.norm, &format!("{module}.hc_norm.weight"), &[width]);
+        self.add(roles.down, &format!("{module}.input_mix_weight_down.weight"), &[rank, width]);
+        self.add(roles.up, &format!("{module}.input_mix_weight_up.weight"), &[width, rank]);
+    }
+
+    fn stream_mix(&mut self, roles: StreamRoles, prefix: &str, shape: [usize; 2], scales: usize) {
+        self.add(roles.mix, &format!("{prefix}fn"), &shape);
+        self.add(roles.bias, &format!("{prefix}base"), &shape[..1]);
+        self.add(roles.scale, &format!("{prefix}scale"), &[scales]);
+    }
+
+    fn ngrams(&mut self, spec: &Ngrams) {
+        self.add(Role::NgramKey, "ple.key_proj.weight", &[spec.channels, spec.width()]);
+        self.add(Role::NgramValue, "ple.value_proj.weight", &[self.hidden, spec.width()]);
+        self.add(Role::NgramKeyNorm, "ple.norm_key.weight", &[spec.channels]);
+        self.add(Role::NgramQueryNorm, "ple.norm_query.weight", &[spec.channels]);
+        self.add(Role::NgramConvolutionNorm, "ple.norm_conv.weight", &[spec.channels]);
+        self.add(Role::NgramConvolution, "ple.conv1d.weight", &[spec.channels, 1, spec.conv_kernel]);
+    }
+
+    fn attention(&mut self, spec: &Attention, storage: Storage) {
+        let (q, kv, hidden) = (spec.q_width(), spec.kv_width(), self.hidden);
+        // With a gate, each head has its query rows and then as many rows of the gate.
+        let queries = if spec.output_gate { 2 * q } else { q };
+        let projections = [
+            ("o_proj", Role::Output, [hidden, q], spec.o_bias.then_some(Role::OutputBias)),
+            ("q_proj", Role::Query, [queries, hidden], spec.qkv_bias.then_some(Role::QueryBias)),
+            ("k_proj", Role::Key, [kv, hidden], spec.qkv_bias.then_some(Role::KeyBias)),
+            ("v_proj", Role::Value, [kv, hidden], spec.qkv_bias.then_some(Role::ValueBias)),
+        ];
+        for (module, role, shape, bias) in projections {
+            if role == Role::Value && spec.value_from_key {
+                continue;
+            }
+            self.add(role, &format!("self_attn.{module}.weight"), &shape);
+            if let Some(role) = bias {
+                self.add(role, &format!("self_attn.{module}.bias"), &shape[..1]);
+            }
+        }
+        if let Some(norm) = spec.qk_norm {
+            self.add(Role::QueryNorm, "self_attn.q_norm.weight", &[norm_width(norm, spec.head_dim, q)]);
+            self.add(Role::KeyNorm, "self_attn.k_norm.weight", &[norm_width(norm, spec.head_dim, kv)]);
+        }
+        if spec.sinks {
+            self.add(Role::Sinks, "self_attn.sinks", &[spec.heads]);
+        }
+        let Some(Indexer { heads, keys: Pool { width, .. }, .. }) = spec.indexer else { return };
+        if storage.fused_indexer {
+            self.add(Role::IndexQuery, "self_attn.indexer.index_qk_proj.weight", &[(heads + 1) * width, hidden]);
+        } else {
+            self.add(Role::IndexQuery, "self_attn.indexer.index_q_proj.weight", &[heads * width, hidden]);
+            self.add(Role::IndexPoolValue, "self_attn.indexer.index_k_proj.weight", &[width, hidden]);
+        }
+        self.add(Role::IndexQueryNorm, "self_attn.indexer.q_layernorm.weight", &[width]);
+        self.add(Role::IndexPoolNorm, "self_attn.indexer.k_layernorm.weight", &[width]);
+    }
+
+    fn compressed(&mut self, spec: &CompressedAttention) {
+        let (rank, hidden) = (spec.query_rank, self.hidden);
+        self.add(Role::Output, "self_attn.o_b_proj.weight", &[hidden, spec.output_width()]);
+        self.add(Role::OutputDown, "self_attn.o_a_proj.weight", &[spec.output_width(), spec.group_width()]);
+        self.add(Role::QueryDown, "self_attn.q_a_proj.weight", &[rank, hidden]);
+        self.add(Role::QueryNorm, "self_attn.q_a_norm.weight", &[rank]);
+        self.add(Role::Query, "self_attn.q_b_proj.weight", &[spec.q_width(), rank]);
+        self.add(Role::KeyValueDown, "self_attn.kv_proj.weight", &[spec.head_dim, hidden]);
+        self.add(Role::LatentNorm, "self_attn.kv_norm.weight", &[spec.head_dim]);
+        self.add(Role::Sinks, "self_attn.sinks", &[spec.heads]);
+        if let Some(pool) = spec.pool {
+            self.pool(PoolRoles::ATTENDED, "self_attn.compressor", pool);
+        }
+        if let Some(Indexer { heads, keys, .. }) = spec.indexer {
+            let module = "self_attn.compressor.indexer";
+            self.pool(PoolRoles::INDEX, module, keys);
+            self.add(Role::IndexQuery, &format!("{module}.q_b_proj.weight"), &[heads * keys.width, rank]);
+            self.add(Role::IndexWeights, &format!("{module}.scorer.weights_proj.weight"), &[heads, hidden]);
+        }
+    }
+
+    fn pool(&mut self, roles: PoolRoles, module: &str, pool: Pool) {
+        let projected = pool.projected_width();
+        self.add(roles.value, &format!("{module}.kv_proj.weight"), &[projected, self.hidden]);
+        self.add(roles.gate, &format!("{module}.gate_proj.weight"), &[projected, self.hidden]);
+        self.add(roles.bias, &format!("{module}.position_bias"), &[pool.block, projected]);
+        self.add(roles.norm, &format!("{module}.kv_norm.weight"), &[pool.width]);
+    }
+
+    fn latent(&mut self, spec: &LatentAttention, storage: Storage) {
+        let (LatentAttention { heads, kv_rank, nope_dim, value_dim, .. }, hidden) = (spec, self.hidden);
+        self.add(Role::Output, "self_attn.o_proj.weight", &[hidden, spec.value_width()]);
+        match spec.query_rank {
+            Some(rank) => {
+                self.add(Role::QueryDown, "self_attn.q_a_proj.weight", &[rank, hidden]);
+                self.add(Role::QueryNorm, "self_attn.q_a_layernorm.weight", &[rank]);
+                self.add(Role::Query, "self_attn.q_b_proj.weight", &[spec.q_width(), rank]);
+            }
+            None => self.add(Role::Query, "self_attn.q_proj.weight", &[spec.q_width(), hidden]),
+        }
+        self.add(Role::KeyValueDown, "self_attn.kv_a_proj_with_mqa.weight", &[spec.row_width(), hidden]);
+        self.add(Role::LatentNorm, "self_attn.kv_a_layernorm.weight", &[*kv_rank]);
+        if storage.split_key_value_up {
+            self.add(Role::KeyUp, "self_attn.k_b_proj.weight", &[heads * kv_rank, *nope_dim]);
+            self.add(Role::ValueUp, "self_attn.v_b_proj.weight", &[spec.value_width(), *kv_rank]);
+        } else {
+            self.add(Role::KeyValueUp, "self_attn.kv_b_proj.weight", &[heads * (nope_dim + value_dim), *kv_rank]);
+        }
+    }
+
+    fn delta_net(&mut self, spec: &DeltaNet, storage: Storage) {
+        let (channels, values, heads, hidden) = (spec.conv_width(), spec.value_width(), spec.value_heads, self.hidden);
+        self.add(Role::Output, "linear_attn.out_proj.weight", &[hidden, values]);
+        if storage.fused_delta_input {
+            self.add(Role::DeltaInput, "linear_attn.in_proj_qkvz.weight", &[channels + values, hidden]);
+        } else {
+            self.add(Role::DeltaInput, "linear_attn.in_proj_qkv.weight", &[channels, hidden]);
+            self.add(Role::DeltaGate, "linear_attn.in_proj_z.weight", &[values, hidden]);
+        }
+        if storage.fused_delta_rates {
+            self.add(Role::DeltaBeta, "linear_attn.in_proj_ba.weight", &[2 * heads, hidden]);
+        } else {
+            self.add(Role::DeltaBeta, "linear_attn.in_proj_b.weight", &[heads, hidden]);
+            self.add(Role::DeltaAlpha, "linear_attn.in_proj_a.weight", &[heads, hidden]);
+        }
+        self.add(Role::Convolution, "linear_attn.conv1d.weight", &[channels, 1, spec.conv_kernel]);
+        self.add(Role::DecayRate, "linear_attn.A_log", &[heads]);
+        self.add(Role::DecayBias, "linear_attn.dt_bias", &[heads]);
+        self.add(Role::DeltaNorm, "linear_attn.norm.weight", &[spec.value_dim]);
+    }
+
+    fn sparse(&mut self, experts: &Experts, vocab_size: usize) {
+        let (router, count, hidden) = (self.names.router_module(), experts.count, self.hidden);
+        self.add(Role::Router, &format!("{router}.weight"), &[count, hidden]);
+        if experts.router.bias {
+            self.add(Role::RouterBias, &format!("{router}.bias"), &[count]);
+        }
+        if experts.router.selection_bias {
+            let module = self.names.spelling.selection_bias.unwrap_or(&router);
+            self.add(Role::SelectionBias, &format!("{module}.e_score_correction_bias"), &[count]);
+        }
+        if experts.router.hashed {
+            self.add(Role::TokenExperts, &format!("{router}.tid2eid"), &[vocab_size, experts.router.top_k]);
+        }
+        if experts.router.expert_scales {
+            self.add(Role::ExpertScales, "router.per_expert_scale", &[count]);
+        }
+        let Some(width) = experts.shared_width else { return };
+        self.gated(self.names.shared_expert(hidden, width));
+        match experts.shared {
+            Shared::Gated => self.add(Role::SharedGate, SHARED_GATE, &[1, hidden]),
+            Shared::Added => {}
+            Shared::Normed => {
+                self.add(Role::RouterNorm, "router.scale", &[hidden]);
+                self.norm(Role::SharedOutputNorm, "post_feedforward_layernorm_1");
+                self.norm(Role::RoutedNorm, "pre_feedforward_layernorm_2");
+                self.norm(Role::RoutedOutputNorm, "post_feedforward_layernorm_2");
+            }
+        }
+    }
+}
+
+/// The width over which queries or keys are normed, which are `projection` wide in all.
+pub(super) fn norm_width(norm: QkNorm, head_dim: usize, projection: usize) -> usize {
+    match norm {
+        QkNorm::Head => head_dim,
+        QkNorm::Projection => projection,
+    }
+}

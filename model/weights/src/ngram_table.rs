@@ -1,0 +1,135 @@
+//! N-gram tables, which are too large to load and are read one row at a time.
+//!
+//! Rows are read with positioned reads. Touching them through the mapping would read ahead, and would add their pages to
+//! the memory of the process.
+
+use std::{collections::BTreeMap, fs::File, io, sync::Arc};
+
+use coel_os::file::FileExt;
+
+use crate::{
+    config::{ModelSpec, Ngrams},
+    error::LoadError,
+    layout::{TensorSpec, table_name, table_shards},
+    matrix::Matrix,
+    memory::ReadError,
+    tensors::{Packing, TensorView, Tensors},
+};
+
+/// The n-gram table of one layer. Cloning is cheap.
+#[derive(Clone, Debug)]
+pub struct NgramTable {
+    ngrams: Ngrams,
+    shards: Arc<[Shard]>,
+}
+
+#[derive(Debug)]
+struct Shard {
+    matrix: Matrix,
+    /// `None` if the matrix is in memory.
+    file: Option<Arc<File>>,
+}
+
+impl NgramTable {
+    /// Opens the table of `layer`, if it has one, without reading a row.
+    ///
+    /// # Errors
+    /// [`LoadError`] names the first shard that is missing or has the wrong shape or type, or a file that cannot be opened.
+    pub fn read(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Option<Self>, LoadError> {
+        let Some(ngrams) = spec.layers()[layer].ngrams.clone() else { return Ok(None) };
+        let (mut files, mut shards) = (BTreeMap::new(), Vec::new());
+        for TensorSpec { name, shape } in table_shards(spec, layer) {
+            let view = tensors.get(&name).ok_or_else(|| tensors.missing(&name))?;
+            // The other packings are copied when they become a matrix.
+            if !matches!(tensors.packing(&name), None | Some(Packing::Fp8 | Packing::Blocks(_))) {
+                return Err(tensors.wrong_type(&name, view, "floats, FP8 and ggml's types in an n-gram table"));
+            }
+            let path = view.bytes.place().map(|place| place.file);
+            if let Some(path) = path.filter(|path| !files.contains_key(path)) {
+                let failed = |source| LoadError::Io { file: path.display().to_string(), source };
+                files.insert(path, Arc::new(File::open(path).map_err(failed)?));
+            }
+            shards.push(Shard { matrix: tensors.matrix(&name, &shape)?, file: path.map(|path| files[path].clone()) });
+        }
+        Ok(Some(Self { ngrams, shards: shards.into() }))
+    }
+
+    /// Writes the embedding of the last of `tokens`, which are the whole sequence or at least its last
+    /// [`order`](Ngrams::order) tokens.
+    ///
+    /// # Panics
+    /// Unless `out` has [`width`](Ngrams::width) values.
+    pub fn embed(&self, tokens: &[u32], out: &mut [f32]) -> Result<(), ReadError> {
+        let Ngrams { shard_rows, head_dim, .. } = self.ngrams;
+        assert_eq!(out.len(), self.ngrams.width());
+        let mut heads = self.ngrams.rows(tokens).into_iter().zip(out.chunks_exact_mut(head_dim));
+        heads.try_for_each(|(row, out)| self.shards[row / shard_rows].read_row(row % shard_rows, out))
+    }
+}
+
+impl Shard {
+    fn read_row(&self, row: usize, out: &mut [f32]) -> Result<(), ReadError> {
+        let mut row = self.matrix.row_range(row..row + 1).expect("every head is inside the table");
+        if let Some((file, place)) = self.file.as_deref().zip(row.place()) {
+            let mut bytes = vec![0; row.row_bytes()];
+            file.read_exact_at(&mut bytes, place.offset).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => ReadError::Lost { file: place.file.into() },
+                _ => ReadError::Io { file: place.file.into(), why: error.to_string() },
+            })?;
+            row = row.with_memory(bytes.into()).expect("a row's length");
+        }
+        row.widen_row(0, out);
+        Ok(())
+    }
+}
+
+/// Brings the tables of a safetensors checkpoint into the form of the layout. A table in one piece is cut, and each FP8
+/// shard gets the scale that all of them share. Returns the hash constants, which are removed from `tensors`.
+pub(crate) fn arrange(spec: &ModelSpec, tensors: &mut Tensors) -> Result<Tensors, LoadError> {
+    let mut stored = Tensors::of_sources(tensors.sources().to_vec());
+    for (layer, ngrams) in layers(spec) {
+        let (name, shape) = (table_name(layer, "ngram_embedding.weight"), vec![ngrams.table_rows, ngrams.head_dim]);
+        let (scale, shards) = (format!("{name}_scale"), table_shards(spec, layer));
+        tensors.cut(&TensorSpec { name, shape }, Box::new(shards.iter().cloned()))?;
+        let is_fp8 = shards.iter().all(|shard| tensors.packing(&shard.name) == Some(Packing::Fp8));
+        let is_scalar = tensors.get(&scale).is_some_and(|view| view.shape.iter().all(|side| *side == 1));
+        if is_fp8 && is_scalar && tensors.packing(&scale).is_none() {
+            let view = TensorView { shape: vec![1, 1], ..tensors.take(&scale).expect("seen above") };
+            for name in shards.iter().filter_map(|shard| Packing::Fp8.scales_name(&shard.name)) {
+                tensors.insert(name, view.clone(), None)?;
+            }
+        }
+        for (name, _) in constants(layer, ngrams) {
+            if let Some(view) = tensors.take(&name) {
+                stored.insert(name, view, None)?;
+            }
+        }
+    }
+    Ok(stored)
+}
+
+/// Checks the hash constants that a checkpoint stores against those that follow from its configuration.
+pub(crate) fn check_constants(spec: &ModelSpec, stored: &Tensors) -> Result<(), LoadError> {
+    for (name, expected) in layers(spec).flat_map(|(layer, ngrams)| constants(layer, ngrams)) {
+        if let Some(view) = stored.get(&name)
+            && (view.shape != [expected.len()] || stored.integers(&name)?.1 != expected)
+        {
+            let why = format!("tensor {name} does not match seed, vocab_size and ngram_vocab_size_base in config.json");
+            return Err(LoadError::invalid(&stored.sources()[view.source], why));
+        }
+    }
+    Ok(())
+}
+
+fn layers(spec: &ModelSpec) -> impl Iterator<Item = (usize, &Ngrams)> {
+    spec.layers().iter().enumerate().filter_map(|(index, layer)| Some((index, layer.ngrams.as_ref()?)))
+}
+
+fn constants(layer: usize, Ngrams { multipliers, heads, .. }: &Ngrams) -> [(String, Vec<i64>); 3] {
+    [
+        ("layer_multipliers", multipliers.iter().map(|multiplier| *multiplier as i64).collect()),
+        ("ngram_heads_offsets", heads.iter().map(|head| head.start as i64).collect()),
+        ("ngram_heads_vocab_sizes", heads.iter().map(|head| (head.end - head.start) as i64).collect()),
+    ]
+    .map(|(name, values)| (table_name(layer, name), values))
+}
