@@ -92,6 +92,12 @@ impl<B: Backend> Array<B> {
         }
     }
 
+    /// Transposes each run of `rows * cols` values as a matrix of that shape. The result is `[n * cols, rows]`.
+    pub(crate) fn transpose_each(self, rows: usize, cols: usize) -> Self {
+        let count = self.0.shape().num_elements();
+        self.reshape([count / (rows * cols), rows, cols]).swap(1, 2).reshape([count]).rows_of(rows)
+    }
+
     /// Reorders a matrix whose rows are `[outer, inner]` to `[inner, outer]`. Flex does this faster than a swap in three dimensions.
     pub fn regroup(self, outer: usize, inner: usize) -> Self {
         if outer == 1 || inner == 1 {
@@ -135,6 +141,11 @@ impl<B: Backend> Array<B> {
 
     pub fn abs(self) -> Self {
         Self(B::float_abs(self.0))
+    }
+
+    /// -1, 0 or 1.
+    pub(crate) fn sign(self) -> Self {
+        Self(B::float_sign(self.0))
     }
 
     pub fn exp(self) -> Self {

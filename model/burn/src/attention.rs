@@ -7,14 +7,64 @@ use std::ops::Range;
 use burn::tensor::backend::Backend;
 use coel_kernels::kv::{CacheShape, Span};
 
-use crate::{array::Array, pages::Pages, platform::Platform};
+use crate::{array::Array, ops::HIDDEN, pages::Pages, platform::Platform};
 
 /// Queries in a block.
 pub(crate) const QUERIES: usize = 64;
 /// Keys in a block.
 pub(crate) const KEYS: usize = 512;
-/// Added to the scores of hidden keys. It is finite so that a block may hide all its keys from a query.
-const HIDDEN: f32 = -1e38;
+
+/// Up to [`QUERIES`] consecutive rows of one sequence.
+pub(crate) struct QueryBlock<'a> {
+    /// The index of the batch's span that has them.
+    sequence: usize,
+    first_row: usize,
+    pub(crate) span: Span<'a>,
+}
+
+impl QueryBlock<'_> {
+    /// Its rows in the batch.
+    pub(crate) fn rows(&self) -> Range<usize> {
+        self.first_row..self.first_row + self.span.rows
+    }
+}
+
+pub(crate) fn query_blocks<'a>(spans: &[Span<'a>]) -> Vec<QueryBlock<'a>> {
+    let (mut blocks, mut first_row) = (Vec::new(), 0);
+    for (sequence, span) in spans.iter().enumerate() {
+        for first in (0..span.rows).step_by(QUERIES) {
+            let rows = QUERIES.min(span.rows - first);
+            let span = Span { rows, past: span.past + first, pages: span.pages };
+            blocks.push(QueryBlock { sequence, first_row, span });
+            first_row += rows;
+        }
+    }
+    blocks
+}
+
+pub(crate) fn key_blocks(keys: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    keys.clone().step_by(KEYS).map(move |first| first..keys.end.min(first + KEYS))
+}
+
+/// The groups of `ratio` positions that rows attend to.
+pub(crate) struct Selection<'a, B: Backend> {
+    pub(crate) ratio: usize,
+    /// Ascending, for each row of the batch. `None` for all complete groups.
+    pub(crate) chosen: Option<&'a [Vec<usize>]>,
+    /// A cache with a row for each group, a layer in it and its spans. The chosen rows are then further keys. Without it, the
+    /// positions of the complete groups that were not chosen are hidden.
+    pub(crate) pooled: Option<(&'a Pages<B>, usize, &'a [Span<'a>])>,
+}
+
+impl<B: Backend> Selection<'_, B> {
+    fn is_complete(&self, group: usize, position: usize) -> bool {
+        group < (position + 1) / self.ratio
+    }
+
+    fn is_chosen(&self, group: usize, row: usize) -> bool {
+        self.chosen.is_none_or(|chosen| chosen[row].binary_search(&group).is_ok())
+    }
+}
 
 /// One layer's attention.
 pub(crate) struct Attention<'a, B: Backend> {
@@ -28,6 +78,7 @@ pub(crate) struct Attention<'a, B: Backend> {
     pub(crate) sinks: Option<&'a Array<B>>,
     /// How much of a stored value is used, from its start.
     pub(crate) value_dim: usize,
+    pub(crate) selection: Option<Selection<'a, B>>,
 }
 
 /// Attention over some of the keys, with a row for each head and query.
@@ -43,24 +94,22 @@ struct Partial<B: Backend> {
 impl<'a, B: Backend> Attention<'a, B> {
     /// Attention over all earlier positions and whole values, without sinks.
     pub(crate) fn new(platform: &'a dyn Platform<B>, cache: &'a Pages<B>, slot: usize, scale: f32) -> Self {
-        Self { platform, cache, slot, window: None, scale, sinks: None, value_dim: cache.shape().head_dim }
+        Self {
+            platform,
+            cache,
+            slot,
+            window: None,
+            scale,
+            sinks: None,
+            value_dim: cache.shape().head_dim,
+            selection: None,
+        }
     }
 
     /// Attends from `q [n, heads * head_dim]`, the rows of `spans`, whose keys and values are already stored.
     pub(crate) fn apply(&self, q: Array<B>, spans: &[Span<'_>]) -> Array<B> {
-        let (mut blocks, mut row) = (Vec::new(), 0);
-        for span in spans {
-            for first in (0..span.rows).step_by(QUERIES) {
-                let rows = QUERIES.min(span.rows - first);
-                blocks.push((row, Span { rows, past: span.past + first, pages: span.pages }));
-                row += rows;
-            }
-        }
-        let q = q * self.scale;
-        let block = |index: usize| {
-            let (row, span) = &blocks[index];
-            self.block(q.clone().slice(0, *row..row + span.rows), span)
-        };
+        let (blocks, q) = (query_blocks(spans), q * self.scale);
+        let block = |index: usize| self.block(q.clone().slice(0, blocks[index].rows()), &blocks[index]);
         Array::cat(self.platform.map(blocks.len(), &block), 0)
     }
 
@@ -69,15 +118,26 @@ impl<'a, B: Backend> Attention<'a, B> {
         self.window.map_or(0, |window| (position + 1).saturating_sub(window))..position + 1
     }
 
-    fn block(&self, q: Array<B>, span: &Span<'_>) -> Array<B> {
+    fn block(&self, q: Array<B>, block: &QueryBlock<'_>) -> Array<B> {
+        let span = &block.span;
         let CacheShape { heads, kv_heads, head_dim, .. } = self.cache.shape();
         // Consecutive query heads share a key head.
         let q =
             q.rows_of(head_dim).regroup(span.rows, heads).reshape([kv_heads, heads / kv_heads * span.rows, head_dim]);
-        let (start, end) = (self.visible(span.past).start, span.past + span.rows);
-        let parts = (start..end).step_by(KEYS).map(|first| self.partial(q.clone(), span, first..end.min(first + KEYS)));
-        let Partial { peak, mut total, weighted } =
-            parts.reduce(Partial::merge).expect("a query sees its own position");
+        let of_positions = key_blocks(self.visible(span.past).start..span.past + span.rows).map(|keys| {
+            let mask = self.position_mask(block, &keys);
+            self.partial(q.clone(), self.cache.read(self.platform, self.slot, span, keys), mask)
+        });
+        let mut sum = of_positions.reduce(Partial::merge).expect("a block has a position");
+        if let Some(selection @ Selection { pooled: Some((cache, slot, spans)), .. }) = &self.selection {
+            let sees = |row, position, group| selection.is_complete(group, position) && selection.is_chosen(group, row);
+            for groups in key_blocks(0..(span.past + span.rows) / selection.ratio) {
+                let mask = self.mask(block, &groups, sees);
+                let rows = cache.read(self.platform, *slot, &spans[block.sequence], groups);
+                sum = sum.merge(self.partial(q.clone(), rows, Some(mask)));
+            }
+        }
+        let Partial { peak, mut total, weighted } = sum;
         if let Some(sinks) = self.sinks {
             let sinks = sinks.clone().rows_of(1).rows((0..heads * span.rows).map(|row| row / span.rows));
             total = total + (sinks - peak).exp();
@@ -86,30 +146,47 @@ impl<'a, B: Backend> Attention<'a, B> {
     }
 
     /// `q` is `[kv_heads, queries of all heads in the group, head_dim]`.
-    fn partial(&self, q: Array<B>, span: &Span<'_>, keys: Range<usize>) -> Partial<B> {
-        let [kv_heads, queries, _] = q.dims();
-        let [k, v] = self.cache.read(self.platform, self.slot, span, keys.clone()).map(|x| x.swap(0, 1));
+    fn partial(&self, q: Array<B>, stored: [Array<B>; 2], mask: Option<Array<B>>) -> Partial<B> {
+        let ([kv_heads, queries, _], [keys, _, _]) = (q.dims(), stored[0].dims());
+        let [k, v] = stored.map(|x| x.swap(0, 1));
         let mut scores = self.platform.matmul(q, k.swap(1, 2));
-        if let Some(mask) = self.mask(span, &keys) {
-            scores = scores.rows_of(span.rows * keys.len()) + mask;
+        if let Some(mask) = mask {
+            scores = scores.rows_of(mask.dims::<2>()[1]) + mask;
         }
-        let scores = scores.rows_of(keys.len());
+        let scores = scores.rows_of(keys);
         let peak = scores.clone().row_maxima();
         let weights = (scores - peak.clone()).exp();
         let total = weights.clone().row_sums();
-        let (weights, v) = (weights.reshape([kv_heads, queries, keys.len()]), v.slice(2, 0..self.value_dim));
+        let (weights, v) = (weights.reshape([kv_heads, queries, keys]), v.slice(2, 0..self.value_dim));
         Partial { peak, total, weighted: self.platform.matmul(weights, v).rows_of(self.value_dim) }
     }
 
-    /// `[1, queries * keys]`, or `None` if every query sees every key.
-    fn mask(&self, span: &Span<'_>, keys: &Range<usize>) -> Option<Array<B>> {
-        let rows = (span.past..span.past + span.rows).map(|position| self.visible(position));
-        if rows.clone().all(|visible| visible.start <= keys.start && keys.end <= visible.end) {
-            return None;
+    /// The [`mask`](Self::mask) of the main cache, or `None` if every query sees every key.
+    fn position_mask(&self, block: &QueryBlock<'_>, keys: &Range<usize>) -> Option<Array<B>> {
+        let in_window = |position, key| self.visible(position).contains(&key);
+        if let Some(selection @ Selection { pooled: None, .. }) = &self.selection {
+            return Some(self.mask(block, keys, |row, position, key| {
+                let group = key / selection.ratio;
+                in_window(position, key) && (!selection.is_complete(group, position) || selection.is_chosen(group, row))
+            }));
         }
-        let row =
-            |visible: Range<usize>| keys.clone().map(move |key| if visible.contains(&key) { 0.0 } else { HIDDEN });
-        Some(Array::row(rows.flat_map(row).collect(), self.platform.device()))
+        let mut positions = block.span.past..block.span.past + block.span.rows;
+        let sees_all = positions.all(|position| in_window(position, keys.start) && in_window(position, keys.end - 1));
+        (!sees_all).then(|| self.mask(block, keys, |_, position, key| in_window(position, key)))
+    }
+
+    /// `[1, queries * keys]`. `sees` takes a query's row in the batch, its position, and a key.
+    fn mask(
+        &self,
+        block: &QueryBlock<'_>,
+        keys: &Range<usize>,
+        sees: impl Fn(usize, usize, usize) -> bool,
+    ) -> Array<B> {
+        let mut mask = Vec::with_capacity(block.span.rows * keys.len());
+        for (row, position) in block.rows().zip(block.span.past..) {
+            mask.extend(keys.clone().map(|key| if sees(row, position, key) { 0.0 } else { HIDDEN }));
+        }
+        Array::row(mask, self.platform.device())
     }
 }
 

@@ -13,44 +13,51 @@ use coel_kernels::{
     recurrent::{StateShape, StateSpan},
 };
 use coel_weights::{
-    config::ModelSpec,
+    config::{ConfigError, ModelSpec},
     error::LoadError,
-    layer_weights::{LayerWeights, final_norm},
-    layout,
     tensors::Tensors,
 };
 
 use crate::{
     array::Array,
     cache::Cache,
-    layer::{Layer, Weights},
-    matrix::Matrix,
-    ops,
+    cached::Cached,
+    layer::{self, Layer, Parameters},
     pages::Pages,
     platform::{Plain, Platform},
     states::States,
+    weights::{Adapted, Weights},
 };
 
 /// A range of a model's layers on a burn backend, without their routed experts.
 ///
-/// Layers have their index in the whole model, and methods panic for one outside the range. Activations are `[n, hidden_size]`.
+/// Layers have their index in the whole model, and methods panic for one outside the range. Activations are `[n, hidden_size]`,
+/// and the residual is `[n, residual_width]`.
 pub struct Decoder<B: Backend> {
     platform: Arc<dyn Platform<B>>,
     spec: ModelSpec,
     range: Range<usize>,
     layers: Vec<Weights<B>>,
     /// The final norm and the output head, if the range ends the model.
-    head: Option<(Array<B>, Matrix<B>)>,
+    head: Option<Weights<B>>,
 }
 
 impl<B: Backend> Decoder<B> {
     /// Copies `layers` from `tensors` to `device`. Matrices stay packed. Panics if the model lacks one of the layers.
+    ///
+    /// Layers that need token ids or several caches are refused. They run in an engine on the kernels of [`on_backend`](crate::on_backend).
     pub fn load(
         device: B::Device,
         spec: &ModelSpec,
         layers: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
+        if spec.layers()[layers.clone()].iter().any(|layer| layer.reads_tokens() || layer.pools().next().is_some()) {
+            let supported = "on a bare Decoder; an engine with the burn executor runs it";
+            let source =
+                ConfigError::Unsupported { field: "architectures", value: format!("{:?}", spec.family()), supported };
+            return Err(LoadError::Config { file: "config.json".into(), source });
+        }
         Self::load_on(Arc::new(Plain(device)), spec, layers, tensors)
     }
 
@@ -71,7 +78,7 @@ impl<B: Backend> Decoder<B> {
 
     /// The residual stream for rows of the embedding table.
     pub fn embed(&self, rows: Tensor<B, 2>) -> Tensor<B, 2> {
-        (Array::from(rows) * self.spec.multipliers().map_or(1.0, |m| m.embedding_multiplier)).into()
+        layer::embed(&self.spec, rows.into()).into()
     }
 
     /// `residual + attention(norm(residual))` for the rows of `spans`, and its norm, which is the feed-forward block's input.
@@ -84,25 +91,7 @@ impl<B: Backend> Decoder<B> {
         slot: usize,
         spans: &[Span<'_>],
     ) -> [Tensor<B, 2>; 2] {
-        self.adapted_mix(layer, residual, cache, slot, spans, &[])
-    }
-
-    /// [`mix`](Self::mix) with the terms of the `adapted` rows.
-    pub(crate) fn adapted_mix(
-        &self,
-        layer: usize,
-        residual: Tensor<B, 2>,
-        cache: &mut Cache<B>,
-        slot: usize,
-        spans: &[Span<'_>],
-        adapted: &[AdaptedRows<'_>],
-    ) -> [Tensor<B, 2>; 2] {
-        let (layer, cache) = (self.layer(layer), (cache.pages_mut(), slot));
-        let mixer = |x: &Array<B>| match layer.spec.latent() {
-            Some(spec) => layer.attend_latent(spec, x, cache, spans),
-            None => layer.attend(layer.spec.attention().expect("the layer has attention"), x, cache, spans, adapted),
-        };
-        layer.mix(residual.into(), mixer).map(Into::into)
+        self.mix_cached(layer, residual, self.cached(cache, slot, spans), None, &[])
     }
 
     /// Like [`mix`](Self::mix), for a recurrent layer. `None` for any other.
@@ -114,19 +103,39 @@ impl<B: Backend> Decoder<B> {
         slot: usize,
         spans: &[StateSpan],
     ) -> Option<[Tensor<B, 2>; 2]> {
-        let layer = self.layer(layer);
-        let spec = layer.spec.delta_net()?;
-        Some(layer.mix(residual.into(), |x| layer.recur(spec, x, (cache.states_mut(), slot), spans)).map(Into::into))
+        self.spec.layers()[layer].delta_net()?;
+        Some(self.mix_cached(layer, residual, Cached { states: spans, ..self.cached(cache, slot, &[]) }, None, &[]))
+    }
+
+    /// Sequences without recurrent state or side caches.
+    pub(crate) fn cached<'a>(&'a self, cache: &'a mut Cache<B>, slot: usize, spans: &'a [Span<'a>]) -> Cached<'a, B> {
+        Cached { platform: &*self.platform, cache, slot, spans, states: &[], sides: Vec::new() }
+    }
+
+    /// [`mix`](Self::mix) for a layer of any kind, with the terms of the `adapted` rows.
+    pub(crate) fn mix_cached(
+        &self,
+        layer: usize,
+        residual: Tensor<B, 2>,
+        mut cached: Cached<'_, B>,
+        ngrams: Option<Array<B>>,
+        adapted: &[AdaptedRows<'_>],
+    ) -> [Tensor<B, 2>; 2] {
+        self.with_layer(layer, adapted, |layer| layer.mix(residual.into(), ngrams, &mut cached)).map(Into::into)
+    }
+
+    pub(crate) fn spec(&self) -> &ModelSpec {
+        &self.spec
     }
 
     /// The router's logits, `[n, experts]`, from the results of [`mix`](Self::mix). Panics for a dense layer.
     pub fn scores(&self, layer: usize, residual: Tensor<B, 2>, normed: Tensor<B, 2>) -> Tensor<B, 2> {
-        self.layer(layer).scores(residual.into(), normed.into()).into()
+        self.with_layer(layer, &[], |layer| layer.scores(residual.into(), normed.into())).into()
     }
 
     /// The best experts of each row, with the weights of their outputs. Ties go to the lower index.
     pub fn choose(&self, layer: usize, scores: Tensor<B, 2>) -> Vec<Vec<(u16, f32)>> {
-        self.layer(layer).choose(scores.into())
+        self.with_layer(layer, &[], |layer| layer.choose(scores.into()))
     }
 
     /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer has any.
@@ -149,26 +158,20 @@ impl<B: Backend> Decoder<B> {
         routed: Option<Tensor<B, 2>>,
         adapted: &[AdaptedRows<'_>],
     ) -> Tensor<B, 2> {
-        self.layer(layer).feed_forward(residual.into(), normed.into(), routed.map(Array::from), adapted).into()
+        let routed = routed.map(Array::from);
+        self.with_layer(layer, adapted, |layer| layer.feed_forward(residual.into(), normed.into(), routed)).into()
     }
 
     /// Logits, `[n, vocab_size]`, from the residual stream after the last layer. Panics unless the range ends the model.
     pub fn logits(&self, residual: Tensor<B, 2>) -> Tensor<B, 2> {
-        let (norm, head) = self.head.as_ref().expect("the range ends the model");
-        let x = ops::rms_norm(residual.into(), norm, self.spec.rms_norm_eps());
-        let logits =
-            ops::linear(&*self.platform, &x, head, None) / self.spec.multipliers().map_or(1.0, |m| m.logits_scaling);
-        match self.spec.logit_softcap() {
-            // Adding zero times the logits keeps an overflow visible.
-            Some(cap) => ((logits.clone() / cap).tanh() * cap + logits * 0.0).into(),
-            None => logits.into(),
-        }
+        let weights = self.head.as_ref().expect("the range ends the model");
+        layer::logits(&self.spec, &Adapted { platform: &*self.platform, weights, adapted: &[] }, residual.into()).into()
     }
 
-    fn layer(&self, layer: usize) -> Layer<'_, B> {
+    fn with_layer<T>(&self, layer: usize, adapted: &[AdaptedRows<'_>], work: impl FnOnce(Layer<'_, B>) -> T) -> T {
         assert!(self.range.contains(&layer), "layer {layer} is not in {:?}", self.range);
-        let (spec, weights) = (&self.spec.layers()[layer], &self.layers[layer - self.range.start]);
-        Layer { platform: &*self.platform, spec, multipliers: self.spec.multipliers(), weights }
+        let ops = Adapted { platform: &*self.platform, weights: &self.layers[layer - self.range.start], adapted };
+        work(Layer::new(&self.spec, layer, &ops))
     }
 
     pub(crate) fn load_on(
@@ -177,17 +180,11 @@ impl<B: Backend> Decoder<B> {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
-        let load = |layer: usize| {
-            Ok(Weights::new(&*platform, &spec.layers()[layer], &LayerWeights::read(spec, layer, tensors)?))
-        };
-        let layers = range.clone().map(load).collect::<Result<_, LoadError>>()?;
-        let mut head = None;
-        if range.end == spec.layers().len() {
-            let (config, norm) = (spec.config(), final_norm(spec, tensors)?);
-            let name = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
-            let weight = tensors.weight(name, [config.vocab_size, config.hidden_size])?;
-            head = Some((Array::row(norm, platform.device()), Matrix::new(&*platform, weight)));
-        }
+        let upload = |parameters| Weights::new(&*platform, parameters);
+        let load = |layer| Parameters::of_layer(spec, layer, tensors).map(upload);
+        let layers = range.clone().map(load).collect::<Result<_, _>>()?;
+        let head = (range.end == spec.layers().len()).then(|| Parameters::of_head(spec, tensors));
+        let head = head.transpose()?.map(upload);
         Ok(Self { platform, spec: spec.clone(), range, layers, head })
     }
 }

@@ -6,7 +6,8 @@ use burn::tensor::{Tensor, backend::Backend};
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceTag, ExpertWork, Kernels, Rows,
     angles::Rotary,
-    decoder::{self, Interpreter},
+    decoder::{self, Interpreter, Mixing},
+    internal::{Paged, SideShape},
     kv::{CacheShape, Span},
     low_rank::{AdaptedRows, GatedPairs, Term},
     recurrent::{StateShape, StateSpan},
@@ -14,8 +15,8 @@ use coel_kernels::{
 use coel_weights::{config::ModelSpec, error::LoadError, slices::Weight, tensors::Tensors};
 
 use crate::{
-    array::Array, attention::Attention, cache::Cache, decoder::Decoder, matrix::Matrix, ops, pages::Pages,
-    platform::Platform, states::States,
+    array::Array, attention::Attention, cache::Cache, cached::Cached, decoder::Decoder, matrix::Matrix, ops,
+    pages::Pages, platform::Platform, side_cache::SideCache, states::States,
 };
 
 pub(crate) struct BurnKernels<B: Backend> {
@@ -175,6 +176,11 @@ impl<B: Backend> Erased<B> {
         rows.as_tensor::<BurnKernels<B>>().clone()
     }
 
+    fn typed_cache<'a>(&self, cache: &'a mut DeviceCache) -> &'a mut Cache<B> {
+        self.1.check(cache);
+        cache.get_mut::<BurnKernels<B>>()
+    }
+
     fn erased(&self, rows: Tensor<B, 2>) -> DeviceRows {
         DeviceRows::tagged::<BurnKernels<B>>(rows, self.1)
     }
@@ -193,10 +199,7 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         slot: usize,
         spans: &[Span<'_>],
     ) -> [DeviceRows; 2] {
-        self.1.check(cache);
-        self.0
-            .mix(layer, self.typed(residual), cache.get_mut::<BurnKernels<B>>(), slot, spans)
-            .map(|rows| self.erased(rows))
+        self.0.mix(layer, self.typed(residual), self.typed_cache(cache), slot, spans).map(|rows| self.erased(rows))
     }
 
     fn adapted_mix(
@@ -208,9 +211,20 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         spans: &[Span<'_>],
         adapted: &[AdaptedRows<'_>],
     ) -> Option<[DeviceRows; 2]> {
-        self.1.check(cache);
-        let (residual, cache) = (self.typed(residual), cache.get_mut::<BurnKernels<B>>());
-        Some(self.0.adapted_mix(layer, residual, cache, slot, spans, adapted).map(|rows| self.erased(rows)))
+        let mut of = Mixing::new(cache, slot, spans);
+        of.adapted = adapted;
+        self.mix_layer(layer, residual, of)
+    }
+
+    fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
+        let Mixing { cache, slot, spans, states, adapted, mut sides, ngrams, .. } = of;
+        let mut cached = Cached { states, ..self.0.cached(self.typed_cache(cache), slot, spans) };
+        for SideShape { side, .. } in SideShape::of_layer(&self.0.spec().layers()[layer]) {
+            let Paged { cache, slot, spans } = sides.take(side);
+            cached.sides.push((side, SideCache { pages: self.typed_cache(cache).pages_mut(), slot, spans }));
+        }
+        let ngrams = ngrams.map(|rows| self.typed(rows).into());
+        Some(self.0.mix_cached(layer, self.typed(residual), cached, ngrams, adapted).map(|rows| self.erased(rows)))
     }
 
     fn recurrent_mix(
@@ -221,8 +235,7 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
         slot: usize,
         spans: &[StateSpan],
     ) -> Option<[DeviceRows; 2]> {
-        self.1.check(cache);
-        let (residual, cache) = (self.typed(residual), cache.get_mut::<BurnKernels<B>>());
+        let (residual, cache) = (self.typed(residual), self.typed_cache(cache));
         Some(self.0.recurrent_mix(layer, residual, cache, slot, spans)?.map(|rows| self.erased(rows)))
     }
 

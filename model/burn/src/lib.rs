@@ -4,10 +4,11 @@
 //! | module | contents |
 //! |---|---|
 //! | `decoder` | [`Decoder`], which interprets layer specs on any burn backend |
-//! | `layer` | a layer's weights by role, its mixers and its feed-forward block |
+//! | `layer` | the blocks of a layer and the head, which training runs too |
+//! | `weights`, `cached` | what the blocks read when they serve: weights with adapters, and earlier tokens |
 //! | `ops`, `attention` | the mathematics of these blocks |
 //! | `matrix` | packed weights |
-//! | `cache`, `pages`, `states` | the paged KV cache and the pool of recurrent state |
+//! | `cache`, `pages`, `side_cache`, `states` | the paged KV cache, the rows kept beside it, and the pool of recurrent state |
 //! | `array` | the burn operations that all of these use |
 //! | `platform`, `cpu`, `cuda` | what differs between backends: threads, allocation, faults |
 //! | `kernels` | the engine's interface to the above |
@@ -30,6 +31,7 @@ use self::{cpu::Cpu, kernels::BurnKernels, platform::Plain};
 mod array;
 mod attention;
 mod cache;
+mod cached;
 mod cpu;
 #[cfg(feature = "gpu")]
 mod cuda;
@@ -41,7 +43,9 @@ mod ops;
 mod pages;
 mod platform;
 mod scratch;
+mod side_cache;
 mod states;
+mod weights;
 
 /// The mathematics and platforms that `coel-autodiff` builds on. Not part of the stable interface.
 #[doc(hidden)]
@@ -53,6 +57,18 @@ pub mod internals {
         matrix::{DEVICE_TILE, Matrix},
         ops::{angles, linear, rms_norm, rotate, silu, softmax},
         platform::{Plain, Platform},
+    };
+}
+
+/// The blocks, which are public only for `coel-autodiff`. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        layer::{
+            Attend, Chosen, FromTokens, GroupKeys, Groups, Layer, Operations, Parameters, Sequences, bias_of, embed,
+            logits,
+        },
+        ops::{activate, rotate_heads},
     };
 }
 

@@ -12,6 +12,9 @@ use coel_weights::{config, matrix::Activation};
 
 use crate::{array::Array, matrix::Matrix, platform::Platform};
 
+/// Added to a logit to hide it from a softmax. It is finite so that a block of keys may be hidden entirely.
+pub(crate) const HIDDEN: f32 = -1e38;
+
 /// `W x + b` for each row `x`.
 pub fn linear<B: Backend>(
     platform: &dyn Platform<B>,
@@ -37,7 +40,8 @@ fn gated<B: Backend>(platform: &dyn Platform<B>, x: Array<B>, block: &Gated<Matr
     project(&block.down, &hidden).transposed()
 }
 
-fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>) -> Array<B> {
+/// The input of a gated block's down projection.
+pub fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>) -> Array<B> {
     match activation {
         Activation::Silu => silu(gate) * up,
         Activation::GeluTanh => {
@@ -48,6 +52,7 @@ fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>) ->
             let gate = gate.clamp(f32::MIN, limit);
             (gate.clone() * alpha).sigmoid() * gate * (up.clamp(-limit, limit) + 1.0)
         }
+        Activation::ClampedSilu { limit } => silu(gate.clamp(f32::MIN, limit)) * up.clamp(-limit, limit),
         other => unreachable!("{other:?} needs a definition here"),
     }
 }
@@ -139,7 +144,7 @@ pub fn angles(frequencies: &[f32], rotary: &config::Rotary, positions: impl Iter
 }
 
 /// [`rotate`] for the start of each head, as far as `angles` reach.
-pub(crate) fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
+pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -> Array<B> {
     let ([rows, width], turned) = (x.dims(), 2 * angles.half());
     let [cos, sin] = [angles.cos(), angles.sin()].map(|t| Array::new(t.to_vec(), [rows, angles.half()], &x.device()));
     if turned == head_dim {

@@ -1,6 +1,9 @@
 //! An upper bound on the executor's working memory, beyond weights and the KV cache.
 
-use coel_weights::config::{FeedForward, LayerSpec, ModelSpec};
+use coel_weights::{
+    config::{FeedForward, Indexer, LayerSpec, Mixer, ModelSpec},
+    layout::layer_tensors,
+};
 
 use crate::{
     attention::{KEYS, QUERIES},
@@ -39,12 +42,43 @@ fn bytes(buffers: &Buffers) -> u64 {
 /// The residual stream and the largest of the steps that follow one another.
 fn activations(spec: &ModelSpec, rows: usize, context: usize, threads: usize) -> Buffers {
     let (hidden, vocab) = (spec.config().hidden_size, spec.config().vocab_size);
-    let steps = spec
-        .layers()
-        .iter()
-        .flat_map(|layer| [mixer(layer, rows, context, threads), feed_forward(layer, rows, hidden)]);
+    let steps = spec.layers().iter().flat_map(|layer| {
+        [
+            ngrams(layer, rows),
+            [groups(layer, rows, context), selection(layer, rows, context)].concat(),
+            [mixer(layer, rows, context, threads), selection(layer, rows, context)].concat(),
+            feed_forward(layer, rows, hidden),
+        ]
+    });
     let logits = vec![(2, (rows * vocab).min(LOGIT_VALUES.max(LOGIT_ROWS * vocab)))];
-    [vec![(8, rows * hidden)], steps.chain([logits]).max_by_key(bytes).unwrap_or_default()].concat()
+    [vec![(8, rows * spec.residual_width())], steps.chain([logits]).max_by_key(bytes).unwrap_or_default()].concat()
+}
+
+/// The embeddings; keys, queries and values; the convolution's input, terms and output.
+fn ngrams(layer: &LayerSpec, rows: usize) -> Buffers {
+    let Some(ngrams) = &layer.ngrams else { return Vec::new() };
+    vec![(2, rows * ngrams.width()), (6, (rows + ngrams.reach()) * ngrams.channels)]
+}
+
+/// Pooling and the indexer's scores.
+fn groups(layer: &LayerSpec, rows: usize, context: usize) -> Buffers {
+    // Every row may belong to another session and complete a group.
+    let pooled = layer.pools().map(|pool| (4, rows * pool.span() * pool.input_width())).max();
+    let mut buffers = Vec::from_iter(pooled);
+    if let Some(Indexer { heads, keys: pool, .. }) = layer.indexer() {
+        let keys = context.div_ceil(pool.block).min(KEYS);
+        buffers.extend([(6, rows * heads * pool.width), (2, keys * pool.width), (3, rows.min(QUERIES) * heads * keys)]);
+        // Attention has made its projections by then.
+        buffers.extend(layer.attention().map(|attention| (3, rows * attention.q_width())));
+    }
+    buffers
+}
+
+/// The groups that the indexer chose, at 8 bytes each, and a block's candidates, at 16 bytes each in lists that may have doubled.
+fn selection(layer: &LayerSpec, rows: usize, context: usize) -> Buffers {
+    let Some(indexer) = layer.indexer() else { return Vec::new() };
+    let groups = context.div_ceil(indexer.keys.block);
+    vec![(2, rows * groups.min(indexer.top_k)), (8, rows.min(QUERIES) * groups.min(indexer.top_k + KEYS))]
 }
 
 fn mixer(layer: &LayerSpec, rows: usize, context: usize, threads: usize) -> Buffers {
@@ -53,9 +87,10 @@ fn mixer(layer: &LayerSpec, rows: usize, context: usize, threads: usize) -> Buff
         let keys = rows * net.value_heads * net.key_dim;
         return vec![(8, (rows + net.conv_kernel) * net.conv_width()), (2, keys), (6, layer.state_per_sequence())];
     }
-    let shape = match (layer.attention(), layer.latent()) {
-        (Some(attention), _) => [attention.heads, attention.q_width(), attention.kv_width()],
-        (_, Some(latent)) => {
+    let shape = match &layer.mixer {
+        Mixer::Attention(attention) => [attention.heads, attention.q_width(), attention.kv_width()],
+        Mixer::Compressed(compressed) => [compressed.heads, compressed.q_width(), compressed.head_dim],
+        Mixer::Latent(latent) => {
             let widest = latent.row_width().max(latent.head_dim()).max(latent.value_dim);
             [latent.heads, latent.heads * widest, latent.row_width()]
         }
@@ -99,5 +134,11 @@ fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
         [mixer.or(layer.attention().map(|attention| attention.q_width())), dense, experts]
     });
     let shapes = widths.flatten().flat_map(|width| [(width, hidden), (hidden, width)]).chain([(vocab, hidden)]);
-    shapes.map(|(rows, cols)| tile_rows(weights, cols).min(rows) * cols).max().unwrap_or(0)
+    // With several streams, many matrices have no side of `hidden` values.
+    let layers = (0..spec.layers().len()).filter(|_| spec.streams().is_some());
+    let others = layers.flat_map(|layer| layer_tensors(spec, layer)).filter_map(|(_, tensor)| match tensor.shape[..] {
+        [rows, cols] => Some((rows, cols)),
+        _ => None,
+    });
+    shapes.chain(others).map(|(rows, cols)| tile_rows(weights, cols).min(rows) * cols).max().unwrap_or(0)
 }

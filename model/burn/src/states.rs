@@ -1,5 +1,7 @@
 //! The pool of recurrent state as burn tensors. Each layer has one table with a row for each slot, which is written in place.
 
+use std::ops::Range;
+
 use burn::tensor::{FloatDType, backend::Backend, ops::FloatTensor};
 use coel_kernels::recurrent::StateShape;
 
@@ -27,17 +29,31 @@ impl<B: Backend> States<B> {
         Self { slots, values, layers, _lease: lease }
     }
 
-    /// A copy of a slot, `[values, 1]`, or zeros for `None`.
-    pub(crate) fn read(&self, platform: &dyn Platform<B>, layer: usize, slot: Option<u32>) -> Array<B> {
-        let Some(slot) = slot else { return Array::new(vec![0.0; self.values], [self.values, 1], platform.device()) };
+    /// A copy of `part` of a slot, `[values, 1]`, or zeros for `None`.
+    pub(crate) fn read(
+        &self,
+        platform: &dyn Platform<B>,
+        layer: usize,
+        slot: Option<u32>,
+        part: Range<usize>,
+    ) -> Array<B> {
+        let Some(slot) = slot else { return Array::new(vec![0.0; part.len()], [part.len(), 1], platform.device()) };
         let (table, first) = (self.layers[layer].clone().expect(INTERRUPTED), self.first(slot));
         // A slice may share the table's memory, and the next write would then copy the whole table.
-        Array(table).slice(0, first..first + self.values) + 0.0
+        Array(table).slice(0, first + part.start..first + part.end) + 0.0
     }
 
-    pub(crate) fn write(&mut self, platform: &dyn Platform<B>, layer: usize, slot: u32, values: Array<B>) {
+    /// Overwrites a slot from value `start` on.
+    pub(crate) fn write(
+        &mut self,
+        platform: &dyn Platform<B>,
+        layer: usize,
+        slot: u32,
+        start: usize,
+        values: Array<B>,
+    ) {
         let (first, table) = (self.first(slot), self.layers[layer].take().expect(INTERRUPTED));
-        self.layers[layer] = Some(platform.write_floats(table, first, values.reshape([self.values, 1]).0));
+        self.layers[layer] = Some(platform.write_floats(table, first + start, values.rows_of(1).0));
     }
 
     fn first(&self, slot: u32) -> usize {

@@ -1,74 +1,111 @@
 //! The second half of a layer: the router, and the dense block or shared expert. The caller runs the routed experts.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::low_rank::{AdaptedRows, Term};
 use coel_weights::{
-    config::{Groups, Scoring},
+    config::{Experts, Groups, Scoring},
+    internal::StreamRoles,
     layout::Role,
 };
 
 use super::Layer;
 use crate::{array::Array, ops};
 
+/// The experts of each row, with the weights of their outputs.
+pub type Chosen = Vec<Vec<(u16, f32)>>;
+
 impl<B: Backend> Layer<'_, B> {
     /// The router's logits, `[n, experts]`.
     pub(crate) fn scores(&self, residual: Array<B>, normed: Array<B>) -> Array<B> {
         let x = if self.has(Role::RouterNorm) { self.norm(residual, Role::RouterNorm) } else { normed };
-        self.affine(&x, [Role::Router, Role::RouterBias], &[], 0)
+        self.linear(&x, Role::Router)
     }
 
     /// The best experts of each row, with the weights of their outputs. Ties go to the lower index.
-    pub(crate) fn choose(&self, logits: Array<B>) -> Vec<Vec<(u16, f32)>> {
-        let experts = self.spec.experts().expect("the layer has experts");
-        let router = &experts.router;
-        let scores = if router.scoring == Scoring::Sigmoid { logits.sigmoid() } else { ops::softmax(logits) };
-        let entry = |role, expert: usize| self.weights.choice.get(&role).map(|values| values[expert]);
-        let choose = |scores: &[f32]| {
-            let biased = |expert: usize| scores[expert] + entry(Role::SelectionBias, expert).unwrap_or(0.0);
-            let candidates = match router.groups {
-                Some(groups) => in_best_groups(groups, experts.count, biased),
-                None => (0..experts.count).collect(),
+    pub(crate) fn choose(&self, logits: Array<B>) -> Chosen {
+        self.choose_among(self.scoring(logits), None)
+    }
+
+    fn experts(&self) -> &Experts {
+        self.spec.experts().expect("the layer has experts")
+    }
+
+    pub(super) fn scoring(&self, logits: Array<B>) -> Array<B> {
+        match self.experts().router.scoring {
+            Scoring::Softmax => self.ops.softmax(logits),
+            Scoring::Sigmoid => logits.sigmoid(),
+            // The lower bound keeps the derivative finite.
+            Scoring::SqrtSoftplus => ops::softplus(logits).clamp(f32::MIN_POSITIVE, f32::MAX).sqrt(),
+            other => unreachable!("{other:?} needs a definition here"),
+        }
+    }
+
+    /// With hash routing, `hashed` has the experts of each row, and the scores only weigh them.
+    pub(super) fn choose_among(&self, scores: Array<B>, hashed: Option<&[u16]>) -> Chosen {
+        let (experts, router) = (self.experts(), &self.experts().router);
+        assert_eq!(router.hashed, hashed.is_some(), "hash routing takes its experts from the tokens");
+        let [bias, scales] = [Role::SelectionBias, Role::ExpertScales].map(|role| self.ops.values(role));
+        let choose = |(row, scores): (usize, &[f32])| {
+            let biased = |expert: usize| scores[expert] + bias.map_or(0.0, |bias| bias[expert]);
+            let chosen = match (hashed, router.groups) {
+                (Some(hashed), _) => {
+                    hashed[row * router.top_k..][..router.top_k].iter().copied().map(usize::from).collect()
+                }
+                (None, Some(groups)) => best(in_best_groups(groups, experts.count, biased), router.top_k, biased),
+                (None, None) => best((0..experts.count).collect(), router.top_k, biased),
             };
-            let chosen = best(candidates, router.top_k, biased);
             let sum = chosen.iter().map(|expert| scores[*expert]).sum::<f32>() + 1e-20;
             let total = if router.normalize { sum } else { 1.0 };
             let weight =
-                |expert| scores[expert] / total * router.scale * entry(Role::ExpertScales, expert).unwrap_or(1.0);
+                |expert: usize| scores[expert] / total * router.scale * scales.map_or(1.0, |scales| scales[expert]);
             chosen.into_iter().map(|expert| (expert as u16, weight(expert))).collect()
         };
-        self.platform.download(scores).chunks(experts.count).map(choose).collect()
+        self.ops.download(scores).chunks(experts.count).enumerate().map(choose).collect()
+    }
+
+    /// The weights of `chosen` as a differentiable function of `scores`: `[n, experts]`, and zero for the other experts.
+    pub(super) fn gates(&self, scores: Array<B>, chosen: &Chosen) -> Array<B> {
+        let ([rows, count], router, device) = (scores.dims(), &self.experts().router, scores.device());
+        let mut mask = vec![0.0; rows * count];
+        for (mask, chosen) in mask.chunks_mut(count).zip(chosen) {
+            chosen.iter().for_each(|(expert, _)| mask[usize::from(*expert)] += 1.0);
+        }
+        let mut gates = scores * Array::new(mask, [rows, count], &device);
+        if router.normalize {
+            gates = gates.clone() / (gates.row_sums() + 1e-20);
+        }
+        match self.ops.values(Role::ExpertScales) {
+            Some(scales) => gates * router.scale * Array::row(scales.to_vec(), &device),
+            None => gates * router.scale,
+        }
     }
 
     /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer has any.
-    pub(crate) fn feed_forward(
-        &self,
-        residual: Array<B>,
-        normed: Array<B>,
-        routed: Option<Array<B>>,
-        adapted: &[AdaptedRows<'_>],
-    ) -> Array<B> {
-        let terms = Term::all(adapted, |pairs| {
-            pairs.block.as_ref().map_or([None; 3], |block| block.each().map(Option::as_ref))
-        });
-        let own = self.weights.block.as_ref().map(|block| {
+    pub(crate) fn feed_forward(&self, residual: Array<B>, normed: Array<B>, routed: Option<Array<B>>) -> Array<B> {
+        let own = self.has(Role::Gate).then(|| {
             let x =
                 if self.has(Role::RoutedNorm) { self.norm(residual.clone(), Role::FeedForwardNorm) } else { normed };
-            let output = self.norm(ops::adapted_gated(self.platform, x.clone(), block, &terms), Role::SharedOutputNorm);
+            let output = self.norm(self.ops.gated(x.clone()), Role::SharedOutputNorm);
             if self.has(Role::SharedGate) { output * self.linear(&x, Role::SharedGate).sigmoid() } else { output }
         });
         let routed = routed.map(|routed| self.norm(routed, Role::RoutedOutputNorm));
         let residual = match routed.into_iter().chain(own).reduce(|routed, shared| routed + shared) {
-            Some(output) => self.add(residual, self.norm(output, Role::FeedForwardOutputNorm)),
+            Some(output) => {
+                self.add(residual, self.norm(output, Role::FeedForwardOutputNorm), StreamRoles::FEED_FORWARD)
+            }
             None => residual,
         };
         if self.spec.scaled { residual * self.vector(Role::LayerScale) } else { residual }
     }
 }
 
-/// The `count` highest of ascending `candidates`, best first.
+/// The `count` highest of `candidates`, best first. Ties go to the lower index.
 fn best(mut candidates: Vec<usize>, count: usize, score: impl Fn(usize) -> f32) -> Vec<usize> {
-    candidates.sort_by(|a, b| score(*b).total_cmp(&score(*a)));
-    candidates.truncate(count);
+    let order = |a: &usize, b: &usize| score(*b).total_cmp(&score(*a)).then(a.cmp(b));
+    if count < candidates.len() {
+        candidates.select_nth_unstable_by(count, order);
+        candidates.truncate(count);
+    }
+    candidates.sort_unstable_by(order);
     candidates
 }
 

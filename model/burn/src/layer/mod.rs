@@ -1,119 +1,132 @@
-//! One layer's weights by role, and its blocks. The formulas are those in the documentation of [`LayerSpec`].
-
-use std::collections::BTreeMap;
+//! The blocks of a layer, for serving and for training. The formulas are those in the documentation of [`LayerSpec`].
+//!
+//! Blocks hold no weights and no cache. They reach both through [`Operations`] and [`Sequences`], and compute the rest with
+//! [`Array`], which burn differentiates when they run on an `Autodiff` backend.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::{Gated, low_rank::Term};
 use coel_weights::{
-    config::{LayerSpec, Multipliers},
-    layer_weights::LayerWeights,
+    config::{LayerSpec, Mixer, ModelSpec, Multipliers},
+    internal::StreamRoles,
     layout::Role,
-    slices::Weight,
 };
 
-use crate::{array::Array, matrix::Matrix, ops, platform::Platform};
+use self::streams::Connection;
+pub use self::{
+    context::{Attend, FromTokens, GroupKeys, Groups, Operations, Sequences},
+    ends::{embed, logits},
+    feed_forward::Chosen,
+    parameters::{Parameters, bias_of},
+};
+use crate::array::Array;
 
+mod context;
 mod delta_net;
+mod ends;
 mod feed_forward;
+mod groups;
+mod ngrams;
+mod parameters;
+mod rotary;
 mod self_attention;
+mod streams;
 
-const IN_LAYOUT: &str = "the layout has every tensor that the layer's spec implies";
-
-/// A layer's tensors on the device, without those of its routed experts.
-pub(crate) struct Weights<B: Backend> {
-    matrices: BTreeMap<Role, Matrix<B>>,
-    /// Latent attention's matrices, one for each head.
-    heads: BTreeMap<Role, Vec<Matrix<B>>>,
-    /// `[1, len]` each.
-    vectors: BTreeMap<Role, Array<B>>,
-    /// The vectors that choose and weigh experts, which is done on the host.
-    choice: BTreeMap<Role, Vec<f32>>,
-    /// The dense block, or the shared expert.
-    block: Option<Gated<Matrix<B>>>,
-    /// The rotary embedding's angle per position, for each pair that it turns.
-    frequencies: Vec<f32>,
-}
-
-impl<B: Backend> Weights<B> {
-    pub(crate) fn new(platform: &dyn Platform<B>, spec: &LayerSpec, source: &LayerWeights) -> Self {
-        let upload = |weight| Matrix::new(platform, weight);
-        let matrix = |role| source.matrix(role).map(upload);
-        let block = || Some(Gated { gate: matrix(Role::Gate)?, up: matrix(Role::Up)?, down: matrix(Role::Down)? });
-        let mut weights = Self {
-            matrices: BTreeMap::new(),
-            heads: BTreeMap::new(),
-            vectors: BTreeMap::new(),
-            choice: BTreeMap::new(),
-            block: block(),
-            frequencies: spec.rotary().map(|(rotary, dims)| rotary.frequencies(dims)).unwrap_or_default(),
-        };
-        for role in source.roles() {
-            match (role, source.matrix(role), spec.latent()) {
-                (Role::Gate | Role::Up | Role::Down, ..) => {}
-                (Role::KeyUp | Role::ValueUp, Some(Weight::Exact(stacked)), Some(latent)) => {
-                    let rows = stacked.rows() / latent.heads;
-                    let head = |head: usize| stacked.row_range(head * rows..(head + 1) * rows).expect("whole heads");
-                    weights.heads.insert(role, (0..latent.heads).map(|index| upload(head(index).into())).collect());
-                }
-                (_, Some(weight), _) => drop(weights.matrices.insert(role, upload(weight))),
-                (Role::SelectionBias | Role::ExpertScales, ..) => {
-                    weights.choice.insert(role, source.vector(role).expect(IN_LAYOUT));
-                }
-                _ => {
-                    weights.vectors.insert(role, Array::row(source.vector(role).expect(IN_LAYOUT), platform.device()));
-                }
-            }
-        }
-        weights
-    }
-}
+pub(crate) const IN_LAYOUT: &str = "the layout has every tensor that the layer's spec implies";
 
 /// A layer, ready to compute. Activations are `[n, width]`.
-pub(crate) struct Layer<'a, B: Backend> {
-    pub(crate) platform: &'a dyn Platform<B>,
-    pub(crate) spec: &'a LayerSpec,
-    pub(crate) multipliers: Option<Multipliers>,
-    pub(crate) weights: &'a Weights<B>,
+pub struct Layer<'a, B: Backend> {
+    ops: &'a dyn Operations<B>,
+    spec: &'a LayerSpec,
+    multipliers: Option<Multipliers>,
 }
 
-impl<B: Backend> Layer<'_, B> {
-    /// The residual stream after `mixer`, and the input of the routed experts or the dense block.
-    pub(crate) fn mix(&self, residual: Array<B>, mixer: impl FnOnce(&Array<B>) -> Array<B>) -> [Array<B>; 2] {
-        let output = mixer(&self.norm(residual.clone(), Role::InputNorm));
-        let residual = self.add(residual, self.norm(output, Role::MixerOutputNorm));
-        let role = if self.has(Role::RoutedNorm) { Role::RoutedNorm } else { Role::FeedForwardNorm };
-        [residual.clone(), self.norm(residual, role)]
+impl<'a, B: Backend> Layer<'a, B> {
+    /// `ops` has the [layer's tensors](Parameters::of_layer).
+    pub fn new(spec: &'a ModelSpec, layer: usize, ops: &'a dyn Operations<B>) -> Self {
+        Self { ops, spec: &spec.layers()[layer], multipliers: spec.multipliers() }
     }
 
-    /// Adds a block's output to the residual stream.
-    fn add(&self, residual: Array<B>, output: Array<B>) -> Array<B> {
-        output * self.multipliers.map_or(1.0, |m| m.residual_multiplier) + residual
+    /// The whole layer in one step. `experts` sums the routed experts' outputs, given their input, their weights
+    /// `[n, experts]` and the router's choice.
+    pub fn apply(
+        &self,
+        residual: Array<B>,
+        sequences: &mut dyn Sequences<B>,
+        tokens: FromTokens<B>,
+        experts: impl FnOnce(&Array<B>, Array<B>, &Chosen) -> Array<B>,
+    ) -> Array<B> {
+        let [residual, normed] = self.mix(residual, tokens.ngrams, sequences);
+        let routed = self.spec.experts().map(|_| {
+            let scores = self.scoring(self.scores(residual.clone(), normed.clone()));
+            let chosen = self.choose_among(scores.clone(), tokens.experts.as_deref());
+            experts(&normed, self.gates(scores, &chosen), &chosen)
+        });
+        self.feed_forward(residual, normed, routed)
+    }
+
+    /// The residual stream after the mixer, and the input of the routed experts or the dense block.
+    pub(crate) fn mix(
+        &self,
+        mut residual: Array<B>,
+        ngrams: Option<Array<B>>,
+        sequences: &mut dyn Sequences<B>,
+    ) -> [Array<B>; 2] {
+        if let Some(spec) = &self.spec.ngrams {
+            residual = self.add_ngrams(spec, residual, &ngrams.expect("the caller looks up the n-grams"), sequences);
+        }
+        let output = self.mixer(&self.input(residual.clone(), StreamRoles::MIXER), sequences);
+        let residual = self.add(residual, self.norm(output, Role::MixerOutputNorm), StreamRoles::MIXER);
+        let norm = if self.has(Role::RoutedNorm) { Role::RoutedNorm } else { Role::FeedForwardNorm };
+        [residual.clone(), self.input(residual, StreamRoles { norm, ..StreamRoles::FEED_FORWARD })]
+    }
+
+    fn mixer(&self, x: &Array<B>, sequences: &mut dyn Sequences<B>) -> Array<B> {
+        match &self.spec.mixer {
+            Mixer::Attention(spec) => self.attend(spec, x, sequences),
+            Mixer::Latent(spec) => self.attend_latent(spec, x, sequences),
+            Mixer::DeltaNet(spec) => self.recur(spec, x, sequences),
+            Mixer::Compressed(spec) => self.attend_compressed(spec, x, sequences),
+            other => unreachable!("{other:?} needs a definition here"),
+        }
+    }
+
+    /// A block's normed input.
+    fn input(&self, residual: Array<B>, roles: StreamRoles) -> Array<B> {
+        match self.connection(roles) {
+            Some(streams) => streams.read(residual),
+            None => self.norm(residual, roles.norm),
+        }
+    }
+
+    /// Adds a block's output to the residual.
+    fn add(&self, residual: Array<B>, output: Array<B>, roles: StreamRoles) -> Array<B> {
+        match self.connection(roles) {
+            Some(streams) => streams.write(residual, output),
+            None => output * self.multipliers.map_or(1.0, |m| m.residual_multiplier) + residual,
+        }
+    }
+
+    /// `None` with one residual stream.
+    fn connection(&self, roles: StreamRoles) -> Option<Connection<'a, B>> {
+        Some(Connection { ops: self.ops, streams: self.spec.streams?, roles, norm_eps: self.spec.norm.eps })
     }
 
     fn has(&self, role: Role) -> bool {
-        self.weights.vectors.contains_key(&role) || self.weights.matrices.contains_key(&role)
+        self.ops.has(role)
     }
 
     fn vector(&self, role: Role) -> Array<B> {
-        self.weights.vectors.get(&role).expect(IN_LAYOUT).clone()
+        self.ops.vector(role).expect(IN_LAYOUT)
     }
 
     /// The norm with this role, if the layer has one.
     fn norm(&self, x: Array<B>, role: Role) -> Array<B> {
-        match self.weights.vectors.get(&role) {
-            Some(weight) => ops::rms_norm(x, weight, self.spec.norm.eps),
+        match self.ops.vector(role) {
+            Some(weight) => self.ops.rms_norm(x, &weight, self.spec.norm.eps),
             None => x,
         }
     }
 
     fn linear(&self, x: &Array<B>, role: Role) -> Array<B> {
-        ops::linear(self.platform, x, self.weights.matrices.get(&role).expect(IN_LAYOUT), None)
-    }
-
-    /// [`linear`](Self::linear), plus `bias` if the layer has it, plus the low-rank `terms` of matrix number `index`.
-    fn affine(&self, x: &Array<B>, [role, bias]: [Role; 2], terms: &[Term<'_>], index: usize) -> Array<B> {
-        let matrix = self.weights.matrices.get(&role).expect(IN_LAYOUT);
-        let y = ops::linear(self.platform, x, matrix, self.weights.vectors.get(&bias));
-        ops::add_terms(self.platform, y, x, terms, index)
+        self.ops.linear(x, role)
     }
 }

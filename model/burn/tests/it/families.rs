@@ -50,6 +50,14 @@ fn logits_and_greedy_tokens_are_those_of_transformers() {
 }
 
 #[test]
+fn a_bare_decoder_refuses_layers_that_need_an_engine() {
+    let (checkpoint, _) = open(&families().join("deepseek-v4"));
+    let loaded = Decoder::<Flex>::load(Default::default(), checkpoint.spec(), 0..3, checkpoint.tensors());
+    let message = loaded.err().unwrap().to_string();
+    assert!(message.contains("DeepseekV4") && message.contains("an engine"), "{message}");
+}
+
+#[test]
 fn a_dense_model_runs_on_burn_tensors_alone() {
     let (checkpoint, reference) = open(&families().join("llama"));
     let (spec, tensors) = (checkpoint.spec(), checkpoint.tensors());

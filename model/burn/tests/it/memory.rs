@@ -11,7 +11,7 @@ use std::{
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{checkpoint::Checkpoint, slices::Precision};
 
-use crate::support::{Model, cache_shape};
+use crate::support::{Model, cache_shape, families};
 
 /// Bytes allocated now, and at most.
 static HELD: AtomicIsize = AtomicIsize::new(0);
@@ -77,5 +77,13 @@ fn the_cache_and_a_batch_stay_within_their_bounds() {
                 (peak(|| model.advance(&tokens, past, rows.min(32))).1, coel_burn::scratch_bytes(spec, rows, CONTEXT));
             assert!(used <= bound, "{rows} rows after {past} at {precision} and {kv} take {used} of {bound} bytes");
         }
+    }
+    for name in ["qwen4-exp", "deepseek-v4"] {
+        let checkpoint = Checkpoint::open(&families().join(name)).unwrap();
+        let (spec, tokens) = (checkpoint.spec(), Vec::from_iter(0..256));
+        let mut model = Model::load(&mut *kernels, spec, checkpoint.tensors().clone(), CONTEXT, KvPrecision::F16);
+        let used = peak(|| model.advance(&tokens, CONTEXT - tokens.len(), 1)).1;
+        let bound = coel_burn::scratch_bytes(spec, tokens.len(), CONTEXT);
+        assert!(used <= bound, "{name} takes {used} of {bound} bytes");
     }
 }

@@ -9,12 +9,14 @@ use std::{
 use burn::backend::Flex;
 use coel_kernels::{
     DeviceCache, DeviceExpert, DeviceWork, DynKernels, Gated,
-    decoder::Decoder,
+    decoder::{Decoder, Mixing},
+    internal::{GroupPages, Paged, SideShape},
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaShape, StateShape, StateSpan},
 };
 use coel_weights::{
-    config::ModelSpec,
+    config::{ModelSpec, Router},
+    internal::{NgramTable, token_experts},
     layer_weights,
     layout::{self, ExpertId},
     tensors::Tensors,
@@ -80,6 +82,9 @@ fn layer_cache(
         let delta = DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
         return kernels.state_cache(StateShape::new(1, 2, delta));
     }
+    if let Some(compressed) = layer.compressed() {
+        return kernels.latent_cache(shape(compressed.heads, 1, compressed.head_dim));
+    }
     match (layer.latent(), layer.attention()) {
         (Some(latent), _) => kernels.latent_cache(shape(latent.heads, 1, latent.row_width())),
         (_, attention) => kernels.cache(attention.map(|a| shape(a.heads, a.kv_heads, a.head_dim)).unwrap()),
@@ -93,6 +98,17 @@ pub fn embeddings(spec: &ModelSpec, tensors: &Tensors, tokens: &[i64]) -> Vec<f3
     rows
 }
 
+/// Hash routing, which the engine does on the host: each token's row of `table`, weighted by `sqrt(softplus(logit))`.
+fn hashed_routes(router: &Router, table: &[u16], tokens: &[i64], logits: &[f32]) -> Vec<Vec<(u16, f32)>> {
+    let routes = |(token, logits): (&i64, &[f32])| {
+        let experts = &table[*token as usize * router.top_k..][..router.top_k];
+        let score = |expert: &u16| logits[usize::from(*expert)].exp().ln_1p().sqrt();
+        let total: f32 = experts.iter().map(score).sum();
+        experts.iter().map(|expert| (*expert, score(expert) / total * router.scale)).collect()
+    };
+    tokens.iter().zip(logits.chunks(logits.len() / tokens.len())).map(routes).collect()
+}
+
 /// A model with one session. Its first layer and the others are separate ranges.
 pub struct Model<'a> {
     kernels: &'a mut dyn DynKernels,
@@ -101,6 +117,9 @@ pub struct Model<'a> {
     decoders: [Box<dyn Decoder>; 2],
     experts: BTreeMap<ExpertId, DeviceExpert>,
     caches: Vec<DeviceCache>,
+    sides: Vec<Vec<(SideShape, DeviceCache)>>,
+    /// The tokens so far.
+    tokens: Vec<u32>,
     pages: Vec<u32>,
     /// Of the latest recurrent state.
     slot: u32,
@@ -125,8 +144,24 @@ impl<'a> Model<'a> {
         };
         let experts = layout::experts(spec.config()).map(expert).collect();
         let caches = (0..spec.layers().len()).map(|layer| layer_cache(kernels, spec, layer, tokens, kv)).collect();
+        let side = |shape: SideShape| {
+            (shape, kernels.latent_cache(shape.cache_shape(tokens.div_ceil(PAGE_TOKENS), PAGE_TOKENS, kv)))
+        };
+        let sides =
+            spec.layers().iter().map(|layer| SideShape::of_layer(layer).into_iter().map(side).collect()).collect();
         let pages = (0..tokens.div_ceil(PAGE_TOKENS) as u32).rev().collect();
-        Self { kernels, spec: spec.clone(), tensors, decoders, experts, caches, pages, slot: 0 }
+        Self {
+            kernels,
+            spec: spec.clone(),
+            tensors,
+            decoders,
+            experts,
+            caches,
+            sides,
+            tokens: Vec::new(),
+            pages,
+            slot: 0,
+        }
     }
 
     /// The logits of the last `wanted` of `tokens`, which follow `past` positions.
@@ -136,16 +171,35 @@ impl<'a> Model<'a> {
             self.decoders[0].embed(self.kernels.upload(embeddings(&self.spec, &self.tensors, tokens), width));
         let states = [StateSpan::new(rows, (past > 0).then_some(self.slot), 1 - self.slot)];
         self.slot = 1 - self.slot;
+        self.tokens.resize(past, 0);
+        self.tokens.extend(tokens.iter().map(|token| *token as u32));
         for (layer, spec) in self.spec.layers().iter().enumerate() {
             let (decoder, spans) = (&self.decoders[layer.min(1)], [Span { rows, past, pages: &self.pages }]);
-            let [residual, normed] = match spec.delta_net() {
-                Some(_) => decoder.recurrent_mix(layer, &stream, &mut self.caches[layer], 0, &states).unwrap(),
-                None => decoder.mix(layer, &stream, &mut self.caches[layer], 0, &spans),
-            };
-            let routed = spec.experts().map(|_| {
+            let ngrams = spec.ngrams.as_ref().map(|ngrams| {
+                let table = NgramTable::read(&self.spec, layer, &self.tensors).unwrap().unwrap();
+                let mut values = vec![0.0; rows * ngrams.width()];
+                for (row, position) in values.chunks_mut(ngrams.width()).zip(past..) {
+                    table.embed(&self.tokens[..=position], row).unwrap();
+                }
+                self.kernels.upload(values, ngrams.width())
+            });
+            let tables = self.sides[layer].iter().map(|(shape, _)| GroupPages::new(PAGE_TOKENS, shape.ratio));
+            let tables: Vec<_> = tables.map(|groups| groups.table(&self.pages)).collect();
+            let mut mixing = Mixing::new(&mut self.caches[layer], 0, &spans);
+            for ((shape, cache), pages) in self.sides[layer].iter_mut().zip(&tables) {
+                mixing.sides.insert(shape.side, Paged { cache, slot: 0, spans: vec![Span { rows, past, pages }] });
+            }
+            mixing.states = if spec.delta_net().is_some() { &states } else { &[] };
+            mixing.ngrams = ngrams.as_ref();
+            let [residual, normed] = decoder.mix_layer(layer, &stream, mixing).unwrap();
+            let routed = spec.experts().map(|experts| {
+                let scores = decoder.stream_scores(layer, &residual, &normed);
+                let routes = match token_experts(&self.spec, layer, &self.tensors).unwrap() {
+                    Some(table) => hashed_routes(&experts.router, &table, tokens, &self.kernels.download(scores)),
+                    None => decoder.choose(layer, scores),
+                };
                 let mut chosen = BTreeMap::<u16, (Vec<u32>, Vec<f32>)>::new();
-                for (row, routes) in (0..).zip(decoder.choose(layer, decoder.stream_scores(layer, &residual, &normed)))
-                {
+                for (row, routes) in (0..).zip(routes) {
                     routes
                         .into_iter()
                         .for_each(|(index, weight)| chosen.entry(index).or_default().extend([(row, weight)]));

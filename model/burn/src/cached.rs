@@ -1,0 +1,148 @@
+//! The blocks' [`Sequences`] for serving: earlier tokens are in pages or in recurrent state.
+
+use burn::tensor::backend::Backend;
+use coel_kernels::{internal::Side, kv::Span, recurrent::StateSpan};
+use coel_weights::config::DeltaNet;
+
+use crate::{
+    array::Array,
+    attention::{Attention, Selection},
+    cache::Cache,
+    layer::{Attend, GroupKeys, Groups, Sequences},
+    platform::Platform,
+    side_cache::SideCache,
+};
+
+/// A batch's sequences in layer `slot` of `cache`.
+pub(crate) struct Cached<'a, B: Backend> {
+    pub(crate) platform: &'a dyn Platform<B>,
+    pub(crate) cache: &'a mut Cache<B>,
+    pub(crate) slot: usize,
+    /// Unused in a recurrent layer.
+    pub(crate) spans: &'a [Span<'a>],
+    /// Empty in a layer with pages.
+    pub(crate) states: &'a [StateSpan],
+    pub(crate) sides: Vec<(Side, SideCache<'a, B>)>,
+}
+
+impl<'a, B: Backend> Cached<'a, B> {
+    /// A layer uses each of its side caches in one operation.
+    fn take(&mut self, side: Side) -> SideCache<'a, B> {
+        let index = self.sides.iter().position(|(each, _)| *each == side);
+        self.sides.swap_remove(index.expect("a layer gets its side caches")).1
+    }
+
+    /// The `history` rows in the recurrent state of `span`, followed by its rows `x`. The new state keeps the last of these.
+    fn slide(&mut self, span: &StateSpan, x: Array<B>, history: usize) -> Array<B> {
+        if history == 0 {
+            return x;
+        }
+        let ([rows, width], pool) = (x.dims(), self.cache.states_mut());
+        let window = pool.read(self.platform, self.slot, span.read, 0..history * width);
+        let x = Array::cat(vec![window.rows_of(width), x], 0);
+        pool.write(self.platform, self.slot, span.write, 0, x.clone().slice(0, rows..rows + history));
+        x
+    }
+}
+
+impl<B: Backend> Sequences<B> for Cached<'_, B> {
+    fn positions(&self) -> Vec<usize> {
+        self.spans.iter().flat_map(|span| span.past..span.past + span.rows).collect()
+    }
+
+    fn attend(&mut self, q: Array<B>, k: Array<B>, v: Option<Array<B>>, how: Attend<B>) -> Array<B> {
+        let (&Attend { value_dim, scale, window, .. }, sinks) = (&how, how.sinks.as_ref());
+        self.cache.pages_mut().write(self.platform, self.slot, self.spans, [k].into_iter().chain(v).collect());
+        let mut pooled = None;
+        if let Some(Groups { ratio, keys: GroupKeys::Pooled(rows), .. }) = &how.groups {
+            pooled.insert(self.take(Side::Compressed)).store_groups(self.platform, rows.clone(), *ratio);
+        }
+        let pooled = pooled.as_ref().map(|side| (&*side.pages, side.slot, &side.spans[..]));
+        let selection = how.groups.as_ref().map(|groups| Selection {
+            ratio: groups.ratio,
+            chosen: groups.chosen.as_deref(),
+            pooled,
+        });
+        let plain = Attention::new(self.platform, self.cache.pages(), self.slot, scale);
+        Attention { window, sinks, value_dim, selection, ..plain }.apply(q, self.spans)
+    }
+
+    fn convolve(&mut self, x: Array<B>, taps: Array<B>, dilation: usize, side: Option<Side>) -> Array<B> {
+        let [kernel, _] = taps.dims();
+        let history = (kernel - 1) * dilation;
+        let convolve = |x: Array<B>| {
+            let rows = x.dims::<2>()[0] - history;
+            let tap = |tap: usize| {
+                x.clone().slice(0, tap * dilation..tap * dilation + rows) * taps.clone().slice(0, tap..tap + 1)
+            };
+            (1..kernel).map(tap).fold(tap(0), |sum, term| sum + term)
+        };
+        let (platform, mut outputs) = (self.platform, Vec::new());
+        if let Some(mut side) = side.map(|side| self.take(side)) {
+            side.store(platform, x);
+            for span in &side.spans {
+                outputs.push(convolve(side.before(platform, span, span.past + span.rows, history + span.rows)));
+            }
+        } else {
+            let mut first = 0;
+            for span in self.states {
+                outputs.push(convolve(self.slide(span, x.clone().slice(0, first..first + span.rows), history)));
+                first += span.rows;
+            }
+        }
+        Array::cat(outputs, 0)
+    }
+
+    fn group_rows(&mut self, side: Side, x: Array<B>, ratio: usize, len: usize) -> Option<(Array<B>, Vec<usize>)> {
+        let (mut side, mut rows, mut groups) = (self.take(side), Vec::new(), Vec::new());
+        side.store(self.platform, x);
+        for span in &side.spans {
+            for group in span.past / ratio..(span.past + span.rows) / ratio {
+                rows.push(side.before(self.platform, span, (group + 1) * ratio, len));
+                groups.push(group);
+            }
+        }
+        (!groups.is_empty()).then(|| (Array::cat(rows, 0), groups))
+    }
+
+    fn top_groups(
+        &mut self,
+        q: Array<B>,
+        weights: Option<Array<B>>,
+        keys: Option<Array<B>>,
+        ratio: usize,
+        count: usize,
+    ) -> Vec<Vec<usize>> {
+        let mut side = self.take(Side::IndexKeys);
+        side.store_groups(self.platform, keys, ratio);
+        side.top_groups(self.platform, q, weights, ratio, count)
+    }
+
+    /// The recurrent form, one token after the other.
+    fn delta_rule(&mut self, spec: &DeltaNet, [q, k, v, beta, decay]: [Array<B>; 5]) -> Array<B> {
+        let DeltaNet { value_heads: heads, key_dim, value_dim, .. } = *spec;
+        let (platform, pool, [rows, _]) = (self.platform, self.cache.states_mut(), q.dims());
+        // Each input gets a row for each token and value head.
+        let key_rows = (0..rows * heads).map(|row| row / heads * spec.key_heads + spec.key_head(row % heads));
+        let [q, k] = [q, k].map(|x| x.rows_of(key_dim).rows(key_rows.clone()));
+        let (v, beta, decay) = (v.rows_of(value_dim), beta.rows_of(1), decay.rows_of(1));
+
+        let (first, mut outputs) = (spec.window_values(), Vec::with_capacity(rows));
+        for span in self.states {
+            let state = pool.read(platform, self.slot, span.read, first..first + spec.matrix_values());
+            let mut state = state.reshape([heads, key_dim, value_dim]);
+            for row in outputs.len()..outputs.len() + span.rows {
+                let of = |x: &Array<B>| {
+                    let width = x.dims::<2>()[1];
+                    x.clone().slice(0, row * heads..(row + 1) * heads).reshape([heads, 1, width])
+                };
+                state = state * of(&decay);
+                let delta = (of(&v) - platform.matmul(of(&k), state.clone())) * of(&beta);
+                state = state + of(&k).reshape([heads, key_dim, 1]) * delta;
+                outputs.push(platform.matmul(of(&q), state.clone()).rows_of(heads * value_dim));
+            }
+            pool.write(platform, self.slot, span.write, first, state);
+        }
+        Array::cat(outputs, 0)
+    }
+}

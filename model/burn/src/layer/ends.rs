@@ -1,0 +1,28 @@
+//! What comes before the first layer and after the last.
+
+use burn::tensor::backend::Backend;
+use coel_weights::{config::ModelSpec, internal::StreamRoles, layout::Role};
+
+use super::{IN_LAYOUT, Operations, streams::Connection};
+use crate::array::Array;
+
+/// The residual stream for rows of the embedding table.
+pub fn embed<B: Backend>(spec: &ModelSpec, rows: Array<B>) -> Array<B> {
+    let rows = rows * spec.multipliers().map_or(1.0, |m| m.embedding_multiplier);
+    Array::cat(vec![rows; spec.streams().map_or(1, |streams| streams.count)], 1)
+}
+
+/// Logits from the residual stream after the last layer. `ops` has the [head's tensors](super::Parameters::of_head).
+pub fn logits<B: Backend>(spec: &ModelSpec, ops: &dyn Operations<B>, residual: Array<B>) -> Array<B> {
+    let norm_eps = spec.rms_norm_eps();
+    let x = match spec.streams() {
+        Some(streams) => Connection { ops, streams, roles: StreamRoles::MIXER, norm_eps }.read(residual),
+        None => ops.rms_norm(residual, &ops.vector(Role::InputNorm).expect(IN_LAYOUT), norm_eps),
+    };
+    let logits = ops.linear(&x, Role::Output) / spec.multipliers().map_or(1.0, |m| m.logits_scaling);
+    match spec.logit_softcap() {
+        // Adding zero times the logits keeps an overflow visible.
+        Some(cap) => (logits.clone() / cap).tanh() * cap + logits * 0.0,
+        None => logits,
+    }
+}
