@@ -1,6 +1,6 @@
 """Makes the tiny checkpoints of model/tests/families and model/tests/quantized, and what transformers computes from them.
 
-    pip install torch transformers safetensors tokenizers accelerate
+    pip install torch transformers safetensors tokenizers accelerate compressed-tensors
     python model/scripts/make_references.py [--out DIR] [NAME ...]
 
 Each folder is a random-weight checkpoint in the Hugging Face layout, as transformers saves it or, if it is in PUBLISHED,
@@ -13,8 +13,10 @@ as its family's makers publish it. It has a small tokenizer and `reference.safet
 
 `coel eval --model DIR --reference DIR/reference.safetensors` compares. The reference is computed in float32 by a model
 loaded in float32 from disk: one that was cast to BF16 keeps BF16 rotary tables and is off by 1e-2. Weights are drawn wide,
-and a prompt is taken only if none of its decisions (experts of any layer, greedy tokens) is closer than TIE_MARGIN to
+and a prompt is taken only if none of its decisions (experts, indexed keys, greedy tokens) is closer than TIE_MARGIN to
 going the other way, so that another order of additions cannot decide otherwise.
+
+The checkpoints in LONG also get `long.safetensors`: one long `input_ids` [t], and `logits` of every LONG_STEP-th token.
 
 `reference_of(DIR)` works for any checkpoint, not only these; `--model DIR` writes its reference beside its weights.
 """
@@ -22,9 +24,11 @@ going the other way, so that another order of additions cannot decide otherwise.
 import argparse
 import json
 import math
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import transformers
@@ -34,6 +38,9 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 ROWS, TOKENS, FOLLOW = 3, 16, 16
 # Of a logit, relative to the largest one; float32 in another order of additions is off by some 1e-6.
 TIE_MARGIN = 2e-3
+# Enough tokens for more than 512 groups of four. Among so many decisions, the closest is necessarily closer.
+LONG_TOKENS, LONG_STEP, LONG_TIE_MARGIN = 2250, 150, 2e-5
+LONG = ["qwen4-exp", "deepseek-v4", "deepseek-v4-fp4"]
 SPECIALS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 VOCAB = 320
 TEXT = Path(__file__).resolve().parent.parent / "src" / "tools" / "calibration.txt"
@@ -62,6 +69,18 @@ DEEPSEEK_V3 = dict(intermediate_size=64, moe_intermediate_size=32, n_routed_expe
                    kv_lora_rank=32, qk_nope_head_dim=32, qk_rope_head_dim=16, v_head_dim=16, rope_theta=1e4,
                    rope=dict(rope_type="yarn", factor=4.0, original_max_position_embeddings=32, mscale=1.0,
                              mscale_all_dim=1.0))
+KIMI_K2 = dict(DEEPSEEK_V3, n_routed_experts=6, n_group=1, topk_group=1, routed_scaling_factor=2.827, rope_theta=5e4,
+               rope=dict(DEEPSEEK_V3["rope"], beta_fast=1.0, beta_slow=1.0))
+DELTA_NET = dict(linear_num_key_heads=2, linear_num_value_heads=4, linear_key_head_dim=16, linear_value_head_dim=16)
+MROPE = dict(partial_rotary_factor=0.25, mrope_section=[2, 1, 1], mrope_interleaved=True)
+# With few index heads, ReLU would leave many keys tied at a score of zero.
+QWEN4_EXP = dict(QWEN3_5, **DELTA_NET, num_experts=4, hc_lowrank=32, indexer_n_heads=8, indexer_kv_heads=1,
+                 indexer_head_dim=32, ngram_vocab_size_base=50, make_ngram_vocab_size_divisible_by=16,
+                 split_ngram_parts=4, rope_theta=1e4, rope=MROPE)
+DEEPSEEK_V4 = dict(moe_intermediate_size=32, n_routed_experts=4, num_key_value_heads=1, head_dim=64, qk_rope_head_dim=16,
+                   q_lora_rank=32, o_groups=2, o_lora_rank=32, index_n_heads=8, index_head_dim=32, index_topk=2,
+                   sliding_window=6, swiglu_limit=1.5, num_hidden_layers=3, compress_ratios=[0, 4, 128], rope_theta=1e4,
+                   compress_rope_theta=4e4, rope=dict(rope_type="yarn", factor=4.0, original_max_position_embeddings=32))
 
 # Between them: grouped and single heads, head_dim given and derived, each kind of q/k norm, biases, clipping, weights
 # normalised or not, tied heads, dense layers first, last and between; sliding windows and rotary scaling that show within
@@ -202,14 +221,64 @@ FAMILIES = {
              kv_lora_rank=64, qk_nope_head_dim=24, qk_rope_head_dim=8, v_head_dim=32, rope_interleave=False,
              rms_norm_eps=0.01, rope_theta=1e4),
     ),
+    "qwen3_5": (
+        "Qwen3_5TextConfig",
+        dict(DELTA_NET, intermediate_size=64, head_dim=32, full_attention_interval=2, rope_theta=1e4, rope=MROPE),
+    ),
+    "qwen3-next": (
+        "Qwen3NextConfig",
+        dict(QWEN3_5, linear_key_head_dim=16, linear_value_head_dim=16, full_attention_interval=2, rope_theta=1e4,
+             rope=dict(partial_rotary_factor=0.25)),
+    ),
+    # No matrix of the experts is square, because transformers tells their orientation from their shape.
+    "qwen3-vl-moe": (
+        "Qwen3VLMoeTextConfig",
+        dict(moe_intermediate_size=96, num_experts=3, intermediate_size=96, head_dim=16, rope_theta=1e4,
+             rope=dict(mrope_section=[4, 2, 2], mrope_interleaved=True)),
+    ),
+    "kimi-k2": ("DeepseekV3Config", KIMI_K2),
+    "kimi-k25": ("DeepseekV3Config", KIMI_K2),
+    "kimi-k2-int4": ("DeepseekV3Config", KIMI_K2),
+    "minimax-m2": (
+        "MiniMaxM2Config",
+        dict(intermediate_size=32, num_local_experts=6, head_dim=32, rope_theta=1e4, rope=dict(partial_rotary_factor=0.5)),
+    ),
+    "qwen4-exp": (
+        "Qwen4ExpTextConfig",
+        dict(QWEN4_EXP, num_hidden_layers=3, full_attention_interval=3, ple_layer_ids=[2], heads_per_ngram=2,
+             ple_embed_dim=128, indexer_budget=8, indexer_compress_ratio=4, output_gate_type="sigmoid"),
+    ),
+    "qwen4-exp-text": (
+        "Qwen4ExpTextConfig",
+        dict(QWEN4_EXP, num_hidden_layers=3, full_attention_interval=2, ple_layer_ids=[1, 3], ngram_size=2,
+             heads_per_ngram=2, ple_conv_kernel_size=3, seed=7, hc_count=2, indexer_budget=6, indexer_compress_ratio=2,
+             norm_topk_prob=False, tie_word_embeddings=True),
+    ),
+    # Too few Sinkhorn iterations to converge and a large epsilon, so that both show.
+    "deepseek-v4": (
+        "DeepseekV4Config",
+        dict(DEEPSEEK_V4, compress_rate_hca=8, num_hash_layers=2, hc_sinkhorn_iters=3, hc_eps=0.01),
+    ),
+    # The published ratios, so its last layer compresses nothing before token 128.
+    "deepseek-v4-fp4": (
+        "DeepseekV4Config",
+        dict(DEEPSEEK_V4, num_hash_layers=1, max_position_embeddings=512, rope=dict(DEEPSEEK_V4["rope"], factor=16.0)),
+    ),
 }
+
+QWEN_VISION = dict(depth=1, hidden_size=8, intermediate_size=8, num_heads=2, patch_size=2, num_position_embeddings=4,
+                   out_hidden_size=64)
 
 # The configurations that wrap a text model, with their vision encoders.
 MULTIMODAL: dict[str, tuple[str, dict[str, Any]]] = {
-    "qwen3_5-moe": (
-        "Qwen3_5MoeConfig",
-        dict(depth=1, hidden_size=8, intermediate_size=8, num_heads=2, patch_size=2, num_position_embeddings=4,
-             out_hidden_size=64),
+    "qwen3_5-moe": ("Qwen3_5MoeConfig", QWEN_VISION),
+    "qwen3_5": ("Qwen3_5Config", QWEN_VISION),
+    "qwen3-vl-moe": ("Qwen3VLMoeConfig", dict(QWEN_VISION, deepstack_visual_indexes=[0])),
+    "qwen4-exp": ("Qwen4ExpConfig", QWEN_VISION),
+    "kimi-k25": (
+        "Kimi_K25Config",
+        dict(num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1, patch_size=2,
+             pos_emb_height=2, pos_emb_width=2),
     ),
     "gemma4": (
         "Gemma4Config",
@@ -266,18 +335,132 @@ def publish_fp8(config: Config, tensors: Tensors) -> None:
         tensors[f"{name}_scale_inv"] = scales
 
 
+def mxfp4(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """For each group of 32 columns, 16 bytes of E2M1 pairs and a biased exponent."""
+    levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
+    groups = matrix.float().unflatten(-1, (-1, 32))
+    exponents = (groups.abs().amax(dim=-1) / 6).log2().ceil()
+    scaled = groups / exponents.exp2()[..., None]
+    codes = (scaled.abs()[..., None] - levels).abs().argmin(dim=-1) + 8 * (scaled < 0)
+    pairs = codes[..., 0::2] + 16 * codes[..., 1::2]
+    return pairs.to(torch.uint8).contiguous(), (exponents + 127).to(torch.uint8).contiguous()
+
+
 def publish_mxfp4(config: Config, tensors: Tensors) -> None:
     """Experts as `[experts, outputs, groups, 16]` bytes of E2M1 pairs, with a power of two for each group of 32."""
     kept = ["model.layers.*.self_attn", "model.layers.*.mlp.router", "model.embed_tokens", "lm_head"]
     config["quantization_config"] = dict(quant_method="mxfp4", modules_to_not_convert=kept)
-    levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
     for name in [name for name in tensors if name.endswith(("gate_up_proj", "down_proj"))]:
-        groups = tensors.pop(name).float().transpose(1, 2).unflatten(-1, (-1, 32))
-        exponents = (groups.abs().amax(dim=-1) / 6).log2().ceil()
-        scaled = groups / exponents.exp2()[..., None]
-        codes = (scaled.abs()[..., None] - levels).abs().argmin(dim=-1) + 8 * (scaled < 0)
-        tensors[f"{name}_blocks"] = (codes[..., 0::2] + 16 * codes[..., 1::2]).to(torch.uint8).contiguous()
-        tensors[f"{name}_scales"] = (exponents + 127).to(torch.uint8).contiguous()
+        tensors[f"{name}_blocks"], tensors[f"{name}_scales"] = mxfp4(tensors.pop(name).transpose(1, 2))
+
+
+def publish_qwen3_next(config: Config, _tensors: Tensors) -> None:
+    """An interval in place of the list of layer types."""
+    config["full_attention_interval"] = config.pop("layer_types").index("full_attention") + 1
+
+
+def publish_qwen3_vl(config: Config, tensors: Tensors) -> None:
+    """Experts as `[experts, inputs, outputs]`, as transformers 4 saved them."""
+    config["transformers_version"] = "4.57.0.dev0"
+    text = config["text_config"]
+    text.update(num_experts=text.pop("num_local_experts", text.get("num_experts")), norm_topk_prob=True)
+    tensors.update({name: tensor.transpose(1, 2).contiguous() for name, tensor in tensors.items() if ".experts." in name})
+
+
+def publish_kimi(config: Config, tensors: Tensors) -> None:
+    """DeepSeek-V3 under another `model_type`, without a layer for multi-token prediction."""
+    text = config.get("text_config", config)
+    text.pop("num_mtp_layers", None)
+    text.update(model_type="kimi_k2", architectures=["DeepseekV3ForCausalLM"], num_nextn_predict_layers=0,
+                scoring_func="sigmoid", topk_method="noaux_tc")
+    widen(tensors, "e_score_correction_bias")
+    if text is not config:
+        config["architectures"] = ["KimiK25ForConditionalGeneration"]
+        # Saving applies a renaming that is meant for the vision encoder to the text model too.
+        for name in list(tensors):
+            published = name.removeprefix("model.").replace("language_model.model.blocks.", "language_model.model.layers.")
+            tensors[published] = tensors.pop(name)
+
+
+def publish_kimi_int4(config: Config, tensors: Tensors) -> None:
+    """Experts as compressed-tensors packs them: eight 4-bit integers in an I32, with a scale for each group of 32. Scales have
+    four significant bits, as in `publish_fp8`."""
+    publish_kimi(config, tensors)
+    weights = dict(type="int", num_bits=4, strategy="group", group_size=32, symmetric=True, dynamic=False)
+    config["quantization_config"] = dict(
+        quant_method="compressed-tensors", format="pack-quantized", quantization_status="compressed",
+        config_groups=dict(group_0=dict(targets=["Linear"], weights=weights)),
+        ignore=["lm_head", "re:.*self_attn.*", "re:.*shared_experts.*", r"re:.*mlp\.(gate|up|gate_up|down)_proj.*"],
+    )
+    for name in [name for name in tensors if ".experts." in name]:
+        tensors[f"{name}_shape"] = torch.tensor(tensors[name].shape, dtype=torch.int32)
+        groups = tensors.pop(name).float().unflatten(-1, (-1, 32))
+        fraction, exponent = torch.frexp(groups.abs().amax(dim=-1) / 8)
+        scales = torch.ldexp((fraction * 16).ceil() / 16, exponent)
+        codes = ((groups / scales[..., None]).round().clamp(-8, 7) + 8).flatten(-2).to(torch.uint8)
+        tensors[f"{name}_packed"] = (codes[:, 0::2] + 16 * codes[:, 1::2]).contiguous().view(torch.int32)
+        tensors[f"{name}_scale"] = scales.bfloat16()
+
+
+def publish_minimax(config: Config, tensors: Tensors) -> None:
+    """`rotary_dim`, and an F32 router."""
+    rope = config.pop("rope_parameters")
+    config.pop("partial_rotary_factor", None)
+    config.update(rope_theta=rope["rope_theta"], rotary_dim=int(config["head_dim"] * rope["partial_rotary_factor"]),
+                  scoring_func="sigmoid", use_routing_bias=True, use_qk_norm=True, qk_norm_type="per_layer")
+    widen(tensors, "e_score_correction_bias", "gate.weight")
+
+
+def publish_qwen4_exp(config: Config, tensors: Tensors) -> None:
+    """Indexed layers named `full_attention`, and the n-gram table in shards."""
+    text = config["text_config"]
+    text["layer_types"] = [kind.replace("indexed", "full") for kind in text["layer_types"]]
+    text["full_attention_interval"] = text["layer_types"].index("full_attention") + 1
+    for name in [name for name in tensors if name.endswith("ngram_embedding.weight")]:
+        for index, shard in enumerate(tensors.pop(name).chunk(text["split_ngram_parts"])):
+            tensors[name.replace(".weight", f".shard_{index}.weight")] = shard.clone()
+
+
+def publish_deepseek_v4(_config: Config, tensors: Tensors) -> None:
+    """The names that saving does not restore, F32 for the small tensors, and the start of an MTP module."""
+    for name in list(tensors):
+        published = name.removeprefix("model.").replace("embed_tokens", "embed").replace("hc_head.hc_", "hc_head_")
+        tensors[published.replace("attn.norm.", "attn.kv_norm.")] = tensors.pop(name)
+    widen(tensors, "_fn", "_base", "_scale", "attn_sink", "ape", "gate.bias")
+    tensors["mtp.0.norm.weight"] = tensors["norm.weight"].clone()
+
+
+def publish_deepseek_v4_fp4(config: Config, tensors: Tensors) -> None:
+    """DeepSeek's own keys, MXFP4 experts, and other projections in E4M3 with a power of two per block."""
+    publish_deepseek_v4(config, tensors)
+    block = 128
+    rates, rope = config.pop("compress_rates"), config.pop("rope_parameters")["compress"]
+    config.update(
+        compress_ratios=[rates.get(kind, 0) for kind in config.pop("layer_types")] + [0],
+        num_hash_layers=config.pop("mlp_layer_types").count("hash_moe"),
+        qk_rope_head_dim=int(config["head_dim"] * config.pop("partial_rotary_factor")),
+        rope_scaling=dict(type="yarn", factor=rope["factor"], beta_fast=32, beta_slow=1,
+                          original_max_position_embeddings=rope["original_max_position_embeddings"]),
+        topk_method="noaux_tc",
+        expert_dtype="fp4",
+        quantization_config=dict(quant_method="fp8", fmt="e4m3", scale_fmt="ue8m0", activation_scheme="dynamic",
+                                 weight_block_size=[block, block]),
+    )
+    for name, tensor in list(tensors.items()):
+        if ".experts." in name:
+            pairs, exponents = mxfp4(tensor)
+            tensors[name] = pairs.flatten(-2).view(torch.int8)
+        elif any(part in name for part in (".wq_", ".wo_", ".attn.wkv.", ".shared_experts.")):
+            rows, cols = tensor.shape
+            blocks = tensor.float().view(math.ceil(rows / block), min(rows, block), -1, min(cols, block))
+            powers = (blocks.abs().amax(dim=(1, 3)) / 448).log2().ceil()
+            # Random blocks would all get the same scale.
+            powers += torch.arange(powers.numel()).view_as(powers)
+            tensors[name] = (blocks / powers.exp2()[:, None, :, None]).view(rows, cols).to(torch.float8_e4m3fn)
+            exponents = (powers + 127).to(torch.uint8)
+        else:
+            continue
+        tensors[name.replace(".weight", ".scale")] = exponents.view(torch.float8_e8m0fnu)
 
 
 # What turns a saved checkpoint into the form in which its family is published.
@@ -288,8 +471,18 @@ PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "glm4-moe": publish_deepseek,
     "deepseek-v3-fp8": publish_fp8,
     "gpt-oss-mxfp4": publish_mxfp4,
+    "qwen3_5": publish_qwen3_5,
+    "qwen3-next": publish_qwen3_next,
+    "qwen3-vl-moe": publish_qwen3_vl,
+    "kimi-k2": publish_kimi,
+    "kimi-k25": publish_kimi,
+    "kimi-k2-int4": publish_kimi_int4,
+    "minimax-m2": publish_minimax,
+    "qwen4-exp": publish_qwen4_exp,
+    "deepseek-v4": publish_deepseek_v4,
+    "deepseek-v4-fp4": publish_deepseek_v4_fp4,
 }
-QUANTIZED = ["deepseek-v3-fp8", "gpt-oss-mxfp4"]
+QUANTIZED = ["deepseek-v3-fp8", "deepseek-v4-fp4", "gpt-oss-mxfp4", "kimi-k2-int4"]
 
 
 def train_tokenizer() -> Tokenizer:
@@ -308,17 +501,26 @@ def draw_weights(model: torch.nn.Module, seed: int) -> None:
     """Random weights wide enough that no two choices are alike: rows keep their size from layer to layer."""
     generator = torch.Generator().manual_seed(seed)
     family = model.config.model_type
-    buffers = [(name, buffer) for name, buffer in model.named_buffers() if name.endswith(("bias", "layer_scalar"))]
+    drawn = ("bias", "layer_scalar", "tid2eid")
+    buffers = [(name, buffer) for name, buffer in model.named_buffers() if name.endswith(drawn)]
     for name, parameter in sorted([*model.named_parameters(), *buffers]):
         values = torch.randn(parameter.shape, generator=generator)
-        if "norm" in name and family.startswith("qwen3_5") and "linear_attn" not in name:
+        if "norm" in name and family.startswith(("qwen3_5", "qwen3_next", "qwen4_exp")) and "linear_attn" not in name:
             # Stored as offsets from 1.
             values = 0.3 * values
         elif "q_norm" in name and family.startswith("gemma4"):
             # Its scores are not divided by the root of the head size.
             values = 0.4 + 0.1 * values
-        elif "norm" in name or name.endswith("per_expert_scale"):
+        elif "norm" in name or name.endswith(("per_expert_scale", "hc.scale", "hc_scale")):
             values = 1 + 0.3 * values
+        elif name.endswith("tid2eid"):
+            order = torch.rand(len(parameter), model.config.n_routed_experts, generator=generator).argsort(dim=-1)
+            values = order[:, :parameter.shape[1]]
+        elif "ngram_embedding" in name or (name.endswith("sinks") and family == "deepseek_v4"):
+            values = 0.8 * values
+        elif "input_mix_weight_down" in name or "block_inject_weight" in name:
+            # Their products are divided by the number of streams.
+            values = values * 4 / math.sqrt(parameter.shape[-1])
         elif name.endswith("router.scale"):
             values = 8 + 2 * values
         elif name.endswith("layer_scalar"):
@@ -356,13 +558,14 @@ def make_checkpoint(name: str, folder: Path) -> None:
     config = getattr(transformers, kind)(**fields)
     if name in MULTIMODAL:
         outer, vision = MULTIMODAL[name]
-        config = getattr(transformers, outer)(text_config=config, vision_config=vision)
+        extra = dict(projection_hidden_size=8, tie_word_embeddings=False) if name == "kimi-k25" else {}
+        config = getattr(transformers, outer)(text_config=config, vision_config=vision, **extra)
         model = transformers.AutoModelForImageTextToText.from_config(config, dtype=torch.float32)
     else:
         model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     draw_weights(model, seed=sum(map(ord, name)))
-    # Multimodal checkpoints are published with fused experts, as transformers holds them.
-    model.to(torch.bfloat16).save_pretrained(folder, save_original_format=name not in MULTIMODAL)
+    # Multimodal checkpoints other than Kimi's are published with fused experts, as transformers holds them.
+    model.to(torch.bfloat16).save_pretrained(folder, save_original_format=name not in MULTIMODAL or name == "kimi-k25")
     if name in PUBLISHED:
         keys, tensors = json.loads((folder / "config.json").read_text()), load_file(folder / "model.safetensors")
         tensors = {name: tensor.clone() for name, tensor in tensors.items()}
@@ -383,11 +586,24 @@ def gap(scores: torch.Tensor, k: int) -> float:
     return float((best[:, k - 1] - best[:, k]).min() / scores[scores.isfinite()].abs().max())
 
 
-def routing(router: Any, output: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, float]:
+def selection_gap(scores: torch.Tensor, k: int) -> float:
+    """The `gap` of an indexer's scores, over the queries that see more than `k` keys."""
+    return min((gap(row[None], k) if row[row.isfinite()].any() else 0.0
+                for row in scores.flatten(0, -2) if row.isfinite().sum() > k), default=math.inf)
+
+
+def routing(router: Any, inputs: tuple[torch.Tensor, ...], output: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, float]:
     """The experts that a router chose, sorted, and the margin of its closest decision."""
     scores, _weights, chosen = output
     margin = math.inf
-    if hasattr(router, "per_expert_scale"):
+    if hasattr(router, "tid2eid"):
+        return chosen.sort(dim=-1).values, margin
+    if hasattr(router, "score_fn"):
+        scores = router.score_fn(scores) + router.e_score_correction_bias
+    elif type(router).__name__.startswith("MiniMax"):
+        # Its selection bias is an argument.
+        scores = scores.sigmoid() + inputs[1]
+    elif hasattr(router, "per_expert_scale"):
         # Gemma's router returns probabilities.
         scores = scores.log() - scores.log().mean(dim=-1, keepdim=True)
     elif hasattr(router, "e_score_correction_bias"):
@@ -403,25 +619,35 @@ class Reference:
     """A checkpoint in float32, watched while it computes."""
 
     def __init__(self, folder: Path):
-        model, loaded = transformers.AutoModelForCausalLM.from_pretrained(
+        keys = json.loads((folder / "config.json").read_text())
+        loader, config = transformers.AutoModelForCausalLM, None
+        if keys["model_type"] in ("kimi_k25", "qwen3_vl_moe"):
+            loader = transformers.AutoModelForImageTextToText
+        elif keys["model_type"] == "kimi_k2":
+            config = transformers.DeepseekV3Config.from_dict({**keys, "model_type": "deepseek_v3"})
+        model, loaded = loader.from_pretrained(
             folder, dtype=torch.float32, attn_implementation="eager", experts_implementation="eager",
-            output_loading_info=True,
+            output_loading_info=True, config=config,
         )
         if loaded["missing_keys"]:
             raise SystemExit(f"{folder}: transformers did not find {sorted(loaded['missing_keys'])}")
-        # Dequantized weights arrive in BF16.
-        self.model = model.float().eval()
+        # Dequantized weights arrive in BF16, and a model from compressed-tensors refuses its own `float`.
+        self.model = torch.nn.Module.float(model).eval()
         self.seen: list[tuple[torch.Tensor, float]] = []
         for router in [module for module in self.model.modules() if type(module).__name__.endswith("Router")]:
-            router.register_forward_hook(lambda module, _inputs, output: self.seen.append(routing(module, output)))
+            router.register_forward_hook(lambda *call: self.seen.append(routing(*call)))
 
     @torch.no_grad()
     def run(self, tokens: list[int]):
-        """Logits [t, vocab], routes [sparse layers, t, k] or None, and the closest routing decision's margin."""
+        """Logits [t, vocab], routes [sparse layers, t, k] or None, and the closest margin of a router or indexer."""
         self.seen.clear()
-        logits = self.model(torch.tensor([tokens]), use_cache=False).logits[0]
+        code = sys.modules[type(self.model).__module__]
+        select = getattr(code, "select_topk_indices", None)
+        with mock.patch.object(code, "select_topk_indices", wraps=select, create=True) as selections:
+            logits = self.model(torch.tensor([tokens]), use_cache=False).logits[0]
         routes = [chosen for chosen, _ in self.seen]
-        margin = min((margin for _, margin in self.seen), default=math.inf)
+        margins = [margin for _, margin in self.seen] + [selection_gap(*call.args) for call in selections.call_args_list]
+        margin = min(margins, default=math.inf)
         return logits, torch.stack(routes) if routes else None, margin
 
     def row(self, tokens: list[int], follow: int):
@@ -440,14 +666,17 @@ class Reference:
 def reference_of(folder: Path, rows: int = ROWS, tokens: int = TOKENS, follow: int = FOLLOW):
     """The tensors of a reference on random prompts without near-ties, and the margin of the closest decision."""
     reference = Reference(folder)
-    vocab = reference.model.config.get_text_config().vocab_size
+    config = reference.model.config.get_text_config()
     generator = torch.Generator().manual_seed(1)
     found, margins, tried = [], [], 0
     while len(found) < rows:
         tried += 1
         if tried > 4000:
             raise SystemExit(f"{folder}: every prompt has a near-tie")
-        prompt = torch.randint(len(SPECIALS), vocab, (tokens,), generator=generator).tolist()
+        prompt = torch.randint(len(SPECIALS), config.vocab_size, (tokens,), generator=generator).tolist()
+        if getattr(config, "ple_layer_ids", None) and found:
+            # An n-gram does not reach back over an end of text.
+            prompt[tokens // 3] = int(torch.tensor(config.eos_token_id).flatten()[0])
         logits, routes, greedy, margin = reference.row(prompt, follow)
         if margin >= TIE_MARGIN and len(set(greedy[tokens:])) > follow // 3:
             found.append((prompt, logits, routes, greedy))
@@ -461,6 +690,17 @@ def reference_of(folder: Path, rows: int = ROWS, tokens: int = TOKENS, follow: i
     if routes[0] is not None:
         tensors["routes"] = torch.stack(routes)
     return tensors, min(margins), tried
+
+
+def long_reference_of(folder: Path) -> Tensors:
+    """Some of the logits of one long random prompt."""
+    reference, generator = Reference(folder), torch.Generator().manual_seed(1)
+    for _ in range(100):
+        prompt = torch.randint(VOCAB, (LONG_TOKENS,), generator=generator)
+        logits, _, margin = reference.run(prompt.tolist())
+        if margin >= LONG_TIE_MARGIN:
+            return {"input_ids": prompt, "logits": logits[LONG_STEP - 1::LONG_STEP].contiguous()}
+    raise SystemExit(f"{folder}: every long prompt has a near-tie")
 
 
 def main() -> None:
@@ -480,6 +720,8 @@ def main() -> None:
     for folder in folders:
         tensors, margin, tried = reference_of(folder)
         save_file(tensors, folder / "reference.safetensors")
+        if folder.name in LONG and not arguments.model:
+            save_file(long_reference_of(folder), folder / "long.safetensors")
         size = sum(path.stat().st_size for path in folder.iterdir())
         largest = tensors["logits"].abs().max().item()
         print(f"{folder.name}: {size} bytes, margin {margin:.4f}, {tried} prompts tried, largest logit {largest:.2f}", flush=True)

@@ -30,6 +30,7 @@ use coel_model::{
         error::LoadError,
         layout::{self, ExpertId},
         matrix::DType,
+        memory::WeightBytes,
         parts::{PartKind, parts},
         slices::Precision,
         tensors::{ElementType, Tensors},
@@ -37,6 +38,7 @@ use coel_model::{
 };
 use safetensors::Dtype;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::{
     synth::{self, Stored},
@@ -78,13 +80,18 @@ fn every_family_has_a_checkpoint() {
     }
 }
 
-/// Runs a checkpoint on the CPU and compares it with a reference of at most 128 tokens per row.
-pub fn compare(checkpoint: &Checkpoint, reference: &Path, executor: ExecutorKind) -> ReferenceReport {
-    let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
+fn start(checkpoint: &Checkpoint, executor: ExecutorKind, kv_tokens: usize) -> Engine {
+    let options = EngineOptions { kv_tokens, ..EngineOptions::default() };
     let setup = EngineSetup::default().with_executor(executor);
     let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
     assert_eq!(engine.class().starts_with("burn"), executor == ExecutorKind::Burn);
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
+    engine
+}
+
+/// Runs a checkpoint on the CPU and compares it with a reference of at most 128 tokens per row.
+pub fn compare(checkpoint: &Checkpoint, reference: &Path, executor: ExecutorKind) -> ReferenceReport {
+    let engine = start(checkpoint, executor, 128);
     eval_reference(&LocalModel { engine, text: TextModel::open(checkpoint).unwrap() }, reference).unwrap()
 }
 
@@ -93,6 +100,7 @@ fn check_families(executor: ExecutorKind) {
     for name in FAMILIES.iter() {
         let checkpoint = open(name);
         let report = compare(&checkpoint, &family(name).join("reference.safetensors"), executor);
+        println!("{name} on {executor}: logit error {:.1e}", report.max_rel_logit_error);
         let routes = 48 * checkpoint.config().sparse_layers().count();
         let is_recurrent = checkpoint.spec().layers().iter().any(|layer| layer.delta_net().is_some());
         let error_max = if is_recurrent { RECURRENT_ERROR_MAX } else { LOGIT_ERROR_MAX };
@@ -124,8 +132,12 @@ fn quantized_safetensors_match_transformers() {
         ("deepseek-v3-fp8", ExecutorKind::Tuned, LOGIT_ERROR_MAX),
         ("deepseek-v3-fp8", ExecutorKind::Burn, LOGIT_ERROR_MAX),
         ("gpt-oss-mxfp4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
-        // The MXFP4 kernel rounds its inputs to 8 bits, which also changes a close routing decision.
+        ("deepseek-v4-fp4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
+        ("kimi-k2-int4", ExecutorKind::Burn, LOGIT_ERROR_MAX),
+        // The 4-bit kernels round their inputs to 8 bits, which also changes a close routing decision.
         ("gpt-oss-mxfp4", ExecutorKind::Tuned, 0.1),
+        ("deepseek-v4-fp4", ExecutorKind::Tuned, 0.1),
+        ("kimi-k2-int4", ExecutorKind::Tuned, 0.1),
     ] {
         let dir = family("../quantized").join(name);
         let report = compare(&Checkpoint::open(&dir).unwrap(), &dir.join("reference.safetensors"), executor);
@@ -158,7 +170,7 @@ fn logits_at(checkpoint: &Checkpoint, precision: Precision, step: usize) -> Vec<
 
 #[test]
 fn prefill_has_the_bits_of_decode() {
-    let quantized = ["../quantized/deepseek-v3-fp8", "../quantized/gpt-oss-mxfp4"];
+    let quantized = ["../quantized/deepseek-v3-fp8", "../quantized/deepseek-v4-fp4", "../quantized/gpt-oss-mxfp4"];
     for name in FAMILIES.iter().map(String::as_str).chain(quantized) {
         let checkpoint = open(name);
         let [prefill, decode] = [24, 1].map(|step| logits_at(&checkpoint, Precision::Exact, step));
@@ -166,19 +178,54 @@ fn prefill_has_the_bits_of_decode() {
     }
 }
 
+/// A copy of a checkpoint in which one field of the text model has another value.
+fn with_field(name: &str, key: &str, value: Value) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    for file in ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"] {
+        fs::copy(family(name).join(file), dir.path().join(file)).unwrap();
+    }
+    let path = dir.path().join("config.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
+    text[key] = value;
+    fs::write(&path, config.to_string()).unwrap();
+    dir
+}
+
+/// The prompt has more groups than one block of keys holds, its chunks end inside groups, and windows reuse their pages.
+#[test]
+fn sparse_attention_matches_transformers_in_a_long_context() {
+    const CONTEXT: usize = 2304;
+    for (name, executor) in [
+        ("qwen4-exp", ExecutorKind::Burn),
+        ("qwen4-exp", ExecutorKind::Tuned),
+        ("deepseek-v4", ExecutorKind::Burn),
+        ("deepseek-v4", ExecutorKind::Tuned),
+        // It has groups of 128 tokens. The tuned MXFP4 kernel rounds its inputs.
+        ("../quantized/deepseek-v4-fp4", ExecutorKind::Burn),
+    ] {
+        let dir = with_field(name, "max_position_embeddings", CONTEXT.into());
+        let engine = start(&Checkpoint::open(dir.path()).unwrap(), executor, CONTEXT);
+        let reference =
+            Tensors::parse(WeightBytes::map(&family(name).join("long.safetensors")).unwrap(), name).unwrap();
+        let tokens = Vec::from_iter(reference.integers("input_ids").unwrap().1.into_iter().map(|token| token as u32));
+        let (shape, expected) = reference.floats("logits").unwrap();
+        let mut session = engine.open_session(CONTEXT).unwrap();
+        let advance = |chunk| block_on(session.advance(chunk, Want::Last)).unwrap().logits;
+        let found: Vec<f32> = tokens.chunks(tokens.len() / shape[0]).flat_map(advance).collect();
+        assert_eq!(found.len(), expected.len());
+        let largest = expected.iter().map(|logit| logit.abs()).fold(0.0, f32::max);
+        let error = found.iter().zip(&expected).map(|(a, b)| (a - b).abs() / largest).max_by(f32::total_cmp).unwrap();
+        println!("{name} on {executor}: logit error {error:.1e}");
+        assert!(error <= 1e-4, "{name} on {executor}: {error}");
+    }
+}
+
 /// Shows that the comparison with transformers sees a difference: with one field read wrongly, the reference is not met.
 #[test]
 fn a_field_read_wrongly_shows() {
     let change = |name: &str, key: &str, value: Value| {
-        let dir = tempfile::tempdir().unwrap();
-        for file in ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"] {
-            fs::copy(family(name).join(file), dir.path().join(file)).unwrap();
-        }
-        let path = dir.path().join("config.json");
-        let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
-        text[key] = value;
-        fs::write(&path, config.to_string()).unwrap();
+        let dir = with_field(name, key, value);
         let model = LocalModel::open(dir.path(), Device::Cpu).unwrap();
         eval_reference(&model, &family(name).join("reference.safetensors")).unwrap()
     };
@@ -214,6 +261,17 @@ fn a_field_read_wrongly_shows() {
         ("deepseek-v3", "rope_interleave", json!(false)),
         ("deepseek-v3", "routed_scaling_factor", json!(2.4)),
         ("glm4-moe-lite", "norm_topk_prob", json!(true)),
+        ("minimax-m2", "rotary_dim", json!(32)),
+        ("kimi-k25", "routed_scaling_factor", json!(2.5)),
+        ("qwen4-exp", "indexer_budget", json!(12)),
+        ("qwen4-exp", "indexer_compress_ratio", json!(2)),
+        ("qwen4-exp", "output_gate_type", json!("silu")),
+        ("qwen4-exp", "eos_token_id", json!(1)),
+        ("deepseek-v4", "index_topk", json!(3)),
+        ("deepseek-v4", "sliding_window", json!(7)),
+        ("deepseek-v4", "hc_sinkhorn_iters", json!(2)),
+        ("deepseek-v4", "hc_eps", json!(1e-6)),
+        ("deepseek-v4", "swiglu_limit", json!(1.6)),
     ] {
         let report = change(name, key, value);
         assert!(report.max_rel_logit_error > 1e-3 && !report.passed, "{name} with another {key}: {report:?}");
@@ -315,7 +373,7 @@ fn every_familys_matrices_can_be_sliced() {
 
 #[test]
 fn a_random_checkpoint_of_another_depth_has_its_familys_tensors() {
-    for name in ["qwen3_5-moe", "gemma4", "glm4-moe-lite", "../quantized/gpt-oss-mxfp4"] {
+    for name in ["qwen3_5-moe", "gemma4", "glm4-moe-lite", "qwen4-exp", "deepseek-v4", "../quantized/gpt-oss-mxfp4"] {
         let dir = tempfile::tempdir().unwrap();
         SynthSpec::new(&family(name).display().to_string(), Some(5), 1).unwrap().write(dir.path(), |_, _| {}).unwrap();
         let checkpoint = Checkpoint::open(dir.path()).unwrap();
@@ -446,7 +504,8 @@ fn fused(checkpoint: &Checkpoint) -> Vec<Stored> {
 fn experts_in_one_tensor_are_cut_in_place() {
     for name in FAMILIES.iter() {
         let single = open(name);
-        if !is_plain(&single) {
+        // Qwen3-VL is published with transposed experts, which are copied as they load.
+        if !is_plain(&single) || single.spec().family() == Family::Qwen3VlMoe {
             continue;
         }
         let dir = tempfile::tempdir().unwrap();
