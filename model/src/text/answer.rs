@@ -16,15 +16,15 @@ mod keyed;
 
 use std::collections::HashMap;
 
-use serde_json::Value;
 use serde_json::value::RawValue;
+use serde_json::{Map, Value};
 
 use super::json_schema::Document;
 use super::tokenizer::BREAK;
 pub use arguments::parse_arguments;
 use arguments::tagged_value;
-pub(crate) use growing::Object as JsonObject;
-use growing::{Object, after_call, beginning, whole_json};
+use growing::{Object, after_call, beginning};
+pub(crate) use growing::{Object as JsonObject, whole_json};
 pub(crate) use keyed::{KEY as ARGUMENT_KEY, VALUE as ARGUMENT_VALUE};
 
 /// A piece of an answer.
@@ -47,6 +47,8 @@ pub enum Part {
 pub(super) const THOUGHT: (&str, &str) = ("<think>", "</think>");
 /// Precedes a reasoning that is not at the start of a reply, which only a markup can tell from text. A Unicode noncharacter.
 pub(super) const RESTART: char = '\u{fdd2}';
+/// In place of `arguments`, the key under which a markup gives texts whose types only the tool's schema knows.
+pub(super) const UNTYPED: &str = "untyped_arguments";
 /// The tags around the arguments of a GLM call.
 pub(super) const ARGUMENT_TAGS: [&str; 4] = [ARGUMENT_KEY.0, ARGUMENT_KEY.1, ARGUMENT_VALUE.0, ARGUMENT_VALUE.1];
 /// How a call begins and ends; what ends by itself has no marker.
@@ -89,11 +91,16 @@ pub(crate) enum CallFormat {
     DeepSeek {
         is_fenced: bool,
     },
+    Kimi,
+    /// `<invoke name="NAME">` and `<parameter name="NAME">` tags.
+    MiniMax,
+    /// DeepSeek-V4's variant of those tags.
+    Dsml,
 }
 
 /// Why a text does not begin with a call.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum NoCall {
+pub(super) enum NoCall {
     /// It may once more has come.
     Yet,
     Never,
@@ -364,7 +371,7 @@ impl AnswerParser {
                 return Ok((self.typed_call(name, written).ok_or(NoCall::Never)?, text.len() - rest.len()));
             }
             let (name, begun) = tag(rest, PARAMETER.0)?;
-            let (value, after) = value(begun, PARAMETER.1, [PARAMETER.0, FUNCTION.1])?;
+            let (value, after) = closed_value(begun, PARAMETER.1, [PARAMETER.0, FUNCTION.1])?;
             let value = value.strip_prefix('\n').unwrap_or(value);
             written.push((name, value.strip_suffix('\n').unwrap_or(value)));
             rest = after;
@@ -434,6 +441,12 @@ impl AnswerParser {
         for call in calls {
             let name: String = serde_json::from_str(call.get("name")?.get()).ok()?;
             self.tool(&name)?;
+            if let Some(texts) = call.get(UNTYPED) {
+                let texts: Map<String, Value> = serde_json::from_str(texts.get()).ok()?;
+                let written = texts.iter().map(|(name, text)| Some((name.as_str(), text.as_str()?)));
+                parts.extend(self.typed_call(&name, written.collect::<Option<_>>()?)?);
+                continue;
+            }
             let arguments = call.get("arguments").or(call.get("parameters")).map(|arguments| arguments.get());
             let arguments = arguments.filter(|arguments| *arguments != "null").unwrap_or("{}");
             // Some write the object as text.
@@ -460,8 +473,14 @@ fn tag<'a>(text: &'a str, open: &str) -> Result<(&'a str, &'a str), NoCall> {
     }
 }
 
+/// What follows the `tag` that `text` must begin with.
+pub(super) fn after_tag<'a>(text: &'a str, tag: &str) -> Result<&'a str, NoCall> {
+    let text = text.trim_start();
+    text.strip_prefix(tag).ok_or(if tag.starts_with(text) { NoCall::Yet } else { NoCall::Never })
+}
+
 /// The value of an argument, and what follows its end. Code may hold the same tags, so the end is where one of `next` follows.
-fn value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> Result<(&'a str, &'a str), NoCall> {
+pub(super) fn closed_value<'a>(text: &'a str, close: &str, next: [&str; 2]) -> Result<(&'a str, &'a str), NoCall> {
     for (end, tag) in text.match_indices(close) {
         let rest = &text[end + tag.len()..];
         let follows = rest.trim_start();

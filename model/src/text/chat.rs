@@ -7,8 +7,9 @@
 //!
 //! - `conversation`: what a template is given. `sources`: which templates a checkpoint has.
 //! - `jinja`: the environment that they run in. `tools`: what they do with tools, and the fallback for the rest.
-//! - `repairs`: chats in an order that a template refuses. `thinking`: turning reasoning off.
-//! - `markup`: what the templates of gpt-oss, Gemma 4 and DeepSeek need besides.
+//! - `repairs`: chats in an order that a template refuses. `thinking`: turning reasoning off, and its efforts.
+//! - `markup`: what the templates of gpt-oss, Gemma 4, DeepSeek and Kimi need besides.
+//! - `results`: the order and ids of tools' results. `typescript`: how Kimi K2.5 is shown tools.
 //! - `replacement`: the templates of users and adapters.
 
 mod conversation;
@@ -16,9 +17,11 @@ mod jinja;
 mod markup;
 mod repairs;
 pub(crate) mod replacement;
+mod results;
 pub(crate) mod sources;
 mod thinking;
 mod tools;
+mod typescript;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,12 +31,13 @@ use chrono::{Local, NaiveDateTime};
 use minijinja::Value;
 use serde_json::{Map, Value as Json};
 
-use crate::text::answer::CallFormat;
+use crate::text::answer::{CallFormat, THOUGHT};
 use crate::text::markup::Markup;
 use crate::text::tokenizer::config::{CONFIG, ConfigError, Files, TokenizerConfig};
 use jinja::{Program, from_json};
 use repairs::Repairs;
 use sources::Source;
+use thinking::Efforts;
 use tools::ToolSupport;
 
 pub use conversation::{Conversation, Message, ToolCall};
@@ -99,11 +103,19 @@ struct Template {
     program: Program,
     /// Detected on first use.
     tools: OnceLock<ToolSupport>,
+    efforts: OnceLock<Efforts>,
+    /// Whether it writes `<think>` anywhere.
+    has_reasoning: bool,
 }
 
 impl Template {
     fn compile(source: &str) -> Result<Self, String> {
-        Ok(Self { program: Program::compile(source).map_err(|error| error.to_string())?, tools: OnceLock::new() })
+        Ok(Self {
+            program: Program::compile(source).map_err(|error| error.to_string())?,
+            tools: OnceLock::new(),
+            efforts: OnceLock::new(),
+            has_reasoning: source.contains(THOUGHT.0),
+        })
     }
 }
 
@@ -135,7 +147,11 @@ impl ChatTemplate {
     }
 
     /// Call it before the first rendering.
-    pub(crate) fn with_markup(self, markup: Option<Markup>) -> Self {
+    pub(crate) fn with_markup(mut self, markup: Option<Markup>) -> Self {
+        if let Some(source) = sources::built_in(markup).filter(|_| !self.is_present()) {
+            self.templates.insert(DEFAULT.into(), Template::compile(&source.text));
+            self.sources.insert(DEFAULT.into(), source);
+        }
         Self { markup, ..self }
     }
 
@@ -213,11 +229,14 @@ impl ChatTemplate {
             template.program.render(self.variables(conversation, variables, add_generation_prompt), now)
         };
         let is_off = thinking::is_off(&conversation.variables);
-        let variables = markup::variables(self.markup, &conversation.variables, is_off);
+        let mut variables = markup::variables(self.markup, conversation, is_off);
+        if variables.contains_key(thinking::EFFORT) {
+            self.efforts(template).adapt(&mut variables);
+        }
         let mut prompt =
             if is_off { thinking::render_off(&variables, add_generation_prompt, render) } else { render(&variables) }?;
         if add_generation_prompt {
-            markup::finish_prompt(self.markup, is_off, &mut prompt);
+            markup::finish_prompt(self.markup, is_off, template.has_reasoning, &mut prompt);
         }
         Ok(prompt)
     }
@@ -254,6 +273,14 @@ impl ChatTemplate {
     fn tool_support(&self, template: &Template) -> ToolSupport {
         let render = |probe: &Conversation| self.run(template, probe, true, NaiveDateTime::default());
         *template.tools.get_or_init(|| ToolSupport::detect(self.markup, |probe| render(probe).ok()))
+    }
+
+    fn efforts(&self, template: &Template) -> Efforts {
+        let accepts = |variables: &Map<String, Json>| {
+            let variables = self.variables(&vec![Message::user("Hi")].into(), variables, true);
+            template.program.render(variables, NaiveDateTime::default()).is_ok()
+        };
+        *template.efforts.get_or_init(|| Efforts::detect(accepts))
     }
 
     /// What transformers gives a template. Later entries replace earlier ones.

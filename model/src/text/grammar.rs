@@ -12,7 +12,6 @@ mod constraint;
 mod gbnf;
 mod limits;
 mod preamble;
-mod reasoning;
 mod schema;
 
 use std::panic::AssertUnwindSafe;
@@ -267,7 +266,10 @@ impl Grammars {
             let matcher = on_large_stack(|| self.compile(form, style))?;
             matcher.get_error().map_or(Ok(matcher), |error| Err(GrammarError::told(&error)))
         };
-        let has_own_syntax = matches!(format, CallFormat::Tagged | CallFormat::Keyed { .. } | CallFormat::Gemma);
+        let has_own_syntax = matches!(
+            format,
+            CallFormat::Tagged | CallFormat::Keyed { .. } | CallFormat::Gemma | CallFormat::MiniMax | CallFormat::Dsml
+        );
         let matcher = match compile(form, style) {
             // A part of a schema may fail alone and compile within the whole, such as an optional property without any value.
             Err(_) if has_own_syntax && matches!(form, Form::Calls { .. }) => {

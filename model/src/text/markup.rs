@@ -1,10 +1,12 @@
-//! Reply formats that are made of control tokens: Harmony (gpt-oss), Gemma 4's channels and calls, and DeepSeek's calls.
+//! Reply formats that are made of control tokens: Harmony (gpt-oss), Gemma 4's channels and calls, and the calls of DeepSeek,
+//! Kimi and MiniMax.
 //!
 //! A tokenizer has one of them if it has all of its markers as added tokens. [`Reader`] rewrites such a reply as the text that
 //! [`answer`](super::answer) parses for every model: reasoning between `<think>` tags, and calls as JSON between `<tool_call>`
 //! tags. It goes by token ids, so a model that spells a marker in its text has not written the marker.
 
 mod gemma_arguments;
+mod invokes;
 mod reader;
 
 pub(crate) use reader::{Output, Position, Reader};
@@ -46,11 +48,40 @@ pub(crate) mod deepseek {
     pub const SEPARATOR: &str = "<｜tool▁sep｜>";
 }
 
+/// A call is `OPEN_CALL NAMESPACE name:number SEPARATOR json CLOSE_CALL`.
+pub(crate) mod kimi {
+    pub const OPEN_CALLS: &str = "<|tool_calls_section_begin|>";
+    pub const CLOSE_CALLS: &str = "<|tool_calls_section_end|>";
+    pub const OPEN_CALL: &str = "<|tool_call_begin|>";
+    pub const CLOSE_CALL: &str = "<|tool_call_end|>";
+    pub const SEPARATOR: &str = "<|tool_call_argument_begin|>";
+    /// Ordinary text.
+    pub const NAMESPACE: &str = "functions.";
+}
+
+/// The tags between these two are ordinary text.
+pub(crate) mod minimax {
+    pub const OPEN_CALLS: &str = "<minimax:tool_call>";
+    pub const CLOSE_CALLS: &str = "</minimax:tool_call>";
+}
+
+/// DeepSeek-V4's tags are ordinary text, except for the `PREFIX` of their names.
+pub(crate) mod dsml {
+    pub const PREFIX: &str = "｜DSML｜";
+    /// Tells V4's tokenizer from that of V3.2, whose tags differ.
+    pub const REMINDER: &str = "<｜latest_reminder｜>";
+    /// The name of the tag around all calls.
+    pub const CALLS: &str = "tool_calls";
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Markup {
     Harmony,
     Gemma,
     DeepSeek,
+    Kimi,
+    MiniMax,
+    Dsml,
 }
 
 impl Markup {
@@ -68,6 +99,12 @@ impl Markup {
                 use deepseek::*;
                 &[OPEN_CALLS, CLOSE_CALLS, OPEN_CALL, CLOSE_CALL, SEPARATOR]
             }
+            Self::Kimi => {
+                use kimi::*;
+                &[OPEN_CALLS, CLOSE_CALLS, OPEN_CALL, CLOSE_CALL, SEPARATOR]
+            }
+            Self::MiniMax => &[minimax::OPEN_CALLS, minimax::CLOSE_CALLS],
+            Self::Dsml => &[dsml::PREFIX, dsml::REMINDER],
         }
     }
 
@@ -76,7 +113,16 @@ impl Markup {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],
             Self::Gemma => &[gemma::OPEN_RESULT, gemma::CLOSE_TURN],
-            Self::DeepSeek => &[],
+            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Dsml => &[],
+        }
+    }
+
+    /// The markers of a call that ends the reasoning, in models that sometimes leave out `</think>`.
+    fn interrupting(self) -> &'static [&'static str] {
+        match self {
+            Self::Kimi => &[kimi::OPEN_CALLS, kimi::OPEN_CALL],
+            Self::Dsml => &[dsml::PREFIX],
+            Self::Harmony | Self::Gemma | Self::DeepSeek | Self::MiniMax => &[],
         }
     }
 }
@@ -92,7 +138,9 @@ pub(crate) struct Markers {
 impl Markers {
     /// `added` gives the id of an added token.
     pub fn find(added: impl Fn(&str) -> Option<u32>) -> Option<Self> {
-        [Markup::Harmony, Markup::Gemma, Markup::DeepSeek].into_iter().find_map(|markup| {
+        // DeepSeek-V4 still has the markers of V3.
+        let all = [Markup::Harmony, Markup::Gemma, Markup::Dsml, Markup::DeepSeek, Markup::Kimi, Markup::MiniMax];
+        all.into_iter().find_map(|markup| {
             Some(Self { markup, ids: markup.markers().iter().map(|name| added(name)).collect::<Option<_>>()? })
         })
     }
@@ -103,6 +151,10 @@ impl Markers {
 
     pub fn id(&self, name: &str) -> Option<u32> {
         self.markup.markers().iter().position(|marker| *marker == name).map(|index| self.ids[index])
+    }
+
+    pub fn interrupting(&self) -> impl Iterator<Item = u32> {
+        self.markup.interrupting().iter().filter_map(|name| self.id(name))
     }
 
     pub fn ends(&self) -> impl Iterator<Item = u32> {

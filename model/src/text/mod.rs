@@ -10,6 +10,7 @@ mod json_schema;
 mod markup;
 pub mod model;
 pub mod query;
+mod reasoning;
 pub mod sampling;
 pub mod sequence;
 pub mod tokenizer;

@@ -10,6 +10,7 @@ mod guard;
 mod prefill;
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
     fs,
     path::PathBuf,
@@ -25,11 +26,12 @@ use crate::text::{
     sampling::{SamplingParams, SamplingPreferences},
     tokenizer::{
         Tokenizer, TokenizerError,
-        config::{Files, TokenizerConfig},
+        config::{CONFIG, Files, TokenizerConfig},
+        tiktoken,
     },
 };
 use coel_weights::input;
-use coel_weights::{checkpoint::Checkpoint, config::ModelConfig};
+use coel_weights::{checkpoint::Checkpoint, config::ModelConfig, model_files::TIKTOKEN};
 
 /// Why a model's text files cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -92,8 +94,19 @@ impl TextModel {
     /// The same, but a default template that does not compile fails only when it is used.
     pub(crate) fn load(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
-        let tokenizer_json = files.get("tokenizer.json").ok_or(TextError::Missing { file: "tokenizer.json" })?;
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
+        let tokenizer_json = match (files.get("tokenizer.json"), files.get(TIKTOKEN)) {
+            (Some(json), _) => Cow::Borrowed(*json),
+            (None, Some(ranks)) if tokenizer_config.class == tiktoken::CLASS => {
+                let json = tiktoken::tokenizer_json(ranks, &tokenizer_config, config.vocab_size);
+                Cow::Owned(json.map_err(|reason| ChatError::Malformed { file: TIKTOKEN, reason })?)
+            }
+            (None, Some(_)) if !files.contains_key(CONFIG) => return Err(TextError::Missing { file: CONFIG }),
+            (None, None) if tokenizer_config.class == tiktoken::CLASS => {
+                return Err(TextError::Missing { file: TIKTOKEN });
+            }
+            _ => return Err(TextError::Missing { file: "tokenizer.json" }),
+        };
         let mut ends = config.eos_token_id.clone();
         let mut sampling = SamplingPreferences::default();
         // Older checkpoints keep these settings in config.json.
@@ -106,7 +119,7 @@ impl TextModel {
             sampling = preferences(&json);
             warn_of_ignored(&json, sampling);
         }
-        let tokenizer = Tokenizer::load(tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(ends);
+        let tokenizer = Tokenizer::load(&tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(ends);
         let tokenizer = tokenizer.within(config.vocab_size)?.with_conventional_ends();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
         Ok(Self::new(tokenizer, chat, sampling))

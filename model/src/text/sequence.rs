@@ -173,7 +173,8 @@ impl Sequence {
     }
 
     /// Reads the completion as a reply in a chat. Reasoning and calls that the model marks with control tokens (gpt-oss, Gemma 4,
-    /// DeepSeek-V3) become the tags that [`AnswerParser`](super::answer::AnswerParser) reads. Call it before the first step.
+    /// DeepSeek, Kimi, MiniMax) become the tags that [`AnswerParser`](super::answer::AnswerParser) reads. Call it before the
+    /// first step.
     #[must_use]
     pub fn chat_reply(mut self) -> Self {
         self.reader = Reader::after(self.prompt(), &self.tokenizer);

@@ -18,6 +18,7 @@ mod ends;
 mod fragments;
 mod pieces;
 pub(crate) mod splice;
+pub(crate) mod tiktoken;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

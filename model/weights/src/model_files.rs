@@ -10,6 +10,21 @@ use std::path::{Path, PathBuf};
 pub const FILES: [&str; 5] =
     ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
 
+/// Kimi's vocabulary. It is read, and is part of the model's id, only if there is no `tokenizer.json`.
+#[doc(hidden)]
+pub const TIKTOKEN: &str = "tiktoken.model";
+
+/// How text is cut into words for that vocabulary. Only the checkpoint's Python code states it.
+#[doc(hidden)]
+pub const TIKTOKEN_PATTERN: &str = concat!(
+    r"\p{Han}+",
+    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]*[\p{Ll}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]+",
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)?",
+    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]+[\p{Ll}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]*",
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)?",
+    r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
+);
+
 /// The extra files that have a fixed name.
 pub const EXTRA_FILES: [&str; 3] = ["special_tokens_map.json", "added_tokens.json", "chat_template.json"];
 
@@ -29,15 +44,16 @@ pub fn template_name(file: &str) -> Option<&str> {
     (is_plain && !coel_os::path::is_reserved(name)).then_some(name)
 }
 
-/// The files of `dir` that belong to a model beside its weights, as (name, path): [`FILES`], then the extra files. A
-/// name may begin with [`TEMPLATE_DIR`], so create its parent before writing a copy.
+/// The files of `dir` that belong to a model beside its weights, as (name, path): [`FILES`], a `tiktoken.model` if that is
+/// the tokenizer, then the extra files. A name may begin with [`TEMPLATE_DIR`], so create its parent before writing a copy.
 pub fn files_beside(dir: &Path) -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(dir.join(TEMPLATE_DIR)).into_iter().flatten().flatten();
     let templates = entries.filter_map(|entry| Some(format!("{TEMPLATE_DIR}/{}", entry.file_name().to_str()?)));
     // macOS keeps a file's attributes in `._NAME` on foreign file systems.
     let mut templates: Vec<_> = templates.filter(|name| is_extra(name) && !name.contains("/._")).collect();
     templates.sort();
-    let names = FILES.into_iter().chain(EXTRA_FILES).map(str::to_owned).chain(templates);
+    let vocabulary = (!dir.join("tokenizer.json").is_file()).then_some(TIKTOKEN);
+    let names = FILES.into_iter().chain(vocabulary).chain(EXTRA_FILES).map(str::to_owned).chain(templates);
     names
         .map(|name| (dir.join(&name), name))
         .filter(|(path, _)| path.is_file())

@@ -25,7 +25,7 @@ pub(super) fn after_call(text: &str) -> Option<&str> {
 }
 
 /// `text` as JSON, if all of it is one value.
-pub(super) fn whole_json(text: &str) -> Option<String> {
+pub(crate) fn whole_json(text: &str) -> Option<String> {
     // The brackets end a number or a literal.
     let listed = format!("[{text}]");
     let (json, rest) = Object::default().read(&listed);

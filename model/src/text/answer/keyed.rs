@@ -1,7 +1,7 @@
 //! GLM's calls: `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, where GLM-4.5 has line breaks
 //! between the tags.
 
-use super::{CALLS, HERMES, NoCall, value};
+use super::{CALLS, HERMES, NoCall, after_tag, closed_value};
 
 pub(crate) const KEY: (&str, &str) = ("<arg_key>", "</arg_key>");
 pub(crate) const VALUE: (&str, &str) = ("<arg_value>", "</arg_value>");
@@ -22,19 +22,14 @@ pub(super) fn read(text: &str, is_tool: impl Fn(&str) -> bool) -> Result<Keyed<'
     let name = Some(name.trim_end()).filter(|name| is_tool(name)).ok_or(NoCall::Never)?;
     let mut arguments = Vec::new();
     loop {
-        match after(rest, END) {
+        match after_tag(rest, END) {
             Ok(rest) => return Ok(Keyed { name, arguments, rest }),
             Err(NoCall::Yet) => return Err(NoCall::Yet),
             Err(NoCall::Never) => {}
         }
-        let (key, after_key) = after(rest, KEY.0)?.split_once(KEY.1).ok_or(NoCall::Yet)?;
-        let (text, after_value) = value(after(after_key, VALUE.0)?, VALUE.1, [KEY.0, END])?;
+        let (key, after_key) = after_tag(rest, KEY.0)?.split_once(KEY.1).ok_or(NoCall::Yet)?;
+        let (text, after_value) = closed_value(after_tag(after_key, VALUE.0)?, VALUE.1, [KEY.0, END])?;
         arguments.push((key.trim(), text));
         rest = after_value;
     }
-}
-
-fn after<'a>(text: &'a str, tag: &str) -> Result<&'a str, NoCall> {
-    let text = text.trim_start();
-    text.strip_prefix(tag).ok_or(if tag.starts_with(text) { NoCall::Yet } else { NoCall::Never })
 }

@@ -4,18 +4,20 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value};
 
-use super::Conversation;
 use super::thinking::{EFFORT, SWITCHES};
+use super::{Conversation, typescript};
+use crate::text::answer::THOUGHT;
 use crate::text::markup::Markup;
 use crate::text::markup::gemma::CLOSE_TURN;
 use crate::text::markup::harmony::{NO_ANALYSIS, START};
 
-/// The request's wish for reasoning, in the variables that the template reads.
+/// The request's wish for reasoning, and Kimi's tools, in the variables that the template reads.
 pub(super) fn variables(
     markup: Option<Markup>,
-    given: &Map<String, Value>,
+    conversation: &Conversation,
     is_off: bool,
 ) -> Cow<'_, Map<String, Value>> {
+    let given = &conversation.variables;
     let mut variables = Cow::Borrowed(given);
     let effort = given.get(EFFORT).filter(|effort| !effort.is_null());
     match markup {
@@ -28,7 +30,10 @@ pub(super) fn variables(
             _ => {}
         },
         // These reason only on request, and each reads one of the switches.
-        Some(Markup::Gemma | Markup::DeepSeek) => {
+        Some(Markup::Gemma | Markup::DeepSeek | Markup::Dsml) => {
+            if markup == Some(Markup::Dsml) && effort.is_some_and(|effort| effort == "xhigh") {
+                variables.to_mut()[EFFORT] = "max".into();
+            }
             let is_asked = effort.is_some() || SWITCHES.iter().any(|name| given.get(*name) == Some(&true.into()));
             for name in SWITCHES.into_iter().filter(|name| given.get(*name).is_none_or(Value::is_null)) {
                 if is_asked && !is_off {
@@ -36,17 +41,26 @@ pub(super) fn variables(
                 }
             }
         }
-        None => {}
+        Some(Markup::Kimi) => {
+            if let Some(declared) = typescript::declare(&conversation.tools) {
+                variables.to_mut().entry(typescript::VARIABLE).or_insert(declared.into());
+            }
+        }
+        Some(Markup::MiniMax) | None => {}
     }
     variables
 }
 
 /// Makes a prompt end where the reply begins.
-pub(super) fn finish_prompt(markup: Option<Markup>, is_off: bool, prompt: &mut String) {
+pub(super) fn finish_prompt(markup: Option<Markup>, is_off: bool, has_reasoning: bool, prompt: &mut String) {
     match markup {
         // It has no switch, but goes on to the reply after an empty analysis.
         Some(Markup::Harmony) if is_off && prompt.ends_with(&format!("{START}assistant")) => {
             prompt.extend(NO_ANALYSIS);
+        }
+        // Kimi K2 Thinking has no switch either. Its template writes earlier turns in this way.
+        Some(Markup::Kimi) if is_off && has_reasoning && prompt.ends_with("<|im_middle|>") => {
+            prompt.extend([THOUGHT.0, THOUGHT.1])
         }
         // After results of calls that had text beside them, the template closes the turn and opens no other.
         Some(Markup::Gemma) if prompt.ends_with(&format!("{CLOSE_TURN}\n")) => prompt.push_str("<|turn>model\n"),

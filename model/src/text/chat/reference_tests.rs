@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::{Map, json};
 
 use super::*;
-use crate::text::model::tests::with_special_tokens;
+use crate::text::model::tests::{published, with_special_tokens};
 
 /// The time at which the script renders.
 const NOW: &str = "2025-03-07T09:05:02.000123";
@@ -112,4 +112,36 @@ fn minimal_templates_render_as_in_transformers() {
 fn published_templates_render_as_in_transformers() {
     let path = std::env::var("COEL_TEMPLATE_REFERENCE").expect("COEL_TEMPLATE_REFERENCE names the script's output");
     check(&std::fs::read_to_string(path).unwrap());
+}
+
+/// What `model/scripts/text_references.py` records for a checkpoint.
+#[derive(Deserialize)]
+struct Recorded {
+    tokens: Vec<(String, Vec<u32>)>,
+    /// The parts of a prompt around the instructions that coel words differently.
+    prompts: Vec<(Chat, Vec<String>)>,
+}
+
+#[test]
+#[ignore = "needs the output of model/scripts/text_references.py"]
+fn published_models_encode_as_their_own_code_does() {
+    for (dir, model) in published() {
+        let Recorded { tokens, prompts } =
+            serde_json::from_slice(&std::fs::read(dir.join("recorded.json")).unwrap()).unwrap();
+        println!("{}: {} texts, {} chats", dir.display(), tokens.len(), prompts.len());
+        for (text, expected) in tokens {
+            assert_eq!(model.tokenizer.encode(&text, true).unwrap(), expected, "{text:?}");
+            assert_eq!(
+                expected.iter().flat_map(|id| model.tokenizer.token_bytes(*id)).copied().collect::<Vec<_>>(),
+                text.as_bytes()
+            );
+        }
+        for (chat, parts) in prompts {
+            let prompt = model.render(&chat.conversation()).unwrap();
+            let after_first =
+                prompt.strip_prefix(&parts[0]).unwrap_or_else(|| panic!("{}", difference(&prompt, &parts[0])));
+            let rest = parts[1..].iter().try_fold(after_first, |rest, part| Some(rest.split_once(part)?.1));
+            assert_eq!(rest, Some(""), "{prompt:?} instead of {parts:?}");
+        }
+    }
 }

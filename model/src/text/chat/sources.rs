@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{ChatError, DEFAULT};
+use crate::text::markup::Markup;
 use crate::text::tokenizer::config::{CONFIG, Files, TokenizerConfig};
 
 /// The name, among a model's files, of a template that the user has set. Unless it is empty, it replaces all others.
@@ -20,6 +21,11 @@ pub(super) struct Source {
     /// Where it was found.
     pub file: &'static str,
     pub text: String,
+}
+
+/// For a model whose publisher has no Jinja template.
+pub(super) fn built_in(markup: Option<Markup>) -> Option<Source> {
+    (markup == Some(Markup::Dsml)).then(|| Source { file: "coel", text: include_str!("deepseek_v4.jinja").into() })
 }
 
 #[derive(Deserialize)]

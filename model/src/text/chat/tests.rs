@@ -298,3 +298,11 @@ fn variables_reach_the_template_but_replace_nothing() {
     let conversation = Conversation { variables, ..said(&[Message::user("Hi")]) };
     assert_eq!(template(jinja).render(&conversation, true).unwrap().to_lowercase(), "false1true");
 }
+
+#[test]
+fn a_list_in_a_namespace_works_as_a_queue() {
+    let source = "{% set ns = namespace(ids=[]) %}{% for i in [1, 2, 3] %} {%- set _ = ns.ids.append('a' ~ i) -%} {% endfor %}\
+        {% set first = ns.ids.pop(0) %}{{ first }} {{ ns.ids }}";
+    let template = ChatTemplate::from_files(Some(source.as_bytes()), None).unwrap();
+    assert_eq!(template.render(&vec![Message::user("Hi")].into(), true).unwrap(), "a1 ['a2', 'a3']");
+}

@@ -1,4 +1,8 @@
 //! Turns a model's reasoning off, whichever of the usual variables the request uses and whichever the template reads.
+//! Also replaces an effort that the template would refuse.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
 
 use serde_json::{Map, Value};
 
@@ -7,6 +11,32 @@ use crate::text::answer::MARKERS;
 /// The switches of Qwen and GLM, and of DeepSeek and Granite.
 pub(super) const SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
 pub(super) const EFFORT: &str = "reasoning_effort";
+/// The efforts that clients send, in ascending order.
+const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
+
+/// Which of [`EFFORTS`] a template accepts. That of Qwen3.8 refuses all but `low`, `medium` and `xhigh`.
+#[derive(Clone, Copy)]
+pub(super) struct Efforts([bool; EFFORTS.len()]);
+
+impl Efforts {
+    /// `accepts` says whether the template renders with these variables.
+    pub fn detect(accepts: impl Fn(&Map<String, Value>) -> bool) -> Self {
+        Self(EFFORTS.map(|effort| {
+            let switches = SWITCHES.into_iter().map(|name| (name.to_owned(), true.into()));
+            accepts(&switches.chain([(EFFORT.to_owned(), effort.into())]).collect())
+        }))
+    }
+
+    /// Replaces a refused effort with the nearest accepted one, or the higher of two. It never turns reasoning on or off.
+    pub fn adapt(self, variables: &mut Cow<'_, Map<String, Value>>) {
+        let asked = EFFORTS.iter().position(|effort| variables.get(EFFORT).is_some_and(|given| given == effort));
+        let Some(asked) = asked.filter(|asked| !self.0[*asked] && !is_off(variables)) else { return };
+        let accepted = (1..EFFORTS.len()).filter(|level| self.0[*level]);
+        if let Some(nearest) = accepted.min_by_key(|level| (level.abs_diff(asked), Reverse(*level))) {
+            variables.to_mut()[EFFORT] = EFFORTS[nearest].into();
+        }
+    }
+}
 
 /// Whether the variables ask for no reasoning. A switch takes precedence over the effort.
 pub(super) fn is_off(variables: &Map<String, Value>) -> bool {
@@ -57,6 +87,16 @@ mod tests {
         let variables = variables.as_object().unwrap().clone();
         let chat = Conversation { variables, ..vec![Message::user("Hi")].into() };
         ChatTemplate::from_files(Some(source.as_bytes()), None).unwrap().render(&chat, true).unwrap()
+    }
+
+    #[test]
+    fn an_effort_that_the_template_refuses_becomes_the_nearest_one() {
+        let source = "{% if enable_thinking is not false %}{% set effort = reasoning_effort | default('xhigh') %}\
+            {{ effort if effort in ['low', 'medium', 'xhigh'] else raise_exception('no such effort') }}{% endif %}";
+        let used = |source| EFFORTS.map(|effort| render(source, &json!({"reasoning_effort": effort})));
+        assert_eq!(used(source), ["", "low", "low", "medium", "xhigh", "xhigh", "xhigh"]);
+        assert_eq!(used("{{ reasoning_effort }}"), EFFORTS);
+        assert_eq!(render(source, &json!({"reasoning_effort": "none", "enable_thinking": true})), "low");
     }
 
     #[test]

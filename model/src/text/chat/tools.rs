@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use super::jinja::json_text;
 use super::markup::complete_harmony_tools;
-use super::{Conversation, Message, ToolCall};
+use super::{Conversation, Message, ToolCall, results};
 use crate::text::answer::{ARGUMENT_KEY, CallFormat, LIST_MARKERS};
-use crate::text::markup::{Markup, deepseek, gemma};
+use crate::text::markup::{Markup, deepseek, dsml, gemma, kimi, minimax};
 
 const INSTRUCTIONS: &str = "You may call one or more of these functions to help with the user's request. Each line \
     between <tools> and </tools> describes one of them as JSON:";
@@ -75,6 +75,9 @@ fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Opt
         _ if !offer.contains(PROBE_TOOL) => return None,
         Some(Markup::Harmony) if shows(&["to=functions.", PROBE_TOOL]) => CallFormat::Harmony,
         Some(Markup::Gemma) if shows(&[gemma::OPEN_CALL, "call:", PROBE_TOOL]) => CallFormat::Gemma,
+        Some(Markup::Kimi) if shows(&[kimi::SEPARATOR]) => CallFormat::Kimi,
+        Some(Markup::MiniMax) if shows(&[minimax::OPEN_CALLS, "\n<invoke name=\"", PROBE_TOOL]) => CallFormat::MiniMax,
+        Some(Markup::Dsml) if shows(&[dsml::PREFIX, "invoke name=\"", PROBE_TOOL]) => CallFormat::Dsml,
         _ if shows(&["<tool_call>\n<function=", PROBE_TOOL]) => CallFormat::Tagged,
         _ if shows(&["<tool_call>", PROBE_TOOL, "\n", ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: true },
         _ if shows(&["<tool_call>", PROBE_TOOL, ARGUMENT_KEY.0]) => CallFormat::Keyed { has_newlines: false },
@@ -153,8 +156,23 @@ impl ToolSupport {
         Self { lists_tools, calls, renders_results, format }
     }
 
-    /// The conversation, with everything that the template would drop written as text.
+    /// The conversation as the template and the model need it.
     pub fn adapt(self, conversation: &Conversation) -> Cow<'_, Conversation> {
+        let mut conversation = self.complete(conversation);
+        if matches!(self.format, CallFormat::Kimi | CallFormat::MiniMax | CallFormat::Dsml) {
+            results::sort(&mut conversation.to_mut().messages);
+        }
+        if self.format == CallFormat::Kimi {
+            let Conversation { messages, tools, .. } = conversation.to_mut();
+            results::number_for_kimi(messages);
+            // As the Python code of its tokenizer does.
+            tools.iter_mut().for_each(Value::sort_all_objects);
+        }
+        conversation
+    }
+
+    /// The conversation, with everything that the template would drop written as text.
+    fn complete(self, conversation: &Conversation) -> Cow<'_, Conversation> {
         let describes_tools = !self.lists_tools && !conversation.tools.is_empty();
         // The history has to agree with the instructions.
         let is_deepseek = matches!(self.format, CallFormat::DeepSeek { .. });

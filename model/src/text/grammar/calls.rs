@@ -1,8 +1,9 @@
 //! The Lark grammar of required tool calls, in each family's format.
 //!
-//! Qwen3.5, GLM and Gemma 4 do not write their arguments as JSON. Their own syntax is used where it can enforce the whole
+//! Several families do not write their arguments as JSON. Their own syntax is used where it can enforce the whole
 //! schema. Elsewhere the grammar asks for JSON, which the parsers of these formats read too, so no format enforces less.
 
+mod dsml;
 mod shape;
 
 use std::collections::HashMap;
@@ -11,7 +12,8 @@ use serde_json::Value;
 
 use super::{GrammarError, Tokens, lark_string as literal, schema};
 use crate::text::answer::{ARGUMENT_KEY, ARGUMENT_VALUE, CallFormat};
-use crate::text::markup::{deepseek, gemma, harmony};
+use crate::text::markup::dsml::CALLS;
+use crate::text::markup::{deepseek, gemma, harmony, kimi, minimax};
 use shape::{Member, Schema, Shape};
 
 /// Gemma's values are written in its syntax down to this depth, which also ends recursive schemas.
@@ -72,6 +74,14 @@ pub(super) fn grammar(
         CallFormat::DeepSeek { is_fenced } => {
             (marker(deepseek::OPEN_CALLS), is_fenced.then(|| literal("\n")), marker(deepseek::CLOSE_CALLS))
         }
+        CallFormat::Kimi => (marker(kimi::OPEN_CALLS), None, marker(kimi::CLOSE_CALLS)),
+        CallFormat::MiniMax => {
+            (format!(r#"/\n{{1,3}}/? {} "\n""#, marker(minimax::OPEN_CALLS)), None, marker(minimax::CLOSE_CALLS))
+        }
+        CallFormat::Dsml => {
+            let [open, close] = [format!("<@{CALLS}>\n"), format!("</@{CALLS}>")].map(|tag| rules.dsml(&tag));
+            (format!(r"/\n{{1,2}}/? {open}"), None, close)
+        }
     };
     // A Harmony reply ends with its first call.
     let has_more = several && style.format != CallFormat::Harmony;
@@ -120,12 +130,20 @@ impl Rules<'_> {
             }
             CallFormat::Tagged | CallFormat::Keyed { .. } => {
                 let native = self.call_in_tags(tool, schema);
-                let is_enough = matches!(schema.shape(schema.root()), Shape::Object { is_free: false, .. });
-                let json = (native.is_none() || !is_enough).then(|| {
-                    let (open, close) = (literal(&format!("<tool_call>\n{head}")), literal("}\n</tool_call>"));
-                    format!("{open} {} {close}", self.json(schema.whole))
-                });
-                native.into_iter().chain(json).collect::<Vec<_>>().join(" | ")
+                let (open, close) = (literal(&format!("<tool_call>\n{head}")), literal("}\n</tool_call>"));
+                self.or_json(native, schema, |json| format!("{open} {json} {close}"))
+            }
+            CallFormat::MiniMax => {
+                let native = self.call_in_tags(tool, schema);
+                let (open, close) = (literal(&format!("<invoke name=\"{tool}\">\n")), literal("\n</invoke>\n"));
+                self.or_json(native, schema, |json| format!("{open} {json} {close}"))
+            }
+            CallFormat::Dsml => self.dsml_call(tool, schema),
+            CallFormat::Kimi => {
+                use kimi::{CLOSE_CALL, NAMESPACE, OPEN_CALL, SEPARATOR};
+                let [open, separator, close] = [OPEN_CALL, SEPARATOR, CLOSE_CALL].map(|name| tokens.marker(name));
+                let name = literal(&format!("{NAMESPACE}{tool}:"));
+                format!("{open} {name} /[0-9]{{1,6}}/ {separator} {} {close}", self.json(schema.whole))
             }
             CallFormat::Harmony => {
                 let [constrain, message] = [harmony::CONSTRAIN, harmony::MESSAGE].map(|name| tokens.marker(name));
@@ -151,23 +169,33 @@ impl Rules<'_> {
         }
     }
 
-    /// A call of Qwen3.5 or GLM, if tags can express its schema.
+    /// Adds JSON as an alternative where the `native` syntax cannot express all arguments.
+    fn or_json(&mut self, native: Option<String>, schema: &Schema, wrap: impl Fn(&str) -> String) -> String {
+        let is_enough = matches!(schema.shape(schema.root()), Shape::Object { is_free: false, .. });
+        let json = (native.is_none() || !is_enough).then(|| wrap(&self.json(schema.whole)));
+        native.into_iter().chain(json).collect::<Vec<_>>().join(" | ")
+    }
+
+    /// A call of Qwen3.5, GLM or MiniMax, if tags can express its schema.
     fn call_in_tags(&mut self, tool: &str, schema: &Schema) -> Option<String> {
         let Shape::Object { members, .. } = schema.shape(schema.root()) else { return None };
-        let is_qwen = self.style.format == CallFormat::Tagged;
-        let newline = if self.style.format == (CallFormat::Keyed { has_newlines: false }) { "" } else { "\n" };
-        let (open, close) = match is_qwen {
-            true => (format!("<tool_call>\n<function={tool}>\n"), "</function>\n</tool_call>"),
-            false => (format!("<tool_call>{tool}{newline}"), "</tool_call>"),
+        let format = self.style.format;
+        let newline = if format == (CallFormat::Keyed { has_newlines: false }) { "" } else { "\n" };
+        let (open, close) = match format {
+            CallFormat::Tagged => (format!("<tool_call>\n<function={tool}>\n"), "</function>\n</tool_call>"),
+            CallFormat::MiniMax => (format!("<invoke name=\"{tool}\">\n"), "</invoke>\n"),
+            _ => (format!("<tool_call>{tool}{newline}"), "</tool_call>"),
         };
         let mut parts = vec![literal(&open)];
         for Member { name, schema: value, is_required } in members {
             if !self.may_be_native() || name.contains(['<', '>']) || name.trim() != name {
                 return None;
             }
-            let (open, close) = match is_qwen {
-                true => (format!("<parameter={name}>\n"), "\n</parameter>\n".to_owned()),
-                false => (
+            let (open, close) = match format {
+                CallFormat::Tagged => (format!("<parameter={name}>\n"), "\n</parameter>\n".to_owned()),
+                CallFormat::MiniMax if name.contains(['"', '\n']) => return None,
+                CallFormat::MiniMax => (format!("<parameter name=\"{name}\">"), "</parameter>\n".to_owned()),
+                _ => (
                     [ARGUMENT_KEY.0, name, ARGUMENT_KEY.1, newline, ARGUMENT_VALUE.0].concat(),
                     [ARGUMENT_VALUE.1, newline].concat(),
                 ),

@@ -6,8 +6,9 @@ use llguidance::Matcher;
 use llguidance::toktrie::SimpleVob;
 
 use super::preamble::Role;
-use super::reasoning::Reasoning;
 use super::{GrammarError, Tokens};
+use crate::text::markup::Markers;
+use crate::text::reasoning::Reasoning;
 
 /// The tokens that may come next.
 #[derive(Debug, Clone)]
@@ -99,7 +100,8 @@ impl Constraint {
             Reasoning::Open(_) if self.is_waiting => {
                 let overruns =
                     |text: &[u8]| self.reasoning.past_end(text).is_some_and(|rest| !rest.trim_ascii().is_empty());
-                [ends, &closing(&overruns)].concat()
+                let calls: Vec<_> = self.tokens.markers.iter().flat_map(Markers::interrupting).collect();
+                [ends, &closing(&overruns), &calls].concat()
             }
             Reasoning::Open(_) => ends.to_vec(),
             Reasoning::Possible(_) | Reasoning::Over => Vec::new(),

@@ -58,8 +58,10 @@ pub(super) fn grammar(
                 _ => (format!("{open} {} {TEXT} {close}", lark_string(gemma::LABEL)), Role::Optional),
             }
         }
-        // GLM-4.5 opens its reasoning itself, and was not trained to do without the tags.
-        _ if matches!(format, CallFormat::Keyed { .. }) => {
+        // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were not trained to do without the tags.
+        _ if matches!(format, CallFormat::Keyed { .. })
+            || format == CallFormat::Kimi && tokenizer.token_named(THOUGHT.0).is_some() =>
+        {
             let tail = tokenizer.decode(tail(prompt));
             if [THOUGHT.0, THOUGHT.1].iter().any(|tag| tail.trim_end().ends_with(tag)) {
                 return None;

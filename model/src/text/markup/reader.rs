@@ -5,8 +5,10 @@ use std::mem::{replace, take};
 use serde_json::Value;
 
 use super::gemma_arguments::GemmaArguments;
-use super::{Markup, deepseek, gemma, harmony};
+use super::invokes::Invokes;
+use super::{Markup, deepseek, gemma, harmony, kimi};
 use crate::text::answer::{JsonObject, RESTART, THOUGHT};
+use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
 
 /// A longer header or name is text: the model does not follow its format.
@@ -60,6 +62,12 @@ pub(crate) struct Reader {
     has_output: bool,
     /// Whether the last Harmony message was text.
     follows_text: bool,
+    /// Takes the place of `state` where calls are tags.
+    invokes: Option<Invokes>,
+    /// The reasoning that the model itself puts between `<think>` tags.
+    thinking: Reasoning,
+    /// Whether a call has ended that reasoning, and its `</think>` may still come.
+    is_interrupted: bool,
 }
 
 impl Reader {
@@ -72,12 +80,18 @@ impl Reader {
             output: Output::default(),
             has_output: false,
             follows_text: false,
+            invokes: Invokes::new(markers.markup),
+            thinking: Reasoning::Over,
+            is_interrupted: false,
         };
         let mut latest = (0..prompt.len()).rev().filter_map(|at| Some((at, markers.name(prompt[at])?)));
         let start = match markers.markup {
             Markup::Harmony => latest.find(|(_, marker)| *marker == harmony::START),
             Markup::Gemma => latest.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
             Markup::DeepSeek => None,
+            Markup::Kimi | Markup::MiniMax | Markup::Dsml => {
+                return Some(Self { thinking: thinking_after(prompt, tokenizer), ..new(State::Text) });
+            }
         };
         let mut replay = new(State::Text);
         for &token in start.map_or(&[][..], |(at, _)| &prompt[at..]) {
@@ -100,11 +114,24 @@ impl Reader {
 
     /// Reads one token: a marker, or else its text.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> Output {
-        match marker {
-            Some(marker) => self.read_marker(marker),
-            None => self.read_text(text),
+        let is_thinking = matches!(self.thinking, Reasoning::Open(_));
+        let is_outside = matches!(self.state, State::Text) && self.invokes.as_ref().is_none_or(Invokes::is_outside);
+        match (marker, &mut self.invokes) {
+            (None, _) if self.is_interrupted && text == THOUGHT.1 && is_outside => self.is_interrupted = false,
+            (Some(marker), _) if is_thinking && self.markup == Markup::MiniMax => self.output.text.push_str(marker),
+            (_, Some(invokes)) => {
+                let (calls, text) = invokes.push(text, marker);
+                for call in calls {
+                    self.interrupt_thinking();
+                    self.output.structure.extend(["<tool_call>", &call, "</tool_call>"]);
+                }
+                self.output.text = text;
+            }
+            (Some(marker), None) => self.read_marker(marker),
+            (None, None) => self.read_text(text),
         }
         let output = take(&mut self.output);
+        self.thinking = self.thinking.after(output.text.as_bytes());
         self.has_output |= !output.structure.is_empty() || !output.text.trim().is_empty();
         output
     }
@@ -116,10 +143,21 @@ impl Reader {
             State::Name(text) | State::Body(text) => self.output.text.push_str(&text),
             _ => {}
         }
+        self.output.text.extend(self.invokes.as_mut().map(Invokes::finish));
         take(&mut self.output)
     }
 
+    fn interrupt_thinking(&mut self) {
+        if let Reasoning::Open(_) = replace(&mut self.thinking, Reasoning::Over) {
+            self.output.structure.push_str(THOUGHT.1);
+            self.is_interrupted = true;
+        }
+    }
+
     fn read_marker(&mut self, marker: &str) {
+        if self.markup.interrupting().contains(&marker) {
+            self.interrupt_thinking();
+        }
         match (marker, &mut self.state) {
             (harmony::CHANNEL | harmony::CONSTRAIN, State::Header(header)) => header.extend([" ", marker, " "]),
             (harmony::MESSAGE, State::Header(header)) => {
@@ -127,8 +165,8 @@ impl Reader {
                 self.open_message(&header);
             }
             (gemma::QUOTE, State::Gemma(arguments)) => arguments.quote(&mut self.output.structure),
-            (deepseek::SEPARATOR, State::Name(name)) => name.push(' '),
-            (harmony::CONSTRAIN | harmony::MESSAGE | gemma::QUOTE | deepseek::SEPARATOR, _) => {}
+            (deepseek::SEPARATOR | kimi::SEPARATOR, State::Name(name)) => name.push(' '),
+            (harmony::CONSTRAIN | harmony::MESSAGE | gemma::QUOTE | deepseek::SEPARATOR | kimi::SEPARATOR, _) => {}
             _ => {
                 self.close();
                 self.state = match marker {
@@ -138,7 +176,7 @@ impl Reader {
                         self.open_reasoning();
                         State::Label(String::new())
                     }
-                    gemma::OPEN_CALL | deepseek::OPEN_CALL => State::Name(String::new()),
+                    gemma::OPEN_CALL | deepseek::OPEN_CALL | kimi::OPEN_CALL => State::Name(String::new()),
                     _ => State::Text,
                 };
             }
@@ -177,7 +215,7 @@ impl Reader {
             }
             State::Name(held) if held.contains('{') => {
                 let (head, arguments) = held.split_at(held.find('{').unwrap_or_default());
-                self.open_call(call_name(head));
+                self.open_call(call_name(head, self.markup));
                 self.state = match self.markup {
                     Markup::Gemma => State::Gemma(GemmaArguments::default()),
                     _ => State::Json(JsonObject::default()),
@@ -238,7 +276,7 @@ impl Reader {
             State::Header(header) => self.abandon_header(&header),
             State::Reasoning(_) | State::Label(_) => self.output.structure.push_str(THOUGHT.1),
             State::Name(head) => {
-                self.open_call(call_name(&head));
+                self.open_call(call_name(&head, self.markup));
                 self.output.structure.extend(["{}", CLOSE_CALL]);
             }
             State::Body(body) if body.trim().is_empty() => self.output.structure.extend(["{}", CLOSE_CALL]),
@@ -248,8 +286,28 @@ impl Reader {
     }
 }
 
-/// The name in `call:NAME`, in `NAME`, or in `function NAME` before a code fence.
-fn call_name(head: &str) -> &str {
+/// Where the last turn of `prompt` is, relative to its `<think>` tags.
+fn thinking_after(prompt: &[u32], tokenizer: &Tokenizer) -> Reasoning {
+    let mut thinking = Reasoning::Possible(Vec::new());
+    for text in prompt.iter().rev().map(|token| tokenizer.token_text(*token)) {
+        if text == THOUGHT.1 {
+            return Reasoning::Over;
+        } else if text == THOUGHT.0 {
+            thinking = Reasoning::Open(Vec::new());
+        } else if tokenizer.control_names(&text).next().is_some() {
+            break;
+        }
+    }
+    thinking
+}
+
+/// The name in `functions.NAME:0`, in `call:NAME`, in `NAME`, or in `function NAME` before a code fence.
+fn call_name(head: &str, markup: Markup) -> &str {
+    if markup == Markup::Kimi {
+        let id = head.split_whitespace().next().unwrap_or_default();
+        let name = id.trim_end_matches(|last: char| last.is_ascii_digit()).strip_suffix(':').unwrap_or(id);
+        return name.strip_prefix(kimi::NAMESPACE).unwrap_or(name);
+    }
     let name = head.split('`').next().unwrap_or_default().split_whitespace().last().unwrap_or_default();
     name.strip_prefix("call:").unwrap_or(name)
 }

@@ -1,5 +1,7 @@
 //! Each family's format from the prompt to the parts of a reply, with short templates that write what the published ones do.
 
+mod blocks;
+
 use std::sync::LazyLock;
 
 use rand::{Rng, SeedableRng};
@@ -16,14 +18,18 @@ use crate::text::sequence::{GenerateParams, Sequence};
 
 /// `call` writes the call `f`, and `end` the generation prompt.
 fn model(special: &[&str], ordinary: &[&str], [tools, call, end]: [&str; 3]) -> TextModel {
-    let tokens = special.iter().map(|name| (name, true)).chain(ordinary.iter().map(|name| (name, false)));
-    let declare =
-        |((name, special), id): ((&&str, bool), u32)| (id.to_string(), json!({"content": name, "special": special}));
-    let added: Map<_, _> = tokens.zip(4096..).map(declare).collect();
     let template = format!(
         "{{% for t in tools or [] %}}{tools}{{% endfor %}}{{% for m in messages %}}{{{{ m.role }}}}: {{{{ m.content }}}}\
          {{% for c in m.tool_calls %}}{{% set f = c.function %}}{call}{{% endfor %}};{{% endfor %}}{end}"
     );
+    with_template(special, ordinary, Some(&template))
+}
+
+fn with_template(special: &[&str], ordinary: &[&str], template: Option<&str>) -> TextModel {
+    let tokens = special.iter().map(|name| (name, true)).chain(ordinary.iter().map(|name| (name, false)));
+    let declare =
+        |((name, special), id): ((&&str, bool), u32)| (id.to_string(), json!({"content": name, "special": special}));
+    let added: Map<_, _> = tokens.zip(4096..).map(declare).collect();
     let config = json!({"added_tokens_decoder": added, "chat_template": template, "eos_token": "<|im_end|>"});
     load(&[("tokenizer_config.json", &config.to_string())], added.len()).unwrap()
 }
@@ -182,12 +188,11 @@ fn arguments() -> Value {
     json!({"city": "a \"B\" {,}\né", "days": 3, "near": [{"lat": 1.5}], "unit": "C"})
 }
 
-fn families() -> [Family; 7] {
+fn families() -> Vec<Family> {
     let (city, near) = ("a \"B\" {,}\né", r#"[{"lat": 1.5}]"#);
     let as_json = format!(r#"{{"city": {}, "days": 3, "near": {near}, "unit": "C"}}"#, Value::from(city));
-    let each = |write: &dyn Fn(&str, &str) -> String| {
-        [("city", city), ("days", "3"), ("near", near), ("unit", "C")].map(|(key, value)| write(key, value)).concat()
-    };
+    let texts = [("city", city), ("days", "3"), ("near", near), ("unit", "C")];
+    let each = |write: &dyn Fn(&str, &str) -> String| texts.map(|(key, value)| write(key, value)).concat();
     let glm = |line: &str| {
         let pairs = each(&|key, value| format!("<arg_key>{key}</arg_key>{line}<arg_value>{value}</arg_value>{line}"));
         format!("{line}<tool_call>weather{line}{pairs}</tool_call>")
@@ -202,7 +207,7 @@ fn families() -> [Family; 7] {
         weather,
         and_now,
     };
-    [
+    let families = [
         Family {
             before_text: "<|channel|>final<|message|>",
             ..family(
@@ -266,7 +271,8 @@ fn families() -> [Family; 7] {
             glm(""),
             Some(("</tool_call>", "</tool_call><tool_call>now</tool_call>")),
         ),
-    ]
+    ];
+    families.into_iter().chain(blocks::families(&as_json, texts)).collect()
 }
 
 #[test]
@@ -352,7 +358,7 @@ fn harmony_without_reasoning_goes_straight_to_the_form() {
     let tokens = HARMONY.chat_prompt(&chat(&json!({"reasoning_effort": "none"}))).unwrap();
     let prompt = Prompt { model: &HARMONY, tokens, is_in_think: false };
     let constraint = prompt.constrain(&Form::Regex("5".into()));
-    let [Family { reasoning, before_text, .. }, ..] = families();
+    let Family { reasoning, before_text, .. } = families().remove(0);
     assert!(prompt.admits(&constraint, &format!("{before_text}5")));
     assert!(!prompt.admits(&constraint, &format!("{reasoning}{before_text}5")));
 }
@@ -441,7 +447,7 @@ fn stop_strings_apply_to_text_and_not_to_headers_or_calls() {
     let prompt = Prompt::new(&HARMONY, None);
     let stops = ["final", "\"", "think"];
     assert_eq!(prompt.parts("<|channel|>final<|message|>The final word", &stops, true), json!([["text", "The "]]));
-    let [Family { reasoning, weather, .. }, ..] = families();
+    let Family { reasoning, weather, .. } = families().remove(0);
     let expected = json!([["thought", "Hm"], ["weather", arguments()]]);
     assert_eq!(prompt.parts(&format!("{reasoning}{weather}"), &stops, true), expected);
 }

@@ -21,6 +21,11 @@ impl TextModel {
             let open = format!("{OPEN_CHANNEL}{LABEL}");
             let is_open = prompt.ends_with(&open);
             (open, format!("\n{CLOSE_CHANNEL}"), String::new(), is_open)
+        } else if matches!(markup, Some(Markup::Kimi | Markup::Dsml)) {
+            if prefill.is_some_and(|message| message.reasoning.is_some()) {
+                prompt.truncate(prompt.trim_end_matches(THOUGHT.1).len());
+            }
+            (THOUGHT.0.into(), THOUGHT.1.into(), String::new(), prompt.trim_end().ends_with(THOUGHT.0))
         } else {
             let is_open = prompt.trim_end().ends_with(THOUGHT.0);
             (format!("{}\n", THOUGHT.0), format!("\n{}\n\n", THOUGHT.1), String::new(), is_open)

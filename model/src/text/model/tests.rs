@@ -68,6 +68,17 @@ pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel
     TextModel::from_files(&config, &files)
 }
 
+/// The text side of each checkpoint in the folder `COEL_TEXT_MODELS`.
+pub(crate) fn published() -> impl Iterator<Item = (PathBuf, TextModel)> {
+    let mut config = ModelConfig::parse(include_str!("../../../fixture/config.json")).unwrap();
+    (config.vocab_size, config.eos_token_id) = (1 << 20, Vec::new());
+    fs::read_dir(std::env::var_os("COEL_TEXT_MODELS").expect("COEL_TEXT_MODELS")).unwrap().map(move |entry| {
+        let dir = entry.unwrap().path();
+        let model = TextModel::from_paths(&config, coel_weights::model_files::files_beside(&dir)).unwrap();
+        (dir, model)
+    })
+}
+
 pub(crate) fn with_special_tokens(names: &[&str]) -> TextModel {
     let config = json!({"additional_special_tokens": names}).to_string();
     load(&[("tokenizer_config.json", &config)], names.len()).unwrap()

@@ -32,7 +32,7 @@ pub(crate) struct ConfigError {
 #[derive(Debug, Default)]
 pub(crate) struct TokenizerConfig {
     /// Tokens with a declared id.
-    added: BTreeMap<u64, AddedToken>,
+    pub(super) added: BTreeMap<u64, AddedToken>,
     /// Whether they override the tokens of `tokenizer.json`.
     overrides: bool,
     /// `bos_token` and the like.
@@ -40,14 +40,17 @@ pub(crate) struct TokenizerConfig {
     /// Special tokens without a name.
     extra: Vec<AddedToken>,
     pub chat_template: Option<Value>,
+    /// The `tokenizer_class`, or empty.
+    pub class: String,
 }
 
 impl TokenizerConfig {
     pub fn read(files: &Files) -> Result<Self, ConfigError> {
         let mut json = object(files, CONFIG)?;
         let chat_template = json.shift_remove("chat_template").filter(|template| !template.is_null());
-        let mut config = Self { chat_template, ..Self::default() };
-        for (name, content) in class_defaults(json.get("tokenizer_class").and_then(Value::as_str).unwrap_or_default()) {
+        let class = json.get("tokenizer_class").and_then(Value::as_str).unwrap_or_default().to_owned();
+        let mut config = Self { chat_template, class, ..Self::default() };
+        for (name, content) in class_defaults(&config.class) {
             json.entry(*name).or_insert_with(|| (*content).into());
         }
         config.read_special(&json, CONFIG)?;

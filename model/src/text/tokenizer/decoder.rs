@@ -149,6 +149,15 @@ fn level_byte(character: char) -> Option<u8> {
     }
 }
 
+/// The character of each byte in that alphabet.
+pub(super) fn byte_alphabet() -> [char; 256] {
+    let mut shifted = '\u{100}'..;
+    std::array::from_fn(|byte| match byte as u8 {
+        byte if stands_for_itself(byte) => byte.into(),
+        _ => shifted.next().unwrap_or_default(),
+    })
+}
+
 fn stands_for_itself(byte: u8) -> bool {
     matches!(byte, b'!'..=b'~' | 0xA1..=0xAC | 0xAE..=0xFF)
 }

@@ -8,6 +8,7 @@
 //! | `a + b` | `a\|_plus(b)`, if the template has markup | a string that is added to markup gets HTML-escaped |
 //! | `a['items']` | `a._subscript('items')` | a missing key falls back to the dict's method |
 //! | `for a in b, c:` | `for a in (b, c)\|_sized` | bare tuples and colons are allowed, and `loop.last` works on strings |
+//! | `set a = ns.b.append(c)`, `.pop(0)` | an assignment to `ns.b` | llama.cpp's templates for Kimi keep a queue in a namespace |
 //! | `'\U0001F600'` | the character | the escapes of string literals differ |
 //!
 //! Line numbers are kept. A syntax error is left as it is, for the compiler to report.
@@ -166,6 +167,16 @@ impl<'a> Tag<'a> {
         match self.text(0) {
             "generation" => texts[0] = "with".into(),
             "endgeneration" => texts[0] = "endwith".into(),
+            "set" if [2, 4, 6, 8].map(|at| self.text(at)) == ["=", ".", ".", "("] && self.skip(8) == length => {
+                let list = format!("{}.{}", self.text(3), self.text(5));
+                let (start, end) = match (self.text(7), self.text(9), length) {
+                    ("append", ..) => (format!("none %}}{{% set {list} = ({list} + ["), "])|list".to_owned()),
+                    ("pop", "0", 11) => (format!("{list}["), format!("] %}}{{% set {list} = {list}[1:]|list")),
+                    _ => return,
+                };
+                texts[3..8].fill(String::new());
+                (texts[8], texts[length - 1]) = (start, end);
+            }
             "for" => {
                 let mut outermost =
                     std::iter::successors(Some(1), |at| Some(self.skip(*at))).take_while(|at| *at < length);

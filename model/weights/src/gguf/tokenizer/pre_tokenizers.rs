@@ -1,5 +1,7 @@
 //! The patterns that cut a text into words before byte-level BPE. A GGUF file stores only their name.
 
+use crate::model_files::TIKTOKEN_PATTERN;
+
 /// Each pattern in turn splits the pieces that the ones before it left.
 pub(super) struct PreTokenizer {
     names: &'static [&'static str],
@@ -44,7 +46,7 @@ const fn plain(names: &'static [&'static str], patterns: &'static [&'static str]
     PreTokenizer { names, patterns, ignore_merges: false, adds_bos: false }
 }
 
-static KNOWN: [PreTokenizer; 12] = [
+static KNOWN: [PreTokenizer; 13] = [
     plain(&["default"], &[r"[\p{P}$+<=>^~|]+", GPT2, r"\p{N}+", "[0-9]{3}"]),
     plain(&["gpt-2", "olmo", "mpt", "phi-2", "gigachat", "mellum", "trillion"], &[GPT2]),
     plain(&["refact", "smollm", "starcoder", "command-r", "minerva-7b"], &[r"\p{N}", GPT2]),
@@ -57,9 +59,10 @@ static KNOWN: [PreTokenizer; 12] = [
     PreTokenizer { ignore_merges: true, ..plain(&["glm4", "glm5"], &[LLAMA3]) },
     plain(&["qwen2", "deepseek-r1-qwen", "stablelm2", "megrez"], &[QWEN2]),
     plain(&["qwen35"], &[QWEN35]),
-    plain(&["gpt-4o", "kanana2"], &[O200K]),
+    plain(&["gpt-4o", "kanana2", "minimax-m2"], &[O200K]),
+    plain(&["kimi-k2"], &[TIKTOKEN_PATTERN]),
     PreTokenizer { ignore_merges: true, adds_bos: true, ..plain(&["tekken", "pixtral"], &[TEKKEN]) },
-    plain(&["deepseek-v3"], &[r"\p{N}{1,3}", HAN_AND_KANA, DEEPSEEK3]),
+    plain(&["deepseek-v3", "joyai-llm"], &[r"\p{N}{1,3}", HAN_AND_KANA, DEEPSEEK3]),
     plain(&["deepseek-coder"], &[r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", CJK, r"\p{N}"]),
 ];
 

@@ -50,6 +50,21 @@ fn control_tokens_keep_their_ids_and_stay_out_of_the_model() {
 }
 
 #[test]
+fn pre_tokenizers_that_differ_only_in_name_give_the_same_files() {
+    let files_for = |name: &str| {
+        let mut metadata = byte_level();
+        metadata.insert(key("pre"), name);
+        parsed(&metadata)
+    };
+    assert_eq!(files_for("minimax-m2"), files_for("gpt-4o"));
+    assert_eq!(files_for("joyai-llm"), files_for("deepseek-v3"));
+    assert_eq!(
+        files_for("kimi-k2")[0]["pre_tokenizer"]["pretokenizers"][0],
+        split(crate::model_files::TIKTOKEN_PATTERN)
+    );
+}
+
+#[test]
 fn glm_ends_with_the_next_role() {
     let tokens = [("a", 1), ("<|user|>", 3), ("<|assistant|>", 3), ("<|observation|>", 3), ("[gMASK]", 3)];
     let ends = |tokens| parsed(&metadata("gpt2", tokens, &[]))[2]["eos_token_id"].clone();

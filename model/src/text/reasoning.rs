@@ -1,4 +1,4 @@
-//! Follows the reasoning of a constrained reply, and finds the tokens that would leave it without its structured output.
+//! Follows the reasoning of a reply between its `<think>` tags, and finds the tokens that would open or close it.
 //!
 //! It reads the bytes of tokens, since a marker may span several and the last one may go on after it.
 

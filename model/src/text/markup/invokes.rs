@@ -1,0 +1,169 @@
+//! Finds the calls of MiniMax-M2 and DeepSeek-V4: a block of `invoke` tags, each with a `parameter` tag per argument.
+//!
+//! The tags mix control tokens and text. A control token is held as its name after a [`BREAK`], so text cannot open a block. A
+//! call is held until it is complete, and what turns out to be none is released as it was written.
+
+use std::collections::HashMap;
+
+use serde_json::Value;
+
+use super::{Markup, dsml, minimax};
+use crate::text::answer::{JsonObject, NoCall, UNTYPED, after_tag, closed_value, whole_json};
+use crate::text::tokenizer::BREAK;
+
+/// The start of an opening tag, and the closing tag.
+type Tags = (String, String);
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum State {
+    Outside,
+    /// The held text begins with the opening tag of a block.
+    Opened,
+    /// After a call of a block.
+    Called,
+}
+
+#[derive(Debug)]
+pub(super) struct Invokes {
+    block: Tags,
+    invoke: Tags,
+    parameter: Tags,
+    /// Whether a parameter says if it is a string. Otherwise only the tool's schema does.
+    is_typed: bool,
+    state: State,
+    held: String,
+}
+
+impl Invokes {
+    pub fn new(markup: Markup) -> Option<Self> {
+        let (block, prefix) = match markup {
+            Markup::MiniMax => {
+                ([minimax::OPEN_CALLS, minimax::CLOSE_CALLS].map(|name| format!("{BREAK}{name}")), String::new())
+            }
+            Markup::Dsml => {
+                let prefix = format!("{BREAK}{}", dsml::PREFIX);
+                (["<", "</"].map(|start| format!("{start}{prefix}{}>", dsml::CALLS)), prefix)
+            }
+            _ => return None,
+        };
+        let [invoke, parameter] =
+            ["invoke", "parameter"].map(|name| (format!("<{prefix}{name} name=\""), format!("</{prefix}{name}>")));
+        let is_typed = markup == Markup::Dsml;
+        Some(Self { block: block.into(), invoke, parameter, is_typed, state: State::Outside, held: String::new() })
+    }
+
+    /// Reads a marker, or else text. Returns the calls that are complete now, as JSON, and the text that follows them.
+    pub fn push(&mut self, text: &str, marker: Option<&str>) -> (Vec<String>, String) {
+        self.held.extend(marker.map(|_| BREAK));
+        self.held.extend(marker.unwrap_or(text).split(BREAK));
+        let (mut calls, mut released) = (Vec::new(), String::new());
+        while self.step(&mut calls, &mut released) {}
+        (calls, plain(&released))
+    }
+
+    pub fn is_outside(&self) -> bool {
+        self.state == State::Outside
+    }
+
+    /// The text that was held back. A block may lack its end.
+    pub fn finish(&mut self) -> String {
+        let held = std::mem::take(&mut self.held);
+        let is_end = self.state == State::Called && self.block.1.starts_with(held.trim_start());
+        if is_end { String::new() } else { plain(&held) }
+    }
+
+    /// Returns whether more of the held text can be read.
+    fn step(&mut self, calls: &mut Vec<String>, released: &mut String) -> bool {
+        let (open, close) = &self.block;
+        let body = match self.state {
+            State::Outside => {
+                let found = self.held.find(open);
+                released.extend(self.held.drain(..found.unwrap_or_else(|| begun_at(&self.held, open))));
+                if found.is_some() {
+                    self.state = State::Opened;
+                }
+                return found.is_some();
+            }
+            State::Opened => &self.held[open.len()..],
+            State::Called => &self.held,
+        };
+        let end = if self.state == State::Called { after_tag(body, close) } else { Err(NoCall::Never) };
+        let (state, rest) = match (self.call(body), end) {
+            (Ok((call, rest)), _) => {
+                calls.push(call);
+                (State::Called, rest)
+            }
+            (_, Ok(rest)) => (State::Outside, rest),
+            (Err(NoCall::Never), Err(NoCall::Never)) => {
+                let rest = &body[begun_at(body, open)..];
+                released.push_str(&self.held[..self.held.len() - rest.len()]);
+                (State::Outside, rest)
+            }
+            _ => return false,
+        };
+        (self.state, self.held) = (state, rest.to_owned());
+        true
+    }
+
+    /// The call that `text` begins with, and what follows it.
+    fn call<'a>(&self, text: &'a str) -> Result<(String, &'a str), NoCall> {
+        let (name, _, body) = opening(text, &self.invoke.0)?;
+        // A required call has JSON here if tags cannot enforce its schema.
+        let (key, (arguments, rest)) = match body.trim_start().starts_with('{') {
+            true => ("arguments", object(body)?),
+            false => (if self.is_typed { "arguments" } else { UNTYPED }, self.parameters(body)?),
+        };
+        Ok((format!("{{\"name\": {}, \"{key}\": {arguments}}}", string(name)), after_tag(rest, &self.invoke.1)?))
+    }
+
+    /// The parameters up to the end of their call, as a JSON object. The last value of a name counts.
+    fn parameters<'a>(&self, mut rest: &'a str) -> Result<(String, &'a str), NoCall> {
+        let ((open, close), end) = (&self.parameter, &self.invoke.1);
+        let mut written = Vec::<(&str, &str, &str)>::new();
+        while after_tag(rest, end) == Err(NoCall::Never) {
+            let (name, attributes, begun) = opening(rest, open)?;
+            let (value, after) = closed_value(begun, close, [open, end])?;
+            written.push((name, attributes, value));
+            rest = after;
+        }
+        let last: HashMap<_, _> = written.iter().map(|(name, ..)| *name).zip(0..).collect();
+        let kept = written.into_iter().zip(0_usize..).filter_map(|(one, index)| (last[one.0] == index).then_some(one));
+        let field = |(name, attributes, value): (&str, &str, &str)| {
+            let is_json = self.is_typed && attributes.trim() != "string=\"true\"";
+            let json = is_json.then(|| whole_json(&plain(value))).flatten();
+            format!("{}:{}", string(name), json.unwrap_or_else(|| string(value)))
+        };
+        Ok((format!("{{{}}}", kept.map(field).collect::<Vec<_>>().join(",")), rest))
+    }
+}
+
+/// The name and the other attributes of the tag that `text` begins with, and what follows. A tag is on one line.
+fn opening<'a>(text: &'a str, open: &str) -> Result<(&'a str, &'a str, &'a str), NoCall> {
+    let until = |text: &'a str, end: char| {
+        let (before, rest) = text.split_at(text.find([end, '\n']).ok_or(NoCall::Yet)?);
+        rest.strip_prefix(end).map(|rest| (before, rest)).ok_or(NoCall::Never)
+    };
+    let (name, rest) = until(after_tag(text, open)?, '"')?;
+    let (attributes, rest) = until(rest, '>')?;
+    Ok((name, attributes, rest))
+}
+
+fn object(text: &str) -> Result<(String, &str), NoCall> {
+    let (json, rest) = JsonObject::default().read(text);
+    let rest = rest.ok_or(NoCall::Yet)?;
+    Ok((whole_json(&plain(&json)).ok_or(NoCall::Never)?, rest))
+}
+
+/// Where `text` ends in `tag` or in the start of it, or else its length.
+fn begun_at(text: &str, tag: &str) -> usize {
+    let is_start = |at: &usize| text.get(*at..).is_some_and(|end| tag.starts_with(end));
+    (text.len().saturating_sub(tag.len())..text.len()).find(is_start).unwrap_or(text.len())
+}
+
+fn plain(text: &str) -> String {
+    text.replace(BREAK, "")
+}
+
+fn string(text: &str) -> String {
+    Value::from(plain(text)).to_string()
+}

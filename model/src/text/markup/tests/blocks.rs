@@ -1,0 +1,278 @@
+//! Kimi, MiniMax-M2 and DeepSeek-V4, which put their calls in a block after a reasoning between `<think>` tags.
+
+use super::*;
+use crate::text::model::tests::published;
+
+static KIMI_25: LazyLock<TextModel> =
+    LazyLock::new(|| kimi("{{ tools_ts_str }}<|im_middle|><think>{{ '</think>' if thinking is false }}"));
+static KIMI_THINKING: LazyLock<TextModel> = LazyLock::new(|| kimi("<think></think>assistant<|im_middle|>"));
+static MINIMAX: LazyLock<TextModel> = LazyLock::new(|| {
+    let call = "<minimax:tool_call>\n<invoke name=\"{{ f.name }}\">{{ f.arguments }}";
+    model(&[], &[Markup::MiniMax.markers(), &TAGS[..2]].concat(), [LIST, call, "{{ '<think>\n' }}"])
+});
+// It has no template of its own.
+static DEEPSEEK_4: LazyLock<TextModel> = LazyLock::new(|| {
+    let roles = ["<｜User｜>", "<｜Assistant｜>", "<｜end▁of▁sentence｜>"];
+    with_template(&[], &[Markup::DeepSeek.markers(), Markup::Dsml.markers(), &TAGS[..2], &roles].concat(), None)
+});
+
+fn kimi(end: &str) -> TextModel {
+    let call = "{{ c.id }}<|tool_call_argument_begin|>{{ f.arguments | tojson }}";
+    let end = format!("{{{{ messages | map(attribute='tool_call_id') | select | join(',') }}}};{end}");
+    model(&["<|im_middle|>"], &[Markup::Kimi.markers(), &TAGS[..2]].concat(), [LIST, call, &end])
+}
+
+/// Puts DeepSeek's control token at each `@`.
+fn dsml(text: &str) -> String {
+    text.replace('@', dsml::PREFIX)
+}
+
+fn in_dsml(tool: &str, body: &str) -> String {
+    dsml(&format!("\n\n<@tool_calls>\n<@invoke name=\"{tool}\">\n{body}\n</@invoke>\n</@tool_calls>"))
+}
+
+fn dsml_parameter(name: &str, is_string: bool, value: &str) -> String {
+    format!("<@parameter name=\"{name}\" string=\"{is_string}\">{value}</@parameter>")
+}
+
+fn in_minimax(tool: &str, body: &str) -> String {
+    format!("\n<minimax:tool_call>\n<invoke name=\"{tool}\">\n{body}\n</invoke>\n</minimax:tool_call>")
+}
+
+fn in_kimi(id: &str, json: &str) -> String {
+    use kimi::*;
+    [OPEN_CALLS, OPEN_CALL, id, SEPARATOR, json, CLOSE_CALL, CLOSE_CALLS].concat()
+}
+
+/// The arguments are given in both forms.
+pub(super) fn families(json: &str, texts: [(&str, &str); 4]) -> [Family; 4] {
+    let family = |model, format, reasoning, weather, end, more| Family {
+        model,
+        format,
+        reasoning,
+        before_text: "",
+        weather,
+        and_now: Some((end, more)),
+    };
+    let kimi = |model, reasoning| {
+        let now = "<|tool_call_begin|>functions.now:12<|tool_call_argument_begin|>{}<|tool_call_end|><|tool_calls_section_end|>";
+        family(model, CallFormat::Kimi, reasoning, in_kimi("functions.weather:0", json), kimi::CLOSE_CALLS, now)
+    };
+    let untyped = texts.map(|(key, value)| format!("<parameter name=\"{key}\">{value}</parameter>")).join("\n");
+    let typed = texts.map(|(key, value)| dsml_parameter(key, ["city", "unit"].contains(&key), value)).join("\n");
+    [
+        kimi(&*KIMI_25, "Hm</think>"),
+        kimi(&*KIMI_THINKING, "<think>Hm</think>"),
+        family(
+            &*MINIMAX,
+            CallFormat::MiniMax,
+            "Hm\n</think>",
+            in_minimax("weather", &untyped),
+            minimax::CLOSE_CALLS,
+            "<invoke name=\"now\">\n</invoke>\n</minimax:tool_call>",
+        ),
+        family(
+            &*DEEPSEEK_4,
+            CallFormat::Dsml,
+            "Hm</think>",
+            in_dsml("weather", &typed),
+            "</｜DSML｜tool_calls>",
+            "<｜DSML｜invoke name=\"now\">\n\n</｜DSML｜invoke>\n</｜DSML｜tool_calls>",
+        ),
+    ]
+}
+
+#[test]
+fn tags_in_prose_stay_text_in_every_family() {
+    let blocks = [in_minimax("now", ""), in_dsml("now", ""), in_kimi("functions.now:0", "{}")].concat();
+    let prose = format!("Use <invoke name=\"now\">\n<parameter name=\"a\">1</parameter>\n</invoke> or {blocks} if a <");
+    for Family { model, reasoning, before_text, .. } in super::families() {
+        let reply = format!("{reasoning}{before_text}{}", model.tokenizer.plain(&prose));
+        Prompt::new(model, None).check(&reply, &json!([["thought", "Hm"], ["text", prose]]));
+    }
+}
+
+#[test]
+fn a_block_that_is_no_call_is_text_as_it_was_written() {
+    let cases = [
+        (&MINIMAX, in_minimax("now", "<parameter name=\"a\">b</parameter>")),
+        (&DEEPSEEK_4, in_dsml("now", &dsml_parameter("a", true, "b"))),
+    ];
+    for (model, block) in cases {
+        let (prompt, block) = (Prompt::new(model, None), block.trim());
+        let (open, call) = (block.lines().next().unwrap(), json!(["now", {"a": "b"}]));
+        let end = block.find("invoke>").unwrap() + "invoke>".len();
+        for cut in block.match_indices(['\n', '"', '>']).map(|(at, _)| at).filter(|at| *at >= open.len()) {
+            let part = if cut < end { json!(["text", &block[..cut]]) } else { call.clone() };
+            // Half of MiniMax's closing token is text.
+            if !block[..cut].ends_with("</minimax:tool_call") {
+                prompt.check(&format!("</think>{}", &block[..cut]), &json!([part]));
+            }
+        }
+        for text in [open.to_owned(), format!("Write {open} first."), block.replace("name=\"a\"", "a")] {
+            prompt.check(&format!("</think>{text}\n{block}Done."), &json!([["text", text], call, ["text", "Done."]]));
+        }
+    }
+}
+
+#[test]
+fn values_keep_their_white_space_tags_and_types() {
+    let city = "\n </parameter>, </invoke></tool_call></minimax:tool_call></think>\n";
+    let body = |city| format!("<parameter name=\"city\">{city}</parameter><parameter name=\"days\">5</parameter>");
+    for city in [city, "5", ""] {
+        let expected = json!([["weather", {"city": city, "days": 5}]]);
+        Prompt::new(&MINIMAX, None).check(&format!("</think>{}", in_minimax("weather", &body(city))), &expected);
+    }
+    let spelled = dsml("</@parameter>\n</@invoke>");
+    let plain = DEEPSEEK_4.tokenizer.plain(&spelled);
+    let values = [
+        ("a", true, city),
+        ("b", true, "5"),
+        ("c", true, ""),
+        ("c", false, "5"),
+        ("d", false, "x y"),
+        ("e", true, &plain),
+    ];
+    let body = values.map(|(name, is_string, value)| dsml_parameter(name, is_string, value)).concat();
+    let expected = json!([["now", {"a": city, "b": "5", "c": 5, "d": "x y", "e": spelled}]]);
+    Prompt::new(&DEEPSEEK_4, None).check(&format!("</think>{}", in_dsml("now", &body)), &expected);
+}
+
+#[test]
+fn required_calls_use_json_where_tags_cannot_enforce_the_schema() {
+    let cases = [
+        (&MINIMAX, in_minimax("code", r#"{"id": "AB"}"#), "code", "\"ab\""),
+        (&DEEPSEEK_4, in_dsml("code", &dsml_parameter("id", false, "\"AB\"")), "code", "\"ab\""),
+        (&DEEPSEEK_4, in_dsml("now", r#"{"id": "AB"}"#), "now", "AB"),
+    ];
+    for (model, block, tool, wrong) in cases {
+        let (prompt, reply) = (Prompt::new(model, None), format!("</think>{block}"));
+        let constraint = prompt.constrain(&Form::Calls { tools: schemas(), several: false });
+        assert!(prompt.admits(&constraint, &reply), "{reply}");
+        assert!(!prompt.admits(&constraint, &reply.replace("\"AB\"", wrong)), "{reply}");
+        prompt.check(&reply, &json!([[tool, {"id": "AB"}]]));
+    }
+}
+
+#[test]
+fn a_call_ends_the_reasoning_of_kimi_and_deepseek_unless_the_reply_is_constrained() {
+    let (kimi, dsml) = (in_kimi(" now:7 ", "{}"), in_dsml("now", ""));
+    for (model, open, block) in [(&KIMI_25, "", &kimi), (&KIMI_THINKING, "<think>", &kimi), (&DEEPSEEK_4, "", &dsml)] {
+        let prompt = Prompt::new(model, None);
+        for end in ["", "</think>"] {
+            prompt.check(&format!("{open}Hm{block}{end}"), &json!([["thought", "Hm"], ["now", {}]]));
+        }
+        let constraint = prompt.constrain(&Form::Regex("5".into()));
+        assert!(prompt.admits(&constraint, &format!("{open}Hm</think>5")));
+        assert!(!prompt.admits(&constraint, &format!("{open}Hm{block}</think>5")));
+    }
+    let draft = format!("Hm{}", in_minimax("now", ""));
+    Prompt::new(&MINIMAX, None).check(&format!("{draft}</think>No"), &json!([["thought", draft], ["text", "No"]]));
+}
+
+fn calling(calls: &[(&str, &str)]) -> Message {
+    let call = |(id, name): &(&str, &str)| ToolCall { id: (*id).into(), name: (*name).into(), arguments: json!({}) };
+    Message { calls: calls.iter().map(call).collect(), ..Message::new("assistant", "") }
+}
+
+fn result(id: Option<&str>, text: &str) -> Message {
+    Message { call_id: id.map(Into::into), ..Message::new("tool", text) }
+}
+
+#[test]
+fn results_follow_the_order_of_their_calls_and_kimi_gets_its_own_ids() {
+    let mut chat = chat(&json!({}));
+    chat.messages.extend([calling(&[("a", "now"), ("b", "code")]), result(Some("b"), "%2"), result(Some("a"), "%1")]);
+    chat.messages.extend([calling(&[("a", "code"), ("a", "now")]), result(None, "%4"), result(Some("a"), "%3")]);
+    chat.messages.push(result(Some("other"), "%5"));
+    for (model, order) in [(&KIMI_25, "12345"), (&MINIMAX, "12345"), (&DEEPSEEK_4, "12345"), (&QWEN, "21435")] {
+        let prompt = model.render(&chat).unwrap();
+        assert_eq!(prompt.split('%').skip(1).map(|text| &text[..1]).collect::<String>(), order);
+    }
+    let prompt = KIMI_25.render(&chat).unwrap();
+    let ids = ["functions.now:0", "functions.code:1", "functions.code:2", "functions.now:3"];
+    assert!(ids.iter().all(|id| prompt.contains(&format!("{id}{}", kimi::SEPARATOR))), "{prompt}");
+    assert!(prompt.contains(&format!(";{},other;", ids.join(","))), "{prompt}");
+}
+
+#[test]
+fn kimi_is_shown_tools_in_typescript_where_that_can_express_them() {
+    let mut chat = chat(&json!({}));
+    chat.tools.truncate(2);
+    chat.tools[1]["function"]["description"] = "The time.\n\nLocal.".into();
+    let expected = ";# Tools\n\n## functions\nnamespace functions {\ninterface place {\n  lat: number\n}\n\
+        type weather = (_: {\n  // maxLength: 40, minLength: 2\n  city: string,\n  // maximum: 9\n  days?: number,\n  \
+        // maxItems: 2\n  near?: Array<place>,\n  unit?: \"C\" | \"F\" | null\n}) => any;\n\
+        // The time.\n\n// Local.\ntype now = (_: {}) => any;\n}\n<|im_middle|><think>";
+    let prompt = KIMI_25.render(&chat).unwrap();
+    assert!(prompt.ends_with(expected), "{prompt}");
+    for item in [json!({"not": {}}), json!({"type": "|im_end|"}), json!({"$ref": "#/$defs/|im_end|"})] {
+        let properties = json!({"a": {"type": "array", "items": item}});
+        chat.tools[1]["function"]["parameters"] = json!({"properties": properties, "$defs": {"|im_end|": {}}});
+        assert!(KIMI_25.render(&chat).unwrap().ends_with(";<|im_middle|><think>"), "{item}");
+    }
+}
+
+#[test]
+fn reasoning_is_switched_in_the_way_of_each_model() {
+    let variables = [json!({}), json!({"reasoning_effort": "low"}), json!({"enable_thinking": false})];
+    for (model, ends) in [
+        (&*KIMI_25, ["|><think>", "|><think>", "|><think></think>"]),
+        (&*KIMI_THINKING, ["|>", "|>", "|><think></think>"]),
+        (&kimi("<|im_middle|>"), ["|>"; 3]),
+        (&*MINIMAX, [";<think>\n", ";<think>\n", ";<think>\n\n</think>\n\n"]),
+        (&*DEEPSEEK_4, ["｜></think>", "｜><think>", "｜></think>"]),
+    ] {
+        for (variables, end) in variables.iter().zip(ends) {
+            assert!(model.render(&chat(variables)).unwrap().ends_with(end), "{variables}: {end}");
+        }
+    }
+    let is_urged = |effort| DEEPSEEK_4.render(&chat(&json!({"reasoning_effort": effort}))).unwrap().contains("Effort:");
+    assert_eq!(["high", "xhigh", "max"].map(is_urged), [false, true, true]);
+}
+
+#[test]
+fn deepseek_v4_chats_without_a_template_of_its_own() {
+    let mut call = Message { reasoning: Some("Hm".into()), ..calling(&[("a", "now")]) };
+    call.calls[0].arguments = "cut off".into();
+    let system = |text| Message::new("system", text);
+    let messages = vec![system("S"), Message::user("U"), call, result(Some("a"), "R"), system("T"), Message::user("V")];
+    let block = in_dsml("now", &dsml_parameter("arguments", true, "cut off"));
+    let turns = |reasoning: &str, end: &str| {
+        format!(
+            "<｜User｜>U<｜Assistant｜>{reasoning}</think>{block}<｜end▁of▁sentence｜>\
+             <｜User｜><tool_result>R</tool_result>\n\nT\n\nV<｜Assistant｜>{end}"
+        )
+    };
+    let start = "<｜begin▁of▁sentence｜>S";
+    assert_eq!(DEEPSEEK_4.render(&messages.clone().into()).unwrap(), format!("{start}{}", turns("", "</think>")));
+    let mut chat = Conversation { messages, ..chat(&json!({"enable_thinking": true})) };
+    assert!(DEEPSEEK_4.render(&chat).unwrap().ends_with(&turns("<think>Hm", "<think>")));
+    chat.tools.clear();
+    assert_eq!(DEEPSEEK_4.render(&chat).unwrap(), format!("{start}{}", turns("", "<think>")));
+    assert_eq!(with_template(&[], Markup::Dsml.markers(), Some("own")).render(&chat).unwrap(), "own");
+}
+
+/// The turn that a template writes for two calls must be parsed as those calls, and be allowed where calls are required.
+#[test]
+#[ignore = "needs published tokenizers and templates; see model/scripts/text_references.py"]
+fn published_models_read_their_own_calls() {
+    for (dir, model) in published() {
+        let prompt = Prompt::new(Box::leak(model.into()), None);
+        let mut chat = chat(&json!({"reasoning_effort": "high"}));
+        let start = prompt.model.render(&chat).unwrap();
+        let mut turn = Message { reasoning: Some("Hm".into()), ..calling(&[("a", "weather"), ("b", "now")]) };
+        turn.calls[0].arguments = arguments();
+        chat.messages.extend([turn, result(Some("a"), "1"), result(Some("b"), "2")]);
+        let whole = prompt.model.render(&chat).unwrap();
+        let reply = whole.strip_prefix(&start).unwrap();
+        println!("{}: {:?} {reply:?}", dir.display(), prompt.model.chat.call_format());
+        let tokenizer = &prompt.model.tokenizer;
+        let reply =
+            &reply[..tokenizer.eos_tokens().filter_map(|end| reply.find(&tokenizer.token_text(end))).min().unwrap()];
+        let thought = reply.contains("Hm").then(|| json!(["thought", "Hm"]));
+        prompt
+            .check(reply, &thought.into_iter().chain([json!(["weather", arguments()]), json!(["now", {}])]).collect());
+        assert!(prompt.admits(&prompt.constrain(&Form::Calls { tools: schemas(), several: true }), reply));
+    }
+}

@@ -1,0 +1,101 @@
+//! Builds a `tokenizer.json` from Kimi's `tiktoken.model`, in which each line has a token in Base64 and its rank.
+//!
+//! The rank is the token's id. The control tokens follow the ranks, and `tokenizer_config.json` names them.
+
+use std::collections::HashSet;
+
+use coel_weights::input::text;
+use coel_weights::model_files::TIKTOKEN_PATTERN;
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+use tokenizers::AddedToken;
+
+use super::config::{CONFIG, TokenizerConfig};
+use super::decoder::byte_alphabet;
+
+/// The class of Kimi's tokenizer. Another one may split text by another pattern.
+pub(crate) const CLASS: &str = "TikTokenTokenizer";
+/// The ids after the ranks that are control tokens, with or without a name.
+const RESERVED: usize = 256;
+/// Finding a token's merges takes quadratic time. Kimi's longest token has 256 bytes.
+const TOKEN_BYTES_MAX: usize = 1024;
+/// Bounds the memory of the merges. Kimi has fewer than two per token.
+const MERGES_PER_TOKEN_MAX: usize = 16;
+
+pub(crate) fn tokenizer_json(file: &[u8], config: &TokenizerConfig, vocab_size: usize) -> Result<Vec<u8>, String> {
+    let tokens = read(file, vocab_size)?;
+    let mut known = HashSet::with_capacity(tokens.len());
+    if let Some(rank) = tokens.iter().position(|token| !known.insert(token.as_str())) {
+        return Err(format!("the token of rank {rank} is listed twice"));
+    }
+    if let Some(byte) = byte_alphabet().iter().position(|letter| !known.contains(letter.to_string().as_str())) {
+        return Err(format!("it has no token for the byte {byte:#04x}"));
+    }
+    // tiktoken joins the neighbours that make the token of the lowest rank, so every cut into two tokens is a merge.
+    let cuts = tokens.iter().flat_map(|token| token.char_indices().skip(1).map(|(at, _)| token.split_at(at)));
+    let merges_max = MERGES_PER_TOKEN_MAX * tokens.len();
+    let merges: Vec<_> =
+        cuts.filter(|(left, right)| known.contains(left) && known.contains(right)).take(merges_max + 1).collect();
+    if merges.len() > merges_max {
+        return Err(format!("its tokens imply more than {MERGES_PER_TOKEN_MAX} merges each"));
+    }
+
+    let added = control_tokens(&known, config, vocab_size)?;
+    let bytes = json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false});
+    let words =
+        json!({"type": "Split", "pattern": {"Regex": TIKTOKEN_PATTERN}, "behavior": "Isolated", "invert": false});
+    let steps = json!({"type": "Sequence", "pretokenizers": [words, bytes]});
+    // As a `Value`, the model would take twenty times the memory.
+    let merges = serde_json::to_string(&merges).map_err(|error| error.to_string())?;
+    let entry = |(id, token)| format!("{}:{id}", Value::String(token));
+    let vocab = tokens.into_iter().enumerate().map(entry).collect::<Vec<_>>().join(",");
+    let model = format!(r#"{{"type":"BPE","ignore_merges":true,"vocab":{{{vocab}}},"merges":{merges}}}"#);
+    Ok(format!(r#"{{"added_tokens":{added},"pre_tokenizer":{steps},"decoder":{bytes},"model":{model}}}"#).into())
+}
+
+/// The tokens by rank, in the byte-level alphabet.
+fn read(file: &[u8], vocab_size: usize) -> Result<Vec<String>, String> {
+    let text = text::decode(file).map_err(|error| error.to_string())?;
+    let (alphabet, mut tokens) = (byte_alphabet(), Vec::new());
+    for (number, line) in (1_usize..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+        let parse = |(token, rank): (&str, &str)| BASE64.decode(token.as_bytes()).ok().zip(rank.parse::<usize>().ok());
+        let Some((bytes, rank)) = line.trim().split_once(' ').and_then(parse) else {
+            return Err(format!("line {number} is not a token in Base64 and its rank"));
+        };
+        if rank != tokens.len() {
+            return Err(format!("line {number} has the rank {rank} instead of {}", tokens.len()));
+        }
+        if rank >= vocab_size {
+            return Err(format!("it has more tokens than the model's vocab_size of {vocab_size}"));
+        }
+        if bytes.len() > TOKEN_BYTES_MAX {
+            return Err(format!("the token in line {number} has more than {TOKEN_BYTES_MAX} bytes"));
+        }
+        tokens.push(bytes.into_iter().map(|byte| alphabet[usize::from(byte)]).collect());
+    }
+    Ok(tokens)
+}
+
+/// The `added_tokens`. The reader numbers them by position, so none may be skipped or repeated.
+fn control_tokens(ranked: &HashSet<&str>, config: &TokenizerConfig, vocab_size: usize) -> Result<Value, String> {
+    let ids = ranked.len() as u64..(ranked.len() + RESERVED) as u64;
+    // This finds a file that was cut off after a line.
+    if let Some(id) = config.added.keys().find(|id| !ids.contains(id)) {
+        return Err(format!("it has {} tokens, which does not fit the control token {id} of {CONFIG}", ranked.len()));
+    }
+    let mut names = HashSet::new();
+    let describe = |id: u64| {
+        let reserved = || AddedToken::from(format!("<|reserved_token_{id}|>"), true);
+        let token = config.added.get(&id).cloned().unwrap_or_else(reserved);
+        if token.content.is_empty() || ranked.contains(token.content.as_str()) || !names.insert(token.content.clone()) {
+            return Err(format!("the control token {id} of {CONFIG} is empty or has the text of another token"));
+        }
+        let mut described = json!(token);
+        described["id"] = id.into();
+        Ok(described)
+    };
+    ids.take(vocab_size - ranked.len()).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests;
