@@ -5,9 +5,13 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use coel_kernels::{kv::KvPrecision, speed::TokenExperts};
+use coel_kernels::{
+    internal::{Side, SideShape},
+    kv::KvPrecision,
+    speed::TokenExperts,
+};
 use coel_weights::{
-    config::{CacheKind, FeedForward, LayerSpec, Mixer, ModelConfig, ModelSpec},
+    config::{FeedForward, LayerSpec, Mixer, ModelConfig, ModelSpec},
     layout,
     matrix::DType,
 };
@@ -15,18 +19,58 @@ use coel_weights::{
 use crate::{
     PAGE_TOKENS,
     slots::{JOURNAL_ROWS, StateSlots},
-    window::Window,
+    window::{COSTLY_SHARE, Window},
 };
+
+/// A kind of cached row: a head of keys or values, a latent row, or a row of a side cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rows {
+    width: usize,
+    window: Option<Window>,
+    side: Option<SideShape>,
+    /// The most positions whose rows one token reads.
+    read_max: usize,
+}
+
+impl Rows {
+    /// The kinds that `layer` stores, and how many of each.
+    fn of_layer(layer: &LayerSpec) -> impl Iterator<Item = (Self, u64)> {
+        let chosen = layer.indexer().map_or(usize::MAX, |indexer| indexer.top_k.saturating_mul(indexer.keys.block));
+        let (width, count) = match &layer.mixer {
+            Mixer::Attention(attention) => (attention.head_dim, 2 * attention.kv_heads as u64),
+            _ => (layer.cached_per_token(), 1),
+        };
+        let read_max = layer.cache.window().unwrap_or(chosen);
+        let main = Self { width, window: Window::of_layer(layer, PAGE_TOKENS), side: None, read_max };
+        let sides = SideShape::of_layer(layer).into_iter().map(move |shape| {
+            let read_max = match shape.side {
+                Side::Compressed => chosen,
+                Side::IndexKeys => usize::MAX,
+                // On average: a block's inputs are read when it is complete.
+                Side::CompressorInputs | Side::IndexInputs => 1,
+                Side::NgramInputs => layer.ngrams.as_ref().map_or(0, |ngrams| ngrams.conv_kernel),
+            };
+            (Self { width: shape.width, window: Window::of_side(shape, PAGE_TOKENS), side: Some(shape), read_max }, 1)
+        });
+        sides.chain((width > 0).then_some((main, count)))
+    }
+
+    fn page_bytes(self, precision: KvPrecision) -> u64 {
+        let shape = self.side.map(|side| side.cache_shape(1, PAGE_TOKENS, precision));
+        let (rows, precision) = shape.map_or((PAGE_TOKENS, precision), |it| (it.pages * it.page_tokens, it.precision));
+        (rows * precision.row_bytes(self.width)) as u64
+    }
+}
 
 /// Byte counts of one model at one element type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Footprint {
-    /// All weights but the routed experts'. Both sizes are upper bounds for a quantized checkpoint.
+    /// All weights but the routed experts and n-gram tables. Both sizes are upper bounds for a quantized checkpoint.
     pub trunk_bytes: u64,
     /// One routed expert; 0 for a dense model.
     pub expert_bytes: u64,
-    /// Key, value and latent heads of one token, summed over the layers of each cache kind and head length.
-    kv_heads: BTreeMap<(CacheKind, usize), u64>,
+    /// How many of each kind all layers have together.
+    cached: BTreeMap<Rows, u64>,
     /// The state of one sequence in all recurrent layers.
     slot_bytes: u64,
     /// The output row that is saved with each token's keys and values; 0 if the range ends the model.
@@ -58,18 +102,17 @@ impl Footprint {
         let saves_rows = !range.is_empty() && range.end < spec.layers().len();
         let tensors = if range.is_empty() { Vec::new() } else { layout::range_tensors(spec, range) };
         let trunk: u64 = tensors.iter().map(|tensor| elements(&tensor.shape)).sum();
-        let mut kv_heads = BTreeMap::new();
-        for (layer, attention) in layers.iter().filter_map(|layer| Some((layer, layer.attention()?))) {
-            *kv_heads.entry((layer.cache, attention.head_dim)).or_default() += 2 * attention.kv_heads as u64;
-        }
-        for latent in layers.iter().filter_map(LayerSpec::latent) {
-            *kv_heads.entry((CacheKind::Latent, latent.row_width())).or_default() += 1;
+        let mut cached = BTreeMap::new();
+        for (rows, count) in layers.iter().flat_map(Rows::of_layer) {
+            *cached.entry(rows).or_default() += count;
         }
         // All layers use the same buffers, so each is sized for the layer that needs the most.
         let most = |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
-        let d = config.hidden_size as u64;
+        let (d, residual) = (config.hidden_size as u64, spec.residual_width() as u64);
+        let streams = most(&|layer| Some(stream_buffers(layer))) * residual;
+        let ngrams: usize = layers.iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
         let queries = most(&|layer| Some(mixer_width(layer)));
-        let attention = 2 * d + most(&|layer| Some(mixer_values(layer)));
+        let attention = 2 * d + most(&|layer| Some(mixer_values(layer) + pooling_values(layer)));
         // An engine serves expert calls of any layer, not only of its own.
         let routed = || spec.layers().iter().filter_map(LayerSpec::experts);
         let top_k = routed().map(|experts| experts.router.top_k).max().unwrap_or(0) as u64;
@@ -84,11 +127,11 @@ impl Footprint {
         Self {
             trunk_bytes: trunk * element_bytes,
             expert_bytes: 3 * d * expert_width * element_bytes,
-            kv_heads,
+            cached,
             slot_bytes: layers.iter().map(|layer| 4 * layer.state_per_sequence() as u64).sum(),
-            saved_row_bytes: if saves_rows { 4 * d } else { 0 },
-            row_values: 2 * d + attention.max(feed_forward),
-            fixed_values: 8 * d.max(widest).max(queries)
+            saved_row_bytes: if saves_rows { 4 * residual } else { 0 },
+            row_values: 2 * d + streams + ngrams as u64 + attention.max(feed_forward),
+            fixed_values: 8 * residual.max(widest).max(queries)
                 + (JOURNAL_ROWS * journal_row) as u64
                 + 2 * config.vocab_size as u64
                 + config.max_position_embeddings as u64,
@@ -96,9 +139,10 @@ impl Footprint {
     }
 
     /// Keys and values of one token over all layers, and its [saved row](Self::saved_row_bytes). With sliding windows, a pool
-    /// takes less than this per token, and with recurrent layers more: see [`kv_bytes`](Self::kv_bytes).
+    /// takes less than this per token, and with recurrent or pooling layers more: see [`kv_bytes`](Self::kv_bytes).
     pub fn kv_bytes_per_token(&self, precision: KvPrecision) -> u64 {
-        self.kv_sum(precision, |_| 1) + self.saved_row_bytes
+        let share = |rows: Rows| if rows.window.is_some_and(Window::is_costly) { 1 } else { COSTLY_SHARE };
+        self.kv_sum(precision, share).div_ceil(COSTLY_SHARE as u64) + self.saved_row_bytes
     }
 
     /// A range that does not end the model saves each token's f32 output row with its keys and values, so that the next
@@ -122,10 +166,9 @@ impl Footprint {
     /// [recurrent state](Self::state_bytes). Layers with a sliding window have a smaller pool.
     pub fn kv_bytes(&self, precision: KvPrecision, tokens: usize) -> u64 {
         let pages = tokens.div_ceil(PAGE_TOKENS);
-        let pool_pages =
-            |kind: CacheKind| kind.window().map_or(pages, |window| Window::new(window, PAGE_TOKENS).pool_pages(pages));
+        let pool_pages = |rows: Rows| rows.window.map_or(pages, |window| window.pool_pages(pages));
         let saved = self.saved_row_bytes.saturating_mul(pages.saturating_mul(PAGE_TOKENS) as u64);
-        let paged = self.kv_sum(precision, |kind| pool_pages(kind).saturating_mul(PAGE_TOKENS));
+        let paged = self.kv_sum(precision, |rows| pool_pages(rows).saturating_mul(PAGE_TOKENS));
         paged.saturating_add(saved).saturating_add(self.state_bytes(tokens))
     }
 
@@ -141,14 +184,15 @@ impl Footprint {
 
     /// Keys, values and recurrent state that are read for one token, in a sequence of `context` tokens.
     pub fn kv_bytes_read(&self, precision: KvPrecision, context: usize) -> u64 {
-        let paged = self.kv_sum(precision, |kind| kind.window().map_or(context, |window| window.min(context)));
+        let paged = self.kv_sum(precision, |rows| rows.read_max.min(context));
         paged.saturating_add(self.slot_bytes)
     }
 
-    /// Keys and values over all layers, given the number of tokens for each cache kind.
-    fn kv_sum(&self, precision: KvPrecision, tokens: impl Fn(CacheKind) -> usize) -> u64 {
-        let each = self.kv_heads.iter().map(|(&(kind, head_dim), heads)| {
-            (heads * precision.row_bytes(head_dim) as u64).saturating_mul(tokens(kind) as u64)
+    /// Keys and values over all layers, given the number of tokens for each kind of row.
+    fn kv_sum(&self, precision: KvPrecision, tokens: impl Fn(Rows) -> usize) -> u64 {
+        let each = self.cached.iter().map(|(&rows, count)| {
+            let bytes = u128::from(count * rows.page_bytes(precision)) * tokens(rows) as u128 / PAGE_TOKENS as u128;
+            u64::try_from(bytes).unwrap_or(u64::MAX)
         });
         each.fold(0, u64::saturating_add)
     }
@@ -178,6 +222,7 @@ fn mixer_width(layer: &LayerSpec) -> usize {
     match &layer.mixer {
         Mixer::Attention(attention) => attention.q_width(),
         Mixer::Latent(latent) => latent.value_width().max(latent.query_rank.unwrap_or(0)),
+        Mixer::Compressed(attention) => attention.group_width().max(attention.output_width()).max(attention.query_rank),
         Mixer::DeltaNet(net) => net.value_width(),
         _ => 0,
     }
@@ -194,9 +239,26 @@ fn mixer_values(layer: &LayerSpec) -> usize {
             let projected = 2 * (latent.query_rank.unwrap_or(0) + latent.q_width() + latent.row_width());
             projected + 3 * latent.heads * latent.row_width() + latent.value_width()
         }
+        Mixer::Compressed(attention) => {
+            3 * attention.q_width() + 2 * (attention.query_rank + attention.head_dim + attention.output_width())
+        }
         Mixer::DeltaNet(net) => 2 * net.conv_width() + 3 * net.value_width() + 4 * net.value_heads,
         _ => 0,
     }
+}
+
+/// f32 values that a row has in a layer's pools and indexer.
+#[doc(hidden)]
+pub fn pooling_values(layer: &LayerSpec) -> usize {
+    let indexer = layer.indexer().map_or(0, |indexer| 2 * indexer.heads * (indexer.keys.width + 1) + indexer.top_k);
+    indexer + layer.pools().map(|pool| pool.input_width() + 2 * pool.width).sum::<usize>()
+}
+
+/// The buffers of whole residual rows that a layer with several streams holds at once: the old and new streams, their norm and
+/// gates, and a copy on the host. N-grams add keys, gated values and their norms.
+#[doc(hidden)]
+pub fn stream_buffers(layer: &LayerSpec) -> usize {
+    5 * usize::from(layer.streams.is_some()) + 3 * usize::from(layer.ngrams.is_some())
 }
 
 fn dense_width(layer: &LayerSpec) -> Option<usize> {

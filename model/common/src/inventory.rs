@@ -12,6 +12,7 @@ use coel_kernels::kv::KvPrecision;
 use coel_weights::{
     config::ModelSpec,
     folder::ModelFolder,
+    internal::table_layer,
     layout::TensorSpec,
     parts::{Part, PartKind, part_kinds, parts},
     slices::Precision,
@@ -54,7 +55,7 @@ impl FormBytes {
 pub struct Inventory {
     /// Whether the exact weights are in the folder.
     pub has_exact: bool,
-    /// Everything but routed experts.
+    /// Everything but routed experts and n-gram tables.
     pub trunk: FormBytes,
     /// All routed experts together.
     pub experts: FormBytes,
@@ -115,6 +116,7 @@ impl Inventory {
         };
         for (kind, bytes) in lengths.into_iter().filter(|(kind, _)| range_needs(folder.spec(), &layers, kind)) {
             match kind {
+                PartKind::Trunk { name } if table_layer(&name).is_some() => {}
                 PartKind::Trunk { .. } => inventory.trunk.add(bytes),
                 PartKind::Expert(_) => {
                     inventory.experts.add(bytes);
@@ -152,11 +154,13 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
     match part {
         _ if layers.is_empty() => false,
         PartKind::Expert(expert) => layers.contains(&usize::from(expert.layer)),
-        PartKind::Trunk { name } => match name.strip_prefix("layer.").and_then(|layer| layer.parse().ok()) {
-            Some(layer) => layers.contains(&layer),
-            None if name == "embeddings" => layers.start == 0 || (is_last && spec.config().tie_word_embeddings),
-            None => is_last,
-        },
+        PartKind::Trunk { name } => {
+            match name.strip_prefix("layer.").and_then(|layer| layer.parse().ok()).or_else(|| table_layer(name)) {
+                Some(layer) => layers.contains(&layer),
+                None if name == "embeddings" => layers.start == 0 || (is_last && spec.config().tie_word_embeddings),
+                None => is_last,
+            }
+        }
     }
 }
 

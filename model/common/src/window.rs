@@ -2,24 +2,49 @@
 //!
 //! Such layers keep their keys and values in a pool of their own, and a session gives back the pages that its window has left.
 
+use coel_kernels::internal::SideShape;
+use coel_weights::config::LayerSpec;
+
 use crate::CHUNK_ROWS;
 
 /// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages serve
 /// concurrent sessions and the prefix cache.
 const EXTRA_SHARE: usize = 4;
+/// A [costly](Window::is_costly) window gets at most so many extra tokens, and one page for this many of the full pool.
+const COSTLY_TOKENS: usize = 1024;
+pub(crate) const COSTLY_SHARE: usize = 32;
 
 /// A sliding window, measured in pages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Window {
     /// How many pages before its own a row can see.
     behind: usize,
     page_tokens: usize,
+    is_costly: bool,
 }
 
 impl Window {
     /// A window in which a row sees `tokens` positions, its own included.
     pub fn new(tokens: usize, page_tokens: usize) -> Self {
-        Self { behind: tokens.saturating_sub(1).div_ceil(page_tokens), page_tokens }
+        Self { behind: tokens.saturating_sub(1).div_ceil(page_tokens), page_tokens, is_costly: false }
+    }
+
+    /// The window of a layer's main cache, if it has one.
+    #[doc(hidden)]
+    pub fn of_layer(layer: &LayerSpec, page_tokens: usize) -> Option<Self> {
+        Some(Self { is_costly: layer.compressed().is_some(), ..Self::new(layer.cache.window()?, page_tokens) })
+    }
+
+    /// The window of a side cache, if it has one.
+    #[doc(hidden)]
+    pub fn of_side(side: SideShape, page_tokens: usize) -> Option<Self> {
+        Some(Self { is_costly: true, ..Self::new(side.window?, page_tokens) })
+    }
+
+    /// Whether the window is short and a position in it takes more memory than in the full pool. Its pool is then kept small.
+    #[doc(hidden)]
+    pub fn is_costly(self) -> bool {
+        self.is_costly
     }
 
     /// The first page that any row on the page of `position` can see.
@@ -36,7 +61,9 @@ impl Window {
     /// session that fits theirs fits this one.
     pub fn pool_pages(self, pages: usize) -> usize {
         let session = self.session_pages().min(pages);
-        session + (pages - session) / EXTRA_SHARE
+        let rest = pages - session;
+        let most = if self.is_costly { COSTLY_TOKENS / self.page_tokens + rest / COSTLY_SHARE } else { rest };
+        session + most.min(rest / EXTRA_SHARE)
     }
 }
 
@@ -61,5 +88,7 @@ mod tests {
         let window = Window::new(4096, 32);
         assert_eq!([0, 100, 137, 141, 1024].map(|pages| window.pool_pages(pages)), [0, 100, 137, 138, 358]);
         assert_eq!(Window::new(usize::MAX, 1).pool_pages(9), 9);
+        let costly = Window { is_costly: true, ..Window::new(128, 32) };
+        assert_eq!([13, 128, 4096].map(|pages| costly.pool_pages(pages)), [13, 13 + 28, 13 + 32 + 127]);
     }
 }

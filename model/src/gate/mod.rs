@@ -63,8 +63,8 @@ impl<P: Pause> Fitter<P> {
         let half = reference.first_half();
         let mut measured = Vec::new();
         for band in 0..BANDS {
-            let probe = prices::probe(&costs, band, &half.routes());
-            let load = prices::load(&probe, &half.routes()).iter().sum::<f64>();
+            let probe = prices::probe(&costs, band, &half.routes(engine.spec()));
+            let load = prices::load(&probe, &half.routes(engine.spec())).iter().sum::<f64>();
             let kl =
                 if load > 0.0 { half.measure(engine, Some(Arc::new(probe)), &costs, &pause).await?.kl } else { 0.0 };
             measured.push((kl, load));
@@ -78,7 +78,7 @@ impl<P: Pause> Fitter<P> {
     /// # Errors
     /// The engine's.
     pub async fn fit(&self, kl_max: f64) -> Result<Fit, EngineError> {
-        let (baseline, routes) = (self.reference.baseline(&self.costs), self.reference.routes());
+        let (baseline, routes) = (self.reference.baseline(&self.costs), self.reference.routes(self.engine.spec()));
         let mut best = Fit { gate: None, effect: baseline, baseline };
         let (aim, mut modelled, mut tried) = (AIM * kl_max, AIM * kl_max, Vec::new());
         for _ in 0..ATTEMPTS {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use coel_weights::config::ModelSpec;
+
 use super::{SAMPLE_TOKENS, prices::LayerRoutes};
 use crate::{
     nn::{
@@ -116,11 +118,17 @@ impl Reference {
         self.0.iter().map(|sample| sample.tokens.len()).sum()
     }
 
-    pub(super) fn routes(&self) -> LayerRoutes<'_> {
+    /// The routes that a gate can change, which excludes layers that choose experts by token.
+    pub(super) fn routes(&self, spec: &ModelSpec) -> LayerRoutes<'_> {
         let mut layers = LayerRoutes::new();
         for chunk in self.0.iter().flat_map(|sample| &sample.routes) {
             layers.resize(layers.len().max(chunk.len()), Vec::new());
             layers.iter_mut().zip(chunk).for_each(|(all, rows)| all.extend(rows.iter().map(Vec::as_slice)));
+        }
+        for (rows, layer) in layers.iter_mut().zip(spec.layers()) {
+            if layer.experts().is_some_and(|experts| experts.router.hashed) {
+                rows.clear();
+            }
         }
         layers
     }

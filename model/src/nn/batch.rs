@@ -5,14 +5,14 @@
 //! invariant: a batch that is dropped has changed nothing but cache positions behind the `past` of its chunks, and
 //! state slots that are not committed. It does not know where an expert is, nor which sessions its chunks belong to.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use coel_kernels::{DeviceRows, DynKernels, angles::Angles, routing::Routes};
 use coel_weights::{config::ModelConfig, memory::ReadError};
 
 use super::{
-    adapter::BatchAdapters, cost_gate::CostGate, journal::Journaled, kv_cache::WindowPages, router::Route,
-    sums::SumStep,
+    adapter::BatchAdapters, blocks::Stream, cost_gate::CostGate, journal::Journaled, kv_cache::WindowPages,
+    router::Route, sums::SumStep,
 };
 
 pub use coel_common::CHUNK_ROWS;
@@ -59,7 +59,9 @@ pub(crate) struct BatchInput {
     pub(crate) chunks: Vec<SequenceChunk>,
     /// For each chunk.
     pub(crate) windows: Vec<WindowPages>,
-    /// The residual stream `[n, d]`, for layers that do not start the model. Only the number of the chunks' tokens matters then.
+    /// For each chunk, the last tokens before it, as far as n-grams reach.
+    pub(crate) history: Vec<Vec<u32>>,
+    /// The residual stream `[n, residual_width]`, for layers that do not start the model.
     pub(crate) hidden: Option<Vec<f32>>,
     pub(crate) adapters: BatchAdapters,
     /// The gate of each chunk, or nothing.
@@ -127,13 +129,12 @@ pub struct Batch {
     /// For each chunk, or nothing.
     pub(crate) journals: Vec<Option<Journaled>>,
     pub(super) layer: usize,
-    /// After attention: what the layer's output is added to, `[n, d]`.
-    pub(super) residual: DeviceRows,
-    /// The same, normed: what experts see, `[n, d]`.
-    pub(crate) normed: DeviceRows,
-    /// Its values, where they came to the host with the routes.
+    pub(crate) stream: Stream,
+    /// The rows' n-gram embeddings, for each layer with a table.
+    pub(super) ngrams: BTreeMap<usize, DeviceRows>,
+    /// The values of the stream's input, where they came to the host with the routes.
     pub(super) normed_values: Option<Vec<f32>>,
-    /// Whether the host will read `normed` after the last layer.
+    /// Whether the host will read that input after the last layer.
     pub(crate) wants_final_rows: bool,
     /// The layer's routes, where the device has chosen them.
     pub(super) on_device: Option<Routes>,
@@ -151,13 +152,13 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Rows of the base model that enter `layer`, and their norm.
+    /// Rows of the base model that enter `layer`.
     pub(super) fn new(
         chunks: Vec<SequenceChunk>,
         windows: Vec<WindowPages>,
         angles: Vec<Angles>,
         layer: usize,
-        [residual, normed]: [DeviceRows; 2],
+        stream: Stream,
     ) -> Self {
         let (normed_values, on_device, unread, passed, routes, steps, top, shortlists) = Default::default();
         Self {
@@ -168,8 +169,8 @@ impl Batch {
             gates: Vec::new(),
             journals: Vec::new(),
             layer,
-            residual,
-            normed,
+            stream,
+            ngrams: BTreeMap::new(),
             normed_values,
             wants_final_rows: false,
             on_device,
@@ -183,12 +184,17 @@ impl Batch {
     }
 
     pub(crate) fn rows(&self) -> usize {
-        self.residual.dims()[0]
+        self.stream.residual.dims()[0]
     }
 
-    /// The values of `normed`.
+    /// The token of each row.
+    pub(super) fn tokens(&self) -> impl Iterator<Item = u32> {
+        self.chunks.iter().flat_map(|chunk| &chunk.tokens).copied()
+    }
+
+    /// The values of the stream's input.
     pub(crate) fn normed_rows(&self, kernels: &dyn DynKernels) -> Vec<f32> {
-        self.normed_values.clone().unwrap_or_else(|| kernels.download(self.normed.clone()))
+        self.normed_values.clone().unwrap_or_else(|| kernels.download(self.stream.input.clone()))
     }
 
     /// Whether the device has chosen the layer's routes.

@@ -1,18 +1,19 @@
 //! The caches of a range of layers on a device.
 //!
-//! Layers with the same [`CacheKind`] and shape share one [`DeviceCache`]. A session has one page table for full and latent
-//! attention, one for each window size, and two slots for recurrent layers. Which session has which is decided in
+//! Layers with the same kind of cache and shape share one [`DeviceCache`], and so do their side caches. A session
+//! has one full page table, one for each window, and two slots for recurrent layers. Which session has which is decided in
 //! [`serve`](crate::serve).
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use coel_common::slots::StateSlots;
 use coel_kernels::{
     DeviceCache, DynKernels,
+    internal::{GroupPages, Paged, SideShape, Sides},
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaShape, StateShape},
 };
-use coel_weights::config::{CacheKind, LayerSpec, Mixer, ModelConfig, ModelSpec};
+use coel_weights::config::{LayerSpec, Mixer, ModelConfig, ModelSpec};
 
 use super::{
     batch::{DecodeError, SequenceChunk},
@@ -27,22 +28,22 @@ pub(crate) type WindowPages = Vec<Vec<u32>>;
 /// For a chunk without slots of its own. It starts a sequence, and so reads none.
 const ONLY_SLOT: [u32; 2] = [0, 0];
 
+/// An index into [`CachePlan::windows`], or `None` for the full page table.
+type Table = Option<usize>;
+
 /// Layers that share a device cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Group {
-    /// `window` is an index into [`CachePlan::windows`], or `None` for the full page table.
-    KeysAndValues {
-        window: Option<usize>,
-        shape: CacheShape,
-    },
-    Latent(CacheShape),
+    KeysAndValues(Table, CacheShape),
+    Latent(Table, CacheShape),
+    Side(Table, CacheShape, SideShape),
     Recurrent(StateShape),
 }
 
 impl Group {
     fn layers(&mut self) -> &mut usize {
         match self {
-            Self::KeysAndValues { shape, .. } | Self::Latent(shape) => &mut shape.layers,
+            Self::KeysAndValues(_, shape) | Self::Latent(_, shape) | Self::Side(_, shape, _) => &mut shape.layers,
             Self::Recurrent(shape) => &mut shape.layers,
         }
     }
@@ -53,16 +54,16 @@ impl Group {
             token as u64 * (shape.pages * shape.page_tokens) as u64
         };
         match self {
-            Self::KeysAndValues { shape, .. } => 2 * rows(shape),
-            Self::Latent(shape) => rows(shape),
+            Self::KeysAndValues(_, shape) => 2 * rows(shape),
+            Self::Latent(_, shape) | Self::Side(_, shape, _) => rows(shape),
             Self::Recurrent(shape) => shape.slot_bytes() * shape.slots as u64,
         }
     }
 
     fn allocate(&self, kernels: &dyn DynKernels) -> DeviceCache {
         match *self {
-            Self::KeysAndValues { shape, .. } => kernels.cache(shape),
-            Self::Latent(shape) => kernels.latent_cache(shape),
+            Self::KeysAndValues(_, shape) => kernels.cache(shape),
+            Self::Latent(_, shape) | Self::Side(_, shape, _) => kernels.latent_cache(shape),
             Self::Recurrent(shape) => kernels.state_cache(shape),
         }
     }
@@ -79,8 +80,8 @@ pub(crate) struct CachePlan {
     windows: Vec<Window>,
     groups: Vec<Group>,
     first_layer: usize,
-    /// For each layer, its group and its index in that group's cache.
-    slots: Vec<(usize, usize)>,
+    /// For each layer, the groups that it is in, with its index in each.
+    slots: Vec<Vec<(usize, usize)>>,
 }
 
 /// The index of `item` in `items`, to which it is added if it is new.
@@ -103,7 +104,7 @@ impl CachePlan {
     ) -> Self {
         let state_slots = StateSlots::for_tokens(pages * page_tokens).total();
         let plan = Self { first_layer: layers.start, ..Self::empty(pages, page_tokens, state_slots) };
-        plan.with_layers(&spec.layers()[layers], precision, CacheKind::window)
+        plan.with_layers(&spec.layers()[layers], precision, true)
     }
 
     fn empty(pages: usize, page_tokens: usize, state_slots: usize) -> Self {
@@ -111,17 +112,15 @@ impl CachePlan {
         Self { pages, page_tokens, state_slots, windows, groups, first_layer, slots }
     }
 
-    /// `window` tells which layers get the smaller pool of a window.
-    fn with_layers(
-        mut self,
-        layers: &[LayerSpec],
-        precision: KvPrecision,
-        window: impl Fn(CacheKind) -> Option<usize>,
-    ) -> Self {
-        let (pages, page_tokens) = (self.pages, self.page_tokens);
-        let of_layers = layers.iter().map(|layer| {
-            let window = window(layer.cache).map(|tokens| Window::new(tokens, page_tokens));
-            let pages = window.map_or(pages, |window| window.pool_pages(pages));
+    /// Without `has_windows`, all layers use the full page table.
+    fn with_layers(mut self, layers: &[LayerSpec], precision: KvPrecision, has_windows: bool) -> Self {
+        let (pages, page_tokens, mut of_layers) = (self.pages, self.page_tokens, Vec::new());
+        for layer in layers {
+            let mut pool = |window: Option<Window>| match window.filter(|_| has_windows) {
+                Some(window) => (Some(intern(&mut self.windows, window)), window.pool_pages(pages)),
+                None => (None, pages),
+            };
+            let (table, pages) = pool(Window::of_layer(layer, page_tokens));
             let shape = |heads, kv_heads, head_dim| CacheShape {
                 layers: 0,
                 pages,
@@ -131,12 +130,12 @@ impl CachePlan {
                 head_dim,
                 precision,
             };
-            let group = match &layer.mixer {
-                Mixer::Attention(attention) => Group::KeysAndValues {
-                    window: window.map(|window| intern(&mut self.windows, window)),
-                    shape: shape(attention.heads, attention.kv_heads, attention.head_dim),
-                },
-                Mixer::Latent(latent) => Group::Latent(shape(latent.heads, 1, latent.row_width())),
+            let main = match &layer.mixer {
+                Mixer::Attention(attention) => {
+                    Group::KeysAndValues(table, shape(attention.heads, attention.kv_heads, attention.head_dim))
+                }
+                Mixer::Latent(latent) => Group::Latent(table, shape(latent.heads, 1, latent.row_width())),
+                Mixer::Compressed(attention) => Group::Latent(table, shape(attention.heads, 1, attention.head_dim)),
                 Mixer::DeltaNet(net) => {
                     let delta =
                         DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
@@ -144,13 +143,18 @@ impl CachePlan {
                 }
                 mixer => unreachable!("no cache is defined for {mixer:?}"),
             };
-            intern(&mut self.groups, group)
-        });
-        for group in of_layers.collect::<Vec<_>>() {
-            let layers = self.groups[group].layers();
-            self.slots.push((group, *layers));
-            *layers += 1;
+            let sides = SideShape::of_layer(layer).into_iter().map(|side| {
+                let (table, pages) = pool(Window::of_side(side, page_tokens));
+                Group::Side(table, CacheShape { layers: 0, ..side.cache_shape(pages, page_tokens, precision) }, side)
+            });
+            of_layers.push(sides.chain([main]).map(|group| intern(&mut self.groups, group)).collect::<Vec<_>>());
         }
+        let mut join = |group: usize| {
+            let layers = self.groups[group].layers();
+            *layers += 1;
+            (group, *layers - 1)
+        };
+        self.slots = of_layers.into_iter().map(|groups| groups.into_iter().map(&mut join).collect()).collect();
         self
     }
 
@@ -198,15 +202,15 @@ impl KvCache {
             head_dim: config.head_dim,
             precision,
         };
-        let groups = vec![Group::KeysAndValues { window: None, shape }];
-        let slots = (0..shape.layers).map(|slot| (0, slot)).collect();
+        let groups = vec![Group::KeysAndValues(None, shape)];
+        let slots = (0..shape.layers).map(|slot| vec![(0, slot)]).collect();
         Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(pages, page_tokens, 0) })
     }
 
     /// An unrounded cache for a model of any family, and for a batch of one chunk that has a whole sequence of at most `tokens`
     /// on page 0.
     pub(crate) fn for_one_chunk(kernels: &dyn DynKernels, spec: &ModelSpec, tokens: usize) -> Self {
-        Self::with_plan(kernels, CachePlan::empty(1, tokens, 1).with_layers(spec.layers(), KvPrecision::F32, |_| None))
+        Self::with_plan(kernels, CachePlan::empty(1, tokens, 1).with_layers(spec.layers(), KvPrecision::F32, false))
     }
 
     pub(crate) fn with_plan(kernels: &dyn DynKernels, plan: CachePlan) -> Self {
@@ -239,24 +243,44 @@ impl KvCache {
         windows.get(self.plan.windows.len()).map_or(&ONLY_SLOT, Vec::as_slice)
     }
 
-    /// The device cache that holds `layer`, the layer's index in it, and where the rows of `chunks` are in it. In a recurrent
-    /// layer, a span's two pages are the slot to read, unless `past` is 0, and the slot to write.
-    pub(super) fn layer<'a>(
+    /// A chunk's page table in `group`.
+    fn table<'a>(&self, group: usize, chunk: &'a SequenceChunk, windows: &'a WindowPages) -> Cow<'a, [u32]> {
+        let pages = |table: Table| table.map_or(&chunk.pages, |window| &windows[window]);
+        match self.plan.groups[group] {
+            Group::KeysAndValues(table, _) | Group::Latent(table, _) => pages(table).into(),
+            Group::Side(table, _, side) => GroupPages::new(self.plan.page_tokens, side.ratio).table(pages(table)),
+            Group::Recurrent(_) => self.state_slots(windows).into(),
+        }
+    }
+
+    /// Lends `work` the main and side caches of `layer`, with the spans of `chunks`. In a recurrent layer's main cache, a span's
+    /// two pages are the slot to read, unless `past` is 0, and the slot to write.
+    pub(super) fn with_layer<T>(
         &mut self,
         layer: usize,
-        chunks: &'a [SequenceChunk],
-        windows: &'a [WindowPages],
-    ) -> (&mut DeviceCache, usize, Vec<Span<'a>>) {
-        let (group, slot) = self.plan.slots[layer - self.plan.first_layer];
-        let spans = chunks.iter().zip(windows).map(|(chunk, windows)| {
-            let pages = match self.plan.groups[group] {
-                Group::KeysAndValues { window: Some(window), .. } => &windows[window],
-                Group::KeysAndValues { window: None, .. } | Group::Latent(_) => &chunk.pages,
-                Group::Recurrent(_) => self.state_slots(windows),
-            };
-            Span { rows: chunk.tokens.len(), past: chunk.past, pages }
+        chunks: &[SequenceChunk],
+        windows: &[WindowPages],
+        work: impl FnOnce(Paged<'_>, Sides<'_>) -> T,
+    ) -> T {
+        let slots = self.plan.slots[layer - self.plan.first_layer].iter().map(|&(group, slot)| {
+            let tables = chunks.iter().zip(windows).map(|(chunk, windows)| self.table(group, chunk, windows));
+            (group, slot, tables.collect::<Vec<_>>())
         });
-        let spans = spans.collect();
-        (&mut self.memory[group], slot, spans)
+        let slots: Vec<_> = slots.collect();
+        let (mut main, mut sides) = (None, Sides::default());
+        for (index, cache) in self.memory.iter_mut().enumerate() {
+            let Some((_, slot, tables)) = slots.iter().find(|(group, ..)| *group == index) else { continue };
+            let spans = chunks.iter().zip(tables).map(|(chunk, pages)| Span {
+                rows: chunk.tokens.len(),
+                past: chunk.past,
+                pages,
+            });
+            let paged = Paged { cache, slot: *slot, spans: spans.collect() };
+            match self.plan.groups[index] {
+                Group::Side(.., shape) => sides.insert(shape.side, paged),
+                _ => main = Some(paged),
+            }
+        }
+        work(main.expect("every layer has a main cache"), sides)
     }
 }

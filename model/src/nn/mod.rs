@@ -6,6 +6,7 @@
 //! | `cost_gate` | routes that avoid slow expert hosts |
 //! | [`expert_call`] | what a layer asks of its experts, in plain values |
 //! | [`embedding`], [`trunk`] | the weights that are not experts |
+//! | `ngrams` | the n-gram embeddings of a batch, read from disk |
 //! | [`adapter`] | LoRA adapters as kernels take them; the adapters of a batch's rows |
 //! | `blocks` | a layer's mixer, router and feed-forward block, for each executor |
 //! | `kv_cache`, `journal` | the caches of the layers; the inputs of recurrent layers for unverified rows |
@@ -30,6 +31,7 @@ pub(crate) mod journal;
 pub(crate) mod kv_cache;
 mod lookahead;
 pub(crate) mod mtp;
+pub(crate) mod ngrams;
 mod on_device;
 pub mod outputs;
 pub mod rope;

@@ -8,7 +8,7 @@ mod final_rows;
 #[cfg(test)]
 mod tests;
 
-use coel_kernels::{DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated, kv::KvPrecision, math};
+use coel_kernels::{DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated, internal::Paged, kv::KvPrecision, math};
 use coel_weights::{error::LoadError, internal::MtpSpec, layer_weights, layout, tensors::Tensors};
 
 use self::final_rows::FinalRows;
@@ -56,7 +56,8 @@ pub(crate) struct Mtp {
     norms: [Vec<f32>; 2],
     projection: DeviceMatrix,
     blocks: Fused,
-    selector: Selector,
+    /// `None` in a dense model.
+    selector: Option<Selector>,
     experts: Vec<DeviceExpert>,
     pool: Pool,
     cache: KvCache,
@@ -85,7 +86,7 @@ impl Mtp {
             norms,
             projection: kernels.matrix(projection),
             blocks: Fused::load_without_head(kernels, extended, layer..layer + 1, tensors)?,
-            selector: Selector::read(extended, layer, tensors)?.expect("an MTP layer has experts"),
+            selector: Selector::read(extended, layer, tensors)?,
             experts: spec.experts().map(expert).collect::<Result<_, LoadError>>()?,
             pool,
             cache: KvCache::with_plan(kernels, pool.plan(spec)),
@@ -110,8 +111,8 @@ impl Mtp {
             self.rows.keep(chunk, own);
         }
         drop(rows);
-        if let Some([_, x]) = self.enter(kernels, trunk, chunks, shifted) {
-            self.with_sequences(chunks, |blocks, layer, of| blocks.store(kernels, layer, &x, of));
+        if let Some(Stream { input, .. }) = self.enter(kernels, trunk, chunks, shifted) {
+            self.with_sequences(chunks, |blocks, layer, of| blocks.store(kernels, layer, &input, of));
         }
     }
 
@@ -152,8 +153,8 @@ impl Mtp {
     ) -> Option<Vec<f32>> {
         let chunks = std::slice::from_ref(chunk);
         let stream = self.enter(kernels, trunk, chunks, std::mem::take(row))?;
-        let stream = self.with_sequences(chunks, |blocks, layer, of| blocks.mix(kernels, layer, stream.each_ref(), of));
-        let [_, normed] = self.feed_forward(kernels, &stream)?;
+        let stream = self.with_sequences(chunks, |blocks, layer, of| blocks.mix(kernels, layer, &stream, of));
+        let normed = self.feed_forward(kernels, &stream)?.input;
         let logits = trunk.blocks.logits(kernels, &normed);
         let mut values = download_all(kernels, vec![logits, normed]);
         *row = values.pop()?;
@@ -162,24 +163,27 @@ impl Mtp {
 
     /// The second half of the layer, for one row.
     fn feed_forward(&self, kernels: &mut dyn DynKernels, stream: &Stream) -> Option<Stream> {
-        let (block, d) = (self.blocks.block(self.layer), stream[0].dims()[1]);
-        if let Some(routes) = block.route_on(kernels, stream.each_ref()) {
+        let Some(selector) = &self.selector else {
+            return Some(self.blocks.feed_forward(kernels, self.layer, stream, None, &[]));
+        };
+        let (block, d) = (self.blocks.block(self.layer), stream.input.dims()[1]);
+        if let Some(routes) = block.route_on(kernels, stream, None) {
             let held = Vec::from_iter(self.experts.iter().map(Some));
-            let outputs = block.launch(kernels, self.layer, stream.each_ref(), &routes, &held, &[]);
-            return Some(block.add_up(kernels, &stream[0], &outputs, None, self.blocks.norm_after(self.layer)));
+            let outputs = block.launch(kernels, self.layer, stream, &routes, &held, &[]);
+            return Some(self.blocks.add_up(kernels, self.layer, stream, &outputs, None));
         }
-        let scores = self.blocks.scores(kernels, self.layer, stream.each_ref());
+        let scores = self.blocks.scores(kernels, self.layer, stream);
         let mut scores = kernels.download(scores);
         // On a GPU, pages that were filled before the layer was loaded may hold anything.
-        let routes = scores.iter().all(|score| score.is_finite()).then(|| self.selector.route(&mut scores))?;
+        let routes = scores.iter().all(|score| score.is_finite()).then(|| selector.route(&mut scores))?;
         let work =
             routes.iter().map(|route| DeviceWork { expert: &self.experts[usize::from(route.expert)], rows: &[0] });
-        let (outputs, mut routed) = (kernels.experts(&stream[1], &work.collect::<Vec<_>>()), vec![0.0; d]);
+        let (outputs, mut routed) = (kernels.experts(&stream.input, &work.collect::<Vec<_>>()), vec![0.0; d]);
         for (route, output) in routes.iter().zip(kernels.download(outputs).chunks_exact(d)) {
             routed.iter_mut().zip(output).for_each(|(sum, value)| *sum += route.weight * value);
         }
         let experts = Some(ExpertResults { routed, shared: None });
-        Some(self.blocks.feed_forward(kernels, self.layer, stream.each_ref(), experts, &[]))
+        Some(self.blocks.feed_forward(kernels, self.layer, stream, experts, &[]))
     }
 
     /// The layer's input, from the chunks' tokens and the final row `before` each. `None` if an embedding cannot be read.
@@ -213,12 +217,14 @@ impl Mtp {
     ) -> T {
         let positions: Vec<_> = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len()).collect();
         let (angles, windows) = (self.blocks.angles(&positions), vec![Vec::new(); chunks.len()]);
-        let (cache, slot, spans) = self.cache.layer(self.layer, chunks, &windows);
-        work(
-            &self.blocks,
-            self.layer,
-            Sequences { cache, slot, spans: &spans, angles: &angles, adapted: &[], journals: &[] },
-        )
+        self.cache.with_layer(self.layer, chunks, &windows, |Paged { cache, slot, spans }, sides| {
+            let (spans, angles) = (&spans, &angles);
+            work(
+                &self.blocks,
+                self.layer,
+                Sequences { cache, slot, spans, angles, adapted: &[], journals: &[], sides, ngrams: None },
+            )
+        })
     }
 }
 

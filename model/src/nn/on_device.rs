@@ -11,7 +11,8 @@ use coel_kernels::{
 
 use super::{
     batch::{Batch, Step},
-    forward::{ForwardContext, stream},
+    blocks::Stream,
+    forward::ForwardContext,
     outputs::{Launched, LayerOutputs},
     router::Route,
     sums::SumStep,
@@ -42,14 +43,14 @@ impl ForwardContext<'_> {
         let mut experts = held.to_vec();
         experts.resize(self.trunk.config.num_experts, None);
         let (block, adapted) = (self.trunk.blocks.fused()?.block(batch.layer), batch.adapters.of_layer(batch.layer));
-        let outputs = block.launch(self.kernels, batch.layer, stream(batch), routes, &experts, &adapted);
+        let outputs = block.launch(self.kernels, batch.layer, &batch.stream, routes, &experts, &adapted);
         Some(Launched { outputs, held: experts.iter().map(Option::is_some).collect() })
     }
 
     /// Takes a batch through a layer all of whose experts are `held`, without waiting for the device.
     pub(crate) fn pass(&mut self, batch: &mut Batch, held: &[Option<&DeviceExpert>]) -> Step {
         let launched = self.launch(batch, held).expect("the device has routed these rows");
-        [batch.residual, batch.normed] = self.mix(batch, &launched, None);
+        batch.stream = self.mix(batch, &launched, None);
         let layer = batch.layer();
         batch.unread.extend(batch.on_device.take().map(|routes| (layer, routes)));
         batch.layer += 1;
@@ -65,7 +66,7 @@ impl ForwardContext<'_> {
     ) -> Option<Launched> {
         let routes = batch.on_device.clone()?;
         let holds_all = held.is_some_and(|held| held.iter().all(Option::is_some));
-        let rows = (!holds_all).then_some(&batch.normed);
+        let rows = (!holds_all).then_some(&batch.stream.input);
         let read = self.begin_read(batch, [&routes.words].into_iter().chain(rows));
         let launched = held.and_then(|held| self.launch(batch, held));
         self.routing().flush();
@@ -95,7 +96,7 @@ impl ForwardContext<'_> {
 
     /// The batch's last round trip. It also brings the final rows, if those are wanted.
     fn read_last(&mut self, batch: &mut Batch, rows: Option<&DeviceRows>) -> Option<Values> {
-        let normed = batch.wants_final_rows.then_some(&batch.normed);
+        let normed = batch.wants_final_rows.then_some(&batch.stream.input);
         let mut values = self.begin_read(batch, rows.into_iter().chain(normed))(batch);
         batch.normed_values = values.pop_if(|_| batch.wants_final_rows).map(|values| values.to_vec());
         values.pop()
@@ -114,7 +115,7 @@ impl ForwardContext<'_> {
     }
 
     /// The end of a layer, as [`finish_layer`](Self::finish_layer) says. `None` where the host has routed the rows.
-    pub(super) fn finish_on_device(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Option<[DeviceRows; 2]> {
+    pub(super) fn finish_on_device(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Option<Stream> {
         let launched = match &outputs.launched {
             Some(launched) => launched,
             None => &self.launch(batch, &[])?,
@@ -122,9 +123,8 @@ impl ForwardContext<'_> {
         Some(self.mix(batch, launched, (outputs.sums.added() > 0).then(|| outputs.sums.multiples())))
     }
 
-    fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> [DeviceRows; 2] {
+    fn mix(&mut self, batch: &Batch, launched: &Launched, others: Option<&[f64]>) -> Stream {
         let fused = self.trunk.blocks.fused().expect("only fused blocks route on the device");
-        let next = fused.norm_after(batch.layer);
-        fused.block(batch.layer).add_up(self.kernels, &batch.residual, &launched.outputs, others, next)
+        fused.add_up(self.kernels, batch.layer, &batch.stream, &launched.outputs, others)
     }
 }

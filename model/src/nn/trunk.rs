@@ -1,7 +1,7 @@
 //! The weights of a range of layers, except routed experts, on a device.
 //!
 //! A [`Trunk`] has every tensor that its layers' specs imply, in the right shape, and no others. The embedding table stays on the
-//! host and is read row by row.
+//! host and is read row by row, and n-gram tables stay on disk.
 
 use std::{collections::BTreeSet, io, ops::Range, sync::Arc};
 
@@ -9,6 +9,7 @@ use coel_kernels::{DynKernels, Gated};
 use coel_weights::{
     config::{ModelConfig, ModelSpec},
     error::LoadError,
+    internal::table_shards,
     layer_weights,
     layout::{self, ExpertId, LayerNames, TensorSpec},
     memory::ReadError,
@@ -19,6 +20,7 @@ use coel_weights::{
 use super::{
     blocks::{Blocks, Fused, Interpreted, SharedExpert},
     embedding::Embedding,
+    ngrams::NgramTables,
     router::Selector,
 };
 
@@ -29,6 +31,7 @@ pub struct Trunk {
     range: Range<usize>,
     /// Set if the range starts the model.
     pub(crate) embed: Option<Embedding>,
+    pub(super) tables: NgramTables,
     pub(crate) blocks: Box<dyn Blocks>,
     /// For each layer of the range; `None` for a dense one.
     selectors: Vec<Option<Selector>>,
@@ -47,7 +50,8 @@ impl Trunk {
         Self::load_range(kernels, spec, 0..spec.layers().len(), tensors)
     }
 
-    /// Loads the layers in `range`. `tensors` must hold their [`range_tensors`](layout::range_tensors) and nothing else.
+    /// Loads the layers in `range`. `tensors` must hold their [`range_tensors`](layout::range_tensors), their n-gram
+    /// tables and nothing else.
     pub fn load_range(
         kernels: &dyn DynKernels,
         spec: &ModelSpec,
@@ -69,7 +73,7 @@ impl Trunk {
             );
         }
         let config = spec.config().clone();
-        refuse_unused(tensors, &layout::range_tensors(spec, range.clone()))?;
+        refuse_unused(tensors, &needed_tensors(spec, range.clone()))?;
         let embed = (range.start == 0).then(|| tensors.weight(layout::EMBED, [config.vocab_size, config.hidden_size]));
         let embed = embed.transpose()?.map(Embedding::InMemory);
         let blocks: Box<dyn Blocks> = match kernels.interpreter() {
@@ -77,8 +81,9 @@ impl Trunk {
             None => Box::new(Fused::load(kernels, spec, range.clone(), tensors)?),
         };
         let selectors = range.clone().map(|layer| Selector::read(spec, layer, tensors)).collect::<Result<_, _>>()?;
+        let tables = NgramTables::open(spec, range.clone(), tensors)?;
         let (precision, bytes) = (tensors.precision(), tensors.data_bytes());
-        Ok(Self { config, spec: spec.clone(), range, embed, blocks, selectors, precision, bytes })
+        Ok(Self { config, spec: spec.clone(), range, embed, tables, blocks, selectors, precision, bytes })
     }
 
     /// The layers that are loaded.
@@ -125,6 +130,12 @@ impl Trunk {
     pub fn config(&self) -> &Arc<ModelConfig> {
         &self.config
     }
+}
+
+/// The tensors from which a trunk of `layers` is loaded.
+pub(crate) fn needed_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<TensorSpec> {
+    let tables = layers.clone().flat_map(|layer| table_shards(spec, layer));
+    layout::range_tensors(spec, layers).into_iter().chain(tables).collect()
 }
 
 /// Takes the weights of expert `id` from `tensors`, which must hold it and nothing else. In place: no byte is copied.

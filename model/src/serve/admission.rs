@@ -386,6 +386,12 @@ impl Admission {
         self.sequences[&session].table.window_pages()
     }
 
+    /// Up to `count` tokens before the rows that were just [taken](Self::take_rows).
+    pub(crate) fn history(&self, session: SessionId, count: usize) -> &[u32] {
+        let Sequence { tokens, stored, .. } = &self.sequences[&session];
+        &tokens[stored.saturating_sub(count)..*stored]
+    }
+
     /// Whether the session's request waits for pages. After [`computed`](Self::computed), a started request may do so again.
     pub(crate) fn waits(&self, session: SessionId) -> bool {
         self.sequences.get(&session).is_some_and(Sequence::waits)

@@ -35,6 +35,7 @@ use crate::{
         adapter::BatchAdapters,
         batch::{BatchInput, CHUNK_ROWS, SequenceChunk, Want},
         journal::{Journal, Journaled},
+        ngrams::history_tokens,
     },
 };
 
@@ -68,7 +69,7 @@ struct OpenRequest {
     /// Position after its last token.
     end: usize,
     kind: StepKind,
-    /// The input, `[end - past, hidden_size]`, unless the engine takes tokens.
+    /// The input, `[end - past, residual_width]`, unless the engine takes tokens.
     rows: Option<Vec<f32>>,
     reply: JobReply<Option<Verified>>,
     result: Verified,
@@ -115,7 +116,7 @@ impl Batches {
             next_id: 0,
             paused: false,
             resumes: Vec::new(),
-            saved_rows: (!state.has_head()).then(|| SavedRows::new(state.config.hidden_size, options.page_tokens)),
+            saved_rows: (!state.has_head()).then(|| SavedRows::new(state.spec.residual_width(), options.page_tokens)),
             blocked_since: None,
             journals: BTreeMap::new(),
             load: Load::default(),
@@ -392,7 +393,7 @@ impl Batches {
             return self.fail(entries, error);
         }
         let (mut chunks, mut journals, mut top) = (Vec::new(), Vec::new(), Some(0));
-        let (mut hidden, width) = (None::<Vec<f32>>, self.state.config.hidden_size);
+        let (mut hidden, width) = (None::<Vec<f32>>, self.state.spec.residual_width());
         let (mut adapters, mut gates) = (BatchAdapters::default(), Vec::new());
         for (chunk, entry) in scheduled.iter().zip(&mut entries) {
             let OpenRequest { session, past: first, end, kind, ref rows, ref options, .. } =
@@ -421,7 +422,9 @@ impl Batches {
             activity.rows += scheduled.iter().map(|chunk| chunk.rows as u64).sum::<u64>();
         });
         let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
-        match executor.begin(BatchInput { chunks, windows, hidden, adapters, gates }, journals) {
+        let reach = history_tokens(&self.state.spec);
+        let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
+        match executor.begin(BatchInput { chunks, windows, history, hidden, adapters, gates }, journals) {
             Ok(mut batch) => {
                 batch.top = top;
                 self.in_flight.push_back(InFlightBatch::new(batch, entries, since, arrangement));

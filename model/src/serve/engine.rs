@@ -48,6 +48,7 @@ use crate::{
         expert_call::ExpertCall,
         router::GateBias,
         sums::ExpertSums,
+        trunk::needed_tensors,
     },
     offload::{meter::OffloadStats, trained::PredictorHandle},
 };
@@ -100,6 +101,7 @@ impl Engine {
             return Err(EngineError::Start(format!("layers {layers:?} are not a non-empty range within 0..{count}")));
         }
         let start = |device| {
+            device::self_check::check_model(device, setup.executor, &spec)?;
             let device_expert_bytes = options.device_expert_bytes.filter(|_| device != Device::Cpu);
             let kv_tokens = if has_layers { options.kv_tokens } else { 0 };
             let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };
@@ -412,7 +414,7 @@ impl Engine {
             None => checkpoint.trunk(),
             Some(_) if layers.is_empty() => return Ok(()),
             Some(_) => {
-                let names = layout::range_tensors(self.spec(), layers.clone());
+                let names = needed_tensors(self.spec(), layers.clone());
                 checkpoint.trunk().select(names.iter().map(|tensor| tensor.name.as_str()))
             }
         };

@@ -10,11 +10,14 @@
 //! hashes can give a sequence another's past. What lies on a page, and where, is the kernels' business.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
 };
 
 pub use coel_common::PAGE_TOKENS;
+
+/// While minor pages are more than one in this many unused ones, they are evicted first.
+const MINOR_SHARE: usize = 3;
 
 /// The pages of one session: the positions `i * page_tokens..` lie on the `i`-th. It cannot be copied, and its pages
 /// come back only by [`Pages::cut`].
@@ -69,6 +72,8 @@ pub struct Pages<T> {
     free: Vec<u32>,
     /// Cached pages in no table, by when they were last in one.
     unused: BTreeMap<u64, u32>,
+    /// The keys in `unused` of the pages that are unlikely to be needed again.
+    minor: BTreeSet<u64>,
     by_contents: HashMap<Arc<Contents>, u32>,
     /// The numbers of all cached pages.
     numbers: HashSet<u64>,
@@ -87,8 +92,8 @@ impl<T> Pages<T> {
         let total = pages_for(tokens, page_tokens);
         let free = (0..u32::try_from(total).expect("a pool of less than 2^32 pages")).rev().collect();
         let pages = (0..total).map(|_| Page { tables: 0, cached: None }).collect();
-        let (unused, by_contents, numbers) = Default::default();
-        Self { page_tokens, pages, free, unused, by_contents, numbers, clock: 0 }
+        let (unused, minor, by_contents, numbers) = Default::default();
+        Self { page_tokens, pages, free, unused, minor, by_contents, numbers, clock: 0 }
     }
 
     pub fn page_tokens(&self) -> usize {
@@ -129,16 +134,16 @@ impl<T> Pages<T> {
     /// Takes all but the first `kept` pages back.
     pub fn cut(&mut self, table: &mut PageTable, kept: usize) {
         // The last first: a page is of no use without those before it, so it is the first to make room.
-        table.0.drain(kept.min(table.0.len())..).rev().for_each(|page| self.release(page));
+        table.0.drain(kept.min(table.0.len())..).rev().for_each(|page| self.release(page, false));
     }
 
-    /// Takes the first `count` pages back.
-    pub(super) fn cut_front(&mut self, table: &mut PageTable, count: usize) {
-        table.0.drain(..count).for_each(|page| self.release(page));
+    /// Takes the first `count` pages back. `is_minor` tells by its index whether a page should be evicted early.
+    pub(super) fn cut_front(&mut self, table: &mut PageTable, count: usize, is_minor: impl Fn(usize) -> bool) {
+        table.0.drain(..count).enumerate().for_each(|(index, page)| self.release(page, is_minor(index)));
     }
 
     /// Takes a page out of one table.
-    fn release(&mut self, page: u32) {
+    fn release(&mut self, page: u32, is_minor: bool) {
         let state = &mut self.pages[page as usize];
         state.tables -= 1;
         match (state.tables, &mut state.cached) {
@@ -146,6 +151,7 @@ impl<T> Pages<T> {
                 self.clock += 1;
                 cached.unused = self.clock;
                 self.unused.insert(self.clock, page);
+                self.minor.extend(is_minor.then_some(self.clock));
             }
             (0, None) => self.free.push(page),
             _ => {}
@@ -235,12 +241,16 @@ impl<T> Pages<T> {
         state.tables += 1;
         if let (1, Some(cached)) = (state.tables, &state.cached) {
             self.unused.remove(&cached.unused);
+            self.minor.remove(&cached.unused);
         }
     }
 
-    /// Takes the page that has been unused for longest out of the cache.
+    /// Takes the page that has been unused for longest out of the cache, or the oldest minor one.
     fn evict(&mut self) -> u32 {
-        let (_, page) = self.unused.pop_first().expect("a page is available");
+        let minor = self.minor.first().filter(|_| self.minor.len() * MINOR_SHARE > self.unused.len());
+        let oldest = minor.and_then(|at| self.unused.remove_entry(at)).or_else(|| self.unused.pop_first());
+        let (at, page) = oldest.expect("a page is available");
+        self.minor.remove(&at);
         let cached = self.pages[page as usize].cached.take().expect("unused pages are cached");
         self.by_contents.remove(&cached.contents);
         self.numbers.remove(&cached.number);

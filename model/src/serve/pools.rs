@@ -4,6 +4,9 @@
 //! the full page of the same positions. In a window pool, a session holds only the pages from the start of its window onwards, and
 //! at most [`Window::session_pages`]. A prefix is a hit only if the window pages at its end are still cached, and
 //! recurrent layers have a [snapshot](super::state_pool) there.
+//!
+//! One long reply would flush the small pool of a [costly](Window::is_costly) window. That pool therefore prefers to keep the pages
+//! before a session's [forks](Forks).
 
 use std::{iter, ops::Range};
 
@@ -41,6 +44,8 @@ pub(super) struct Tables {
     windows: Vec<WindowTable>,
     /// Set while the session has pages, if the engine has recurrent layers.
     state: Option<StateTable>,
+    /// The positions from which other prompts are likely to continue, until all windows have left them.
+    forks: Vec<usize>,
 }
 
 impl Tables {
@@ -170,13 +175,17 @@ impl Pools {
 
     /// Gives back the window pages that no row from `position` on can see, and returns whether there were any.
     pub(super) fn slide(&mut self, tables: &mut Tables, position: usize) -> bool {
-        let mut released = false;
+        let (mut released, page_tokens) = (false, self.page_tokens());
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
             let count = pool.window.first_page(position).saturating_sub(table.first);
-            pool.pages.cut_front(&mut table.held, count);
+            let is_kept =
+                |page| tables.forks.iter().any(|at| (pool.window.first_page(*at)..at / page_tokens).contains(&page));
+            pool.pages
+                .cut_front(&mut table.held, count, |index| pool.window.is_costly() && !is_kept(table.first + index));
             table.first += count;
             released |= count > 0;
         }
+        tables.forks.retain(|at| tables.windows.iter().any(|table| table.first < at / page_tokens));
         released
     }
 
@@ -229,6 +238,11 @@ impl Pools {
 
     /// A batch is about to compute the session's `rows`.
     pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, pass: Pass) {
+        if let Pass::Final(forks) = pass {
+            let reached = forks.positions(self.page_tokens()).into_iter().filter(|at| rows.contains(at));
+            let snapshot = tables.state.as_ref().and_then(StateTable::snapshot_position);
+            tables.forks.extend(reached.map(|at| snapshot.unwrap_or(at)));
+        }
         if let (Some(pool), Some(table)) = (&mut self.state, &mut tables.state) {
             pool.begin(table, rows, pass, |key| self.full.is_current(key));
         }
@@ -306,7 +320,7 @@ impl Pools {
             let seen = seen(pool, found);
             WindowTable { first: seen.start, held: pool.pages.find_keys(&keys[seen]) }
         });
-        let tables = Tables { full, windows: windows.collect(), state };
+        let tables = Tables { full, windows: windows.collect(), state, forks: vec![found * page_tokens] };
         let origin = self.origin(&tables, found);
         Found { tables, origin, matching: keys.len() * page_tokens }
     }

@@ -99,7 +99,7 @@ pub struct Resumed {
 pub struct Ran {
     /// It has logits only on the last stage.
     pub advanced: Advanced,
-    /// `[tokens, hidden_size]`, or nothing on the last stage.
+    /// `[tokens, residual_width]`, or nothing on the last stage.
     pub rows: Vec<f32>,
     /// Of all rows that the session has returned or held since it was resumed.
     pub lineage: Lineage,

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     budget::{
-        footprint::Footprint,
+        footprint::{Footprint, pooling_values, stream_buffers},
         gpu::{GpuMemory, KV_TOKENS_USUAL},
     },
     nn::batch::CHUNK_ROWS,
@@ -102,6 +102,11 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
             (floats(heads * (values + 2)).saturating_mul(runs), 8 >> (heads / kv_heads).trailing_zeros().min(3));
         row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(together))
     };
+    buffers.extend(vec![input(spec.residual_width()); stream_buffers(layer)]);
+    buffers.extend(layer.pools().next().map(|_| per_row(pooling_values(layer))));
+    let index_scores =
+        layer.indexer().map(|indexer| per_row(config.max_position_embeddings.div_ceil(indexer.keys.block)));
+    buffers.extend(index_scores.map(|bytes| bytes.min(ATTENTION_MAX)));
     match &layer.mixer {
         Mixer::Attention(attention) => {
             buffers.push(partial(attention.heads, attention.kv_heads, attention.head_dim));
@@ -112,6 +117,13 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
             buffers.extend([partial(latent.heads, 1, latent.kv_rank), input(latent.value_width())]);
             buffers.extend([per_row(latent.q_width()); 2]);
             buffers.extend([input(latent.heads * latent.row_width()); 3]);
+        }
+        Mixer::Compressed(attention) => {
+            let seen = attention.window + attention.pool.map_or(0, |pool| config.max_position_embeddings / pool.block);
+            let partial =
+                per_row(attention.heads * (attention.head_dim + 2)).saturating_mul(seen.div_ceil(ATTENTION_RUN) as u64);
+            buffers.extend([partial.min(ATTENTION_MAX), input(attention.output_width())]);
+            buffers.extend([input(attention.q_width()); 3]);
         }
         Mixer::DeltaNet(net) => {
             buffers.extend([per_row(net.conv_width() + net.value_width()); 2]);

@@ -187,7 +187,7 @@ impl StageSession {
         Ok(step)
     }
 
-    /// The output rows of held `positions`, `[positions, hidden_size]`. The last stage has none.
+    /// The output rows of held `positions`, `[positions, residual_width]`. The last stage has none.
     ///
     /// # Errors
     /// [`StageError::Evicted`] if the session was preempted.
@@ -225,7 +225,7 @@ impl StageSession {
             return Err(DecodeError::Truncate { wanted: position, used: self.held() }.into());
         }
         check_tokens(config, position, self.capacity, tokens)?;
-        let (count, width) = (tokens.len(), config.hidden_size);
+        let (count, width) = (tokens.len(), self.queue.state.spec.residual_width());
         Err(EngineError::Call(match rows {
             None if layers.start == 0 => return Ok(()),
             None => format!("layers {layers:?} take hidden rows with their tokens"),

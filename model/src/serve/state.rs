@@ -233,7 +233,7 @@ impl EngineState {
     /// The memory of the caches. An engine without the last layer also stores an output row for each token of the pool.
     pub(crate) fn kv_bytes(&self) -> u64 {
         let rows = if self.has_head() { 0 } else { self.activity().pages * self.options.page_tokens };
-        self.cache_plan().bytes() + (rows * self.config.hidden_size * size_of::<f32>()) as u64
+        self.cache_plan().bytes() + (rows * self.spec.residual_width() * size_of::<f32>()) as u64
     }
 
     /// The lineage of output rows that were all computed under one page `key`.

@@ -62,6 +62,13 @@ pub(super) struct Forks {
     pub(super) prompt_end: usize,
 }
 
+impl Forks {
+    /// The starts of the pages from which those prompts would continue.
+    pub(super) fn positions(self, page_tokens: usize) -> [usize; 2] {
+        [self.cached, self.prompt_end.saturating_sub(PROMPT_MARGIN) / page_tokens * page_tokens]
+    }
+}
+
 /// What writes a slot.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Pass {
@@ -108,6 +115,11 @@ pub(super) struct StateTable {
 impl StateTable {
     pub(super) fn is_running(&self) -> bool {
         self.is_running
+    }
+
+    /// The position of its latest snapshot.
+    pub(super) fn snapshot_position(&self) -> Option<usize> {
+        self.latest.map(|mark| mark.position)
     }
 
     /// The slots that its batch reads and writes.
@@ -205,15 +217,11 @@ impl StatePool {
     pub(super) fn chunk_end(&self, table: &StateTable, end: usize, length: usize, forks: Forks) -> usize {
         let latest = table.latest.filter(|mark| self.slot_of(mark.key).is_some()).map(|mark| mark.position);
         let pays = |at: &usize| latest.is_none_or(|latest| *at >= latest + GAIN_MIN);
-        let major = self.major_positions(forks).into_iter().filter(pays);
+        let major = forks.positions(self.page_tokens).into_iter().filter(pays);
         // The request has more rows than this chunk takes, so a shorter chunk seldom adds a batch.
         let is_due = end < length && end >= latest.unwrap_or(0) + STRIDE / 2;
         let minor = is_due.then(|| self.page_start(end));
         major.chain(minor).filter(|at| *at > table.position + table.journaled).fold(end, usize::min)
-    }
-
-    fn major_positions(&self, forks: Forks) -> [usize; 2] {
-        [forks.cached, self.page_start(forks.prompt_end.saturating_sub(PROMPT_MARGIN))]
     }
 
     fn page_start(&self, position: usize) -> usize {
@@ -232,7 +240,7 @@ impl StatePool {
         let start = table.position + if table.is_tentative { table.journaled } else { 0 };
         assert!(table.is_running && start == rows.start, "a batch continues the committed state");
         if let (Some(latest), Pass::Final(forks)) = (table.latest, pass)
-            && self.major_positions(forks).iter().any(|at| rows.contains(at))
+            && forks.positions(self.page_tokens).iter().any(|at| rows.contains(at))
         {
             self.promote(latest.key);
             table.major = Some(latest.key);

@@ -41,7 +41,7 @@ use coel_weights::{
     config::{ModelConfig, ModelSpec},
     error::LoadError,
     folder::ModelFolder,
-    internal::mtp_tensors,
+    internal::{is_on_disk, mtp_tensors},
     layout::{self, ExpertId},
     memory::PAGE,
     slices::Precision,
@@ -445,7 +445,13 @@ fn check_slicing(
     let trunk = inventory.trunk.at(options.trunk).unwrap_or_default();
     let mut least = 0;
     if are_made(folder, options.trunk) {
-        let largest = folder.trunk(Precision::Exact)?.iter().map(|(_, view)| view.data_bytes()).max().unwrap_or(0);
+        let largest = folder
+            .trunk(Precision::Exact)?
+            .iter()
+            .filter(|(name, _)| !is_on_disk(name))
+            .map(|(_, view)| view.data_bytes())
+            .max()
+            .unwrap_or(0);
         least = process + trunk + largest;
     }
     // Beside a GPU only what does not fit the GPU has to have room.

@@ -256,8 +256,11 @@ fn measure(
     let (d, surveyed) = (spec.config().hidden_size, batches.len() - wires.len());
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
     calls[surveyed..].iter_mut().zip(&mut *wires).for_each(|(call, wire)| wire.send(call, spec));
-    let energies =
-        batches[..surveyed].iter().map(|batch| context.residual(batch).chunks_exact(d).map(energy).collect());
+    // With several streams, an output is added to each of them.
+    let per_stream = |row: &[f32]| energy(row) / (row.len() / d) as f64;
+    let energies = batches[..surveyed]
+        .iter()
+        .map(|batch| context.residual(batch).chunks_exact(spec.residual_width()).map(per_stream).collect());
     let energies: Vec<Vec<f64>> = energies.collect();
     let mut sums: Vec<_> = calls.iter().map(|call| ExpertSums::new(call.steps.clone(), d)).collect();
     let mut places = BTreeMap::<u16, Vec<(usize, Pair)>>::new();

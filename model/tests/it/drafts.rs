@@ -139,7 +139,7 @@ fn every_family_rolls_drafts_back_on_one_engine_and_on_stages() {
 
 #[test]
 fn sessions_with_drafts_share_batches() {
-    for name in ["qwen3_5-moe", "gemma4"] {
+    for name in ["qwen3_5-moe", "gemma4", "qwen4-exp", "deepseek-v4"] {
         let engines = &[whole(&open(name))];
         let reference = &Reference::new(name, &engines[0]);
         thread::scope(|scope| (0..3).for_each(|seed| _ = scope.spawn(move || reference.decode(engines, seed))));
@@ -148,7 +148,7 @@ fn sessions_with_drafts_share_batches() {
 
 #[test]
 fn drafts_survive_the_loss_of_their_pages_and_leave_a_cached_prefix() {
-    for name in ["qwen3_5-moe", "mixtral-window"] {
+    for (name, cached) in [("qwen3_5-moe", 36), ("mixtral-window", 40), ("qwen4-exp", 36), ("deepseek-v4", 40)] {
         let engine = whole(&open(name));
         let Reference { tokens, logits, .. } = Reference::new(name, &engine);
         let mut session = engine.open_session(LENGTH).unwrap();
@@ -166,7 +166,7 @@ fn drafts_survive_the_loss_of_their_pages_and_leave_a_cached_prefix() {
         drop(session);
         // The drafts were right, but nobody said so.
         let next = block_on(engine.open_session(LENGTH).unwrap().advance(&tokens, Want::Last)).unwrap();
-        assert_eq!(next.cached_tokens, if name == "qwen3_5-moe" { 36 } else { 40 }, "{name}");
+        assert_eq!(next.cached_tokens, cached, "{name}");
         assert!(next.logits == logits[LENGTH - 1], "{name}");
     }
 }
@@ -194,7 +194,11 @@ impl ExpertSource for Peer {
 /// Prefetching runs the next layer on incomplete rows, which must not stay in the journal.
 #[test]
 fn drafts_work_with_experts_on_disk_and_on_a_peer() {
-    let checkpoint = open("qwen3_5-moe");
+    ["qwen3_5-moe", "qwen4-exp", "deepseek-v4"].into_iter().for_each(check_offloaded);
+}
+
+fn check_offloaded(name: &str) {
+    let checkpoint = open(name);
     let host = whole(&checkpoint);
     let options = EngineOptions { disk_cache_bytes: 128 << 10, measure_recall: true, ..options() };
     let home = chain(&checkpoint, &[], &options).remove(0);
@@ -209,7 +213,7 @@ fn drafts_work_with_experts_on_disk_and_on_a_peer() {
     assert!(!home.is_batch_invariant());
     home.set_source(Arc::new(Peer { host: host.clone(), is_batch_invariant: true }));
     assert!(home.is_batch_invariant());
-    Reference::new("offloaded", &host).check(slice::from_ref(&home), 0);
+    Reference::new(name, &host).check(slice::from_ref(&home), 0);
     assert!(home.offload_stats().misses > 0);
 }
 

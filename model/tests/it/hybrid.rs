@@ -58,8 +58,9 @@ pub fn checkpoints(has: impl Fn(&LayerSpec) -> bool) -> Vec<(String, Checkpoint)
     found
 }
 
-fn is_recurrent(layer: &LayerSpec) -> bool {
-    layer.delta_net().is_some()
+/// Whether the layer sums up earlier tokens, in recurrent state or in pooled rows.
+fn has_state(layer: &LayerSpec) -> bool {
+    layer.delta_net().is_some() || layer.pools().next().is_some()
 }
 
 impl Case {
@@ -155,7 +156,7 @@ fn prefetching_from_disk_does_not_advance_the_state() {
 /// The batch has passed every mixer when the experts of the last layer turn out to be missing.
 #[test]
 fn a_failed_step_can_be_retried() {
-    for case in Case::all(is_recurrent) {
+    for case in Case::all(|layer| has_state(layer) && layer.experts().is_some()) {
         let (engine, config) = (case.engine(options()), case.checkpoint.config());
         let mut session = engine.open_session(LENGTH).unwrap();
         case.check(&mut session, [20]);
@@ -213,7 +214,7 @@ fn surviving_stages_repeat_one_step_while_a_lost_one_is_rebuilt() {
 /// A priming reads the earlier stages' rows through their prefix caches, while the request still runs there.
 #[test]
 fn a_running_session_offers_its_last_page_to_a_standby() {
-    for case in Case::all(is_recurrent) {
+    for case in Case::all(has_state) {
         let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &case.checkpoint, &[1], &options());
         let mut route = chain.open();
         advance(&mut route, 0, &case.tokens[..60], Want::Last);
@@ -236,10 +237,29 @@ fn with_long_context(name: &str, folder: &Path) -> Checkpoint {
     Checkpoint::open(folder).unwrap()
 }
 
+/// The reply is longer than the pools of the short windows, which have 17 pages.
+#[test]
+fn a_long_reply_leaves_the_end_of_its_prompt_in_the_side_caches() {
+    for name in ["qwen4-exp", "deepseek-v4"] {
+        let folder = tempfile::tempdir().unwrap();
+        let (checkpoint, options) =
+            (with_long_context(name, folder.path()), EngineOptions { kv_tokens: 1280, ..options() });
+        let [engine, uncached] = [(); 2].map(|()| start(&checkpoint, options.clone(), ExecutorKind::Tuned));
+        let (prompt, mut session) = (tokens(150, 1), engine.open_session(900).unwrap());
+        last(&mut session, &prompt);
+        tokens(640, 2).chunks(8).for_each(|tokens| _ = last(&mut session, tokens));
+        drop(session);
+        let next = [&prompt[..147], &tokens(20, 3)].concat();
+        let turn = block_on(engine.open_session(200).unwrap().advance(&next, Want::Last)).unwrap();
+        assert_eq!(turn.cached_tokens, 128, "{name}");
+        assert!(turn.logits == last(&mut uncached.open_session(200).unwrap(), &next), "{name}");
+    }
+}
+
 #[test]
 fn the_second_turn_of_a_4k_chat_recomputes_at_most_256_tokens() {
     let folder = tempfile::tempdir().unwrap();
-    let checkpoint = with_long_context(&checkpoints(is_recurrent)[0].0, folder.path());
+    let checkpoint = with_long_context("qwen3_5-moe", folder.path());
     let options = EngineOptions { kv_tokens: 8160, ..options() };
     let (prompt, reply, question) = (tokens(3700, 1), tokens(300, 2), tokens(40, 3));
     // The old tokens of a prompt that keeps the reply, of one that strips its reasoning, and of one that asks something else.

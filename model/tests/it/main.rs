@@ -17,6 +17,7 @@ mod gpu;
 mod hybrid;
 mod ladder;
 mod mtp;
+mod ngram_tables;
 mod part_blobs;
 mod published;
 mod routers;

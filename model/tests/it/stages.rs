@@ -144,15 +144,20 @@ fn a_chain_on_a_gpu_has_the_bits_of_one_engine() {
 
 #[test]
 fn the_executors_can_share_a_chain() {
-    let checkpoint = open("granite-moe");
-    let expected = Chain::new(&checkpoint, &[], 256).converse(1);
-    let largest = expected.iter().fold(0.0f32, |most, logit| most.max(logit.abs()));
-    let [mut tuned, mut burn] = [ExecutorKind::Tuned, ExecutorKind::Burn]
-        .map(|kind| Chain::on(Device::Cpu, kind, &checkpoint, &[1], &options(256)));
-    std::mem::swap(&mut tuned.0[1], &mut burn.0[1]);
-    for found in [tuned.converse(1), burn.converse(1)] {
-        assert_eq!(found.len(), expected.len());
-        assert!(found.iter().zip(&expected).all(|(found, expected)| (found - expected).abs() <= 1e-4 * largest));
+    for name in ["granite-moe", "qwen4-exp", "deepseek-v4"] {
+        let checkpoint = open(name);
+        let expected = Chain::new(&checkpoint, &[], 256).converse(1);
+        let largest = expected.iter().fold(0.0f32, |most, logit| most.max(logit.abs()));
+        let [mut tuned, mut burn] = [ExecutorKind::Tuned, ExecutorKind::Burn]
+            .map(|kind| Chain::on(Device::Cpu, kind, &checkpoint, &[1], &options(256)));
+        std::mem::swap(&mut tuned.0[1], &mut burn.0[1]);
+        for found in [tuned.converse(1), burn.converse(1)] {
+            assert_eq!(found.len(), expected.len());
+            assert!(
+                found.iter().zip(&expected).all(|(found, expected)| (found - expected).abs() <= 1e-4 * largest),
+                "{name}"
+            );
+        }
     }
 }
 
@@ -278,7 +283,7 @@ fn a_single_row_reports_the_routes_of_its_stage() {
 
 #[test]
 fn a_range_is_loaded_from_the_blobs_of_its_parts() {
-    let names = ["granite-moe", "mixtral", "llama", "qwen2-moe-windows"];
+    let names = ["granite-moe", "mixtral", "llama", "qwen2-moe-windows", "qwen4-exp", "deepseek-v4"];
     let tied = names.map(|name| {
         let checkpoint = open(name);
         let engines = (0..checkpoint.spec().layers().len()).map(|layer| {

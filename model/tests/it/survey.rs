@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use coel_model::{
+    kernels::kv::KvPrecision,
     lossy::LossySettings,
     nn::batch::Want,
     serve::{
@@ -20,7 +21,7 @@ use coel_model::{
     },
 };
 
-use crate::{ladder::rung, whole::checkpoint};
+use crate::{families::family, ladder::rung, whole::checkpoint};
 
 /// A checkpoint that slices its experts when asked, and records each request.
 struct Slicing<'a> {
@@ -94,6 +95,24 @@ fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
     ratios.sort_by(f32::total_cmp);
     let median = ratios[ratios.len() / 2];
     assert!((30.0..1000.0).contains(&median), "{median}");
+}
+
+#[test]
+fn models_with_several_streams_are_calibrated_on_the_routes_of_an_engine() {
+    for name in ["qwen4-exp", "deepseek-v4", "../quantized/deepseek-v4-fp4"] {
+        let checkpoint = Checkpoint::open(&family(name)).unwrap();
+        let (spec, tokens) = (checkpoint.spec(), &tokens(&checkpoint)[..50]);
+        let found = Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 1, &mut Slicing::of(&checkpoint))
+            .unwrap()
+            .survey;
+        let options = EngineOptions { kv_tokens: WINDOW_TOKENS, kv: KvPrecision::F32, ..EngineOptions::default() };
+        let engine = Engine::start_with_spec(Device::Cpu, spec.clone(), options).unwrap();
+        block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+        assert_eq!(found.counts, block_on(route_popularity(&engine, "text", tokens)).unwrap().counts, "{name}");
+        for (count, loss) in found.counts.iter().flatten().zip(found.losses.iter().flatten()) {
+            assert_eq!(*count > 0, loss.is_some_and(|loss| 0.0 < loss.q8 && loss.q8 < loss.q4), "{name}: {loss:?}");
+        }
+    }
 }
 
 #[test]

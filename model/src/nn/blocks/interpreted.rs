@@ -1,6 +1,11 @@
 //! Blocks that an executor's own [`Decoder`] computes.
 
-use coel_kernels::{DeviceRows, DynKernels, angles::Angles, decoder::Decoder, low_rank::AdaptedRows};
+use coel_kernels::{
+    DeviceRows, DynKernels,
+    angles::Angles,
+    decoder::{Decoder, Mixing},
+    low_rank::AdaptedRows,
+};
 use coel_weights::config::{CacheKind, ModelSpec};
 
 use super::{ADAPTS, Blocks, ExpertResults, Sequences, Stream};
@@ -10,6 +15,7 @@ use crate::nn::router::{Route, Selector};
 pub(crate) struct Interpreted {
     decoder: Box<dyn Decoder>,
     width: usize,
+    residual_width: usize,
     residual_multiplier: f32,
     /// By layer.
     is_recurrent: Vec<bool>,
@@ -19,12 +25,18 @@ impl Interpreted {
     pub(crate) fn new(decoder: Box<dyn Decoder>, spec: &ModelSpec) -> Self {
         let residual_multiplier = spec.multipliers().map_or(1.0, |multipliers| multipliers.residual_multiplier);
         let is_recurrent = spec.layers().iter().map(|layer| layer.cache == CacheKind::Recurrent).collect();
-        Self { decoder, width: spec.config().hidden_size, residual_multiplier, is_recurrent }
+        Self {
+            decoder,
+            width: spec.config().hidden_size,
+            residual_width: spec.residual_width(),
+            residual_multiplier,
+            is_recurrent,
+        }
     }
 }
 
 fn between_layers(residual: DeviceRows) -> Stream {
-    [residual.clone(), residual]
+    [residual.clone(), residual].into()
 }
 
 impl Blocks for Interpreted {
@@ -39,7 +51,7 @@ impl Blocks for Interpreted {
 
     fn enter(&self, kernels: &mut dyn DynKernels, mut residual: Vec<f32>) -> Stream {
         residual.iter_mut().for_each(|value| *value *= self.residual_multiplier);
-        between_layers(kernels.upload(residual, self.width))
+        between_layers(kernels.upload(residual, self.residual_width))
     }
 
     fn to_host(&self, mut residual: Vec<f32>) -> Vec<f32> {
@@ -47,20 +59,18 @@ impl Blocks for Interpreted {
         residual
     }
 
-    fn mix(&self, _: &mut dyn DynKernels, layer: usize, [residual, _]: [&DeviceRows; 2], of: Sequences<'_>) -> Stream {
-        if self.is_recurrent[layer] {
-            let spans = of.state_spans();
-            let stream = self.decoder.recurrent_mix(layer, residual, of.cache, of.slot, &spans);
-            return stream.expect("a decoder that loads a recurrent layer can run it");
-        }
-        match of.adapted {
-            [] => self.decoder.mix(layer, residual, of.cache, of.slot, of.spans),
-            adapted => self.decoder.adapted_mix(layer, residual, of.cache, of.slot, of.spans, adapted).expect(ADAPTS),
-        }
+    fn mix(&self, _: &mut dyn DynKernels, layer: usize, stream: &Stream, of: Sequences<'_>) -> Stream {
+        let states = if self.is_recurrent[layer] { of.state_spans() } else { Vec::new() };
+        let mut mixing = Mixing::new(of.cache, of.slot, of.spans);
+        (mixing.states, mixing.adapted, mixing.sides, mixing.ngrams) = (&states, of.adapted, of.sides, of.ngrams);
+        self.decoder
+            .mix_layer(layer, &stream.residual, mixing)
+            .expect("a decoder can run the layers that it loads")
+            .into()
     }
 
-    fn scores(&self, _: &mut dyn DynKernels, layer: usize, [residual, normed]: [&DeviceRows; 2]) -> DeviceRows {
-        self.decoder.stream_scores(layer, residual, normed)
+    fn scores(&self, _: &mut dyn DynKernels, layer: usize, Stream { residual, input, .. }: &Stream) -> DeviceRows {
+        self.decoder.stream_scores(layer, residual, input)
     }
 
     fn choose(&self, _: &mut dyn DynKernels, layer: usize, scores: DeviceRows, _: &Selector) -> Vec<Vec<Route>> {
@@ -75,14 +85,14 @@ impl Blocks for Interpreted {
         &self,
         kernels: &mut dyn DynKernels,
         layer: usize,
-        [residual, normed]: [&DeviceRows; 2],
+        Stream { residual, input, .. }: &Stream,
         experts: Option<ExpertResults<'_>>,
         adapted: &[AdaptedRows<'_>],
     ) -> Stream {
         let routed = experts.map(|experts| kernels.upload(experts.routed, self.width));
         between_layers(match adapted {
-            [] => self.decoder.feed_forward(layer, residual, normed, routed),
-            _ => self.decoder.adapted_feed_forward(layer, residual, normed, routed, adapted).expect(ADAPTS),
+            [] => self.decoder.feed_forward(layer, residual, input, routed),
+            _ => self.decoder.adapted_feed_forward(layer, residual, input, routed, adapted).expect(ADAPTS),
         })
     }
 

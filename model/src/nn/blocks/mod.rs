@@ -6,6 +6,7 @@
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceWork, DynKernels,
     angles::Angles,
+    internal::Sides,
     kv::Span,
     low_rank::{AdaptedRows, GatedPairs},
     recurrent::StateSpan,
@@ -35,8 +36,23 @@ pub(crate) fn gated(
     if terms.iter().any(Option::is_some) { kernels.adapted_experts(x, work, terms) } else { kernels.experts(x, work) }
 }
 
-/// The residual stream and the input of the next block, each `[n, d]`.
-pub(crate) type Stream = [DeviceRows; 2];
+/// The rows of a batch between two blocks.
+#[derive(Clone)]
+pub(crate) struct Stream {
+    /// `[n, residual_width]`. Only this crosses the boundary of a range of layers.
+    pub(crate) residual: DeviceRows,
+    /// The input of the experts after [`Blocks::mix`], and of [`Blocks::logits`] after the model's last layer. Elsewhere, its
+    /// meaning is up to the executor.
+    pub(crate) input: DeviceRows,
+    /// With several streams, the weights with which the next block's output joins them.
+    pub(crate) gates: Option<DeviceRows>,
+}
+
+impl From<[DeviceRows; 2]> for Stream {
+    fn from([residual, input]: [DeviceRows; 2]) -> Self {
+        Self { residual, input, gates: None }
+    }
+}
 
 /// What a layer's mixer needs to know about the sequences of a batch.
 pub(crate) struct Sequences<'a> {
@@ -49,6 +65,9 @@ pub(crate) struct Sequences<'a> {
     pub(crate) adapted: &'a [AdaptedRows<'a>],
     /// For each span, or nothing.
     pub(crate) journals: &'a [Option<Journaled>],
+    pub(crate) sides: Sides<'a>,
+    /// The rows' n-gram embeddings, if the layer has a table.
+    pub(crate) ngrams: Option<&'a DeviceRows>,
 }
 
 impl Sequences<'_> {
@@ -83,10 +102,10 @@ pub(crate) trait Blocks: Send {
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32>;
 
     /// The first half of a layer.
-    fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: [&DeviceRows; 2], of: Sequences<'_>) -> Stream;
+    fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream, of: Sequences<'_>) -> Stream;
 
     /// The router's logits, `[n, experts]`, from the result of [`mix`](Self::mix).
-    fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: [&DeviceRows; 2]) -> DeviceRows;
+    fn scores(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream) -> DeviceRows;
 
     /// Each row's routes, ascending. `selector` is the layer's.
     fn choose(
@@ -105,7 +124,7 @@ pub(crate) trait Blocks: Send {
         &self,
         kernels: &mut dyn DynKernels,
         layer: usize,
-        stream: [&DeviceRows; 2],
+        stream: &Stream,
         experts: Option<ExpertResults<'_>>,
         adapted: &[AdaptedRows<'_>],
     ) -> Stream;

@@ -54,6 +54,7 @@ fn activate(activation: Activation, gate: f32, up: f32) -> Option<f32> {
         Activation::ClampedSwiglu { alpha, limit } => {
             Some(swish(gate.min(limit), alpha) * (up.min(limit).max(-limit) + 1.0))
         }
+        Activation::ClampedSilu { limit } => Some(swish(gate.min(limit), 1.0) * up.min(limit).max(-limit)),
         _ => None,
     }
 }
@@ -74,9 +75,12 @@ mod tests {
             (0..count).map(|_| rng.random_range(-1.0..1.0)).collect()
         };
         let (kernels, x) = (&mut CpuKernels::new(Isa::best(), 1), uniform(200 * SIDE, 0));
-        for activation in
-            [Activation::Silu, Activation::GeluTanh, Activation::ClampedSwiglu { alpha: 1.702, limit: 1.0 }]
-        {
+        for activation in [
+            Activation::Silu,
+            Activation::GeluTanh,
+            Activation::ClampedSwiglu { alpha: 1.702, limit: 1.0 },
+            Activation::ClampedSilu { limit: 1.0 },
+        ] {
             let expert = |error: f32| {
                 let [gate, up, down] = [10, 20, 30].map(|seed| {
                     let values = uniform(SIDE * SIDE, seed).into_iter().zip(uniform(SIDE * SIDE, seed + 1));

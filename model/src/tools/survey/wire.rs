@@ -139,12 +139,12 @@ fn divergences(
     batches: &[Batch],
     pause: &mut dyn FnMut(),
 ) -> Vec<f32> {
-    let (rows, vocab) = (exact.normed.dims()[0], trunk.config.vocab_size);
+    let (rows, vocab) = (exact.rows(), trunk.config.vocab_size);
     let mut totals = vec![0.0; trials.len()];
     for first in (0..rows).step_by(ROWS) {
         let mut logits = |batch: &Batch| {
             pause();
-            let normed = kernels.select(&batch.normed, &[(first, ROWS.min(rows - first))]);
+            let normed = kernels.select(&batch.stream.input, &[(first, ROWS.min(rows - first))]);
             let logits = trunk.blocks.logits(kernels, &normed);
             kernels.download(logits)
         };

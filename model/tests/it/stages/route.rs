@@ -18,8 +18,14 @@ pub struct Route {
 impl Route {
     pub fn open(engines: &[Engine], capacity: usize, priority: u64) -> Self {
         let sessions = engines.iter().map(|engine| engine.open_stage(capacity, priority).unwrap()).collect();
-        let config = engines[0].config();
-        Self { sessions, evictions: 0, tokens: Vec::new(), width: config.hidden_size, vocab: config.vocab_size }
+        let spec = engines[0].spec();
+        Self {
+            sessions,
+            evictions: 0,
+            tokens: Vec::new(),
+            width: spec.residual_width(),
+            vocab: spec.config().vocab_size,
+        }
     }
 
     /// Replaces the tokens from `position` on, and returns the logits. `hop` runs before each stage.

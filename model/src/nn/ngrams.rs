@@ -1,0 +1,75 @@
+//! Reads the n-gram embeddings of a batch from tables on disk.
+//!
+//! They depend only on tokens, so they are read before the first layer, and a failed read changes no cache.
+
+use std::{collections::BTreeMap, ops::Range, panic::resume_unwind, sync::Mutex, thread};
+
+use coel_kernels::{DeviceRows, DynKernels};
+use coel_weights::{config::ModelSpec, error::LoadError, internal::NgramTable, tensors::Tensors};
+
+use super::batch::{DecodeError, SequenceChunk};
+
+/// A prompt needs thousands of small reads, which an SSD serves in parallel.
+const READERS_MAX: usize = 16;
+/// Fewer tokens do not pay for starting a thread.
+const READER_TOKENS_MIN: usize = 8;
+
+/// How many tokens before a chunk the model's n-grams include.
+pub(crate) fn history_tokens(spec: &ModelSpec) -> usize {
+    spec.layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.order - 1)).max().unwrap_or(0)
+}
+
+/// By layer, each table and the width of its embeddings.
+pub(super) struct NgramTables(BTreeMap<usize, (NgramTable, usize)>);
+
+impl NgramTables {
+    pub(super) fn open(spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Self, LoadError> {
+        let mut tables = BTreeMap::new();
+        for layer in layers {
+            if let Some(ngrams) = &spec.layers()[layer].ngrams {
+                let table = NgramTable::read(spec, layer, tensors)?;
+                tables.insert(layer, (table.expect("a layer with n-grams has a table"), ngrams.width()));
+            }
+        }
+        Ok(Self(tables))
+    }
+
+    /// By layer, the embeddings of the rows of `chunks`. `history` has the [`history_tokens`] before each chunk.
+    pub(super) fn embed(
+        &self,
+        kernels: &dyn DynKernels,
+        chunks: &[SequenceChunk],
+        history: &[Vec<u32>],
+    ) -> Result<BTreeMap<usize, DeviceRows>, DecodeError> {
+        let embed = |(layer, (table, width)): (&usize, &(NgramTable, usize))| {
+            let joined = chunks.iter().zip(history).map(|(chunk, before)| {
+                assert!(chunk.past == 0 || !before.is_empty(), "n-grams need the tokens before a chunk");
+                (before.len(), [&before[..], &chunk.tokens].concat())
+            });
+            let joined: Vec<_> = joined.collect();
+            let contexts =
+                joined.iter().flat_map(|(first, tokens)| (*first..tokens.len()).map(|last| &tokens[..=last]));
+            Ok((*layer, kernels.upload(read(table, *width, &contexts.collect::<Vec<_>>())?, *width)))
+        };
+        self.0.iter().map(embed).collect()
+    }
+}
+
+/// The embedding of the last token of each of `contexts`.
+fn read(table: &NgramTable, width: usize, contexts: &[&[u32]]) -> Result<Vec<f32>, DecodeError> {
+    let mut rows = vec![0.0; contexts.len() * width];
+    let queue = Mutex::new(contexts.iter().zip(rows.chunks_exact_mut(width)));
+    let work = || {
+        std::iter::from_fn(|| queue.lock().ok()?.next()).try_for_each(|(tokens, row)| {
+            table.embed(tokens, row).map_err(|why| DecodeError::Embedding { token: tokens[tokens.len() - 1], why })
+        })
+    };
+    thread::scope(|scope| {
+        let readers = (contexts.len() / READER_TOKENS_MIN).min(READERS_MAX);
+        // If a thread cannot start, the others do its share.
+        let others: Vec<_> = (1..readers).flat_map(|_| thread::Builder::new().spawn_scoped(scope, work)).collect();
+        work()?;
+        others.into_iter().try_for_each(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })?;
+    Ok(rows)
+}
