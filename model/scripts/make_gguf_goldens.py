@@ -4,8 +4,8 @@
     python model/scripts/make_gguf_goldens.py LLAMA_CPP --check COEL     # converts every case and runs `coel eval` on it
 
 LLAMA_CPP is a checkout of llama.cpp. Weights stay BF16, MXFP4 or F32, so a file must give the logits that transformers
-computed from its checkpoint. Only the converter's vocabulary step is replaced, because it does not know the tiny
-tokenizer.
+computed from its checkpoint. The converter's vocabulary step is replaced, because it does not know the tiny tokenizer,
+and DeepSeek-V4's FP8 matrices are not rounded to Q8_0.
 """
 
 import argparse
@@ -25,7 +25,7 @@ LOGIT_ERROR_MAX = 1e-5
 
 class Case(NamedTuple):
     checkpoint: str
-    # Whether the file is kept in the repository: those whose tensors differ from the checkpoint's in more than names.
+    # Whether the file is kept in the repository: those that coel's own test converter cannot stand in for.
     kept: bool = False
     flags: tuple[str, ...] = ()
     # Replacements for settings that GGUF cannot express. They need a checkpoint and a reference of their own.
@@ -53,18 +53,36 @@ CASES = [
     Case("glm4-moe", kept=True),
     Case("glm4-moe-lite", changes={"rope_interleave": True, "mlp_layer_types": ["dense", "sparse"],
                                    "first_k_dense_replace": 1}),
+    Case("qwen3_5", kept=True, flags=("--no-mtp",)),
+    Case("qwen3-next", kept=True, flags=("--no-mtp",)),
+    Case("qwen3-vl-moe", kept=True),
+    Case("kimi-k2"),
+    Case("kimi-k25", kept=True),
+    Case("minimax-m2", kept=True),
+    Case("qwen4-exp", kept=True, flags=("--no-mtp",)),
+    Case("deepseek-v4-fp4", kept=True),
 ]
 
 
 def set_vocab(model: Any) -> None:
     model.get_vocab_base_pre = lambda _tokenizer: "glm4" if "Glm4" in type(model).__name__ else "gpt-2"
+    # The converter adds a template of its own to DeepSeek-V4.
+    model.gguf_writer.kv_data[0].pop("tokenizer.chat_template", None)
     model._set_vocab_gpt2()
+
+
+def keep_f32(model: Any, name: str, *_: Any) -> Any:
+    """Leaves the other matrices to `--outtype bf16`, which holds FP8 times a power of two exactly."""
+    return name in model._dsv4_f32_tensors and importlib.import_module("gguf").GGMLQuantizationType.F32
 
 
 def convert(folder: Path, file: Path, flags: tuple[str, ...]) -> None:
     converter = importlib.import_module("convert_hf_to_gguf")
     architecture = json.loads((folder / "config.json").read_text())["architectures"][0]
-    converter.get_model_class(architecture).set_vocab = set_vocab
+    model_class = converter.get_model_class(architecture)
+    model_class.set_vocab = set_vocab
+    if architecture == "DeepseekV4ForCausalLM":
+        model_class.tensor_force_quant = keep_f32
     sys.argv = ["convert", str(folder), "--outfile", str(file), "--outtype", "bf16", "--model-name", "tiny", *flags]
     converter.main()
 
@@ -84,7 +102,7 @@ def checkpoint(case: Case, scratch: Path) -> Path:
 
 def check(coel: Path, model: Path, reference: Path) -> bool:
     # burn computes quantized weights in f32, where the tuned kernels round activations to int8.
-    executor = "burn" if "mxfp4" in model.name else "tuned"
+    executor = "burn" if "fp4" in model.name else "tuned"
     command = [coel, "eval", "--model", model, "--reference", reference, "--executor", executor, "--json"]
     run = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False)
     if not run.stdout:

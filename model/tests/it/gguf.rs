@@ -7,10 +7,17 @@ use std::{
 };
 
 use coel_model::{
-    serve::setup::ExecutorKind,
+    nn::batch::Want,
+    serve::{
+        device::Device,
+        engine::{Engine, EngineOptions, block_on},
+        setup::{EngineSetup, ExecutorKind},
+    },
     weights::{
         checkpoint::Checkpoint,
-        gguf::{self, Header},
+        gguf::{self, Header, TensorType, Writer},
+        matrix::DType,
+        packed::Encoding,
     },
 };
 use rand::{Rng, SeedableRng};
@@ -19,11 +26,41 @@ use rand_chacha::ChaCha8Rng;
 use crate::families::{compare, family};
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
-const CONVERTED: [&str; 7] =
-    ["deepseek-v3", "gemma4", "glm4-moe", "gpt-oss-mxfp4", "granite-moe", "llama-3", "qwen3_5-moe"];
+const CONVERTED: [&str; 14] = [
+    "deepseek-v3",
+    "gemma4",
+    "glm4-moe",
+    "gpt-oss-mxfp4",
+    "granite-moe",
+    "llama-3",
+    "qwen3_5-moe",
+    "qwen3_5",
+    "qwen3-next",
+    "qwen3-vl-moe",
+    "kimi-k25",
+    "minimax-m2",
+    "qwen4-exp",
+    "deepseek-v4-fp4",
+];
 
 fn converted(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/gguf/{name}.gguf"))
+}
+
+fn source(name: &str) -> PathBuf {
+    let quantized = family("../quantized").join(name);
+    if quantized.is_dir() { quantized } else { family(name) }
+}
+
+fn editable(name: &str) -> Writer {
+    let file = fs::read(converted(name)).unwrap();
+    let header = Header::parse(&file, file.len() as u64).unwrap();
+    let mut writer = Writer::new(header.metadata);
+    for tensor in header.tensors {
+        let bytes = &file[tensor.offset as usize..][..tensor.bytes as usize];
+        writer.add(tensor.name, &tensor.shape, tensor.kind, bytes.into());
+    }
+    writer
 }
 
 #[track_caller]
@@ -39,8 +76,58 @@ fn check(file: &Path, checkpoint: &Path) {
 #[test]
 fn files_of_llama_cpp_match_transformers() {
     for name in CONVERTED {
-        let quantized = family("../quantized").join(name);
-        check(&converted(name), &if quantized.is_dir() { quantized } else { family(name) });
+        check(&converted(name), &source(name));
+    }
+}
+
+/// llama.cpp's first converter left this matrix as the checkpoint has it.
+#[test]
+fn an_early_qwen3_next_file_matches_transformers() {
+    let (dir, mut early) = (tempfile::tempdir().unwrap(), editable("qwen3-next"));
+    early.tensors.retain(|tensor| !["blk.0.attn_qkv.weight", "blk.0.attn_gate.weight"].contains(&tensor.name.as_str()));
+    let source = Checkpoint::open(&family("qwen3-next")).unwrap();
+    let fused = source.tensors().get("model.layers.0.linear_attn.in_proj_qkvz.weight").unwrap();
+    early.add("blk.0.ssm_in.weight", &fused.shape, DType::BF16, fused.bytes.as_slice().into());
+    early.write(&dir.path().join("early.gguf")).unwrap();
+    check(dir.path(), &family("qwen3-next"));
+}
+
+fn q8_0(block: &[f32]) -> impl Iterator<Item = u8> {
+    let scale = block.iter().fold(0.0f32, |largest, value| largest.max(value.abs())) / 127.0;
+    let levels = block.iter().map(move |value| (value / scale).round() as i8 as u8);
+    half::f16::from_f32(scale).to_le_bytes().into_iter().chain(levels)
+}
+
+/// Rounding changes a few close routes. A wrong product would leave them to chance.
+#[test]
+fn tables_and_stream_mixers_may_be_quantized_too() {
+    for name in ["qwen3-next", "qwen4-exp", "deepseek-v4-fp4"] {
+        let (dir, mut writer) = (tempfile::tempdir().unwrap(), editable(name));
+        for tensor in &mut writer.tensors {
+            let is_quantizable =
+                matches!(tensor.shape[..], [_, .., cols] if cols % 32 == 0) && !tensor.name.contains("ffn_gate_inp");
+            let Some(dtype) = tensor.kind.dtype().filter(|_| is_quantizable) else { continue };
+            let mut values = vec![0.0; tensor.shape.iter().product()];
+            dtype.widen(&tensor.bytes, &mut values);
+            tensor.kind = TensorType::packed(Encoding::Q8_0).unwrap();
+            tensor.bytes = values.chunks(32).flat_map(q8_0).collect();
+        }
+        writer.write(&dir.path().join("q8.gguf")).unwrap();
+        let reference = source(name).join("reference.safetensors");
+        let opened = Checkpoint::open(dir.path()).unwrap();
+        let report = compare(&opened, &reference, ExecutorKind::Tuned);
+        assert!(10 * report.routes_equal > 9 * report.routes_total, "{name}: {report:?}");
+        let [prefill, decode] = [24, 1].map(|step| {
+            let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
+            let setup = EngineSetup::default().with_executor(ExecutorKind::Tuned);
+            let engine = Engine::start_with(Device::Cpu, opened.spec().clone(), options, setup).unwrap();
+            block_on(engine.load_checkpoint(&opened)).unwrap();
+            let (mut session, tokens) = (engine.open_session(32).unwrap(), Vec::from_iter(3..27));
+            Vec::from_iter(
+                tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits),
+            )
+        });
+        assert!(prefill == decode, "{name}");
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     Metadata, TensorType, Writer,
-    mapping::{PROJECTIONS, global_name, layer_name},
+    names::{PROJECTIONS, global_name, layer_name},
 };
 use crate::{
     config::{ModelSpec, RopeScaling, RotaryScaling},

@@ -78,23 +78,8 @@ impl Header {
     /// # Errors
     /// [`HeaderError::Incomplete`] if more of the file is needed. Otherwise the message names the key or tensor at fault.
     pub fn parse(prefix: &[u8], file_bytes: u64) -> Result<Self, HeaderError> {
-        let mut reader = Reader { prefix, file_bytes, at: 0, announced: 24, place: "its first fields".into() };
-        if reader.take(4)? != MAGIC {
-            return Err("it is not a GGUF file: it does not begin with \"GGUF\"".to_owned().into());
-        }
-        match reader.u32()? {
-            2 | 3 => {}
-            version if version.swap_bytes() <= 3 && version != 0 => {
-                return Err("it is a big-endian GGUF file; coel reads little-endian ones".to_owned().into());
-            }
-            version => return Err(format!("it has GGUF version {version}; coel reads versions 2 and 3").into()),
-        }
-        let (tensor_count, key_count) = (reader.u64()?, reader.u64()?);
-        if tensor_count.max(key_count) > ENTRIES_MAX {
-            return Err(format!("its header claims {tensor_count} tensors and {key_count} metadata keys").into());
-        }
-        // The fields of fixed size in each entry.
-        reader.announce(12 * key_count + 24 * tensor_count);
+        let mut reader = Reader::new(prefix, file_bytes);
+        let (tensor_count, key_count) = reader.counts()?;
         let mut metadata = Metadata::default();
         for index in 0..key_count {
             reader.place = format!("metadata entry {index}");
@@ -121,6 +106,17 @@ impl Header {
         let is_read = |tensor: &&TensorInfo| tensor.name == ROPE_FREQS && tensor.bytes <= ROPE_FREQS_BYTES_MAX;
         self.tensors.iter().filter(is_read).map(|tensor| tensor.offset..tensor.offset + tensor.bytes).collect()
     }
+}
+
+/// The metadata before the tokenizer's, as far as `prefix` has it and it is well-formed.
+pub(super) fn leading_metadata(prefix: &[u8]) -> Metadata {
+    let (mut reader, mut metadata) = (Reader::new(prefix, prefix.len() as u64), Metadata::default());
+    for _ in 0..reader.counts().map_or(0, |(_, keys)| keys) {
+        let Some(key) = reader.name().ok().filter(|key| !key.starts_with("tokenizer.")) else { break };
+        let Ok(value) = reader.value() else { break };
+        metadata.insert(key, Value(value));
+    }
+    metadata
 }
 
 /// The alignment of tensor data, bytes.
@@ -173,6 +169,31 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    fn new(prefix: &'a [u8], file_bytes: u64) -> Self {
+        Self { prefix, file_bytes, at: 0, announced: 24, place: "its first fields".into() }
+    }
+
+    /// Reads the fields before the metadata, and returns the numbers of tensors and of keys.
+    fn counts(&mut self) -> Result<(u64, u64), HeaderError> {
+        if self.take(4)? != MAGIC {
+            return Err("it is not a GGUF file: it does not begin with \"GGUF\"".to_owned().into());
+        }
+        match self.u32()? {
+            2 | 3 => {}
+            version if version.swap_bytes() <= 3 && version != 0 => {
+                return Err("it is a big-endian GGUF file; coel reads little-endian ones".to_owned().into());
+            }
+            version => return Err(format!("it has GGUF version {version}; coel reads versions 2 and 3").into()),
+        }
+        let (tensor_count, key_count) = (self.u64()?, self.u64()?);
+        if tensor_count.max(key_count) > ENTRIES_MAX {
+            return Err(format!("its header claims {tensor_count} tensors and {key_count} metadata keys").into());
+        }
+        // The fields of fixed size in each entry.
+        self.announce(12 * key_count + 24 * tensor_count);
+        Ok((tensor_count, key_count))
+    }
+
     /// Notes that the header has `bytes` more than was known.
     fn announce(&mut self, bytes: u64) {
         self.announced = self.announced.saturating_add(bytes);

@@ -33,7 +33,11 @@ impl Keys<'_> {
     }
 
     pub fn float(&self, key: &str) -> Result<Option<f64>, String> {
-        match self.metadata.float(&self.name(key))? {
+        self.finite(key, self.metadata.float(&self.name(key))?)
+    }
+
+    fn finite(&self, key: &str, value: Option<f32>) -> Result<Option<f64>, String> {
+        match value {
             Some(value) if !value.is_finite() => Err(format!("metadata key {} is {value}", self.name(key))),
             value => Ok(value.map(decimal)),
         }
@@ -69,7 +73,7 @@ impl Keys<'_> {
     }
 
     /// The value that all of `values`, which came from `key`, have; `None` if there are none.
-    pub fn common(&self, key: &str, values: impl IntoIterator<Item = usize>) -> Result<Option<usize>, String> {
+    pub fn common<T: PartialEq>(&self, key: &str, values: impl IntoIterator<Item = T>) -> Result<Option<T>, String> {
         let mut values = values.into_iter();
         let first = values.next();
         match values.all(|value| Some(value) == first) {
@@ -83,6 +87,26 @@ impl Keys<'_> {
     /// A count that may be given per layer, but is the same in all.
     pub fn uniform(&self, key: &str, layers: usize) -> Result<Option<usize>, String> {
         self.common(key, self.per_layer(key, layers)?.unwrap_or_default())
+    }
+
+    /// The same for a float.
+    pub fn uniform_float(&self, key: &str) -> Result<Option<f64>, String> {
+        if !self.is_array(key) {
+            return self.float(key);
+        }
+        let values = self.metadata.floats(&self.name(key))?.unwrap_or_default();
+        self.finite(key, self.common(key, values)?)
+    }
+
+    /// A required array of `length` integers from 0 to 2^63 - 1.
+    pub fn list(&self, key: &str, length: usize) -> Result<Vec<u64>, String> {
+        let name = self.name(key);
+        let values = self.metadata.integers(&name)?.ok_or_else(|| self.missing(key))?;
+        if values.len() != length {
+            return Err(format!("metadata key {name} has {} entries, not {length}", values.len()));
+        }
+        let unsigned = |value| u64::try_from(value).map_err(|_| format!("metadata key {name} has the entry {value}"));
+        values.into_iter().map(unsigned).collect()
     }
 
     pub fn missing(&self, key: &str) -> String {

@@ -1,7 +1,7 @@
 //! Which GGUF tensor holds each tensor of the layout.
 //!
 //! A tensor of the layout is a whole GGUF tensor or consecutive rows of one: the experts of a layer are stacked, and
-//! converters can fuse gate with up, or queries with keys and values. Invariant: every tensor of the file is used or is
+//! converters can fuse matrices that have the same input. Invariant: every tensor of the file is used or is
 //! known to be of no use, so a file with parts that coel does not compute is refused.
 
 use std::collections::BTreeSet;
@@ -9,88 +9,18 @@ use std::collections::BTreeSet;
 use super::{
     TensorInfo,
     header::ROPE_FREQS,
+    names::{FUSED, NGRAM_TABLE, PROJECTIONS, TOKEN_EXPERTS, global_name, head_name, layer_name},
     table::{Table, layer_of},
 };
 use crate::{
-    config::{LayerSpec, ModelSpec, Shared},
+    config::ModelSpec,
     error::LoadError,
-    layout::{self, ExpertId, Role, TensorSpec},
+    layout::{self, ExpertId, TensorSpec},
     matrix::DType,
     mtp::MtpSpec,
     packed::Encoding,
     tensors::{ElementType, Packing, TensorView, Tensors},
 };
-
-/// An expert's tensors, in the order of [`layout::expert_tensors`] for matrices and for biases.
-pub(super) const PROJECTIONS: [&str; 3] = ["ffn_gate", "ffn_up", "ffn_down"];
-
-/// The GGUF name of a tensor outside the layers.
-pub(super) fn global_name(name: &str) -> &'static str {
-    match name {
-        layout::EMBED => "token_embd.weight",
-        layout::NORM => "output_norm.weight",
-        _ => "output.weight",
-    }
-}
-
-/// The GGUF name of a layer's tensor, after `blk.N.`.
-pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &'static str {
-    let has_query_rank = layer.latent().is_some_and(|latent| latent.query_rank.is_some());
-    let is_shared = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
-    match role {
-        Role::InputNorm => "attn_norm.weight",
-        Role::Query if has_query_rank => "attn_q_b.weight",
-        Role::Query | Role::AttentionGate => "attn_q.weight",
-        Role::QueryBias => "attn_q.bias",
-        Role::QueryNorm if has_query_rank => "attn_q_a_norm.weight",
-        Role::QueryNorm => "attn_q_norm.weight",
-        Role::Key => "attn_k.weight",
-        Role::KeyBias => "attn_k.bias",
-        Role::KeyNorm => "attn_k_norm.weight",
-        Role::Value => "attn_v.weight",
-        Role::ValueBias => "attn_v.bias",
-        Role::Output if layer.delta_net().is_some() => "ssm_out.weight",
-        Role::Output => "attn_output.weight",
-        Role::OutputBias => "attn_output.bias",
-        Role::Sinks => "attn_sinks.weight",
-        Role::QueryDown => "attn_q_a.weight",
-        Role::KeyValueDown => "attn_kv_a_mqa.weight",
-        Role::LatentNorm => "attn_kv_a_norm.weight",
-        Role::KeyValueUp => "attn_kv_b.weight",
-        Role::KeyUp => "attn_k_b.weight",
-        Role::ValueUp => "attn_v_b.weight",
-        Role::DeltaInput => "attn_qkv.weight",
-        Role::DeltaGate => "attn_gate.weight",
-        Role::DeltaBeta => "ssm_beta.weight",
-        Role::DeltaAlpha => "ssm_alpha.weight",
-        Role::Convolution => "ssm_conv1d.weight",
-        Role::DecayRate => "ssm_a",
-        Role::DecayBias => "ssm_dt.bias",
-        Role::DeltaNorm => "ssm_norm.weight",
-        Role::MixerOutputNorm => "post_attention_norm.weight",
-        Role::FeedForwardNorm if ["qwen35moe", "gpt-oss", "glm4moe"].contains(&architecture) => {
-            "post_attention_norm.weight"
-        }
-        Role::FeedForwardNorm => "ffn_norm.weight",
-        Role::Gate if is_shared => "ffn_gate_shexp.weight",
-        Role::Up if is_shared => "ffn_up_shexp.weight",
-        Role::Down if is_shared => "ffn_down_shexp.weight",
-        Role::Gate => "ffn_gate.weight",
-        Role::Up => "ffn_up.weight",
-        Role::Down => "ffn_down.weight",
-        Role::SharedGate => "ffn_gate_inp_shexp.weight",
-        Role::Router => "ffn_gate_inp.weight",
-        Role::RouterBias => "ffn_gate_inp.bias",
-        Role::RouterNorm => "ffn_gate_inp.scale",
-        Role::SelectionBias => "exp_probs_b.bias",
-        Role::ExpertScales => "ffn_down_exps.scale",
-        Role::FeedForwardOutputNorm => "post_ffw_norm.weight",
-        Role::SharedOutputNorm => "post_ffw_norm_1.weight",
-        Role::RoutedNorm => "pre_ffw_norm_2.weight",
-        Role::RoutedOutputNorm => "post_ffw_norm_2.weight",
-        Role::LayerScale => "layer_output_scale.weight",
-    }
-}
 
 /// The tensors of `spec` under the layout's names, in place. Layers from `spec`'s last up to `blocks` are for multi-token
 /// prediction, and are skipped.
@@ -101,15 +31,22 @@ pub(super) fn tensors(
     table: &Table,
 ) -> Result<Tensors, LoadError> {
     let mut mapper = Mapper::new(table);
-    for tensor in layout::embeddings(spec.config()).into_iter().chain(layout::head(spec.config())) {
+    let head = layout::head_tensors(spec).into_iter().filter(|tensor| tensor.name == layout::HEAD);
+    for tensor in layout::embeddings(spec.config()).into_iter().chain(head) {
         mapper.whole(global_name(&tensor.name), tensor)?;
+    }
+    for (role, tensor) in layout::head_roles(spec) {
+        mapper.whole(head_name(architecture, role), tensor)?;
     }
     for index in 0..spec.layers().len() {
         mapper.layer(spec, architecture, index)?;
         mapper.experts(spec, index)?;
+        mapper.rows(NGRAM_TABLE, layout::table_shards(spec, index))?;
     }
     let is_skipped = |name: &str| {
-        name == ROPE_FREQS || layer_of(name).is_some_and(|(layer, _)| (spec.layers().len()..blocks).contains(&layer))
+        // That bias routes only the tokens of images.
+        let is_unused = |(layer, rest)| (spec.layers().len()..blocks).contains(&layer) || rest == "exp_probs_b_vl.bias";
+        name == ROPE_FREQS || layer_of(name).is_some_and(is_unused)
     };
     match table.tensors.iter().find(|(name, _)| !mapper.used.contains(name.as_str()) && !is_skipped(name)) {
         Some((name, (shard, _))) => {
@@ -148,22 +85,17 @@ impl<'a> Mapper<'a> {
     }
 
     fn layer(&mut self, spec: &ModelSpec, architecture: &str, index: usize) -> Result<(), LoadError> {
-        let mut tensors = layout::layer_tensors(spec, index);
-        for (kind, roles) in [
-            ("weight", [Role::Query, Role::Key, Role::Value]),
-            ("bias", [Role::QueryBias, Role::KeyBias, Role::ValueBias]),
-        ] {
-            let fused = format!("blk.{index}.attn_qkv.{kind}");
-            if spec.layers()[index].attention().is_some() && self.table.has(&fused) {
-                let take = |role| tensors.iter().position(|(found, _)| *found == role).map(|at| tensors.remove(at).1);
-                let pieces: Vec<_> = roles.into_iter().filter_map(take).collect();
-                let Some(first) = pieces.first() else { continue };
-                let shape = [&[pieces.iter().map(|piece| piece.shape[0]).sum()], &first.shape[1..]].concat();
-                self.cut(&fused, &shape, pieces)?;
+        let named = |(role, tensor)| (layer_name(architecture, &spec.layers()[index], role), tensor);
+        let mut tensors: Vec<_> = layout::layer_tensors(spec, index).into_iter().map(named).collect();
+        for (fused, names) in FUSED {
+            let fused = format!("blk.{index}.{fused}");
+            if self.table.has(&fused) {
+                let take = |name| tensors.iter().position(|(found, _)| found == name).map(|at| tensors.remove(at).1);
+                self.rows(&fused, names.iter().filter_map(take).collect())?;
             }
         }
-        for (role, tensor) in tensors {
-            self.whole(&format!("blk.{index}.{}", layer_name(architecture, &spec.layers()[index], role)), tensor)?;
+        for (name, tensor) in tensors {
+            self.whole(&format!("blk.{index}.{name}"), tensor)?;
         }
         Ok(())
     }
@@ -202,6 +134,13 @@ impl<'a> Mapper<'a> {
         self.cut(name, &tensor.shape.clone(), [tensor])
     }
 
+    /// Adds `pieces`, if there are any, as consecutive rows of the GGUF tensor `name`.
+    fn rows(&mut self, name: &str, pieces: Vec<TensorSpec>) -> Result<(), LoadError> {
+        let Some(first) = pieces.first() else { return Ok(()) };
+        let shape = [&[pieces.iter().map(|piece| piece.shape[0]).sum()], &first.shape[1..]].concat();
+        self.cut(name, &shape, pieces)
+    }
+
     /// Adds `pieces`, which make up the GGUF tensor `name` of the given shape, in order.
     fn cut(
         &mut self,
@@ -216,7 +155,11 @@ impl<'a> Mapper<'a> {
         if !is_same_shape(found, shape) {
             return Err(invalid(format!("has shape {found:?}, but the metadata implies {shape:?}")));
         }
-        let packing = kind.encoding().map(Packing::Blocks);
+        let packing = match name.ends_with(TOKEN_EXPERTS) {
+            true if kind.is_i32() => Some(Packing::I32),
+            true => return Err(invalid(format!("has type {kind}, not I32"))),
+            false => kind.encoding().map(Packing::Blocks),
+        };
         let Some(dtype) = kind.dtype().or(packing.map(|_| DType::F32)) else {
             let known = Encoding::ALL.iter().filter(|encoding| encoding.ggml_type().is_some());
             let known = known.map(|encoding| encoding.name()).collect::<Vec<_>>().join(", ");

@@ -14,7 +14,8 @@ mod header;
 mod keys;
 mod mapping;
 mod metadata;
-mod model;
+pub(crate) mod model;
+mod names;
 mod ollama;
 mod table;
 #[cfg(test)]

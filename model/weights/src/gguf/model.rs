@@ -1,7 +1,7 @@
 //! A GGUF model: its configuration, its generated files and its tensors, checked against one another.
 
 use super::{
-    Metadata, config, mapping, ollama,
+    Metadata, config, header, mapping, ollama,
     table::{Shards, Table},
     tokenizer,
 };
@@ -24,6 +24,8 @@ pub(crate) struct Model {
 impl Model {
     /// Reads the headers of `shards`, of which there is at least one. No weight is read.
     pub fn read(shards: Shards) -> Result<Self, LoadError> {
+        // A new architecture often comes with tensor types that the parser would complain about first.
+        check_gguf_architecture(shards[0].1.as_slice()).map_err(|why| LoadError::invalid(&shards[0].0, why))?;
         let (mut metadata, mut table) = Table::read(shards)?;
         let template = ollama::translate(&mut metadata, &mut table);
         let invalid = |why: String| LoadError::invalid(table.file(), why);
@@ -46,6 +48,15 @@ impl Model {
             mtp,
             files: files.into_iter().map(|(name, bytes)| (name.to_owned(), bytes)).collect(),
         })
+    }
+}
+
+/// Fails if the first bytes of a file show that it is no language model of an architecture that coel runs.
+pub fn check_gguf_architecture(prefix: &[u8]) -> Result<(), String> {
+    let metadata = header::leading_metadata(prefix);
+    match metadata.string("general.architecture")? {
+        Some(found) if !ollama::translates(found) => config::architecture(&metadata).map(drop),
+        _ => Ok(()),
     }
 }
 

@@ -24,12 +24,18 @@ struct Family {
     /// The same for tensors, after `blk.N.`.
     tensors: &'static [(&'static str, &'static str)],
     fix_keys: fn(&mut Metadata, &Table) -> Result<(), String>,
-    /// A token that `template` needs.
-    marker: &'static str,
-    template: &'static str,
+    /// A token that the built-in chat template needs, and that template.
+    template: Option<(&'static str, &'static str)>,
 }
 
-static FAMILIES: [Family; 4] = [
+const QWEN3_5: Family = Family {
+    architecture: ("qwen35", "qwen35"),
+    tensors: &[("ssm_dt", "ssm_dt.bias")],
+    fix_keys: qwen3_5,
+    template: Some(("<|im_start|>", include_str!("ollama/qwen3_5.jinja"))),
+};
+
+static FAMILIES: [Family; 6] = [
     Family {
         architecture: ("gptoss", "gpt-oss"),
         tensors: &[
@@ -39,31 +45,30 @@ static FAMILIES: [Family; 4] = [
             ("ffn_norm.weight", "post_attention_norm.weight"),
         ],
         fix_keys: gpt_oss,
-        marker: "<|channel|>",
-        template: include_str!("ollama/gpt-oss.jinja"),
+        template: Some(("<|channel|>", include_str!("ollama/gpt-oss.jinja"))),
     },
-    Family {
-        architecture: ("qwen35moe", "qwen35moe"),
-        tensors: &[("ssm_dt", "ssm_dt.bias")],
-        fix_keys: qwen3_5,
-        marker: "<|im_start|>",
-        template: include_str!("ollama/qwen3_5.jinja"),
-    },
+    QWEN3_5,
+    Family { architecture: ("qwen35moe", "qwen35moe"), ..QWEN3_5 },
+    // Its Instruct, Thinking and Coder models have different prompt formats, which a file does not tell apart.
+    Family { architecture: ("qwen3next", "qwen3next"), template: None, ..QWEN3_5 },
     Family {
         architecture: ("gemma4", "gemma4"),
         tensors: &[("ffn_gate_inp.per_expert_scale", "ffn_down_exps.scale")],
         fix_keys: gemma4,
-        marker: "<|turn>",
-        template: include_str!("ollama/gemma4.jinja"),
+        template: Some(("<|turn>", include_str!("ollama/gemma4.jinja"))),
     },
     Family {
         architecture: ("glm4moelite", "deepseek2"),
         tensors: &[],
         fix_keys: glm,
-        marker: "[gMASK]",
-        template: include_str!("ollama/glm.jinja"),
+        template: Some(("[gMASK]", include_str!("ollama/glm.jinja"))),
     },
 ];
+
+/// Whether this is Ollama's name of an architecture that coel runs.
+pub(super) fn translates(architecture: &str) -> bool {
+    FAMILIES.iter().any(|family| family.architecture.0 == architecture)
+}
 
 /// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template: the result is
 /// then a `chat_template.json`, which is not part of the model's id.
@@ -85,10 +90,11 @@ pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Op
         (family.fix_keys)(metadata, table)?;
         fix_tokens(metadata)?;
     }
+    let Some((marker, template)) = family.template else { return Ok(None) };
     let needs_template = (is_translated || metadata.get(END_IDS).is_some())
         && metadata.string("tokenizer.chat_template")?.is_none_or(str::is_empty)
-        && metadata.strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == family.marker);
-    Ok(needs_template.then(|| json!({"chat_template": family.template}).to_string().into()))
+        && metadata.strings(TOKENS)?.unwrap_or_default().iter().any(|token| token == marker);
+    Ok(needs_template.then(|| json!({"chat_template": template}).to_string().into()))
 }
 
 /// Drops the unused tensors and renames others. Returns whether there were any.
@@ -145,18 +151,22 @@ fn gpt_oss(metadata: &mut Metadata, table: &Table) -> Result<(), String> {
 }
 
 fn qwen3_5(metadata: &mut Metadata, _: &Table) -> Result<(), String> {
-    const KV_HEADS: &str = "qwen35moe.attention.head_count_kv";
-    const REORDERED: &str = "qwen35moe.ssm.v_head_reordered";
-    if metadata.boolean(REORDERED)? == Some(false) {
-        return Err(format!("metadata key {REORDERED} is false, and coel reads value heads only in llama.cpp's order"));
+    let architecture = metadata.string(ARCHITECTURE)?.unwrap_or_default();
+    let [kv_heads, recurrent_layers, reordered] =
+        ["attention.head_count_kv", "attention.recurrent_layers", "ssm.v_head_reordered"]
+            .map(|key| format!("{architecture}.{key}"));
+    if let Some(found) = metadata.boolean(&reordered)?.filter(|found| *found == (architecture == "qwen3next")) {
+        return Err(format!(
+            "metadata key {reordered} is {found}, and coel reads value heads only in llama.cpp's order"
+        ));
     }
     // Recurrent layers have 0 KV heads.
-    if let Ok(Some(heads)) = metadata.integers(KV_HEADS)
+    if let Ok(Some(heads)) = metadata.integers(&kv_heads)
         && heads.contains(&0)
     {
         let recurrent: Vec<_> = heads.iter().map(|count| *count == 0).collect();
-        metadata.insert("qwen35moe.attention.recurrent_layers", recurrent);
-        metadata.insert(KV_HEADS, heads.iter().filter_map(|count| u32::try_from(*count).ok()).max().unwrap_or(0));
+        metadata.insert(recurrent_layers, recurrent);
+        metadata.insert(kv_heads, heads.iter().filter_map(|count| u32::try_from(*count).ok()).max().unwrap_or(0));
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Tests of the parser, and of files that are written from the tiny checkpoints. Files from llama.cpp's converter are
 //! tested in the model crate, where they can be run.
 
+mod architectures;
+
 use std::{fs, path::Path};
 
 use super::*;
@@ -15,6 +17,22 @@ use crate::{
 
 fn family(name: &str) -> Checkpoint {
     Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/families").join(name)).unwrap()
+}
+
+/// A file from llama.cpp's converter.
+pub(super) fn golden(name: &str) -> Writer {
+    let file = fs::read(format!("{}/../tests/gguf/{name}.gguf", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let header = Header::parse(&file, file.len() as u64).unwrap();
+    let mut writer = Writer::new(header.metadata);
+    for tensor in header.tensors {
+        let bytes = file[tensor.offset as usize..][..tensor.bytes as usize].to_vec();
+        writer.add(tensor.name, &tensor.shape, tensor.kind, bytes);
+    }
+    writer
+}
+
+pub(super) fn read(writer: &Writer) -> Result<Model, String> {
+    Model::read(&[("blob".to_owned(), writer.to_bytes().into())]).map_err(|error| error.to_string())
 }
 
 fn quantized(name: &str) -> Writer {
@@ -158,6 +176,17 @@ fn what_is_not_computed_is_refused_by_name() {
     check_change_refused(set("llama.rope.scaling.type", "longrope"), &["longrope"]);
     let nvfp4 = |writer: &mut Writer| tensor(writer, "blk.0.attn_q.weight").kind = TensorType::of(40).unwrap();
     check_change_refused(nvfp4, &["blk.0.attn_q.weight has type NVFP4", "Q4_K_M"]);
+}
+
+#[test]
+fn the_first_bytes_name_an_unsupported_architecture() {
+    let mut writer = quantized("mixtral");
+    let file = writer.to_bytes();
+    assert!((0..1000).all(|end| model::check_gguf_architecture(&file[..end]).is_ok()));
+    writer.metadata.insert("general.architecture", "mamba");
+    writer.tensors[0].kind.number = 99;
+    assert!(model::check_gguf_architecture(&writer.to_bytes()[..100]).unwrap_err().contains("\"mamba\""));
+    check_refused(writer.to_bytes(), &["unsupported GGUF architecture \"mamba\""]);
 }
 
 #[test]

@@ -100,6 +100,10 @@ impl TensorType {
         Encoding::from_ggml_type(self.number)
     }
 
+    pub(super) fn is_i32(self) -> bool {
+        self.name == "I32"
+    }
+
     /// Bytes of a tensor of this type. The error continues a sentence about the tensor.
     pub(super) fn bytes(self, shape: &[usize]) -> Result<u64, String> {
         let (cols, outer) = shape.split_last().unwrap_or((&1, &[]));

@@ -2,20 +2,12 @@
 
 use super::*;
 use crate::{
-    gguf::{Header, Model, Writer},
+    gguf::{
+        Model, Writer,
+        tests::{golden, read},
+    },
     matrix::DType,
 };
-
-fn golden(name: &str) -> Writer {
-    let file = std::fs::read(format!("{}/../tests/gguf/{name}.gguf", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let header = Header::parse(&file, file.len() as u64).unwrap();
-    let mut writer = Writer::new(header.metadata);
-    for tensor in header.tensors {
-        let bytes = file[tensor.offset as usize..][..tensor.bytes as usize].to_vec();
-        writer.add(tensor.name, &tensor.shape, tensor.kind, bytes);
-    }
-    writer
-}
 
 /// A copy with these replacements in the architecture, the keys and the tensors' names.
 fn renamed(usual: &Writer, replacements: &[(&str, &str)]) -> Writer {
@@ -29,10 +21,6 @@ fn renamed(usual: &Writer, replacements: &[(&str, &str)]) -> Writer {
         copy.add(rename(&tensor.name), &tensor.shape, tensor.kind, tensor.bytes.clone());
     }
     copy
-}
-
-fn read(writer: &Writer) -> Result<Model, String> {
-    Model::read(&[("blob".to_owned(), writer.to_bytes().into())]).map_err(|error| error.to_string())
 }
 
 fn hashed_files(model: &Model) -> Vec<&str> {
@@ -74,14 +62,21 @@ fn gpt_oss_gets_yarn_its_pre_tokenizer_and_all_end_tokens() {
 
 #[test]
 fn qwen_marks_recurrent_layers_by_their_kv_heads() {
-    let usual = golden("qwen3_5-moe");
-    let mut ollama = renamed(&usual, &[("ssm_dt.bias", "ssm_dt")]);
-    ollama.metadata.remove("qwen35moe.attention.recurrent_layers").unwrap();
-    ollama.metadata.insert("qwen35moe.attention.head_count_kv", vec![0u32, 0, 2, 0]);
-    ollama.add("mtp.norm.weight", &[8], DType::F32, vec![0; 32]);
-    check_same(&usual, &ollama);
-    ollama.metadata.insert("qwen35moe.ssm.v_head_reordered", false);
-    assert!(read(&ollama).err().unwrap().contains("v_head_reordered"));
+    for (name, architecture, kv_heads) in [
+        ("qwen3_5-moe", "qwen35moe", vec![0u32, 0, 2, 0]),
+        ("qwen3_5", "qwen35", vec![0, 2]),
+        ("qwen3-next", "qwen3next", vec![0, 2]),
+    ] {
+        let (usual, key) = (golden(name), |key: &str| format!("{architecture}.{key}"));
+        let mut ollama = renamed(&usual, &[("ssm_dt.bias", "ssm_dt")]);
+        ollama.metadata.remove(&key("attention.recurrent_layers")).unwrap();
+        ollama.metadata.remove(&key("full_attention_interval"));
+        ollama.metadata.insert(key("attention.head_count_kv"), kv_heads);
+        ollama.add("mtp.norm.weight", &[8], DType::F32, vec![0; 32]);
+        check_same(&usual, &ollama);
+        ollama.metadata.insert(key("ssm.v_head_reordered"), architecture == "qwen3next");
+        assert!(read(&ollama).err().unwrap().contains("v_head_reordered"));
+    }
 }
 
 #[test]

@@ -1,0 +1,111 @@
+//! DeepSeek's architectures, and those that share their router.
+
+use serde_json::{Map, Value, json};
+
+use super::{Config, Source};
+
+/// DeepSeek-V3 and Kimi K2, and GLM-4.7-Flash, which computes the same.
+pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), String> {
+    let keys = &source.keys;
+    if keys.nonzero("attention.temperature_scale")?.is_some() {
+        return Err(format!("it sets {}, which coel does not compute", keys.name("attention.temperature_scale")));
+    }
+    // Files with a split `kv_b` give the sizes of the cached row under the usual keys, and a head's under these.
+    let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
+    let rope_dim = keys.size("rope.dimension_count")?;
+    // Files that were converted before the keys for groups existed lack DeepSeek-V3's.
+    let is_v3 = (source.layers, source.hidden, keys.count("expert_count")?) == (61, 7168, Some(256));
+    match keys.metadata.string("tokenizer.ggml.pre")? {
+        Some("glm4") => config.family("Glm4MoeLiteForCausalLM", "glm4_moe_lite"),
+        _ => config.family("DeepseekV3ForCausalLM", "deepseek_v3"),
+    }
+    config.set(grouped_experts(source, if is_v3 { [8, 4] } else { [1, 1] })?);
+    config.set(json!({
+        "num_key_value_heads": source.heads,
+        "q_lora_rank": keys.count("attention.q_lora_rank")?.filter(|rank| *rank > 0),
+        "kv_lora_rank": keys.size("attention.kv_lora_rank")?,
+        "qk_nope_head_dim": of_head("attention.key_length")?.saturating_sub(rope_dim),
+        "qk_rope_head_dim": rope_dim,
+        "v_head_dim": of_head("attention.value_length")?,
+        "rope_interleave": true,
+        "rope_parameters": source.rope(rope_dim)?,
+    }));
+    Ok(())
+}
+
+pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), String> {
+    config.family("Glm4MoeForCausalLM", "glm4_moe");
+    config.set(source.attention_with_factor()?);
+    config.set(grouped_experts(source, [1, 1])?);
+    config.set(json!({
+        "attention_bias": source.has_qkv_bias(),
+        "use_qk_norm": source.table.any_layer_has("attn_q_norm.weight"),
+    }));
+    Ok(())
+}
+
+/// The keys of DeepSeek-V3's experts and router, which GLM shares.
+fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, String> {
+    let keys = &source.keys;
+    if !source.has_sigmoid_router()? {
+        return Err(format!(
+            "its router is not a sigmoid ({}), as in DeepSeek-V2; coel runs this architecture with DeepSeek-V3's router",
+            keys.name("expert_gating_func")
+        ));
+    }
+    let mut config = Config(Map::new());
+    config.set(source.experts("n_routed_experts")?);
+    config.set(json!({
+        "moe_intermediate_size": source.expert_width()?,
+        "n_shared_experts": keys.count("expert_shared_count")?.unwrap_or(0),
+        "first_k_dense_replace": keys.count("leading_dense_block_count")?.unwrap_or(0),
+        "routed_scaling_factor": keys.nonzero("expert_weights_scale")?.unwrap_or(1.0),
+        "norm_topk_prob": source.normalizes(false)?,
+        "n_group": keys.count("expert_group_count")?.unwrap_or(groups[0]).max(1),
+        "topk_group": keys.count("expert_group_used_count")?.unwrap_or(groups[1]).max(1),
+    }));
+    Ok(config.0.into())
+}
+
+pub(super) fn deepseek4(source: &Source, config: &mut Config) -> Result<(), String> {
+    const SQRT_SOFTPLUS: usize = 4;
+    const RATIOS: &str = "attention.compress_ratios";
+    let Source { keys, layers, .. } = source;
+    if keys.size("expert_gating_func")? != SQRT_SOFTPLUS {
+        return Err(format!("its router's scores are not sqrtsoftplus ({})", keys.name("expert_gating_func")));
+    }
+    let limit = keys.uniform_float("swiglu_clamp_exp")?.ok_or_else(|| keys.missing("swiglu_clamp_exp"))?;
+    if keys.uniform_float("swiglu_clamp_shexp")?.is_some_and(|shared| shared != limit) {
+        let key = keys.name("swiglu_clamp_shexp");
+        return Err(format!("metadata key {key} differs from the routed experts' limit, which coel does not compute"));
+    }
+    let rope_dim = keys.size("rope.dimension_count")?;
+    config.family("DeepseekV4ForCausalLM", "deepseek_v4");
+    config.set(source.experts("n_routed_experts")?);
+    config.set(json!({
+        "num_key_value_heads": keys.uniform("attention.head_count_kv", *layers)?.unwrap_or(1),
+        "head_dim": source.head_dim,
+        "q_lora_rank": keys.size("attention.q_lora_rank")?,
+        "o_groups": keys.size("attention.output_group_count")?,
+        "o_lora_rank": keys.size("attention.output_lora_rank")?,
+        "sliding_window": keys.size("attention.sliding_window")?,
+        "qk_rope_head_dim": rope_dim,
+        "rope_theta": source.theta()?,
+        "rope_scaling": source.rope(rope_dim)?,
+        "compress_rope_theta": keys.required_float("attention.compress_rope_freq_base")?,
+        "compress_ratios": keys.per_layer(RATIOS, *layers)?.ok_or_else(|| keys.missing(RATIOS))?,
+        "index_n_heads": keys.size("attention.indexer.head_count")?,
+        "index_head_dim": keys.size("attention.indexer.key_length")?,
+        "index_topk": keys.size("attention.indexer.top_k")?,
+        "hc_mult": keys.size("hyper_connection.count")?,
+        "hc_sinkhorn_iters": keys.size("hyper_connection.sinkhorn_iterations")?,
+        "hc_eps": keys.required_float("hyper_connection.epsilon")?,
+        "num_hash_layers": keys.count("hash_layer_count")?.unwrap_or(0),
+        "moe_intermediate_size": source.expert_width()?,
+        "n_shared_experts": keys.size("expert_shared_count")?,
+        "routed_scaling_factor": keys.nonzero("expert_weights_scale")?.unwrap_or(1.0),
+        "norm_topk_prob": source.normalizes(true)?,
+        "swiglu_limit": limit,
+    }));
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Architectures that alternate between sliding-window and full attention.
+
+use serde_json::json;
+
+use super::{Config, Source, layer_types};
+use crate::gguf::keys::rotary_factor;
+
+pub(super) fn gpt_oss(source: &Source, config: &mut Config) -> Result<(), String> {
+    config.family("GptOssForCausalLM", "gpt_oss");
+    config.set(source.attention()?);
+    config.set(source.experts("num_local_experts")?);
+    config.set(json!({
+        "intermediate_size": source.expert_width()?,
+        "attention_bias": source.has_qkv_bias(),
+        "sliding_window": source.keys.size("attention.sliding_window")?,
+        "layer_types": layer_types(&source.sliding(2)?, "sliding_attention"),
+        "swiglu_limit": source.keys.nonzero("swiglu_clamp")?.unwrap_or(7.0),
+    }));
+    Ok(())
+}
+
+pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), String> {
+    const KV_HEADS: &str = "attention.head_count_kv";
+    let Source { keys, table, layers, .. } = source;
+    let sliding = source.sliding(6)?;
+    let kv_heads = keys.per_layer(KV_HEADS, *layers)?.unwrap_or_else(|| vec![source.heads; *layers]);
+    let [local, global] = [true, false].map(|slides| {
+        let of_kind = kv_heads.iter().zip(&sliding).filter(|(_, sliding)| **sliding == slides);
+        keys.common(KV_HEADS, of_kind.map(|(heads, _)| *heads))
+    });
+    let (local, global) = (local?, global?);
+    let has = |layer: usize, tensor: &str| table.has(&format!("blk.{layer}.{tensor}.weight"));
+    let lacks_values = |layer: usize| !sliding[layer] && has(layer, "attn_k") && !has(layer, "attn_v");
+    // The divisors are 1 for the pairs that turn, and huge for the rest.
+    let divisors = table.rope_freqs(source.head_dim / 2)?.ok_or("tensor rope_freqs.weight is missing")?;
+    let turning = divisors.iter().take_while(|divisor| **divisor == 1.0).count();
+    if divisors[turning..].iter().any(|divisor| *divisor < 1e20) {
+        return Err("tensor rope_freqs.weight does not describe a proportional rotary embedding".into());
+    }
+    config.family("Gemma4ForCausalLM", "gemma4_text");
+    config.set(json!({
+        "hidden_activation": "gelu_pytorch_tanh",
+        "attention_bias": source.has_qkv_bias(),
+        "head_dim": keys.size("attention.key_length_swa")?,
+        "global_head_dim": source.head_dim,
+        "num_key_value_heads": local.or(global),
+        "num_global_key_value_heads": global.or(local),
+        "attention_k_eq_v": (0..*layers).any(lacks_values),
+        "sliding_window": keys.size("attention.sliding_window")?,
+        "layer_types": layer_types(&sliding, "sliding_attention"),
+        "rope_parameters": {
+            "full_attention": {
+                "rope_type": "proportional",
+                "partial_rotary_factor": rotary_factor(2 * turning, source.head_dim),
+                "rope_theta": source.theta()?,
+            },
+            "sliding_attention": {"rope_type": "default", "rope_theta": keys.float("rope.freq_base_swa")?.unwrap_or(10_000.0)},
+        },
+        "final_logit_softcapping": keys.nonzero("final_logit_softcapping")?,
+        "num_kv_shared_layers": keys.count("attention.shared_kv_layers")?.unwrap_or(0),
+        "hidden_size_per_layer_input": keys.count("embedding_length_per_layer_input")?.unwrap_or(0),
+        "enable_moe_block": false,
+    }));
+    if keys.count("expert_count")?.unwrap_or(0) > 0 {
+        config.set(json!({
+            "enable_moe_block": true,
+            "num_experts": keys.size("expert_count")?,
+            "top_k_experts": keys.size("expert_used_count")?,
+            "moe_intermediate_size": source.expert_width()?,
+        }));
+    }
+    Ok(())
+}

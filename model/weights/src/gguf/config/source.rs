@@ -1,0 +1,181 @@
+//! Settings that several architectures read in the same way.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+
+use super::Config;
+use crate::{
+    gguf::{
+        keys::{Keys, rotary_factor},
+        table::Table,
+        types::file_type,
+    },
+    matrix::DType,
+};
+
+/// A file, with the sizes that every architecture has.
+pub(super) struct Source<'a> {
+    pub keys: Keys<'a>,
+    pub table: &'a Table<'a>,
+    /// Without those for multi-token prediction.
+    pub layers: usize,
+    pub hidden: usize,
+    pub heads: usize,
+    pub head_dim: usize,
+}
+
+impl<'a> Source<'a> {
+    pub fn new(keys: Keys<'a>, table: &'a Table<'a>) -> Result<Self, String> {
+        let layers = keys.size("block_count")?.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
+        let norm = if keys.architecture == "qwen4exp" { "hc_attn_norm" } else { "attn_norm" };
+        // Before anything is allocated per layer.
+        if let Some(norm) =
+            (0..layers.max(1)).map(|layer| format!("blk.{layer}.{norm}.weight")).find(|name| !table.has(name))
+        {
+            return Err(format!("tensor {norm} is missing; the metadata says that there are {layers} layers"));
+        }
+        if keys.boolean("attention.causal")? == Some(false) {
+            return Err("its attention is not causal: it is an embedding model, which coel does not run".into());
+        }
+        let hidden = keys.size("embedding_length")?;
+        let heads = keys.uniform("attention.head_count", layers)?.filter(|heads| *heads > 0);
+        let heads = heads.ok_or_else(|| keys.missing("attention.head_count"))?;
+        let head_dim = keys.count("attention.key_length")?.unwrap_or(hidden / heads).max(1);
+        Ok(Self { keys, table, layers, hidden, heads, head_dim })
+    }
+
+    pub fn common(&self) -> Result<Config, String> {
+        let Self { keys, table, .. } = self;
+        let (dtype, quantization) = self.types()?;
+        let mut config = Config(Map::new());
+        config.family("", "");
+        config.set(json!({
+            "gguf": {
+                "architecture": keys.architecture,
+                "type": quantization,
+                "split_kv_b": table.any_layer_has("attn_k_b.weight"),
+            },
+            "dtype": dtype,
+            "vocab_size": table.side("token_embd.weight", 1)?,
+            "hidden_size": self.hidden,
+            "num_hidden_layers": self.layers,
+            "num_attention_heads": self.heads,
+            "max_position_embeddings": keys.size("context_length")?,
+            "rms_norm_eps": keys.required_float("attention.layer_norm_rms_epsilon")?,
+            "tie_word_embeddings": !table.has("output.weight"),
+            "eos_token_id": keys.metadata.integer("tokenizer.ggml.eos_token_id")?,
+        }));
+        if let Some(width) = keys.uniform("feed_forward_length", self.layers)?.filter(|width| *width > 0) {
+            config.set(json!({"intermediate_size": width}));
+        }
+        Ok(config)
+    }
+
+    /// The float type with the most bytes, and the name of the quantization if any tensor is quantized.
+    fn types(&self) -> Result<(&'static str, Option<&'static str>), String> {
+        let (mut floats, mut packed) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
+        for (_, tensor) in self.table.tensors.values() {
+            match (tensor.kind.dtype(), tensor.kind.encoding()) {
+                (Some(dtype), _) => *floats.entry(dtype).or_default() += tensor.bytes,
+                (None, Some(encoding)) => *packed.entry(encoding).or_default() += tensor.bytes,
+                (None, None) => {}
+            }
+        }
+        let dtype = match floats.into_iter().max_by_key(|(_, bytes)| *bytes) {
+            Some((DType::BF16, _)) => "bfloat16",
+            Some((DType::F16, _)) => "float16",
+            _ => "float32",
+        };
+        let stated = self.keys.metadata.integer("general.file_type")?;
+        let stated = stated.and_then(|number| file_type(number, packed.keys().copied()));
+        let commonest = packed.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(encoding, _)| encoding.name());
+        // gpt-oss keeps its experts in MXFP4 whatever the file's name and type say about the rest.
+        Ok((dtype, commonest.map(|commonest| stated.filter(|_| commonest != "MXFP4").unwrap_or(commonest))))
+    }
+
+    /// The keys of grouped-query attention that rotates whole heads.
+    pub fn attention(&self) -> Result<Value, String> {
+        match self.rotary_dim()? {
+            dims if dims == self.head_dim => self.partial_attention(),
+            dims => Err(format!(
+                "metadata key {} is {dims}, but coel rotates whole heads ({}) in this architecture",
+                self.keys.name("rope.dimension_count"),
+                self.head_dim
+            )),
+        }
+    }
+
+    /// The same where only the first values of a head may be rotated.
+    pub fn partial_attention(&self) -> Result<Value, String> {
+        let dims = self.rotary_dim()?;
+        let mut rope = self.rope(dims)?;
+        if dims != self.head_dim {
+            rope["partial_rotary_factor"] = rotary_factor(dims, self.head_dim);
+        }
+        let kv_heads = self.keys.uniform("attention.head_count_kv", self.layers)?.unwrap_or(self.heads);
+        Ok(json!({"num_key_value_heads": kv_heads, "head_dim": self.head_dim, "rope_parameters": rope}))
+    }
+
+    /// The same, for a family in which `partial_rotary_factor` does not default to 1.
+    pub fn attention_with_factor(&self) -> Result<Value, String> {
+        let mut attention = self.partial_attention()?;
+        attention["rope_parameters"]["partial_rotary_factor"] = rotary_factor(self.rotary_dim()?, self.head_dim);
+        Ok(attention)
+    }
+
+    pub fn has_qkv_bias(&self) -> bool {
+        self.table.any_layer_has("attn_q.bias") || self.table.any_layer_has("attn_qkv.bias")
+    }
+
+    /// The layers with a dense block in place of experts.
+    pub fn dense_layers(&self) -> Vec<usize> {
+        (0..self.layers).filter(|layer| self.table.has(&format!("blk.{layer}.ffn_down.weight"))).collect()
+    }
+
+    /// The width of a block, as `key` states it. Older files have it only in the shape of the block's `down` matrix.
+    fn width(&self, key: &str, down: &str) -> Result<usize, String> {
+        let stated = self.keys.uniform(key, self.layers)?.filter(|width| *width > 0);
+        let stored = || (0..self.layers).find_map(|layer| self.table.side(&format!("blk.{layer}.{down}"), 0).ok());
+        stated.or_else(stored).ok_or_else(|| self.keys.missing(key))
+    }
+
+    /// The number of experts under the family's key `count`, and the number that a token uses.
+    pub fn experts(&self, count: &str) -> Result<Value, String> {
+        Ok(json!({count: self.keys.size("expert_count")?, "num_experts_per_tok": self.keys.size("expert_used_count")?}))
+    }
+
+    pub fn expert_width(&self) -> Result<usize, String> {
+        self.width("expert_feed_forward_length", "ffn_down_exps.weight")
+    }
+
+    pub fn shared_width(&self) -> Result<usize, String> {
+        self.width("expert_shared_feed_forward_length", "ffn_down_shexp.weight")
+    }
+
+    pub fn normalizes(&self, usually: bool) -> Result<bool, String> {
+        Ok(self.keys.boolean("expert_weights_norm")?.unwrap_or(usually))
+    }
+
+    /// For each layer, whether the array `key` marks it. Without one, all are marked but the last of every `period`.
+    pub fn pattern(&self, key: &str, period: usize) -> Result<Vec<bool>, String> {
+        match self.keys.is_array(key) {
+            true => Ok(self.keys.per_layer(key, self.layers)?.into_iter().flatten().map(|mark| mark != 0).collect()),
+            false => Ok((1..=self.layers).map(|number| !number.is_multiple_of(period)).collect()),
+        }
+    }
+
+    /// Which layers have a sliding window.
+    pub fn sliding(&self, period: usize) -> Result<Vec<bool>, String> {
+        const KEY: &str = "attention.sliding_window_pattern";
+        let stated = if self.keys.is_array(KEY) { None } else { self.keys.count(KEY)? };
+        self.pattern(KEY, stated.unwrap_or(period))
+    }
+
+    /// Whether the router's scores are sigmoids.
+    pub fn has_sigmoid_router(&self) -> Result<bool, String> {
+        const SIGMOID: usize = 2;
+        let stated = self.keys.count("expert_gating_func")?.filter(|function| *function != 0);
+        Ok(stated.map_or_else(|| self.table.any_layer_has("exp_probs_b.bias"), |function| function == SIGMOID))
+    }
+}

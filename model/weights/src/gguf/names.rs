@@ -1,0 +1,147 @@
+//! The names that llama.cpp gives to tensors.
+
+use crate::{
+    config::{LayerSpec, Shared},
+    layout::{self, Role},
+};
+
+/// The n-gram embeddings of the one layer that has them.
+pub(super) const NGRAM_TABLE: &str = "per_layer_token_embd.weight";
+/// The only tensor of integers, after `blk.N.`.
+pub(super) const TOKEN_EXPERTS: &str = "ffn_gate_tid2eid.weight";
+
+/// Tensors of a layer that converters may write in place of several, with those whose rows they hold.
+pub(super) const FUSED: [(&str, &[&str]); 7] = [
+    ("attn_qkv.weight", &["attn_q.weight", "attn_k.weight", "attn_v.weight"]),
+    ("attn_qkv.bias", &["attn_q.bias", "attn_k.bias", "attn_v.bias"]),
+    ("attn_qkv_gate.weight", &["attn_qkv.weight", "attn_gate.weight"]),
+    // Early Qwen3-Next files. The layout then lists the gate as part of the same tensor.
+    ("ssm_in.weight", &["attn_qkv.weight"]),
+    ("ssm_beta_alpha.weight", &["ssm_beta.weight", "ssm_alpha.weight"]),
+    ("hc_attn_down_inject.weight", &["hc_attn_down.weight", "hc_attn_inject.weight"]),
+    ("hc_ffn_down_inject.weight", &["hc_ffn_down.weight", "hc_ffn_inject.weight"]),
+];
+
+/// An expert's tensors, in the order of [`layout::expert_tensors`] for matrices and for biases.
+pub(super) const PROJECTIONS: [&str; 3] = ["ffn_gate", "ffn_up", "ffn_down"];
+
+/// The GGUF name of a tensor outside the layers.
+pub(super) fn global_name(name: &str) -> &'static str {
+    match name {
+        layout::EMBED => "token_embd.weight",
+        layout::NORM => "output_norm.weight",
+        _ => "output.weight",
+    }
+}
+
+/// The GGUF name of the final norm, or of a tensor that merges the residual streams.
+pub(super) fn head_name(architecture: &str, role: Role) -> &'static str {
+    match role {
+        Role::MixerStreamMix => "output_hc_fn.weight",
+        Role::MixerStreamBias => "output_hc_base.weight",
+        Role::MixerStreamScale => "output_hc_scale.weight",
+        Role::MixerStreamDown => "output_hc_down.weight",
+        Role::MixerStreamUp => "output_hc_up.weight",
+        _ if architecture == "qwen4exp" => "output_hc_norm.weight",
+        _ => global_name(layout::NORM),
+    }
+}
+
+/// The GGUF name of a layer's tensor, after `blk.N.`.
+pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &'static str {
+    let (is_compressed, is_gated) = (layer.compressed().is_some(), architecture == "qwen4exp");
+    let has_query_rank = is_compressed || layer.latent().is_some_and(|latent| latent.query_rank.is_some());
+    let is_shared = layer.experts().is_some_and(|experts| experts.shared != Shared::Normed);
+    match role {
+        Role::InputNorm if is_gated => "hc_attn_norm.weight",
+        Role::InputNorm => "attn_norm.weight",
+        Role::Query if has_query_rank => "attn_q_b.weight",
+        Role::Query | Role::AttentionGate => "attn_q.weight",
+        Role::QueryBias => "attn_q.bias",
+        Role::QueryNorm if has_query_rank => "attn_q_a_norm.weight",
+        Role::QueryNorm => "attn_q_norm.weight",
+        Role::Key => "attn_k.weight",
+        Role::KeyBias => "attn_k.bias",
+        Role::KeyNorm => "attn_k_norm.weight",
+        Role::Value => "attn_v.weight",
+        Role::ValueBias => "attn_v.bias",
+        Role::Output if layer.delta_net().is_some() => "ssm_out.weight",
+        Role::Output if is_compressed => "attn_output_b.weight",
+        Role::Output => "attn_output.weight",
+        Role::OutputBias => "attn_output.bias",
+        Role::Sinks => "attn_sinks.weight",
+        Role::QueryDown => "attn_q_a.weight",
+        Role::KeyValueDown if is_compressed => "attn_kv.weight",
+        Role::KeyValueDown => "attn_kv_a_mqa.weight",
+        Role::LatentNorm => "attn_kv_a_norm.weight",
+        Role::KeyValueUp => "attn_kv_b.weight",
+        Role::KeyUp => "attn_k_b.weight",
+        Role::ValueUp => "attn_v_b.weight",
+        Role::DeltaInput => "attn_qkv.weight",
+        Role::DeltaGate => "attn_gate.weight",
+        Role::DeltaBeta if architecture == "qwen3next" => "ssm_ba.weight",
+        Role::DeltaBeta => "ssm_beta.weight",
+        Role::DeltaAlpha => "ssm_alpha.weight",
+        Role::Convolution => "ssm_conv1d.weight",
+        Role::DecayRate => "ssm_a",
+        Role::DecayBias => "ssm_dt.bias",
+        Role::DeltaNorm => "ssm_norm.weight",
+        Role::MixerOutputNorm => "post_attention_norm.weight",
+        Role::FeedForwardNorm if is_gated => "hc_ffn_norm.weight",
+        Role::FeedForwardNorm if ["qwen3next", "qwen35", "qwen35moe", "gpt-oss", "glm4moe"].contains(&architecture) => {
+            "post_attention_norm.weight"
+        }
+        Role::FeedForwardNorm => "ffn_norm.weight",
+        Role::Gate if is_shared => "ffn_gate_shexp.weight",
+        Role::Up if is_shared => "ffn_up_shexp.weight",
+        Role::Down if is_shared => "ffn_down_shexp.weight",
+        Role::Gate => "ffn_gate.weight",
+        Role::Up => "ffn_up.weight",
+        Role::Down => "ffn_down.weight",
+        Role::SharedGate => "ffn_gate_inp_shexp.weight",
+        Role::Router => "ffn_gate_inp.weight",
+        Role::RouterBias => "ffn_gate_inp.bias",
+        Role::RouterNorm => "ffn_gate_inp.scale",
+        Role::SelectionBias => "exp_probs_b.bias",
+        Role::ExpertScales => "ffn_down_exps.scale",
+        Role::FeedForwardOutputNorm => "post_ffw_norm.weight",
+        Role::SharedOutputNorm => "post_ffw_norm_1.weight",
+        Role::RoutedNorm => "pre_ffw_norm_2.weight",
+        Role::RoutedOutputNorm => "post_ffw_norm_2.weight",
+        Role::LayerScale => "layer_output_scale.weight",
+        Role::MixerStreamMix if is_gated => "hc_attn_inject.weight",
+        Role::MixerStreamMix => "hc_attn_fn.weight",
+        Role::MixerStreamBias => "hc_attn_base.weight",
+        Role::MixerStreamScale => "hc_attn_scale.weight",
+        Role::MixerStreamDown => "hc_attn_down.weight",
+        Role::MixerStreamUp => "hc_attn_up.weight",
+        Role::FeedForwardStreamMix if is_gated => "hc_ffn_inject.weight",
+        Role::FeedForwardStreamMix => "hc_ffn_fn.weight",
+        Role::FeedForwardStreamBias => "hc_ffn_base.weight",
+        Role::FeedForwardStreamScale => "hc_ffn_scale.weight",
+        Role::FeedForwardStreamDown => "hc_ffn_down.weight",
+        Role::FeedForwardStreamUp => "hc_ffn_up.weight",
+        Role::OutputDown => "attn_output_a.weight",
+        Role::IndexQuery if !is_compressed => "indexer.q_proj.weight",
+        Role::IndexPoolValue if !is_compressed => "indexer.k_proj.weight",
+        Role::IndexPoolNorm if !is_compressed => "indexer.k_norm.weight",
+        Role::PoolValue => "attn_compressor_kv.weight",
+        Role::PoolGate => "attn_compressor_gate.weight",
+        Role::PoolBias => "attn_compressor_ape.weight",
+        Role::PoolNorm => "attn_compressor_norm.weight",
+        Role::IndexPoolValue => "indexer_compressor_kv.weight",
+        Role::IndexPoolGate => "indexer_compressor_gate.weight",
+        Role::IndexPoolBias => "indexer_compressor_ape.weight",
+        Role::IndexPoolNorm => "indexer_compressor_norm.weight",
+        Role::IndexQuery => "indexer.attn_q_b.weight",
+        Role::IndexQueryNorm => "indexer.q_norm.weight",
+        Role::IndexWeights => "indexer.proj.weight",
+        Role::NgramKey => "ple_key.weight",
+        Role::NgramValue => "ple_value.weight",
+        Role::NgramKeyNorm => "ple_norm_key.weight",
+        Role::NgramQueryNorm => "ple_norm_query.weight",
+        Role::NgramConvolutionNorm => "ple_norm_conv.weight",
+        Role::NgramConvolution => "ple_conv1d.weight",
+        Role::TokenExperts => TOKEN_EXPERTS,
+    }
+}
