@@ -3,8 +3,11 @@
     python model/scripts/random_gguf.py qwen3.6-35b-a3b qwen.gguf --layers 4
     coel bench --model qwen.gguf --llama-bench llama-bench
 
-Needs numpy and llama.cpp's `gguf` package. Qwen3.6's tensors have the types of a Q4_K_M file, and Qwen1.5's are Q4_0.
-gpt-oss has MXFP4 experts and Q8_0 elsewhere. `tiny-N` is no published model: it has N experts of 13 kB in each layer.
+Needs numpy and llama.cpp's `gguf` package; for DeepSeek-V4, put a checkout's `gguf-py` on PYTHONPATH.
+
+Qwen3.6 and Qwen3-Coder-Next have the types of a Q4_K_M file, and Qwen1.5
+is Q4_0. gpt-oss and DeepSeek-V4 have MXFP4 experts and Q8_0 elsewhere. Four layers include every kind of layer, and
+three do in DeepSeek-V4, at 3.6 GB each. `tiny-N` is no published model: it has N experts of 13 kB in each layer.
 Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
 """
 
@@ -15,9 +18,9 @@ from functools import partial
 from typing import Any, Literal
 
 import numpy as np
-from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFWriter, RopeScalingType
+from gguf import GGML_QUANT_SIZES, ExpertGatingFuncType, GGMLQuantizationType, GGUFWriter, RopeScalingType
 
-Kind = Literal["F32", "Q4_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4"]
+Kind = Literal["F32", "I32", "Q4_0", "Q4_K", "Q6_K", "Q8_0", "MXFP4"]
 RNG = np.random.default_rng(1)
 
 
@@ -91,6 +94,10 @@ class Model:
         for kind, shape, spread, mean in self.tensors:
             if kind == "F32":
                 self.writer.write_tensor_data(RNG.normal(mean, spread, shape).astype(np.float32))
+            elif kind == "I32":
+                # Each row has distinct integers below `spread`.
+                order = RNG.random((shape[0], int(spread))).argsort()
+                self.writer.write_tensor_data(order[:, : shape[1]].astype(np.int32))
             else:
                 self.writer.write_tensor_data(blocks(kind, shape, spread))
         self.writer.close()
@@ -103,17 +110,19 @@ def add_attention_keys(writer: Any, heads: int, kv_heads: int, head_dim: int) ->
     writer.add_value_length(head_dim)
 
 
-def qwen(path: str, layers: int, vocab: int) -> Model:
-    hidden, experts, width = 2048, 256, 512
-    model = Model(path, "qwen35moe", layers, hidden, vocab)
+def qwen(architecture: str, path: str, layers: int, vocab: int) -> Model:
+    hidden, width, is_next = 2048, 512, architecture == "qwen3next"
+    experts, used, theta = (512, 10, 5e6) if is_next else (256, 8, 1e7)
+    model = Model(path, architecture, layers, hidden, vocab)
     writer = model.writer
     writer.add_file_type(15)  # Q4_K_M
     add_attention_keys(writer, 16, 2, 256)
-    writer.add_rope_freq_base(1e7)
+    writer.add_rope_freq_base(theta)
     writer.add_rope_dimension_count(64)
-    writer.add_rope_dimension_sections([11, 11, 10, 0])
+    if not is_next:
+        writer.add_rope_dimension_sections([11, 11, 10, 0])
     writer.add_expert_count(experts)
-    writer.add_expert_used_count(8)
+    writer.add_expert_used_count(used)
     writer.add_expert_feed_forward_length(width)
     writer.add_expert_shared_feed_forward_length(width)
     writer.add_ssm_conv_kernel(4)
@@ -144,8 +153,8 @@ def qwen(path: str, layers: int, vocab: int) -> Model:
             model.add(at + "ssm_conv1d.weight", "F32", 8192, 4, spread=0.3)
             model.add(at + "ssm_dt.bias", "F32", 32, mean=-2.0)
             model.add(at + "ssm_a", "F32", 32, mean=-0.5)
-            model.add(at + "ssm_alpha.weight", "Q4_K", 32, hidden)
-            model.add(at + "ssm_beta.weight", "Q4_K", 32, hidden)
+            for name, rows in [("ba", 64)] if is_next else [("alpha", 32), ("beta", 32)]:
+                model.add(f"{at}ssm_{name}.weight", "Q4_K", rows, hidden)
             model.add_norm(at + "ssm_norm", 128)
             model.add(at + "ssm_out.weight", "Q4_K", hidden, 4096)
         model.add(at + "ffn_gate_inp.weight", "F32", experts, hidden)
@@ -247,9 +256,93 @@ def gpt_oss(path: str, layers: int, vocab: int) -> Model:
     return model
 
 
+def deepseek_v4(path: str, layers: int, vocab: int) -> Model:
+    hidden, experts, used, width, streams = 4096, 256, 6, 2048, 4
+    heads, head_dim, index_dim, rank, groups = 64, 512, 128, 1024, 8
+    # Of the published 43 layers, the first 2 attend only to a window and the first 3 route by token.
+    plain, hashed = (max(1, count * layers // 43) for count in (2, 3))
+    ratios = [0] * plain + [128 if layer % 2 else 4 for layer in range(layers - plain)]
+    model = Model(path, "deepseek4", layers, hidden, vocab)
+    writer = model.writer
+    add_attention_keys(writer, heads, 1, head_dim)
+    writer.add_q_lora_rank(rank)
+    writer.add_attention_output_group_count(groups)
+    writer.add_attention_output_lora_rank(rank)
+    writer.add_sliding_window(128)
+    writer.add_attention_compress_ratios(ratios)
+    writer.add_attention_compress_rope_freq_base(160000.0)
+    writer.add_rope_freq_base(10000.0)
+    writer.add_rope_dimension_count(64)
+    writer.add_rope_scaling_type(RopeScalingType.YARN)
+    writer.add_rope_scaling_factor(16.0)
+    writer.add_rope_scaling_orig_ctx_len(65536)
+    writer.add_indexer_head_count(heads)
+    writer.add_indexer_key_length(index_dim)
+    writer.add_indexer_top_k(512)
+    writer.add_hyper_connection_count(streams)
+    writer.add_hyper_connection_sinkhorn_iterations(20)
+    writer.add_hyper_connection_epsilon(1e-6)
+    writer.add_hash_layer_count(hashed)
+    writer.add_expert_count(experts)
+    writer.add_expert_used_count(used)
+    writer.add_expert_shared_count(1)
+    writer.add_expert_feed_forward_length(width)
+    writer.add_expert_gating_func(ExpertGatingFuncType.SQRTSOFTPLUS)
+    writer.add_expert_weights_scale(1.5)
+    writer.add_expert_weights_norm(True)
+    writer.add_swiglu_clamp_exp([10.0] * layers)
+
+    def add_mixing(name: str, rows: int, scales: int) -> None:
+        model.add(f"{name}_fn.weight", "F32", rows, streams * hidden)
+        model.add(f"{name}_base.weight", "F32", rows)
+        model.add(f"{name}_scale.weight", "F32", scales, mean=0.5)
+
+    def add_compressor(name: str, ratio: int, dim: int) -> None:
+        rows = 2 * dim if ratio == 4 else dim
+        model.add(f"{name}_compressor_kv.weight", "Q8_0", rows, hidden)
+        model.add(f"{name}_compressor_gate.weight", "Q8_0", rows, hidden)
+        model.add(f"{name}_compressor_ape.weight", "F32", ratio, rows)
+        model.add_norm(f"{name}_compressor_norm", dim)
+
+    model.add("token_embd.weight", "Q8_0", vocab, hidden, spread=2.0)
+    model.add_norm("output_norm", hidden)
+    model.add("output.weight", "Q8_0", vocab, hidden)
+    add_mixing("output_hc", streams, 1)
+    for layer, ratio in enumerate(ratios):
+        at = f"blk.{layer}."
+        for block in ("attn", "ffn"):
+            model.add_norm(f"{at}{block}_norm", hidden)
+            add_mixing(f"{at}hc_{block}", streams * (2 + streams), 3)
+        model.add(at + "attn_q_a.weight", "Q8_0", rank, hidden)
+        model.add_norm(at + "attn_q_a_norm", rank)
+        model.add(at + "attn_q_b.weight", "Q8_0", heads * head_dim, rank)
+        model.add(at + "attn_kv.weight", "Q8_0", head_dim, hidden)
+        model.add_norm(at + "attn_kv_a_norm", head_dim)
+        model.add(at + "attn_sinks.weight", "F32", heads)
+        model.add(at + "attn_output_a.weight", "Q8_0", groups * rank, heads * head_dim // groups)
+        model.add(at + "attn_output_b.weight", "Q8_0", hidden, groups * rank)
+        if ratio:
+            add_compressor(at + "attn", ratio, head_dim)
+        if ratio == 4:
+            add_compressor(at + "indexer", ratio, index_dim)
+            model.add(at + "indexer.attn_q_b.weight", "Q8_0", heads * index_dim, rank)
+            model.add(at + "indexer.proj.weight", "Q8_0", heads, hidden)
+        model.add(at + "ffn_gate_inp.weight", "F32", experts, hidden)
+        if layer < hashed:
+            model.add(at + "ffn_gate_tid2eid.weight", "I32", vocab, used, spread=experts)
+        else:
+            model.add(at + "exp_probs_b.bias", "F32", experts)
+        for name, shape in (("gate", (width, hidden)), ("up", (width, hidden)), ("down", (hidden, width))):
+            model.add(f"{at}ffn_{name}_exps.weight", "MXFP4", experts, *shape)
+            model.add(f"{at}ffn_{name}_shexp.weight", "Q8_0", *shape)
+    return model
+
+
 # Each shape's builder, and the layers and vocabulary of the published model.
 SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
-    "qwen3.6-35b-a3b": (qwen, 40, 248320),
+    "qwen3.6-35b-a3b": (partial(qwen, "qwen35moe"), 40, 248320),
+    "qwen3-coder-next": (partial(qwen, "qwen3next"), 48, 151936),
+    "deepseek-v4-flash": (deepseek_v4, 43, 129280),
     "qwen1.5-moe-a2.7b": (qwen15, 24, 151936),
     "gpt-oss-20b": (gpt_oss, 24, 201088),
     **{f"tiny-{experts}": (partial(tiny, experts), 40, 1024) for experts in (64, 256, 768)},

@@ -6,7 +6,7 @@
 //! same bytes, whatever the number of layers or the way they are written.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -19,6 +19,7 @@ use coel_weights::{
     config::{ConfigError, ModelConfig, ModelSpec},
     hub_cache,
     input::{self, fault, target},
+    internal::head_tensors,
     layout::{self, Role, TensorSpec},
     matrix::DType,
     parts::{Entry, Part, TensorRange, frame, part_kinds},
@@ -77,8 +78,10 @@ impl SynthSpec {
             false => read_shape(like)?,
         };
         // Random weights are never quantized.
-        if let Some(keys) = json.as_object_mut() {
-            keys.retain(|key, _| key != "quantization_config" && key != "gguf");
+        for place in ["", "/text_config"] {
+            if let Some(Value::Object(keys)) = json.pointer_mut(place) {
+                keys.retain(|key, _| !["quantization_config", "expert_dtype", "gguf"].contains(&key.as_str()));
+            }
         }
         if let Some(layers) = layers {
             set_layers(if json["text_config"].is_object() { &mut json["text_config"] } else { &mut json }, layers);
@@ -168,10 +171,12 @@ impl SynthSpec {
     fn plan(&self) -> (Vec<Part>, Weights) {
         let dtype = self.config().dtype;
         let deviation = self.json.get("initializer_range").and_then(Value::as_f64).unwrap_or(DEVIATION);
-        let norms = norms(&self.model);
+        let mut special = special_fills(&self.model, self.seed);
         let mut fills = Vec::new();
         let mut range = |TensorSpec { name, shape }| {
-            fills.push(if norms.contains(&name) { Fill::Ones } else { Fill::Gauss(gauss::key(self.seed, &name)) });
+            let fill = special.remove(&name).unwrap_or_else(|| Fill::Gauss(gauss::key(self.seed, &name)));
+            let dtype = fill.dtype(dtype);
+            fills.push(fill);
             let bytes = (shape.iter().product::<usize>() * dtype.size()) as u64;
             TensorRange { name, dtype, shape, file: fills.len() - 1, offset: 0, bytes }
         };
@@ -197,19 +202,39 @@ impl SynthSpec {
     }
 }
 
-/// The names of the weights of all norms and scales.
-fn norms(model: &ModelSpec) -> BTreeSet<String> {
-    let tensors = (0..model.layers().len()).flat_map(|layer| layout::layer_tensors(model, layer));
-    let is_norm = |(role, tensor): &(Role, TensorSpec)| {
-        tensor.name.contains("norm") || matches!(role, Role::RouterNorm | Role::ExpertScales | Role::LayerScale)
+/// The tensors that are not Gaussian, by name: norms, scales and routing tables.
+fn special_fills(model: &ModelSpec, seed: u64) -> BTreeMap<String, Fill> {
+    let (count, top_k) = (model.config().num_experts as u64, model.config().num_experts_per_tok as u64);
+    let fill = |(role, TensorSpec { name, .. })| {
+        let fill = match role {
+            Role::TokenExperts => Fill::Experts { key: gauss::key(seed, &name), count, top_k },
+            Role::RouterNorm | Role::ExpertScales | Role::LayerScale => Fill::Ones,
+            _ => name.contains("norm").then_some(Fill::Ones)?,
+        };
+        Some((name, fill))
     };
-    tensors.filter(is_norm).map(|(_, tensor)| tensor.name).chain([layout::NORM.into()]).collect()
+    let layers = (0..model.layers().len()).flat_map(|layer| layout::layer_tensors(model, layer));
+    let final_norm = head_tensors(model).into_iter().filter(|tensor| tensor.name.contains("norm"));
+    layers.filter_map(fill).chain(final_norm.map(|tensor| (tensor.name, Fill::Ones))).collect()
 }
 
 /// How a tensor is filled.
 enum Fill {
     Ones,
     Gauss(u64),
+    /// Rows of `top_k` consecutive experts out of `count`, from a random first one.
+    Experts {
+        key: u64,
+        count: u64,
+        top_k: u64,
+    },
+}
+
+impl Fill {
+    /// BF16 would round the indices of experts.
+    fn dtype(&self, usual: DType) -> DType {
+        if matches!(self, Self::Experts { .. }) { DType::F32 } else { usual }
+    }
 }
 
 /// Weights that are made when they are read.
@@ -221,16 +246,23 @@ struct Weights {
 
 impl ReadAt for Weights {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        let size = self.dtype.size();
+        let fill = self.fills.get(file).ok_or(io::ErrorKind::NotFound)?;
+        let size = fill.dtype(self.dtype).size();
         if !offset.is_multiple_of(size as u64) || !into.len().is_multiple_of(size) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        match self.fills.get(file).ok_or(io::ErrorKind::NotFound)? {
+        match fill {
             Fill::Ones => {
                 let one = gauss::pack(self.dtype, 1.0);
                 into.chunks_exact_mut(size).for_each(|element| element.copy_from_slice(&one[..size]));
             }
             Fill::Gauss(key) => self.gauss.fill(*key, offset / size as u64, into),
+            Fill::Experts { key, count, top_k } => {
+                for (index, element) in (offset / size as u64..).zip(into.chunks_exact_mut(size)) {
+                    let expert = (gauss::word(*key, index / top_k) % count + index % top_k) % count;
+                    element.copy_from_slice(&(expert as f32).to_le_bytes());
+                }
+            }
         }
         Ok(())
     }
@@ -278,7 +310,7 @@ fn read_shape(like: &str) -> Result<(Value, Files), SynthError> {
 /// Another number of layers, also where the configuration lists them.
 fn set_layers(json: &mut Value, layers: usize) {
     json["num_hidden_layers"] = json!(layers);
-    for key in ["layer_types", "mlp_layer_types"] {
+    for key in ["layer_types", "mlp_layer_types", "compress_ratios"] {
         if let Some(Value::Array(types)) = json.get_mut(key) {
             let last = types.last().cloned().unwrap_or(Value::Null);
             types.resize(layers, last);
@@ -287,8 +319,10 @@ fn set_layers(json: &mut Value, layers: usize) {
     if let Some(Value::Object(sizes)) = json.get_mut("per_layer_config") {
         sizes.retain(|layer, _| layer.parse().is_ok_and(|layer: usize| layer < layers));
     }
-    if let Some(Value::Array(dense)) = json.get_mut("mlp_only_layers") {
-        dense.retain(|layer| layer.as_u64().is_some_and(|layer| layer < layers as u64));
+    for (key, first) in [("mlp_only_layers", 0), ("ple_layer_ids", 1)] {
+        if let Some(Value::Array(listed)) = json.get_mut(key) {
+            listed.retain(|layer| layer.as_u64().is_some_and(|layer| layer < first + layers as u64));
+        }
     }
 }
 
@@ -317,4 +351,25 @@ fn qwen() -> Value {
         "tie_word_embeddings": false, "torch_dtype": "bfloat16", "transformers_version": "4.39.0", "use_cache": true,
         "use_sliding_window": false, "vocab_size": 151_936,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_weights::{checkpoint::Checkpoint, layer_weights::LayerWeights};
+
+    use super::*;
+
+    #[test]
+    fn shapes_with_tables_load_with_any_number_of_layers() {
+        for (like, layers) in
+            ["families/qwen4-exp", "quantized/deepseek-v4-fp4"].into_iter().flat_map(|like| [(like, 1), (like, 5)])
+        {
+            let (like, out) = (format!("{}/tests/{like}", env!("CARGO_MANIFEST_DIR")), tempfile::tempdir().unwrap());
+            SynthSpec::new(&like, Some(layers), 1).unwrap().write(out.path(), |_, _| ()).unwrap();
+            let made = Checkpoint::open(out.path()).unwrap();
+            for layer in 0..layers {
+                LayerWeights::read(made.spec(), layer, made.tensors()).unwrap();
+            }
+        }
+    }
 }

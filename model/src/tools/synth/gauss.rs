@@ -75,7 +75,7 @@ pub(super) fn key(seed: u64, name: &str) -> u64 {
     name.bytes().fold(mix(seed), |key, byte| mix(key ^ u64::from(byte)))
 }
 
-fn word(key: u64, index: u64) -> u64 {
+pub(super) fn word(key: u64, index: u64) -> u64 {
     mix(key.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
 }
 
