@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::precision::{all_serve, manifest};
-use crate::support::{Ended, QUESTION, coel_at, fixture, launcher, run, spec, turn, unloaded, until};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, launcher, run, spec, turn, unloaded, until};
 
 const REPOSITORY: &str = "coel/tiny-GGUF";
 const Q4: &str = "tiny-Q4_0.gguf";
@@ -144,4 +144,62 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_file_as_it_is() {
     }
     let other = json(&coel_at(&a, ["model", "pull", &format!("{REPOSITORY}:Q4_0"), "--json"]).await);
     assert!(other["name"] == format!("{REPOSITORY}:Q4_0") && other["id"] != pulled["id"], "{other}");
+}
+
+#[tokio::test]
+async fn every_command_refuses_an_unsupported_architecture_before_any_weights() {
+    const LOOPBACK: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu";
+    let _turn = turn().await;
+    let copy = Copy::new();
+    let mut writer = Checkpoint::open(&fixture()).unwrap().to_gguf(|_, _| None).unwrap();
+    writer.metadata.insert("general.architecture", "jamba");
+    writer.write_split(&copy.dir(), "tiny-BF16", 2).unwrap();
+    copy.edit("config.json", |config| {
+        config["architectures"][0] = "JambaForCausalLM".into();
+        config["model_type"] = "jamba".into();
+    });
+    let published =
+        Published { folder: tempfile::tempdir().unwrap(), hub: Hub::start(REPOSITORY, copy.dir()).await.unwrap() };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(published.node("a")).await.unwrap();
+    let running = mesh.nodes()[0].data();
+    for (tag, data, refusal) in [
+        ("", "first", "unsupported architecture JambaForCausalLM"),
+        (":BF16", "second", "unsupported GGUF architecture \"jamba\""),
+    ] {
+        let model = format!("{REPOSITORY}{tag}");
+        for args in [
+            vec!["generate", "--model", &model, QUESTION],
+            vec!["model", "pull", &model, "--data", text(&running)],
+            ["up", "--model", &model, "--data", data].into_iter().chain(LOOPBACK.split(' ')).collect(),
+        ] {
+            let before = published.hub.bytes_sent();
+            published.coel(&args).await.refused(1, &[refusal]);
+            // The listing, and `config.json` or the first 256 KiB of one shard.
+            let sent = published.hub.bytes_sent() - before;
+            assert!(sent < if tag.is_empty() { 16 << 10 } else { 272 << 10 }, "{args:?}: {sent} bytes");
+        }
+    }
+}
+
+#[tokio::test]
+async fn ngram_and_routing_tables_are_pulled_exported_and_imported_as_the_same_model() {
+    let _turn = turn().await;
+    let (goldens, folder) = (fixture().join("../tests/gguf"), tempfile::tempdir().unwrap());
+    let published = Published { folder, hub: Hub::start(REPOSITORY, &goldens).await.unwrap() };
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(published.node("a")).await.unwrap();
+    let data = mesh.nodes()[0].data();
+    for (name, table_bytes) in [("qwen4-exp", Some(240 * 32 * 2)), ("deepseek-v4-fp4", None)] {
+        let source = format!("{REPOSITORY}:{name}.gguf");
+        let inspected = json(&published.coel(&["model", "inspect", &source, "--json"]).await);
+        assert_eq!(inspected["table_bytes"].as_u64(), table_bytes);
+        let pulled = json(&coel_at(&data, ["model", "pull", &source, "--name", name, "--wait", "--json"]).await);
+        let exported = published.folder.path().join(name);
+        coel_at(&data, ["weights", "export", text(&exported), "--model", name]).await.printed();
+        for path in [exported, goldens.join(format!("{name}.gguf"))] {
+            let imported = json(&coel_at(&data, ["model", "import", text(&path), "--name", name, "--json"]).await);
+            assert_eq!(imported["id"], pulled["id"], "{path:?}");
+        }
+    }
 }

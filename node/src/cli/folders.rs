@@ -11,6 +11,8 @@ use coel_model::tools::synth::SynthSpec;
 use coel_model::weights::checkpoint::folder_of;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::input::{path, target};
+use coel_model::weights::internal::table_layer;
+use coel_model::weights::parts::parts;
 use coel_model::weights::slices::Precision;
 use coel_model::weights::slicing::slice_checkpoint;
 use serde::Serialize;
@@ -107,6 +109,9 @@ struct Inspection {
     source_type: Option<String>,
     /// One slot of recurrent state; 0 without recurrent layers.
     state_bytes_per_sequence: u64,
+    /// N-gram tables, which stay on disk and are not counted in the trunk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    table_bytes: Option<u64>,
     #[serde(flatten)]
     inventory: Inventory,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -148,6 +153,7 @@ impl Inspect {
             dtype: config.dtype.to_string(),
             source_type: folder.spec().quantization().map(str::to_owned),
             state_bytes_per_sequence: Footprint::of_spec(folder.spec()).slot_bytes(),
+            table_bytes: table_bytes(folder),
             inventory,
             budget,
         };
@@ -156,6 +162,16 @@ impl Inspect {
             false => inspection.print(),
         }
     }
+}
+
+fn table_bytes(folder: &ModelFolder) -> Option<u64> {
+    let sizes: Vec<_> = match folder {
+        ModelFolder::Checkpoint(checkpoint) => {
+            parts(checkpoint).iter().map(|part| (part.kind.to_string(), part.data_bytes())).collect()
+        }
+        ModelFolder::Sliced(sliced) => sliced.parts().map(|(kind, bytes)| (kind.to_string(), bytes.base)).collect(),
+    };
+    sizes.into_iter().filter_map(|(name, bytes)| table_layer(&name).map(|_| bytes)).reduce(u64::saturating_add)
 }
 
 impl Inspection {
@@ -185,6 +201,9 @@ impl Inspection {
                 "state         {} per slot, 3 slots for each concurrent request",
                 Size(self.state_bytes_per_sequence)
             )?;
+        }
+        if let Some(bytes) = self.table_bytes {
+            writeln!(out, "n-gram table  {}, read from disk", Size(bytes))?;
         }
         let size = |bytes: Option<u64>| bytes.map_or("-".to_owned(), |bytes| Size(bytes).to_string());
         let row = |name: &str, bytes: &FormBytes| {

@@ -3,13 +3,14 @@
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT, WINDOW_TOKENS};
 use coel_model::tools::survey::{self, Calibration, Survey, SurveySource};
 use coel_model::weights::error::LoadError;
+use coel_model::weights::internal::table_layer;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::memory::{Buffer, WeightBytes};
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::{PartBlobs, Precision};
 use coel_model::weights::tensors::Tensors;
-use coel_store::{BlobEntry, Loss, Manifest, Model, ModelDetails, Slices};
-use coel_transfer::exact::mapped_tensors;
+use coel_store::{BlobEntry, Blobs, Loss, Manifest, Model, ModelDetails, PartEntry, Slices};
+use coel_transfer::exact::{mapped_tensors, verify_if_changed};
 
 use super::workspace::Workspace;
 use super::{Registration, reuse};
@@ -36,7 +37,11 @@ pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
 /// An estimate of the memory that [`calibrate`] allocates. The trunk is only mapped.
 pub(super) fn memory_bytes(meta: &ModelMeta) -> u64 {
     let tokens = meta.text.tokenizer.encode(CALIBRATION_TEXT, true).map_or(0, |tokens| tokens.len());
-    let rows_bytes = (tokens + TRIALS * WINDOW_TOKENS) * meta.config.hidden_size * VALUE_BYTES;
+    let (hidden, residual) = (meta.config.hidden_size, meta.sizes.spec().residual_width());
+    let ngrams: usize =
+        meta.sizes.spec().layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
+    let row_bytes = hidden * VALUE_BYTES + (residual - hidden + ngrams) * size_of::<f32>();
+    let rows_bytes = (tokens + TRIALS * WINDOW_TOKENS) * row_bytes;
     rows_bytes as u64 + 2 * meta.sizes.largest_expert_bytes(coel_store::Precision::Exact)
 }
 
@@ -66,7 +71,7 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
         experts.workspace.pause()?;
         experts.workspace.obtain(&kind, exact)?;
         let blobs = experts.workspace.blobs();
-        blobs.verify(exact).map_err(|error| format!("{kind}: {error}"))?;
+        verify(blobs, part)?;
         trunk.push(mapped_tensors(blobs, exact, &kind.to_string())?);
     }
     let trunk = Tensors::merge(trunk).map_err(|error| error.to_string())?;
@@ -74,9 +79,18 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
     experts.workspace.pause()?;
     // The files may have changed during a pause.
     for part in parts {
-        experts.workspace.blobs().verify(&part.slices.exact).map_err(|error| format!("{}: {error}", part.name))?;
+        verify(experts.workspace.blobs(), part)?;
     }
     measured.map_err(|error| error.to_string())
+}
+
+/// An n-gram table may have 100 GB, of which few rows are read, so it is not hashed each time.
+fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), String> {
+    let verified = match table_layer(name) {
+        Some(_) => verify_if_changed(blobs, &slices.exact),
+        None => blobs.verify(&slices.exact),
+    };
+    verified.map_err(|error| format!("{name}: {error}"))
 }
 
 struct Experts<'a> {

@@ -7,7 +7,7 @@ use crate::environment::Environment;
 use crate::files::{files_below, shards};
 use crate::gguf::{self, Choice};
 use crate::location::is_commit;
-use crate::names::{CONFIG, INDEX, SINGLE};
+use crate::names::{CONFIG, INDEX, SINGLE, TIKTOKEN, TOKENIZER};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -63,7 +63,7 @@ impl Cache {
         let has = |name: &str| snapshot.join(name).is_file();
         let shards = || shards(&fs::read(snapshot.join(INDEX)).ok()?).ok();
         has(CONFIG)
-            && has("tokenizer.json")
+            && (has(TOKENIZER) || has(TIKTOKEN))
             && (has(SINGLE) || shards().is_some_and(|shards| shards.iter().all(|shard| has(shard))))
     }
 

@@ -11,7 +11,7 @@ use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
 use crate::line::{Body, Line};
 use crate::location::{Location, Place, is_inside};
-use crate::names::{CONFIG, INDEX, SINGLE};
+use crate::names::{CONFIG, INDEX, SINGLE, TIKTOKEN, TOKENIZER};
 use crate::retry::Limits;
 use crate::stores::{Folder, get_local};
 use crate::waits::Waits;
@@ -36,9 +36,10 @@ pub const READ_BYTES_MAX: u64 = 256 << 20;
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
 /// What a checkpoint may have beside its weights and `config.json`, where a server cannot list a folder.
-const WELL_KNOWN: [&str; 7] = [
+const WELL_KNOWN: [&str; 8] = [
     "generation_config.json",
-    "tokenizer.json",
+    TOKENIZER,
+    TIKTOKEN,
     "tokenizer_config.json",
     "special_tokens_map.json",
     "added_tokens.json",

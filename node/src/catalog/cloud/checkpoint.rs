@@ -15,7 +15,8 @@ use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX, weight_files};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::gguf::{Header, HeaderError};
 use coel_model::weights::input::fault;
-use coel_model::weights::model_files::is_extra;
+use coel_model::weights::internal::{check_gguf_architecture, check_hash_constants, hash_constants, read_spec};
+use coel_model::weights::model_files::{TIKTOKEN, is_extra};
 use coel_model::weights::parts::{Part, PartKind, parts};
 use coel_model::weights::slices::FORMAT;
 use coel_model::weights::slicing::quantized::ExactOnly;
@@ -25,6 +26,7 @@ use coel_store::PartKey;
 
 use coel_base::system::run_blocking;
 
+const CONFIG: &str = "config.json";
 /// Longest file that describes a model: the largest tokenizers have some 40 MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// What is read first of a weight file; nearly all headers are shorter.
@@ -89,7 +91,7 @@ impl Drop for TemporaryFolder {
 
 /// Whether a file other than weights belongs to a model.
 pub(crate) fn is_model_file(name: &str) -> bool {
-    FILES.contains(&name) || name == INDEX || is_extra(name)
+    FILES.contains(&name) || [INDEX, TIKTOKEN].contains(&name) || is_extra(name)
 }
 
 pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_ {
@@ -125,18 +127,24 @@ impl CloudCheckpoint {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(folder)(error)),
             _ => tokio::fs::create_dir_all(folder).await.map_err(io_error(folder))?,
         }
-        let wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
-        for name in wanted {
-            let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
-            let path = folder.join(name);
-            tokio::fs::create_dir_all(path.parent().unwrap_or(folder)).await.map_err(io_error(&path))?;
-            tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
-        }
         let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
         let malformed = |error: LoadError| CloudError::Checkpoint {
             location: location.to_string(),
             why: in_the_cloud(&error, folder) + hint,
         };
+        let mut wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
+        // An unsupported model is refused after this one file.
+        wanted.sort_by_key(|name| *name != CONFIG);
+        for name in wanted {
+            let content = repository.read_whole(name, FILE_BYTES_MAX).await?;
+            let path = folder.join(name);
+            tokio::fs::create_dir_all(path.parent().unwrap_or(folder)).await.map_err(io_error(&path))?;
+            tokio::fs::write(&path, content).await.map_err(io_error(&path))?;
+            if name == CONFIG {
+                let folder = folder.to_owned();
+                run_blocking(move || read_spec(&folder)).await.map_err(malformed)?;
+            }
+        }
         let weight_files = gguf.map_or_else(|| weight_files(folder, |name| bytes.contains_key(name)), Ok);
         let weight_files = weight_files.map_err(malformed)?;
         for name in &weight_files {
@@ -257,6 +265,24 @@ impl CloudCheckpoint {
         Err(CloudError::Checkpoint { location: self.location().to_string(), why })
     }
 
+    /// Compares the stored constants of an n-gram hash with those that follow from the configuration.
+    pub(crate) async fn check_ngram_hash(&self) -> Result<(), CloudError> {
+        let (constants, mut fetched) = (hash_constants(&self.checkpoint), BTreeMap::new());
+        let views: Vec<_> = constants.iter().collect();
+        for (name, view) in views {
+            // A longer tensor stays a hole, which the comparison refuses.
+            if view.bytes.len() as u64 <= HEADER_BYTES {
+                let range = view.offset..view.offset + view.bytes.len() as u64;
+                fetched.insert(name, self.repository.read(&self.weight_files[view.source], range).await?.to_vec());
+            }
+        }
+        let stored = constants.moved(|name, hole| Ok(fetched.remove(name).map_or_else(|| hole.clone(), Into::into)));
+        stored.and_then(|stored| check_hash_constants(&self.checkpoint, &stored)).map_err(|error| {
+            let why = in_the_cloud(&error, self.checkpoint.dir());
+            CloudError::Checkpoint { location: self.location.to_string(), why }
+        })
+    }
+
     /// A part by what it holds.
     pub fn part(&self, kind: &PartKind) -> Option<&Part> {
         self.parts.get(*self.positions.get(kind)?)
@@ -348,6 +374,10 @@ async fn read_gguf_header(
                 end = needed.max(ahead).min(bytes);
                 let more = repository.read(name, prefix.len() as u64..end).await?;
                 prefix.extend_from_slice(&more);
+                check_gguf_architecture(&prefix).map_err(|why| CloudError::Checkpoint {
+                    location: repository.location().to_string(),
+                    why: format!("{name}: {why}"),
+                })?;
             }
             // Opening the file reports what is wrong with it.
             Err(_) => break Vec::new(),
@@ -538,6 +568,40 @@ mod tests {
         std::fs::write(path("model-1.safetensors"), pointer).unwrap();
         let refused = open().await.err().unwrap().to_string();
         assert!(refused.contains("model-1.safetensors but a Git LFS pointer"), "{refused}");
+    }
+
+    #[tokio::test]
+    async fn a_tiktoken_vocabulary_is_fetched_with_the_headers() {
+        let (served, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        for name in [CONFIG, "model.safetensors"] {
+            std::fs::copy(fixture().join(name), served.path().join(name)).unwrap();
+        }
+        std::fs::write(served.path().join(TIKTOKEN), "IQ== 0\n").unwrap();
+        let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
+        let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
+        let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
+        let opened = CloudCheckpoint::open(repository, &dir.path().join("headers")).await.unwrap();
+        assert!(opened.files().iter().any(|file| file.name == TIKTOKEN));
+        assert!(opened.headers().read_files().unwrap().iter().any(|(name, _)| name == TIKTOKEN));
+    }
+
+    #[tokio::test]
+    async fn an_ngram_hash_must_agree_with_the_configuration() {
+        let (served, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let source = fixture().join("../tests/families/qwen4-exp");
+        std::fs::copy(source.join("model.safetensors"), served.path().join("model.safetensors")).unwrap();
+        let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
+        let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
+        let check = async |config: &serde_json::Value| {
+            std::fs::write(served.path().join(CONFIG), config.to_string()).unwrap();
+            let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
+            CloudCheckpoint::open(repository, &dir.path().join("headers")).await.unwrap().check_ngram_hash().await
+        };
+        let mut config = serde_json::from_slice(&std::fs::read(source.join(CONFIG)).unwrap()).unwrap();
+        check(&config).await.unwrap();
+        config["text_config"]["seed"] = 5.into();
+        let refused = check(&config).await.unwrap_err().to_string();
+        assert!(refused.contains("layer_multipliers"), "{refused}");
     }
 
     #[tokio::test]

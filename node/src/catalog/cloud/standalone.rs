@@ -40,6 +40,7 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
 /// [`CloudError`]. What was downloaded is kept.
 pub async fn download(location: &Location, progress: impl FnMut(u64, u64) + Send) -> Result<PathBuf, CloudError> {
     let checkpoint = headers(location).await?;
+    checkpoint.check_ngram_hash().await?;
     let names: Vec<_> = checkpoint.files().iter().map(|file| file.name.clone()).collect();
     let repository = checkpoint.repository();
     if checkpoint.gguf_file().is_some() && !location.is_on_hub() {

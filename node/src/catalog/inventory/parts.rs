@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use coel_model::weights::internal::table_layer;
 use coel_store::internal::Nesting;
 use coel_store::{BlobEntry, ExpertId, Holdings, Manifest, Precision, Slice, Slices};
 use serde::{Deserialize, Serialize};
@@ -163,9 +164,9 @@ impl Selection {
             (Self::All, _) => true,
             (Self::Placed, _) => is_placed,
             (Self::These { .. }, PartName::File(_)) => false,
-            (Self::These { layers, .. }, PartName::Trunk(name)) => {
-                layers.iter().any(|layer| *name == format!("layer.{layer}"))
-            }
+            (Self::These { layers, .. }, PartName::Trunk(name)) => layers
+                .iter()
+                .any(|layer| *name == format!("layer.{layer}") || table_layer(name) == Some(usize::from(*layer))),
             (Self::These { experts, layers }, PartName::Expert(expert)) => {
                 experts.contains(expert) || layers.contains(&expert.layer)
             }
@@ -310,6 +311,10 @@ pub(super) mod tests {
         assert_eq!(chosen(&one, Some(Precision::Q4)), ["0.1:base", "1.0:base"]);
         let layer = Selection::These { experts: vec![], layers: vec![1] };
         assert_eq!(chosen(&layer, Some(Precision::Q4)), ["layer.1:base", "1.0:base", "1.1:base"]);
+        assert_eq!(
+            ["table.1.0", "table.0.1"].map(|name| layer.includes(&PartName::Trunk(name.into()), false)),
+            [true, false]
+        );
         assert_eq!(chosen(&Selection::All, Some(Precision::Exact)).len(), 8);
     }
 

@@ -52,6 +52,13 @@ impl Memory {
             [total, largest.max(total - largest)].map(|bytes| bytes.saturating_sub(overhead_bytes));
         Self { total_bytes, reduced_bytes }
     }
+
+    /// N-gram tables stay on disk, so larger files fit. Their share of one file is assumed for all.
+    pub fn with_tables(self, table_bytes: u64, file_bytes: u64) -> Self {
+        let ratio = table_bytes as f64 / (file_bytes - table_bytes) as f64;
+        let raised = |bytes: u64| bytes.saturating_add((bytes as f64 * ratio) as u64);
+        Self { total_bytes: raised(self.total_bytes), reduced_bytes: raised(self.reduced_bytes) }
+    }
 }
 
 /// The readable file with the highest `score`, which is given the file and its bits.
@@ -149,5 +156,6 @@ mod tests {
         assert_eq!(auto(&[160], &[10]), "Q2_K Q5_K_M Q8_0");
         assert_eq!(auto(&[95], &[3, 7, 12]), "Q2_K Q4_K_M Q8_0");
         assert_eq!(lowest(&files, Memory::new(&[85], 10)), None);
+        assert_eq!(lowest(&files, Memory::new(&[85], 10).with_tables(30, 100)), Some(2));
     }
 }

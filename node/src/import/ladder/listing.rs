@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coel_cloud::{Location, Quantization};
 use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::internal::table_layer;
 use coel_store::internal::{Ladder, Rounded};
 use coel_store::{BlobEntry, BlobId, Precision, Slices};
 
@@ -51,12 +52,14 @@ async fn memory(importer: &Importer, file: &Arc<CloudCheckpoint>) -> Memory {
 
 /// The same for nodes with these `budgets`, and the KV cache of `limits`.
 async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>) -> Memory {
-    let file = file.clone();
+    let tables = file.parts().iter().filter(|part| table_layer(&part.kind.to_string()).is_some());
+    let table_bytes: u64 = tables.map(|part| part.data_bytes()).sum();
+    let (all_bytes, file) = (lengths(file.parts()).iter().sum(), file.clone());
     let sizes = move || (ModelSizes::of_folder(&ModelFolder::Checkpoint(file.headers().clone())), header_bytes(&file));
     let (sizes, header_bytes) = run_blocking(sizes).await;
     let fixed = sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, Precision::Exact);
     let overhead = (fixed - sizes.trunk_bytes(Precision::Exact)).saturating_sub(header_bytes.max(0) as u64);
-    Memory::new(budgets, overhead)
+    Memory::new(budgets, overhead).with_tables(table_bytes, all_bytes)
 }
 
 /// The listed files that `location` means, among them those that are `kept`.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coel_model::weights::internal::table_layer;
 use coel_model::weights::parts::Part;
 use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
 
@@ -27,7 +28,8 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
         }
     }
     // A merged adapter changes only a few tensors of each layer, or the head, which random chunks often miss.
-    let trunk: Vec<_> = parts.iter().filter(|part| part.expert().is_none()).collect();
+    let is_adaptable = |part: &&Part| part.expert().is_none() && table_layer(&part.kind.to_string()).is_none();
+    let trunk: Vec<_> = parts.iter().filter(is_adaptable).collect();
     let is_sampled = |index: &usize| is_local || [trunk.len() / 2, trunk.len() - 1].contains(index);
     for part in (0..trunk.len()).filter(is_sampled).map(|index| trunk[index]) {
         let starts = part.tensors.iter().scan(part.header().len() as u64, |next, tensor| {

@@ -185,6 +185,7 @@ async fn pull_model(
             (checked, None) => checked?,
         }
     }
+    checkpoint.check_ngram_hash().await.map_err(|error| error.to_string())?;
     checkpoint.check_head().await.map_err(|error| error.to_string())?;
     let mut progress = turn.progress();
     let changed = importer.cloud.changed(&checkpoint).await.join(" and ");

@@ -91,6 +91,16 @@ async fn more_ranges_than_the_hub_allows_requests_cost_one_resolve() {
 }
 
 #[tokio::test]
+async fn a_tiktoken_vocabulary_stands_for_the_tokenizer() {
+    let setup = Setup::new().await;
+    fs::rename(setup.served.path().join("tokenizer.json"), setup.served.path().join("tiktoken.model")).unwrap();
+    setup.download(&[CONFIG, "tiktoken.model", INDEX, WEIGHTS, OTHER_SHARD]).await.unwrap();
+    assert!(setup.cache().join("refs/main").exists(), "the snapshot is complete");
+    let web = setup.cloud(&[]).open(&setup.hub.web().parse().unwrap()).await.unwrap();
+    assert!(web.files().await.unwrap().iter().any(|file| file.name == "tiktoken.model"));
+}
+
+#[tokio::test]
 async fn a_download_has_the_standard_layout_and_is_not_repeated() {
     let setup = Setup::new().await;
     fs::create_dir(setup.served.path().join("nested")).unwrap();
