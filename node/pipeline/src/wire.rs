@@ -11,8 +11,8 @@ use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Pro
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
 
-/// Most values in the rows of a chunk: a full chunk of a model that is 16,384 wide.
-pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 14;
+/// Most values in the rows of a chunk: a full chunk of four residual streams of 8,192 values.
+pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 15;
 /// Most bytes of a query or an answer.
 pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
 /// Longer text is cut.

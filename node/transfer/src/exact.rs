@@ -3,7 +3,8 @@
 //! Owns [`ExactBlob`] and [`mapped_tensors`]. The bytes are not verified: the caller has just done so, or checks what comes out.
 
 use std::cell::RefCell;
-use std::io;
+use std::time::UNIX_EPOCH;
+use std::{fs, io};
 
 use coel_model::weights::error::LoadError;
 use coel_model::weights::memory::WeightBytes;
@@ -52,6 +53,34 @@ pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Te
     Tensors::parse_pieces(&pieces, what).map_err(|error| error.to_string())
 }
 
+/// Verifies a blob that is too large to hash at every load. It is trusted if it was verified before, none of its files has been
+/// modified since, and its first chunk matches. The last check notices a replaced file with an old timestamp.
+///
+/// # Errors
+/// As [`Blobs::verify`].
+#[doc(hidden)]
+pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
+    let modified_ms = |segment: &Segment| match segment {
+        Segment::Inline(_) => Some(0),
+        Segment::File { path, .. } => {
+            Some(fs::metadata(path).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?.as_millis())
+        }
+    };
+    let verified_ms = blobs.verified_ms(&entry.id).map(u128::from);
+    let is_unchanged =
+        |segment| modified_ms(segment).zip(verified_ms).is_some_and(|(modified, verified)| modified <= verified);
+    let segments = blobs.lies_in(entry)?;
+    if segments.iter().all(is_unchanged)
+        && blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk))
+    {
+        return Ok(());
+    }
+    blobs.verify(entry)?;
+    // Without the note, as on a full disk, the next load only takes longer.
+    let _ = blobs.note_checked(&[(entry.id, true)]);
+    Ok(())
+}
+
 fn mapped(segment: Segment) -> Result<WeightBytes, String> {
     match segment {
         Segment::Inline(bytes) => Ok(WeightBytes::from(bytes)),
@@ -59,6 +88,47 @@ fn mapped(segment: Segment) -> Result<WeightBytes, String> {
             let file = WeightBytes::map_sparsely(&path).map_err(|error| format!("{}: {error}", path.display()))?;
             let (from, to) = (offset as usize, offset.saturating_add(bytes) as usize);
             file.slice(from..to).ok_or_else(|| format!("{} has become shorter", path.display()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use coel_store::manifest::CHUNK_BYTES;
+    use coel_store::{NewPart, NewSlices};
+
+    use super::*;
+
+    #[test]
+    fn a_table_is_hashed_again_only_after_a_sign_of_change() {
+        let later = SystemTime::now() + Duration::from_secs(3600);
+        for (damaged, modified, is_noted, is_noticed) in [
+            (CHUNK_BYTES, UNIX_EPOCH, true, false),
+            (CHUNK_BYTES, UNIX_EPOCH, false, true),
+            (CHUNK_BYTES, later, true, true),
+            (0, UNIX_EPOCH, true, true),
+        ] {
+            let (dir, mut bytes) = (tempfile::tempdir().unwrap(), vec![7; CHUNK_BYTES + 1]);
+            let (blobs, path, entry) =
+                (Blobs::open(dir.path()).unwrap(), dir.path().join("table"), BlobEntry::of(&bytes));
+            fs::write(&path, &bytes).unwrap();
+            let segments = vec![Segment::File { path: path.clone(), offset: 0, bytes: entry.bytes }];
+            blobs
+                .keep(vec![NewPart { key: [0; 32], exact: (entry.clone(), segments), slices: NewSlices::None }])
+                .unwrap();
+            if !is_noted {
+                blobs.note_checked(&[(entry.id, false)]).unwrap();
+            }
+            bytes[damaged] = 8;
+            fs::write(&path, &bytes).unwrap();
+            fs::File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
+            assert_eq!(
+                verify_if_changed(&blobs, &entry).is_err(),
+                is_noticed,
+                "byte {damaged}, {modified:?}, {is_noted}"
+            );
         }
     }
 }

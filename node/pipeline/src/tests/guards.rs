@@ -28,6 +28,16 @@ fn a_length_over_its_limit_is_refused() {
     assert_eq!(error.to_string(), "a stage message has 225 tokens; the limit is 224");
 }
 
+#[test]
+fn a_full_chunk_of_four_wide_streams_is_one_message() {
+    let mut message = fuzzing::messages()[0][1].clone();
+    let Body::Forward(chunk) = &mut message.body else { panic!("{message:?}") };
+    (chunk.tokens, chunk.rows) = (vec![0; CHUNK_ROWS_MAX], vec![0.5; CHUNK_ROWS_MAX * 4 * 7168]);
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes);
+    assert!(bytes.len() <= crate::MESSAGE_BYTES_MAX && Message::decode(&mut bytes.as_slice()) == Ok(message));
+}
+
 /// A world after a prompt of 10 tokens, and the next decode step on its way from node 2 to node 3.
 fn intercepted() -> (World, Message) {
     let mut world = World::new(&[(2, 0..2), (3, 2..4)]);

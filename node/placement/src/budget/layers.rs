@@ -34,6 +34,7 @@ impl LayerSums {
 #[derive(Debug, Clone)]
 pub(crate) struct LayerSizes {
     layers: [LayerSums; 3],
+    tables: [LayerSums; 3],
     embeddings: [u64; 3],
     /// The final norm and the output head, unless that is the embedding table.
     head: [u64; 3],
@@ -64,7 +65,11 @@ impl LayerSizes {
             };
             Precision::ALL.into_iter().for_each(|precision| total[precision as usize] += bytes.nearest(precision));
         }
+        let table = |layer, precision| {
+            sizes.tables.iter().filter(|(of, _)| *of == layer).map(|(_, shard)| shard.nearest(precision)).sum()
+        };
         Self {
+            tables: Precision::ALL.map(|precision| LayerSums::new((0..count).map(|layer| table(layer, precision)))),
             layers: [0, 1, 2].map(|precision| LayerSums::new(layers.iter().map(|layer| layer[precision]))),
             embeddings,
             head,
@@ -96,6 +101,16 @@ impl LayerSizes {
         let is_counted = self.is_head_tied && layers.end == self.count();
         let embeddings = if layers.start == 0 && !is_counted { self.embeddings[precision as usize] } else { 0 };
         self.read_bytes(layers, precision) + embeddings
+    }
+
+    /// Bytes of the n-gram tables that a stage keeps on disk.
+    pub fn table_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        self.tables[precision as usize].of(layers)
+    }
+
+    /// Bytes of a stage's trunk on disk, with those tables.
+    pub fn stored_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
+        self.trunk_bytes(layers, precision) + self.table_bytes(layers, precision)
     }
 
     /// The pool of `tokens`, a whole number of pages.

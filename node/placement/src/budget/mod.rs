@@ -32,6 +32,7 @@ use coel_store::internal::{Nesting, Rungs};
 use coel_store::{Bounds, ExpertId, Manifest, Precision, Slices};
 use coel_weights::config::{LayerSpec, ModelSpec};
 use coel_weights::folder::ModelFolder;
+use coel_weights::internal::table_layer;
 use coel_weights::layout::layer_tensors;
 use coel_weights::memory::PAGE;
 use coel_weights::parts::{Part, PartKind, parts};
@@ -168,6 +169,8 @@ pub struct ModelSizes {
     files_bytes: u64,
     /// The trunk's parts, by name.
     trunk: Vec<(String, SizeByPrecision)>,
+    /// The shards of n-gram tables, each with its layer. They take no memory.
+    tables: Vec<(usize, SizeByPrecision)>,
     embeddings: SizeByPrecision,
     is_head_tied: bool,
     experts: ExpertTable,
@@ -261,6 +264,7 @@ impl ModelSizes {
                 sizes.add_trunk(name, *bytes);
             }
         }
+        sizes.tables = self.tables.iter().copied().filter(|(layer, _)| layers.contains(layer)).collect();
         let experts = self.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer)));
         sizes.experts = experts.map(|(&expert, &bytes)| (expert, bytes)).collect();
         sizes.with_rungs(self.rungs.clone())
@@ -291,6 +295,7 @@ impl ModelSizes {
             spec: spec.clone(),
             files_bytes: 0,
             trunk: Vec::new(),
+            tables: Vec::new(),
             embeddings: SizeByPrecision::default(),
             is_head_tied: config.tie_word_embeddings && layers.end == spec.layers().len(),
             experts: ExpertTable::default(),
@@ -309,6 +314,9 @@ impl ModelSizes {
     }
 
     fn add_trunk(&mut self, name: &str, bytes: SizeByPrecision) {
+        if let Some(layer) = table_layer(name) {
+            return self.tables.push((layer, bytes));
+        }
         if name == EMBEDDINGS {
             self.embeddings = bytes;
         }
@@ -385,6 +393,18 @@ impl ModelSizes {
     /// Bytes of the trunk at this precision.
     pub fn trunk_bytes(&self, precision: Precision) -> u64 {
         self.trunk.iter().map(|(_, part)| part.nearest(precision)).sum()
+    }
+
+    /// Bytes of the n-gram tables that go with the trunk at this precision. They stay on disk.
+    #[doc(hidden)]
+    pub fn table_bytes(&self, precision: Precision) -> u64 {
+        self.tables.iter().map(|(_, shard)| shard.nearest(precision)).sum()
+    }
+
+    /// Bytes of the trunk on disk, with its n-gram tables.
+    #[doc(hidden)]
+    pub fn stored_trunk_bytes(&self, precision: Precision) -> u64 {
+        self.trunk_bytes(precision) + self.table_bytes(precision)
     }
 
     /// Bytes of the trunk that are read for a token: all but the embedding table, of which it needs a row. Unless that is the output head
@@ -517,7 +537,7 @@ impl ModelSizes {
 
     /// Bytes of the blobs that every node keeps, the manifest among them.
     pub fn disk_fixed_bytes(&self, trunk: Precision) -> u64 {
-        self.files_bytes + self.trunk_bytes(trunk) + self.fallback_bytes(trunk, Precision::Q4)
+        self.files_bytes + self.stored_trunk_bytes(trunk) + self.fallback_bytes(trunk, Precision::Q4)
     }
 
     /// Bytes of experts that a node with this offer may hold in memory; `None` until it has said how it holds the trunk.

@@ -33,7 +33,7 @@ impl ModelSizes {
     /// The bytes of the lowest rung that stay on disk beside a trunk and all experts at these precisions.
     pub(crate) fn fallback_bytes(&self, trunk: Precision, experts: Precision) -> u64 {
         let kept = |at: Precision, bytes| if self.is_ladder() && at > Precision::Q4 { bytes } else { 0 };
-        kept(trunk, self.trunk_bytes(Precision::Q4)) + kept(experts, self.experts_bytes(Precision::Q4))
+        kept(trunk, self.stored_trunk_bytes(Precision::Q4)) + kept(experts, self.experts_bytes(Precision::Q4))
     }
 
     /// The bytes of weights that a disk of `disk_bytes` may be assigned, if it also keeps `fallback_bytes` of the lowest rung.
@@ -43,7 +43,7 @@ impl ModelSizes {
             return disk_bytes;
         };
         let [lowest, next] =
-            [Precision::Q4, Precision::Q8].map(|at| (self.trunk_bytes(at) + self.experts_bytes(at)) as f64);
+            [Precision::Q4, Precision::Q8].map(|at| (self.stored_trunk_bytes(at) + self.experts_bytes(at)) as f64);
         spare.max(fallback_bytes.saturating_add((spare as f64 * (1.0 - lowest / next)) as u64))
     }
 }

@@ -81,10 +81,21 @@ impl DeviceSpeed {
 }
 
 /// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values. A
-/// recurrent layer passes over its state three times, whatever the context.
+/// recurrent layer passes over its state three times, whatever the context. An indexer scores every block, and limits what is
+/// attended to.
 pub(crate) fn attention_macs(layer: &LayerSpec, context: usize) -> u64 {
-    let seen = layer.cache.window().map_or(context, |window| window.min(context));
+    let chosen =
+        layer.indexer().map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));
+    let pooled = layer.compressed().and_then(|attention| attention.pool).map_or(0, |pool| chosen / pool.block);
+    let seen = layer.cache.window().map_or(chosen, |window| window.min(context)) + pooled;
+    let indexed = layer
+        .indexer()
+        .filter(|_| chosen < context)
+        .map_or(0, |it| it.heads * it.keys.width * (context / it.keys.block));
+    let compressed = layer.compressed().map(|attention| 2 * attention.q_width());
     let grouped = layer.attention().map(|attention| 2 * attention.q_width());
     let latent = layer.latent().map(|latent| latent.heads * (latent.row_width() + latent.kv_rank));
-    grouped.or(latent).unwrap_or(0) as u64 * seen as u64 + 3 * layer.state_per_sequence() as u64
+    grouped.or(latent).or(compressed).unwrap_or(0) as u64 * seen as u64
+        + indexed as u64
+        + 3 * layer.state_per_sequence() as u64
 }

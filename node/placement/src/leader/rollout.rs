@@ -174,8 +174,8 @@ impl Rollout {
         self.waiting.take_if(|(revision, _)| *revision != pending.revision);
         let (_, since) = *self.waiting.get_or_insert((pending.revision, now));
         let bytes = missing.iter().map(|&node| plan.experts.bytes_on(model.sizes.experts(), node)).max().unwrap_or(0);
-        let wait =
-            FETCH_WAIT + Duration::from_secs((bytes + model.sizes.trunk_bytes(Precision::Exact)) / FETCH_BYTES_S_MIN);
+        let wait = FETCH_WAIT
+            + Duration::from_secs((bytes + model.sizes.stored_trunk_bytes(Precision::Exact)) / FETCH_BYTES_S_MIN);
         if now < since + wait {
             return Some(Action::default().into());
         }

@@ -323,7 +323,7 @@ impl<'a> Needs<'a> {
         let trunk = device.sized.trunk[LADDER[level].0 as usize];
         let fixed = Some(self.fixed_bytes(device.sized, layers, trunk, level))
             .filter(|bytes| *bytes <= device.fixed_bytes_max)?;
-        let on_disk = device.disk_bytes.checked_sub(self.layers.trunk_bytes(layers, trunk))?;
+        let on_disk = device.disk_bytes.checked_sub(self.layers.stored_bytes(layers, trunk))?;
         Some(on_disk.min(device.memory_bytes - fixed))
     }
 
@@ -352,7 +352,7 @@ impl<'a> Needs<'a> {
     }
 
     /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the two
-    /// largest at the ends, where the embeddings and the head are.
+    /// largest at the ends, where the embeddings and the head are. With an n-gram table, it also tries them by disk.
     fn holds_stages(&self, nodes: &[Device<'_>], level: Level) -> bool {
         let count = self.layers.count();
         let mut ranked: Vec<(usize, Device<'_>)> = Vec::new();
@@ -377,10 +377,12 @@ impl<'a> Needs<'a> {
             let mut order: Vec<_> = prefix.iter().map(|(_, device)| *device).collect();
             order.sort_by_key(|device| device.memory_bytes);
             order.rotate_right(1);
-            is_chain(&order) || {
-                order.reverse();
-                is_chain(&order)
+            let mut orders = vec![order.clone(), order.iter().rev().copied().collect()];
+            if self.layers.table_bytes(&self.all(), Precision::Exact) > 0 {
+                order.sort_by_key(|device| Reverse(device.disk_bytes));
+                orders.push(order);
             }
+            orders.iter().any(|order| is_chain(order))
         })
     }
 

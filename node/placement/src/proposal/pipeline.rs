@@ -165,8 +165,10 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
                 .iter()
                 .any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk),
         };
-        let new = stage.layers.clone().filter(|layer| !has(layer)).count();
-        fetched += sizes.trunk_bytes(stage.trunk) * new as u64 / stage.layers.len() as u64;
+        let new = stage.layers.clone().filter(|layer| !has(layer)).map(usize::from);
+        let with_table = new.clone().filter(|layer| sizes.spec().layers()[*layer].ngrams.is_some());
+        fetched += with_table.map(|layer| sizes.of_range(layer..layer + 1).table_bytes(stage.trunk)).sum::<u64>();
+        fetched += sizes.trunk_bytes(stage.trunk) * new.count() as u64 / stage.layers.len() as u64;
         fixed += sizes.fixed_bytes_with(device.kv_tokens.max(stage.reserved_tokens as usize), device.kv, stage.trunk);
     }
     (fetched, fixed)

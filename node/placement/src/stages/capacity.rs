@@ -279,7 +279,7 @@ impl<'a> Planner<'a> {
         let (budget, fixed_bytes) = (&self.input.devices[device], self.fixed_bytes(device, layers, trunk));
         let memory_bytes =
             budget.memory_bytes.checked_sub(fixed_bytes).filter(|_| fixed_bytes <= budget.fixed_bytes_max)?;
-        let disk_bytes = budget.disk_bytes.unwrap_or(u64::MAX).checked_sub(self.layers.trunk_bytes(layers, trunk))?;
+        let disk_bytes = budget.disk_bytes.unwrap_or(u64::MAX).checked_sub(self.layers.stored_bytes(layers, trunk))?;
         Some(Room { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
     }
 

@@ -146,7 +146,12 @@ impl<'a> Search<'a> {
             // The ends also hold the embeddings and the head, so they may need the two largest devices.
             ring.sort_by_key(|&device| planner.input.devices[device].memory_bytes);
             ring.rotate_right(1);
-            both_ways(ring)
+            both_ways(ring.clone())
+        });
+        let best = best.or_else(|| {
+            // An n-gram table belongs to an early layer, and may fit only the largest disk.
+            ring.sort_by_key(|&device| Reverse(planner.input.devices[device].disk_bytes.unwrap_or(u64::MAX)));
+            (planner.layers.table_bytes(&planner.all(), self.level.trunk) > 0).then(|| self.cut(&ring))?
         })?;
         let mut prefetched = self.as_prefetched(set).into_iter().flatten();
         Some(prefetched.find(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best)).unwrap_or(best))

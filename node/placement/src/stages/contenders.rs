@@ -227,7 +227,8 @@ impl Planner<'_> {
             let bytes = self.layers.trunk_bytes(layers, stage.trunk) as f64
                 + self.mix(stage.device, layers, stage.fill).total_bytes();
             let bytes = bytes.min(input.devices[stage.device].memory_bytes as f64);
-            bytes * new.count() as f64 / layers.len() as f64 / input.links.fetch_bytes_s(node, &nodes)
+            let tables: u64 = new.clone().map(|layer| self.layers.table_bytes(&(layer..layer + 1), stage.trunk)).sum();
+            (bytes * new.count() as f64 / layers.len() as f64 + tables as f64) / input.links.fetch_bytes_s(node, &nodes)
         });
         1.0 + REPAID * seconds.fold(0.0, f64::max) / HORIZON_S
     }

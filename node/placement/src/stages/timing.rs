@@ -128,7 +128,7 @@ impl Planner<'_> {
 
     /// `timing`, continued over the link between two stages, which carries f32 rows.
     pub fn forwarded(&self, timing: Timing, from: usize, to: usize) -> Timing {
-        let row_s = self.transfer_s(from, to, 4 * self.input.sizes.spec().config().hidden_size as u64);
+        let row_s = self.transfer_s(from, to, 4 * self.input.sizes.spec().residual_width() as u64);
         timing.with(Work { token_s: row_s, row_s }).delayed(self.hop_s(from, to))
     }
 

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
 
-use coel_model::weights::internal::Resident;
+use coel_model::weights::internal::{Resident, table_layer};
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::PartBlobs;
@@ -25,6 +25,7 @@ use super::{Hosted, HostingError, HostingHandles};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
+use coel_transfer::exact::{mapped_tensors, verify_if_changed};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 
@@ -98,13 +99,20 @@ pub(super) fn trunk_parts<'a>(meta: &'a ModelMeta, role: &Role, precision: Preci
 }
 
 impl HostingHandles {
-    /// The tensors of a part that was just [held](Self::hold), verified and labelled with its precision.
+    /// The tensors of a part that was just [held](Self::hold), verified and labelled with its precision. A shard of an
+    /// n-gram table stays on disk.
     pub(super) async fn get(
         &self,
         wanted: &WantedPart<'_>,
         state: &MeshState,
         meta: &ModelMeta,
     ) -> Result<Tensors, HostingError> {
+        if matches!(&wanted.kind, PartKind::Trunk { name } if table_layer(name).is_some()) {
+            self.checked(wanted, state, meta, verify_if_changed).await?;
+            let (blobs, entry, what) = (self.blobs.clone(), wanted.blobs()?[0].1.clone(), wanted.what.clone());
+            let tensors = run_blocking(move || mapped_tensors(&blobs, &entry, &what)).await;
+            return Ok(wanted.label(tensors.map_err(|why| HostingError::load(&wanted.what, why))?));
+        }
         // Not on the heap: what is dropped later, by another thread, has to go back to the system for --memory to be hard.
         let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Resident::new);
         let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);

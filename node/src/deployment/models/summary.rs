@@ -221,6 +221,6 @@ impl Deployment {
     /// The size of the weights as imported, or of a ladder's highest rung.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
         let sizes = self.view.model_meta(self.model?)?.sizes.clone();
-        Some(sizes.trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))
+        Some(sizes.stored_trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))
     }
 }

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use coel_pipeline::Message;
 
-/// Small messages share a frame up to this size. Larger ones get their own.
-const SMALL_BYTES_MAX: usize = 64 << 10;
+/// Small messages share a frame up to this size. Larger ones get their own. A decode step of the widest model is small.
+const SMALL_BYTES_MAX: usize = 132 << 10;
 const FRAME_BYTES_MAX: usize = 256 << 10;
 /// The windows of all sessions normally keep a queue far below this. It guards against a peer that stops reading.
 const BYTES_MAX: usize = 256 << 20;

@@ -79,8 +79,8 @@ impl Step {
 
 /// What an engine runs, as the protocol describes it.
 pub(super) fn serving(model: &LoadedModel) -> Serving {
-    let config = &model.meta.config;
-    Serving::new(model_tag(model.meta.id), layers_of(model), config.num_hidden_layers as u16, config.hidden_size)
+    let spec = model.meta.sizes.spec();
+    Serving::new(model_tag(model.meta.id), layers_of(model), spec.layers().len() as u16, spec.residual_width())
 }
 
 impl Worker {

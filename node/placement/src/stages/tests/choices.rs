@@ -255,3 +255,32 @@ fn dozens_of_nodes_share_a_deep_model() {
     assert_eq!((mesh.log.as_slice(), mesh.precisions()), (&["deploy"][..], [Exact].into()));
     mesh.check();
 }
+
+#[test]
+fn an_ngram_table_takes_no_memory_and_its_layer_goes_to_the_disk_that_holds_it() {
+    let plain = SMALL.model();
+    let mut manifest = Manifest::clone(&plain.manifest);
+    let slices = Slices::exact_only(BlobEntry { bytes: 50 * GB, ..BlobEntry::default() });
+    manifest
+        .trunk
+        .extend(["table.0.0", "table.0.1"].map(|name| PartEntry { name: name.into(), slices: slices.clone() }));
+    let sizes = ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec());
+    for (layers, table_bytes) in [(0..8, 100 * GB), (0..1, 100 * GB), (1..8, 0)] {
+        let [with, without] = [&sizes, &plain.sizes].map(|sizes| sizes.of_range(layers.clone()));
+        assert_eq!(with.fixed_bytes(KV_TOKENS, Q4), without.fixed_bytes(KV_TOKENS, Q4));
+        assert_eq!(with.disk_fixed_bytes(Q4), without.disk_fixed_bytes(Q4) + table_bytes);
+    }
+    let model = ModelFacts { manifest: Arc::new(manifest), sizes: Arc::new(sizes), ..plain };
+    for large in 2..=5 {
+        // The leader has every blob, but no memory.
+        let mut mesh = Mesh::new(SMALL, []);
+        mesh.facts.model = Some(model.clone());
+        mesh.start(1, node(0));
+        for id in 2..=5 {
+            let disk_bytes = Some(if id == large { 110 * GB } else { 10 * GB });
+            mesh.start(id, Node { disk_bytes, ..holding(SMALL, 0.33) });
+        }
+        mesh.settle();
+        assert_eq!((mesh.stages()[0].0, mesh.precisions()), (large, [Exact].into()), "{:?}", mesh.stages());
+    }
+}

@@ -239,7 +239,13 @@ impl Driver {
         let (bytes, state) = (model.sizes.trunk_bytes(*precision), node.view.mesh());
         let mut reserved = node.loaded.reservations().take_anyway(bytes);
         // Parts arrive while others are read. On a nearly full disk, each has to make room for the next.
-        let ahead = async { if node.disk_is_tight(bytes) { Ok(()) } else { self.fetch_trunk(model).await } };
+        let ahead = async {
+            if node.disk_is_tight(model.sizes.stored_trunk_bytes(*precision)) {
+                Ok(())
+            } else {
+                self.fetch_trunk(model).await
+            }
+        };
         let read = async {
             let mut trunk = Vec::new();
             for part in trunk_parts(meta, role, *precision) {
