@@ -3,12 +3,15 @@
 //! Pure. A [`Selector`] scores the experts, chooses the best `top_k` and weights them. The invariant: ties
 //! go to the lower index and a row's routes come in ascending expert index, so that equal choices are equal values.
 
+use std::{collections::BTreeSet, sync::Arc};
+
 use serde::{Deserialize, Serialize};
 
 use coel_kernels::math;
 use coel_weights::{
     config::{ModelSpec, Scoring},
     error::LoadError,
+    internal::token_experts,
     layout::{Role, layer_tensors},
     tensors::Tensors,
 };
@@ -55,18 +58,31 @@ pub fn route_near(logits: &mut [f32], top_k: usize, norm_topk_prob: bool, streng
 pub struct Selector {
     top_k: usize,
     normalize: bool,
-    sigmoid: bool,
+    scoring: Scoring,
     selection_bias: Option<Vec<f32>>,
     /// How many groups there are, and how many are kept.
     groups: Option<(usize, usize)>,
     scale: f32,
     expert_scales: Option<Vec<f32>>,
+    /// `[vocab, top_k]`, if the token decides which experts are chosen.
+    token_experts: Option<Arc<[u16]>>,
+    repeats_experts: bool,
 }
 
 impl Selector {
     /// A softmax router without biases, groups or scales.
     pub fn softmax(top_k: usize, normalize: bool) -> Self {
-        Self { top_k, normalize, sigmoid: false, selection_bias: None, groups: None, scale: 1.0, expert_scales: None }
+        Self {
+            top_k,
+            normalize,
+            scoring: Scoring::Softmax,
+            selection_bias: None,
+            groups: None,
+            scale: 1.0,
+            expert_scales: None,
+            token_experts: None,
+            repeats_experts: false,
+        }
     }
 
     /// The selector of `layer`, whose tensors are among `tensors`. `None` for a dense layer.
@@ -82,15 +98,52 @@ impl Selector {
             tensors.matrix(&tensor.name, &[experts.count])?.widen_row(0, &mut values);
             Ok::<_, LoadError>(Some(values))
         };
+        let token_experts = token_experts(spec, layer, tensors)?;
+        let repeats = |row: &[u16]| BTreeSet::from_iter(row).len() < row.len();
         Ok(Some(Self {
             top_k: router.top_k,
             normalize: router.normalize,
-            sigmoid: router.scoring == Scoring::Sigmoid,
+            scoring: router.scoring,
             selection_bias: vector(Role::SelectionBias)?,
             groups: router.groups.map(|groups| (groups.count, groups.kept)),
             scale: router.scale,
             expert_scales: vector(Role::ExpertScales)?,
+            repeats_experts: token_experts.as_ref().is_some_and(|table| table.chunks(router.top_k).any(repeats)),
+            token_experts,
         }))
+    }
+
+    /// The experts of `tokens`, `[tokens, top_k]`, if the layer chooses by token. Its routes then come from
+    /// [`route_to`](Self::route_to).
+    ///
+    /// # Panics
+    /// If a token is outside the vocabulary.
+    #[doc(hidden)]
+    pub fn experts_of(&self, tokens: impl IntoIterator<Item = u32>) -> Option<Vec<u16>> {
+        let (table, top_k) = (self.token_experts.as_ref()?, self.top_k);
+        Some(tokens.into_iter().flat_map(|token| &table[token as usize * top_k..][..top_k]).copied().collect())
+    }
+
+    /// Whether the layer chooses by token, and some token has an expert twice. Devices cannot route such a layer.
+    #[doc(hidden)]
+    pub fn repeats_experts(&self) -> bool {
+        self.repeats_experts
+    }
+
+    /// The routes of one row to the `chosen` experts, ascending. Replaces its `logits` by scores.
+    ///
+    /// The weights of a repeated expert add up. Traces and peers expect `top_k` distinct experts, so the first unused ones
+    /// fill the row with weight 0.
+    #[doc(hidden)]
+    pub fn route_to(&self, logits: &mut [f32], chosen: &[u16]) -> Vec<Route> {
+        self.score(logits);
+        let routes = self.weighted(chosen.iter().copied().map(usize::from).collect(), logits);
+        let merged = |same: &[Route]| Route { weight: same.iter().map(|route| route.weight).sum(), ..same[0] };
+        let unused = (0..).filter(|expert| !chosen.contains(expert)).map(|expert| Route { expert, weight: 0.0 });
+        let distinct = routes.chunk_by(|a, b| a.expert == b.expert).map(merged);
+        let mut routes = Vec::from_iter(distinct.chain(unused).take(chosen.len()));
+        routes.sort_unstable_by_key(|route| route.expert);
+        routes
     }
 
     /// The routes of one row, ascending. Replaces its `logits` by scores.
@@ -131,7 +184,7 @@ impl Selector {
 
     /// Replaces a row's logits by values whose top k are the router's choice, for predictors. A softmax router's logits are that already.
     pub fn preferences(&self, logits: &mut [f32]) {
-        if self.sigmoid || self.selection_bias.is_some() || self.groups.is_some() {
+        if self.scoring != Scoring::Softmax || self.selection_bias.is_some() || self.groups.is_some() {
             self.score(logits);
             logits.iter_mut().zip(self.selection_bias.iter().flatten()).for_each(|(score, bias)| *score += bias);
             self.demote_other_groups(logits);
@@ -139,9 +192,10 @@ impl Selector {
     }
 
     fn score(&self, logits: &mut [f32]) {
-        match self.sigmoid {
-            true => logits.iter_mut().for_each(|logit| *logit = math::sigmoid(*logit)),
-            false => math::softmax(logits),
+        match self.scoring {
+            Scoring::Sigmoid => logits.iter_mut().for_each(|logit| *logit = math::sigmoid(*logit)),
+            Scoring::SqrtSoftplus => logits.iter_mut().for_each(|logit| *logit = math::softplus(*logit).sqrt()),
+            _ => math::softmax(logits),
         }
     }
 
@@ -172,8 +226,8 @@ impl Selector {
 
     fn weighted(&self, mut chosen: Vec<usize>, scores: &[f32]) -> Vec<Route> {
         let sum: f32 = chosen.iter().map(|expert| scores[*expert]).sum();
-        // Sigmoids can all be zero.
-        let total = if self.sigmoid { sum + 1e-20 } else { sum };
+        // Without a softmax, scores can all be zero.
+        let total = if self.scoring == Scoring::Softmax { sum } else { sum + 1e-20 };
         chosen.sort_unstable();
         let route = |expert: usize| {
             let share = if self.normalize { scores[expert] / total } else { scores[expert] };
@@ -247,7 +301,13 @@ mod tests {
     /// Three groups of two experts, of which one is kept.
     fn grouped() -> Selector {
         let selection_bias = Some(vec![0.0, 0.0, 0.0, 0.3, 0.0, 0.0]);
-        Selector { sigmoid: true, selection_bias, groups: Some((3, 1)), scale: 2.5, ..Selector::softmax(2, true) }
+        Selector {
+            scoring: Scoring::Sigmoid,
+            selection_bias,
+            groups: Some((3, 1)),
+            scale: 2.5,
+            ..Selector::softmax(2, true)
+        }
     }
 
     /// The best expert is 0. The best group is the last one without the bias, and the second one with it.
@@ -269,6 +329,23 @@ mod tests {
         let unbiased = Selector { selection_bias: None, normalize: false, ..grouped() };
         check(&unbiased.route(&mut grouped_logits()), [(4, 1.375), (5, 1.25)]);
         assert!(grouped().route(&mut [-200.0; 6]).iter().all(|route| route.weight == 0.0));
+    }
+
+    #[test]
+    fn a_token_chooses_its_experts_and_the_scores_weight_them() {
+        let token_experts = Some([0, 1, 2, 0].into());
+        let hashed = Selector { scoring: Scoring::SqrtSoftplus, token_experts, ..Selector::softmax(2, true) };
+        let chosen = hashed.experts_of([1]).unwrap();
+        let mut logits = [1.0f32, 5.0, 3.0].map(|score| (score * score).exp_m1().ln());
+        check(&hashed.route_to(&mut logits, &chosen), [(0, 0.25), (2, 0.75)]);
+        assert_eq!(grouped().experts_of([1]), None);
+    }
+
+    #[test]
+    fn the_weights_of_a_repeated_expert_add_up() {
+        let routes = Selector::softmax(3, true).route_to(&mut [2.0f32, 7.0, 7.0, 3.0].map(f32::ln), &[3, 0, 3]);
+        let percents = routes.iter().map(|route| (route.expert, (100.0 * route.weight).round()));
+        assert_eq!(Vec::from_iter(percents), [(0, 25.0), (1, 0.0), (3, 75.0)]);
     }
 
     #[test]

@@ -13,7 +13,7 @@
 
 use std::{iter::repeat_n, ops::Range};
 
-use coel_kernels::{DeviceExpert, DeviceRows, DeviceWork, DynKernels};
+use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, internal::Paged};
 use coel_weights::{
     config::{Experts, Shared},
     layout,
@@ -43,16 +43,12 @@ pub struct ForwardContext<'a> {
     pub gate_bias: Option<&'a GateBias>,
 }
 
-/// The batch's residual stream and the input of its next block.
-pub(super) fn stream(batch: &Batch) -> [&DeviceRows; 2] {
-    [&batch.residual, &batch.normed]
-}
-
 impl ForwardContext<'_> {
     /// Begins a batch of `chunks` and computes until experts are needed.
     pub fn begin(&mut self, chunks: Vec<SequenceChunk>) -> Result<(Batch, Step), DecodeError> {
         let windows = vec![Vec::new(); chunks.len()];
         let mut batch = self.enter(BatchInput {
+            history: vec![Vec::new(); chunks.len()],
             chunks,
             windows,
             hidden: None,
@@ -67,8 +63,8 @@ impl ForwardContext<'_> {
     /// Puts a batch in front of the trunk's first layer.
     pub(crate) fn enter(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
         self.check(&input)?;
-        let BatchInput { chunks, windows, hidden, adapters, gates } = input;
-        let blocks = &self.trunk.blocks;
+        let BatchInput { chunks, windows, history, hidden, adapters, gates } = input;
+        let (blocks, ngrams) = (&self.trunk.blocks, self.trunk.tables.embed(self.kernels, &chunks, &history)?);
         let stream = match hidden {
             Some(hidden) => blocks.enter(self.kernels, hidden),
             None => {
@@ -78,7 +74,7 @@ impl ForwardContext<'_> {
         };
         let positions: Vec<_> = chunks.iter().flat_map(|chunk| chunk.past..chunk.past + chunk.tokens.len()).collect();
         let batch = Batch::new(chunks, windows, blocks.angles(&positions), self.trunk.range().start, stream);
-        Ok(Batch { adapters, gates, ..batch })
+        Ok(Batch { adapters, gates, ngrams, ..batch })
     }
 
     fn embedding_rows(&self, chunks: &[SequenceChunk]) -> Result<Vec<f32>, DecodeError> {
@@ -97,14 +93,14 @@ impl ForwardContext<'_> {
         Ok(rows)
     }
 
-    /// What the layer's output will be added to, `[n, d]`.
+    /// What the layer's output will be added to, `[n, residual_width]`.
     pub(crate) fn residual(&self, batch: &Batch) -> Vec<f32> {
-        self.trunk.blocks.to_host(self.kernels.download(batch.residual.clone()))
+        self.trunk.blocks.to_host(self.kernels.download(batch.stream.residual.clone()))
     }
 
     /// All experts that `batch` awaits, as plain values.
     pub fn call(&self, batch: &Batch) -> ExpertCall {
-        let hidden = batch.normed.dims()[1];
+        let hidden = batch.stream.input.dims()[1];
         let (routes, steps) = (batch.routes.clone(), batch.steps.clone());
         ExpertCall { layer: batch.layer(), hidden, rows: self.rows(batch), routes, steps }
     }
@@ -135,13 +131,13 @@ impl ForwardContext<'_> {
                 calls.extend(parts.into_iter().map(|(rows, terms)| (&shared.expert, rows, terms)));
                 PendingShared::AfterPairs
             }
-            Some(shared) => PendingShared::Apart(shared.apply(self.kernels, stream(batch), &adapted)),
+            Some(shared) => PendingShared::Apart(shared.apply(self.kernels, &batch.stream, &adapted)),
         };
         let (work, terms): (Vec<_>, Vec<_>) =
             calls.iter().map(|(expert, rows, terms)| (DeviceWork { expert, rows }, *terms)).unzip();
         let weighted = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
         let weighted = held.iter().flat_map(|(_, group)| &group.pairs).map(weighted).collect();
-        let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.normed, &work, &terms));
+        let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.stream.input, &work, &terms));
         let sums = ExpertSums::new(batch.steps.clone(), self.trunk.config.hidden_size);
         PendingOutputs { values, pairs: weighted, shared, sums }
     }
@@ -164,7 +160,7 @@ impl ForwardContext<'_> {
         if !is_whole || sums.added() != expected {
             return Err(DecodeError::Outputs { expected, found: sums.added() });
         }
-        [batch.residual, batch.normed] = self.finish_layer(batch, &outputs);
+        batch.stream = self.finish_layer(batch, &outputs);
         batch.layer += 1;
         Ok(self.compute_layers(batch))
     }
@@ -179,7 +175,7 @@ impl ForwardContext<'_> {
         if batch.layer == trunk.range().end {
             return Step::Logits(self.outputs(batch));
         }
-        [batch.residual, batch.normed] = self.mix_sequences(batch);
+        batch.stream = self.mix_sequences(batch);
         self.route(batch, trunk.spec.layers()[batch.layer].experts().expect("the layer is not dense"));
         Step::NeedExperts
     }
@@ -191,28 +187,23 @@ impl ForwardContext<'_> {
 
     /// Takes a batch through the dense layer that it [is at](Self::is_at_dense_layer).
     pub(crate) fn compute_dense_layer(&mut self, batch: &mut Batch) {
-        [batch.residual, batch.normed] = self.mix_sequences(batch);
-        [batch.residual, batch.normed] = self.feed_forward(batch, None);
+        batch.stream = self.mix_sequences(batch);
+        batch.stream = self.feed_forward(batch, None);
         batch.layer += 1;
     }
 
     fn feed_forward(&mut self, batch: &Batch, experts: Option<ExpertResults<'_>>) -> Stream {
         let adapted = batch.adapters.of_layer(batch.layer);
-        self.trunk.blocks.feed_forward(self.kernels, batch.layer, stream(batch), experts, &adapted)
+        self.trunk.blocks.feed_forward(self.kernels, batch.layer, &batch.stream, experts, &adapted)
     }
 
     fn mix_sequences(&mut self, batch: &Batch) -> Stream {
-        let (cache, slot, spans) = self.cache.layer(batch.layer, &batch.chunks, &batch.windows);
-        let adapted = batch.adapters.of_layer(batch.layer);
-        let sequences = Sequences {
-            cache,
-            slot,
-            spans: &spans,
-            angles: &batch.angles,
-            adapted: &adapted,
-            journals: &batch.journals,
-        };
-        self.trunk.blocks.mix(self.kernels, batch.layer, stream(batch), sequences)
+        let Batch { layer, chunks, windows, angles, journals, stream, .. } = batch;
+        let (adapted, ngrams) = (&batch.adapters.of_layer(*layer), batch.ngrams.get(layer));
+        self.cache.with_layer(*layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
+            let of = Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams };
+            self.trunk.blocks.mix(self.kernels, *layer, stream, of)
+        })
     }
 
     /// Takes the state of all recurrent layers through the journaled `positions`, from the first of `slots` to the second.
@@ -220,9 +211,10 @@ impl ForwardContext<'_> {
         let fused = self.trunk.blocks.fused().expect("only the tuned executor takes drafts");
         for layer in self.trunk.range() {
             let Some(net) = fused.delta_net(layer) else { continue };
-            let (cache, slot, _) = self.cache.layer(layer, &[], &[]);
             let inputs = journal.read(self.kernels, layer, positions.clone());
-            net.recur(self.kernels, cache, slot, &[state_span(positions.clone(), slots)], inputs);
+            self.cache.with_layer(layer, &[], &[], |Paged { cache, slot, .. }, _| {
+                net.recur(self.kernels, cache, slot, &[state_span(positions.clone(), slots)], inputs)
+            });
         }
     }
 
@@ -230,14 +222,21 @@ impl ForwardContext<'_> {
     fn route(&mut self, batch: &mut Batch, experts: &Experts) {
         let (blocks, selector) = (&self.trunk.blocks, self.trunk.selector(batch.layer));
         let near = self.gate_bias.and_then(|bias| bias.of(batch.layer));
-        let is_plain = near.is_none() && batch.gates.iter().all(Option::is_none);
-        let block = blocks.fused().filter(|_| is_plain).map(|fused| fused.block(batch.layer));
-        batch.on_device = block.and_then(|block| block.route_on(self.kernels, stream(batch)));
+        // A router that chooses by token has no second choice for a gate to prefer.
+        let fixed = selector.experts_of(batch.tokens());
+        let is_plain = fixed.is_some() || (near.is_none() && batch.gates.iter().all(Option::is_none));
+        let block =
+            blocks.fused().filter(|_| is_plain && !selector.repeats_experts()).map(|fused| fused.block(batch.layer));
+        batch.on_device = block.and_then(|block| block.route_on(self.kernels, &batch.stream, fixed.as_deref()));
         if batch.on_device.is_some() {
             return;
         }
-        let scores = blocks.scores(self.kernels, batch.layer, stream(batch));
-        batch.routes = if is_plain {
+        let scores = blocks.scores(self.kernels, batch.layer, &batch.stream);
+        batch.routes = if let Some(fixed) = fixed {
+            let mut scores = self.kernels.download(scores);
+            let rows = scores.chunks_exact_mut(experts.count).zip(fixed.chunks_exact(experts.router.top_k));
+            rows.map(|(row, chosen)| selector.route_to(row, chosen)).collect()
+        } else if is_plain {
             blocks.choose(self.kernels, batch.layer, scores, selector)
         } else {
             let gate = |chunk: usize| batch.gates.get(chunk).and_then(Option::as_deref);
@@ -254,7 +253,7 @@ impl ForwardContext<'_> {
             let rows = self.rows(batch);
             batch.normed_values.insert(rows).chunks_exact(d).map(|row| SumStep::below_normed(row, eps)).collect()
         } else {
-            self.residual(batch).chunks_exact(d).map(SumStep::below).collect()
+            self.residual(batch).chunks_exact(self.trunk.spec.residual_width()).map(SumStep::below).collect()
         };
     }
 
@@ -269,7 +268,7 @@ impl ForwardContext<'_> {
 
     /// After the last layer: the wanted rows of each chunk, as logits if the trunk ends the model and else as hidden rows.
     fn outputs(&mut self, batch: &mut Batch) -> Vec<Vec<f32>> {
-        let Trunk { config, blocks, .. } = self.trunk;
+        let Trunk { config, spec, blocks, .. } = self.trunk;
         let mut first = 0;
         let wanted = batch.chunks.iter().map(|chunk| {
             first += chunk.tokens.len();
@@ -278,8 +277,11 @@ impl ForwardContext<'_> {
         let wanted: Vec<(usize, usize)> = wanted.collect();
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();
         let has_head = self.trunk.has_head();
-        let (source, width) =
-            if has_head { (&batch.normed, config.vocab_size) } else { (&batch.residual, config.hidden_size) };
+        let (source, width) = if has_head {
+            (&batch.stream.input, config.vocab_size)
+        } else {
+            (&batch.stream.residual, spec.residual_width())
+        };
         let mut rows = (!ranges.is_empty()).then(|| self.kernels.select(source, &ranges));
         if has_head {
             rows = rows.map(|normed| blocks.logits(self.kernels, &normed));

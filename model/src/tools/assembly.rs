@@ -13,6 +13,7 @@ use serde_json::{Map, json};
 
 use crate::weights::{
     config::ModelSpec,
+    internal::exported_name,
     layout::{ExpertId, TensorSpec, expert_tensors, published_fused},
     matrix::DType,
     packed::Encoding,
@@ -58,10 +59,10 @@ pub struct Assembly {
 impl Assembly {
     /// The checkpoint of these parts, in shards of at most `shard_bytes` bytes of tensors.
     pub fn of(parts: &[Part], shard_bytes: u64) -> Self {
-        Self::of_tensors(parts, placed(parts), shard_bytes)
+        Self::of_tensors(parts, placed(parts), shard_bytes, &str::to_owned)
     }
 
-    /// The same, with experts fused again if the model's family is published so.
+    /// The same, with experts fused again and tensors renamed if the model's family is published so.
     pub fn as_published(spec: &ModelSpec, parts: &[Part], shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
@@ -89,10 +90,10 @@ impl Assembly {
                 tensors.insert(name, Placed { tensor, sources });
             }
         }
-        Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes)
+        Self::of_tensors(parts, tensors.into_values().collect(), shard_bytes, &|name| exported_name(spec, name))
     }
 
-    fn of_tensors(parts: &[Part], mut tensors: Vec<Placed>, shard_bytes: u64) -> Self {
+    fn of_tensors(parts: &[Part], mut tensors: Vec<Placed>, shard_bytes: u64, rename: &dyn Fn(&str) -> String) -> Self {
         tensors.sort_by_cached_key(|placed| declared(&placed.tensor.name));
         let (mut files, mut runs, mut map) = (Vec::new(), vec![Vec::new(); parts.len()], Map::new());
         let shards = shards(tensors, shard_bytes);
@@ -101,15 +102,15 @@ impl Assembly {
                 1 => "model.safetensors".to_owned(),
                 count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
             };
-            shard.sort_by_cached_key(|placed| (Reverse(width(&placed.tensor)), placed.tensor.name.clone()));
-            let header = header(&shard);
+            shard.sort_by_cached_key(|placed| (Reverse(width(&placed.tensor)), rename(&placed.tensor.name)));
+            let header = header(&shard, rename);
             let mut offset = header.len() as u64;
             for Placed { tensor, sources } in shard {
                 for Source { part, start, bytes } in sources {
                     runs[part].push(Run { start, bytes, file: index, offset });
                     offset += bytes;
                 }
-                map.insert(tensor.name, json!(name));
+                map.insert(rename(&tensor.name), json!(name));
             }
             files.push(WeightFile { name, header, bytes: offset });
         }
@@ -255,19 +256,16 @@ fn shards(tensors: Vec<Placed>, shard_bytes: u64) -> Vec<Vec<Placed>> {
     shards
 }
 
-/// In a file, wider types come first.
-fn width(tensor: &TensorRange) -> u8 {
-    match tensor.dtype {
-        _ if tensor.is_packed() => 0,
-        DType::F16 => 1,
-        DType::BF16 => 2,
-        DType::F32 => 3,
-    }
+/// In a file, wider types come first, so that every tensor is aligned.
+fn width(tensor: &TensorRange) -> Option<usize> {
+    let dtype = Entry::of(tensor).dtype;
+    ["F16", "BF16", "I32", "F32", "I64"].iter().position(|wide| *wide == dtype)
 }
 
 /// The header of a weight file. It is padded to 8 bytes, where that of a blob is padded further.
-fn header(shard: &[Placed]) -> Vec<u8> {
-    let entries: Vec<_> = shard.iter().map(|placed| Entry::of(&placed.tensor)).collect();
+fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
+    let named: Vec<_> = shard.iter().map(|Placed { tensor, .. }| (rename(&tensor.name), tensor)).collect();
+    let entries: Vec<_> = named.iter().map(|(name, tensor)| Entry { name, ..Entry::of(tensor) }).collect();
     let mut header = frame(Some(r#"{"format":"pt"}"#), &entries);
     header.truncate(header.trim_ascii_end().len().next_multiple_of(8));
     let json = header.len() as u64 - 8;
@@ -279,11 +277,27 @@ fn header(shard: &[Placed]) -> Vec<u8> {
 mod tests {
     use std::path::{Path, PathBuf};
 
+    use safetensors::SafeTensors;
+
     use super::*;
     use crate::weights::{checkpoint::Checkpoint, parts::kinds, parts::parts};
 
-    /// These also store an image encoder or a prediction layer. Only their text model is put together again.
-    const WITH_OTHER_TENSORS: [&str; 4] = ["deepseek-v3", "gemma4", "glm4-moe", "qwen3_5-moe"];
+    /// These also store an image encoder, a prediction layer or constants. Only the weights of their text model are put
+    /// together again.
+    const WITH_OTHER_TENSORS: &[&str] = &[
+        "deepseek-v3",
+        "deepseek-v4",
+        "gemma4",
+        "glm4-moe",
+        "kimi-k25",
+        "qwen3-vl-moe",
+        "qwen3_5",
+        "qwen3_5-moe",
+        "qwen4-exp",
+        "qwen4-exp-text",
+        "deepseek-v4-fp4",
+        "kimi-k2-int4",
+    ];
 
     /// The bundled model, and a tiny one of each family.
     fn checkpoints() -> Vec<PathBuf> {
@@ -321,7 +335,9 @@ mod tests {
 
     #[test]
     fn a_checkpoint_of_one_file_is_put_together_to_the_byte() {
-        for dir in checkpoints() {
+        let quantized = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quantized");
+        for dir in checkpoints().into_iter().chain(["deepseek-v4-fp4", "kimi-k2-int4"].map(|name| quantized.join(name)))
+        {
             let source = std::fs::read(dir.join("model.safetensors")).unwrap();
             let checkpoint = Checkpoint::open(&dir).unwrap();
             let parts = parts(&checkpoint);
@@ -333,6 +349,17 @@ mod tests {
             if !WITH_OTHER_TENSORS.iter().any(|name| dir.ends_with(name)) {
                 assert!(written == files, "{}", dir.display());
                 continue;
+            }
+            if ["deepseek-v4", "deepseek-v4-fp4", "kimi-k2-int4", "kimi-k25", "qwen3-vl-moe"]
+                .iter()
+                .any(|name| dir.ends_with(name))
+            {
+                let [original, exported] = [&files[0], &written[0]].map(|file| SafeTensors::deserialize(file).unwrap());
+                for (name, tensor) in exported.iter() {
+                    assert!(original.tensor(name).is_ok_and(|original| original == tensor), "{name}");
+                    let offset = tensor.data().as_ptr().addr() - written[0].as_ptr().addr();
+                    assert!(offset.is_multiple_of(tensor.dtype().bitsize() / 8), "{name}");
+                }
             }
             let out = tempfile::tempdir().unwrap();
             std::fs::copy(dir.join("config.json"), out.path().join("config.json")).unwrap();

@@ -1,13 +1,18 @@
 //! The routers and experts of the newer families under a gate bias, the trained predictor and disk offload.
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use coel_model::{
-    nn::{batch::Want, router::GateBias},
+    gate::Fitter,
+    nn::{
+        batch::Want,
+        router::{GateBias, Selector},
+    },
     offload::trained::{Horizon, PredictorMode},
     serve::{
         device::Device,
         engine::{Engine, EngineOptions, block_on},
+        session::SessionOptions,
         setup::{EngineSetup, ExecutorKind},
     },
     weights::{checkpoint::Checkpoint, layout},
@@ -36,7 +41,7 @@ fn run(engine: &Engine) -> (Vec<f32>, usize) {
 
 #[test]
 fn a_gate_bias_moves_the_choice_and_keeps_each_routers_weights() {
-    for name in ["gpt-oss", "gemma4", "deepseek-v3"] {
+    for name in ["gpt-oss", "gemma4", "deepseek-v3", "deepseek-v4"] {
         let checkpoint = open(&format!("families/{name}"));
         let config = checkpoint.config();
         let near =
@@ -57,12 +62,64 @@ fn a_gate_bias_moves_the_choice_and_keeps_each_routers_weights() {
 }
 
 #[test]
+fn routes_by_token_are_predicted_exactly_and_no_gate_changes_them() {
+    let checkpoint = open("families/deepseek-v4");
+    let (config, tokens) = (checkpoint.config(), tokens(LENGTH, 1));
+    let engine =
+        start(&checkpoint, ExecutorKind::Tuned, EngineOptions { measure_recall: true, ..EngineOptions::default() });
+    block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+    let routes = |gate| {
+        let mut session = engine.open_session_with(LENGTH, SessionOptions::default().with_gate(gate)).unwrap();
+        block_on(session.advance_watched(&tokens, Want::All)).unwrap().1
+    };
+    let (plain, recall) = (routes(None), engine.offload_stats().recall[1].early);
+    assert!(recall.pairs > 0 && recall.found == recall.pairs, "{recall:?}");
+
+    let costs =
+        vec![Vec::from_iter((0..config.num_experts).map(|expert| (expert % 2) as f32)); config.num_hidden_layers];
+    let near = costs.iter().map(|layer| layer.iter().map(|cost| *cost == 0.0).collect()).collect();
+    let fitter = block_on(Fitter::new(&engine, std::slice::from_ref(&tokens), costs, ())).unwrap();
+    let gated = routes(block_on(fitter.fit(10.0)).unwrap().gate);
+    engine.set_gate_bias(Some(GateBias { strengths: vec![3.0], near }));
+    for changed in [gated, routes(None)] {
+        assert!(changed[..2] == plain[..2] && changed[2..] != plain[2..]);
+    }
+}
+
+#[test]
+fn a_token_may_have_the_same_expert_twice() {
+    let (source, dir) = (open("families/deepseek-v4"), tempfile::tempdir().unwrap());
+    let (table, file) = (source.tensors().get("model.layers.0.mlp.gate.tid2eid").unwrap(), &source.weight_files()[0]);
+    let mut bytes = fs::read(file).unwrap();
+    bytes[table.offset as usize..][..table.bytes.len()].as_chunks_mut().0.fill(3i64.to_le_bytes());
+    fs::write(dir.path().join("model.safetensors"), bytes).unwrap();
+    fs::copy(file.with_file_name("config.json"), dir.path().join("config.json")).unwrap();
+    let checkpoint = Checkpoint::open(dir.path()).unwrap();
+    let repeats =
+        |layer| Selector::read(checkpoint.spec(), layer, checkpoint.tensors()).unwrap().unwrap().repeats_experts();
+    assert_eq!([0, 1].map(repeats), [true, false]);
+    let scale = checkpoint.spec().layers()[0].experts().unwrap().router.scale;
+    for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
+        let engine = start(&checkpoint, executor, EngineOptions::default());
+        block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+        let (_, routes) = block_on(engine.open_session(2).unwrap().advance_watched(&[5, 9], Want::All)).unwrap();
+        let found = Vec::from_iter(routes[0].iter().flatten().map(|route| (route.expert, route.weight)));
+        assert_eq!(found, [(0, 0.0), (3, scale)].repeat(2), "{executor}");
+    }
+}
+
+#[test]
 fn packed_and_biased_experts_on_disk_have_the_same_bits_and_are_predicted() {
     for path in [
         "families/gpt-oss",
         "families/deepseek-v3",
         "quantized/gpt-oss-mxfp4",
         "quantized/deepseek-v3-fp8",
+        "families/qwen4-exp",
+        "quantized/deepseek-v4-fp4",
+        "quantized/kimi-k2-int4",
+        "families/qwen3-vl-moe",
+        "families/deepseek-v4",
         "gguf/gemma4.gguf",
     ] {
         let checkpoint = open(path);

@@ -23,7 +23,7 @@ use serde_json::Value;
 
 pub use crate::model_files::{FILES, files_beside};
 use crate::{
-    config::{ModelConfig, ModelSpec},
+    config::{Family, ModelConfig, ModelSpec},
     error::LoadError,
     gguf, hub_cache,
     input::{fault, json, target::is_clutter},
@@ -121,7 +121,7 @@ impl Checkpoint {
         }
         let mut tensors = Tensors::merge(parts)?;
         for (whole, pieces) in config.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
-            tensors.cut(&whole, pieces)?;
+            tensors.cut(&whole, pieces).map_err(|error| with_version_remedy(&spec, error))?;
         }
         let hash_constants = ngram_table::arrange(&spec, &mut tensors)?;
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
@@ -292,6 +292,19 @@ impl Checkpoint {
             return Err(LoadError::Unused { file, tensor: name.to_owned() });
         }
         Ok(())
+    }
+}
+
+/// Explains experts of Qwen3-VL whose orientation is not the one that `config.json` implies.
+fn with_version_remedy(spec: &ModelSpec, error: LoadError) -> LoadError {
+    let LoadError::Shape { file, tensor, expected, found } = &error else { return error };
+    match expected[..] {
+        [experts, rows, cols] if spec.family() == Family::Qwen3VlMoe && *found == [experts, cols, rows] => {
+            let major = if spec.has_sliceable_experts() { 4 } else { 5 };
+            let remedy = format!("set transformers_version in config.json to \"{major}.0\"");
+            LoadError::invalid(file, format!("tensor {tensor} has the shape that transformers {major} saves; {remedy}"))
+        }
+        _ => error,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::gguf::model::check_gguf_architecture;
+pub use crate::layer_weights::blank::blank_expert;
 pub use crate::layer_weights::modules::{Cut, cuts, modules, rearranged_weights};
 pub use crate::layer_weights::token_experts::token_experts;
 pub use crate::layout::{
@@ -26,6 +27,13 @@ pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
 /// Whether the model's `config.json` is that of a multimodal model around it.
 pub fn is_wrapped(spec: &ModelSpec) -> bool {
     spec.is_wrapped
+}
+
+/// The name under which an exported checkpoint has the tensor that a part calls `name`.
+pub fn exported_name(spec: &ModelSpec, name: &str) -> String {
+    let family = spec.family();
+    let is_as_published = !spec.is_gguf() && spec.is_wrapped == family.is_multimodal();
+    family.spelling().export.filter(|_| is_as_published).map_or_else(|| name.to_owned(), |export| export(name))
 }
 
 /// The small tensors that [`check_hash_constants`] reads. They are in no part.

@@ -5,6 +5,7 @@
 //! [`Role`] describes. A matrix is copied only if it has to be rearranged.
 
 mod arrangement;
+pub(crate) mod blank;
 pub(crate) mod modules;
 mod rearrange;
 pub(crate) mod token_experts;
@@ -137,20 +138,21 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
     let form = spec.storage().experts;
     let (matrices, biases) = list.split_at(if form == ExpertForm::Separate { 3 } else { 2 });
     let mut biases = biases.iter().map(|bias| values(tensors, bias)).collect::<Result<Vec<_>, _>>()?;
-    let read = |TensorSpec { name, shape }: &TensorSpec| match form {
+    let transposed = |TensorSpec { name, shape }: &TensorSpec| {
+        let stored = tensors.matrix(name, shape)?;
+        let transposed = transpose_runs(&stored, stored.rows());
+        stored.memory().release();
+        Ok::<_, LoadError>(transposed)
+    };
+    let read = |tensor @ TensorSpec { name, shape }: &TensorSpec| match form {
         ExpertForm::Separate | ExpertForm::Interleaved => tensors.weight(name, [shape[0], shape[1]]),
-        ExpertForm::Transposed | ExpertForm::TransposedHalves => {
-            let stored = tensors.matrix(name, shape)?;
-            let transposed = transpose_runs(&stored, stored.rows());
-            stored.memory().release();
-            Ok(transposed.into())
-        }
+        ExpertForm::Transposed | ExpertForm::TransposedHalves => transposed(tensor).map(Weight::from),
     };
     let weights = match form {
         ExpertForm::Separate => [read(&matrices[0])?, read(&matrices[1])?, read(&matrices[2])?],
         ExpertForm::TransposedHalves => {
-            let both = read(&matrices[0])?;
-            let [gate, up] = runs(1, [both.rows() / 2; 2]).map(|rows| select_rows(&both, &rows));
+            let (both, width) = (transposed(&matrices[0])?, spec.config().moe_intermediate_size);
+            let [gate, up] = [0..width, width..2 * width].map(|rows| both.row_range(rows).expect("a half").into());
             [gate, up, read(&matrices[1])?]
         }
         ExpertForm::Interleaved | ExpertForm::Transposed => {

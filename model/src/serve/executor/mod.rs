@@ -22,6 +22,7 @@ use coel_kernels::{
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
+    internal::blank_expert,
     layout::ExpertId,
     memory::MappedFiles,
     packed::Encoding,
@@ -313,7 +314,11 @@ impl Executor {
 
     /// Holds an expert on disk, from where it is read when it is needed. It replaces another one of this id.
     pub(crate) fn load_expert_on_disk(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
-        let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
+        // Only shapes and types are needed here. Converting each expert would read the whole model.
+        let weights = match blank_expert(&self.state.spec, id, tensors) {
+            Some([gate, up, down]) => Gated { gate, up, down },
+            None => expert_weights_with_spec(&self.state.spec, id, tensors)?,
+        };
         if self.disk.is_none() {
             let budget = self.state.accounts(|accounts| accounts.disk_cache_bytes);
             let disk = DiskOffload::new(budget, self.state.options.readers);

@@ -5,10 +5,10 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    layer_weights::{LayerWeights, token_experts::token_experts},
+    layer_weights::{LayerWeights, blank::blank_expert, expert, token_experts::token_experts},
     ngram_table::NgramTable,
     parts::{Entry, Part, frame, part_kinds, parts},
-    slices::Precision,
+    slices::{Precision, Weight},
     slicing::{part_slices::write_part, quantized::ExactOnly, slice_checkpoint, widened_parts},
 };
 
@@ -180,8 +180,8 @@ fn routes_by_token_survive_blobs_and_slices() {
 }
 
 #[test]
-fn unknown_and_repeated_experts_are_refused() {
-    for last in [[1, 3], [1, -1], [1, 1], [1, 1 << 32]] {
+fn unknown_experts_are_refused() {
+    for last in [[1, 3], [1, -1], [1, 1 << 32]] {
         let dir = with_routes("I64", 8, last).write();
         let checkpoint = Checkpoint::open(dir.path()).unwrap();
         let message = token_experts(checkpoint.spec(), 0, checkpoint.tensors()).unwrap_err().to_string();
@@ -226,7 +226,9 @@ fn int4_has_its_published_values() {
     };
     let scales = [0.75, 129.0 / (1 << 24) as f32];
     assert_eq!(read(scales).unwrap(), (0..64).map(|at| ((at % 15) as f32 - 8.0) * scales[at / 32]).collect::<Vec<_>>());
-    assert!(read([1.0, 1e6]).unwrap_err().to_string().contains("w2.weight_scale has the scale"));
+    assert!(read([1.0, 1e6]).unwrap()[32..].iter().all(|value| !value.is_finite()));
+    let message = nibbles(("weight_packed", "I32", 4), ("weight_scale", "F32", &[0; 8])).unwrap_err().to_string();
+    assert!(message.contains("w2.weight_scale") && message.contains("BF16 and F16"), "{message}");
 }
 
 #[test]
@@ -247,4 +249,49 @@ fn dense_qwen3_5_and_qwen3_next_have_an_mtp_layer() {
         LayerWeights::read(&mtp.extended, mtp.layer, &tensors).unwrap();
         assert_eq!((mtp.experts().count(), &mtp.input(&tensors).unwrap().0[0][..]), (experts, &[1.0; 32][..]));
     }
+}
+
+/// A copy of a tiny checkpoint's weights and configuration.
+fn copy_of(fixture: &str) -> TempDir {
+    let (from, to) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests").join(fixture), TempDir::new().unwrap());
+    for file in [SINGLE, "config.json"] {
+        fs::copy(from.join(file), to.path().join(file)).unwrap();
+    }
+    to
+}
+
+#[cfg(unix)]
+#[test]
+fn a_blank_expert_has_the_form_of_the_real_one_and_reads_nothing() {
+    for fixture in ["quantized/deepseek-v4-fp4", "quantized/kimi-k2-int4", "families/qwen3-vl-moe"] {
+        let dir = copy_of(fixture);
+        let checkpoint = Checkpoint::open(dir.path()).unwrap();
+        let (spec, id) = (checkpoint.spec(), layout::experts(checkpoint.config()).last().unwrap());
+        let form = |weight| {
+            let Weight::Exact(matrix) = &weight else { unreachable!() };
+            (weight.is_mapped(), matrix.rows(), matrix.cols(), matrix.dtype(), matrix.encoding())
+        };
+        let tensors = checkpoint.expert(id);
+        let real = expert(spec, id, &tensors).unwrap().map(form);
+        fs::write(dir.path().join(SINGLE), []).unwrap();
+        assert_eq!(blank_expert(spec, id, &tensors).unwrap().map(form), real, "{fixture}");
+        tensors.intact().unwrap();
+        assert!(blank_expert(spec, ExpertId { index: 0, ..id }, &tensors).is_none());
+        assert!(blank_expert(spec, id, checkpoint.tensors()).is_none());
+    }
+}
+
+#[test]
+fn qwen3_vl_with_the_wrong_version_names_the_right_one() {
+    let dir = copy_of("families/qwen3-vl-moe");
+    let open = |version: &str| {
+        let path = dir.path().join("config.json");
+        let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        config["transformers_version"] = json!(version);
+        fs::write(path, config.to_string()).unwrap();
+        Checkpoint::open(dir.path())
+    };
+    let message = open("5.2.0").unwrap_err().to_string();
+    assert!(message.contains(r#"set transformers_version in config.json to "4.0""#), "{message}");
+    open("4.0").unwrap();
 }

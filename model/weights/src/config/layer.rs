@@ -442,6 +442,7 @@ pub struct Router {
     /// Whether the layer has `ExpertScales`.
     pub expert_scales: bool,
     /// Whether `chosen` is the token's row of `TokenExperts`, whatever the scores. The layer then has no `SelectionBias`.
+    /// The weights of an expert that the row repeats add up.
     pub hashed: bool,
 }
 

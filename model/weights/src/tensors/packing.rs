@@ -6,13 +6,13 @@
 //! | block FP8 | `NAME`: F8_E4M3, and `NAME_scale_inv`: one float or F8_E8M0 per block |
 //! | MXFP4 | `NAME_blocks`: U8 `[.., cols / 32, 16]`, and `NAME_scales`: U8 `[.., cols / 32]` |
 //! | DeepSeek's MXFP4 | `NAME`: I8 `[.., cols / 2]`, and `NAME_scale_inv`: F8_E8M0 `[.., cols / 32]` |
-//! | compressed-tensors int4 | `NAME_packed`: I32 `[.., cols / 8]`, and `NAME_scale`: floats `[.., cols / 32]` |
+//! | compressed-tensors int4 | `NAME_packed`: I32 `[.., cols / 8]`, and `NAME_scale`: BF16 or F16 `[.., cols / 32]` |
 //! | a hashed router's table | `NAME`: I64 or I32; in blobs the latter is `NAME@I32` |
 //!
 //! Names without `@` are published forms. [`Tensors`] lists each under `NAME` with its logical shape. It keeps the
 //! scales under their own name, because they may come from another shard, but does not list them.
 
-use half::f16;
+use half::{f16, vec::HalfFloatVecExt};
 use safetensors::{Dtype, tensor::Metadata};
 
 use super::{TensorView, Tensors};
@@ -203,6 +203,7 @@ impl Tensors {
         let (fits, accepted) = match (packing, self.packing(&scales)) {
             (Packing::Mxfp4, found) => (found == Some(Packing::Exponents), "U8"),
             (Packing::Fp4, found) | (Packing::Fp8, found @ Some(_)) => (found == Some(Packing::E8m0), "F8_E8M0"),
+            (Packing::Int4, _) => (view.element != super::ElementType::Weight(DType::F32), "BF16 and F16"),
             (_, found) => (found.is_none(), "BF16, F16 and F32"),
         };
         if !fits || !matches!(view.element, super::ElementType::Weight(_)) {
@@ -283,16 +284,9 @@ impl Tensors {
     }
 
     /// Int4's scales as the F16 of Q4_0. BF16 converts exactly from 2^-17 on; smaller scales change by at most 2^-25.
+    /// One above 65504 becomes infinite. No value is refused here, because an expert on disk is checked without being read.
     fn half_scales(&self, scales: &Scales) -> Result<Vec<[u8; 2]>, LoadError> {
-        let convert = |scale: f32| {
-            let half = f16::from_f32(scale);
-            if (half.to_f32() - scale).abs() <= f16::MIN_POSITIVE_SUBNORMAL.to_f32() / 2.0 {
-                return Ok(half.to_le_bytes());
-            }
-            let why = format!("tensor {} has the scale {scale:e}; int4 scales must be values of F16", scales.name);
-            Err(LoadError::invalid(&self.sources[scales.view.source], why))
-        };
-        self.floats(&scales.name)?.1.into_iter().map(convert).collect()
+        Ok(Vec::<f16>::from_f32_slice(&self.floats(&scales.name)?.1).into_iter().map(f16::to_le_bytes).collect())
     }
 }
 

@@ -24,7 +24,12 @@ pub(super) const FAMILY: Definition = Definition {
         ..deepseek_v3::FAMILY.defaults
     },
     dialect: Dialect { rotary: RotaryKeys::ByLayerType, ..Dialect::USUAL },
-    spelling: Spelling { expert: ["w1", "w3", "w2"], rename: Some(rename), ..deepseek_v3::FAMILY.spelling },
+    spelling: Spelling {
+        expert: ["w1", "w3", "w2"],
+        rename: Some(rename),
+        export: Some(export),
+        ..deepseek_v3::FAMILY.spelling
+    },
     describe,
     ..deepseek_v3::FAMILY
 };
@@ -192,50 +197,51 @@ fn entry<'a, T>(field: &'static str, list: &'a Option<Vec<T>>, layer: usize) -> 
     list.as_ref().map(|list| list.get(layer).ok_or_else(|| short(list))).transpose()
 }
 
-/// Translates the published names to those of transformers, word by word.
+/// Pieces of the published names, and what transformers has for them. They are replaced in this order.
+const NAMES: &[[&str; 2]] = &[
+    [".embed.", ".embed_tokens."],
+    [".head.", ".lm_head."],
+    [".hc_head_", ".hc_head.hc_"],
+    [".hc_attn_", ".attn_hc."],
+    [".hc_ffn_", ".ffn_hc."],
+    [".attn_norm.", ".input_layernorm."],
+    [".ffn_norm.", ".post_attention_layernorm."],
+    [".attn_sink", ".sinks"],
+    [".q_norm.", ".q_a_norm."],
+    [".compressor.norm.", ".compressor.kv_norm."],
+    [".compressor.wgate.", ".compressor.gate_proj."],
+    [".ape", ".position_bias"],
+    [".attn.indexer.compressor.", ".attn.compressor.indexer."],
+    [".attn.indexer.wq_b.", ".attn.compressor.indexer.wq_b."],
+    [".attn.indexer.weights_proj.", ".attn.compressor.indexer.scorer.weights_proj."],
+    [".wq_a.", ".q_a_proj."],
+    [".wq_b.", ".q_b_proj."],
+    [".wkv.", ".kv_proj."],
+    [".wo_a.", ".o_a_proj."],
+    [".wo_b.", ".o_b_proj."],
+    [".gate.bias", ".gate.e_score_correction_bias"],
+    [".shared_experts.w1.", ".shared_experts.gate_proj."],
+    [".shared_experts.w2.", ".shared_experts.down_proj."],
+    [".shared_experts.w3.", ".shared_experts.up_proj."],
+    [".attn.", ".self_attn."],
+    [".ffn.", ".mlp."],
+];
+
 fn rename(stored: &str) -> Option<String> {
-    let (mut words, mut parent) = (vec!["model"], "");
-    for word in stored.strip_prefix("model.").unwrap_or(stored).split('.') {
-        let renamed = match (std::mem::replace(&mut parent, word), word) {
-            ("", "mtp") => return None,
-            ("", "embed") => "embed_tokens",
-            ("", "head" | "lm_head") => {
-                words.clear();
-                "lm_head"
-            }
-            (_, "hc_head_fn") => "hc_head.hc_fn",
-            (_, "hc_head_base") => "hc_head.hc_base",
-            (_, "hc_head_scale") => "hc_head.hc_scale",
-            (_, "hc_attn_fn") => "attn_hc.fn",
-            (_, "hc_attn_base") => "attn_hc.base",
-            (_, "hc_attn_scale") => "attn_hc.scale",
-            (_, "hc_ffn_fn") => "ffn_hc.fn",
-            (_, "hc_ffn_base") => "ffn_hc.base",
-            (_, "hc_ffn_scale") => "ffn_hc.scale",
-            (_, "attn") => "self_attn",
-            (_, "ffn") => "mlp",
-            (_, "attn_norm") => "input_layernorm",
-            (_, "ffn_norm") => "post_attention_layernorm",
-            (_, "attn_sink") => "sinks",
-            (_, "q_norm") => "q_a_norm",
-            (_, "wq_a") => "q_a_proj",
-            (_, "wq_b") => "q_b_proj",
-            (_, "wkv") => "kv_proj",
-            (_, "wo_a") => "o_a_proj",
-            (_, "wo_b") => "o_b_proj",
-            (_, "ape") => "position_bias",
-            ("attn" | "compressor", "norm") => "kv_norm",
-            ("attn", "indexer") => "compressor.indexer",
-            ("indexer", "compressor") => continue,
-            ("indexer", "weights_proj") => "scorer.weights_proj",
-            ("gate", "bias") => "e_score_correction_bias",
-            (_, "wgate") | ("shared_experts", "w1") => "gate_proj",
-            ("shared_experts", "w2") => "down_proj",
-            ("shared_experts", "w3") => "up_proj",
-            (module, "scale") if !module.ends_with("_hc") => "weight_scale_inv",
-            _ => word,
-        };
-        words.push(renamed);
+    let inner = Some(stored.strip_prefix("model.").unwrap_or(stored)).filter(|name| !name.starts_with("mtp."))?;
+    // transformers saves this norm under a third name.
+    let mut name = format!("model.{inner}").replace(".attn.norm.", ".attn.kv_norm.");
+    if let Some(module) = name.strip_suffix(".scale").filter(|module| !module.ends_with("_hc")) {
+        name = format!("{module}.weight_scale_inv");
     }
-    Some(words.join("."))
+    Some(replaced(name, NAMES.iter().copied().chain([["model.lm_head.", "lm_head."]])))
+}
+
+fn export(name: &str) -> String {
+    let name = format!(".{}", name.strip_prefix("model.").unwrap_or(name)).replace(".weight_scale_inv", ".scale");
+    replaced(name, NAMES.iter().rev().map(|&[published, own]| [own, published])).split_off(1)
+}
+
+fn replaced(name: String, pairs: impl Iterator<Item = [&'static str; 2]>) -> String {
+    pairs.fold(name, |name, [from, to]| if name.contains(from) { name.replace(from, to) } else { name })
 }

@@ -8,7 +8,11 @@ pub(super) const FAMILY: Definition = Definition {
     name: "KimiK25ForConditionalGeneration",
     model_type: "kimi_k2",
     dialect: Dialect { multimodal: Some(["Kimi_K25ForConditionalGeneration", "kimi_k25"]), ..Dialect::USUAL },
-    spelling: Spelling { rename: Some(rename), ..deepseek_v3::FAMILY.spelling },
+    spelling: Spelling {
+        rename: Some(rename),
+        export: Some(|name| format!("language_model.{name}")),
+        ..deepseek_v3::FAMILY.spelling
+    },
     ..deepseek_v3::FAMILY
 };
 

@@ -171,6 +171,8 @@ pub(crate) struct Spelling {
     pub fused: &'static [FusedNames],
     /// Translates other names that checkpoints use, and keeps the layout's. `None` skips a tensor.
     pub rename: Option<fn(&str) -> Option<String>>,
+    /// Translates the layout's names to the published ones, where other programs read only those.
+    pub export: Option<fn(&str) -> String>,
 }
 
 impl Spelling {
@@ -187,6 +189,7 @@ impl Spelling {
         published: None,
         fused: &[Self::FUSED],
         rename: None,
+        export: None,
     };
 }
 

@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::{
     Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, ExpertForm,
-    FeedForward, QkNorm, Spelling, qwen3_moe, size,
+    FeedForward, QkNorm, Source, Spelling, qwen3_moe, size,
 };
 
 pub(super) const FAMILY: Definition = Definition {
@@ -19,7 +19,12 @@ pub(super) const FAMILY: Definition = Definition {
         ..qwen3_moe::FAMILY.defaults
     },
     dialect: Dialect { multimodal: Some(["Qwen3VLMoeForConditionalGeneration", "qwen3_vl_moe"]), ..Dialect::USUAL },
-    spelling: Spelling { published: Some(Spelling::FUSED), fused: &[], ..Spelling::USUAL },
+    spelling: Spelling {
+        published: Some(Spelling::FUSED),
+        fused: &[],
+        export: Some(|name| name.replacen("model.", "model.language_model.", 1)),
+        ..Spelling::USUAL
+    },
     describe,
     ..qwen3_moe::FAMILY
 };
@@ -40,9 +45,10 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let width = size("moe_intermediate_size", keys.moe_intermediate_size.unwrap_or(1408))?;
     let experts = FeedForward::Sparse(common.experts(EXPERTS, width, true)?);
     let mut description = common.with_dense_layers(common.layers(attention, experts, common.full_attention(None)?))?;
-    // transformers 4, which wrote the published checkpoints, holds these experts transposed. Their two tensors cannot both
-    // be square, so a checkpoint in the other form fails the check of shapes.
-    if !common.source.is_gguf() && keys.transformers_version.is_none_or(|version| version.starts_with("4.")) {
+    // transformers 4, which wrote the published checkpoints, holds these experts transposed. Shapes cannot decide, because a
+    // peer lays out the parts from the configuration alone. The two tensors cannot both be square, so the other form is refused.
+    let is_fused = matches!(common.source, Source::Plain | Source::Fp8 { .. });
+    if is_fused && keys.transformers_version.is_none_or(|version| version.starts_with("4.")) {
         description.storage.experts = ExpertForm::TransposedHalves;
     }
     Ok(description)

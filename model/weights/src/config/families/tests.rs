@@ -207,7 +207,7 @@ fn qwen3_vl_experts_have_the_form_of_the_transformers_that_saved_them() {
     }
 }
 
-/// An exported checkpoint has the layout's names.
+/// The export of a GGUF file has the layout's names.
 #[test]
 fn renaming_keeps_the_names_of_the_layout() {
     for spec in [deepseek_v4(), kimi_k25(), minimax_m2()].iter().map(parse) {
@@ -216,6 +216,11 @@ fn renaming_keeps_the_names_of_the_layout() {
             assert_eq!(layout::canonical(&spec, &tensor.name), Some(tensor.name));
         }
     }
+}
+
+#[test]
+fn qwen3_vl_in_int4_has_separate_experts() {
+    assert!(parse(&changed(qwen3_vl(), &int4(32, true))).has_sliceable_experts());
 }
 
 #[test]
@@ -292,6 +297,7 @@ fn only_the_text_model_is_loaded() {
         (deepseek_v3(), "model.layers.60.mlp.gate.weight", own("model.layers.60.mlp.gate.weight")),
         (deepseek_v3(), "model.layers.61.eh_proj.weight", None),
         (qwen3_next(), "mtp.fc.weight", None),
+        (deepseek_v4(), "model.layers.0.attn.norm.weight", own("model.layers.0.self_attn.kv_norm.weight")),
         (deepseek_v4(), "mtp.0.attn.wkv.scale", None),
         (kimi_k25(), "language_model.lm_head.weight", own("lm_head.weight")),
         (kimi_k25(), "mm_projector.proj.0.weight", None),
