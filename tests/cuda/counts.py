@@ -20,6 +20,8 @@ from devices import HERE, events, on_mock
 MODELS = HERE.parents[1] / "model/tests"
 # Uploads are bounded too, because CubeCL waits for the device after every 64.
 LIMITS = {"sync": 4, "download": 3, "upload": 7}
+# Side caches have page tables of their own, and pooled groups have angles. Hash routes and n-grams come from the host.
+MORE_UPLOADS = {"qwen4-exp.gguf": 11, "deepseek-v4-fp4.gguf": 15}
 # No model ends its text early after this prompt.
 PROMPT, TOKENS = "b", 5
 # Deeper than that interval.
@@ -67,9 +69,10 @@ def main() -> None:
             models += [deepened(arguments.coel, family, folder) for family in ("llama", "qwen3-moe")]
         for model, counts in zip(models, pool.map(count, itertools.repeat(arguments.coel), models), strict=True):
             print(f"{model.name:24}", *(f"{kind} {counts[kind]:<4}" for kind in ("launch", *LIMITS)), flush=True)
-            failed |= not all(0 < counts[kind] <= limit for kind, limit in LIMITS.items())
+            limits = LIMITS | {"upload": MORE_UPLOADS.get(model.name, LIMITS["upload"])}
+            failed |= not all(0 < counts[kind] <= limit for kind, limit in limits.items())
     if failed:
-        sys.exit(f"a token may take at most {LIMITS}")
+        sys.exit(f"a token may take at most {LIMITS}, or these uploads: {MORE_UPLOADS}")
 
 
 if __name__ == "__main__":

@@ -179,6 +179,13 @@ class Faults(Case):
         # Matmuls are right, so only a check of a whole layer notices.
         self.assert_refused("self-check failed", "differs from the CPU", MOCK_CUDA_CORRUPT="run")
 
+    def test_a_kernel_of_one_family_is_checked_only_for_it(self) -> None:
+        flags = ["--model", str(HERE.parents[1] / "model/tests/families/deepseek-v4"), "--device", "cuda:0"]
+        run = coel("generate", *flags, "--max-tokens", "1", "b", MOCK_CUDA_CORRUPT="pool_groups")
+        self.assertNotEqual(run.status, 0)
+        self.assertIn("self-check failed: mixed streams", run.stderr)
+        self.assert_answers(generate("cuda:0", MOCK_CUDA_CORRUPT="pool_groups"), on_gpu=True)
+
     def test_wrong_results_on_burn(self) -> None:
         self.assert_refused("self-check failed", "differs from the CPU", executor="burn", MOCK_CUDA_CORRUPT="unary")
 

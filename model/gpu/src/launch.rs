@@ -7,7 +7,7 @@ use cubecl::prelude::*;
 
 use crate::device::{
     append::{Projected, ProjectedLaunch},
-    attention::{Pages, PagesLaunch},
+    attention::{Pages, PagesLaunch, View, ViewLaunch},
     delta::{Rates, RatesLaunch},
     memory::{Parts, PartsLaunch},
     norm::{Norm, NormLaunch},
@@ -43,6 +43,8 @@ arguments! {
     ProductLaunch<R> => Product,
     ProjectedLaunch<R> => Projected,
     RatesLaunch<R> => Rates,
+    SequenceArg<R, View> => Sequence<View>,
+    ViewLaunch<R> => View,
 }
 
 /// `launch!(module::kernel::Kernel, queue, cubes, threads, [arguments], [constants])` on the runtime `R`. Unsafe: bounds are not checked.

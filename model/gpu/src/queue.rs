@@ -236,24 +236,27 @@ impl Scratch {
     }
 }
 
-/// A value on the device that is made again only when its key changes, or after a fault, which may have struck its upload.
+/// Values on the device for the `N` most recently used keys. They are made again after a fault, which may have struck an upload.
 #[derive(Debug)]
-pub(crate) struct Memo<K, V>(Option<(K, u64, Arc<V>)>);
+pub(crate) struct Memo<K, V, const N: usize = 1>([Option<(K, u64, Arc<V>)>; N]);
 
-impl<K, V> Default for Memo<K, V> {
+impl<K, V, const N: usize> Default for Memo<K, V, N> {
     fn default() -> Self {
-        Self(None)
+        Self([const { None }; N])
     }
 }
 
-impl<K: PartialEq, V> Memo<K, V> {
+impl<K: PartialEq, V, const N: usize> Memo<K, V, N> {
     pub(crate) fn get(&mut self, key: K, make: impl FnOnce(&K) -> V) -> Arc<V> {
         let faults = FAULTS.load(Ordering::Relaxed);
-        self.0.take_if(|(old, faults_then, _)| *old != key || *faults_then != faults);
+        let found =
+            self.0.iter().position(|kept| kept.as_ref().is_some_and(|(old, then, _)| *old == key && *then == faults));
+        self.0[..=found.unwrap_or(N - 1)].rotate_right(1);
+        self.0[0].take_if(|_| found.is_none());
         let made = || {
             let value = Arc::new(make(&key));
             (key, faults, value)
         };
-        self.0.get_or_insert_with(made).2.clone()
+        self.0[0].get_or_insert_with(made).2.clone()
     }
 }

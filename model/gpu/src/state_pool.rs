@@ -121,7 +121,8 @@ impl StatePool {
                     z.len() as u32,
                     value_dim as u32,
                     weights.eps
-                ]
+                ],
+                [weights.sigmoid_gate]
             );
         }
     }

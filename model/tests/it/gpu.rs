@@ -92,6 +92,14 @@ fn the_newer_families_match_transformers() {
         ("deepseek-v3", 1e-4),
         ("glm4-moe", 1e-4),
         ("glm4-moe-lite", 1e-4),
+        ("qwen3_5", 1e-4),
+        ("qwen3-next", 1e-4),
+        ("qwen3-vl-moe", 1e-4),
+        ("kimi-k2", 1e-4),
+        ("minimax-m2", 1e-4),
+        ("qwen4-exp", 1e-4),
+        ("qwen4-exp-text", 1e-4),
+        ("deepseek-v4", 1e-4),
         ("../quantized/deepseek-v3-fp8", 1e-4),
         ("../quantized/gpt-oss-mxfp4", 0.05),
     ] {
@@ -213,6 +221,32 @@ fn a_normed_sum_has_the_same_bits_wherever_its_experts_are() {
     for engine in [2, 1000].map(with_every) {
         engine.set_source(Arc::new(NormedHost(all.clone())));
         assert!(logits(&engine) == expected);
+    }
+}
+
+#[test]
+fn several_streams_give_the_cpus_logits_in_one_round_trip_and_the_same_bits_in_any_chunks() {
+    if gpu().is_none() {
+        return;
+    }
+    // Enough for the indexers to leave groups out.
+    let tokens = Vec::from_iter((0..18).map(|index| 13 * index + 5));
+    for name in ["qwen4-exp", "deepseek-v4"] {
+        let [cpu, gpu] =
+            [Device::Cpu, device()].map(|device| LocalModel::open(&families::family(name), device).unwrap().engine);
+        let logits = |engine: &Engine, chunks: &[&[u32]]| {
+            let mut session = engine.open_session(tokens.len()).unwrap();
+            Vec::from_iter(chunks.iter().flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits))
+        };
+        let [expected, found] = [&cpu, &gpu].map(|engine| logits(engine, &[&tokens]));
+        let size = expected.iter().fold(0.0f32, |most, logit| most.max(logit.abs()));
+        assert!(
+            found.len() == expected.len() && found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-4 * size),
+            "{name}"
+        );
+        let before = gpu.activity().device;
+        assert!(logits(&gpu, &[&tokens[..7], &tokens[7..15], &tokens[15..16], &tokens[16..]]) == found, "{name}");
+        assert_eq!((gpu.activity().device - before).round_trips, 4, "{name}");
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Projected {
 
 /// Word `word` of a row of `dim` values.
 #[cube]
-fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[comptime] dim: usize) -> u32 {
+pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[comptime] dim: usize) -> u32 {
     let mut bits = 0u32;
     if comptime!(kind == F32) {
         if word < dim {
@@ -210,5 +210,49 @@ pub fn append_latent(
             let index = step * THREADS + UNIT_POS as usize;
             queries[head * dim + index] = held[index];
         }
+    }
+}
+
+/// Norms and rotates each head (`CUBE_POS_X`) of each row (`CUBE_POS_Y`) without storing it. The `2 * half` values from `first` on are
+/// rotated, in pairs that are `apart` by 1 or by `half`. Sines are multiplied by `direction`.
+#[cube(launch_unchecked)]
+pub fn rotate_heads(
+    x: &Array<f32>,
+    norm: &Array<f32>,
+    cos: &Array<f32>,
+    sin: &Array<f32>,
+    out: &mut Array<f32>,
+    eps: f32,
+    direction: f32,
+    dim: u32,
+    first: u32,
+    half: u32,
+    apart: u32,
+    #[comptime] normed: bool,
+) {
+    let (dim, first, half, apart) = (dim as usize, first as usize, half as usize, apart as usize);
+    let from = CUBE_POS * dim;
+    let mut scale = 1.0f32;
+    if comptime!(normed) {
+        scale = inverse_rms(x, from, dim, eps);
+    }
+    for step in 0..turns(dim) {
+        let index = step * THREADS + UNIT_POS as usize;
+        let mut value = x[from + index];
+        if comptime!(normed) {
+            value = norm[index] * (value * scale);
+        }
+        if index >= first && index < first + 2usize * half {
+            let within = index - first;
+            let leads = within / apart % 2usize == 0usize;
+            let other = select(leads, index + apart, index - apart);
+            let mut partner = x[from + other];
+            if comptime!(normed) {
+                partner = norm[other] * (partner * scale);
+            }
+            let angle = CUBE_POS_Y as usize * half + within / (2usize * apart) + within % apart;
+            value = value * cos[angle] + partner * (sin[angle] * select(leads, -direction, direction));
+        }
+        out[from + index] = value;
     }
 }

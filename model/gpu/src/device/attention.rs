@@ -4,7 +4,7 @@
 //! `kernels::kv` stores it. Runs of [`RUN`] positions, counted from a session's first, are computed by cubes of their own and put
 //! together in ascending order by [`combine`]: so many cubes work on one row of a long session, and what a row's sum is made
 //! of depends on its position alone. In a layer with a sliding window a row's first run begins where its window does, and
-//! no cube computes the `skipped` runs that no row of the call sees.
+//! no cube computes the runs before it. In sparse attention, runs count the entries of a row's list instead: see [`View`].
 //!
 //! A cube reads its run once for [`QUERIES`] queries: neighbouring rows of a prompt, and heads that share their keys. Large
 //! heads pass through shared memory in pieces, which changes no sum. A latent cache has no values: the first `value_dim`
@@ -52,17 +52,54 @@ pub fn place(pages: &Pages, row: usize, position: usize, head: usize) -> usize {
     ((page * pages.kv_heads as usize + head) * tokens + position % tokens) * pages.row_words as usize
 }
 
-/// The first position that a row sees which is the last of `seen`.
-#[cube]
-fn beginning(seen: usize, window: u32) -> usize {
-    seen - min(seen, window as usize)
+/// The list of stored rows that a query attends to in one cache: `group_rows` for each of at most `groups_max` complete groups of
+/// `ratio` positions, then those of the incomplete group, and of all these only the last `window`.
+///
+/// `group_rows` is `ratio` if the cache has a row per position, and 1 if it has a row per group. Dense attention has a ratio of 1.
+#[derive(CubeLaunch, CubeType)]
+pub struct View {
+    pub window: u32,
+    pub ratio: u32,
+    pub group_rows: u32,
+    pub groups_max: u32,
+    /// Where this cache's runs begin among the parts of a head.
+    pub first_part: u32,
 }
 
-/// What a row sees of the run that begins at position `origin`, counted from there.
+/// The first entry and the end of the list of a row that is the last of `seen` positions.
 #[cube]
-fn visible(pages: &Pages, row: usize, origin: usize, window: u32) -> (usize, usize) {
-    let seen = pages.spans[2usize * row] as usize;
-    (min(max(beginning(seen, window), origin) - origin, RUN), min(max(seen, origin) - origin, RUN))
+fn extent(view: &View, seen: u32) -> (usize, usize) {
+    let end = min(seen / view.ratio, view.groups_max) * view.group_rows + seen % view.group_rows;
+    ((end - min(end, view.window)) as usize, end as usize)
+}
+
+/// What a row sees of the run that begins at entry `origin`, counted from there.
+#[cube]
+fn visible(pages: &Pages, row: usize, origin: usize, view: &View) -> (usize, usize) {
+    let (first, end) = extent(view, pages.spans[2usize * row]);
+    (min(max(first, origin) - origin, RUN), min(max(end, origin) - origin, RUN))
+}
+
+/// The first run that a row sees.
+#[cube]
+fn first_run(pages: &Pages, row: usize, view: &View) -> usize {
+    let (first, _end) = extent(view, pages.spans[2usize * row]);
+    first / RUN
+}
+
+/// The stored row that `entry` of a row's list stands for. After a failed launch `chosen` is any bits, which must not lead out of the cache.
+#[cube]
+fn listed_position(pages: &Pages, row: usize, entry: u32, view: &View, chosen: &Array<u32>) -> usize {
+    let (groups, slot) = (pages.spans[2usize * row] / view.ratio, entry / view.group_rows);
+    let listed = f32::reinterpret(chosen[row * view.groups_max as usize + min(slot, view.groups_max - 1u32) as usize]);
+    let group =
+        select(slot < min(groups, view.groups_max), min(u32::cast_from(max(listed, 0.0f32)), groups - 1u32), groups);
+    (group * view.group_rows + entry % view.group_rows) as usize
+}
+
+#[cube]
+fn first_row(tiles: &Array<u32>, tile: usize, #[comptime] listed: bool) -> usize {
+    if comptime!(listed) { tile } else { tiles[tile] as usize }
 }
 
 /// Widens the `piece` values from `offset` on of `count` stored rows, at `places` from `first` on, to `held [count, piece + 1]`.
@@ -165,11 +202,11 @@ fn total(sums: &mut Array<f32>) -> f32 {
     sums[0usize]
 }
 
-/// For each run (`CUBE_POS_X`, after those skipped) and tile (`CUBE_POS_Z`, from `first_tile` on): the values mixed by the
+/// For each run (`CUBE_POS_X`, from the first that is seen) and tile (`CUBE_POS_Z`, from `first_tile` on): the values mixed by the
 /// exponentials of scores, unscaled, then the highest score and the sum of exponentials, to `parts [rows, heads, runs, value_dim + 2]`.
 ///
 /// `tiles` has the first row of each tile, and the end of the last. `CUBE_POS_Y` counts the heads of keys, and within one the
-/// tile's queries in eights.
+/// tile's queries in eights. If `listed`, each row is a tile, and `tiles` has the rows' chosen groups instead.
 #[cube(launch_unchecked)]
 pub fn run(
     q: &Array<f32>,
@@ -178,11 +215,12 @@ pub fn run(
     pages: &Pages,
     tiles: &Array<u32>,
     parts: &mut Array<f32>,
+    view: &View,
     first_tile: u32,
-    window: u32,
-    skipped: u32,
+    runs: u32,
     heads: u32,
     scale: f32,
+    #[comptime] listed: bool,
     #[comptime] kind: u32,
     #[comptime] dim: usize,
     #[comptime] value_dim: usize,
@@ -197,13 +235,13 @@ pub fn run(
     let kv_head = CUBE_POS_Y as usize / eights;
     let tile = (first_tile + CUBE_POS_Z) as usize;
     // Queries of this head of keys count row by row.
-    let end_query = tiles[tile + 1usize] as usize * group;
-    let first_query = min(tiles[tile] as usize * group + CUBE_POS_Y as usize % eights * QUERIES, end_query);
+    let end_query = first_row(tiles, tile + 1usize, listed) * group;
+    let first_query = min(first_row(tiles, tile, listed) * group + CUBE_POS_Y as usize % eights * QUERIES, end_query);
     let count = min(end_query - first_query, QUERIES);
     let last_query = first_query + count - 1usize;
-    let origin = (CUBE_POS_X + skipped) as usize * RUN;
-    let (start, _first_end) = visible(pages, min(first_query, last_query) / group, origin, window);
-    let (_last_start, end) = visible(pages, last_query / group, origin, window);
+    let origin = (first_run(pages, min(first_query, last_query) / group, view) + CUBE_POS_X as usize) * RUN;
+    let (start, _first_end) = visible(pages, min(first_query, last_query) / group, origin, view);
+    let (_last_start, end) = visible(pages, last_query / group, origin, view);
     if count > 0usize && start < end {
         let mut queries = SharedMemory::<f32>::new_aligned(comptime!(QUERIES * piece), 16usize);
         let mut held = SharedMemory::<f32>::new(comptime!(SHARE * (piece + 1)));
@@ -216,10 +254,12 @@ pub fn run(
         let (query, lane) = (thread / SHARE, thread % SHARE);
         let number = min(first_query + query, last_query);
         let head = number / group * heads + kv_head * group + number % group;
-        let (from, until) = visible(pages, number / group, origin, window);
+        let (from, until) = visible(pages, number / group, origin, view);
         let until = select(query < count, until, from);
-        let part = (head - tiles[first_tile as usize] as usize * heads) * CUBE_COUNT_X as usize + CUBE_POS_X as usize;
-        let part = part * comptime!(value_dim + 2);
+        let part =
+            (head - first_row(tiles, first_tile as usize, listed) * heads) * runs as usize + view.first_part as usize;
+        // A query that sees nothing of this run has no part.
+        let part = (part + origin / RUN - first_run(pages, number / group, view)) * comptime!(value_dim + 2);
         if lane == 0usize {
             bounds[3usize * query] = from as u32;
             bounds[3usize * query + 1usize] = until as u32;
@@ -229,7 +269,12 @@ pub fn run(
             load_query(q, head, 0usize, &mut queries, piece, dim);
         }
         if thread >= start && thread < end {
-            places[thread] = place(pages, last_query / group, origin + thread, kv_head) as u32;
+            let position = if comptime!(listed) {
+                listed_position(pages, tile, (origin + thread) as u32, view, tiles)
+            } else {
+                origin + thread
+            };
+            places[thread] = place(pages, last_query / group, position, kv_head) as u32;
         }
         sync_cube();
 
@@ -282,7 +327,7 @@ pub fn run(
             lanes[thread] = sum;
         }
         sync_cube();
-        if lane == 0usize && query < count {
+        if lane == 0usize && from < until {
             parts[part + value_dim] = most;
             parts[part + value_dim + 1usize] = tree(&lanes, thread);
         }
@@ -319,11 +364,20 @@ pub fn run(
             for output in 0..outputs {
                 let (query, index) = ((output * RUN + thread) / piece, offset + (output * RUN + thread) % piece);
                 if output < mine && index < value_dim {
-                    parts[bounds[3usize * query + 2usize] as usize + index] = sums[output];
+                    if bounds[3usize * query] < bounds[3usize * query + 1usize] {
+                        parts[bounds[3usize * query + 2usize] as usize + index] = sums[output];
+                    }
                 }
             }
         }
     }
+}
+
+/// Where the parts of one view begin among those of a head, and where they end.
+#[cube]
+fn parts_of(view: &View, seen: u32) -> (usize, usize) {
+    let (first, end) = extent(view, seen);
+    (view.first_part as usize, view.first_part as usize + (end + (RUN - 1)) / RUN - first / RUN)
 }
 
 /// Puts the runs of the rows `first..end` together, in ascending order, and quantizes them: a thread for each value. If
@@ -334,26 +388,27 @@ pub fn combine(
     spans: &Array<u32>,
     sinks: &Array<f32>,
     out: &mut Array<u32>,
+    views: &Sequence<View>,
     int8_at: u32,
     first: u32,
     end: u32,
     heads: u32,
     runs: u32,
-    window: u32,
-    skipped: u32,
     #[comptime] has_sinks: bool,
     #[comptime] dim: usize,
 ) {
     let (width, words) = (heads as usize * dim, comptime!(dim + 2));
     let thread = CUBE_POS * quantize::THREADS + UNIT_POS as usize;
     let value = min(thread, (end - first) as usize * width - 1usize);
-    let seen = spans[2usize * (first as usize + value / width)] as usize;
-    let start = beginning(seen, window) / RUN;
-    let count = (seen + (RUN - 1)) / RUN - start;
-    let at = (value / dim * runs as usize + start - skipped as usize) * words;
+    let seen = spans[2usize * (first as usize + value / width)];
+    let at = value / dim * runs as usize * words;
     let mut most = parts[at + dim];
-    for run in 1..count {
-        most = max(most, parts[at + run * words + dim]);
+    #[unroll]
+    for index in 0..views.len() {
+        let (from, until) = parts_of(views.index(index), seen);
+        for run in from..until {
+            most = max(most, parts[at + run * words + dim]);
+        }
     }
     let mut sum = 0.0f32;
     if comptime!(has_sinks) {
@@ -362,11 +417,15 @@ pub fn combine(
         sum = exp(sink - most);
     }
     let mut mixed = 0.0f32;
-    for run in 0..count {
-        let part = at + run * words;
-        let weight = exp(parts[part + dim] - most);
-        sum = fma(parts[part + dim + 1usize], weight, sum);
-        mixed = fma(weight, parts[part + value % dim], mixed);
+    #[unroll]
+    for index in 0..views.len() {
+        let (from, until) = parts_of(views.index(index), seen);
+        for run in from..until {
+            let part = at + run * words;
+            let weight = exp(parts[part + dim] - most);
+            sum = fma(parts[part + dim + 1usize], weight, sum);
+            mixed = fma(weight, parts[part + value % dim], mixed);
+        }
     }
     emit(mixed * (1.0f32 / sum), first as usize * width + thread, end as usize * width, out, int8_at);
 }

@@ -140,7 +140,7 @@ pub fn delta_rule(
     }
 }
 
-/// The norm of each head of `x` times `silu(z)`, in both forms: a thread for each of so many `values`.
+/// The norm of each head of `x` times `silu(z)` or `sigmoid(z)`, in both forms: a thread for each of so many `values`.
 #[cube(launch_unchecked)]
 pub fn gated_norm(
     x: &Array<f32>,
@@ -151,6 +151,7 @@ pub fn gated_norm(
     values: u32,
     dim: u32,
     eps: f32,
+    #[comptime] sigmoid_gate: bool,
 ) {
     let (at, end) = (CUBE_POS * quantize::THREADS + UNIT_POS as usize, values as usize);
     let value = min(at, end - 1usize);
@@ -161,5 +162,6 @@ pub fn gated_norm(
         squares = fma(other, other, squares);
     }
     let scale = 1.0f32 / f32::sqrt(squares / f32::cast_from(dim) + eps);
-    emit(weight[within] * (x[value] * scale) * silu(z[value]), at, end, out, int8_at);
+    let gate = if comptime!(sigmoid_gate) { sigmoid(z[value]) } else { silu(z[value]) };
+    emit(weight[within] * (x[value] * scale) * gate, at, end, out, int8_at);
 }

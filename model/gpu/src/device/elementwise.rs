@@ -3,7 +3,7 @@
 use cubecl::prelude::*;
 
 use super::{
-    numbers::{INFINITE, NAN, magnitude, sigmoid, tanh},
+    numbers::{INFINITE, NAN, magnitude, sigmoid, silu, tanh},
     quantize::{THREADS, emit},
 };
 
@@ -13,6 +13,8 @@ pub const SCALE: u32 = 0;
 pub const SOFTCAP: u32 = 1;
 /// `x * sigmoid(gate)`
 pub const GATE: u32 = 2;
+/// `silu(x * constant)`
+pub const SCALED_SILU: u32 = 3;
 
 /// `function` of so many `values`.
 #[cube(launch_unchecked)]
@@ -33,6 +35,8 @@ pub fn apply(
     } else if function == SOFTCAP {
         let capped = u32::reinterpret(tanh(value / constant) * constant);
         value = f32::reinterpret(select(magnitude(value) < INFINITE, capped, NAN));
+    } else if function == SCALED_SILU {
+        value = silu(value * constant);
     } else {
         value *= sigmoid(gate[from]);
     }

@@ -29,7 +29,7 @@ fn rounded(high: i32, low: i32) -> f32 {
     f32::cast_from(high - (high & moved)) * HIGH + f32::cast_from(rest)
 }
 
-/// For each row (`CUBE_POS_X`): its experts, plus `residual` if `has_residual`, to `sum`, and the norm of that to `out`.
+/// For each row (`CUBE_POS_X`): its experts, plus `residual` if `has_residual`, to `sum`, and the norm of that to `out` if `normed`.
 ///
 /// `outputs` is `[n, top_k + 1, width]`. Only those count whose expert is in `table`, which has `expert_words` for each. If
 /// `has_others`, the sums begin with `others`, `[n, width, 2]`; a negative low word there is no number.
@@ -47,6 +47,7 @@ pub fn mix(
     has_others: u32,
     has_residual: u32,
     #[comptime] top_k: usize,
+    #[comptime] normed: bool,
 ) {
     let slots = comptime!(top_k + 1);
     let (row, width) = (CUBE_POS_X as usize, norm.width as usize);
@@ -87,5 +88,7 @@ pub fn mix(
         }
         sum[at] = value;
     }
-    norm_row(sum, norm, out);
+    if comptime!(normed) {
+        norm_row(sum, norm, out);
+    }
 }

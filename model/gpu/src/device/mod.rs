@@ -2,8 +2,8 @@
 //!
 //! Nothing here knows tensors, slabs' owners or launches; a kernel sees arrays of words, tables that say where things
 //! lie, and numbers fixed when it is compiled. The arithmetic is that of the CPU kernels, operation for operation, so where a
-//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits; [`blocks`] and [`delta`]
-//! have an order of their own. The invariant: what is
+//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits; [`blocks`], [`delta`],
+//! [`indexer`], [`side`] and [`streams`] have an order of their own. The invariant: what is
 //! written for a row depends on that row, and the order in which it is added is fixed by the shape of a matrix or by
 //! positions, never by the batch or by who else runs.
 //!
@@ -23,6 +23,7 @@ pub(crate) mod delta;
 pub(crate) mod dot;
 pub(crate) mod elementwise;
 pub(crate) mod exact;
+pub(crate) mod indexer;
 pub(crate) mod low_rank;
 pub(crate) mod memory;
 pub(crate) mod mix;
@@ -34,7 +35,9 @@ pub(crate) mod product;
 pub(crate) mod quantize;
 pub(crate) mod route;
 pub(crate) mod shortlist;
+pub(crate) mod side;
 pub(crate) mod sliced;
+pub(crate) mod streams;
 pub(crate) mod tiled;
 
 /// The text of every kernel. Compiled kernels are cached by it.
@@ -48,6 +51,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("dot.rs"),
     include_str!("elementwise.rs"),
     include_str!("exact.rs"),
+    include_str!("indexer.rs"),
     include_str!("low_rank.rs"),
     include_str!("memory.rs"),
     include_str!("mix.rs"),
@@ -59,7 +63,9 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("quantize.rs"),
     include_str!("route.rs"),
     include_str!("shortlist.rs"),
+    include_str!("side.rs"),
     include_str!("sliced.rs"),
+    include_str!("streams.rs"),
     include_str!("tiled.rs"),
 ];
 

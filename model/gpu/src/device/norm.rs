@@ -18,7 +18,9 @@ const LANES: usize = 16;
 /// A norm over rows of `width` values, and where the int8 form of its output begins.
 #[derive(CubeLaunch, CubeType)]
 pub struct Norm {
+    /// The weights of `weight_rows` consecutive rows, which then repeat.
     pub weight: Array<f32>,
+    pub weight_rows: u32,
     pub width: u32,
     pub eps: f32,
     pub int8_at: u32,
@@ -70,13 +72,14 @@ pub fn norm_row(x: &Array<f32>, norm: &Norm, out: &mut Array<u32>) {
     let mut held = SharedMemory::<f32>::new(HELD + HELD / GROUP);
     let width = norm.width as usize;
     let from = CUBE_POS_X as usize * width;
+    let weights = (CUBE_POS_X % norm.weight_rows) as usize * width;
     let scale = inverse_rms(x, from, width, norm.eps);
     let mut first = 0usize;
     while first < width {
         let count = min(HELD, width - first);
         for turn in 0..turns(count) {
             let index = turn * THREADS + UNIT_POS as usize;
-            let value = norm.weight[first + index] * (x[from + first + index] * scale);
+            let value = norm.weight[weights + first + index] * (x[from + first + index] * scale);
             held[spread(index)] = value;
             out[from + first + index] = u32::reinterpret(value);
         }

@@ -80,9 +80,10 @@ pub fn quantize(x: &Array<f32>, out: &mut Array<u32>, values: u32) {
 pub const SILU: u32 = 0;
 pub const GELU_TANH: u32 = 1;
 pub const CLAMPED_SWIGLU: u32 = 2;
+pub const CLAMPED_SILU: u32 = 3;
 
 /// The hidden values `first..end` in both forms; `first` begins a group. `gates_ups` has so many `values` of gates, and then as
-/// many of ups. Only [`CLAMPED_SWIGLU`] reads `alpha` and `limit`.
+/// many of ups. Only [`CLAMPED_SWIGLU`] reads `alpha`, and only the clamped kinds `limit`.
 #[cube(launch_unchecked)]
 pub fn activate(
     gates_ups: &Array<f32>,
@@ -106,7 +107,7 @@ pub fn activate(
         // Unlike `min` and `clamp`, these keep a NaN.
         let gate = select(gate > limit, limit, gate);
         let up = select(up > limit, limit, select(up < -limit, -limit, up));
-        gate * sigmoid(alpha * gate) * (up + 1.0f32)
+        if comptime!(kind == CLAMPED_SILU) { silu(gate) * up } else { gate * sigmoid(alpha * gate) * (up + 1.0f32) }
     };
     emit(hidden, at, end, out, values);
 }

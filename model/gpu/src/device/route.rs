@@ -7,13 +7,18 @@ use cubecl::prelude::*;
 
 use super::{
     norm::{mean_square, turns},
-    numbers::{exp, magnitude, sigmoid},
+    numbers::{exp, magnitude, sigmoid, softplus},
     product::UNIT_HEAD,
 };
 
 /// Threads of a cube of [`route`], and of [`plan`].
 pub const THREADS: usize = 256;
 pub const PLAN_THREADS: usize = 64;
+
+/// How logits become scores.
+pub const SOFTMAX: u32 = 0;
+pub const SIGMOID: u32 = 1;
+pub const SQRT_SOFTPLUS: u32 = 2;
 
 /// The mean exponent of the values of this cube's row that have one, for the first thread.
 #[cube]
@@ -48,7 +53,7 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
 
 /// Bits that compare as `x` does, and are not zero. Every expert then has a rank of its own, even among NaNs.
 #[cube]
-fn key(x: f32) -> u32 {
+pub fn key(x: f32) -> u32 {
     let bits = u32::reinterpret(x);
     max(bits ^ select(bits < 0x8000_0000u32, 0x8000_0000u32, 0xFFFF_FFFFu32), 1u32)
 }
@@ -100,14 +105,14 @@ fn keep_groups(
 /// For each row (`CUBE_POS_X`): the scores of its `logits`, the best `top_k` experts in ascending order with their weights, the
 /// weight of the shared expert, and the step of its sums, so many bits `finer` than its `residual`.
 ///
-/// Scores are sigmoids, or else a softmax. If `biased`, experts are chosen by their scores plus `selection_bias`. The shared
+/// If `given`, `selection` has each row's distinct experts. Otherwise they are chosen by their scores, plus `selection` if `biased`. The shared
 /// expert's weight is the sigmoid of its `gate`, or one if `ungated`. There are at most [`THREADS`] `groups`.
 /// If `scaled`, weights are multiplied by `expert_scales`. If `squared`, the step follows the mean square of the `residual`.
 #[cube(launch_unchecked)]
 pub fn route(
     logits: &Array<f32>,
     gate: &Array<f32>,
-    selection_bias: &Array<f32>,
+    selection: &Array<u32>,
     expert_scales: &Array<f32>,
     residual: &Array<f32>,
     routes: &mut Array<u32>,
@@ -120,7 +125,8 @@ pub fn route(
     #[comptime] experts: usize,
     #[comptime] top_k: usize,
     #[comptime] normalized: bool,
-    #[comptime] sigmoids: bool,
+    #[comptime] scoring: u32,
+    #[comptime] given: bool,
     #[comptime] biased: bool,
     #[comptime] scaled: bool,
     #[comptime] squared: bool,
@@ -149,9 +155,11 @@ pub fn route(
         routes[pairs + first + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(gate[row]), 1.0f32));
         routes[2usize * pairs + row] = u32::reinterpret(max(min(step - finer, 120i32), step_min));
     }
-    if comptime!(sigmoids) {
+    if comptime!(scoring != SOFTMAX) {
         for turn in 0..turns(experts) {
-            values[turn * THREADS + thread] = sigmoid(values[turn * THREADS + thread]);
+            let logit = values[turn * THREADS + thread];
+            values[turn * THREADS + thread] =
+                if comptime!(scoring == SIGMOID) { sigmoid(logit) } else { f32::sqrt(softplus(logit)) };
         }
     } else {
         for turn in 0..turns(experts) {
@@ -175,7 +183,7 @@ pub fn route(
         let expert = turn * THREADS + thread;
         let mut choice = values[expert];
         if comptime!(biased) {
-            choice += selection_bias[expert];
+            choice += f32::reinterpret(selection[expert]);
         }
         powers[expert] = choice;
         keys[expert] = key(choice);
@@ -184,11 +192,17 @@ pub fn route(
     if comptime!(groups > 1) {
         keep_groups(&powers, &mut keys, kept_groups, experts, groups);
     }
-    for turn in 0..turns(experts) {
-        let expert = turn * THREADS + thread;
-        let rank = rank(&keys, expert, experts);
-        if rank < top_k {
-            best[rank] = expert as u32;
+    if comptime!(given) {
+        if thread < top_k {
+            best[thread] = selection[row * top_k + thread];
+        }
+    } else {
+        for turn in 0..turns(experts) {
+            let expert = turn * THREADS + thread;
+            let rank = rank(&keys, expert, experts);
+            if rank < top_k {
+                best[rank] = expert as u32;
+            }
         }
     }
     sync_cube();
@@ -201,7 +215,7 @@ pub fn route(
             place += select(best[rank] < expert, 1usize, 0usize);
         }
         let mut weight = values[expert as usize];
-        if comptime!(sigmoids) {
+        if comptime!(scoring != SOFTMAX) {
             total += 1e-20f32;
         }
         if comptime!(normalized) {

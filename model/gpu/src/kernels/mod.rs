@@ -16,6 +16,7 @@ use coel_kernels::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
+    internal::{Groups, Pooling, Rotation, StreamGates, Streams},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     recurrent::{DeltaNet, StateShape, StateSpan},
@@ -44,7 +45,7 @@ use crate::{
         quantize::{self, GROUP_WORDS},
     },
     internal::WGPU_API,
-    kv_cache::PagedCache,
+    kv_cache::{self, PagedCache, Source, Uploaded},
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
     queue::{Memo, Queue, Words, cubes},
@@ -58,7 +59,9 @@ use crate::{
 pub mod compat;
 mod joined;
 mod products;
+mod rotation;
 mod routing;
+mod streams;
 mod tensor_cores;
 mod terms;
 
@@ -88,6 +91,8 @@ pub struct GpuKernels<R: CubeRuntime> {
     /// The pairs of routed rows.
     pairs: Memo<[usize; 4], Pairs>,
     factors: RefCell<Factors>,
+    /// Cosines and sines of the latest batch. DeepSeek-V4 has two bases for rows, and two sizes of groups.
+    angles: Uploaded<4>,
 }
 
 /// The kernels on the CUDA device of this number, which is there. Every CUDA device rounds alike.
@@ -153,7 +158,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
         let codebooks = queue.upload(&matrix::codebooks());
         queue.flush();
-        let (projections, layers, pairs, factors) = Default::default();
+        let (projections, layers, pairs, factors, angles) = Default::default();
         let mut kernels = Self {
             device,
             tag,
@@ -167,6 +172,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             layers,
             pairs,
             factors,
+            angles,
         };
         if tensor_cores == TensorCores::Auto && !kernels.has_tensor_cores() {
             kernels.tensor_cores = TensorCores::Off;
@@ -188,9 +194,18 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
     /// The argument of a kernel that norms rows, and the buffer for them.
     fn norm(&self, dims: [usize; 2], weight: &GpuVector, eps: f32) -> (NormLaunch<R>, Words) {
-        assert_eq!(dims[1], weight.values.len());
+        assert!(weight.values.len().is_multiple_of(dims[1]));
         let (out, int8_at) = self.operand(dims);
-        (NormLaunch::new(weight.words.arg(), dims[1] as u32, eps, int8_at), out)
+        (NormLaunch::new(weight.words.arg(), (weight.values.len() / dims[1]) as u32, dims[1] as u32, eps, int8_at), out)
+    }
+
+    fn attend_to(&self, q: &Rows<R>, sources: &[Source<'_>], how: Attend<'_, GpuVector>) -> Rows<R> {
+        let CacheShape { heads, head_dim, .. } = sources[0].shape();
+        assert_eq!(q.dims()[1], heads * head_dim);
+        let dims = [q.dims()[0], heads * how.latent.unwrap_or(head_dim)];
+        let out = self.operand(dims);
+        kv_cache::attend(&self.queue, sources, how, &floats(q), &out);
+        self.rows(out.0, dims)
     }
 
     /// One of the functions of [`elementwise::apply`], to `out`.
@@ -306,11 +321,15 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn rms_norm(&mut self, x: &Rows<R>, weight: &GpuVector, eps: f32) -> Rows<R> {
-        let ([n, width], run) = (x.dims(), weight.values.len());
-        assert!(width.is_multiple_of(run));
+        Kernels::group_norm(self, x, weight, weight.values.len(), eps)
+    }
+
+    fn group_norm(&mut self, x: &Rows<R>, weight: &GpuVector, run: usize, eps: f32) -> Rows<R> {
+        let [n, width] = x.dims();
+        assert!(width.is_multiple_of(weight.values.len()));
         let runs = n * width / run;
         let ((norm, out), count) = (self.norm([runs, run], weight, eps), CubeCount::new_1d(runs as u32));
-        // SAFETY: runs are of the weight's width.
+        // SAFETY: rows and the weight are whole runs.
         unsafe {
             launch!(norm::rms_norm::RmsNorm, self.queue, count, norm::THREADS, [words(x).arg(), norm, out.arg()])
         };
@@ -319,7 +338,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
 
     fn add_norm(&mut self, a: &Rows<R>, b: Rows<R>, weight: &GpuVector, eps: f32) -> [Rows<R>; 2] {
         let [n, width] = a.dims();
-        assert_eq!(a.dims(), b.dims());
+        assert!(b.dims() == [n, width] && weight.values.len() == width);
         let (sum, (norm, out)) = (self.queue.empty(n * width), self.norm(a.dims(), weight, eps));
         // SAFETY: all rows are of the weight's width.
         unsafe {
@@ -346,7 +365,8 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         qkv: [Rows<R>; 3],
         rotary: Rotary<'_, GpuVector>,
     ) -> Rows<R> {
-        let queries = cache.pages().append(&self.queue, layer, spans, qkv.each_ref().map(floats), rotary);
+        let angles = self.angles(rotary.angles, qkv[0].dims()[0]);
+        let queries = cache.pages().append(&self.queue, layer, spans, qkv.each_ref().map(floats), rotary, &angles);
         self.rows(queries, qkv[0].dims())
     }
 
@@ -375,13 +395,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         spans: &[Span<'_>],
         how: Attend<'_, GpuVector>,
     ) -> Rows<R> {
-        let CacheShape { heads, head_dim, .. } = cache.pages().shape();
-        let n = spans.iter().map(|span| span.rows).sum();
-        assert_eq!(q.dims(), [n, heads * head_dim]);
-        let dims = [n, heads * how.latent.unwrap_or(head_dim)];
-        let out = self.operand(dims);
-        cache.pages().attend(&self.queue, layer, spans, how, &words(&q), &out);
-        self.rows(out.0, dims)
+        self.attend_to(&q, &[Source::new(cache.pages(), layer, spans, how.window)], how)
     }
 
     fn latent_cache(&self, shape: CacheShape) -> GpuCache {
@@ -399,6 +413,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         angles: &Angles,
     ) -> Rows<R> {
         let (cache, n) = (cache.pages(), rows[0].dims()[0]);
+        let angles = (angles.half(), &*self.angles(angles, n));
         let queries = cache.append_latent(&self.queue, layer, spans, rows.each_ref().map(floats), (norm, eps), angles);
         self.rows(queries, [n, cache.shape().heads * cache.shape().head_dim])
     }
@@ -448,6 +463,9 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         let (code, constant) = match function {
             Elementwise::Scale(factor) => (elementwise::SCALE, factor),
             Elementwise::Softcap(cap) => (elementwise::SOFTCAP, cap),
+            Elementwise::ScaledSilu(factor) => {
+                return self.apply([&x, &x], elementwise::SCALED_SILU, factor, self.operand(x.dims()));
+            }
             _ => {
                 let (width, mut values) = (x.dims()[1], Kernels::download(self, x));
                 function.apply(&mut values);
@@ -460,6 +478,100 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
 
     fn sigmoid_gate(&mut self, x: Rows<R>, gate: &Rows<R>) -> Rows<R> {
         self.apply([&x, gate], elementwise::GATE, 0.0, self.operand(x.dims()))
+    }
+
+    fn has_stream_operations(&self) -> bool {
+        true
+    }
+
+    fn rotate(&mut self, x: Rows<R>, how: Rotation<'_, GpuVector>) -> Rows<R> {
+        self.rotated(&x, how)
+    }
+
+    fn store_rows(
+        &mut self,
+        cache: &mut GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        x: &Rows<R>,
+        rest: Option<&Rows<R>>,
+    ) {
+        cache.pages().store(&self.queue, layer, spans, &floats(x), rest.map(floats).as_ref());
+    }
+
+    fn pool_groups(
+        &mut self,
+        cache: &GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Pooling<'_, GpuVector>,
+    ) -> Rows<R> {
+        let (pooled, dims) = cache.pages().pool(&self.queue, layer, spans, how);
+        self.rows(pooled, dims)
+    }
+
+    fn top_groups(
+        &mut self,
+        q: &Rows<R>,
+        weights: Option<&Rows<R>>,
+        cache: &GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        ratio: usize,
+        count: usize,
+    ) -> Rows<R> {
+        let weights = weights.map(floats);
+        let chosen = cache.pages().top_groups(&self.queue, layer, spans, (&floats(q), weights.as_ref()), ratio, count);
+        self.rows(chosen, [q.dims()[0], count])
+    }
+
+    fn attend_groups(
+        &mut self,
+        q: Rows<R>,
+        cache: &GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, GpuVector>,
+        Groups { ratio, chosen, pooled }: Groups<'_, Rows<R>, GpuCache>,
+    ) -> Rows<R> {
+        assert!(chosen.is_none_or(|chosen| chosen.dims()[0] == q.dims()[0]));
+        let (main, chosen) = (Source::new(cache.pages(), layer, spans, how.window), chosen.map(floats));
+        match pooled.map(|(cache, layer, spans)| Source::new(cache.pages(), layer, spans, None)) {
+            Some(pooled) => self.attend_to(&q, &[main, pooled.grouped(ratio, 1, chosen)], how),
+            None => self.attend_to(&q, &[main.grouped(ratio, ratio, chosen)], how),
+        }
+    }
+
+    fn stream_gates(&mut self, logits: Rows<R>, how: StreamGates<'_, GpuVector>) -> Rows<R> {
+        self.gates(&logits, how)
+    }
+
+    fn read_streams(&mut self, x: &Rows<R>, gates: &Rows<R>, streams: Streams) -> Rows<R> {
+        self.block_input(x, gates, streams)
+    }
+
+    fn write_streams(&mut self, x: &Rows<R>, y: &Rows<R>, gates: &Rows<R>, streams: Streams) -> Rows<R> {
+        self.after_block([x, y, gates], streams)
+    }
+
+    fn ngram_gate(&mut self, keys: &Rows<R>, queries: &Rows<R>, value: &Rows<R>) -> Rows<R> {
+        self.gated_ngrams([keys, queries, value])
+    }
+
+    fn add_convolution(
+        &mut self,
+        a: &Rows<R>,
+        b: &Rows<R>,
+        cache: &GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        weights: &GpuVector,
+        dilation: usize,
+    ) -> Rows<R> {
+        self.rows(
+            cache.pages().add_convolution(&self.queue, layer, spans, [a, b].map(floats), weights, dilation),
+            a.dims(),
+        )
     }
 
     fn experts(&mut self, x: &Rows<R>, work: &[ExpertWork<'_, GpuMatrix>]) -> Rows<R> {

@@ -214,6 +214,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Activation::Silu => (quantize::SILU, 0.0, 0.0),
             Activation::GeluTanh => (quantize::GELU_TANH, 0.0, 0.0),
             Activation::ClampedSwiglu { alpha, limit } => (quantize::CLAMPED_SWIGLU, alpha, limit),
+            Activation::ClampedSilu { limit } => (quantize::CLAMPED_SILU, 0.0, limit),
             other => panic!("the GPU kernels have no activation {other:?}"),
         };
         let values = gates_ups.len() / 2;

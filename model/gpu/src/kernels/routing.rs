@@ -59,23 +59,31 @@ impl<R: CubeRuntime> GpuKernels<R> {
         rows.iter().map(|rows| floats(rows.as_tensor::<Self>())).collect()
     }
 
-    /// [`Routing::mix`], with or without a residual.
+    /// [`Routing::mix`], with or without a residual and a norm. Without a norm, both results are the sum.
     fn add_up(
         &self,
         residual: Option<&DeviceRows>,
         outputs: &RoutedOutputs,
         others: Option<&[f64]>,
-        norm: &DeviceVector,
+        norm: Option<&DeviceVector>,
         eps: f32,
     ) -> [DeviceRows; 2] {
         let Outputs { values, routes, table, expert_words } = outputs.0.downcast_ref().expect("outputs of a GPU");
         self.tag.check(&([residual, Some(&routes.words)], norm));
-        let [n, d] = [routes.rows(), norm.get::<Self>().values.len()];
+        let [n, d] = [routes.rows(), values.len() / (routes.rows() * (routes.top_k + 1))];
+        let weight = norm.map(DeviceVector::get::<Self>);
         assert!(residual.is_none_or(|residual| residual.dims() == [n, d]));
         let residual = residual.map(|residual| words(residual.as_tensor::<Self>()));
-        assert!(values.len() == n * (routes.top_k + 1) * d && others.is_none_or(|others| others.len() == n * d));
+        assert!(
+            weight.is_none_or(|weight| weight.values.len() == d) && others.is_none_or(|others| others.len() == n * d)
+        );
         let others = others.map(|others| self.queue.upload(&others.iter().copied().map(two_words).collect::<Vec<_>>()));
-        let (sum, (norm, out)) = (self.queue.empty(n * d), self.norm([n, d], norm.get::<Self>(), eps));
+        let sum = self.queue.empty(n * d);
+        let (norm, out) = match weight {
+            Some(weight) => self.norm([n, d], weight, eps),
+            // Only the width is read.
+            None => (norm::NormLaunch::new(table.arg(), 1, d as u32, eps, 0), self.queue.empty(1)),
+        };
         // SAFETY: routes, outputs and sums are those of these rows.
         unsafe {
             launch!(
@@ -96,10 +104,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     u32::from(others.is_some()),
                     u32::from(residual.is_some())
                 ],
-                [routes.top_k]
+                [routes.top_k, weight.is_some()]
             );
         }
-        [sum, out].map(|words| self.handle(words, [n, d]))
+        [sum.clone(), if weight.is_some() { out } else { sum }].map(|words| self.handle(words, [n, d]))
     }
 
     /// Sorts the pairs of `routes` by expert, of which there are so many.
@@ -143,8 +151,8 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         self.tag.check(&([x, residual], (matrix, shared_gate)));
         let vectors = [logit_bias, selection_bias, scoring.expert_scales];
         self.tag.check(&vectors);
-        let ([n, d], experts) = (x.dims(), matrix.get::<Self>().rows);
-        assert!(residual.dims() == x.dims() && (1..=experts).contains(&top_k));
+        let ([n, d], experts) = (residual.dims(), matrix.get::<Self>().rows);
+        assert!(x.dims()[0] == n && (1..=experts).contains(&top_k));
         let vectors @ [logit_bias, selection_bias, scales] = vectors.map(|it| it.map(DeviceVector::get::<Self>));
         assert!(experts.is_multiple_of(groups) && vectors.iter().flatten().all(|it| it.values.len() == experts));
         if experts > EXPERTS_MAX || top_k > TOP_K_MAX || groups > route::THREADS {
@@ -153,6 +161,16 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let gate = shared_gate.map(|gate| (gate.get::<Self>(), None));
         let matrices = [(matrix.get::<Self>(), logit_bias)].into_iter().chain(gate);
         let logits = self.project(x.as_tensor::<Self>(), &matrices.collect::<Vec<_>>(), 1);
+        let given = scoring.chosen.map(|chosen| {
+            assert!(chosen.len() == n * top_k && chosen.iter().all(|expert| usize::from(*expert) < experts));
+            self.queue.upload(&Vec::from_iter(chosen.iter().copied().map(u32::from)))
+        });
+        let selection = given.as_ref().or(selection_bias.map(|bias| &bias.words));
+        let kind = match (sigmoid, scoring.sqrt_softplus) {
+            (true, _) => route::SIGMOID,
+            (false, true) => route::SQRT_SOFTPLUS,
+            (false, false) => route::SOFTMAX,
+        };
         let width = 2 * (top_k + 1) + 1;
         let routes = self.queue.empty(n * width);
         // SAFETY: there are logits for each row. They stand in for a missing gate or vector, which nothing uses.
@@ -165,7 +183,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                 [
                     logits[0].arg(),
                     logits[logits.len() - 1].arg(),
-                    selection_bias.map_or(&logits[0], |bias| &bias.words).arg(),
+                    selection.unwrap_or(&logits[0]).arg(),
                     scales.map_or(&logits[0], |scales| &scales.words).arg(),
                     words(residual.as_tensor::<Self>()).arg(),
                     routes.arg(),
@@ -180,8 +198,9 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                     experts,
                     top_k,
                     norm_topk_prob,
-                    sigmoid,
-                    selection_bias.is_some(),
+                    kind,
+                    given.is_some(),
+                    given.is_none() && selection.is_some(),
                     scales.is_some(),
                     scoring.square_step_min.is_some(),
                     groups
@@ -250,7 +269,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         norm: &DeviceVector,
         eps: f32,
     ) -> [DeviceRows; 2] {
-        self.add_up(Some(residual), outputs, others, norm, eps)
+        self.add_up(Some(residual), outputs, others, Some(norm), eps)
     }
 
     fn normed_sum(
@@ -260,8 +279,13 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         norm: &DeviceVector,
         eps: f32,
     ) -> Option<DeviceRows> {
-        let [_, normed] = self.add_up(None, outputs, others, norm, eps);
+        let [_, normed] = self.add_up(None, outputs, others, Some(norm), eps);
         Some(normed)
+    }
+
+    fn sum(&mut self, outputs: &RoutedOutputs, others: Option<&[f64]>) -> Option<DeviceRows> {
+        let [sum, _] = self.add_up(None, outputs, others, None, 0.0);
+        Some(sum)
     }
 
     fn concat(&self, parts: &[&DeviceRows]) -> Option<DeviceRows> {

@@ -524,7 +524,7 @@ fn what_one_matrix_leaves_the_next_one_takes() {
 #[test]
 fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
     let Some(mut kernels) = gpu() else { return };
-    let (mut rng, n, dim, precision) = (rng(15), 100, 256, KvPrecision::F16);
+    let (mut rng, n, dim, precision) = (rng(15), 8, 256, KvPrecision::F16);
     let mut cache = kernels.cache(CacheShape {
         layers: 1,
         pages: 1,
@@ -534,20 +534,20 @@ fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
         head_dim: dim,
         precision,
     });
-    // One page stands for all, and a window keeps the work small.
-    let pages = [0; 2000];
-    let (prompt, long) = (Span { rows: n, past: 0, pages: &pages }, Span { rows: 1, past: 180_000, pages: &pages });
+    // One page stands for all, and many short prompts keep the work small.
+    let pages = [0; 2051];
+    let (prompt, long) = (Span { rows: n, past: 0, pages: &pages }, Span { rows: 1, past: 16_400, pages: &pages });
     let qkv = [(); 3].map(|()| kernels.upload(rows(n, dim, &mut rng), dim));
     let q = kernels.append(&mut cache, 0, &[prompt], qkv, (&unturned(n, dim)).into());
     let mut attend = |spans: &[Span<'_>]| {
         let q = kernels.select(&q, &spans.iter().map(|span| (0, span.rows)).collect::<Vec<_>>());
         let before = kernels.routing().unwrap().counts();
-        let out = kernels.attention(q, &cache, 0, Some(20), spans);
+        let out = kernels.attention(q, &cache, 0, None, spans);
         (kernels.download(out), (kernels.routing().unwrap().counts() - before).launches)
     };
-    let (together, launches) = attend(&[prompt, long]);
+    let (together, launches) = attend(&[&[prompt; 128][..], &[long]].concat());
     assert_eq!(launches, 4);
-    check(&together, &[attend(&[prompt]).0, attend(&[long]).0].concat(), "attention");
+    check(&together, &[attend(&[prompt]).0.repeat(128), attend(&[long]).0].concat(), "attention");
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Tests of the GPU kernels, in one binary.
 
 mod device;
+mod groups;
 mod kernels;
 #[cfg(target_os = "linux")]
 mod metal;
 mod mixers;
 mod packed;
 mod routers;
+mod streams;
 #[path = "../../../kernels/tests/it/support.rs"]
 mod support;
 mod tiled;

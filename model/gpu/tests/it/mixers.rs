@@ -5,6 +5,7 @@ use coel_kernels::{
     angles::Angles,
     attention::Attend,
     elementwise::Elementwise,
+    internal::Streams,
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaNet, DeltaShape, StateShape, StateSpan},
 };
@@ -17,12 +18,12 @@ use crate::{
 };
 
 /// Random rows of the positions `positions`, which depend on nothing but the position and `seed`.
-fn rows_at(kernels: &dyn DynKernels, positions: &[usize], width: usize, seed: u64) -> DeviceRows {
+pub fn rows_at(kernels: &dyn DynKernels, positions: &[usize], width: usize, seed: u64) -> DeviceRows {
     let values = positions.iter().flat_map(|position| rows(1, width, &mut rng(1000 * seed + *position as u64)));
     kernels.upload(values.collect(), width)
 }
 
-fn angles(positions: &[usize], half: usize) -> Angles {
+pub fn angles(positions: &[usize], half: usize) -> Angles {
     let turns = positions
         .iter()
         .flat_map(|position| (0..half).map(move |pair| (*position as f32 / (1 + pair) as f32).sin_cos()));
@@ -34,7 +35,7 @@ fn angles(positions: &[usize], half: usize) -> Angles {
 fn delta_net(
     kernels: &mut dyn DynKernels,
     shape: DeltaShape,
-    tiled: bool,
+    [tiled, sigmoid_gate]: [bool; 2],
     batches: &[Vec<(usize, StateSpan)>],
 ) -> Vec<Vec<f32>> {
     let (mut pool, heads, mut rng) = (kernels.state_cache(StateShape::new(2, 4, shape)), shape.value_heads, rng(30));
@@ -51,7 +52,9 @@ fn delta_net(
         let positions: Vec<_> = batch.iter().flat_map(|(past, span)| *past..past + span.rows).collect();
         let spans: Vec<_> = batch.iter().map(|(_, span)| *span).collect();
         let inputs = [0, 1, 2, 3].map(|index| rows_at(kernels, &positions, widths[index], index as u64));
-        let out = kernels.delta_net(&mut pool, 1, &spans, inputs, DeltaNet::new(vectors.each_ref(), 1e-6, tiled));
+        let mut weights = DeltaNet::new(vectors.each_ref(), 1e-6, tiled);
+        weights.sigmoid_gate = sigmoid_gate;
+        let out = kernels.delta_net(&mut pool, 1, &spans, inputs, weights);
         kernels.download(out)
     });
     outputs.collect()
@@ -70,9 +73,10 @@ fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
         vec![span(3, 4, Some(2), 0), span(0, 1, None, 3), span(3, 9, Some(2), 1)],
         vec![span(7, 5, Some(0), 3), span(3, 1, Some(2), 1)],
     ];
-    for (shape, tiled) in [(DeltaShape::new(2, 4, 128, 72, 4), false), (DeltaShape::new(2, 6, 16, 8, 2), true)] {
+    let (large, small) = (DeltaShape::new(2, 4, 128, 72, 4), DeltaShape::new(2, 6, 16, 8, 2));
+    for (shape, options) in [(large, [false; 2]), (small, [true, false]), (small, [false, true])] {
         let [found, expected] =
-            [&mut *kernels, &mut oracle()].map(|kernels| delta_net(kernels, shape, tiled, &batches));
+            [&mut *kernels, &mut oracle()].map(|kernels| delta_net(kernels, shape, options, &batches));
         let off = distance(&found.concat(), &expected.concat());
         assert!(off < 2e-5, "{shape:?}: off by {off}");
         let width = shape.value_heads * shape.value_dim;
@@ -161,6 +165,9 @@ fn elementwise_operations_and_norms_of_heads_match_the_cpu() {
             kernels.elementwise(x.clone(), Elementwise::Softcap(2.5)),
             kernels.rms_norm(&x, &norms[0], 1e-6),
             kernels.rms_norm(&x, &norms[1], 1e-6),
+            kernels.group_norm(&x, &kernels.vector(norm.repeat(3)), 96, 1e-6),
+            kernels.elementwise(x.clone(), Elementwise::ScaledSilu(0.25)),
+            kernels.read_streams(&x, &gate, Streams::Gated(3)),
         ]
     };
     let mut cpu = oracle();

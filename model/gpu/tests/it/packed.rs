@@ -180,6 +180,10 @@ fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
             ],
             Activation::Silu,
         ),
+        (
+            [(width, d), (width, d), (d, width)].map(|(rows, cols)| packed(Encoding::MXFP4, rows, cols)),
+            Activation::ClampedSilu { limit: 0.5 },
+        ),
     ];
     let plans = plans.map(|(matrices, activation)| {
         let [gate, up, down] = matrices.map(|matrix| {
@@ -189,8 +193,15 @@ fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
         Gated { gate: gate.with_activation(activation), up, down }
     });
     let x = rows(10, d, &mut rng);
-    let work =
-        [(0, (0..10).rev().collect()), (1, vec![3, 4]), (3, vec![]), (2, vec![5, 0, 5]), (3, vec![1, 2]), (1, vec![7])];
+    let work = [
+        (0, (0..10).rev().collect()),
+        (1, vec![3, 4]),
+        (3, vec![]),
+        (2, vec![5, 0, 5]),
+        (3, vec![1, 2]),
+        (1, vec![7]),
+        (4, vec![6]),
+    ];
     let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| experts(kernels, &x, &plans, &work));
     let pairs = work.iter().flat_map(|(expert, rows)| rows.iter().map(move |row| (*expert, *row)));
     for (index, (expert, row)) in pairs.enumerate() {

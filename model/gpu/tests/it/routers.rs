@@ -71,6 +71,31 @@ fn expert_scales_change_only_weights_and_a_step_can_follow_the_mean_square() {
 }
 
 #[test]
+fn roots_of_softplus_weight_the_best_experts_or_the_given_ones() {
+    let Some(mut kernels) = gpu() else { return };
+    let logits = [1.0f32, 4.0, 3.0, 2.0].map(|score| (score * score).exp_m1().ln());
+    // Two residual streams, with mean exponents of 3 and -1.
+    let residual = kernels.upload([1.0, 64.0, 0.25, 1.0].map(|value| [value; 4]).concat(), 8);
+    let identity: Vec<f32> = (0..16).map(|index| f32::from(index % 5 == 0)).collect();
+    let (x, matrix) = (kernels.upload(logits.repeat(2), 4), kernels.matrix(exact(&identity, DType::F32, 4)));
+    let bias = kernels.vector(vec![2.5, 0.0, 0.0, 0.0]);
+    let router = Router { matrix: &matrix, shared_gate: None, top_k: 2, norm_topk_prob: true, finer_bits: 22 };
+    for (chosen, expected) in
+        [(None, [[(0, 2e3), (1, 8e3)]; 2]), (Some(&[3, 2, 0, 2][..]), [[(2, 6e3), (3, 4e3)], [(0, 2.5e3), (2, 7.5e3)]])]
+    {
+        let mut scoring = Scoring::default();
+        (scoring.sqrt_softplus, scoring.selection_bias, scoring.chosen) = (true, Some(&bias), chosen);
+        let routes = kernels.routing().unwrap().scored_route(&x, &residual, router, scoring).unwrap();
+        let words = kernels.download(routes.words.clone());
+        for (row, exponent) in [3, -1].into_iter().enumerate() {
+            let (found, step) = routes.row(&words, row);
+            let found = Vec::from_iter(found.map(|(expert, weight)| (expert, (1e4 * weight).round())));
+            assert_eq!((found, step), (expected[row].into(), exponent - 22));
+        }
+    }
+}
+
+#[test]
 fn many_buffers_are_joined_and_read_in_their_order() {
     let Some(mut kernels) = gpu() else { return };
     // Two are too large to be joined for a read, and the others take two launches.
@@ -101,6 +126,7 @@ fn a_normed_sum_has_the_chosen_experts_and_no_residual() {
     let routes = device.route(&input, &input, router).unwrap();
     let outputs = device.routed_experts(0, &input, &routes, &held);
     let found = device.normed_sum(&outputs, None, &norm, eps).unwrap();
+    let plain = device.sum(&outputs, None).unwrap();
 
     let (words, mut sums) = (kernels.download(routes.words.clone()), vec![0.0f32; n * d]);
     for (row, sums) in sums.chunks_mut(d).enumerate() {
@@ -109,6 +135,7 @@ fn a_normed_sum_has_the_chosen_experts_and_no_residual() {
             sums.iter_mut().zip(output).for_each(|(sum, value)| *sum += share * value);
         }
     }
+    assert!(distance(&kernels.download(plain), &sums) < 1e-5);
     let sums = kernels.upload(sums, d);
     let expected = kernels.rms_norm(&sums, &norm, eps);
     assert!(distance(&kernels.download(found), &kernels.download(expected)) < 1e-5);

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
-    config::ModelSpec,
+    config::{Mixing, ModelSpec},
+    internal::table_shards,
     layout::{self, TensorSpec},
     packed::Encoding,
     parts::{Entry, frame},
@@ -20,12 +21,12 @@ use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use serde_json::json;
 
-use super::Device;
+use super::{Device, DeviceError};
 use crate::{
     nn::batch::Want,
     serve::{
         block_on::block_on,
-        drivers::{open_with, work_limit},
+        drivers::{Answers, open_with, work_limit},
         error::EngineError,
         ids::SessionId,
         jobs::{Job, JobQueue},
@@ -116,6 +117,28 @@ const CASES: [Case; 5] = [
     },
 ];
 
+// Each of these has kernels that only its own family uses, so it runs only before such a model.
+const GATED_STREAMS: Case = Case {
+    name: "gated streams",
+    family: ["qwen4_exp_text", "Qwen4ExpForCausalLM"],
+    hidden: 64,
+    head: None,
+    trunk: Precision::Exact,
+    experts: [Precision::Exact; 2],
+    kv: KvPrecision::F32,
+    tolerance: 1e-3,
+};
+const MIXED_STREAMS: Case = Case {
+    name: "mixed streams",
+    family: ["deepseek_v4", "DeepseekV4ForCausalLM"],
+    hidden: 64,
+    head: None,
+    trunk: Precision::Exact,
+    experts: [Precision::Exact; 2],
+    kv: KvPrecision::F32,
+    tolerance: 1e-3,
+};
+
 /// How far a GPU's logits were from the CPU's.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Comparison {
@@ -149,8 +172,28 @@ impl SelfCheck {
 
 /// Compares `executor` on a probed GPU with the same executor on the CPU.
 pub(super) fn run(device: Device, executor: ExecutorKind) -> Result<SelfCheck, String> {
+    run_cases(device, executor, CASES.iter().filter(|case| case.head.is_none() || executor == ExecutorKind::Tuned))
+}
+
+/// Checks the kernels of `spec` that [`run`] leaves out, once per process.
+pub(crate) fn check_model(device: Device, executor: ExecutorKind, spec: &ModelSpec) -> Result<(), DeviceError> {
+    static KNOWN: Answers<(Device, &str), Result<(), String>> = Answers::new();
+    let (Device::Cuda(_) | Device::Vulkan(_), ExecutorKind::Tuned, Some(streams)) = (device, executor, spec.streams())
+    else {
+        return Ok(());
+    };
+    let case = if matches!(streams.mixing, Mixing::Gated { .. }) { &GATED_STREAMS } else { &MIXED_STREAMS };
+    let verdict = KNOWN.get((device, case.name), || run_cases(device, executor, [case])?.verdict());
+    verdict.map_err(|why| DeviceError::Missing { device, missing: format!("the self-check failed: {why}") })
+}
+
+fn run_cases<'a>(
+    device: Device,
+    executor: ExecutorKind,
+    cases: impl IntoIterator<Item = &'a Case>,
+) -> Result<SelfCheck, String> {
     let mut comparisons = Vec::new();
-    for case in CASES.iter().filter(|case| case.head.is_none() || executor == ExecutorKind::Tuned) {
+    for case in cases {
         let model = Model::new(case);
         let found = model.run(device, executor).map_err(reason)?;
         let expected = model.run(Device::Cpu, executor).map_err(|error| format!("on the CPU: {error}"))?;
@@ -220,12 +263,26 @@ impl Model {
                 "num_key_value_heads": 4, "q_lora_rank": null, "kv_lora_rank": 32, "qk_nope_head_dim": 24, "qk_rope_head_dim": 8,
                 "head_dim": 8, "v_head_dim": 32, "first_k_dense_replace": 0, "n_routed_experts": EXPERTS, "n_group": 1, "topk_group": 1,
             }),
+            "qwen4_exp_text" => json!({
+                "num_hidden_layers": 2, "layer_types": ["linear_attention", "indexed_attention"], "hc_count": 3, "hc_lowrank": 16,
+                "linear_num_key_heads": 3, "linear_num_value_heads": 6, "linear_key_head_dim": 16, "linear_value_head_dim": 32,
+                "output_gate_type": "sigmoid", "indexer_n_heads": 8, "indexer_kv_heads": 1, "indexer_head_dim": 32,
+                "indexer_compress_ratio": 4, "indexer_budget": 8, "ple_layer_ids": [1], "ple_embed_dim": 64, "heads_per_ngram": 1,
+                "ngram_vocab_size_base": 50, "split_ngram_parts": 1, "eos_token_id": 0,
+            }),
+            "deepseek_v4" => json!({
+                "num_key_value_heads": 1, "num_attention_heads": 6, "q_lora_rank": 32, "qk_rope_head_dim": 8, "o_groups": 2,
+                "o_lora_rank": 32, "sliding_window": 6, "compress_ratios": [4], "index_n_heads": 8, "index_head_dim": 32,
+                "index_topk": 2, "hc_mult": 3, "num_hash_layers": 0, "n_routed_experts": EXPERTS, "norm_topk_prob": true,
+                "swiglu_limit": 1.5,
+            }),
             _ => json!({}),
         };
         own.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
         let spec = ModelSpec::parse(&config.to_string()).expect("a valid configuration");
         let rng = &mut ChaCha8Rng::seed_from_u64(1);
-        let trunk = tensors(&layout::trunk_tensors(&spec), case.trunk, case.head, rng);
+        let trunk =
+            tensors(&[layout::trunk_tensors(&spec), table_shards(&spec, 0)].concat(), case.trunk, case.head, rng);
         let experts = layout::experts(spec.config())
             .map(|id| {
                 (id, tensors(&layout::expert_tensors(&spec, id), case.experts[usize::from(id.index % 2)], None, rng))
@@ -297,6 +354,7 @@ fn weight(TensorSpec { name, shape }: &TensorSpec, index: usize, noise: f32) -> 
         [_] => 0.5 * noise,
         _ if name == layout::EMBED && column < EXPERTS => [4.0, 3.0, -3.0, -4.0][(row + column) % EXPERTS],
         _ if name == layout::EMBED => 0.5 * noise,
+        _ if name.ends_with("position_bias") => 2.0 * noise,
         [EXPERTS, _] => 0.01 * noise + if row == column { 0.2 } else { 0.0 },
         _ => noise * (3.0 / columns as f32).sqrt(),
     }
@@ -320,7 +378,7 @@ mod tests {
     /// A wrong kernel acts like wrong weights, so every tensor must be able to fail the check.
     #[test]
     fn a_change_in_any_tensor_fails_the_check() {
-        for case in &CASES {
+        for case in CASES.iter().chain([&GATED_STREAMS, &MIXED_STREAMS]) {
             let expected = on_cpu(&Model::new(case));
             let verdict = |model: &Model| SelfCheck(compare(case, &expected, &on_cpu(model)).into()).verdict();
             assert_eq!(verdict(&Model::new(case)), Ok(()));
@@ -329,7 +387,8 @@ mod tests {
                 let mut model = Model::new(case);
                 model.trunk = disturbed(&model.trunk, &spec, case.trunk, case.head);
                 // The router is exact in all cases, and its noise is too small to show beside quantization.
-                let is_excused = spec.shape[0] == EXPERTS && case.tolerance > 1e-3;
+                // A selection bias never shows, because it must not change a choice.
+                let is_excused = spec.shape[0] == EXPERTS && (case.tolerance > 1e-3 || spec.shape.len() == 1);
                 assert!(is_excused || verdict(&model).is_err(), "{}: {}", case.name, spec.name);
             }
             for index in 0..EXPERTS {

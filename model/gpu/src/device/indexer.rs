@@ -1,0 +1,139 @@
+//! The indexer of sparse attention: a score for each group of positions that a row sees, and the selection of the best.
+//!
+//! `CUBE_POS_Y` counts rows from `first_row` on. Each has `stride` scores, stored as words that compare as the scores do.
+
+use cubecl::prelude::*;
+
+use super::{
+    attention::{Pages, place},
+    norm::turns,
+    route::key,
+    side::stored,
+};
+
+/// Threads of a cube.
+pub const THREADS: usize = 256;
+/// The values of a digit of four bits.
+const DIGITS: usize = 16;
+/// Distance of two digits' counts in shared memory, which puts them in different banks.
+const COUNTS: usize = THREADS + 1;
+
+/// A thread for each group, which keeps the group's key in registers for all heads.
+#[cube(launch_unchecked)]
+pub fn score_groups(
+    q: &Array<f32>,
+    weights: &Array<f32>,
+    cache: &Array<u32>,
+    pages: &Pages,
+    scores: &mut Array<u32>,
+    first_row: u32,
+    stride: u32,
+    ratio: u32,
+    heads: u32,
+    #[comptime] weighted: bool,
+    #[comptime] kind: u32,
+    #[comptime] dim: usize,
+) {
+    let (row, group) = ((first_row + CUBE_POS_Y) as usize, CUBE_POS_X as usize * THREADS + UNIT_POS as usize);
+    if group < (pages.spans[2usize * row] / ratio) as usize {
+        let at = place(pages, row, group, 0usize);
+        let mut held = Array::<f32>::new(dim);
+        #[unroll]
+        for index in 0..dim {
+            held[index] = stored(cache, at, index, kind);
+        }
+        let mut score = 0.0f32;
+        for head in row * heads as usize..(row + 1usize) * heads as usize {
+            let mut dot = 0.0f32;
+            #[unroll]
+            for index in 0..dim {
+                dot = fma(q[head * dim + index], held[index], dot);
+            }
+            dot = max(dot, 0.0f32);
+            if comptime!(weighted) {
+                dot *= weights[head];
+            }
+            score += dot;
+        }
+        // Both zeros get the key of the positive one.
+        scores[(CUBE_POS_Y * stride) as usize + group] = select(score == 0.0f32, 0x8000_0000u32, key(score));
+    }
+}
+
+/// The best `count` groups of each row in ascending order, and then -1. Ties go to the earlier group.
+///
+/// A radix selection finds the lowest chosen score in eight passes, however large `count` is.
+#[cube(launch_unchecked)]
+pub fn top_groups(
+    scores: &Array<u32>,
+    spans: &Array<u32>,
+    chosen: &mut Array<f32>,
+    first_row: u32,
+    stride: u32,
+    ratio: u32,
+    count: u32,
+) {
+    let mut counts = SharedMemory::<u32>::new(DIGITS * COUNTS);
+    let mut totals = SharedMemory::<u32>::new(DIGITS);
+    let (row, thread) = ((first_row + CUBE_POS_Y) as usize, UNIT_POS as usize);
+    let (from, to) = ((CUBE_POS_Y * stride) as usize, row * count as usize);
+    let groups = (spans[2usize * row] / ratio) as usize;
+    let taken = min(groups, count as usize);
+    // The leading digits of the lowest chosen score, and how many of the scores that begin with them are chosen.
+    let mut lowest = 0u32;
+    let mut wanted = min(groups as u32, count);
+    for pass in 0..8u32 {
+        for digit in 0..DIGITS {
+            counts[digit * COUNTS + thread] = 0u32;
+        }
+        for turn in 0..turns(groups) {
+            let leading = scores[from + turn * THREADS + thread] >> (28u32 - 4u32 * pass);
+            if leading >> 4u32 == lowest {
+                counts[(leading & 15u32) as usize * COUNTS + thread] += 1u32;
+            }
+        }
+        sync_cube();
+        if thread < DIGITS {
+            let mut total = 0u32;
+            for other in 0..min(groups, THREADS) {
+                total += counts[thread * COUNTS + other];
+            }
+            totals[thread] = total;
+        }
+        sync_cube();
+        let mut digit = 15usize;
+        while digit > 0usize && totals[digit] < wanted {
+            wanted -= totals[digit];
+            digit -= 1usize;
+        }
+        lowest = (lowest << 4u32) | digit as u32;
+    }
+
+    // From here on a thread has consecutive groups. The counts of the threads before it say where they go.
+    let share = (groups + (THREADS - 1)) / THREADS;
+    let (first, end) = (min(thread * share, groups), min((thread + 1usize) * share, groups));
+    counts[thread] = 0u32;
+    counts[thread + COUNTS] = 0u32;
+    for group in first..end {
+        counts[thread] += select(scores[from + group] > lowest, 1u32, 0u32);
+        counts[thread + COUNTS] += select(scores[from + group] == lowest, 1u32, 0u32);
+    }
+    sync_cube();
+    let mut above = 0u32;
+    let mut equal = 0u32;
+    for other in 0..min(thread, groups) {
+        above += counts[other];
+        equal += counts[other + COUNTS];
+    }
+    for group in first..end {
+        let score = scores[from + group];
+        if score > lowest || (score == lowest && equal < wanted) {
+            chosen[to + (above + min(equal, wanted)) as usize] = f32::cast_from(group as u32);
+        }
+        above += select(score > lowest, 1u32, 0u32);
+        equal += select(score == lowest, 1u32, 0u32);
+    }
+    for turn in 0..turns(count as usize - taken) {
+        chosen[to + taken + turn * THREADS + thread] = -1.0f32;
+    }
+}

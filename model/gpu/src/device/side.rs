@@ -1,0 +1,131 @@
+//! Rows of a cache without values: storing them, and pooling or convolving those of nearby positions.
+//!
+//! `CUBE_POS_Y` is a row of the page table, and `CUBE_POS_X` a range of columns.
+
+use cubecl::prelude::*;
+
+use super::{
+    append::packed,
+    attention::{F16, F32, Pages, Q8, place},
+    norm::turns,
+    numbers::{exp, half_to_f32, signed, silu},
+};
+
+/// Threads of a cube.
+pub const THREADS: usize = 64;
+
+/// Value `index` of the stored row at word `at`.
+#[cube]
+pub fn stored(cache: &Array<u32>, at: usize, index: usize, #[comptime] kind: u32) -> f32 {
+    if comptime!(kind == F32) {
+        f32::reinterpret(cache[at + index])
+    } else if comptime!(kind == F16) {
+        half_to_f32((cache[at + index / 2usize] >> (16u32 * (index as u32 % 2u32))) & 0xFFFFu32)
+    } else {
+        signed(cache[at + 1usize + index / 4usize] >> (8u32 * (index as u32 % 4u32))) * f32::reinterpret(cache[at])
+    }
+}
+
+/// Stores each row of `x`, followed by that of `rest`. A cube takes `piece` values, a multiple of four. In Q8 that is the whole row.
+#[cube(launch_unchecked)]
+pub fn store_rows(
+    x: &Array<f32>,
+    rest: &Array<f32>,
+    pages: &Pages,
+    cache: &mut Array<u32>,
+    width: u32,
+    rest_width: u32,
+    #[comptime] kind: u32,
+    #[comptime] piece: usize,
+) {
+    let mut held = SharedMemory::<f32>::new(piece);
+    let (row, width, rest_width) = (CUBE_POS_Y as usize, width as usize, rest_width as usize);
+    for turn in 0..turns(piece) {
+        let index = turn * THREADS + UNIT_POS as usize;
+        let column = CUBE_POS_X as usize * piece + index;
+        let mut value = 0.0f32;
+        if column < width {
+            value = x[row * width + column];
+        } else if column - width < rest_width {
+            value = rest[row * rest_width + column - width];
+        }
+        held[index] = value;
+    }
+    sync_cube();
+    let words = comptime!((piece >> kind) + usize::from(kind == Q8));
+    let first = CUBE_POS_X as usize * words;
+    let to = place(pages, row, pages.spans[2usize * row] as usize - 1usize, 0usize) + first;
+    for turn in 0..turns(min(pages.row_words as usize - first, words)) {
+        let word = turn * THREADS + UNIT_POS as usize;
+        cache[to + word] = packed(&held, word, kind, piece);
+    }
+}
+
+/// Pools the group that each row ends, as `coel_kernels::internal::Pooling` describes. With overlap there are two `halves`.
+#[cube(launch_unchecked)]
+pub fn pool_groups(
+    cache: &Array<u32>,
+    pages: &Pages,
+    bias: &Array<f32>,
+    out: &mut Array<f32>,
+    dim: u32,
+    ratio: u32,
+    halves: u32,
+    #[comptime] kind: u32,
+    #[comptime] weighted: bool,
+) {
+    let (dim, ratio, halves) = (dim as usize, ratio as usize, halves as usize);
+    let (row, column) = (CUBE_POS_Y as usize, CUBE_POS_X as usize * THREADS + UNIT_POS as usize);
+    if column < dim {
+        let (end, width) = (pages.spans[2usize * row] as usize, halves * dim);
+        let mut most = f32::new(-3.0e38);
+        let mut total = 0.0f32;
+        let mut sum = 0.0f32;
+        for position in end - min(end, halves * ratio)..end {
+            let at = place(pages, row, position, 0usize);
+            let index = column + select(position + ratio < end, 0usize, width - dim);
+            let mut weight = 1.0f32;
+            if comptime!(weighted) {
+                let logit = stored(cache, at, width + index, kind) + bias[position % ratio * width + index];
+                let kept = exp(most - max(most, logit));
+                most = max(most, logit);
+                weight = exp(logit - most);
+                total *= kept;
+                sum *= kept;
+            }
+            total += weight;
+            sum = fma(weight, stored(cache, at, index, kind), sum);
+        }
+        out[row * dim + column] = sum / total;
+    }
+}
+
+/// `a + (b + silu(c))`, where `c` is the convolution of the stored rows with `weights [taps, width]`.
+#[cube(launch_unchecked)]
+pub fn add_convolution(
+    a: &Array<f32>,
+    b: &Array<f32>,
+    cache: &Array<u32>,
+    pages: &Pages,
+    weights: &Array<f32>,
+    out: &mut Array<f32>,
+    width: u32,
+    taps: u32,
+    dilation: u32,
+    #[comptime] kind: u32,
+) {
+    let (row, column) = (CUBE_POS_Y as usize, CUBE_POS_X as usize * THREADS + UNIT_POS as usize);
+    if column < width as usize {
+        let position = pages.spans[2usize * row] - 1u32;
+        let mut sum = 0.0f32;
+        for tap in 0..taps {
+            let back = (taps - 1u32 - tap) * dilation;
+            if back <= position {
+                let value = stored(cache, place(pages, row, (position - back) as usize, 0usize), column, kind);
+                sum = fma(weights[(tap * width) as usize + column], value, sum);
+            }
+        }
+        let at = row * width as usize + column;
+        out[at] = a[at] + (b[at] + silu(sum));
+    }
+}

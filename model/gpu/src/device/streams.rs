@@ -1,0 +1,161 @@
+//! Several residual streams: their gates, and how a block reads and writes them. `coel_kernels::internal::Streams` has the formulas.
+
+use cubecl::prelude::*;
+
+use super::{
+    norm::turns,
+    numbers::{exp, sigmoid},
+    quantize::{self, emit},
+};
+
+/// Threads of a cube of [`stream_gates`] and of [`ngram_gate`].
+pub const THREADS: usize = 64;
+const SCORE_MIN: f32 = coel_kernels::internal::NGRAM_SCORE_MIN;
+
+/// Divides each row of a square `matrix`, or else each column, by its sum plus `eps`.
+#[cube]
+fn balance(matrix: &mut Array<f32>, eps: f32, #[comptime] rows: bool, #[comptime] side: usize) {
+    let across = comptime!(if rows { side } else { 1usize });
+    let along = comptime!(if rows { 1usize } else { side });
+    for line in 0..side {
+        let mut sum = 0.0f32;
+        for index in 0..side {
+            sum += matrix[line * across + index * along];
+        }
+        for index in 0..side {
+            matrix[line * across + index * along] /= sum + eps;
+        }
+    }
+}
+
+/// The gates of mixed streams, a thread for each row. A row of `width == streams` logits has only the gates for reading.
+#[cube(launch_unchecked)]
+pub fn stream_gates(
+    logits: &Array<f32>,
+    scale: &Array<f32>,
+    bias: &Array<f32>,
+    gates: &mut Array<f32>,
+    rows: u32,
+    width: u32,
+    iterations: u32,
+    eps: f32,
+    #[comptime] streams: usize,
+) {
+    let (row, width) = (CUBE_POS * THREADS + UNIT_POS as usize, width as usize);
+    let mixing = comptime!(2 * streams);
+    if row < rows as usize {
+        for index in 0..min(width, mixing) {
+            let gate = sigmoid(logits[row * width + index] * scale[index] + bias[index]);
+            gates[row * width + index] = select(index < streams, gate + eps, 2.0f32 * gate);
+        }
+        if width > streams {
+            let mut matrix = Array::<f32>::new(comptime!(streams * streams));
+            for from in 0..streams {
+                let mut most = f32::new(-3.0e38);
+                for to in 0..streams {
+                    let index = from * streams + to + mixing;
+                    let logit = logits[row * width + index] * scale[index] + bias[index];
+                    matrix[from * streams + to] = logit;
+                    most = max(most, logit);
+                }
+                for to in 0..streams {
+                    matrix[from * streams + to] = exp(matrix[from * streams + to] - most);
+                }
+            }
+            balance(&mut matrix, 0.0f32, true, streams);
+            for index in 0..comptime!(streams * streams) {
+                matrix[index] += eps;
+            }
+            balance(&mut matrix, eps, false, streams);
+            for _iteration in 1..iterations {
+                balance(&mut matrix, eps, true, streams);
+                balance(&mut matrix, eps, false, streams);
+            }
+            for index in 0..comptime!(streams * streams) {
+                gates[row * width + mixing + index] = matrix[index];
+            }
+        }
+    }
+}
+
+/// A block's input in both forms, a thread for each of its `values`. A row has `row_gates` gates.
+#[cube(launch_unchecked)]
+pub fn read_streams(
+    x: &Array<f32>,
+    gates: &Array<f32>,
+    out: &mut Array<u32>,
+    int8_at: u32,
+    values: u32,
+    width: u32,
+    row_gates: u32,
+    #[comptime] streams: usize,
+    #[comptime] mixed: bool,
+) {
+    let (at, end, width) = (CUBE_POS * quantize::THREADS + UNIT_POS as usize, values as usize, width as usize);
+    let (row, column) = (min(at, end - 1usize) / width, at % width);
+    let mut sum = 0.0f32;
+    for stream in 0..streams {
+        let from = (row * streams + stream) * width + column;
+        let gate = if comptime!(mixed) { gates[row * row_gates as usize + stream] } else { sigmoid(gates[from]) };
+        sum = fma(gate, x[from], sum);
+    }
+    if comptime!(!mixed) {
+        sum /= comptime!(streams as f32);
+    }
+    emit(sum, at, end, out, int8_at);
+}
+
+/// The streams after a block with the output `y`, a thread for each of their `values`.
+#[cube(launch_unchecked)]
+pub fn write_streams(
+    x: &Array<f32>,
+    y: &Array<f32>,
+    gates: &Array<f32>,
+    out: &mut Array<f32>,
+    values: u32,
+    width: u32,
+    #[comptime] streams: usize,
+    #[comptime] mixed: bool,
+) {
+    let (at, width) = (CUBE_POS * quantize::THREADS + UNIT_POS as usize, width as usize);
+    if at < values as usize {
+        let (row, column) = (at / width / streams, at % width);
+        let output = y[row * width + column];
+        if comptime!(mixed) {
+            let post = row * comptime!(streams * (streams + 2)) + streams + at / width % streams;
+            let mut sum = gates[post] * output;
+            for from in 0..streams {
+                sum = fma(gates[post + (from + 1usize) * streams], x[(row * streams + from) * width + column], sum);
+            }
+            out[at] = sum;
+        } else {
+            out[at] = fma(2.0f32 * sigmoid(gates[at / width] / comptime!(streams as f32)), output, x[at]);
+        }
+    }
+}
+
+/// For each stream (`CUBE_POS_X`) of each row (`CUBE_POS_Y`): the row's `value`, gated by the stream's key and query.
+#[cube(launch_unchecked)]
+pub fn ngram_gate(keys: &Array<f32>, queries: &Array<f32>, value: &Array<f32>, out: &mut Array<f32>, width: u32) {
+    let mut sums = SharedMemory::<f32>::new(THREADS);
+    let (thread, first) = (UNIT_POS as usize, CUBE_POS * width as usize);
+    let mut sum = 0.0f32;
+    for turn in 0..turns(width as usize) {
+        let at = first + turn * THREADS + thread;
+        sum = fma(keys[at], queries[at], sum);
+    }
+    sums[thread] = sum;
+    sync_cube();
+    let mut score = 0.0f32;
+    for other in 0..THREADS {
+        score += sums[other];
+    }
+    score /= f32::sqrt(f32::cast_from(width));
+    let root = f32::sqrt(max(f32::abs(score), SCORE_MIN));
+    // Zero and NaN stay as they are.
+    let gate = sigmoid(select(score > 0.0f32, root, select(score < 0.0f32, -root, score)));
+    for turn in 0..turns(width as usize) {
+        let column = turn * THREADS + thread;
+        out[first + column] = gate * value[(CUBE_POS_Y * width) as usize + column];
+    }
+}

@@ -1,0 +1,51 @@
+//! A batch's angles on the device, and the rotation of heads that are not stored.
+
+use std::sync::Arc;
+
+use burn_cubecl::CubeRuntime;
+use coel_kernels::{angles::Angles, internal::Rotation};
+use cubecl::CubeCount;
+
+use super::{GpuKernels, Rows, words};
+use crate::{device::append, launch::launch, matrix::GpuVector, queue::Words};
+
+impl<R: CubeRuntime> GpuKernels<R> {
+    /// The cosines and sines of `n` rows.
+    pub(super) fn angles(&mut self, angles: &Angles, n: usize) -> Arc<[Words; 2]> {
+        assert_eq!(angles.cos().len(), n * angles.half());
+        let angles = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
+        self.angles.get(angles, |[cos, sin]| self.queue.upload_all([cos, sin]))
+    }
+
+    pub(super) fn rotated(&mut self, x: &Rows<R>, how: Rotation<'_, GpuVector>) -> Rows<R> {
+        let Rotation { head_dim, first, interleaved, inverse, norm, eps, angles } = how;
+        let ([n, width], half) = (x.dims(), angles.half());
+        assert!(width.is_multiple_of(head_dim) && first + 2 * half <= head_dim);
+        assert!(norm.is_none_or(|norm| norm.values.len() == head_dim));
+        let ([cos, sin], out) = (&*self.angles(angles, n), self.queue.empty(n * width));
+        // SAFETY: all lengths were checked above. The cosines stand in for a missing norm, which is not read.
+        unsafe {
+            launch!(
+                append::rotate_heads::RotateHeads,
+                self.queue,
+                CubeCount::new_2d((width / head_dim) as u32, n as u32),
+                append::THREADS,
+                [
+                    words(x).arg(),
+                    norm.map_or(cos, |norm| &norm.words).arg(),
+                    cos.arg(),
+                    sin.arg(),
+                    out.arg(),
+                    eps,
+                    if inverse { -1.0f32 } else { 1.0 },
+                    head_dim as u32,
+                    first as u32,
+                    half as u32,
+                    if interleaved { 1 } else { half as u32 }
+                ],
+                [norm.is_some()]
+            );
+        }
+        self.rows(out, [n, width])
+    }
+}

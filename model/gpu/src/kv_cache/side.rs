@@ -1,0 +1,182 @@
+//! The operations on a layer's side caches, which hold the rows of its compressors, its indexer and its n-gram block.
+
+use coel_kernels::{
+    internal::{Pooling, completed},
+    kv::{KvPrecision, Span},
+};
+use cubecl::{CubeCount, Runtime};
+
+use super::{PARTS_MOST, PagedCache, rows};
+use crate::{
+    device::{indexer, side},
+    launch::launch,
+    matrix::GpuVector,
+    queue::{Queue, Words},
+};
+
+/// Values of a row that one cube stores, unless the row has a scale.
+const PIECE: usize = 256;
+
+impl PagedCache {
+    fn side(&self, layer: usize) -> &Words {
+        assert!(self.is_latent, "a side cache stores no values");
+        &self.layers[layer][0]
+    }
+
+    /// Stores the rows of `x`, each followed by that of `rest`.
+    pub(crate) fn store<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        layer: usize,
+        spans: &[Span<'_>],
+        x: &Words,
+        rest: Option<&Words>,
+    ) {
+        let (n, dim) = (rows(spans), self.shape.head_dim);
+        let width = x.len() / n;
+        assert_eq!([x.len(), rest.map_or(0, Words::len)], [n * width, n * (dim - width)]);
+        let piece = if self.shape.precision == KvPrecision::Q8 { dim.next_multiple_of(PIECE) } else { PIECE };
+        // SAFETY: the caller has checked that the pages of spans are pages of this cache.
+        unsafe {
+            launch!(
+                side::store_rows::StoreRows,
+                queue,
+                CubeCount::new_2d(dim.div_ceil(piece) as u32, n as u32),
+                side::THREADS,
+                [
+                    x.arg(),
+                    rest.unwrap_or(x).arg(),
+                    self.pages(&self.spans(queue, spans)[0]),
+                    self.side(layer).arg(),
+                    width as u32,
+                    (dim - width) as u32
+                ],
+                [Self::kind(self.shape), piece]
+            );
+        }
+    }
+
+    /// A row for each group that `spans` complete, and the shape of these rows.
+    pub(crate) fn pool<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Pooling<'_, GpuVector>,
+    ) -> (Words, [usize; 2]) {
+        let (dim, Pooling { ratio, overlap, bias }) = (how.dim(self.shape.head_dim), how);
+        let (n, halves) =
+            (spans.iter().map(|span| completed(span, ratio).rows).sum::<usize>(), 1 + usize::from(overlap));
+        assert!(n > 0 && bias.is_none_or(|bias| bias.values.len() == ratio * halves * dim));
+        let ([table, _], out) = (&*self.group_ends(queue, spans, ratio), queue.empty(n * dim));
+        // SAFETY: as in `store`. The table stands in for a missing bias, which is not read.
+        unsafe {
+            launch!(
+                side::pool_groups::PoolGroups,
+                queue,
+                CubeCount::new_2d(dim.div_ceil(side::THREADS) as u32, n as u32),
+                side::THREADS,
+                [
+                    self.side(layer).arg(),
+                    self.pages(table),
+                    bias.map_or(table, |bias| &bias.words).arg(),
+                    out.arg(),
+                    dim as u32,
+                    ratio as u32,
+                    halves as u32
+                ],
+                [Self::kind(self.shape), bias.is_some()]
+            );
+        }
+        (out, [n, dim])
+    }
+
+    /// The best `count` groups for each row of `q`. Rows are scored a bounded number at a time.
+    pub(crate) fn top_groups<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        layer: usize,
+        spans: &[Span<'_>],
+        (q, weights): (&Words, Option<&Words>),
+        ratio: usize,
+        count: usize,
+    ) -> Words {
+        let (n, dim) = (rows(spans), self.shape.head_dim);
+        let heads = q.len() / (n * dim);
+        assert!(q.len() == n * heads * dim && weights.is_none_or(|weights| weights.len() == n * heads));
+        let groups = spans.iter().map(|span| (span.past + span.rows) / ratio).fold(1, usize::max);
+        let stride = groups.next_multiple_of(indexer::THREADS);
+        let together = (PARTS_MOST / stride).clamp(1, n);
+        let ([table, _], scores, chosen) =
+            (&*self.spans(queue, spans), queue.empty(together * stride), queue.empty(n * count));
+        for first in (0..n).step_by(together) {
+            let rows = together.min(n - first) as u32;
+            // SAFETY: as in `store`, and `scores` holds these rows. `q` stands in for missing weights, which are not read.
+            unsafe {
+                launch!(
+                    indexer::score_groups::ScoreGroups,
+                    queue,
+                    CubeCount::new_2d((stride / indexer::THREADS) as u32, rows),
+                    indexer::THREADS,
+                    [
+                        q.arg(),
+                        weights.unwrap_or(q).arg(),
+                        self.side(layer).arg(),
+                        self.pages(table),
+                        scores.arg(),
+                        first as u32,
+                        stride as u32,
+                        ratio as u32,
+                        heads as u32
+                    ],
+                    [weights.is_some(), Self::kind(self.shape), dim]
+                );
+                launch!(
+                    indexer::top_groups::TopGroups,
+                    queue,
+                    CubeCount::new_2d(1, rows),
+                    indexer::THREADS,
+                    [scores.arg(), table.arg(), chosen.arg(), first as u32, stride as u32, ratio as u32, count as u32]
+                );
+            }
+        }
+        chosen
+    }
+
+    /// `a` plus `b` plus the activated convolution of the stored rows.
+    pub(crate) fn add_convolution<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        layer: usize,
+        spans: &[Span<'_>],
+        [a, b]: [Words; 2],
+        weights: &GpuVector,
+        dilation: usize,
+    ) -> Words {
+        let (n, width) = (rows(spans), self.shape.head_dim);
+        assert!([a.len(), b.len()] == [n * width; 2] && weights.values.len().is_multiple_of(width));
+        let out = queue.empty(n * width);
+        // SAFETY: as in `store`.
+        unsafe {
+            launch!(
+                side::add_convolution::AddConvolution,
+                queue,
+                CubeCount::new_2d(width.div_ceil(side::THREADS) as u32, n as u32),
+                side::THREADS,
+                [
+                    a.arg(),
+                    b.arg(),
+                    self.side(layer).arg(),
+                    self.pages(&self.spans(queue, spans)[0]),
+                    weights.words.arg(),
+                    out.arg(),
+                    width as u32,
+                    (weights.values.len() / width) as u32,
+                    dilation as u32
+                ],
+                [Self::kind(self.shape)]
+            );
+        }
+        out
+    }
+}
