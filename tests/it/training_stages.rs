@@ -256,6 +256,26 @@ async fn under_an_expert_split_a_willing_node_fetches_the_experts_that_it_lacks(
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
+async fn the_local_node_reads_token_tables_for_a_stage_elsewhere() {
+    let _turn = turn().await;
+    for family in ["deepseek-v4", "qwen4-exp"] {
+        let (work, model) = (Work::new(), fixture().with_file_name("tests").join("families").join(family));
+        let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
+        for (name, flags) in [("a", &[][..]), ("b", &["--train-memory", "0"])] {
+            mesh.add(node(name, shares().percent(100), flags)).unwrap();
+        }
+        stages::assemble(&mut mesh, &model, Goal::SERVING.at_once(), &mut Progress::new()).await.unwrap();
+        let (data, local, exported) = (mesh.nodes()[1].data(), work.path("local"), work.path("exported"));
+        coel(work.args(2, &["--model", model.to_str().unwrap(), "--out", local.to_str().unwrap()])).await.printed();
+        coel_at(&data, work.args(2, &["--name", "ferries"])).await.printed();
+        coel_at(&data, ["adapter", "export", "ferries", "--out", exported.to_str().unwrap()]).await.printed();
+        let layers = |folder| peft::import(folder, Checkpoint::open(&model).unwrap().spec()).unwrap().layers;
+        assert!(!layers(&local).is_empty() && layers(&local) == layers(&exported), "{family}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn staged_models_take_turns_and_training_loads_the_one_that_it_names() {
     let _turn = turn().await;
     let (work, model, other) = (Work::new(), fixture(), Copy::new());

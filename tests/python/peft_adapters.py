@@ -46,6 +46,8 @@ ATTENTION = ["q_proj", "k_proj", "v_proj", "o_proj"]
 SHARED = [f"shared_expert.{name}_proj" for name in ("gate", "up", "down")]
 GATE_UP, DOWN = "experts.gate_up_proj", "experts.down_proj"
 FUSED: dict[str, Any] = {"target_modules": ATTENTION, "target_parameters": [GATE_UP, DOWN]}
+# Every projection of a mixer that an adapter can update.
+MIXERS = r"model\.(language_model\.)?layers\.\d+\.(self|linear)_attn\.(compressor\.)?(?!kv_b|o_a)\w+_proj\w*"
 
 Tensors = dict[str, torch.Tensor]
 
@@ -77,9 +79,11 @@ class Bench:
 
     def __init__(self, coel: Path, path: Path, scratch: Path) -> None:
         self.coel, self.path, self.scratch, self.folders = coel, path, scratch, 0
-        self.model = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32).eval()
+        needs_images = path.name in ("kimi-k25", "qwen3-vl-moe")
+        loader = transformers.AutoModelForImageTextToText if needs_images else transformers.AutoModelForCausalLM
+        self.model = loader.from_pretrained(path, dtype=torch.float32).eval()
         torch.manual_seed(0)
-        self.tokens = torch.randint(3, min(self.model.config.vocab_size, 4096), (1, 24))
+        self.tokens = torch.randint(3, min(self.model.config.get_text_config().vocab_size, 4096), (1, 24))
         self.base = self.model(self.tokens).logits
 
     def folder(self) -> Path:
@@ -249,6 +253,11 @@ def record(bench: Bench, **options: Any) -> None:
         for name, module in adapted.get_base_model().named_modules():
             if hasattr(module, "get_delta_weight"):
                 change = module.get_delta_weight("default")
+                if change.dim() == 3 and bench.path.name == "gpt-oss":
+                    # Into [expert, out, in], with the gate's outputs first.
+                    change = change.mT
+                    if module.parameter_name == "gate_up_proj":
+                        change = torch.cat([change[:, ::2], change[:, 1::2]], 1)
                 name = f"{name.removesuffix('.base_layer')}.{getattr(module, 'parameter_name', 'weight')}"
                 changes[name] = change @ torch.arange(change.shape[-1]).sin()
     out.mkdir(parents=True, exist_ok=True)
@@ -309,6 +318,13 @@ CASES: dict[Path, Cases] = {
         ),
     },
 }
+for family in [
+    *("deepseek-v3", "deepseek-v4", "gemma4", "gemma4-dense", "glm4-moe", "glm4-moe-lite", "gpt-oss", "kimi-k25"),
+    *("minimax-m2", "qwen3-next", "qwen3-vl-moe", "qwen3_5", "qwen3_5-moe", "qwen4-exp"),
+]:
+    experts = None if family in ("gemma4-dense", "qwen3_5") else [GATE_UP, DOWN]
+    CASES[FAMILIES / family] = {"mixers and experts": partial(saved, target_modules=MIXERS, target_parameters=experts)}
+CASES[FAMILIES / "deepseek-v3"]["kv_b_proj"] = partial(refused, cause="head by head", target_modules=["kv_b_proj"])
 
 
 def main() -> int:
@@ -322,7 +338,8 @@ def main() -> int:
     torch.set_grad_enabled(False)
     transformers.logging.disable_progress_bar()
     if arguments.record:
-        for family, modules in [("granite-moe", ATTENTION), ("qwen2-moe-normed", SHARED)]:
+        mixers = [(family, MIXERS) for family in ("gemma4", "gpt-oss", "qwen3-next")]
+        for family, modules in [("granite-moe", ATTENTION), ("qwen2-moe-normed", SHARED), *mixers]:
             with tempfile.TemporaryDirectory() as scratch:
                 bench = Bench(Path(), FAMILIES / family, Path(scratch))
                 record(bench, target_modules=modules, target_parameters=[GATE_UP, DOWN])

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use coel_weights::config::ModelSpec;
+use coel_weights::config::{Family, ModelSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::{AdapterError, LayerAdapter, Target, error::invalid};
+use crate::{AdapterError, LayerAdapter, Target, error::invalid, target::trunk_targets};
 
 /// The shapes of the model that an adapter was made for.
 ///
@@ -28,10 +28,14 @@ impl BaseModel {
     pub fn of(spec: &ModelSpec) -> Self {
         let mut hasher = blake3::Hasher::new();
         for layer in 0..spec.layers().len() {
-            for target in Target::ATTENTION.into_iter().chain(Target::BLOCK).chain(Target::of_expert(0)) {
-                for size in target.shape(spec, layer).unwrap_or_default() {
-                    hasher.update(&(size as u64).to_le_bytes());
-                }
+            let mut trunk = BTreeMap::from_iter(trunk_targets(spec, layer));
+            // These nine count as zeros where a layer lacks them. Later targets must not change the hash of a model without them.
+            let first = Target::ATTENTION.into_iter().chain(Target::BLOCK);
+            let mut sizes: Vec<_> =
+                first.flat_map(|target| trunk.remove(&target).map_or(vec![0; 2], |it| it.shape)).collect();
+            sizes.extend(Target::of_expert(0).into_iter().flat_map(|it| it.shape(spec, layer).unwrap_or_default()));
+            for size in sizes.into_iter().chain(trunk.into_values().flat_map(|tensor| tensor.shape)) {
+                hasher.update(&(size as u64).to_le_bytes());
             }
         }
         Self {
@@ -43,25 +47,23 @@ impl BaseModel {
         }
     }
 
+    /// Like `==`, except for families that GGUF files do not tell apart.
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        let alike = [Family::DeepseekV3, Family::Glm4MoeLite, Family::KimiK2].map(Family::name);
+        let are_alike = [self, other].iter().all(|base| alike.contains(&base.architecture.as_str()));
+        self == other || (are_alike && *other == Self { architecture: other.architecture.clone(), ..self.clone() })
+    }
+
     /// Checks that this describes the model.
     pub fn check(&self, spec: &ModelSpec) -> Result<(), AdapterError> {
-        check_family(spec)?;
         let model = Self::of(spec);
-        if *self == model {
+        if self.matches(&model) {
             return Ok(());
         }
         Err(AdapterError::WrongModel(match self.to_string() == model.to_string() {
             true => format!("both are {model}, but their attention or feed-forward widths differ"),
             false => format!("it needs {self}, not {model}"),
         }))
-    }
-}
-
-/// Checks that adapters can be trained for the model and applied to it.
-pub fn check_family(spec: &ModelSpec) -> Result<(), AdapterError> {
-    match spec.layers().iter().all(|layer| layer.is_plain()) {
-        true => Ok(()),
-        false => Err(AdapterError::Family(spec.family().name())),
     }
 }
 

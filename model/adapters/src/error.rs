@@ -10,6 +10,7 @@ use crate::Target;
 pub enum AdapterError {
     #[error("the adapter was made for a different model: {0}")]
     WrongModel(String),
+    /// No longer returned.
     #[error("fine-tuning and adapters are not supported for {0} models")]
     Family(&'static str),
     #[error("the adapter has weights for {target} of layer {layer}, which the model does not have")]

@@ -29,6 +29,8 @@ pub struct LayerAdapter {
     pub gate: Option<Lora>,
     pub up: Option<Lora>,
     pub down: Option<Lora>,
+    /// Of the targets that have no field. No entry stays `None`.
+    others: BTreeMap<Target, Option<Lora>>,
     /// By the index of the routed expert.
     pub experts: BTreeMap<u16, ExpertAdapter>,
 }
@@ -69,6 +71,7 @@ impl LayerAdapter {
             Target::Down => &self.down,
             Target::ExpertGateUp(index) => &self.experts.get(&index)?.gate_up,
             Target::ExpertDown(index) => &self.experts.get(&index)?.down,
+            _ => self.others.get(&target)?,
         }
         .as_ref()
     }
@@ -94,22 +97,23 @@ impl LayerAdapter {
             Target::Down => &mut self.down,
             Target::ExpertGateUp(index) => &mut self.experts.entry(index).or_default().gate_up,
             Target::ExpertDown(index) => &mut self.experts.entry(index).or_default().down,
+            _ => self.others.entry(target).or_default(),
         }
     }
 
-    /// Every update in a fixed order: attention, the dense or shared block, then expert by expert.
+    /// Every update in a fixed order: the targets outside routed experts, ascending, then expert by expert.
     pub fn pairs(&self) -> impl Iterator<Item = (Target, &Lora)> {
-        let Self { query, key, value, output, gate, up, down, experts } = self;
+        let Self { query, key, value, output, gate, up, down, others, experts } = self;
         let experts = experts.iter().map(|(index, expert)| (*index, [&expert.gate_up, &expert.down]));
-        labelled([query, key, value, output, gate, up, down], experts)
+        labelled([query, key, value, output, gate, up, down], others, experts)
             .filter_map(|(target, slot)| Some((target, slot.as_ref()?)))
     }
 
     /// Like [`pairs`](Self::pairs), in the same order.
     pub fn pairs_mut(&mut self) -> impl Iterator<Item = (Target, &mut Lora)> {
-        let Self { query, key, value, output, gate, up, down, experts } = self;
+        let Self { query, key, value, output, gate, up, down, others, experts } = self;
         let experts = experts.iter_mut().map(|(index, expert)| (*index, [&mut expert.gate_up, &mut expert.down]));
-        labelled([query, key, value, output, gate, up, down], experts)
+        labelled([query, key, value, output, gate, up, down], others, experts)
             .filter_map(|(target, slot)| Some((target, slot.as_mut()?)))
     }
 
@@ -122,6 +126,7 @@ impl LayerAdapter {
     pub fn prune(&mut self) {
         let unused: Vec<_> = self.pairs().filter(|(_, lora)| lora.is_zero()).map(|(target, _)| target).collect();
         unused.into_iter().for_each(|target| *self.slot(target) = None);
+        self.others.retain(|_, lora| lora.is_some());
         self.experts.retain(|_, expert| expert.gate_up.is_some() || expert.down.is_some());
     }
 
@@ -140,17 +145,23 @@ impl LayerAdapter {
 
     /// Checks that every update is finite and fits layer `layer` of the model.
     pub fn check(&self, spec: &ModelSpec, layer: usize) -> Result<(), AdapterError> {
-        for (target, lora) in self.pairs() {
-            let expected = target.shape(spec, layer).ok_or(AdapterError::NoSuchTarget { layer, target })?;
-            if lora.shape() != expected {
-                return Err(AdapterError::Shape { layer, target, found: lora.shape(), expected });
-            }
-            if !lora.is_finite() {
-                return Err(AdapterError::NotFinite { layer, target });
-            }
+        check_shapes(self, spec, layer)?;
+        match self.pairs().find(|(_, lora)| !lora.is_finite()) {
+            Some((target, _)) => Err(AdapterError::NotFinite { layer, target }),
+            None => Ok(()),
         }
-        Ok(())
     }
+}
+
+/// [`LayerAdapter::check`] without reading the values.
+pub fn check_shapes(updates: &LayerAdapter, spec: &ModelSpec, layer: usize) -> Result<(), AdapterError> {
+    for (target, lora) in updates.pairs() {
+        let expected = target.shape(spec, layer).ok_or(AdapterError::NoSuchTarget { layer, target })?;
+        if lora.shape() != expected {
+            return Err(AdapterError::Shape { layer, target, found: lora.shape(), expected });
+        }
+    }
+    Ok(())
 }
 
 impl FromIterator<(Target, Lora)> for LayerAdapter {
@@ -161,8 +172,13 @@ impl FromIterator<(Target, Lora)> for LayerAdapter {
     }
 }
 
-fn labelled<T>(trunk: [T; 7], experts: impl Iterator<Item = (u16, [T; 2])>) -> impl Iterator<Item = (Target, T)> {
+fn labelled<'a, T>(
+    trunk: [T; 7],
+    others: impl IntoIterator<Item = (&'a Target, T)>,
+    experts: impl Iterator<Item = (u16, [T; 2])>,
+) -> impl Iterator<Item = (Target, T)> {
     let trunk = Target::ATTENTION.into_iter().chain(Target::BLOCK).zip(trunk);
+    let trunk = trunk.chain(others.into_iter().map(|(target, slot)| (*target, slot)));
     trunk.chain(experts.flat_map(|(index, slots)| Target::of_expert(index).into_iter().zip(slots)))
 }
 

@@ -5,6 +5,7 @@
 //! | `lora` | [`Lora`], the low-rank update of one matrix |
 //! | `target` | [`Target`], the matrices that can be updated |
 //! | `layer` | [`LayerAdapter`], the updates of one layer |
+//! | `piece` | an update's parts for the matrices that executors hold |
 //! | `adapter` | [`Adapter`], its [`Metadata`], and the [`BaseModel`] it was made for |
 //! | `name` | which names an adapter may have |
 //! | [`stored`] | the stored format: a manifest and one blob per layer |
@@ -14,21 +15,35 @@
 //! Kernels, gradients and the mesh are elsewhere. See `docs/design/adapter-format.md`.
 
 mod adapter;
+mod compat;
 mod error;
 mod layer;
 mod lora;
 mod merge;
 mod name;
 pub mod peft;
+mod piece;
 pub mod stored;
 mod target;
 #[cfg(test)]
 mod testing;
 
-pub use adapter::{Adapter, BaseModel, ChatFormat, Metadata, check_family};
+pub use adapter::{Adapter, BaseModel, ChatFormat, Metadata};
+#[allow(deprecated)]
+pub use compat::check_family;
 pub use error::AdapterError;
 pub use layer::{ExpertAdapter, LayerAdapter};
 pub use lora::{Lora, RANK_MAX};
 pub use merge::{MergeOptions, Merged, merge};
 pub use name::{NAME_BYTES_MAX, check_name};
 pub use target::Target;
+
+/// Items that are public only for coel's other crates. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        layer::check_shapes,
+        piece::{Piece, pieces},
+        target::trunk_targets,
+    };
+}

@@ -93,7 +93,7 @@ fn check(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<(), Adapt
     }
     for (input, weight) in inputs {
         input.check_whole()?;
-        if input.base != first.base {
+        if !input.base.matches(&first.base) {
             return refuse(format!("the adapters were made for different models: {} and {}", first.base, input.base));
         }
         if !weight.is_finite() {

@@ -1,9 +1,13 @@
 //! The matrices of a layer that an adapter can update.
 
-use coel_weights::config::{FeedForward, ModelSpec};
+use coel_weights::{
+    config::ModelSpec,
+    internal::modules,
+    layout::{Role, TensorSpec},
+};
 use serde::{Deserialize, Serialize};
 
-/// A matrix of a layer that an adapter can update. The router is not among them.
+/// A matrix of a layer that an adapter can update, in the form that transformers has it. The router is not among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Target {
@@ -15,9 +19,48 @@ pub enum Target {
     Gate,
     Up,
     Down,
+    /// Of latent or compressed attention, as is the next.
+    QueryDown,
+    KeyValueDown,
+    /// Of a delta net, as are the next three. Qwen3-Next has its gate in this matrix, and alpha in `DeltaBeta`.
+    DeltaInput,
+    DeltaGate,
+    DeltaBeta,
+    DeltaAlpha,
+    /// Of compressed attention, as is the next.
+    PoolValue,
+    PoolGate,
     /// A routed expert's gate and up as one matrix, `[2 * width, hidden]`, with the gate's outputs first.
     ExpertGateUp(u16),
     ExpertDown(u16),
+}
+
+/// The targets outside routed experts, each with its role and its name in messages. Blobs store the index, so only append.
+const TRUNK: [(Target, Role, &str); 15] = [
+    (Target::Query, Role::Query, "q_proj"),
+    (Target::Key, Role::Key, "k_proj"),
+    (Target::Value, Role::Value, "v_proj"),
+    (Target::Output, Role::Output, "o_proj"),
+    (Target::Gate, Role::Gate, "gate_proj"),
+    (Target::Up, Role::Up, "up_proj"),
+    (Target::Down, Role::Down, "down_proj"),
+    (Target::QueryDown, Role::QueryDown, "q_a_proj"),
+    (Target::KeyValueDown, Role::KeyValueDown, "kv_a_proj"),
+    (Target::DeltaInput, Role::DeltaInput, "in_proj_qkv"),
+    (Target::DeltaGate, Role::DeltaGate, "in_proj_z"),
+    (Target::DeltaBeta, Role::DeltaBeta, "in_proj_b"),
+    (Target::DeltaAlpha, Role::DeltaAlpha, "in_proj_a"),
+    (Target::PoolValue, Role::PoolValue, "compressor.kv_proj"),
+    (Target::PoolGate, Role::PoolGate, "compressor.gate_proj"),
+];
+
+/// The targets of a layer outside its routed experts, ascending, each with transformers' tensor. Empty if there is no such layer.
+pub fn trunk_targets(spec: &ModelSpec, layer: usize) -> Vec<(Target, TensorSpec)> {
+    let all = if layer < spec.layers().len() { modules(spec, layer) } else { Vec::new() };
+    let mut targets: Vec<_> =
+        all.into_iter().filter_map(|(role, tensor)| Some((Target::of_role(role)?, tensor))).collect();
+    targets.sort_by_key(|(target, _)| *target);
+    targets
 }
 
 impl Target {
@@ -40,42 +83,32 @@ impl Target {
 
     /// `[outputs, inputs]` of this matrix in layer `layer`; `None` if the model has no such layer or matrix.
     pub fn shape(self, spec: &ModelSpec, layer: usize) -> Option<[usize; 2]> {
-        let (hidden, layer) = (spec.config().hidden_size, spec.layers().get(layer)?);
-        let block = match &layer.feed_forward {
-            FeedForward::Dense { width } => Some(*width),
-            _ => layer.experts().and_then(|experts| experts.shared_width),
+        let Some(index) = self.expert() else {
+            let (_, tensor) = trunk_targets(spec, layer).into_iter().find(|(target, _)| *target == self)?;
+            return tensor.shape.try_into().ok();
         };
-        let expert = |index| layer.experts().filter(|experts| usize::from(index) < experts.count);
-        Some(match self {
-            Self::Query => [layer.attention()?.q_width(), hidden],
-            Self::Key | Self::Value => [layer.attention()?.kv_width(), hidden],
-            Self::Output => [hidden, layer.attention()?.q_width()],
-            Self::Gate | Self::Up => [block?, hidden],
-            Self::Down => [hidden, block?],
-            Self::ExpertGateUp(index) => [2 * expert(index)?.width, hidden],
-            Self::ExpertDown(index) => [hidden, expert(index)?.width],
-        })
+        let experts = spec.layers().get(layer)?.experts().filter(|experts| usize::from(index) < experts.count)?;
+        let (hidden, width) = (spec.config().hidden_size, experts.width);
+        Some(if self == Self::ExpertDown(index) { [hidden, width] } else { [2 * width, hidden] })
+    }
+
+    pub(crate) fn of_role(role: Role) -> Option<Self> {
+        TRUNK.iter().find(|(_, other, _)| *other == role).map(|(target, ..)| *target)
     }
 
     /// The number that stands for this target in blobs and seeds. Codes ascend in the order of `Ord`.
     pub(crate) fn code(self) -> u32 {
         match self {
-            Self::Query => 0,
-            Self::Key => 1,
-            Self::Value => 2,
-            Self::Output => 3,
-            Self::Gate => 4,
-            Self::Up => 5,
-            Self::Down => 6,
             Self::ExpertGateUp(index) => 256 + 2 * u32::from(index),
             Self::ExpertDown(index) => 257 + 2 * u32::from(index),
+            _ => TRUNK.partition_point(|(target, ..)| *target < self) as u32,
         }
     }
 
     pub(crate) fn of_code(code: u32) -> Option<Self> {
         match code.checked_sub(256) {
             Some(code) => Some(Self::of_expert(u16::try_from(code / 2).ok()?)[code as usize % 2]),
-            None => Self::ATTENTION.into_iter().chain(Self::BLOCK).nth(code as usize),
+            None => TRUNK.get(code as usize).map(|(target, ..)| *target),
         }
     }
 }
@@ -83,15 +116,9 @@ impl Target {
 impl std::fmt::Display for Target {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Query => f.write_str("q_proj"),
-            Self::Key => f.write_str("k_proj"),
-            Self::Value => f.write_str("v_proj"),
-            Self::Output => f.write_str("o_proj"),
-            Self::Gate => f.write_str("gate_proj"),
-            Self::Up => f.write_str("up_proj"),
-            Self::Down => f.write_str("down_proj"),
             Self::ExpertGateUp(index) => write!(f, "gate_up_proj of expert {index}"),
             Self::ExpertDown(index) => write!(f, "down_proj of expert {index}"),
+            _ => f.write_str(TRUNK[self.code() as usize].2),
         }
     }
 }

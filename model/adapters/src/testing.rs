@@ -5,7 +5,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use crate::{Adapter, Lora, Target};
+use crate::{Adapter, Lora, Target, target::trunk_targets};
 
 /// Two layers of hidden size 8, with three experts if the family has any. `changes` replaces keys of its `config.json`.
 pub fn model(architecture: &str, changes: Value) -> ModelSpec {
@@ -42,7 +42,8 @@ pub fn adapter(spec: &ModelSpec, rank: usize, scale: f32, seed: u64) -> Adapter 
     let mut adapter = Adapter::new(spec);
     for layer in 0..spec.layers().len() {
         let experts = [0, 2].into_iter().flat_map(Target::of_expert);
-        let pairs = Target::ATTENTION.into_iter().chain(Target::BLOCK).chain(experts).filter_map(|target| {
+        let trunk = trunk_targets(spec, layer).into_iter().map(|(target, _)| target);
+        let pairs = trunk.chain(experts).filter_map(|target| {
             let seed = seed * 10_000 + layer as u64 * 1000 + u64::from(target.code());
             Some((target, lora(target.shape(spec, layer)?, rank, scale, seed)))
         });

@@ -4,8 +4,8 @@
 
 use std::{collections::BTreeMap, env, error::Error, path::Path, time::Instant};
 
-use coel_adapters::{LayerAdapter, Target as Matrix};
-use coel_autodiff::{Device, Keep, Label, Memory, Model, Target, pack, source};
+use coel_adapters::{LayerAdapter, Target as Matrix, internal::trunk_targets};
+use coel_autodiff::{Device, Keep, Label, Memory, Model, Target, look_up, pack, source};
 use coel_weights::{folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
 
 const RANK: usize = 8;
@@ -21,14 +21,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (spec, device) = (folder.spec(), Device::Cpu { threads: 0 });
     let experts = layout::experts(spec.config()).map(|id| folder.expert(id, precision));
     let tensors = Tensors::merge(experts.chain([folder.trunk(precision)]).collect::<Result<Vec<_>, _>>()?)?;
-    let mut model = Model::open(spec, device, source(spec, tensors))?;
+    let mut model = Model::open(spec, device, source(spec, tensors.clone()))?;
 
     let (layers, mut adapter, mut gradients) =
         (spec.layers().len(), BTreeMap::<_, LayerAdapter>::new(), BTreeMap::new());
     for (layer, description) in spec.layers().iter().enumerate() {
         let experts = (0..description.experts().map_or(0, |experts| experts.count as u16)).flat_map(Matrix::of_expert);
-        let block = Matrix::BLOCK.into_iter().filter(|matrix| matrix.shape(spec, layer).is_some());
-        let matrices = Matrix::ATTENTION.into_iter().chain(block).chain(experts);
+        let matrices = trunk_targets(spec, layer).into_iter().map(|(matrix, _)| matrix).chain(experts);
         adapter.entry(layer).or_default().initialize(spec, layer, matrices, RANK, 16.0, 0)?;
     }
     let pairs = TEXT.chunks_exact(2).map(|pair| u32::from(pair[0]) * 128 + u32::from(pair[1]));
@@ -39,7 +38,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     for _ in 0..steps {
         let start = Instant::now();
-        let input = model.embed(&packed.tokens)?;
+        let mut input = model.embed(&packed.tokens)?;
+        for layer in 0..layers {
+            input.extend(look_up(spec, layer, &tensors, &packed.batch, &packed.tokens)?);
+        }
         let forward = model.forward(0..layers, &packed.batch, input, &adapter, Keep::Tape { activations: kept })?;
         let forward_s = start.elapsed().as_secs_f64();
         let loss = model.loss(&forward.output, &targets, true)?;

@@ -1,6 +1,6 @@
 //! Batches of sequences without padding, in which a prefix that several sequences share has one set of rows.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, ops::Range};
 
 use coel_autodiff_cpu::attention::Forest;
 use serde::{Deserialize, Serialize};
@@ -106,6 +106,19 @@ impl Layout {
             forest.segments.push(rows);
         }
         Ok(Self { forest, positions })
+    }
+
+    /// The rows that complete a group of `ratio` positions, ascending.
+    pub(crate) fn group_ends(&self, ratio: usize) -> Vec<usize> {
+        (0..self.positions.len()).filter(|row| (self.positions[*row] + 1).is_multiple_of(ratio)).collect()
+    }
+
+    /// The segments, cut into runs of at most `rows` rows.
+    pub(crate) fn runs(&self, rows: usize) -> impl Iterator<Item = Range<usize>> {
+        let segments = self.forest.segments.iter();
+        segments.flat_map(move |segment| {
+            segment.clone().step_by(rows).map(move |first| first..segment.end.min(first + rows))
+        })
     }
 }
 

@@ -5,26 +5,20 @@ use std::{
     sync::{Arc, Mutex, PoisonError, Weak},
 };
 
-use coel_adapters::Target;
+use coel_adapters::{Target, internal::Piece};
 use coel_weights::{
-    config::ModelSpec,
-    error::LoadError,
-    layer_weights::{self, LayerWeights},
-    layout::Role,
-    slices::Weight,
-    tensors::Tensors,
+    config::ModelSpec, error::LoadError, layer_weights, layout::Role, slices::Weight, tensors::Tensors,
 };
 
 use crate::source::experts;
 
-/// A projection of a layer, or the output head.
+/// A projection of a layer or of the output head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Site {
     Trunk(Role),
     /// A routed expert's gate and up, which are one projection with two matrices.
     GateUp(u16),
     Down(u16),
-    Head,
 }
 
 impl Site {
@@ -32,35 +26,31 @@ impl Site {
         [Self::GateUp(index), Self::Down(index)]
     }
 
-    /// The update that applies here. Routers and the head have none.
-    pub(crate) fn target(self) -> Option<Target> {
-        Some(match self {
-            Self::Trunk(Role::Query) => Target::Query,
-            Self::Trunk(Role::Key) => Target::Key,
-            Self::Trunk(Role::Value) => Target::Value,
-            Self::Trunk(Role::Output) => Target::Output,
-            Self::Trunk(Role::Gate) => Target::Gate,
-            Self::Trunk(Role::Up) => Target::Up,
-            Self::Trunk(Role::Down) => Target::Down,
-            Self::GateUp(index) => Target::ExpertGateUp(index),
-            Self::Down(index) => Target::ExpertDown(index),
-            Self::Trunk(_) | Self::Head => return None,
-        })
+    /// The update that applies here, given those of the layer's own matrices. Routers and the head have none.
+    pub(crate) fn piece(self, trunk: &BTreeMap<Role, Piece>) -> Option<Piece> {
+        match self {
+            Self::Trunk(role) => trunk.get(&role).cloned(),
+            Self::GateUp(index) => Some(Piece::whole(Target::ExpertGateUp(index))),
+            Self::Down(index) => Some(Piece::whole(Target::ExpertDown(index))),
+        }
     }
 }
 
 pub(crate) type Matrices<M> = BTreeMap<Site, Vec<M>>;
 
-/// The matrices of a layer and its experts, each converted by `load`.
-pub(crate) fn layer_matrices<M>(
+/// The matrices of a layer or of the head, each converted by `load`.
+pub(crate) fn trunk_matrices<M>(matrices: BTreeMap<Role, Vec<Weight>>, load: impl Fn(Weight) -> M) -> Matrices<M> {
+    matrices.into_iter().map(|(role, each)| (Site::Trunk(role), each.into_iter().map(&load).collect())).collect()
+}
+
+/// The same for a layer's routed experts.
+pub(crate) fn expert_matrices<M>(
     spec: &ModelSpec,
     layer: usize,
     tensors: &Tensors,
     load: impl Fn(Weight) -> M,
 ) -> Result<Matrices<M>, LoadError> {
-    let weights = LayerWeights::read(spec, layer, tensors)?;
-    let trunk = weights.roles().filter_map(|role| Some((Site::Trunk(role), vec![load(weights.matrix(role)?)])));
-    let mut matrices: Matrices<M> = trunk.collect();
+    let mut matrices = Matrices::new();
     for id in experts(spec, layer) {
         let [gate, up, down] = layer_weights::expert(spec, id, tensors)?.map(&load);
         matrices.insert(Site::GateUp(id.index), vec![gate, up]);

@@ -16,10 +16,8 @@ use burn_autodiff::{
     grads::Gradients,
     ops::{Backward, Ops},
 };
-use coel_adapters::{LayerAdapter, Target};
+use coel_adapters::{LayerAdapter, internal::Piece};
 use coel_burn::internals::Array;
-
-use crate::frozen::Site;
 
 /// A value in a graph.
 pub(crate) type Var<B> = Array<Autodiff<B>>;
@@ -81,10 +79,19 @@ pub(crate) fn unary<B: Backend>(
     operation([input], output, |gradient, _| [Some(derivative(gradient))])
 }
 
+/// `output`, with a gradient of zero for `unused`. This keeps every leaf in one graph, which a backward pass then frees.
+pub(crate) fn tie<B: Backend>(output: Var<B>, unused: Var<B>) -> Var<B> {
+    let [rows, width] = unused.dims();
+    operation([&output, &unused], value(&output), move |d, _| {
+        let zeros = Array::new(vec![0.0; rows * width], [rows, width], &d.device());
+        [Some(d), Some(zeros)]
+    })
+}
+
 /// Where one update is in a leaf: A, then the transpose of B.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
-    pub(crate) target: Target,
+    pub(crate) piece: Piece,
     pub(crate) rank: usize,
     pub(crate) scale: f32,
     pub(crate) start: usize,
@@ -156,18 +163,22 @@ impl<B: Backend> Graph<B> {
         leaf
     }
 
-    /// Copies the updates that `adapter` has for `sites` into a leaf.
-    pub(crate) fn updates(&mut self, adapter: &LayerAdapter, sites: impl IntoIterator<Item = Site>) -> Updates<B> {
-        let find = |site: Site| site.target().and_then(|target| Some((target, adapter.get(target)?)));
-        let pairs: Vec<_> = sites.into_iter().map(find).collect();
+    /// Copies the `pieces` that `adapter` has into a leaf.
+    pub(crate) fn updates(
+        &mut self,
+        adapter: &LayerAdapter,
+        pieces: impl Iterator<Item = Option<Piece>>,
+    ) -> Updates<B> {
+        let find = |piece: Piece| piece.of(adapter).map(|lora| (piece, lora));
+        let pairs: Vec<_> = pieces.map(|piece| piece.and_then(find)).collect();
         let count = pairs.iter().flatten().map(|(_, lora)| lora.parameters()).sum();
         let (mut values, mut places) = (Vec::with_capacity(count), Vec::new());
         for pair in pairs {
-            places.push(pair.map(|(target, lora)| {
+            places.push(pair.map(|(piece, lora)| {
                 let (start, sizes) = (values.len(), [lora.a().len(), lora.bt().len()]);
                 values.extend_from_slice(lora.a());
                 values.extend_from_slice(lora.bt());
-                Place { target, rank: lora.rank(), scale: lora.scale(), start, sizes }
+                Place { piece, rank: lora.rank(), scale: lora.scale(), start, sizes }
             }));
         }
         // Not every backend has empty tensors.

@@ -1,14 +1,15 @@
 //! Gradients of a LoRA adapter over a range of layers, with burn's autodiff.
 //!
 //! [`Model`] takes and returns plain values, so its callers are not generic over a backend. It builds one autodiff graph for
-//! each layer and holds one layer's weights at a time, packed.
+//! each layer and holds one layer's weights at a time, packed. What a layer computes is defined by `coel-burn`'s blocks.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `model` | [`Model`], which checks arguments and picks a backend |
 //! | `passes`, `loss` | the forward and backward passes over layers, and the head's loss |
-//! | `layer`, `routes` | what one layer computes, and its choice of experts |
-//! | `blocks` | the operations of a layer: in burn's own operations, and fused for the CPU |
+//! | `operations`, `sequences` | what those blocks ask for: weights with updates, and earlier rows |
+//! | `routes`, `sight`, `lookups` | each row's experts, keys and table entries, which have no gradient |
+//! | `primitives` | the costly operations: in burn's own operations, and fused for the CPU |
 //! | `graph` | one layer's autodiff graph, and custom operations |
 //! | `source`, `frozen` | where weights come from, and how a graph refers to them |
 //! | `batch` | sequences without padding that share prefixes |
@@ -16,12 +17,13 @@
 //!
 //! It has no optimizer and owns no parameters. See `docs/design/autodiff.md`.
 
-// Outside tests, only CUDA runs the generic blocks and the operations that they use.
+// Outside tests, only CUDA runs the generic primitives and the operations that they use.
 #![cfg_attr(not(feature = "gpu"), allow(dead_code, unused_imports))]
 
 pub use self::{
     batch::{Batch, Packed, Segment, pack},
     error::Error,
+    lookups::look_up,
     loss::{Label, Loss, Target},
     memory::Memory,
     model::{Device, Model},
@@ -31,16 +33,28 @@ pub use self::{
 };
 
 mod batch;
-mod blocks;
 mod error;
 mod frozen;
 mod graph;
-mod layer;
+mod lookups;
 mod loss;
 mod memory;
 mod model;
+mod operations;
 mod passes;
+mod primitives;
 mod routes;
+mod sequences;
+mod sight;
 mod source;
 #[cfg(test)]
 mod tests;
+
+/// Items that are public only for coel's other crates. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        lookups::input_width,
+        memory::{lent_bytes, segments_max},
+    };
+}

@@ -1,6 +1,6 @@
 //! The output head's loss and its gradient. Logits exist only for rows with a target, one chunk at a time.
 
-use std::{marker::PhantomData, sync::Arc};
+use std::{cell::RefCell, collections::BTreeMap, marker::PhantomData, sync::Arc};
 
 use burn::tensor::backend::Backend;
 use coel_adapters::LayerAdapter;
@@ -8,14 +8,17 @@ use coel_autodiff_cpu::{
     Threads,
     rows::{accumulate, cross_entropy, divergence},
 };
-use coel_burn::internals::Array;
-use coel_weights::{config::ModelSpec, error::LoadError, layout, tensors::Tensors};
+use coel_burn::{
+    internal::{Parameters, logits},
+    internals::Array,
+};
+use coel_weights::{config::ModelSpec, error::LoadError, layout::Role, matrix::Activation, tensors::Tensors};
 
 use crate::{
-    blocks::Blocks,
-    frozen::{Frozen, Matrices, Site},
+    frozen::{Frozen, Matrices, trunk_matrices},
     graph::Graph,
-    source::head_name,
+    operations::Recording,
+    primitives::Primitives,
 };
 
 /// Logits in a chunk. Each chunk reads the whole head, so small chunks are bound by memory bandwidth.
@@ -53,37 +56,40 @@ pub(crate) fn chunk_rows(spec: &ModelSpec, rows: usize) -> usize {
 }
 
 /// The final norm and the output head.
-pub(crate) struct Head<'a, B: Backend, K: Blocks<B>> {
+pub(crate) struct Head<'a, B: Backend, K: Primitives<B>> {
     spec: &'a ModelSpec,
-    blocks: &'a K,
-    norm: Vec<f32>,
+    primitives: &'a K,
+    vectors: BTreeMap<Role, Vec<f32>>,
     frozen: Frozen<K::Matrix>,
     _matrices: Arc<Matrices<K::Matrix>>,
     backend: PhantomData<B>,
 }
 
-impl<'a, B: Backend, K: Blocks<B>> Head<'a, B, K> {
-    pub(crate) fn load(spec: &'a ModelSpec, blocks: &'a K, tensors: &Tensors) -> Result<Self, LoadError> {
-        let (vocab, width) = (spec.config().vocab_size, spec.config().hidden_size);
-        let (mut norm, frozen) = (vec![0.0; width], Frozen::new());
-        tensors.matrix(layout::NORM, &[width])?.widen_row(0, &mut norm);
-        let matrix = blocks.matrix(tensors.weight(head_name(spec), [vocab, width])?);
-        let _matrices = frozen.lend([(Site::Head, vec![matrix])].into());
-        Ok(Self { spec, blocks, norm, frozen, _matrices, backend: PhantomData })
+impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
+    pub(crate) fn load(spec: &'a ModelSpec, primitives: &'a K, tensors: &Tensors) -> Result<Self, LoadError> {
+        let (Parameters { matrices, vectors, .. }, frozen) = (Parameters::of_head(spec, tensors)?, Frozen::new());
+        let _matrices = frozen.lend(trunk_matrices(matrices, |weight| primitives.matrix(weight)));
+        Ok(Self { spec, primitives, vectors, frozen, _matrices, backend: PhantomData })
     }
 
-    /// The logits of `rows`, before the model's scaling.
     fn logits(&self, rows: &[&[f32]], tracked: bool) -> (Vec<f32>, Graph<B>) {
-        let mut graph = Graph::new(self.blocks.platform().device(), false);
-        let x = graph.input(rows.concat(), self.norm.len(), tracked);
-        let x = self.blocks.norm(x, self.norm.clone(), self.spec.rms_norm_eps());
-        let updates = &mut |sites: &[Site]| graph.updates(&LayerAdapter::default(), sites.iter().copied());
-        let logits = self.blocks.linear(&x, &self.frozen, Site::Head, updates);
-        (self.blocks.download(graph.finish(logits)), graph)
+        let mut graph = Graph::new(self.primitives.platform().device(), false);
+        let x = graph.input(rows.concat(), self.spec.residual_width(), tracked);
+        let ops = Recording {
+            primitives: self.primitives,
+            frozen: &self.frozen,
+            vectors: &self.vectors,
+            activation: Activation::default(),
+            adapter: &LayerAdapter::default(),
+            pieces: BTreeMap::new(),
+            graph: RefCell::new(&mut graph),
+        };
+        let logits = logits(self.spec, &ops, x);
+        (self.primitives.download(graph.finish(logits)), graph)
     }
 
     pub(crate) fn loss(&self, threads: &Threads, hidden: &[f32], targets: &[Target<'_>], gradient: bool) -> Loss {
-        let (vocab, width) = (self.spec.config().vocab_size, self.norm.len());
+        let (vocab, width) = (self.spec.config().vocab_size, self.spec.residual_width());
         let mut result =
             Loss { losses: vec![0.0; targets.len()], gradient: vec![0.0; if gradient { hidden.len() } else { 0 }] };
         let chunks = targets.len().div_ceil(chunk_rows(self.spec, hidden.len() / width));
@@ -92,9 +98,9 @@ impl<'a, B: Backend, K: Blocks<B>> Head<'a, B, K> {
             let rows: Vec<_> = targets.iter().map(|target| &hidden[target.row * width..][..width]).collect();
             let (mut logits, graph) = self.logits(&rows, gradient);
             self.score(threads, targets, &mut logits, losses);
-            let seed = |logits| Array::new(logits, [targets.len(), vocab], self.blocks.platform().device());
+            let seed = |logits| Array::new(logits, [targets.len(), vocab], self.primitives.platform().device());
             if let Some(input) = gradient.then(|| graph.backward(seed(logits)).input).flatten() {
-                for (target, values) in targets.iter().zip(self.blocks.download(input).chunks(width)) {
+                for (target, values) in targets.iter().zip(self.primitives.download(input).chunks(width)) {
                     accumulate(&mut result.gradient[target.row * width..][..width], values);
                 }
             }
@@ -104,8 +110,7 @@ impl<'a, B: Backend, K: Blocks<B>> Head<'a, B, K> {
 
     /// Writes each target's loss, and replaces its logits with their gradient.
     fn score(&self, threads: &Threads, targets: &[Target<'_>], logits: &mut [f32], losses: &mut [f32]) {
-        let (vocab, scale) =
-            (self.spec.config().vocab_size, self.spec.multipliers().map_or(1.0, |m| m.logits_scaling.recip()));
+        let vocab = self.spec.config().vocab_size;
         let reference = |target: &Target<'_>| matches!(target.label, Label::Hidden(_));
         let rows =
             targets.iter().filter_map(|target| if let Label::Hidden(row) = target.label { Some(row) } else { None });
@@ -115,10 +120,8 @@ impl<'a, B: Backend, K: Blocks<B>> Head<'a, B, K> {
         let targets = targets.iter().map(|target| (target, reference(target).then(|| references.next()).flatten()));
         threads.each(targets.zip(logits.chunks_mut(vocab)).zip(losses), |(((target, reference), logits), loss)| {
             *loss = match target.label {
-                Label::Token(token) => cross_entropy(logits, scale, token as usize, target.weight),
-                Label::Hidden(_) => {
-                    divergence(logits, scale, reference.expect("one for each such label"), target.weight)
-                }
+                Label::Token(token) => cross_entropy(logits, 1.0, token as usize, target.weight),
+                Label::Hidden(_) => divergence(logits, 1.0, reference.expect("one for each such label"), target.weight),
             };
         });
     }

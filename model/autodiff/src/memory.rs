@@ -1,15 +1,30 @@
 //! An upper bound on the memory of the passes. A test compares it with counted allocations.
 
-use coel_adapters::Target;
 use coel_autodiff_cpu::{SCRATCH_BYTES, attention};
 use coel_burn::internals::DEVICE_TILE;
-use coel_weights::config::ModelSpec;
+use coel_weights::{config::ModelSpec, internal::rearranged_weights};
 
-use crate::{Device, Keep, blocks, loss::chunk_rows};
+use self::sizes::{Further, Sizes};
+use crate::{Device, Keep, lookups::input_width, loss::chunk_rows, primitives};
+
+mod sizes;
 
 /// Graph nodes, tensor names and other small allocations, in bytes: for a layer, and for each of its experts.
 const LAYER_OVERHEAD: f64 = (96 << 10) as f64;
 const EXPERT_OVERHEAD: f64 = (4 << 10) as f64;
+
+const POOLED_SEGMENTS_MAX: usize = 16;
+
+/// The most segments that a batch may have for [`Memory`] to hold.
+pub fn segments_max(spec: &ModelSpec) -> usize {
+    if spec.layers().iter().any(|layer| layer.pools().next().is_some()) { POOLED_SEGMENTS_MAX } else { usize::MAX }
+}
+
+/// The memory that a layer of `stored` bytes takes while it is lent. Some checkpoints' experts are copied when they are read.
+pub fn lent_bytes(spec: &ModelSpec, stored: u64) -> u64 {
+    let may_be_repacked = spec.quantization().is_some() && !spec.is_gguf();
+    if may_be_repacked || !spec.has_sliceable_experts() { 2 * stored } else { stored }
+}
 
 /// Upper bounds in bytes, on the CPU or on the card.
 ///
@@ -29,15 +44,20 @@ pub struct Memory {
 
 impl Memory {
     /// The bounds for a batch of `rows` rows whose longest sequence has `longest`, with updates of up to `rank` on every matrix.
+    /// If the model pools groups of tokens, they hold for up to 16 segments.
     pub fn estimate(spec: &ModelSpec, device: Device, rows: usize, longest: usize, rank: usize) -> Self {
         // Sums are in f64, which cannot overflow and saturates when it is converted.
         let work =
             Work { rows: rows as f64, longest: longest as f64, rank: rank as f64, threads: device.threads() as f64 };
         let fused = matches!(device, Device::Cpu { .. });
         let (mut kept, mut all) = (0.0f64, 0.0f64);
-        for layer in 0..spec.layers().len() {
+        for layer in (0..spec.layers().len()).filter(|layer| !spec.layers()[..*layer].contains(&spec.layers()[*layer]))
+        {
             let sizes = Sizes::of(spec, layer);
             let [activations, passing] = if fused { work.fused(&sizes) } else { work.generic(&sizes) };
+            let further = Further::of(spec, layer, &work);
+            let (activations, passing) =
+                (activations + further.kept, passing + further.passing + rearranged_weights(spec, layer) as f64);
             let overhead = (LAYER_OVERHEAD + EXPERT_OVERHEAD * sizes.experts) * if fused { 1.0 } else { 16.0 };
             kept = kept.max(4.0 * activations + overhead);
             all = all.max(4.0 * (activations + passing) + 2.0 * overhead);
@@ -46,10 +66,20 @@ impl Memory {
         // Widening slices on a device holds both nibbles, their sum and a reordered copy.
         let scratch = if fused { work.threads * SCRATCH_BYTES as f64 } else { 4.0 * 5.0 * DEVICE_TILE as f64 };
         let (chunk, copies) = (chunk_rows(spec, rows) as f64, if fused { 2.0 } else { 5.0 });
-        let head = chunk * (copies * vocab + 12.0 * hidden) + work.rows * (hidden + 8.0) + work.threads * vocab;
+        let (copies, width) =
+            (copies + if spec.logit_softcap().is_some() { 4.0 } else { 0.0 }, spec.residual_width() as f64);
+        let mut streams = Further::default();
+        streams.streams(spec, chunk, 1.0);
+        let lookups = work.rows * (input_width(spec, 0..spec.layers().len()) as f64 - width);
+        let head = chunk * (copies * vocab + 12.0 * hidden)
+            + work.rows * (width + 8.0)
+            + work.threads * vocab
+            + streams.kept
+            + streams.passing
+            + 2.0 * lookups;
         Self {
-            layer: (all + scratch) as u64,
-            input: (4.0 * work.rows * hidden + 256.0) as u64,
+            layer: (all + scratch + 4.0 * 2.0 * lookups) as u64,
+            input: (4.0 * work.rows * width + 256.0) as u64,
             activations: kept as u64,
             head: (4.0 * head + scratch + LAYER_OVERHEAD) as u64,
         }
@@ -69,45 +99,6 @@ impl Memory {
     }
 }
 
-/// The widths of a layer, with 0 for what it lacks.
-#[derive(Default)]
-struct Sizes {
-    hidden: f64,
-    heads: f64,
-    head_dim: f64,
-    q: f64,
-    kv: f64,
-    /// How many of a norm and clipping apply to queries and keys.
-    steps: f64,
-    /// Of the dense block or the shared expert.
-    block: f64,
-    experts: f64,
-    top_k: f64,
-    expert: f64,
-    /// Values in the layer's updates for each unit of rank.
-    updates: f64,
-}
-
-impl Sizes {
-    fn of(spec: &ModelSpec, layer: usize) -> Self {
-        let mut sizes = Self { hidden: spec.config().hidden_size as f64, ..Self::default() };
-        let sides = |target: Target| target.shape(spec, layer).map_or(0.0, |[rows, cols]| rows as f64 + cols as f64);
-        if let Some(attention) = spec.layers()[layer].attention() {
-            (sizes.heads, sizes.head_dim) = (attention.heads as f64, attention.head_dim as f64);
-            (sizes.q, sizes.kv) = (attention.q_width() as f64, attention.kv_width() as f64);
-            sizes.steps = f64::from(u8::from(attention.qk_norm.is_some()) + u8::from(attention.clip_qkv.is_some()));
-        }
-        if let Some(experts) = spec.layers()[layer].experts() {
-            (sizes.experts, sizes.top_k, sizes.expert) =
-                (experts.count as f64, experts.router.top_k as f64, experts.width as f64);
-        }
-        sizes.block = Target::Gate.shape(spec, layer).map_or(0.0, |[width, _]| width as f64);
-        sizes.updates = Target::ATTENTION.into_iter().chain(Target::BLOCK).map(sides).sum::<f64>()
-            + sizes.experts * Target::of_expert(0).map(sides).iter().sum::<f64>();
-        sizes
-    }
-}
-
 struct Work {
     rows: f64,
     longest: f64,
@@ -116,35 +107,45 @@ struct Work {
 }
 
 impl Work {
-    /// The values that [`blocks::Fused`] keeps for a layer, and the most that it holds besides.
+    /// The values that [`primitives::Fused`] keeps for a layer, and the most that it holds besides.
     fn fused(&self, sizes: &Sizes) -> [f64; 2] {
         let (&Self { rows, longest, rank, threads }, &Sizes { hidden, head_dim, q, kv, block, top_k, expert, .. }) =
             (self, sizes);
         // The inputs and results of both norms; queries, keys, values and their result; angles.
-        let mixer = 4.0 * hidden + q + (1.0 + sizes.steps) * (q + 2.0 * kv) + head_dim;
+        let mixer = 4.0 * hidden + q + (1.0 + sizes.steps) * (q + 2.0 * kv) + 2.0 * head_dim;
         // Gate and up of each chosen expert, with its row's index; the router's weights; the block's three and its output.
-        let feed_forward = top_k * (2.0 * expert + 4.0) + sizes.experts + 3.0 * block + block.min(1.0) * hidden;
+        let feed_forward = top_k * (2.0 * expert + 4.0) + 4.0 * sizes.experts + 3.0 * block + block.min(1.0) * hidden;
         let kept = rows * (mixer + feed_forward + rank * (7.0 + 2.0 * top_k)) + rank * sizes.updates;
 
         // Results wait for their turn to be summed, in the worst case all of them.
+        let longest = sizes.keys * longest;
         let per_thread = 2.0 * attention::QUERIES as f64 * longest + longest * (4.0 * head_dim + 4.0);
-        let mixer = rows * (5.0 * q + 2.0 * kv) + threads.min(sizes.heads) * per_thread;
+        let mixer = rows * (3.0 * q + 2.0 * sizes.keys * (q + kv)) + threads.min(sizes.heads) * per_thread;
         let running = threads.min(top_k) * (hidden + 2.0 * expert + 2.0 * rank);
         let feed_forward = rows * (top_k * (hidden + 1.0) + running + 4.0 * sizes.experts + 3.0 * block);
         [kept, rows * (4.0 * hidden + 2.0 * rank + 16.0) + mixer.max(feed_forward) + rank * sizes.updates]
     }
 
-    /// The same for [`blocks::Generic`], which keeps most intermediate values, and the weights of attention.
+    /// The same for [`primitives::Generic`], which keeps most intermediate values, and the weights of attention.
     fn generic(&self, sizes: &Sizes) -> [f64; 2] {
         let (&Self { rows, rank, .. }, &Sizes { hidden, heads, q, kv, block, top_k, expert, .. }) = (self, sizes);
         // A block of queries sees at most the rows up to its end.
-        let queries = rows.min(blocks::QUERIES as f64);
-        let keys = (rows + queries) / 2.0;
-        let mixer =
-            6.0 * hidden + (8.0 + 2.0 * sizes.steps) * (q + kv) + keys * (heads + 2.0 * kv / queries) + 12.0 * heads;
-        let feed_forward = top_k * (hidden + 8.0 * expert + 16.0) + 6.0 * sizes.experts + 6.0 * block + hidden;
+        let queries = rows.min(primitives::QUERIES as f64);
+        let keys = sizes.keys * (rows + queries) / 2.0;
+        let mixer = 6.0 * hidden
+            + (8.0 + 2.0 * sizes.steps) * (q + kv)
+            + keys * (sizes.weights * heads + 2.0 * kv / queries)
+            + 12.0 * heads;
+        let feed_forward = top_k * (2.0 * hidden + 8.0 * sizes.activation * expert + 16.0)
+            + 10.0 * sizes.experts
+            + 6.0 * sizes.activation * block
+            + hidden;
         let kept = rows * (mixer + feed_forward + rank * (7.0 + 2.0 * top_k)) + 2.0 * rank * sizes.updates;
         let widest = hidden.max(q).max(block).max(2.0 * expert);
-        [kept, rows * (12.0 * widest + 5.0 * heads * queries + 4.0 * sizes.experts) + 3.0 * rank * sizes.updates]
+        [
+            kept,
+            rows * (12.0 * widest + 5.0 * sizes.keys * heads * queries + 4.0 * sizes.experts)
+                + 3.0 * rank * sizes.updates,
+        ]
     }
 }

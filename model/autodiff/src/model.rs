@@ -8,17 +8,23 @@ use std::{
     thread,
 };
 
-use coel_adapters::{AdapterError, LayerAdapter};
+use burn::backend::flex::{Flex, FlexDevice};
+use coel_adapters::{LayerAdapter, internal::check_shapes};
 use coel_autodiff_cpu::Threads;
+use coel_burn::{
+    internal::embed,
+    internals::{Array, Plain},
+};
 use coel_kernels::fault::DeviceFault;
 use coel_weights::{config::ModelSpec, layout};
 
 use crate::{
     Batch, Error, Forward, Keep, Label, Loss, Part, Source, Tape, Target,
     batch::Layout,
-    blocks::Fused,
     error::require,
+    lookups::{check_token, input_width},
     passes::{Passes, Runner},
+    primitives::{Fused, download},
     source::borrow,
 };
 
@@ -45,7 +51,7 @@ impl Device {
 
 /// A frozen model on one device. Any of its layers, its embedding and its head can be used, as far as its [`Source`] has them.
 ///
-/// Activations are `[rows, hidden_size]`, row-major. An adapter is a map from layers to their updates. It may lack any layer or
+/// Activations are `[rows, residual_width]`, row-major. An adapter is a map from layers to their updates. It may lack any layer or
 /// update, so an empty map is the base model. On the CPU, results do not depend on the number of threads, on what is
 /// [kept](Keep), or on how the layers are divided into ranges.
 pub struct Model {
@@ -58,12 +64,11 @@ impl Model {
     /// Opens the device. Nothing is loaded.
     pub fn open(spec: &ModelSpec, device: Device, source: Source) -> Result<Self, Error> {
         require(spec.is_complete(), || "the model's configuration is incomplete".into())?;
-        coel_adapters::check_family(spec).map_err(|error| Error::Invalid(error.to_string()))?;
         let threads =
             Threads::new(device.threads()).map_err(|error| Error::Device(format!("cannot start threads: {error}")))?;
         let threads = Arc::new(threads);
         let passes: Box<dyn Passes> = match device {
-            Device::Cpu { .. } => Box::new(Runner::new(spec, Fused(threads.clone()), threads)),
+            Device::Cpu { .. } => Box::new(Runner::new(spec, Fused::new(threads.clone()), threads)),
             #[cfg(not(feature = "gpu"))]
             Device::Cuda(index) => {
                 let why = coel_gpu::internal::CPU_ONLY;
@@ -77,7 +82,7 @@ impl Model {
                 cuda::probe(index)
                     .map_err(|why| Error::Device(format!("cannot train on CUDA device {index}: {why}")))?;
                 let gpu = guarded(|| Ok(cuda::with_kernel_cache(index, || Gpu::open(index))))?;
-                Box::new(Runner::new(spec, crate::blocks::Generic(Arc::new(gpu)), threads))
+                Box::new(Runner::new(spec, crate::primitives::Generic(Arc::new(gpu)), threads))
             }
         };
         Ok(Self::with(spec, source, passes))
@@ -89,18 +94,23 @@ impl Model {
 
     /// The first layer's input for `tokens`.
     pub fn embed(&mut self, tokens: &[u32]) -> Result<Vec<f32>, Error> {
-        tokens.iter().try_for_each(|token| self.check_token(*token))?;
-        let (vocab, width) = (self.spec.config().vocab_size, self.width());
-        let multiplier = self.spec.multipliers().map_or(1.0, |m| m.embedding_multiplier);
+        tokens.iter().try_for_each(|token| check_token(&self.spec, *token))?;
+        let (vocab, width) = (self.spec.config().vocab_size, self.spec.config().hidden_size);
         borrow(&mut self.source, Part::Embedding, |tensors| {
             let (table, mut rows) = (tensors.weight(layout::EMBED, [vocab, width])?, vec![0.0; tokens.len() * width]);
             tokens.iter().zip(rows.chunks_mut(width)).for_each(|(token, row)| table.widen_row(*token as usize, row));
-            rows.iter_mut().for_each(|value| *value *= multiplier);
-            Ok(rows)
+            if rows.is_empty() {
+                return Ok(rows);
+            }
+            let rows = Array::<Flex>::new(rows, [tokens.len(), width], &FlexDevice);
+            Ok(download(&Plain(FlexDevice), embed(&self.spec, rows)))
         })
     }
 
     /// Computes `layers` for the rows of `batch`.
+    ///
+    /// In `input`, the rows are followed by the result of [`look_up`](crate::look_up) for each of the layers, which is empty in most
+    /// families.
     pub fn forward(
         &mut self,
         layers: Range<usize>,
@@ -110,7 +120,7 @@ impl Model {
         keep: Keep,
     ) -> Result<Forward, Error> {
         self.check_layers(&layers, adapter)?;
-        self.check_rows("input", &input, batch.rows())?;
+        check_size("input", &input, batch.rows(), input_width(&self.spec, layers.clone()))?;
         let layout = Arc::new(Layout::new(batch)?);
         guarded(|| self.passes.forward(&mut self.source, layers, layout, input, adapter, keep))
     }
@@ -151,7 +161,7 @@ impl Model {
         for target in targets {
             require(target.row < rows, || format!("a target names row {}, but there are {rows} rows", target.row))?;
             match target.label {
-                Label::Token(token) => self.check_token(token)?,
+                Label::Token(token) => check_token(&self.spec, token)?,
                 Label::Hidden(row) => self.check_rows("label", row, 1)?,
             }
         }
@@ -159,19 +169,11 @@ impl Model {
     }
 
     fn width(&self) -> usize {
-        self.spec.config().hidden_size
-    }
-
-    fn check_token(&self, token: u32) -> Result<(), Error> {
-        let vocab = self.spec.config().vocab_size;
-        require((token as usize) < vocab, || format!("token {token} is outside the model's vocabulary of {vocab}"))
+        self.spec.residual_width()
     }
 
     fn check_rows(&self, what: &str, values: &[f32], rows: usize) -> Result<(), Error> {
-        let (found, width) = (values.len(), self.width());
-        require(rows.checked_mul(width) == Some(found), || {
-            format!("the {what} has {found} values, not {rows} rows of {width}")
-        })
+        check_size(what, values, rows, self.width())
     }
 
     /// Checks that the model has `layers`, and that the updates of `adapter` in them have its shapes.
@@ -181,17 +183,17 @@ impl Model {
             format!("the model has layers 0..{count}, not {layers:?}")
         })?;
         for (&layer, updates) in adapter.range(layers.clone()) {
-            for (target, lora) in updates.pairs() {
-                let error = match target.shape(&self.spec, layer) {
-                    None => AdapterError::NoSuchTarget { layer, target },
-                    Some(expected) if expected == lora.shape() => continue,
-                    Some(expected) => AdapterError::Shape { layer, target, found: lora.shape(), expected },
-                };
-                return Err(Error::Invalid(error.to_string()));
-            }
+            check_shapes(updates, &self.spec, layer).map_err(|error| Error::Invalid(error.to_string()))?;
         }
         Ok(())
     }
+}
+
+fn check_size(what: &str, values: &[f32], rows: usize, width: usize) -> Result<(), Error> {
+    let found = values.len();
+    require(rows.checked_mul(width) == Some(found), || {
+        format!("the {what} has {found} values, not {rows} rows of {width}")
+    })
 }
 
 /// Turns a device's fault, which unwinds, into an error.

@@ -1,21 +1,27 @@
 //! The forward and backward passes over a range of layers, one layer and one graph at a time.
 
-use std::{any::Any, collections::BTreeMap, marker::PhantomData, ops::Range, sync::Arc};
+use std::{any::Any, cell::RefCell, collections::BTreeMap, marker::PhantomData, ops::Range, sync::Arc};
 
 use burn::tensor::backend::Backend;
-use coel_adapters::LayerAdapter;
+use coel_adapters::{LayerAdapter, internal::pieces};
 use coel_autodiff_cpu::{Threads, rows::accumulate};
-use coel_burn::internals::Array;
-use coel_weights::{config::ModelSpec, layer_weights::LayerWeights, tensors::Tensors};
+use coel_burn::{
+    internal::{Layer, Parameters},
+    internals::Array,
+};
+use coel_weights::{config::ModelSpec, layout::Role, tensors::Tensors};
 
 use crate::{
     Error, Loss, Part, Routing, Source, Target,
     batch::Layout,
-    blocks::Blocks,
-    frozen::{Frozen, Matrices, layer_matrices},
-    graph::Graph,
-    layer::Layer,
+    frozen::{Frozen, Matrices, expert_matrices, trunk_matrices},
+    graph::{Graph, tie},
+    lookups::Lookups,
     loss::Head,
+    operations::Recording,
+    primitives::Primitives,
+    routes::Routes,
+    sequences::Whole,
     source::borrow,
 };
 
@@ -58,9 +64,22 @@ struct Entry {
 }
 
 enum Kept {
-    Input(Vec<f32>),
+    Input(Input),
     /// A [`Recorded`] layer.
     Activations(Box<dyn Any + Send>),
+}
+
+/// What a layer is computed from.
+#[derive(Clone)]
+struct Input {
+    rows: Vec<f32>,
+    lookups: Lookups,
+}
+
+/// A layer's tensors, for as long as its graph may use them.
+struct Lent<M> {
+    _matrices: Arc<Matrices<M>>,
+    vectors: BTreeMap<Role, Vec<f32>>,
 }
 
 struct Recorded<B: Backend, M> {
@@ -95,7 +114,7 @@ pub(crate) trait Passes: Send {
 
 pub(crate) struct Runner<B, K> {
     spec: ModelSpec,
-    blocks: K,
+    primitives: K,
     threads: Arc<Threads>,
     backend: PhantomData<B>,
 }
@@ -108,42 +127,51 @@ struct Visit<'a> {
     adapter: &'a Adapter,
 }
 
-impl<B: Backend, K: Blocks<B>> Runner<B, K> {
-    pub(crate) fn new(spec: &ModelSpec, blocks: K, threads: Arc<Threads>) -> Self {
-        Self { spec: spec.clone(), blocks, threads, backend: PhantomData }
+impl<B: Backend, K: Primitives<B>> Runner<B, K> {
+    pub(crate) fn new(spec: &ModelSpec, primitives: K, threads: Arc<Threads>) -> Self {
+        Self { spec: spec.clone(), primitives, threads, backend: PhantomData }
     }
 
-    fn lend(&self, visit: &Visit<'_>, frozen: &Frozen<K::Matrix>) -> Result<Arc<Matrices<K::Matrix>>, Error> {
-        Ok(frozen.lend(layer_matrices(&self.spec, visit.layer, visit.tensors, |weight| self.blocks.matrix(weight))?))
+    fn lend(&self, visit: &Visit<'_>, frozen: &Frozen<K::Matrix>) -> Result<Lent<K::Matrix>, Error> {
+        let Parameters { matrices, vectors, .. } = Parameters::of_layer(&self.spec, visit.layer, visit.tensors)?;
+        let load = |weight| self.primitives.matrix(weight);
+        let mut matrices = trunk_matrices(matrices, load);
+        matrices.append(&mut expert_matrices(&self.spec, visit.layer, visit.tensors, load)?);
+        Ok(Lent { _matrices: frozen.lend(matrices), vectors })
     }
 
     fn start(&self, trains: bool) -> Recorded<B, K::Matrix> {
-        Recorded { graph: Graph::new(self.blocks.platform().device(), trains), frozen: Frozen::new() }
+        Recorded { graph: Graph::new(self.primitives.platform().device(), trains), frozen: Frozen::new() }
     }
 
-    /// Computes a layer whose matrices are lent to `recorded`.
+    /// Runs the burn executor's blocks for a layer whose tensors are lent to `recorded`.
     fn record(
         &self,
         visit: &Visit<'_>,
         recorded: &mut Recorded<B, K::Matrix>,
-        input: Vec<f32>,
+        lent: &Lent<K::Matrix>,
+        input: Input,
         passes_on: bool,
-    ) -> Result<(Array<B>, Routing), Error> {
-        let (Recorded { graph, frozen }, none) = (recorded, LayerAdapter::default());
-        let weights = &LayerWeights::read(&self.spec, visit.layer, visit.tensors)?;
-        let input = graph.input(input, self.spec.config().hidden_size, passes_on);
-        let mut layer = Layer {
-            blocks: &self.blocks,
-            spec: &self.spec.layers()[visit.layer],
-            multipliers: self.spec.multipliers(),
-            weights,
+    ) -> (Array<B>, Routing) {
+        let (Recorded { graph, frozen }, Self { spec, primitives, threads, .. }) = (recorded, self);
+        let (x, none) = (graph.input(input.rows, spec.residual_width(), passes_on), LayerAdapter::default());
+        let ops = Recording {
+            primitives,
             frozen,
+            vectors: &lent.vectors,
+            activation: spec.layers()[visit.layer].activation,
             adapter: visit.adapter.get(&visit.layer).unwrap_or(&none),
-            layout: visit.layout,
-            graph,
+            pieces: pieces(spec, visit.layer),
+            graph: RefCell::new(&mut *graph),
         };
-        let (output, routing) = layer.apply(input);
-        Ok((graph.finish(output), routing))
+        let mut sequences = Whole { primitives, threads, layout: visit.layout, unused: Vec::new() };
+        let (tokens, mut routing) = (input.lookups.beside(&x), Routing::default());
+        let output = Layer::new(spec, visit.layer, &ops).apply(x, &mut sequences, tokens, |x, gates, chosen| {
+            let (routes, used) = Routes::new(gates.dims::<2>()[1], chosen);
+            routing = used;
+            ops.experts(x, gates, routes)
+        });
+        (graph.finish(sequences.unused.into_iter().fold(output, tie)), routing)
     }
 
     /// The gradient of a layer's input, if it passes one on. Those of its updates are added to `gradients`.
@@ -160,31 +188,28 @@ impl<B: Backend, K: Blocks<B>> Runner<B, K> {
                 (*kept.downcast().map_err(|_| Error::Invalid("the tape was recorded on another device".into()))?, None)
             }
         };
-        let _matrices = self.lend(visit, &recorded.frozen)?;
+        let lent = self.lend(visit, &recorded.frozen)?;
         if let Some(input) = input {
-            self.record(visit, &mut recorded, input, entry.passes_on)?;
+            self.record(visit, &mut recorded, &lent, input, entry.passes_on);
         }
-        let shape = [visit.layout.positions.len(), self.spec.config().hidden_size];
-        let derivatives = recorded.graph.backward(Array::new(gradient, shape, self.blocks.platform().device()));
+        let shape = [visit.layout.positions.len(), self.spec.residual_width()];
+        let derivatives = recorded.graph.backward(Array::new(gradient, shape, self.primitives.platform().device()));
         for (values, places) in derivatives.updates {
-            let values = self.blocks.download(values);
+            let values = self.primitives.download(values);
             for place in places.into_iter().flatten() {
-                let lora = gradients.get_mut(&visit.layer).and_then(|layer| layer.get_mut(place.target));
-                let Some([a, bt]) =
-                    lora.filter(|lora| [lora.a().len(), lora.bt().len()] == place.sizes).map(|lora| lora.weights_mut())
-                else {
-                    return Err(Error::Invalid("the adapter changed between the forward and the backward pass".into()));
-                };
-                let (da, dbt) = place.of(&values).split_at(a.len());
-                accumulate(a, da);
-                accumulate(bt, dbt);
+                let (da, dbt) = place.of(&values).split_at(place.sizes[0]);
+                let added =
+                    gradients.get_mut(&visit.layer).and_then(|sums| place.piece.add_to(sums, [da, dbt], accumulate));
+                added.ok_or_else(|| {
+                    Error::Invalid("the adapter changed between the forward and the backward pass".into())
+                })?;
             }
         }
-        Ok(derivatives.input.map(|input| self.blocks.download(input)).unwrap_or_default())
+        Ok(derivatives.input.map(|input| self.primitives.download(input)).unwrap_or_default())
     }
 }
 
-impl<B: Backend, K: Blocks<B>> Passes for Runner<B, K> {
+impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
     fn forward(
         &self,
         source: &mut Source,
@@ -195,7 +220,8 @@ impl<B: Backend, K: Blocks<B>> Passes for Runner<B, K> {
         keep: Keep,
     ) -> Result<Forward, Error> {
         let (mut stream, mut routing, mut entries) = (input, Vec::new(), Vec::new());
-        for layer in layers.clone() {
+        let lookups = Lookups::split_off(&self.spec, layers.clone(), layout.positions.len(), &mut stream)?;
+        for (layer, lookups) in layers.clone().zip(lookups) {
             // The embedding is frozen, so nothing before the model's first update needs a gradient.
             let passes_on = layers.start > 0 || !entries.is_empty();
             let needed = passes_on || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
@@ -205,15 +231,15 @@ impl<B: Backend, K: Blocks<B>> Passes for Runner<B, K> {
             };
             stream = borrow(source, Part::Layer(layer), |tensors| {
                 let (visit, mut recorded) = (Visit { layer, tensors, layout: &layout, adapter }, self.start(whole));
-                let (_matrices, input) =
-                    (self.lend(&visit, &recorded.frozen)?, (taped && !whole).then(|| stream.clone()));
-                let (output, used) = self.record(&visit, &mut recorded, stream, whole && passes_on)?;
+                let (lent, input) = (self.lend(&visit, &recorded.frozen)?, Input { rows: stream, lookups });
+                let copy = (taped && !whole).then(|| input.clone());
+                let (output, used) = self.record(&visit, &mut recorded, &lent, input, whole && passes_on);
                 routing.push(used);
                 if taped {
-                    let kept = input.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
+                    let kept = copy.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
                     entries.push(Entry { passes_on, kept });
                 }
-                Ok(self.blocks.download(output))
+                Ok(self.primitives.download(output))
             })?;
         }
         Ok(Forward {
@@ -242,7 +268,7 @@ impl<B: Backend, K: Blocks<B>> Passes for Runner<B, K> {
 
     fn loss(&self, source: &mut Source, hidden: &[f32], targets: &[Target<'_>], gradient: bool) -> Result<Loss, Error> {
         borrow(source, Part::Head, |tensors| {
-            Ok(Head::load(&self.spec, &self.blocks, tensors)?.loss(&self.threads, hidden, targets, gradient))
+            Ok(Head::load(&self.spec, &self.primitives, tensors)?.loss(&self.threads, hidden, targets, gradient))
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The router's choice of experts, which has no gradient.
 
-use coel_weights::config::Experts;
+use coel_burn::internal::Chosen;
 use serde::{Deserialize, Serialize};
 
 /// How a batch used one layer's experts. Both lists are by expert, and empty for a dense layer.
@@ -12,23 +12,25 @@ pub struct Routing {
     pub rows: Vec<u64>,
 }
 
-/// Added to a score that a softmax is to ignore.
-pub(crate) const HIDDEN: f32 = -1e38;
-
 /// The rows of each expert of a layer, ascending.
 pub(crate) struct Routes(Vec<Vec<usize>>);
 
 impl Routes {
-    /// Gives each row of `scores [n, experts]` the experts with the highest scores. Ties go to the lower index.
-    pub(crate) fn choose(experts: &Experts, scores: &[f32]) -> Self {
-        let (mut rows, mut order) = (vec![Vec::new(); experts.count], Vec::from_iter(0..experts.count));
-        for (row, scores) in scores.chunks(experts.count).enumerate() {
-            order.select_nth_unstable_by(experts.router.top_k - 1, |a, b| {
-                scores[*b].total_cmp(&scores[*a]).then(a.cmp(b))
-            });
-            order[..experts.router.top_k].iter().for_each(|expert| rows[*expert].push(row));
+    /// Sorts the choice of each row by expert, in a layer with `count` experts.
+    pub(crate) fn new(count: usize, chosen: &Chosen) -> (Self, Routing) {
+        let (mut rows, mut mass) = (vec![Vec::new(); count], vec![0.0; count]);
+        for (row, chosen) in chosen.iter().enumerate() {
+            for &(expert, weight) in chosen {
+                // A hashed router may name an expert twice. Its weights then add up.
+                let rows = &mut rows[usize::from(expert)];
+                if rows.last() != Some(&row) {
+                    rows.push(row);
+                }
+                mass[usize::from(expert)] += f64::from(weight);
+            }
         }
-        Self(rows)
+        let routing = Routing { mass, rows: rows.iter().map(|rows| rows.len() as u64).collect() };
+        (Self(rows), routing)
     }
 
     /// The experts that any row chose, with their rows.
@@ -40,20 +42,15 @@ impl Routes {
     pub(crate) fn cells(&self, expert: u16) -> impl Iterator<Item = usize> {
         self.0[usize::from(expert)].iter().map(move |row| row * self.0.len() + usize::from(expert))
     }
+}
 
-    /// `[rows, experts]`: 0 where a row chose the expert, and [`HIDDEN`] elsewhere.
-    pub(crate) fn mask(&self, rows: usize) -> Vec<f32> {
-        let mut mask = vec![HIDDEN; rows * self.0.len()];
-        self.used().flat_map(|(expert, _)| self.cells(expert)).for_each(|cell| mask[cell] = 0.0);
-        mask
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// `gates [n, experts]` are the weights of the experts' outputs.
-    pub(crate) fn summary(&self, gates: &[f32]) -> Routing {
-        let mass = |expert: usize| self.cells(expert as u16).fold(0.0, |mass, cell| mass + f64::from(gates[cell]));
-        Routing {
-            mass: (0..self.0.len()).map(mass).collect(),
-            rows: self.0.iter().map(|rows| rows.len() as u64).collect(),
-        }
+    #[test]
+    fn an_expert_that_a_row_names_twice_computes_it_once() {
+        let (routes, routing) = Routes::new(2, &vec![vec![(1, 0.5), (1, 0.5)], vec![(1, 0.25), (0, 0.75)]]);
+        assert_eq!((routes.0, routing.mass), (vec![vec![1], vec![0, 1]], vec![0.75, 1.25]));
     }
 }

@@ -3,6 +3,7 @@
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
+    internal::head_tensors,
     layout::{self, ExpertId},
     tensors::Tensors,
 };
@@ -24,7 +25,10 @@ impl Part {
     pub fn tensors(self, spec: &ModelSpec) -> Vec<String> {
         match self {
             Self::Embedding => vec![layout::EMBED.into()],
-            Self::Head => vec![layout::NORM.into(), head_name(spec).into()],
+            Self::Head => {
+                let tied = spec.config().tie_word_embeddings.then(|| layout::EMBED.into());
+                head_tensors(spec).into_iter().map(|tensor| tensor.name).chain(tied).collect()
+            }
             Self::Layer(layer) => {
                 let trunk = layout::layer_tensors(spec, layer).into_iter().map(|(_, tensor)| tensor);
                 let experts = experts(spec, layer).flat_map(|id| layout::expert_tensors(spec, id));
@@ -32,10 +36,6 @@ impl Part {
             }
         }
     }
-}
-
-pub(crate) fn head_name(spec: &ModelSpec) -> &'static str {
-    if spec.config().tie_word_embeddings { layout::EMBED } else { layout::HEAD }
 }
 
 pub(crate) fn experts(spec: &ModelSpec, layer: usize) -> impl Iterator<Item = ExpertId> + use<> {

@@ -11,12 +11,12 @@ use std::{
     sync::Arc,
 };
 
-use coel_adapters::{Adapter, AdapterError, BaseModel, LayerAdapter, Lora, peft, stored};
+use coel_adapters::{Adapter, AdapterError, BaseModel, LayerAdapter, Lora, internal::pieces, peft, stored};
 use coel_kernels::{
     Gated,
     low_rank::{self, AdaptedRows, GatedPairs, LayerPairs, LowRank},
 };
-use coel_weights::config::ModelSpec;
+use coel_weights::{config::ModelSpec, layout::Role};
 
 use super::{
     expert_call::{Pair, by_expert},
@@ -50,9 +50,10 @@ impl LoadedAdapter {
     /// manifest.
     pub fn new(spec: &ModelSpec, adapter: &Adapter, version: [u8; 32]) -> Result<Self, AdapterError> {
         adapter.check(spec)?;
-        let layers = adapter.layers.iter().map(|(index, layer)| (*index, Layer::new(layer))).collect();
+        let layers = adapter.layers.range(..spec.layers().len());
+        let layers = layers.map(|(index, layer)| (*index, Layer::new(spec, *index, layer))).collect();
         let loaded = (0..spec.layers().len()).filter(|layer| adapter.range.contains(layer)).collect();
-        Ok(Self { version, base: adapter.base.clone(), loaded, layers })
+        Ok(Self { version, base: BaseModel::of(spec), loaded, layers })
     }
 
     /// Reads a folder in PEFT's format.
@@ -121,20 +122,24 @@ impl fmt::Debug for LoadedAdapter {
 }
 
 impl Layer {
-    fn new(layer: &LayerAdapter) -> Self {
+    fn new(spec: &ModelSpec, index: usize, layer: &LayerAdapter) -> Self {
         fn split<const N: usize>(lora: &Lora) -> [LowRank; N] {
             LowRank::split(lora.a(), lora.bt(), lora.rank(), lora.scale()).expect(CHECKED)
         }
-        let pack = |lora: &Option<Lora>| lora.as_ref().map(split).map(|[pair]| pair);
-        let block = Gated { gate: pack(&layer.gate), up: pack(&layer.up), down: pack(&layer.down) };
+        let pack = |lora: Option<&Lora>| lora.map(split).map(|[pair]| pair);
+        let pieces = pieces(spec, index).into_iter();
+        let mut pairs: BTreeMap<_, _> =
+            pieces.filter_map(|(role, piece)| Some((role, pack(piece.of(layer).as_deref())?))).collect();
+        let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| pairs.remove(&role));
         let has_pairs = |block: &GatedPairs| block.each().into_iter().any(Option::is_some);
         let mut trunk = LayerPairs::default();
-        trunk.qkv = [&layer.query, &layer.key, &layer.value].map(pack);
-        trunk.output = pack(&layer.output);
-        trunk.block = Some(block).filter(has_pairs);
+        trunk.qkv = [Role::Query, Role::Key, Role::Value].map(|role| pairs.remove(&role));
+        trunk.output = pairs.remove(&Role::Output);
+        trunk.block = Some(Gated { gate, up, down }).filter(has_pairs);
+        trunk.others = pairs;
         let experts = layer.experts.iter().filter_map(|(index, expert)| {
             let [gate, up] = expert.gate_up.as_ref().map_or([None, None], |lora| split(lora).map(Some));
-            let block = Gated { gate, up, down: pack(&expert.down) };
+            let block = Gated { gate, up, down: pack(expert.down.as_ref()) };
             has_pairs(&block).then(|| (*index, Arc::new(block)))
         });
         Self { trunk, experts: experts.collect() }
@@ -142,7 +147,8 @@ impl Layer {
 
     fn pairs(&self) -> impl Iterator<Item = &LowRank> {
         let blocks = self.trunk.block.iter().chain(self.experts.values().map(|block| &**block));
-        self.trunk.qkv.iter().chain([&self.trunk.output]).chain(blocks.flat_map(Gated::each)).flatten()
+        let named = self.trunk.qkv.iter().chain([&self.trunk.output]).chain(blocks.flat_map(Gated::each));
+        named.flatten().chain(self.trunk.others.values())
     }
 }
 

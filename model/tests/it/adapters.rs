@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use coel_adapters::{Adapter, Lora, Target, peft};
+use coel_adapters::{Adapter, Lora, Target, internal::trunk_targets, peft};
 use coel_model::{
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
@@ -30,7 +30,9 @@ use coel_model::{
     weights::{
         checkpoint::Checkpoint,
         config::ModelSpec,
+        internal::table_shards,
         layout::{self, ExpertId, Role},
+        memory::WeightBytes,
         slices::Precision,
         tensors::Tensors,
     },
@@ -75,8 +77,13 @@ impl Model {
     fn adapter(&self, seed: u8) -> Adapter {
         let (mut adapter, mut rng) = (Adapter::new(&self.spec), rng(seed.into()));
         let experts = (0..self.spec.config().num_experts as u16).flat_map(Target::of_expert);
-        let targets: Vec<_> = Target::ATTENTION.into_iter().chain(Target::BLOCK).chain(experts).collect();
-        for layer in 0..self.spec.layers().len() {
+        for layer in self.layers() {
+            let others = trunk_targets(&self.spec, layer)
+                .into_iter()
+                .map(|(target, _)| target)
+                .filter(|target| *target > Target::Down);
+            let targets: Vec<_> =
+                Target::ATTENTION.into_iter().chain(Target::BLOCK).chain(experts.clone()).chain(others).collect();
             for (index, target) in targets.iter().enumerate() {
                 let is_kept = (index / 2 + layer + usize::from(seed)) % 4 > 0;
                 let Some([outputs, inputs]) = target.shape(&self.spec, layer).filter(|_| is_kept) else { continue };
@@ -147,7 +154,8 @@ impl Model {
     }
 
     fn trunk(&self, layers: Range<usize>) -> Tensors {
-        self.select(layout::range_tensors(&self.spec, layers))
+        let tables = layers.clone().flat_map(|layer| table_shards(&self.spec, layer));
+        self.select(tables.chain(layout::range_tensors(&self.spec, layers)).collect())
     }
 
     /// An engine for `layers`, with those of their experts that are `held`.
@@ -156,7 +164,7 @@ impl Model {
         let engine = Engine::start_with(self.device, self.spec.clone(), self.options.clone(), setup).unwrap();
         block_on(engine.load_trunk_tensors(self.trunk(layers.clone()))).unwrap();
         for id in layout::experts(self.spec.config()).filter(|id| layers.contains(&id.layer.into()) && held(*id)) {
-            let tensors = self.select(layout::expert(self.spec.config(), id));
+            let tensors = self.select(layout::expert_tensors(&self.spec, id));
             match self.options.disk_cache_bytes {
                 0 => block_on(engine.load_expert_tensors(id, tensors)).unwrap(),
                 _ => block_on(engine.load_expert_tensors_on_disk(id, tensors)).unwrap(),
@@ -185,7 +193,11 @@ impl Model {
         let before = engine.activity().batches;
         block_on(engine.load_trunk_tensors(self.trunk(self.layers()))).unwrap();
         let mut logits: Vec<_> = advances.into_iter().map(|advance| block_on(advance).unwrap().logits).collect();
-        assert_eq!(engine.activity().batches, before + 1);
+        match self.spec.layers().iter().any(|layer| layer.delta_net().is_some()) {
+            // Prompts pause for snapshots of the state, but must still share batches.
+            true => assert!(engine.activity().batches < before + sequences.len() as u64),
+            false => assert_eq!(engine.activity().batches, before + 1),
+        }
         for ((session, tokens), logits) in sessions.iter_mut().zip(&mut logits) {
             logits.extend(block_on(session.advance(&tokens[PROMPT..], Want::Last)).unwrap().logits);
         }
@@ -254,6 +266,67 @@ fn an_adapter_computes_what_its_merged_weights_do() {
         }
     }
     check_against_merged(&Model { precision: Precision::Q8, ..Model::open(MIXED) }, MIXED, 0.08);
+}
+
+/// Compares the losses of one sequence with PyTorch's, for the adapter of `model/autodiff/scripts/make_gradients.py`.
+fn check_against_pytorch(model: &Model, name: &str) {
+    let (mut adapter, mut pairs, mut drawn) = (Adapter::new(&model.spec), 0, 0u64..);
+    let value = |index: u64| (index.pow(2).wrapping_mul(2654435761) as u32 >> 20) as f32 / 16384.0 - 0.125;
+    for layer in model.layers() {
+        let count = model.spec.layers()[layer].experts().map_or(0, |experts| experts.count as u16);
+        let experts = (0..count).filter(|expert| expert % 4 != 3).flat_map(Target::of_expert);
+        for target in trunk_targets(&model.spec, layer).into_iter().map(|(target, _)| target).chain(experts) {
+            let ([outputs, inputs], rank) = (target.shape(&model.spec, layer).unwrap(), 1 + pairs % 2);
+            let [a, bt] = [inputs, outputs].map(|side| drawn.by_ref().take(rank * side).map(value).collect());
+            adapter.layers.entry(layer).or_default().insert(target, Lora::new(rank, 1.5, a, bt).unwrap());
+            pairs += 1;
+        }
+    }
+    let adapter = Some(Arc::new(LoadedAdapter::new(&model.spec, &adapter, [0; 32]).unwrap()));
+    let (reference, engine) = (pytorch(), model.engine());
+    let tokens: Vec<_> = reference.integers("tokens").unwrap().1[..PROMPT].iter().map(|token| *token as u32).collect();
+    let mut session = engine.open_session_with(32, with(&adapter)).unwrap();
+    let advance = |tokens| block_on(session.advance(tokens, Want::All)).unwrap().logits;
+    let logits: Vec<_> = tokens[..PROMPT - 1].chunks(PROMPT - 2).flat_map(advance).collect();
+    let rows = logits.chunks(model.spec.config().vocab_size).zip(&tokens[1..]).skip(1);
+    for ((logits, next), expected) in rows.zip(reference.floats(&format!("{name}.losses")).unwrap().1) {
+        let loss = logits.iter().map(|logit| logit.exp()).sum::<f32>().ln() - logits[*next as usize];
+        assert!((loss - expected).abs() < 1e-4, "{name} on {:?}: {loss} is not {expected}", model.executor);
+    }
+}
+
+fn pytorch() -> Tensors {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/autodiff/src/tests/gradients.safetensors");
+    Tensors::parse(WeightBytes::map(path.as_ref()).unwrap(), "reference").unwrap()
+}
+
+/// One for each mixer and activation beyond those of [`MIXED`].
+const EXTENDED: [&str; 5] = ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "qwen4-exp"];
+
+#[test]
+fn both_executors_have_the_losses_of_pytorch_with_an_adapter() {
+    for name in pytorch().iter().filter_map(|(name, _)| name.strip_suffix(".losses")) {
+        for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
+            check_against_pytorch(&Model { executor, ..Model::open(name) }, name);
+        }
+    }
+}
+
+#[test]
+fn a_gpu_has_the_losses_of_pytorch_with_an_adapter() {
+    if gpu::gpu().is_some() {
+        for name in EXTENDED {
+            check_against_pytorch(&Model { device: gpu::device(), ..Model::open(name) }, name);
+        }
+    }
+}
+
+#[test]
+fn every_mixer_keeps_the_adapters_of_a_batch_apart() {
+    for model in EXTENDED.map(Model::open) {
+        let engine = model.engine();
+        check_bits(&model, &engine, &engine);
+    }
 }
 
 /// Asks another engine for experts, with rows as they would travel.

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use coel_autodiff::{Device, Memory, Part};
+use coel_autodiff::{Device, Memory, Part, internal::lent_bytes};
 use coel_model::{internal::lenient_text_model, system, text::model::TextModel};
 use coel_weights::{config::ModelSpec, folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
 
@@ -66,7 +66,8 @@ impl LocalModel {
     ) -> Result<Pipeline, Error> {
         let (spec, layers) = (&self.spec, 0..self.spec.layers().len());
         let bytes = |part: Part| self.tensors.select(part.tensors(spec).iter().map(String::as_str)).data_bytes();
-        let packed = layers.clone().map(Part::Layer).chain([Part::Head]).map(bytes).max().unwrap_or(0);
+        let packed =
+            layers.clone().map(|layer| lent_bytes(spec, bytes(Part::Layer(layer)))).fold(bytes(Part::Head), u64::max);
         let estimate = Memory::estimate(spec, device, ROWS_PREFERRED, 1, 1);
         let fixed = system::resident_bytes() + RESERVE_BYTES + packed + estimate.head + run.scratch_bytes();
         let memory = memory.unwrap_or_else(|| system::memory_bytes() / 2);

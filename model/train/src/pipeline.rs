@@ -1,7 +1,7 @@
 //! Passes through all stages of a model.
 //!
-//! The embedding and the loss are computed here, so tokens and labels stay in this process. Replies may come from peers and are
-//! checked before use.
+//! The embedding, lookups by token and the loss are computed here, so no stage gets tokens or labels. Replies may come from
+//! peers and are checked before use.
 
 use std::{
     ops::Range,
@@ -11,7 +11,9 @@ use std::{
     },
 };
 
-use coel_autodiff::{Device, Label, Model, Packed, Part, Routing, Target, pack};
+use coel_autodiff::{
+    Batch, Device, Label, Model, Packed, Part, Routing, Target, internal::segments_max, look_up, pack,
+};
 use coel_model::text::model::TextModel;
 use coel_weights::{config::ModelSpec, tensors::Tensors};
 
@@ -27,6 +29,9 @@ use crate::{
 /// Larger micro-batches take more memory and are hardly faster.
 pub(crate) const ROWS_PREFERRED: usize = 512;
 
+/// Calls [`look_up`] for a layer, a batch and its tokens.
+pub type Tables = Box<dyn FnMut(usize, &Batch, &[u32]) -> Result<Vec<f32>, Error> + Send>;
+
 /// What the training process holds of a model itself: its text side, embedding, final norm and head.
 pub struct Base {
     pub spec: ModelSpec,
@@ -35,7 +40,7 @@ pub struct Base {
 }
 
 impl Base {
-    /// `ends` may hold other tensors too.
+    /// `ends` may hold other tensors too. If layers of the model read tokens, passes also need their tables from it.
     pub fn new(spec: ModelSpec, text: TextModel, ends: Tensors) -> Result<Self, Error> {
         let names = [Part::Embedding.tensors(&spec), Part::Head.tensors(&spec)].concat();
         match names.iter().find(|name| ends.get(name).is_none()) {
@@ -69,6 +74,7 @@ pub(crate) struct Passed {
 pub struct Pipeline {
     spec: ModelSpec,
     ends: Model,
+    tables: Tables,
     stages: Vec<(Range<usize>, Box<dyn Stage>)>,
     rows_max: usize,
     stop: Arc<AtomicBool>,
@@ -78,8 +84,8 @@ impl Pipeline {
     /// The head runs on `device`, or on the CPU if only the stages have such a device. Once `stop` is set, passes end with
     /// [`Error::Interrupted`].
     pub fn new(base: Base, stages: Vec<Box<dyn Stage>>, device: Device, stop: Arc<AtomicBool>) -> Result<Self, Error> {
-        let Base { spec, ends, .. } = base;
-        let open = |device| Model::open(&spec, device, coel_autodiff::source(&spec, ends.clone()));
+        let Base { spec, ends: tensors, .. } = base;
+        let open = |device| Model::open(&spec, device, coel_autodiff::source(&spec, tensors.clone()));
         let ends = open(device).or_else(|_| open(Device::Cpu { threads: 0 }))?;
         let (mut next, mut described) = (0, Vec::new());
         for mut stage in stages {
@@ -96,7 +102,9 @@ impl Pipeline {
                 spec.layers().len()
             )));
         }
-        Ok(Self { spec, ends, stages: described, rows_max: 0, stop })
+        let model = spec.clone();
+        let tables: Tables = Box::new(move |layer, batch, tokens| Ok(look_up(&model, layer, &tensors, batch, tokens)?));
+        Ok(Self { spec, ends, tables, stages: described, rows_max: 0, stop })
     }
 
     /// Sizes micro-batches for the adapter that is loaded. Fails if a sequence of `longest` rows does not fit every stage.
@@ -150,10 +158,10 @@ impl Pipeline {
 
     /// Computes the losses of `items`. A [`Pass::Train`] also adds their gradient to the stages'.
     pub(crate) fn run(&mut self, items: &[Item<'_>], pass: Pass) -> Result<Passed, Error> {
-        let width = self.spec.config().hidden_size;
+        let width = self.spec.residual_width();
         let mut passed = Passed { losses: Vec::new(), routing: self.no_routing(), rows: 0 };
         let inputs: Vec<_> = items.iter().map(|item| item.example.inputs()).collect();
-        for range in plan::micro_batches(&inputs, self.rows_max) {
+        for range in plan::micro_batches(&inputs, self.rows_max, segments_max(&self.spec)) {
             let (packed, items) = (pack(&inputs[range.clone()]), &items[range]);
             let hidden = self.forward(&packed, pass, &mut passed.routing)?;
             let mut targets = Vec::new();
@@ -190,7 +198,7 @@ impl Pipeline {
     pub(crate) fn routing(&mut self, examples: &[&Example], rows_min: usize) -> Result<Vec<Routing>, Error> {
         let inputs: Vec<_> = examples.iter().take(rows_min).map(|example| example.inputs()).collect();
         let (mut routing, mut rows) = (self.no_routing(), 0);
-        for range in plan::micro_batches(&inputs, self.rows_max) {
+        for range in plan::micro_batches(&inputs, self.rows_max, segments_max(&self.spec)) {
             let packed = pack(&inputs[range]);
             self.forward(&packed, Pass::Evaluate, &mut routing)?;
             rows += packed.tokens.len();
@@ -203,10 +211,10 @@ impl Pipeline {
 
     /// The [`Item::reference`] of each example.
     pub(crate) fn references(&mut self, examples: &[Example]) -> Result<Vec<Rows>, Error> {
-        let width = self.spec.config().hidden_size;
+        let width = self.spec.residual_width();
         let inputs: Vec<_> = examples.iter().map(Example::inputs).collect();
         let mut references = Vec::new();
-        for range in plan::micro_batches(&inputs, self.rows_max) {
+        for range in plan::micro_batches(&inputs, self.rows_max, segments_max(&self.spec)) {
             let packed = pack(&inputs[range.clone()]);
             let hidden = self.forward(&packed, Pass::Base, &mut self.no_routing())?;
             for (example, rows) in examples[range].iter().zip(&packed.rows) {
@@ -229,6 +237,11 @@ impl Pipeline {
         let values = hidden.len();
         for (layers, stage) in &mut self.stages {
             check_stop(&self.stop)?;
+            for layer in layers.clone().filter(|layer| self.spec.layers()[*layer].reads_tokens()) {
+                let found = (self.tables)(layer, &packed.batch, &packed.tokens)?;
+                hidden.reserve_exact(found.len());
+                hidden.extend(found);
+            }
             match stage.call(Request::Forward { batch: packed.batch.clone(), input: Rows(hidden), pass })? {
                 Reply::Output { rows, routing } if rows.0.len() == values => {
                     add_routing(&mut total[layers.clone()], &routing);
@@ -251,6 +264,11 @@ impl Pipeline {
         }
         Ok(())
     }
+}
+
+/// Makes `pipeline` read tables through `tables` instead of from its [`Base`].
+pub fn with_tables(pipeline: Pipeline, tables: Tables) -> Pipeline {
+    Pipeline { tables, ..pipeline }
 }
 
 pub(crate) fn add_routing(total: &mut [Routing], more: &[Routing]) {

@@ -79,12 +79,12 @@ pub(crate) fn cycle(count: usize, per_step: usize, step: usize) -> impl Iterator
 
 /// Groups consecutive sequences into batches of at most `rows_max` rows, counting a common prefix once. A longer sequence is
 /// a batch by itself.
-pub(crate) fn micro_batches(sequences: &[&[u32]], rows_max: usize) -> Vec<Range<usize>> {
+pub(crate) fn micro_batches(sequences: &[&[u32]], rows_max: usize, sequences_max: usize) -> Vec<Range<usize>> {
     let (mut batches, mut start, mut rows) = (Vec::new(), 0, 0);
     for (index, sequence) in sequences.iter().enumerate() {
         let common = |other: &&[u32]| other.iter().zip(*sequence).take_while(|(one, other)| one == other).count();
         rows += sequence.len() - sequences[start..index].iter().map(common).max().unwrap_or(0);
-        if rows > rows_max && index > start {
+        if (rows > rows_max && index > start) || index - start == sequences_max {
             batches.push(start..index);
             (start, rows) = (index, sequence.len());
         }
@@ -135,9 +135,10 @@ mod tests {
     #[test]
     fn a_common_prefix_counts_once_in_a_micro_batch() {
         let sequences: [&[u32]; 5] = [&[1, 2, 3], &[1, 2, 4], &[1, 5], &[6; 9], &[1]];
-        assert_eq!(micro_batches(&sequences, 5), [0..3, 3..4, 4..5]);
-        assert_eq!(micro_batches(&sequences, 4), [0..2, 2..3, 3..4, 4..5]);
-        assert!(micro_batches(&[], 4).is_empty());
+        assert_eq!(micro_batches(&sequences, 5, 9), [0..3, 3..4, 4..5]);
+        assert_eq!(micro_batches(&sequences, 4, 9), [0..2, 2..3, 3..4, 4..5]);
+        assert_eq!(micro_batches(&sequences, 99, 2), [0..2, 2..4, 4..5]);
+        assert!(micro_batches(&[], 4, 9).is_empty());
     }
 
     #[test]

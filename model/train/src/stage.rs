@@ -47,27 +47,15 @@ impl StageError {
 #[non_exhaustive]
 pub enum Request {
     /// Asks for the stage's [`Limits`] with the adapter that it holds, for sequences of up to `longest` rows.
-    Describe {
-        longest: usize,
-    },
+    Describe { longest: usize },
     /// Replaces a layer's adapter and optimizer state.
-    Load {
-        layer: usize,
-        state: Box<LayerState>,
-    },
+    Load { layer: usize, state: Box<LayerState> },
     /// Asks for a layer's adapter and optimizer state.
-    Save {
-        layer: usize,
-    },
-    Forward {
-        batch: Batch,
-        input: Rows,
-        pass: Pass,
-    },
+    Save { layer: usize },
+    /// `input` is that of [`Model::forward`](coel_autodiff::Model::forward).
+    Forward { batch: Batch, input: Rows, pass: Pass },
     /// Follows a [`Pass::Train`], and adds to the adapter's gradient.
-    Backward {
-        gradient: Rows,
-    },
+    Backward { gradient: Rows },
     /// Asks for the squared norm of each layer's gradient.
     Norms,
     /// Updates the adapter and clears its gradient.

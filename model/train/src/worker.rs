@@ -6,7 +6,10 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use coel_adapters::LayerAdapter;
-use coel_autodiff::{Batch, Device, Keep, Memory, Model, Source, Tape};
+use coel_autodiff::{
+    Batch, Device, Keep, Memory, Model, Source, Tape,
+    internal::{input_width, segments_max},
+};
 use coel_weights::config::ModelSpec;
 
 use crate::{
@@ -126,8 +129,14 @@ impl Worker {
     fn forward(&mut self, batch: &Batch, input: Rows, pass: Pass) -> Result<Reply, StageError> {
         self.tape = None;
         let rows = batch.rows();
-        if rows.checked_mul(self.spec.config().hidden_size) != Some(input.0.len()) {
+        if rows.checked_mul(input_width(&self.spec, self.layers.clone())) != Some(input.0.len()) {
             return Err(StageError::Failed(format!("{} values are not the {rows} rows of the batch", input.0.len())));
+        }
+        if batch.segments.len() > segments_max(&self.spec) {
+            return Err(StageError::Failed(format!(
+                "a batch of this model has at most {} sequences",
+                segments_max(&self.spec)
+            )));
         }
         let longest = batch.longest().map_err(StageError::failed)?;
         let budget = self.memory_bytes.saturating_sub(state_bytes(self.weights.values()));

@@ -195,7 +195,7 @@ impl Train {
                 let route = mesh.open(memory, device, self.precision, &mut show).map_err(with_causes)?;
                 drop(progress);
                 route.description.iter().for_each(|stage| note(format_args!("Training {stage}.")));
-                Ok(Pipeline::new(route.base, route.stages, device, stop.clone()))
+                Ok(route.pipeline(device, stop.clone()))
             }
         }
     }

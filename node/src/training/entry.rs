@@ -45,6 +45,8 @@ pub(crate) enum Ask {
     Trunk { model: ModelId, name: String, precision: Precision },
     /// Connects the command to the training protocol of a node, which may be this one.
     Stage(NodeId),
+    /// The reply is `()`, once this node has the model's tables. It then answers each [`Lookup`](super::tables::Lookup).
+    Tables(Job),
 }
 
 /// A model without its tensors.
@@ -81,6 +83,7 @@ impl Training {
             Ask::Model => self.lend(link, None).await,
             Ask::NamedModel(name) => self.lend(link, Some(&name)).await,
             Ask::Plan(job) => self.of(job.model)?.send_plan(link, job).await,
+            Ask::Tables(job) => self.of(job.model)?.serve_tables(link, job).await,
             Ask::Trunk { model, name, precision } => self.of(model)?.send_trunk(link, &name, precision).await,
             Ask::Stage(node) if node == self.deployments.view().node() => {
                 self.host(link, &self.deployments.view().mesh().labels().of(node)).await

@@ -10,6 +10,7 @@ use coel_model::internal::{compute_threads, give_way};
 use coel_model::serve::device::{self, Device as EngineDevice};
 use coel_store::Blobs;
 use coel_store::blobs::Pinned;
+use coel_train::internal::lent_bytes;
 use coel_train::{Device, LayerSource, MESSAGE_BYTES_MAX, Part, Request, Stage, StageError, Worker};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -129,6 +130,7 @@ impl ModelTraining<'_> {
         let stored = parts.iter().map(|parts| parts.iter().map(StoredPart::of).collect());
         let stored: Vec<Vec<StoredPart>> = stored.collect::<Result<_, _>>()?;
         let layer_bytes = stored.iter().map(|parts| parts.iter().map(StoredPart::bytes).sum()).max().unwrap_or(0);
+        let layer_bytes = lent_bytes(meta.sizes.spec(), layer_bytes);
         let (device, grant) = self.grant(&open, &layers).await;
         let Some(worker_bytes) = grant.bytes.checked_sub(layer_bytes).filter(|bytes| *bytes > 0) else {
             return Err(Fault::Failed(format!("the weights of one layer take {}, and {grant}", Size(layer_bytes))));

@@ -10,6 +10,7 @@ mod gate;
 mod host;
 pub(crate) mod link;
 mod plan;
+pub(crate) mod tables;
 mod weights;
 pub(crate) mod wire;
 

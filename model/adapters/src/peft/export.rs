@@ -40,6 +40,8 @@ struct Module<'a> {
     /// Its name within the layer, for `target_modules` or `target_parameters`.
     target: String,
     is_parameter: bool,
+    /// Whether the outputs of gate and up alternate.
+    alternates: bool,
     /// The names of A and B.
     tensors: [String; 2],
     /// `[outputs, inputs]`.
@@ -56,22 +58,22 @@ fn modules<'a>(adapter: &'a Adapter, spec: &ModelSpec) -> Vec<Module<'a>> {
         let mut add = |target: String, module: String, loras: Vec<Option<&'a Lora>>| {
             if let Some(highest) = loras.iter().flatten().max_by_key(|lora| lora.rank()) {
                 let (shape, rank, is_parameter) = (highest.shape(), highest.rank(), module != target);
-                let tensors = names::tensors(&names::in_model(layer, &module));
-                modules.push(Module { layer, target, is_parameter, tensors, shape, rank, loras });
+                let tensors = names::tensors(&names::in_model(spec, layer, &module));
+                let alternates = target.ends_with(names::FUSED[0]) && names::alternates_experts(spec);
+                modules.push(Module { layer, target, is_parameter, alternates, tensors, shape, rank, loras });
             }
         };
-        for (target, lora) in updates.pairs().filter(|(target, _)| target.expert().is_none()) {
-            let module = names::module_in_layer(spec, layer, target);
-            add(module.clone(), module, vec![Some(lora)]);
+        for (target, module) in names::trunk_modules(spec, layer) {
+            add(module.clone(), module, vec![updates.get(target)]);
         }
         let count = spec.layers()[layer].experts().map_or(0, |experts| experts.count);
-        let experts = names::module_in_layer(spec, layer, Target::ExpertDown(0));
+        let experts = names::experts(spec);
         let has_down = updates.experts.values().any(|expert| expert.down.is_some());
         for which in 0..2 {
             // PEFT wraps the module once for each parameter, so the first one ends up inside the second's wrapper.
-            let module = if which == 0 && has_down { format!("{experts}.base_layer") } else { experts.clone() };
+            let module = if which == 0 && has_down { format!("{experts}.base_layer") } else { experts.into() };
             let loras = (0..count).map(|expert| updates.get(Target::of_expert(expert as u16)[which])).collect();
-            add(names::parameter(&experts, which), module, loras);
+            add(names::parameter(experts, which), module, loras);
         }
     }
     modules
@@ -91,7 +93,7 @@ fn config(adapter: &Adapter, spec: &ModelSpec, modules: &[Module], rank: usize, 
     };
     let others = || modules.iter().filter(|module| module.rank != rank);
     let pattern = |value: &dyn Fn(usize) -> Value| -> Map<_, _> {
-        others().map(|module| (names::in_model(module.layer, &module.target), value(module.rank))).collect()
+        others().map(|module| (names::in_model(spec, module.layer, &module.target), value(module.rank))).collect()
     };
     let [target_modules, target_parameters] = [false, true].map(|is_parameter| targets(spec, modules, is_parameter));
     json!({
@@ -121,11 +123,14 @@ fn targets(spec: &ModelSpec, modules: &[Module], is_parameter: bool) -> BTreeSet
     let is_dense = spec.layers().iter().all(|layer| layer.experts().is_none());
     let mut names = BTreeSet::new();
     for (target, layers) in layers {
-        if layers.len() < spec.layers().len() {
-            names.extend(layers.into_iter().map(|layer| names::in_model(layer, target)));
+        if layers.len() < spec.layers().len() || names::has_encoders(spec) {
+            names.extend(layers.into_iter().map(|layer| names::in_model(spec, layer, target)));
         } else {
             // In a model with experts, PEFT takes a bare `gate_proj` to mean the routed experts too.
-            let short = target.strip_prefix("self_attn.").or(target.strip_prefix("mlp.").filter(|_| is_dense));
+            // Other bare names of attention may be an indexer's as well.
+            let is_usual = |name: &&str| Target::ATTENTION.iter().any(|usual| usual.to_string() == *name);
+            let short =
+                target.strip_prefix("self_attn.").filter(is_usual).or(target.strip_prefix("mlp.").filter(|_| is_dense));
             names.insert(short.unwrap_or(target).to_owned());
         }
     }
@@ -149,6 +154,9 @@ impl Module<'_> {
             for (to, from) in bt.chunks_mut(outputs).skip(expert).step_by(count).zip(lora.bt().chunks(outputs)) {
                 to.iter_mut().zip(from).for_each(|(to, from)| *to = from * factor);
             }
+        }
+        if self.alternates {
+            bt = bt.chunks(outputs).flat_map(|row| transposed(row, outputs / 2)).collect();
         }
         [a, transposed(&bt, outputs)]
     }

@@ -22,7 +22,6 @@ use crate::{
 ///
 /// Updates and rank components that are zero are dropped, so untrained experts cost neither memory nor time.
 pub fn import(path: &Path, spec: &ModelSpec) -> Result<Adapter, AdapterError> {
-    crate::check_family(spec)?;
     let dir = folder::locate(path)?;
     let file = folder::weights(path, &dir)?;
     let config = Config::read(&dir.join(CONFIG_FILE))?;
@@ -63,11 +62,11 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
     };
     adapter.metadata.chat_format = templates::read(dir, configured)?;
 
-    let modules = modules(&tensors)?;
+    let modules = modules(spec, &tensors)?;
     // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter does.
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
     let shown = fused.find_map(|module| module.fused(spec).ok()?.1);
-    let is_oriented = shown.unwrap_or(config.is_oriented);
+    let is_oriented = shown.unwrap_or(config.is_oriented || names::alternates_experts(spec));
     let mut halves = BTreeMap::<_, [Option<Lora>; 2]>::new();
     for module in &modules {
         match module.place {
@@ -155,7 +154,7 @@ struct Module<'a> {
 }
 
 /// Pairs up the tensors, and refuses those that coel would have to ignore.
-fn modules<'a>(tensors: &SafeTensors<'a>) -> Result<Vec<Module<'a>>, AdapterError> {
+fn modules<'a>(spec: &ModelSpec, tensors: &SafeTensors<'a>) -> Result<Vec<Module<'a>>, AdapterError> {
     let mut sorted = tensors.tensors();
     sorted.sort_by(|a, b| a.0.cmp(&b.0));
     let mut pairs = BTreeMap::<String, [Option<Factor>; 2]>::new();
@@ -186,7 +185,7 @@ fn modules<'a>(tensors: &SafeTensors<'a>) -> Result<Vec<Module<'a>>, AdapterErro
         if a.rows != b.columns {
             return Err(invalid(format!("lora_A of {name} has {} rows, but lora_B has {} columns", a.rows, b.columns)));
         }
-        match names::place(&name) {
+        match names::place(spec, &name) {
             Ok((layer, place)) => modules.push(Module { name, layer, place, a, b }),
             Err(_) if is_zero(&b.values()) || is_zero(&a.values()) => {}
             Err(what) => {
@@ -250,7 +249,10 @@ impl Module<'_> {
         for (expert, a) in all_a.chunks(rank * self.a.columns).enumerate() {
             let bt = all_bt.chunks(self.b.rows).skip(expert).step_by(count).collect::<Vec<_>>().concat();
             // The other orientation holds the factors of the transposed update.
-            let (a, bt) = if shown.unwrap_or(is_oriented) { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
+            let (a, mut bt) = if shown.unwrap_or(is_oriented) { (a.to_vec(), bt) } else { (bt, a.to_vec()) };
+            if which == 0 && names::alternates_experts(spec) {
+                bt = bt.chunks(bt.len() / rank).flat_map(|row| transposed(row, 2)).collect();
+            }
             add(adapter, self.layer, Target::of_expert(expert as u16)[which], Lora::new(rank, scale, a, bt)?)?;
         }
         Ok(())

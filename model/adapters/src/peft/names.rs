@@ -1,8 +1,11 @@
 //! The names that transformers gives a model's modules, and the tensor names that PEFT derives from them.
 
-use coel_weights::config::{Family, ModelSpec};
+use coel_weights::{
+    config::{Family, ModelSpec},
+    internal::is_wrapped,
+};
 
-use crate::Target;
+use crate::{Target, target::trunk_targets};
 
 /// What PEFT puts before the name of a module.
 const PREFIX: &str = "base_model.model.";
@@ -40,21 +43,36 @@ pub(super) fn factor(tensor: &str) -> Option<(String, usize)> {
 }
 
 /// The layer and place of a module. The error says what the module is instead.
-pub(super) fn place(module: &str) -> Result<(usize, Place), &'static str> {
+pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'static str> {
     const UNKNOWN: &str = "a module that the model does not have";
-    let parts: Vec<_> = module.split('.').collect();
+    let parts: Vec<_> = module.split('.').skip_while(|part| matches!(*part, "model" | "language_model")).collect();
     let (layer, rest) = match parts[..] {
-        ["model", "layers", layer, ref rest @ ..] => (layer.parse().map_err(|_| UNKNOWN)?, rest),
-        ["model", "embed_tokens"] => return Err("the token embedding"),
+        ["layers", layer, ref rest @ ..] => (layer.parse().map_err(|_| UNKNOWN)?, rest),
+        ["embed_tokens"] => return Err("the token embedding"),
         ["lm_head"] => return Err("the output head"),
+        [encoder, ..] if ["visual", "vision", "audio"].iter().any(|word| encoder.contains(word)) => {
+            return Err("an image or audio encoder");
+        }
         _ => return Err(UNKNOWN),
     };
+    let name = rest.join(".");
+    if let Some((target, _)) = trunk_modules(spec, layer).find(|(_, module)| *module == name) {
+        return Ok((layer, Place::Matrix(target)));
+    }
+    // A usual name that this layer lacks is reported as a missing target, or passes for the layer's own block.
     let named = |targets: &[Target], name: &str| {
         targets.iter().find(|target| target.to_string() == name).map(|target| Place::Matrix(*target)).ok_or(UNKNOWN)
     };
     let place = match *rest {
-        ["self_attn", name] => named(&Target::ATTENTION, name)?,
-        ["mlp" | "block_sparse_moe", "gate" | "router", ..] => return Err("the router"),
+        ["self_attn", "kv_b_proj" | "o_a_proj"] => return Err("a matrix that coel applies head by head"),
+        _ if rest.contains(&"indexer") => return Err("the attention indexer"),
+        ["attn_hyper_connection" | "mlp_hyper_connection", ..] => return Err("the mixing of residual streams"),
+        ["ple", ..] => return Err("the n-gram embedding"),
+        ["self_attn", name] if spec.layers().get(layer).is_none_or(|layer| layer.attention().is_some()) => {
+            named(&Target::ATTENTION, name)?
+        }
+        ["experts"] | ["experts", "base_layer"] => Place::Experts,
+        ["mlp" | "block_sparse_moe", "gate" | "router", ..] | ["router", ..] => return Err("the router"),
         ["mlp", "shared_expert_gate"] => return Err("the gate of the shared expert"),
         ["mlp" | "block_sparse_moe", "experts"] | ["mlp" | "block_sparse_moe", "experts", "base_layer"] => {
             Place::Experts
@@ -79,25 +97,45 @@ pub(super) fn place(module: &str) -> Result<(usize, Place), &'static str> {
 /// The name that `rank_pattern` and `alpha_pattern` match for fused parameter `which` of [`FUSED`], held by `module`.
 pub(super) fn parameter(module: &str, which: usize) -> String {
     match module.trim_end_matches(".base_layer") {
-        module if module.ends_with(".experts") => format!("{module}.{}", FUSED[which]),
+        module if module.ends_with("experts") => format!("{module}.{}", FUSED[which]),
         module => format!("{module}.weight"),
     }
 }
 
-/// The module of `target` within its layer, as transformers 5 names it. All routed experts of a layer are one module.
-pub(super) fn module_in_layer(spec: &ModelSpec, layer: usize, target: Target) -> String {
-    match target.expert() {
-        Some(_) if spec.family() == Family::GraniteMoe => "block_sparse_moe.experts".into(),
-        Some(_) => "mlp.experts".into(),
-        None if Target::ATTENTION.contains(&target) => format!("self_attn.{target}"),
-        None if spec.layers()[layer].experts().is_some() => format!("mlp.shared_expert.{target}"),
-        None => format!("mlp.{target}"),
+/// The targets of a layer outside its routed experts, each with the name of its module within the layer.
+pub(super) fn trunk_modules(spec: &ModelSpec, layer: usize) -> impl Iterator<Item = (Target, String)> {
+    let prefix = format!("model.layers.{layer}.");
+    let module = move |tensor: &str| tensor.trim_start_matches(&prefix).trim_end_matches(".weight").to_owned();
+    trunk_targets(spec, layer).into_iter().map(move |(target, tensor)| (target, module(&tensor.name)))
+}
+
+/// Whether transformers holds the experts transposed, with the outputs of gate and up alternating.
+pub(super) fn alternates_experts(spec: &ModelSpec) -> bool {
+    spec.family() == Family::GptOss
+}
+
+/// The module of a layer's routed experts in transformers 5.
+pub(super) fn experts(spec: &ModelSpec) -> &'static str {
+    match spec.family() {
+        Family::GraniteMoe => "block_sparse_moe.experts",
+        Family::Gemma4 => "experts",
+        _ => "mlp.experts",
+    }
+}
+
+/// Whether transformers loads the model with its encoders. `AutoModelForCausalLM` leaves out those of Qwen3.5 and later.
+pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
+    match spec.family() {
+        Family::Qwen3VlMoe => true,
+        Family::Gemma4 => is_wrapped(spec) || spec.is_gguf(),
+        Family::KimiK2 => is_wrapped(spec),
+        _ => false,
     }
 }
 
 /// The full name of something that is called `name` within layer `layer`.
-pub(super) fn in_model(layer: usize, name: &str) -> String {
-    format!("model.layers.{layer}.{name}")
+pub(super) fn in_model(spec: &ModelSpec, layer: usize, name: &str) -> String {
+    format!("model.{}layers.{layer}.{name}", if has_encoders(spec) { "language_model." } else { "" })
 }
 
 /// The names of the tensors A and B of a module.

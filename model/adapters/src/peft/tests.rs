@@ -1,6 +1,10 @@
 //! Folders that PEFT saved, folders made here, and round trips. `tests/python/peft_adapters.py` checks against PEFT itself.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use coel_weights::config::{Family, ModelSpec};
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
@@ -18,7 +22,7 @@ type Tensor = (String, [usize; 2], Vec<f32>);
 
 /// A and B of `module` in layer 1, for a matrix of the given shape.
 fn pair(module: &str, [outputs, inputs]: [usize; 2], rank: usize) -> Vec<Tensor> {
-    let [a, b] = names::tensors(&names::in_model(1, module));
+    let [a, b] = names::tensors(&format!("model.layers.1.{module}"));
     let seed = module.len() as u64;
     vec![(a, [rank, inputs], values(rank * inputs, seed)), (b, [outputs, rank], values(rank * outputs, 99 + seed))]
 }
@@ -40,6 +44,14 @@ fn imported(spec: &ModelSpec, config: Value, tensors: &[Tensor]) -> Result<Adapt
     import(dir.path(), spec)
 }
 
+fn families() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/families")
+}
+
+fn tiny(folder: impl AsRef<Path>) -> ModelSpec {
+    ModelSpec::from_bytes(&fs::read(families().join(folder).join("config.json")).unwrap()).unwrap()
+}
+
 fn update(adapter: &Adapter, target: Target) -> &Lora {
     adapter.layers[&1].get(target).unwrap()
 }
@@ -48,15 +60,16 @@ fn update(adapter: &Adapter, target: Target) -> &Lora {
 #[test]
 fn adapters_that_peft_saved_are_read_as_peft_does_and_written_as_peft_did() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for family in ["granite-moe", "qwen2-moe-normed"] {
-        let config = fs::read(root.join("../tests/families").join(family).join("config.json")).unwrap();
-        let (spec, dir) = (ModelSpec::from_bytes(&config).unwrap(), root.join("recorded").join(family));
+    for family in ["gemma4", "gpt-oss", "granite-moe", "qwen2-moe-normed", "qwen3-next"] {
+        let (spec, dir) = (tiny(family), root.join("recorded").join(family));
         let adapter = import(&dir, &spec).unwrap();
 
         let mut found = BTreeMap::<_, Vec<f64>>::new();
         for (layer, updates) in &adapter.layers {
             for (target, lora) in updates.pairs() {
-                let module = names::in_model(*layer, &names::module_in_layer(&spec, *layer, target));
+                let own = names::trunk_modules(&spec, *layer).find(|(other, _)| *other == target);
+                let module =
+                    names::in_model(&spec, *layer, own.as_ref().map_or(names::experts(&spec), |(_, name)| name));
                 let name = names::parameter(&module, usize::from(matches!(target, Target::ExpertDown(_))));
                 let dot = |row: &[f64]| row.iter().zip(0..).map(|(w, at)| w * f64::from(at).sin()).sum::<f64>();
                 found.entry(name).or_default().extend(product(lora).chunks(lora.inputs()).map(dot));
@@ -83,20 +96,30 @@ fn contents(file: &Path) -> BTreeMap<String, (Vec<usize>, Vec<f64>)> {
 }
 
 #[test]
-fn every_family_survives_a_round_trip_bit_for_bit_or_is_refused() {
-    for family in Family::ALL {
-        let published = json!({"architectures": [family.name()], "hidden_size_per_layer_input": 0, "head_dim": 64});
-        let published = ModelSpec::parse(&published.to_string()).unwrap();
-        if !published.layers().iter().all(|layer| layer.is_plain()) {
-            let refusal = import(tempdir().unwrap().path(), &published).unwrap_err();
-            assert!(matches!(refusal, AdapterError::Family(name) if name == family.name()), "{refusal}");
-            continue;
-        }
-        let (spec, dir) = (testing::model(family.name(), json!({})), tempdir().unwrap());
+fn a_matrix_without_updates_is_refused_by_name() {
+    for (family, module, cause) in [
+        ("deepseek-v3", "self_attn.kv_b_proj", "head by head"),
+        ("deepseek-v3", "self_attn.q_proj", "does not have"),
+        ("deepseek-v4", "self_attn.compressor.indexer.kv_proj", "indexer"),
+        ("gemma4", "router.proj", "the router"),
+        ("qwen4-exp", "ple.key_proj", "n-gram"),
+    ] {
+        assert_refused(imported(&tiny(family), json!({"r": 2}), &pair(module, [192, 32], 2)), cause);
+    }
+}
+
+#[test]
+fn every_family_survives_a_round_trip_bit_for_bit() {
+    let folders = fs::read_dir(families()).unwrap().map(|entry| entry.unwrap().path());
+    let specs: Vec<_> = folders.filter(|path| path.is_dir()).map(tiny).collect();
+    assert!(Family::ALL.iter().all(|family| specs.iter().any(|spec| spec.family() == *family)));
+    for spec in specs {
+        let (family, dir) = (spec.family(), tempdir().unwrap());
         let mut adapter = testing::adapter(&spec, 3, 16.0 / 3.0, 1);
         adapter.metadata.expert_tokens.insert(1, vec![4, 0, 2]);
         export(&adapter, &spec, dir.path(), false).unwrap();
         assert_eq!(import(dir.path(), &spec).unwrap(), adapter, "{family:?}");
+        assert!(adapter.layers.values().all(|layer| crate::LayerAdapter::decode(&layer.encode()).unwrap() == *layer));
     }
 }
 

@@ -77,7 +77,7 @@ fn damaged_blobs_are_refused() {
     };
     assert_refused(with(&[(8, 2)]), "format version 2");
     assert_refused(with(&[(12, u32::MAX)]), "truncated");
-    assert_refused(with(&[(16, 7)]), "unknown target 7");
+    assert_refused(with(&[(16, 255)]), "unknown target 255");
     assert_refused(with(&[(16, u32::MAX)]), "unknown target");
     assert_refused(with(&[(16, 261)]), "twice or out of order");
     assert_refused(with(&[(20, 0)]), "rank must be between");

@@ -1,11 +1,14 @@
-//! A layer's routed experts: `y = sum over chosen experts of gate weight * down(silu(gate x) * up x)`.
+//! A layer's routed experts: `y = sum over chosen experts of gate weight * down(activation(gate x, up x))`.
+//!
+//! The matrices carry their biases, and the gate's matrix the activation.
 
 use std::cmp::Reverse;
 
 use crate::{
     Isa, Threads,
+    activation::Gating,
     linear::Linear,
-    rows::{add, swiglu, swiglu_backward},
+    rows::{add, sum},
 };
 
 /// An expert that at least one row has chosen.
@@ -15,6 +18,12 @@ pub struct Expert<'a> {
     pub rows: &'a [usize],
     pub gate_up: Linear<'a>,
     pub down: Linear<'a>,
+}
+
+impl Expert<'_> {
+    fn gating(&self) -> Gating {
+        Gating::of(self.gate_up.weights[0].activation())
+    }
 }
 
 /// The experts in use, and their inputs.
@@ -78,7 +87,7 @@ impl Mixture<'_> {
     fn activate(&self, expert: &Expert<'_>, gate_up: &[f32]) -> Vec<f32> {
         let (width, mut out) = (expert.down.inputs(), vec![0.0; gate_up.len() / 2]);
         for ((row, gate_up), out) in expert.rows.iter().zip(gate_up.chunks(2 * width)).zip(out.chunks_mut(width)) {
-            swiglu(Isa::best(), &gate_up[..width], &gate_up[width..], self.gates[self.gate(expert, *row)], out);
+            expert.gating().forward(&gate_up[..width], &gate_up[width..], self.gates[self.gate(expert, *row)], out);
         }
         out
     }
@@ -87,8 +96,10 @@ impl Mixture<'_> {
     pub fn forward(&self, threads: &Threads, keep: bool) -> (Vec<f32>, Vec<Kept>) {
         let mut kept: Vec<_> = self.experts.iter().map(|_| Kept::default()).collect();
         let task = |threads: &Threads, expert: &Expert<'_>, kept: &mut Kept| {
-            let (gate_up, first) = expert.gate_up.forward(threads, &gather(self.x, self.hidden(), expert.rows));
-            let (y, second) = expert.down.forward(threads, &self.activate(expert, &gate_up));
+            let (mut gate_up, first) = expert.gate_up.forward(threads, &gather(self.x, self.hidden(), expert.rows));
+            add_biases(&expert.gate_up, &mut gate_up, |_| 1.0);
+            let (mut y, second) = expert.down.forward(threads, &self.activate(expert, &gate_up));
+            add_biases(&expert.down, &mut y, |row| self.gates[self.gate(expert, expert.rows[row])]);
             if keep {
                 *kept = Kept { gate_up, lows: [first, second] };
             }
@@ -130,14 +141,15 @@ impl Mixture<'_> {
             down.update_gradient(threads, [&self.activate(expert, &values), &d_low], [&lows[1], &dy], second);
         }
         let (width, mut d_active) = (down.inputs(), down.input_gradient(threads, &dy, &d_low));
+        let through_bias = |dy| down.weights[0].bias().map_or(0.0, |bias| sum(dy, bias, |dy, bias| dy * bias));
+        let mut d_gates: Vec<_> = dy.chunks(self.hidden()).map(through_bias).collect();
         drop(dy);
 
         let each = rows.iter().zip(values.chunks_mut(2 * width)).zip(d_active.chunks_mut(width));
-        let d_gates = each.map(|((row, values), d)| {
+        for (((row, values), d), d_gate) in each.zip(&mut d_gates) {
             let (gate, up) = values.split_at_mut(width);
-            swiglu_backward(Isa::best(), gate, up, self.gates[self.gate(expert, *row)], d)
-        });
-        let d_gates = d_gates.collect();
+            *d_gate += expert.gating().backward(gate, up, self.gates[self.gate(expert, *row)], d);
+        }
 
         let d_low = gate_up.low_gradient(threads, &values);
         if gate_up.update.is_some() {
@@ -149,6 +161,20 @@ impl Mixture<'_> {
             );
         }
         (gate_up.input_gradient(threads, &values, &d_low), d_gates)
+    }
+}
+
+/// Adds the biases of `linear` to each row of its output `y`, times the row's `factor`.
+fn add_biases(linear: &Linear<'_>, y: &mut [f32], factor: impl Fn(usize) -> f32) {
+    let mut first = 0;
+    for weight in linear.weights {
+        if let Some(bias) = weight.bias() {
+            for (row, y) in y.chunks_mut(linear.outputs()).enumerate() {
+                let factor = factor(row);
+                y[first..].iter_mut().zip(bias).for_each(|(y, bias)| *y += factor * bias);
+            }
+        }
+        first += weight.rows();
     }
 }
 

@@ -7,8 +7,11 @@
 //! |---|---|
 //! | [`experts`] | a layer's routed experts |
 //! | [`attention`] | causal attention over sequences that share prefixes |
+//! | `heads` | its loops, with sinks and masks |
+//! | `delta_rule` | the recurrence of a delta net over such sequences |
+//! | `activation` | the activations of gated blocks |
 //! | [`linear`] | a frozen projection with a low-rank update |
-//! | [`rows`] | norms, rotation, SwiGLU and losses |
+//! | [`rows`], `rotary` | norms, rotation, SwiGLU and losses |
 //! | `matmul`, `operand`, `lanes` | the f32 matrix product, which widens packed weights one panel at a time |
 //! | `isa`, `threads` | instruction sets and the thread pool |
 //!
@@ -16,12 +19,27 @@
 
 pub use self::{isa::Isa, matmul::SCRATCH_BYTES, threads::Threads};
 
+mod activation;
 pub mod attention;
+mod delta_rule;
 pub mod experts;
+mod heads;
 mod isa;
 mod lanes;
 pub mod linear;
 mod matmul;
 mod operand;
+mod rotary;
 pub mod rows;
 mod threads;
+
+/// Items that are public only for `coel-autodiff`. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        activation::Gating,
+        delta_rule::DeltaRule,
+        heads::{Heads, Mask},
+        rotary::rotate_heads,
+    };
+}

@@ -5,14 +5,14 @@ use coel_kernels::{
     math::{exp, sigmoid},
 };
 
-use crate::{Isa, isa::per_isa, lanes::LANES};
+use crate::{Isa, isa::per_isa, lanes::LANES, rotary::rotate_heads};
 
 /// Softmax weights below `e^NEGLIGIBLE` are zero. Their products would be subnormal, which is many times slower.
 const NEGLIGIBLE: f32 = -50.0;
 
 /// The sum of `term` over pairs of values, in 16 partial sums so that it vectorizes.
 #[inline(always)]
-fn sum(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
+pub(crate) fn sum(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
     let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<LANES>(), b.as_chunks::<LANES>());
     let mut total = a_rest.iter().zip(b_rest).map(|(a, b)| f64::from(term(*a, *b))).sum::<f64>();
     // Short runs keep the error of a vocabulary's sum small.
@@ -119,19 +119,9 @@ per_isa! {
     }
 }
 
-per_isa! {
-    /// Rotates the heads of each row of `width` values by the row's angles, times `direction`: 1, or -1 for the gradient.
-    pub fn rotate<V>(x: &mut [f32], width: usize, angles: &Angles, direction: f32) {
-        for (row, x) in x.chunks_exact_mut(width).enumerate() {
-            let (cos, sin) = angles.row(row);
-            for head in x.chunks_exact_mut(2 * cos.len()) {
-                let (first, second) = head.split_at_mut(cos.len());
-                for ((a, b), (cos, sin)) in first.iter_mut().zip(second).zip(cos.iter().zip(sin)) {
-                    (*a, *b) = (*a * cos - *b * sin * direction, *b * cos + *a * sin * direction);
-                }
-            }
-        }
-    }
+/// Rotates the heads of each row of `width` values by the row's angles, times `direction`: 1, or -1 for the gradient.
+pub fn rotate(isa: Isa, x: &mut [f32], width: usize, angles: &Angles, direction: f32) {
+    rotate_heads(isa, x, width, 2 * angles.half(), angles, direction);
 }
 
 per_isa! {

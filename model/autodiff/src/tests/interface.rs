@@ -6,7 +6,7 @@ use coel_adapters::Lora;
 use coel_weights::slices::Precision;
 
 use super::support::{ALL, CPU, INPUTS, Tiny, matrices};
-use crate::{Batch, Device, Error, Label, Model, Part, Segment, Target, passes::Adapter};
+use crate::{Batch, Device, Error, Keep, Label, Model, Part, Segment, Target, pack, passes::Adapter};
 
 const WIDTH: usize = 64;
 
@@ -96,4 +96,23 @@ fn values_that_are_not_finite_reach_the_loss() {
     let loss = model.loss(&forward.output, &[Target { row: 1, weight: 1.0, label: Label::Token(0) }], true).unwrap();
     assert!(loss.losses[0].is_nan());
     model.backward(forward.tape.unwrap(), loss.gradient, &adapter, &mut Adapter::new()).unwrap();
+}
+
+#[test]
+fn lookups_are_checked() {
+    let (tiny, packed) = (Tiny::open("deepseek-v4", Precision::Exact), pack(&[[5, 6]]));
+    let mut model = tiny.on(CPU);
+    let rows = model.embed(&packed.tokens).unwrap();
+    let input = tiny.input(0..1, &packed, &rows);
+    let mut refusal =
+        |input| model.forward(0..1, &packed.batch, input, &Adapter::new(), Keep::Nothing).err().unwrap().to_string();
+    assert!(refusal(rows).contains("not 2 rows"));
+    let start = &input[..input.len() - 1];
+    for expert in [4.0, -1.0, 0.5, f32::NAN] {
+        assert!(refusal([start, &[expert]].concat()).contains("2 experts of the 4"), "{expert}");
+    }
+    for (layer, tokens, cause) in [(9, &[5, 6][..], "no layer 9"), (0, &[5], "2 rows"), (0, &[5, 999], "token 999")] {
+        let error = crate::look_up(&tiny.spec, layer, &tiny.tensors, &packed.batch, tokens).unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
 }

@@ -10,7 +10,7 @@ use std::{
 use coel_weights::slices::Precision;
 
 use super::support::{ALL, CPU, INPUTS, Tiny, sequences};
-use crate::{Device, Keep, Label, Memory, Model, Part, Target, pack, passes::Adapter};
+use crate::{Device, Keep, Label, Memory, Model, Part, Target, memory::lent_bytes, pack, passes::Adapter};
 
 /// Bytes allocated now, and at most.
 static HELD: AtomicIsize = AtomicIsize::new(0);
@@ -57,7 +57,8 @@ fn check(tiny: &Tiny, model: &mut Model, device: Device, weights: u64, lengths: 
         println!("{report}");
         assert!(used <= bound, "{report}");
     };
-    let input = model.embed(&packed.tokens).unwrap();
+    let hidden = model.embed(&packed.tokens).unwrap();
+    let input = tiny.input(tiny.layers(), &packed, &hidden);
     let mut gradients: Adapter = adapter.iter().map(|(layer, updates)| (*layer, updates.zeros_like())).collect();
     for (keep, kept) in [(INPUTS, 0), (ALL, layers)] {
         let ((), [_, peak]) = measure(|| {
@@ -71,16 +72,16 @@ fn check(tiny: &Tiny, model: &mut Model, device: Device, weights: u64, lengths: 
         measure(|| model.forward(tiny.layers(), &packed.batch, input.clone(), &adapter, ALL).unwrap().tape);
     within("the tape", held, layers as u64 * (memory.input + memory.activations));
 
-    let label = Label::Hidden(&input[..input.len() / rows]);
+    let label = Label::Hidden(&hidden[..hidden.len() / rows]);
     let targets: Vec<_> = (0..2 * rows).map(|row| Target { row: row / 2, weight: 1.0, label }).collect();
-    within("the head", measure(|| model.loss(&input, &targets, true).unwrap()).1[1], memory.head + weights);
+    within("the head", measure(|| model.loss(&hidden, &targets, true).unwrap()).1[1], memory.head + weights);
 }
 
 /// Graphs must not stay in burn's table, whether or not they have had a backward pass.
-fn check_leaks(tiny: &Tiny) {
+fn check_leaks(tiny: &Tiny, passes: usize) {
     // Another thread would allocate its scratch at a time that is not known.
     let (mut model, packed) = (tiny.on(Device::Cpu { threads: 1 }), pack(&sequences(&[2], 0)));
-    let (adapter, input) = (tiny.adapter(1), model.embed(&packed.tokens).unwrap());
+    let (adapter, input) = (tiny.adapter(1), tiny.input(tiny.layers(), &packed, &model.embed(&packed.tokens).unwrap()));
     for (keep, backward) in [(ALL, true), (ALL, false), (Keep::Nothing, false)] {
         let mut pass = |_| {
             let forward = model.forward(tiny.layers(), &packed.batch, input.clone(), &adapter, keep).unwrap();
@@ -89,7 +90,7 @@ fn check_leaks(tiny: &Tiny) {
             }
         };
         (0..5).for_each(&mut pass);
-        let ((), [left, _]) = measure(|| (0..200).for_each(pass));
+        let ((), [left, _]) = measure(|| (0..passes).for_each(pass));
         assert!(left < 64 << 10, "{left} bytes are left after passes with {keep:?}, backward: {backward}");
     }
 }
@@ -104,7 +105,19 @@ fn passes_stay_within_the_estimate() {
         assert!(report.contains("ok. 1 passed"), "{report}");
         return;
     }
-    check_leaks(&Tiny::open("qwen2-moe-normed", Precision::Exact));
+    check_leaks(&Tiny::open("qwen2-moe-normed", Precision::Exact), 200);
+    // Its pools and its indexer leave branches of the graph that the output does not depend on.
+    check_leaks(&Tiny::open("deepseek-v4", Precision::Exact), 20);
+    for family in ["deepseek-v3", "deepseek-v4", "gemma4", "gpt-oss", "granite-moe", "qwen3_5", "qwen4-exp"] {
+        let tiny = Tiny::open(family, Precision::Exact);
+        let stored = tiny.layers().map(|layer| tiny.source()(Part::Layer(layer)).unwrap().data_bytes()).max().unwrap();
+        let lent = lent_bytes(&tiny.spec, stored);
+        // With two rows, a second thread might first allocate its scratch while the tape is measured.
+        for (device, lengths, rank) in [(CPU, &[200, 100][..], 2), (Device::Cpu { threads: 1 }, &[2], 64)] {
+            check(&tiny, &mut tiny.on(device), device, lent - stored, lengths, rank);
+        }
+        check(&tiny, &mut tiny.on_flex(), Device::Cuda(0), lent, &[140], 4);
+    }
     for family in ["qwen2-moe-normed", "olmoe-clipped", "qwen3"] {
         let tiny = Tiny::open(family, Precision::Q8);
         let mut model = tiny.on(CPU);

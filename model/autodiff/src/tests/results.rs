@@ -2,7 +2,8 @@
 
 use std::{fs, path::Path};
 
-use coel_weights::{memory::WeightBytes, slices::Precision, tensors::Tensors};
+use coel_adapters::BaseModel;
+use coel_weights::{config::Scoring, memory::WeightBytes, slices::Precision, tensors::Tensors};
 
 use super::support::{ALL, CPU, INPUTS, Step, Tiny, families, matrices, relative_error, sequences, step};
 use crate::{Device, Keep, Label, Target, pack, passes::Adapter};
@@ -24,20 +25,31 @@ fn assert_matches(found: &Step, losses: &[f32], mut gradients: &[f32], tolerance
         matrices(&found.gradients).map(|found| relative_error(found, gradients.split_off(..found.len()).unwrap()));
     let (worst, loss) = (each.max_by(f64::total_cmp).unwrap(), relative_error(&found.losses, losses));
     println!("{what}: losses {loss:.1e}, gradient {whole:.1e}, worst matrix {worst:.1e}");
-    assert!(loss < 1e-5 && whole < tolerance && worst < 10.0 * tolerance, "{what}: {loss:e}, {whole:e}, {worst:e}");
+    // In these models, PyTorch's own f32 is further from its f64: by 7e-4 in one matrix of DeepSeek-V3 whose gradient nearly
+    // cancels, and by up to 6e-5 in those of the other two.
+    let [of_whole, of_each] = match what.split(',').next() {
+        Some("deepseek-v3") => [1.0, 500.0],
+        Some("qwen3_5-moe" | "qwen4-exp") => [10.0, 100.0],
+        _ => [1.0, 10.0],
+    };
+    assert!(
+        loss < 1e-5 && whole < of_whole * tolerance && worst < of_each * tolerance,
+        "{what}: {loss:e}, {whole:e}, {worst:e}"
+    );
 }
 
 #[test]
 fn gradients_are_those_of_pytorch() {
     let reference = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/gradients.safetensors"));
     let names: Vec<_> = reference.iter().filter_map(|(name, _)| name.strip_suffix(".losses")).collect();
-    assert_eq!(names.len(), 7);
+    assert_eq!(names.len(), 21);
     for family in names {
         let tiny = Tiny::open(family, Precision::Exact);
         let [losses, gradients] =
             ["losses", "gradients"].map(|kind| reference.floats(&format!("{family}.{kind}")).unwrap().1);
         for (kind, mut model) in [("fused", tiny.on(CPU)), ("generic", tiny.generic())] {
-            let found = step(&mut model, &[tiny.layers()], &token_rows(&reference, "tokens"), &tiny.adapter(1), ALL);
+            let found =
+                step(&tiny, &mut model, &[tiny.layers()], &token_rows(&reference, "tokens"), &tiny.adapter(1), ALL);
             assert_matches(&found, &losses, &gradients, 1e-5, &format!("{family}, {kind}"));
         }
     }
@@ -49,14 +61,8 @@ fn every_family_has_the_losses_and_routes_of_transformers() {
         let (family, reference) =
             (folder.file_name().unwrap().to_str().unwrap(), read(&folder.join("reference.safetensors")));
         let (tiny, tokens) = (Tiny::open(family, Precision::Exact), token_rows(&reference, "input_ids").remove(0));
-        if !tiny.spec.layers().iter().all(|layer| layer.is_plain()) {
-            let refusal =
-                crate::Model::open(&tiny.spec, CPU, Box::new(|_| Err("not read".into()))).err().unwrap().to_string();
-            assert!(refusal.contains("not supported") && refusal.contains(tiny.spec.family().name()), "{refusal}");
-            continue;
-        }
         let (mut model, packed) = (tiny.on(CPU), pack(&[&tokens]));
-        let input = model.embed(&tokens).unwrap();
+        let input = tiny.input(tiny.layers(), &packed, &model.embed(&tokens).unwrap());
         let forward = model.forward(tiny.layers(), &packed.batch, input, &Adapter::new(), Keep::Nothing).unwrap();
         assert!(forward.tape.is_none());
 
@@ -80,7 +86,11 @@ fn every_family_has_the_losses_and_routes_of_transformers() {
             let counts = (0..experts.count as i64)
                 .map(|expert| chosen.iter().filter(|chosen| **chosen == expert).count() as u64);
             assert_eq!(routing.rows, counts.collect::<Vec<_>>(), "{family}");
-            let mean = routing.mass.iter().sum::<f64>() / tokens.len() as f64;
+            let mean = routing.mass.iter().sum::<f64>() / tokens.len() as f64 / f64::from(experts.router.scale);
+            if experts.router.expert_scales || (!experts.router.normalize && experts.router.scoring != Scoring::Softmax)
+            {
+                continue;
+            }
             assert!(
                 if experts.router.normalize { (mean - 1.0).abs() < 1e-5 } else { mean > 0.2 && mean < 0.999 },
                 "{family}: {mean}"
@@ -92,12 +102,16 @@ fn every_family_has_the_losses_and_routes_of_transformers() {
 #[test]
 fn both_implementations_agree_on_slices_and_long_sequences() {
     // Sequences cross the blocks of both kinds of attention, with and without a window.
-    for (family, precision, lengths) in
-        [("qwen2-moe-windows", Precision::Q4, [60, 9, 70]), ("granite-moe", Precision::Q8, [120, 110, 100])]
-    {
+    for (family, precision, lengths) in [
+        ("qwen2-moe-windows", Precision::Q4, [60, 9, 70]),
+        ("granite-moe", Precision::Q8, [120, 110, 100]),
+        ("gpt-oss", Precision::Q8, [60, 9, 20]),
+        ("deepseek-v4", Precision::Q8, [60, 9, 20]),
+        ("qwen4-exp", Precision::Q4, [60, 9, 20]),
+    ] {
         let (tiny, sequences) = (Tiny::open(family, precision), sequences(&lengths, 5));
         let [fused, generic] = [tiny.on(CPU), tiny.generic()]
-            .map(|mut model| step(&mut model, &[tiny.layers()], &sequences, &tiny.adapter(4), INPUTS));
+            .map(|mut model| step(&tiny, &mut model, &[tiny.layers()], &sequences, &tiny.adapter(4), INPUTS));
         assert_matches(
             &fused,
             &generic.losses,
@@ -114,13 +128,60 @@ fn bits_do_not_depend_on_threads_ranges_or_what_is_kept() {
     // Layers without updates: the first needs no backward pass, and the third passes the gradient on.
     let mut adapter = tiny.adapter(2);
     adapter.retain(|layer, _| layer % 2 == 1);
-    let expected = step(&mut tiny.on(Device::Cpu { threads: 1 }), &[tiny.layers()], &sequences, &adapter, INPUTS);
+    let expected =
+        step(&tiny, &mut tiny.on(Device::Cpu { threads: 1 }), &[tiny.layers()], &sequences, &adapter, INPUTS);
     assert!(expected.gradients.values().all(|layer| layer.query.as_ref().is_some_and(|query| !query.is_zero())));
     for (ranges, keep) in [
         (vec![tiny.layers()], ALL),
         (vec![0..1, 1..4], Keep::Tape { activations: 1 }),
         (vec![0..2, 2..2, 2..4], INPUTS),
     ] {
-        assert!(step(&mut tiny.on(CPU), &ranges, &sequences, &adapter, keep) == expected, "{ranges:?}, {keep:?}");
+        assert!(
+            step(&tiny, &mut tiny.on(CPU), &ranges, &sequences, &adapter, keep) == expected,
+            "{ranges:?}, {keep:?}"
+        );
+    }
+}
+
+#[test]
+fn long_sequences_have_the_gradients_of_pytorch() {
+    // They cross the delta rule's checkpoints and the blocks of masked attention, in ranges of one layer that are recomputed.
+    let reference = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/long_gradients.safetensors"));
+    for family in ["deepseek-v4", "qwen4-exp"] {
+        let tiny = Tiny::open(family, Precision::Exact);
+        let [losses, gradients] =
+            ["losses", "gradients"].map(|kind| reference.floats(&format!("{family}.{kind}")).unwrap().1);
+        let ranges: Vec<_> = tiny.layers().map(|layer| layer..layer + 1).collect();
+        let found =
+            step(&tiny, &mut tiny.on(CPU), &ranges, &token_rows(&reference, "tokens"), &tiny.adapter(1), INPUTS);
+        assert_matches(&found, &losses, &gradients, 1e-5, family);
+    }
+}
+
+#[test]
+fn an_adapter_means_the_same_for_a_gguf_file() {
+    for family in [
+        "deepseek-v3",
+        "gemma4",
+        "kimi-k25",
+        "llama-3",
+        "qwen3-next",
+        "qwen3_5-moe",
+        "qwen4-exp",
+        "../quantized/gpt-oss-mxfp4",
+        "../quantized/deepseek-v4-fp4",
+    ] {
+        let file = format!("../gguf/{}.gguf", family.trim_start_matches("../quantized/"));
+        let both = [family, &file].map(|path| Tiny::open(path, Precision::Exact));
+        BaseModel::of(&both[0].spec).check(&both[1].spec).unwrap();
+        let [expected, found] = both
+            .map(|tiny| step(&tiny, &mut tiny.on(CPU), &[tiny.layers()], &sequences(&[6], 0), &tiny.adapter(1), ALL));
+        assert_matches(
+            &found,
+            &expected.losses,
+            &matrices(&expected.gradients).collect::<Vec<_>>().concat(),
+            1e-5,
+            family,
+        );
     }
 }

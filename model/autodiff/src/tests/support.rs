@@ -8,16 +8,15 @@ use std::{
 };
 
 use burn::backend::flex::{Flex, FlexDevice};
-use coel_adapters::{LayerAdapter, Lora, Target as Matrix};
+use coel_adapters::{LayerAdapter, Lora, Target as Matrix, internal::trunk_targets};
 use coel_autodiff_cpu::Threads;
 use coel_burn::internals::Plain;
 use coel_weights::{checkpoint::Checkpoint, config::ModelSpec, slices::Precision, tensors::Tensors};
 
 use crate::{
-    Device, Keep, Label, Model, Source, Target,
-    blocks::Generic,
-    pack,
+    Device, Keep, Label, Model, Packed, Source, Target, look_up, pack,
     passes::{Adapter, Runner},
+    primitives::Generic,
     source,
 };
 
@@ -46,6 +45,13 @@ impl Tiny {
 
     pub(super) fn source(&self) -> Source {
         source(&self.spec, self.tensors.clone())
+    }
+
+    /// The input of `layers`: `rows`, and what they look up.
+    pub(super) fn input(&self, layers: Range<usize>, packed: &Packed, rows: &[f32]) -> Vec<f32> {
+        let lookups =
+            layers.flat_map(|layer| look_up(&self.spec, layer, &self.tensors, &packed.batch, &packed.tokens).unwrap());
+        rows.iter().copied().chain(lookups).collect()
     }
 
     pub(super) fn on(&self, device: Device) -> Model {
@@ -82,9 +88,9 @@ impl Tiny {
             };
             (
                 layer,
-                Matrix::ATTENTION
+                trunk_targets(&self.spec, layer)
                     .into_iter()
-                    .chain(Matrix::BLOCK)
+                    .map(|(matrix, _)| matrix)
                     .chain(experts)
                     .filter_map(update)
                     .collect::<LayerAdapter>(),
@@ -111,6 +117,7 @@ pub(super) struct Step {
 
 /// The losses of `scripts/make_gradients.py` and their gradients, with the layers divided into `ranges`.
 pub(super) fn step(
+    tiny: &Tiny,
     model: &mut Model,
     ranges: &[Range<usize>],
     sequences: &[Vec<u32>],
@@ -120,9 +127,11 @@ pub(super) fn step(
     let packed = pack(&sequences.iter().map(|tokens| &tokens[..tokens.len() - 1]).collect::<Vec<_>>());
     let (mut hidden, mut tapes) = (model.embed(&packed.tokens).unwrap(), Vec::new());
     let (width, layers) = (hidden.len() / packed.tokens.len(), 0..ranges[ranges.len() - 1].end);
-    let base = model.forward(layers, &packed.batch, hidden.clone(), &Adapter::new(), Keep::Nothing).unwrap().output;
+    let input = tiny.input(layers.clone(), &packed, &hidden);
+    let base = model.forward(layers, &packed.batch, input, &Adapter::new(), Keep::Nothing).unwrap().output;
     for layers in ranges {
-        let forward = model.forward(layers.clone(), &packed.batch, hidden, adapter, keep).unwrap();
+        let input = tiny.input(layers.clone(), &packed, &hidden);
+        let forward = model.forward(layers.clone(), &packed.batch, input, adapter, keep).unwrap();
         hidden = forward.output;
         tapes.push(forward.tape.unwrap());
     }

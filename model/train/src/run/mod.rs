@@ -134,7 +134,6 @@ impl Run {
     /// A saved run with other data or settings is an error if it is unfinished, and is replaced otherwise.
     pub fn open(dir: &Path, mut job: Job, spec: &ModelSpec, text: &TextModel) -> Result<Self, Error> {
         job.settings.validate().map_err(Error::Invalid)?;
-        coel_adapters::check_family(spec)?;
         job.from.iter().try_for_each(|from| from.check(spec))?;
         if job.general_text.is_some() && job.general_text == job.kl_text {
             return Err(Error::Invalid("--general-text must not be the text that --kl-text trains on".into()));
@@ -218,7 +217,7 @@ impl Run {
     pub(crate) fn scratch_bytes(&self) -> u64 {
         let anchors: usize = self.examples.anchors.iter().map(|anchor| anchor.target_count()).sum();
         let rows = anchors + self.examples.longest().max(ROWS_PREFERRED);
-        (3 * rows * self.spec.config().hidden_size * size_of::<f32>()) as u64
+        (3 * rows * self.spec.residual_width() * size_of::<f32>()) as u64
     }
 
     /// The loss plot, which is updated with each checkpoint.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coel_adapters::{LayerAdapter, Target};
+use coel_adapters::{LayerAdapter, Target, internal::trunk_targets};
 use coel_weights::{atomic_file, input::fault};
 
 use super::{
@@ -73,9 +73,9 @@ impl Run {
             let experts = plan::covering_experts(&routing.mass, settings.expert_share);
             let experts = experts.into_iter().flat_map(|expert| Target::of_expert(expert as u16));
             // A dense layer's block takes the place of experts. A shared expert stays frozen.
-            let block =
-                Target::BLOCK.into_iter().filter(|_| layers[layer].experts().is_none() && settings.expert_share > 0);
-            let targets = Target::ATTENTION.into_iter().chain(block).chain(experts);
+            let has_block = layers[layer].experts().is_none() && settings.expert_share > 0;
+            let trunk = trunk_targets(&self.spec, layer).into_iter().map(|(target, _)| target);
+            let targets = trunk.filter(|target| has_block || !Target::BLOCK.contains(target)).chain(experts);
             let mut weights = start(layer);
             weights.initialize(&self.spec, layer, targets, settings.rank, settings.alpha(), settings.seed)?;
             report.parameters += weights.parameters();

@@ -212,3 +212,22 @@ fn a_run_on_every_file_of_a_folder_resumes() {
         }
     }
 }
+
+#[test]
+fn layers_that_read_tokens_train_on_stages_without_them() {
+    for family in ["deepseek-v4", "qwen4-exp"] {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/families").join(family);
+        let (model, dir) = (LocalModel::open(&folder, None).unwrap(), tempfile::tempdir().unwrap());
+        let open = |name| {
+            let job = Job { kl_text: Some("It rained all night.".into()), ..job(dir.path(), "banana") };
+            Run::open(&dir.path().join(name), job, &model.spec, &model.text).unwrap()
+        };
+        let (expected, mut run) = (finish(&mut open("whole"), &model), open("split"));
+        let stage = |layer| Box::new(Remote(worker(&model, layer..layer + 1, 1 << 30), |_: &Request| Ok(()))) as _;
+        let stages = (0..model.spec.layers().len()).map(stage).collect();
+        let base = Base::new(model.spec.clone(), model.text.clone(), model.tensors().clone()).unwrap();
+        run.train(&mut Pipeline::new(base, stages, CPU, Arc::default()).unwrap(), &mut drop).unwrap();
+        assert!(run.adapter().unwrap() == expected, "{family}");
+        assert!(run.report().validation_loss.after < run.report().validation_loss.before, "{family}");
+    }
+}

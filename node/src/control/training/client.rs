@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -15,13 +17,15 @@ use coel_model::weights::slices::{PartBlobs, Precision};
 use coel_model::weights::tensors::Tensors;
 use coel_os::channel::{BlockingStream, connect_blocking};
 use coel_store::{ModelId, cbor};
-use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Request, Stage, StageError};
+use coel_train::internal::{Tables, with_tables};
+use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage, StageError};
 use serde::de::DeserializeOwned;
 
 use super::TAG;
 use crate::base::ids;
 use crate::control::{ControlError, NodeFile, Reply, Scope};
 use crate::training::entry::{Ask, ModelFiles, Plan};
+use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
 
 /// Routes that are tried in a row when nodes fail before training begins.
@@ -48,11 +52,19 @@ pub(crate) struct Mesh {
 
 /// One attempt to train. Dropping the stages frees them on their nodes.
 pub(crate) struct MeshRoute {
-    pub base: Base,
+    base: Base,
+    /// For a model with layers that read tokens.
+    tables: Option<Tables>,
     /// In layer order.
-    pub stages: Vec<Box<dyn Stage>>,
+    stages: Vec<Box<dyn Stage>>,
     /// One line for each stage.
     pub description: Vec<String>,
+}
+
+impl MeshRoute {
+    pub fn pipeline(self, device: Device, stop: Arc<AtomicBool>) -> Result<Pipeline, coel_train::Error> {
+        Ok(self.tables.into_iter().fold(Pipeline::new(self.base, self.stages, device, stop)?, with_tables))
+    }
 }
 
 impl Mesh {
@@ -106,6 +118,8 @@ impl Mesh {
             }
         };
         coel_os::priority::lower_to(plan.nice);
+        let reads_tokens = self.spec.layers().iter().any(|layer| layer.reads_tokens());
+        let tables = reads_tokens.then(|| self.tables(job, progress)).transpose()?;
         // All nodes prepare at the same time.
         let mut remotes = Vec::new();
         for (node, name, open) in plan.stages {
@@ -128,7 +142,19 @@ impl Mesh {
         let ends = [self.trunk("embeddings", embedding, progress)?, self.trunk("head", plan.head, progress)?];
         let base = Base::new(self.spec.clone(), self.text.clone(), Tensors::merge(ends)?)?;
         let stages = remotes.into_iter().map(|remote| Box::new(remote) as Box<dyn Stage>).collect();
-        Ok(MeshRoute { base, stages, description })
+        Ok(MeshRoute { base, tables, stages, description })
+    }
+
+    /// Has the node on this machine fetch the tables that layers read by token.
+    fn tables(&self, job: Job, progress: Progress<'_>) -> anyhow::Result<Tables> {
+        let locate = |fault: Fault| fault.map(|why| format!("this node cannot read the model's token tables: {why}"));
+        let mut connection = Connection::open(&self.data, &Ask::Tables(job))?;
+        connection.recv_value::<()>(&mut |done, total| progress("token tables", done, total)).map_err(locate)?;
+        Ok(Box::new(move |layer, batch, tokens| {
+            let sent = connection.send(wire::encode(&Lookup { layer, batch: batch.clone(), tokens: tokens.to_vec() }));
+            let found = sent.and_then(|()| connection.recv_value::<Rows>(&mut |_, _| ()));
+            Ok(found.map_err(|fault| stage_error(locate(fault)))?.0)
+        }))
     }
 
     fn trunk(&self, name: &str, precision: coel_store::Precision, progress: Progress<'_>) -> anyhow::Result<Tensors> {
@@ -204,10 +230,14 @@ impl Stage for Remote {
         drop(request);
         let reply = self.connection.send(bytes).and_then(|()| self.connection.recv(&mut |_, _| ()));
         let reply = reply.and_then(|bytes| coel_train::Reply::from_bytes(&bytes).map_err(Fault::invalid));
-        reply.map_err(|fault| match self.locate(fault) {
-            Fault::Lost(why) => StageError::Lost(why),
-            Fault::Failed(why) => StageError::Failed(why),
-        })
+        reply.map_err(|fault| stage_error(self.locate(fault)))
+    }
+}
+
+fn stage_error(fault: Fault) -> StageError {
+    match fault {
+        Fault::Lost(why) => StageError::Lost(why),
+        Fault::Failed(why) => StageError::Failed(why),
     }
 }
 

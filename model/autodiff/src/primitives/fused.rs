@@ -1,28 +1,38 @@
-//! A layer's operations on the CPU: each is one custom operation of `Autodiff<Flex>`, computed by `coel-autodiff-cpu`.
+//! The primitives on the CPU: each is one custom operation of `Autodiff<Flex>`, computed by `coel-autodiff-cpu`.
 
-use std::{ops::Deref, sync::Arc};
+use std::{ops::Deref, slice, sync::Arc};
 
 use burn::backend::flex::{Flex, FlexDevice, FlexTensor};
 use coel_autodiff_cpu::{
     Isa, Threads,
-    attention::Attention,
+    attention::QUERIES,
     experts::{Expert, Mixture},
+    internal::{Gating, Heads, rotate_heads},
     linear::{Linear, Update},
     rows,
 };
 use coel_burn::internals::{Array, Plain, Platform};
 use coel_kernels::angles::Angles;
-use coel_weights::slices::Weight;
+use coel_weights::{matrix::Activation, slices::Weight};
 
-use super::{Blocks, Lookup};
+use super::{Direction, Lookup, Primitives, Product};
 use crate::{
-    batch::Layout,
     frozen::{Frozen, Matrices, Site},
     graph::{Place, Updates, Var, is_tracked, operation, unary, value},
     routes::Routes,
+    sight::Sight,
 };
 
-pub(crate) struct Fused(pub(crate) Arc<Threads>);
+pub(crate) struct Fused {
+    threads: Arc<Threads>,
+    platform: Arc<dyn Platform<Flex>>,
+}
+
+impl Fused {
+    pub(crate) fn new(threads: Arc<Threads>) -> Self {
+        Self { threads, platform: Arc::new(Plain(FlexDevice)) }
+    }
+}
 
 /// An array as a slice.
 struct Floats(FlexTensor);
@@ -62,6 +72,12 @@ fn linear<'a>(matrices: &'a Matrices<Weight>, site: Site, place: &Option<Place>,
     Linear { weights: &matrices[&site], update }
 }
 
+/// Only attention to groups needs masks.
+fn heads(sight: &Sight) -> Heads<'_> {
+    let masks = sight.groups.iter().flat_map(|_| sight.layout.runs(QUERIES)).map(|rows| sight.mask(rows));
+    Heads { shape: sight.shape, forest: &sight.layout.forest, sinks: &sight.sinks, masks: masks.collect() }
+}
+
 /// The inputs of a layer's experts, kept between the passes.
 struct Routed {
     x: Floats,
@@ -83,50 +99,57 @@ impl Routed {
     }
 }
 
-impl Blocks<Flex> for Fused {
+impl Primitives<Flex> for Fused {
     type Matrix = Weight;
 
-    fn platform(&self) -> &dyn Platform<Flex> {
-        &Plain(FlexDevice)
+    fn platform(&self) -> &Arc<dyn Platform<Flex>> {
+        &self.platform
     }
 
     fn matrix(&self, weight: Weight) -> Weight {
         weight
     }
 
-    fn norm(&self, input: Var<Flex>, weight: Vec<f32>, eps: f32) -> Var<Flex> {
-        let x = Floats::of(&input);
+    fn norm(&self, input: Var<Flex>, weight: &Var<Flex>, eps: f32) -> Var<Flex> {
+        let (x, weight) = (Floats::of(&input), Floats::of(weight));
         let y = x.like(rows::rms_norm(Isa::best(), &x, &weight, eps));
         unary(&input, y, move |d| Floats::new(d).edit(|d| rows::rms_norm_backward(Isa::best(), &x, &weight, eps, d)))
     }
 
-    fn rotate(&self, x: Var<Flex>, angles: &Arc<Angles>) -> Var<Flex> {
+    fn rotate(&self, x: Var<Flex>, head_dim: usize, angles: &Angles) -> Var<Flex> {
         let ([_, width], angles) = (x.dims(), angles.clone());
-        let rotate =
-            move |x, direction| Floats::new(x).edit(|x| rows::rotate(Isa::best(), x, width, &angles, direction));
+        let rotate = move |x, direction| {
+            Floats::new(x).edit(|x| rotate_heads(Isa::best(), x, width, head_dim, &angles, direction))
+        };
         unary(&x, rotate(value(&x), 1.0), move |d| rotate(d, -1.0))
     }
 
-    fn swiglu(&self, gate: Var<Flex>, up: Var<Flex>) -> Var<Flex> {
+    fn product(&self) -> Product<Flex, Weight> {
+        let threads = self.threads.clone();
+        Box::new(move |weight, x, direction| {
+            let (linear, [rows, _]) = (Linear { weights: slice::from_ref(weight), update: None }, x.dims());
+            let (y, width) = match direction {
+                Direction::Forward => (linear.forward(&threads, &Floats::new(x)).0, weight.rows()),
+                Direction::Backward => (linear.input_gradient(&threads, &Floats::new(x), &[]), weight.cols()),
+            };
+            Array::new(y, [rows, width], &FlexDevice)
+        })
+    }
+
+    fn activate(&self, activation: Activation, gate: Var<Flex>, up: Var<Flex>) -> Var<Flex> {
         let (g, u) = (Floats::of(&gate), Floats::of(&up));
         let mut y = vec![0.0; g.len()];
-        rows::swiglu(Isa::best(), &g, &u, 1.0, &mut y);
+        Gating::of(activation).forward(&g, &u, 1.0, &mut y);
         operation([&gate, &up], g.like(y), move |d, _| {
             let [Floats(mut g), Floats(mut u), Floats(mut d)] = [g, u, Floats::new(d)];
-            rows::swiglu_backward(Isa::best(), g.storage_mut(), u.storage_mut(), 1.0, d.storage_mut());
+            Gating::of(activation).backward(g.storage_mut(), u.storage_mut(), 1.0, d.storage_mut());
             [Some(Array(g)), Some(Array(u))]
         })
     }
 
-    fn linear(
-        &self,
-        input: &Var<Flex>,
-        frozen: &Frozen<Weight>,
-        site: Site,
-        updates: &mut Lookup<'_, Flex>,
-    ) -> Var<Flex> {
+    fn linear(&self, input: &Var<Flex>, frozen: &Frozen<Weight>, site: Site, updates: &Lookup<'_, Flex>) -> Var<Flex> {
         let Updates { values: leaf, places } = updates(&[site]);
-        let (threads, frozen, x, values) = (self.0.clone(), frozen.clone(), Floats::of(input), Floats::of(&leaf));
+        let (threads, frozen, x, values) = (self.threads.clone(), frozen.clone(), Floats::of(input), Floats::of(&leaf));
         let (y, low) = linear(&frozen.get(), site, &places[0], &values).forward(&threads, &x);
         let [count, _] = input.dims();
         let shape = [count, y.len() / count];
@@ -143,11 +166,11 @@ impl Blocks<Flex> for Fused {
         })
     }
 
-    fn attend(&self, qkv: [Var<Flex>; 3], attention: Attention, layout: &Arc<Layout>) -> Var<Flex> {
-        let (threads, layout, [q, k, v]) = (self.0.clone(), layout.clone(), qkv.each_ref().map(Floats::of));
-        let y = q.like(attention.forward(&threads, &layout.forest, [&q, &k, &v]));
+    fn attend(&self, qkv: [Var<Flex>; 3], sight: Sight) -> Var<Flex> {
+        let (threads, [q, k, v]) = (self.threads.clone(), qkv.each_ref().map(Floats::of));
+        let y = q.like(heads(&sight).forward(&threads, [&q, &k, &v]));
         operation(qkv.each_ref(), y, move |d, _| {
-            let [dq, dk, dv] = attention.backward(&threads, &layout.forest, [&q, &k, &v], &Floats::new(d));
+            let [dq, dk, dv] = heads(&sight).backward(&threads, [&q, &k, &v], &Floats::new(d));
             [q.like(dq), k.like(dk), v.like(dv)].map(Some)
         })
     }
@@ -158,11 +181,11 @@ impl Blocks<Flex> for Fused {
         gates: Var<Flex>,
         routes: Arc<Routes>,
         frozen: &Frozen<Weight>,
-        updates: &mut Lookup<'_, Flex>,
+        updates: &Lookup<'_, Flex>,
     ) -> Var<Flex> {
         let sites: Vec<_> = routes.used().flat_map(|(index, _)| Site::of_expert(index)).collect();
         let Updates { values: leaf, places } = updates(&sites);
-        let (threads, frozen, inputs) = (self.0.clone(), frozen.clone(), [x, &gates, &leaf]);
+        let (threads, frozen, inputs) = (self.threads.clone(), frozen.clone(), [x, &gates, &leaf]);
         let routed = Routed { x: Floats::of(x), gates: Floats::of(&gates), updates: Floats::of(&leaf), places, routes };
         let (y, kept) = routed.mixture(&frozen.get()).forward(&threads, inputs.into_iter().any(is_tracked));
         operation(inputs, routed.x.like(y), move |dy, [.., for_updates]| {

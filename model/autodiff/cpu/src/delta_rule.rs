@@ -1,0 +1,183 @@
+//! The recurrence of a gated delta net over sequences that share prefixes.
+//!
+//! No state is kept between the passes. A segment replays its prefix, and the backward pass recomputes states from checkpoints.
+
+use coel_weights::config::DeltaNet;
+
+use crate::{
+    Isa, Threads,
+    attention::{Forest, sequence},
+    isa::per_isa,
+    rows::{accumulate, sum},
+};
+
+/// Tokens between two checkpoints of the state.
+const RUN: usize = 32;
+/// Smaller gradients of the state are zero. They would decay to subnormal numbers, which are many times slower.
+const NEGLIGIBLE: f32 = 1e-28;
+
+/// The delta rule for a batch.
+pub struct DeltaRule<'a> {
+    pub spec: &'a DeltaNet,
+    pub forest: &'a Forest,
+    /// Queries, keys, values, beta and decay, with a row for each token.
+    pub inputs: [&'a [f32]; 5],
+}
+
+impl DeltaRule<'_> {
+    /// How many states of one head a thread holds, for sequences of up to `longest` tokens.
+    pub fn states(longest: f64) -> f64 {
+        longest / RUN as f64 + RUN as f64 + 4.0
+    }
+
+    /// Values of one head in each input.
+    fn widths(&self) -> [usize; 5] {
+        [self.spec.key_dim, self.spec.key_dim, self.spec.value_dim, 1, 1]
+    }
+
+    /// Where a value head's part of a row starts in an input.
+    fn start(&self, input: usize, row: usize, head: usize) -> usize {
+        let index = match input {
+            0 | 1 => row * self.spec.key_heads + self.spec.key_head(head),
+            _ => row * self.spec.value_heads + head,
+        };
+        index * self.widths()[input]
+    }
+
+    fn token(&self, row: usize, head: usize) -> [&[f32]; 5] {
+        std::array::from_fn(|input| &self.inputs[input][self.start(input, row, head)..][..self.widths()[input]])
+    }
+
+    /// Adds one head's `values` to `sums`, which are shaped like an input.
+    fn add_head(&self, sums: &mut [f32], input: usize, head: usize, values: &[f32]) {
+        for (row, values) in values.chunks(self.widths()[input]).enumerate() {
+            accumulate(&mut sums[self.start(input, row, head)..], values);
+        }
+    }
+
+    /// The result, which is shaped like the values.
+    pub fn forward(&self, threads: &Threads) -> Vec<f32> {
+        let (dim, isa, mut out) = (self.spec.value_dim, Isa::best(), vec![0.0; self.inputs[2].len()]);
+        let head = |head: usize| {
+            let (mut out, mut error) = (vec![0.0; self.forest.parents.len() * dim], vec![0.0; dim]);
+            for segment in &self.forest.segments {
+                let mut state = vec![0.0; self.spec.key_dim * dim];
+                for row in sequence(self.forest, segment) {
+                    advance(isa, self.token(row, head), &mut state, &mut error);
+                    if segment.contains(&row) {
+                        read(isa, &state, self.token(row, head)[0], &mut out[row * dim..][..dim]);
+                    }
+                }
+            }
+            out
+        };
+        threads.in_order(0..self.spec.value_heads, head, |head, values| self.add_head(&mut out, 2, head, &values));
+        out
+    }
+
+    /// The gradients of the inputs from that of the result.
+    pub fn backward(&self, threads: &Threads, d: &[f32]) -> [Vec<f32>; 5] {
+        let mut gradients = self.inputs.map(|values| vec![0.0; values.len()]);
+        let head = |head| self.head_backward(d, head);
+        threads.in_order(0..self.spec.value_heads, head, |head, values| {
+            (0..5).for_each(|input| self.add_head(&mut gradients[input], input, head, &values[input]));
+        });
+        gradients
+    }
+
+    fn head_backward(&self, d: &[f32], head: usize) -> [Vec<f32>; 5] {
+        let (dim, rows, isa) = (self.spec.value_dim, self.forest.parents.len(), Isa::best());
+        let (size, zeros) = (self.spec.key_dim * dim, vec![0.0; dim]);
+        let mut gradients = self.widths().map(|width| vec![0.0; rows * width]);
+        let (mut states, mut errors) = (vec![0.0; (RUN + 1) * size], vec![0.0; RUN * dim]);
+        for segment in &self.forest.segments {
+            let (sequence, mut checkpoints) = (sequence(self.forest, segment), vec![vec![0.0; size]]);
+            for (index, run) in sequence[..sequence.len() - 1].chunks_exact(RUN).enumerate() {
+                let mut state = checkpoints[index].clone();
+                run.iter().for_each(|row| advance(isa, self.token(*row, head), &mut state, &mut errors[..dim]));
+                checkpoints.push(state);
+            }
+            let mut d_state = vec![0.0; size];
+            for (run, first) in sequence.chunks(RUN).zip(checkpoints).rev() {
+                states[..size].copy_from_slice(&first);
+                for (at, (row, error)) in run.iter().zip(errors.chunks_mut(dim)).enumerate() {
+                    states.copy_within(at * size..(at + 1) * size, (at + 1) * size);
+                    advance(isa, self.token(*row, head), &mut states[(at + 1) * size..][..size], error);
+                }
+                for (at, (&row, error)) in run.iter().zip(errors.chunks(dim)).enumerate().rev() {
+                    // The result of a prefix belongs to the segment that has its rows.
+                    let d = if segment.contains(&row) { &d[self.start(2, row, head)..][..dim] } else { &zeros };
+                    let sums = gradients.each_mut().map(|sums| {
+                        let width = sums.len() / rows;
+                        &mut sums[row * width..][..width]
+                    });
+                    retreat(isa, self.token(row, head), &states[at * size..][..2 * size], error, d, &mut d_state, sums);
+                }
+            }
+        }
+        gradients
+    }
+}
+
+#[inline(always)]
+fn add_scaled(sums: &mut [f32], factor: f32, values: &[f32]) {
+    for (sum, value) in sums.iter_mut().zip(values) {
+        *sum += factor * value;
+    }
+}
+
+#[inline(always)]
+fn dot(a: &[f32], b: &[f32]) -> f32 {
+    sum(a, b, |a, b| a * b)
+}
+
+per_isa! {
+    /// Adds a token to `state [key_dim, value_dim]`. `error` becomes its value minus what the decayed state has for its key.
+    fn advance<V>(token: [&[f32]; 5], state: &mut [f32], error: &mut [f32]) {
+        let ([_, k, v, ..], beta, decay) = (token, token[3][0], token[4][0]);
+        error.copy_from_slice(v);
+        for (k, state) in k.iter().zip(state.chunks_exact(v.len())) {
+            add_scaled(error, -decay * k, state);
+        }
+        for (k, state) in k.iter().zip(state.chunks_exact_mut(v.len())) {
+            for (state, error) in state.iter_mut().zip(&*error) {
+                *state = decay * *state + beta * k * error;
+            }
+        }
+    }
+}
+
+per_isa! {
+    /// Adds what `state` has for the query `q` to `out`.
+    fn read<V>(state: &[f32], q: &[f32], out: &mut [f32]) {
+        for (q, state) in q.iter().zip(state.chunks_exact(out.len())) {
+            add_scaled(out, *q, state);
+        }
+    }
+}
+
+per_isa! {
+    /// Adds a token's gradients to `sums`, and turns `d_state` from the gradient of the state after it into that of the state
+    /// before it. `states` has those two, and `d` is the gradient of the token's result.
+    fn retreat<V>(token: [&[f32]; 5], states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
+        let ([q, k, ..], beta, decay, [dq, dk, dv, d_beta, d_decay]) = (token, token[3][0], token[4][0], sums);
+        let (dim, (before, after)) = (d.len(), states.split_at(d_state.len()));
+        // The gradient of `beta * error`.
+        let mut d_update = vec![0.0; dim];
+        for (i, (d_state, after)) in d_state.chunks_exact_mut(dim).zip(after.chunks_exact(dim)).enumerate() {
+            dq[i] += dot(after, d);
+            add_scaled(d_state, q[i], d);
+            add_scaled(&mut d_update, k[i], d_state);
+        }
+        add_scaled(dv, beta, &d_update);
+        d_beta[0] += dot(&d_update, error);
+        for (i, (d_state, before)) in d_state.chunks_exact_mut(dim).zip(before.chunks_exact(dim)).enumerate() {
+            dk[i] += beta * (dot(d_state, error) - decay * dot(before, &d_update));
+            add_scaled(d_state, -beta * k[i], &d_update);
+            d_decay[0] += dot(d_state, before);
+            for d in d_state {
+                *d = if (*d * decay).abs() < NEGLIGIBLE { 0.0 } else { *d * decay };
+            }
+        }
+    }
+}

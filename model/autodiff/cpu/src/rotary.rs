@@ -1,0 +1,20 @@
+//! The rotary embedding.
+
+use coel_kernels::angles::Angles;
+
+use crate::isa::per_isa;
+
+per_isa! {
+    /// [`rotate`](crate::rows::rotate) for the start of each head, as far as `angles` reach.
+    pub fn rotate_heads<V>(x: &mut [f32], width: usize, head_dim: usize, angles: &Angles, direction: f32) {
+        for (row, x) in x.chunks_exact_mut(width).enumerate() {
+            let (cos, sin) = angles.row(row);
+            for head in x.chunks_exact_mut(head_dim) {
+                let (first, second) = head.split_at_mut(cos.len());
+                for ((a, b), (cos, sin)) in first.iter_mut().zip(second).zip(cos.iter().zip(sin)) {
+                    (*a, *b) = (*a * cos - *b * sin * direction, *b * cos + *a * sin * direction);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! How many values the blocks of a layer hold.
+
+use coel_adapters::{Target, internal::trunk_targets};
+use coel_autodiff_cpu::{attention::QUERIES, internal::DeltaRule};
+use coel_weights::{
+    config::{LayerSpec, Mixer, Mixing, ModelSpec, Shared},
+    layout::layer_tensors,
+    matrix::Activation,
+};
+
+use super::{POOLED_SEGMENTS_MAX, Work};
+
+/// The widths of a layer, with 0 for what it lacks.
+#[derive(Default)]
+pub(super) struct Sizes {
+    pub(super) hidden: f64,
+    pub(super) heads: f64,
+    pub(super) head_dim: f64,
+    pub(super) q: f64,
+    pub(super) kv: f64,
+    /// Keys for each token: more than 1 with pooled entries.
+    pub(super) keys: f64,
+    /// Copies of attention's weights in burn's operations: 2 with sinks.
+    pub(super) weights: f64,
+    /// How many of a norm and clipping apply to queries and keys.
+    pub(super) steps: f64,
+    /// Of the dense block or the shared expert.
+    pub(super) block: f64,
+    pub(super) experts: f64,
+    pub(super) top_k: f64,
+    pub(super) expert: f64,
+    /// The intermediate values of the activation in burn's operations, relative to those of SiLU.
+    pub(super) activation: f64,
+    /// Values in the layer's updates for each unit of rank.
+    pub(super) updates: f64,
+}
+
+/// Values that blocks hold beyond those of attention, norms and gated blocks.
+#[derive(Default)]
+pub(super) struct Further {
+    /// Until the backward pass.
+    pub(super) kept: f64,
+    /// At most, for a short time.
+    pub(super) passing: f64,
+}
+
+impl Sizes {
+    pub(super) fn of(spec: &ModelSpec, index: usize) -> Self {
+        let layer = &spec.layers()[index];
+        let shape = match &layer.mixer {
+            Mixer::Attention(it) => [
+                it.heads,
+                it.kv_heads,
+                it.head_dim,
+                usize::from(it.qk_norm.is_some()) + usize::from(it.clip_qkv.is_some()),
+            ],
+            Mixer::Latent(it) => [it.heads, 1, it.row_width().max(it.head_dim()).max(it.value_dim), 0],
+            Mixer::Compressed(it) => [it.heads, 1, it.head_dim, 1],
+            _ => [0; 4],
+        };
+        let [heads, kv_heads, head_dim, steps] = shape.map(|size| size as f64);
+        let mut sizes =
+            Self { heads, head_dim, q: heads * head_dim, kv: kv_heads * head_dim, steps, ..Self::default() };
+        sizes.hidden = spec.config().hidden_size as f64;
+        sizes.keys = if layer.compressed().is_some_and(|it| it.pool.is_some()) { 2.0 } else { 1.0 };
+        sizes.weights =
+            if layer.compressed().is_some() || layer.attention().is_some_and(|it| it.sinks) { 2.0 } else { 1.0 };
+        sizes.activation = if layer.activation == Activation::Silu { 1.0 } else { 2.0 };
+        if let Some(experts) = layer.experts() {
+            [sizes.experts, sizes.top_k, sizes.expert] =
+                [experts.count, experts.router.top_k, experts.width].map(|size| size as f64);
+        }
+        // Up to two of transformers' matrices are two each here, with a copy of A for both.
+        sizes.updates = 2.0 * sizes.hidden + sizes.experts * (2.0 * sizes.hidden + 3.0 * sizes.expert);
+        for (target, tensor) in trunk_targets(spec, index) {
+            sizes.updates += tensor.shape.iter().sum::<usize>() as f64;
+            if target == Target::Gate {
+                sizes.block = tensor.shape[0] as f64;
+            }
+        }
+        sizes
+    }
+}
+
+impl Further {
+    pub(super) fn of(spec: &ModelSpec, index: usize, work: &Work) -> Self {
+        let (layer, hidden, mut further) = (&spec.layers()[index], spec.config().hidden_size as f64, Self::default());
+        let vectors = layer_tensors(spec, index).into_iter().filter(|(_, tensor)| tensor.shape.len() != 2);
+        further.kept = 3.0 * vectors.map(|(_, tensor)| tensor.shape.iter().product::<usize>() as f64).sum::<f64>();
+        // The inputs and results of Gemma's other norms.
+        let branches = layer.experts().is_some_and(|experts| experts.shared == Shared::Normed);
+        further.add(work.rows * hidden, f64::from(2 * u8::from(layer.norm.outputs) + 4 * u8::from(branches)), 0.0);
+        further.mixer(layer, work);
+        further.groups(layer, work);
+        further.streams(spec, work.rows, 2.0);
+        if let Some(ngrams) = &layer.ngrams {
+            // Keys, queries, values and the convolution's result, each before and after its norm or activation.
+            further.add(work.rows * ngrams.channels as f64, 8.0, 8.0);
+            further.add(work.rows, 4.0 * ngrams.conv_kernel as f64, 3.0 * ngrams.width() as f64);
+        }
+        further
+    }
+
+    /// Counts so many buffers of `values`. Blocks run one after the other.
+    fn add(&mut self, values: f64, kept: f64, passing: f64) {
+        self.kept += values * kept;
+        self.passing = self.passing.max(values * passing);
+    }
+
+    fn mixer(&mut self, layer: &LayerSpec, &Work { rows, longest, threads, .. }: &Work) {
+        let kept = match &layer.mixer {
+            Mixer::Attention(it) => {
+                3 * it.q_width() * usize::from(it.output_gate) + 2 * it.kv_width() * usize::from(it.value_norm)
+            }
+            Mixer::Latent(it) => 2 * it.query_rank.unwrap_or(0),
+            Mixer::Compressed(it) => 2 * it.query_rank + it.output_width() + 3 * it.rope_dim,
+            Mixer::DeltaNet(it) => {
+                // The gradients of all heads may wait for their turn to be summed.
+                let gradients =
+                    rows * (5 * it.conv_width() + it.value_heads * (2 * it.key_dim + it.value_dim + 2)) as f64;
+                let states = DeltaRule::states(longest) * ((it.key_dim + 1) * it.value_dim) as f64 + 4.0 * longest;
+                self.add(gradients + threads.min(it.value_heads as f64) * states, 0.0, 1.0);
+                // The steps from the convolution to the delta rule, and those of the gated norm.
+                5 * it.conv_width() + 6 * it.value_width() + 16 * it.value_heads + 4 * it.conv_kernel
+            }
+            _ => 0,
+        };
+        self.add(rows, kept as f64, 0.0);
+    }
+
+    fn groups(&mut self, layer: &LayerSpec, &Work { rows, longest, .. }: &Work) {
+        let segments = POOLED_SEGMENTS_MAX as f64;
+        for pool in layer.pools() {
+            // A segment's first group repeats rows of its prefix.
+            let gathered = (rows / pool.block as f64 + segments).min(rows) * pool.span() as f64;
+            self.add(gathered, 2.0 * pool.width as f64 + 4.0, 4.0 * pool.input_width() as f64);
+            self.add(rows * pool.width as f64, 2.0, 0.0);
+            // Masks have a byte for each query and key, and an index for each key.
+            self.add(2.0 * longest, 0.0, rows / 4.0 + 4.0 * (rows / QUERIES as f64 + segments));
+        }
+        if let Some(indexer) = layer.indexer() {
+            let (groups, queries) = (longest / indexer.keys.block as f64, (indexer.heads * indexer.keys.width) as f64);
+            self.add(rows, queries + 2.0 * groups.min(indexer.top_k as f64) + 6.0, 5.0 * queries);
+            self.add(groups * (QUERIES * indexer.heads + indexer.keys.width) as f64, 0.0, 3.0);
+        }
+    }
+
+    /// The mixing of residual streams around so many blocks.
+    pub(super) fn streams(&mut self, spec: &ModelSpec, rows: f64, blocks: f64) {
+        let Some(streams) = spec.streams() else { return };
+        let (width, count) = (spec.residual_width() as f64, streams.count as f64);
+        let kept = match streams.mixing {
+            Mixing::Gated { rank } => 5.0 * width + 4.0 * rank as f64,
+            Mixing::Sinkhorn { iterations, .. } => {
+                // The nodes of the graph, whatever the number of rows.
+                self.add(blocks * iterations as f64, 4096.0, 4096.0);
+                3.0 * width + (2.0 * iterations as f64 + 6.0) * count * (count + 1.0)
+            }
+            _ => 0.0,
+        };
+        self.add(rows, blocks * (kept + width / count + 8.0 * count), 8.0 * width);
+    }
+}

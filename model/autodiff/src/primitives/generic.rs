@@ -1,0 +1,201 @@
+//! The primitives in burn's own operations, for any backend. burn differentiates them, apart from four custom operations.
+
+use std::{ops::Range, sync::Arc};
+
+use burn::tensor::backend::Backend;
+use coel_autodiff_cpu::{attention::Attention, internal::Mask};
+use coel_burn::{
+    internal::{activate, rotate_heads},
+    internals::{self as ops, Array, Matrix, Platform},
+};
+use coel_kernels::angles::Angles;
+use coel_weights::{matrix::Activation, slices::Weight};
+
+use super::{Direction, Lookup, Primitives, Product};
+use crate::{
+    frozen::{Frozen, Site},
+    graph::{Updates, Var, constant, operation, unary, value},
+    routes::Routes,
+    sight::Sight,
+};
+
+/// Queries in a block of attention.
+pub(crate) const QUERIES: usize = 256;
+/// Added to a score that a softmax is to ignore.
+const HIDDEN: f32 = -1e38;
+
+pub(crate) struct Generic<B: Backend>(pub(crate) Arc<dyn Platform<B>>);
+
+/// A matrix on the device, with what an expert's matrix carries.
+pub(crate) struct Uploaded<B: Backend> {
+    matrix: Matrix<B>,
+    bias: Option<Vec<f32>>,
+    activation: Activation,
+}
+
+/// The softmax of each row. As a custom operation, it keeps only its result.
+pub(crate) fn softmax<B: Backend>(x: Var<B>) -> Var<B> {
+    let p = ops::softmax(value(&x));
+    unary(&x, p.clone(), |d| (d.clone() - (d * p.clone()).row_sums()) * p)
+}
+
+/// Row `i` is row `rows[i]` of `x`, or zeros for `None`.
+pub(crate) fn gather<B: Backend>(mut x: Array<B>, rows: &[Option<usize>]) -> Array<B> {
+    let [count, width] = x.dims();
+    if rows.contains(&None) {
+        let zeros = Array::row(vec![0.0; width], &x.device());
+        x = Array::cat(vec![x, zeros], 0);
+    }
+    x.rows(rows.iter().map(|row| row.unwrap_or(count)))
+}
+
+/// [`gather`] in a graph. No row is taken twice, so the gradient is another gather, not a scatter.
+fn take<B: Backend>(x: &Var<B>, rows: impl IntoIterator<Item = Option<usize>>) -> Var<B> {
+    let (rows, [count, _]): (Vec<_>, _) = (rows.into_iter().collect(), x.dims());
+    unary(x, gather(value(x), &rows), move |d| gather(d, &inverse(rows, count)))
+}
+
+/// For each of `count` rows, where it is in `rows`.
+fn inverse(rows: impl IntoIterator<Item = Option<usize>>, count: usize) -> Vec<Option<usize>> {
+    let mut places = vec![None; count];
+    for (place, row) in rows.into_iter().enumerate() {
+        if let Some(row) = row {
+            places[row] = Some(place);
+        }
+    }
+    places
+}
+
+/// Reorders a matrix whose rows are `[outer, inner]` to `[inner, outer]`.
+fn regroup<B: Backend>(x: Var<B>, outer: usize, inner: usize) -> Var<B> {
+    take(&x, (0..outer * inner).map(|row| Some(row % outer * inner + row / outer)))
+}
+
+/// The platform's product over the last two of `D` dimensions. burn's own would round to TF32 on CUDA.
+pub(crate) fn matmul<B: Backend, const D: usize>(
+    platform: &Arc<dyn Platform<B>>,
+    left: Var<B>,
+    right: Var<B>,
+) -> Var<B> {
+    let (platform, a, b) = (platform.clone(), value(&left), value(&right));
+    operation([&left, &right], platform.matmul(a.clone(), b.clone()), move |d, [left, right]| {
+        let left = left.then(|| platform.matmul(d.clone(), b.swap(D - 2, D - 1)));
+        [left, right.then(|| platform.matmul(a.swap(D - 2, D - 1), d))]
+    })
+}
+
+impl<B: Backend> Generic<B> {
+    fn constant<const D: usize>(&self, values: Vec<f32>, shape: [usize; D]) -> Var<B> {
+        constant(Array::<B>::new(values, shape, self.0.device()))
+    }
+
+    /// The product with one packed matrix of `site`, which is widened a tile at a time in both directions.
+    fn frozen(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, index: usize) -> Var<B> {
+        let (product, frozen, matrix) = (self.product(), frozen.clone(), &frozen.get()[&site][index]);
+        let y = product(matrix, value(x), Direction::Forward);
+        let y = matrix.bias.iter().fold(y, |y, bias| y + Array::row(bias.clone(), self.0.device()));
+        unary(x, y, move |d| product(&frozen.get()[&site][index], d, Direction::Backward))
+    }
+
+    /// Attention from some `rows` of the batch, over the keys that any of them sees.
+    fn attend_block(&self, [q, k, v]: &[Var<B>; 3], sight: &Sight, rows: Range<usize>) -> Var<B> {
+        let (Attention { heads, kv_heads, head_dim, scale, .. }, Mask { rows, keys, visible }) =
+            (sight.shape, sight.mask(rows));
+        let by_head = |x: &Var<B>, rows: &[usize], heads: usize| {
+            let order = (0..heads).flat_map(|head| rows.iter().map(move |row| Some(row * heads + head)));
+            // Consecutive query heads share a key head.
+            take(&x.clone().rows_of(head_dim), order).reshape([kv_heads, heads / kv_heads * rows.len(), head_dim])
+        };
+        let (q, [k, v]) =
+            (by_head(q, &Vec::from_iter(rows.clone()), heads) * scale, [k, v].map(|x| by_head(x, &keys, kv_heads)));
+        let mask = visible.iter().map(|visible| if *visible { 0.0 } else { HIDDEN }).collect();
+        let scores =
+            matmul::<B, 3>(&self.0, q, k.swap(1, 2)).rows_of(visible.len()) + self.constant(mask, [1, visible.len()]);
+        let mut scores = scores.rows_of(keys.len());
+        if !sight.sinks.is_empty() {
+            let sinks = (0..heads * rows.len()).map(|row| sight.sinks[row / rows.len()]).collect();
+            scores = Array::cat(vec![scores, self.constant(sinks, [heads * rows.len(), 1])], 1);
+        }
+        let weights =
+            softmax(scores).slice(1, 0..keys.len()).reshape([kv_heads, heads / kv_heads * rows.len(), keys.len()]);
+        regroup(matmul::<B, 3>(&self.0, weights, v).rows_of(head_dim), heads, rows.len()).rows_of(heads * head_dim)
+    }
+}
+
+impl<B: Backend> Primitives<B> for Generic<B> {
+    type Matrix = Uploaded<B>;
+
+    fn platform(&self) -> &Arc<dyn Platform<B>> {
+        &self.0
+    }
+
+    fn matrix(&self, weight: Weight) -> Uploaded<B> {
+        let (bias, activation) = (weight.bias().map(<[f32]>::to_vec), weight.activation());
+        Uploaded { matrix: Matrix::new(&*self.0, weight), bias, activation }
+    }
+
+    fn norm(&self, x: Var<B>, weight: &Var<B>, eps: f32) -> Var<B> {
+        ops::rms_norm(x, weight, eps)
+    }
+
+    fn rotate(&self, x: Var<B>, head_dim: usize, angles: &Angles) -> Var<B> {
+        rotate_heads(x, head_dim, angles)
+    }
+
+    fn product(&self) -> Product<B, Uploaded<B>> {
+        let platform = self.0.clone();
+        Box::new(move |Uploaded { matrix, .. }, x, direction| match direction {
+            Direction::Forward => ops::linear(&*platform, &x, matrix, None),
+            Direction::Backward => matrix.backward(&*platform, &x),
+        })
+    }
+
+    fn activate(&self, activation: Activation, gate: Var<B>, up: Var<B>) -> Var<B> {
+        activate(activation, gate, up)
+    }
+
+    fn linear(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, updates: &Lookup<'_, B>) -> Var<B> {
+        let parts = (0..frozen.get()[&site].len()).map(|index| self.frozen(x, frozen, site, index));
+        let y = Array::cat(parts.collect(), 1);
+        let Updates { values, places } = updates(&[site]);
+        let Some(place) = &places[0] else { return y };
+        let [a, b] = place.sizes;
+        let [a, bt] =
+            [0..a, a..a + b].map(|part| values.clone().slice(0, part.clone()).rows_of(part.len() / place.rank));
+        y + matmul::<B, 2>(&self.0, matmul::<B, 2>(&self.0, x.clone(), a.swap(0, 1)) * place.scale, bt)
+    }
+
+    fn attend(&self, qkv: [Var<B>; 3], sight: Sight) -> Var<B> {
+        let rows = sight.layout.positions.len();
+        let block = |first: usize| self.attend_block(&qkv, &sight, first..rows.min(first + QUERIES));
+        Array::cat((0..rows).step_by(QUERIES).map(block).collect(), 0)
+    }
+
+    fn experts(
+        &self,
+        x: &Var<B>,
+        gates: Var<B>,
+        routes: Arc<Routes>,
+        frozen: &Frozen<Uploaded<B>>,
+        updates: &Lookup<'_, B>,
+    ) -> Var<B> {
+        let ([count, _], gates) = (x.dims(), gates.rows_of(1));
+        let expert = |(index, rows): (u16, &[usize])| {
+            let rows = rows.iter().copied().map(Some);
+            let both = self.linear(&take(x, rows.clone()), frozen, Site::GateUp(index), updates);
+            let ([_, width], activation) = (both.dims(), frozen.get()[&Site::GateUp(index)][0].activation);
+            let hidden = activate(activation, both.clone().slice(1, 0..width / 2), both.slice(1, width / 2..width));
+            let output = self.linear(&hidden, frozen, Site::Down(index), updates);
+            take(&(output * take(&gates, routes.cells(index).map(Some))), inverse(rows, count))
+        };
+        routes.used().map(expert).reduce(|sum, output| sum + output).expect("every row chooses an expert")
+    }
+}
+
+/// Returns pooled memory to the device, which may also be serving.
+impl<B: Backend> Drop for Generic<B> {
+    fn drop(&mut self) {
+        // A lost device panics here, and has no memory to return.
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| B::memory_cleanup(self.0.device())));
+    }
+}

@@ -1,0 +1,147 @@
+//! The [`Sequences`] of the burn executor's blocks, for a batch that holds whole sequences with shared prefixes.
+
+use std::{iter, sync::Arc};
+
+use burn::tensor::backend::Backend;
+use burn_autodiff::Autodiff;
+use coel_autodiff_cpu::{
+    Threads,
+    attention::{Attention, QUERIES},
+    internal::DeltaRule,
+    rows::accumulate,
+};
+use coel_burn::{
+    internal::{Attend, GroupKeys, Groups, Sequences},
+    internals::Array,
+};
+use coel_kernels::internal::Side;
+use coel_weights::config::DeltaNet;
+
+use crate::{
+    batch::Layout,
+    graph::{Var, operation, unary, value},
+    primitives::{Primitives, download, gather},
+    sight::{Grouped, Sight},
+};
+
+pub(crate) struct Whole<'a, B: Backend, K> {
+    pub(crate) primitives: &'a K,
+    pub(crate) threads: &'a Arc<Threads>,
+    pub(crate) layout: &'a Arc<Layout>,
+    /// Values that the layer's output does not depend on, because no sequence is as long as a group.
+    pub(crate) unused: Vec<Var<B>>,
+}
+
+impl<B: Backend, K: Primitives<B>> Whole<'_, B, K> {
+    /// Row `i` is row `rows[i]` of `x`, or zeros for `None`. The host sums the gradients of a row that is taken more than once.
+    fn gather(&self, x: &Var<B>, rows: Vec<Option<usize>>) -> Var<B> {
+        let (platform, [count, width]) = (self.primitives.platform().clone(), x.dims());
+        unary(x, gather(value(x), &rows), move |d| {
+            let mut sums = vec![0.0; count * width];
+            for (row, d) in rows.into_iter().zip(download(&*platform, d).chunks(width)) {
+                if let Some(row) = row {
+                    accumulate(&mut sums[row * width..], d);
+                }
+            }
+            Array::new(sums, [count, width], platform.device())
+        })
+    }
+}
+
+impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
+    fn positions(&self) -> Vec<usize> {
+        self.layout.positions.clone()
+    }
+
+    fn attend(&mut self, q: Var<B>, k: Var<B>, v: Option<Var<B>>, how: Attend<Autodiff<B>>) -> Var<B> {
+        let Attend { head_dim, value_dim, scale, window, sinks, groups } = how;
+        let [heads, kv_heads] = [&q, &k].map(|x| x.dims::<2>()[1] / head_dim);
+        let mut all_keys = vec![k];
+        let groups = groups.map(|Groups { ratio, chosen, keys }| match keys {
+            GroupKeys::Positions => Grouped { ratio, chosen, pooled: None },
+            GroupKeys::Pooled(entries) => {
+                all_keys.extend(entries);
+                Grouped { ratio, chosen, pooled: Some(self.layout.group_ends(ratio)) }
+            }
+        });
+        let (k, shape) = (Array::cat(all_keys, 0), Attention { heads, kv_heads, head_dim, window, scale });
+        let sinks = sinks.map(|sinks| self.primitives.download(value(&sinks))).unwrap_or_default();
+        let sight = Sight { shape, layout: self.layout.clone(), sinks, groups };
+        let mixed = self.primitives.attend([q, k.clone(), v.unwrap_or(k)], sight);
+        match value_dim == head_dim {
+            true => mixed,
+            false => mixed.rows_of(head_dim).slice(1, 0..value_dim).rows_of(heads * value_dim),
+        }
+    }
+
+    fn convolve(&mut self, x: Var<B>, taps: Var<B>, dilation: usize, _: Option<Side>) -> Var<B> {
+        let ([kernel, _], [rows, _]) = (taps.dims(), x.dims());
+        let tap = |age: usize| taps.clone().slice(0, kernel - 1 - age..kernel - age);
+        let earlier = |age: usize| (0..rows).map(|row| self.layout.forest.path(row).nth(age * dilation)).collect();
+        (1..kernel).fold(x.clone() * tap(0), |sum, age| sum + self.gather(&x, earlier(age)) * tap(age))
+    }
+
+    /// The host computes it for every backend. A graph of single tokens would keep the state after each of them.
+    fn delta_rule(&mut self, spec: &DeltaNet, inputs: [Var<B>; 5]) -> Var<B> {
+        let (platform, threads) = (self.primitives.platform().clone(), self.threads.clone());
+        let (spec, layout, [rows, _]) = (spec.clone(), self.layout.clone(), inputs[0].dims());
+        let (values, device) = (inputs.each_ref().map(|x| download(&*platform, value(x))), platform.device().clone());
+        let upload = move |values: Vec<f32>| {
+            let shape = [rows, values.len() / rows];
+            Array::<B>::new(values, shape, &device)
+        };
+        let rule = DeltaRule { spec: &spec, forest: &layout.forest, inputs: values.each_ref().map(Vec::as_slice) };
+        operation(inputs.each_ref(), upload(rule.forward(&threads)), move |d, _| {
+            let rule = DeltaRule { spec: &spec, forest: &layout.forest, inputs: values.each_ref().map(Vec::as_slice) };
+            rule.backward(&threads, &download(&*platform, d)).map(upload).map(Some)
+        })
+    }
+
+    fn group_rows(&mut self, _: Side, x: Var<B>, ratio: usize, len: usize) -> Option<(Var<B>, Vec<usize>)> {
+        let ends = self.layout.group_ends(ratio);
+        if ends.is_empty() {
+            self.unused.push(x);
+            return None;
+        }
+        let newest_first = |end: &usize| self.layout.forest.path(*end).map(Some).chain(iter::repeat(None)).take(len);
+        let mut rows: Vec<_> = ends.iter().flat_map(newest_first).collect();
+        rows.chunks_mut(len).for_each(<[_]>::reverse);
+        Some((self.gather(&x, rows), ends.iter().map(|end| self.layout.positions[*end] / ratio).collect()))
+    }
+
+    fn top_groups(
+        &mut self,
+        q: Var<B>,
+        weights: Option<Var<B>>,
+        keys: Option<Var<B>>,
+        ratio: usize,
+        count: usize,
+    ) -> Vec<Vec<usize>> {
+        let (Layout { forest, positions }, ends) = (&**self.layout, self.layout.group_ends(ratio));
+        let seen = |row: usize| (positions[row] + 1) / ratio;
+        let mut chosen: Vec<Vec<_>> = (0..positions.len()).map(|row| (0..seen(row).min(count)).collect()).collect();
+        let Some(keys) = keys else { return chosen };
+        let [_, dim] = keys.dims();
+        for rows in self.layout.runs(QUERIES).filter(|rows| seen(rows.end - 1) > count) {
+            let entries: Vec<_> = forest.path(rows.end - 1).filter_map(|row| ends.binary_search(&row).ok()).collect();
+            let keys = value(&keys).rows(entries.iter().rev().copied());
+            let of_rows = |x: &Var<B>| value(x).slice(0, rows.clone());
+            // `[entries, rows * heads]`
+            let scores = self.primitives.platform().matmul(keys, of_rows(&q).rows_of(dim).swap(0, 1));
+            let ([_, width], mut scores) = (scores.dims(), scores.clamp(0.0, f32::MAX));
+            if let Some(weights) = &weights {
+                scores = scores * of_rows(weights).rows_of(width);
+            }
+            let scores = self.primitives.download(scores.rows_of(width / rows.len()).row_sums());
+            for row in rows.clone() {
+                // Adding zero removes the sign of a zero, and the stable sort gives ties to the earlier group.
+                let score = |group: &usize| scores[group * rows.len() + row - rows.start] + 0.0;
+                let mut order: Vec<_> = (0..seen(row)).collect();
+                order.sort_by(|a, b| score(b).total_cmp(&score(a)));
+                chosen[row].copy_from_slice(&order[..seen(row).min(count)]);
+                chosen[row].sort_unstable();
+            }
+        }
+        chosen
+    }
+}

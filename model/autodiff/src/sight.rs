@@ -1,0 +1,54 @@
+//! Which keys each query of a batch attends to.
+
+use std::{ops::Range, sync::Arc};
+
+use coel_autodiff_cpu::{attention::Attention, internal::Mask};
+
+use crate::batch::Layout;
+
+/// One layer's attention over a batch, without its inputs.
+pub(crate) struct Sight {
+    pub(crate) shape: Attention,
+    pub(crate) layout: Arc<Layout>,
+    /// One logit for each head, or none.
+    pub(crate) sinks: Vec<f32>,
+    pub(crate) groups: Option<Grouped>,
+}
+
+/// Attention to groups of `ratio` positions.
+pub(crate) struct Grouped {
+    pub(crate) ratio: usize,
+    /// The groups of each row, ascending; `None` for all that it sees.
+    pub(crate) chosen: Option<Vec<Vec<usize>>>,
+    /// If groups have keys of their own, the [row that ends each](Layout::group_ends). Those keys follow the batch's, and a
+    /// query sees them beside its window. Otherwise it sees the positions of its groups, and those after the last whole group.
+    pub(crate) pooled: Option<Vec<usize>>,
+}
+
+impl Sight {
+    /// The rows of the keys that the query in `row` sees.
+    fn keys(&self, row: usize) -> Vec<usize> {
+        let Layout { forest, positions } = &*self.layout;
+        let recent = forest.path(row).take(self.shape.window.unwrap_or(usize::MAX));
+        let Some(Grouped { ratio, chosen, pooled }) = &self.groups else { return recent.collect() };
+        let group = |key: usize| positions[key] / ratio;
+        let is_chosen = |key| chosen.as_ref().is_none_or(|chosen| chosen[row].binary_search(&group(key)).is_ok());
+        let Some(ends) = pooled else {
+            return recent.filter(|key| group(*key) >= (positions[row] + 1) / ratio || is_chosen(*key)).collect();
+        };
+        let entries = forest.path(row).filter(|key| is_chosen(*key)).filter_map(|key| ends.binary_search(&key).ok());
+        recent.chain(entries.map(|entry| positions.len() + entry)).collect()
+    }
+
+    pub(crate) fn mask(&self, rows: Range<usize>) -> Mask {
+        let mut is_seen = vec![false; 2 * self.layout.positions.len()];
+        rows.clone().flat_map(|row| self.keys(row)).for_each(|key| is_seen[key] = true);
+        let keys: Vec<_> = (0..is_seen.len()).filter(|key| is_seen[*key]).collect();
+        let (mut columns, mut visible) = (vec![0; is_seen.len()], vec![false; rows.len() * keys.len()]);
+        keys.iter().enumerate().for_each(|(column, key)| columns[*key] = column);
+        for (row, visible) in rows.clone().zip(visible.chunks_mut(keys.len())) {
+            self.keys(row).into_iter().for_each(|key| visible[columns[key]] = true);
+        }
+        Mask { rows, keys, visible }
+    }
+}

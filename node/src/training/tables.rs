@@ -1,0 +1,75 @@
+//! Reads a model's tables by token for the command on this machine, so that no token goes to another node.
+
+use std::sync::Arc;
+
+use coel_model::weights::internal::table_layer;
+use coel_store::cbor;
+use coel_train::internal::{input_width, look_up};
+use coel_train::{Batch, MESSAGE_BYTES_MAX, Rows};
+use serde::{Deserialize, Serialize};
+
+use super::ModelTraining;
+use super::host::with_progress;
+use super::link::Link;
+use super::weights::{self, StoredPart, trunk_part};
+use super::wire::{self, Fault, Job, Packet};
+use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelMeta;
+use crate::deployment::hosting::WantedPart;
+use crate::deployment::hosting::on_disk::DiskProgress;
+
+/// The arguments of [`look_up`]. The reply is [`Rows`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Lookup {
+    pub layer: usize,
+    pub batch: Batch,
+    pub tokens: Vec<u32>,
+}
+
+impl ModelTraining<'_> {
+    /// The trunk of each layer that reads tokens, and the shards of its n-gram table.
+    fn table_parts<'a>(&self, meta: &'a ModelMeta, job: &Job) -> Result<Vec<WantedPart<'a>>, Fault> {
+        let mut wanted = Vec::new();
+        for (layer, mut parts) in self.parts_by_layer(meta, job)?.into_iter().enumerate() {
+            if meta.sizes.spec().layers()[layer].reads_tokens() {
+                let trunk = parts.swap_remove(0);
+                for shard in meta.manifest.trunk.iter().filter(|part| table_layer(&part.name) == Some(layer)) {
+                    wanted.push(trunk_part(meta, &shard.name, trunk.precision)?);
+                }
+                wanted.push(trunk);
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// Fetches the tables, says so with a message, and then answers lookups until the command ends.
+    pub(super) async fn serve_tables(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
+        let (meta, progress) = (self.meta()?, DiskProgress::default());
+        let parts = self.table_parts(&meta, &job)?;
+        let meta = self.with_hashes(link, &Vec::from_iter(&parts)).await?;
+        let parts = self.table_parts(&meta, &job)?;
+        let fetch = async { Ok(self.node.keep_on_disk(&meta, &Vec::from_iter(&parts), &progress).await?) };
+        let _pinned = with_progress(link, &progress, fetch).await?;
+        let stored: Arc<[_]> = parts.iter().map(StoredPart::of).collect::<Result<_, _>>()?;
+        link.send_message(wire::encode(&())).await?;
+        loop {
+            let request = link.recv_message(MESSAGE_BYTES_MAX).await?;
+            let Lookup { layer, batch, tokens } =
+                cbor::from_slice(&request, MESSAGE_BYTES_MAX).map_err(Fault::invalid)?;
+            let (blobs, stored, spec) = (self.node.blobs.clone(), stored.clone(), meta.sizes.spec().clone());
+            let width = spec.layers().get(layer).map_or(0, |_| input_width(&spec, layer..layer + 1));
+            if tokens.len().saturating_mul(width) > MESSAGE_BYTES_MAX / size_of::<f32>() {
+                return Err(Fault::Failed(format!(
+                    "a batch of {} tokens does not fit a training message",
+                    tokens.len()
+                )));
+            }
+            let read = run_blocking(move || {
+                let tensors = weights::map(&blobs, &stored).map_err(Fault::Failed)?;
+                look_up(&spec, layer, &tensors, &batch, &tokens).map_err(|error| Fault::Failed(error.to_string()))
+            });
+            let values = link.during(read, || Packet::Alive).await?;
+            link.send_message(wire::encode(&Rows(values))).await?;
+        }
+    }
+}
