@@ -1,12 +1,11 @@
-//! A model with recurrent layers on real nodes: both splits give the tokens of one node, with the prefix cache and through a
-//! failure.
+//! Families with more state than keys and values, on real nodes: both splits give the tokens of one node, with the prefix cache
+//! and through a failure.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use coel_model::budget::footprint::Footprint;
 use coel_model::nn::batch::CHUNK_ROWS;
-use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
 use coel_testnet::client::Client;
@@ -24,15 +23,10 @@ const KV_TOKENS: usize = 2048;
 /// How often a kill is tried that needs a request to be still running.
 const ATTEMPTS: usize = 5;
 
-/// A copy, with a longer context, of the golden checkpoint that `COEL_FAMILY` names, or else of one with recurrent layers.
-fn model(folder: &Path) -> PathBuf {
+/// A copy of a family's tiny checkpoint, with a longer context.
+fn model(folder: &Path, family: &str) -> PathBuf {
     let (families, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families"), folder.join(MODEL));
-    let is_hybrid = |path: &PathBuf| {
-        Checkpoint::open(path).is_ok_and(|model| model.spec().layers().iter().any(|layer| layer.delta_net().is_some()))
-    };
-    let hybrid = || fs::read_dir(&families).unwrap().map(|entry| entry.unwrap().path()).filter(is_hybrid).min();
-    let golden = setting::<String>("COEL_FAMILY").map(|name| families.join(name)).or_else(hybrid).unwrap();
-    coel_testnet::fault::copy(&golden, &copy, None).unwrap();
+    coel_testnet::fault::copy(&families.join(family), &copy, None).unwrap();
     let mut config: Value = serde_json::from_slice(&fs::read(copy.join("config.json")).unwrap()).unwrap();
     let text = if config.get("text_config").is_some() { &mut config["text_config"] } else { &mut config };
     text["max_position_embeddings"] = KV_TOKENS.into();
@@ -65,11 +59,31 @@ fn assert_same(reply: &Transcript, expected: &Transcript) {
     assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
 }
 
+/// The default has recurrent layers, several residual streams, an indexer and n-grams.
 #[tokio::test]
 async fn both_splits_reply_like_one_node_and_survive_a_kill() {
+    check_family(&setting::<String>("COEL_FAMILY").unwrap_or_else(|| "qwen4-exp".into())).await;
+}
+
+#[tokio::test]
+async fn compressed_attention_and_hash_routing_work_in_both_splits() {
+    check_family("deepseek-v4").await;
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn other_families_work_in_both_splits() {
+    // The last layer of qwen4-exp-text has n-grams, so a later stage needs tokens wherever the model is cut.
+    for family in ["qwen4-exp-text", "qwen3_5-moe", "qwen3_5", "qwen3-next", "qwen3-vl-moe", "kimi-k25", "minimax-m2"] {
+        check_family(family).await;
+    }
+}
+
+async fn check_family(family: &str) {
     let _turn = turn().await;
+    println!("checking {family}");
     let folder = tempfile::tempdir().unwrap();
-    let model = model(folder.path());
+    let model = model(folder.path(), family);
     let shares = Shares::of(&model, Precision::Exact, KV_TOKENS).unwrap();
     let bodies = [request(397, 0, 8), request(397, 1, 8), request(0, 2, 600)];
     let mut expected = Vec::new();
@@ -105,8 +119,10 @@ async fn both_splits_reply_like_one_node_and_survive_a_kill() {
     };
     // The planner gives every stage the buffers of the model's widest layer.
     let slack = Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry());
-    tokio::join!(
-        check(Split::Layers, shares.stage(2) + slack, Goal::STAGED),
-        check(Split::Experts, shares.percent(70), Goal::SERVING)
-    );
+    let by_experts = async {
+        if shares.sizes.spec().config().experts_total() > 0 {
+            check(Split::Experts, shares.percent(70), Goal::SERVING).await;
+        }
+    };
+    tokio::join!(check(Split::Layers, shares.stage(2) + slack, Goal::STAGED), by_experts);
 }

@@ -6,6 +6,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::LazyLock,
+    thread,
 };
 
 use coel_model::{
@@ -192,6 +193,40 @@ fn with_field(name: &str, key: &str, value: Value) -> TempDir {
     dir
 }
 
+/// The largest error of a logit, relative to the largest expected one.
+fn logit_error(found: &[f32], expected: &[f32]) -> f32 {
+    assert_eq!(found.len(), expected.len());
+    let largest = expected.iter().map(|logit| logit.abs()).fold(0.0, f32::max);
+    found.iter().zip(expected).map(|(a, b)| (a - b).abs() / largest).max_by(f32::total_cmp).unwrap()
+}
+
+/// The tokens and the logits in one of a checkpoint's reference files.
+fn tokens_and_logits(name: &str, file: &str) -> (Vec<u32>, Vec<f32>) {
+    let reference = Tensors::parse(WeightBytes::map(&family(name).join(file)).unwrap(), file).unwrap();
+    let tokens = reference.integers("input_ids").unwrap().1.into_iter().map(|token| token as u32);
+    (tokens.collect(), reference.floats("logits").unwrap().1)
+}
+
+/// Sessions share batches in which only some of them complete a group.
+#[test]
+fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
+    for name in ["qwen4-exp", "deepseek-v4"] {
+        let engine = start(&open(name), ExecutorKind::Burn, 2048);
+        let (tokens, logits) = tokens_and_logits(name, "reference.safetensors");
+        let prompts = tokens.chunks(tokens.len() / 3).zip(logits.chunks(logits.len() / 3));
+        thread::scope(|scope| {
+            for ((tokens, expected), step) in prompts.cycle().zip([2, 2, 2, 3, 3, 5]) {
+                let mut session = engine.open_session(tokens.len()).unwrap();
+                scope.spawn(move || {
+                    let advance = |chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits;
+                    let error = logit_error(&Vec::from_iter(tokens.chunks(step).flat_map(advance)), expected);
+                    assert!(f64::from(error) <= LOGIT_ERROR_MAX, "{name} in steps of {step}: {error}");
+                });
+            }
+        });
+    }
+}
+
 /// The prompt has more groups than one block of keys holds, its chunks end inside groups, and windows reuse their pages.
 #[test]
 fn sparse_attention_matches_transformers_in_a_long_context() {
@@ -206,16 +241,10 @@ fn sparse_attention_matches_transformers_in_a_long_context() {
     ] {
         let dir = with_field(name, "max_position_embeddings", CONTEXT.into());
         let engine = start(&Checkpoint::open(dir.path()).unwrap(), executor, CONTEXT);
-        let reference =
-            Tensors::parse(WeightBytes::map(&family(name).join("long.safetensors")).unwrap(), name).unwrap();
-        let tokens = Vec::from_iter(reference.integers("input_ids").unwrap().1.into_iter().map(|token| token as u32));
-        let (shape, expected) = reference.floats("logits").unwrap();
+        let (tokens, expected) = tokens_and_logits(name, "long.safetensors");
         let mut session = engine.open_session(CONTEXT).unwrap();
         let advance = |chunk| block_on(session.advance(chunk, Want::Last)).unwrap().logits;
-        let found: Vec<f32> = tokens.chunks(tokens.len() / shape[0]).flat_map(advance).collect();
-        assert_eq!(found.len(), expected.len());
-        let largest = expected.iter().map(|logit| logit.abs()).fold(0.0, f32::max);
-        let error = found.iter().zip(&expected).map(|(a, b)| (a - b).abs() / largest).max_by(f32::total_cmp).unwrap();
+        let error = logit_error(&Vec::from_iter(tokens.chunks(150).flat_map(advance)), &expected);
         println!("{name} on {executor}: logit error {error:.1e}");
         assert!(error <= 1e-4, "{name} on {executor}: {error}");
     }

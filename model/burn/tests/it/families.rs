@@ -1,6 +1,6 @@
 //! The decoder against the results that transformers computed from each family's tiny checkpoint.
 
-use std::{fs, path::Path};
+use std::{env, fs, path::Path};
 
 use burn::{
     backend::Flex,
@@ -22,6 +22,7 @@ fn logits_and_greedy_tokens_are_those_of_transformers() {
     let folders: Vec<_> =
         fs::read_dir(families()).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()).collect();
     assert!(folders.len() >= 14);
+    let folders = env::var_os("COEL_FAMILY").map_or(folders, |name| vec![families().join(name)]);
     for mut kernels in executors() {
         for folder in &folders {
             let (what, (checkpoint, reference)) =
