@@ -1,6 +1,6 @@
 """Makes the tiny checkpoints of model/tests/mtp, their GGUF files, and the logits of llama.cpp's MTP layer.
 
-    python model/scripts/make_mtp_references.py LLAMA_CPP LIBRARIES
+    python model/scripts/make_mtp_references.py LLAMA_CPP LIBRARIES [NAME ...]
 
 LLAMA_CPP is a checkout of llama.cpp, and LIBRARIES the folder with its built libllama. Each checkpoint is made with one
 layer too many, which is then renamed to the family's MTP layer. `mtp-reference.safetensors` has:
@@ -29,6 +29,8 @@ LAYERS = 2
 # DeepSeek-V3 it keeps its MTP layer in llama.cpp's converter.
 CASES: dict[str, dict[str, Any]] = {
     "qwen3_5-moe": {"num_experts": 4, "layer_types": ["linear_attention", "full_attention", "full_attention"]},
+    "qwen3_5": {"layer_types": ["linear_attention", "full_attention", "full_attention"]},
+    "qwen3-next": {"num_experts": 4, "layer_types": ["linear_attention", "full_attention", "full_attention"]},
     "glm4-moe": {"n_routed_experts": 4},
     "glm4-moe-lite": {"n_routed_experts": 4, "rope_interleave": True, "mlp_layer_types": ["dense", "sparse", "sparse"],
                       "first_k_dense_replace": 1, "q_lora_rank": 32, "rms_norm_eps": 1e-6},
@@ -47,7 +49,7 @@ def make_checkpoint(name: str, folder: Path, generator: torch.Generator) -> None
                 num_hidden_layers=LAYERS)
     if name.startswith("qwen"):
         text.update(mtp_num_hidden_layers=1, full_attention_interval=2)
-        last = f"model.language_model.layers.{LAYERS}."
+        last = f"model.layers.{LAYERS}." if text is config else f"model.language_model.layers.{LAYERS}."
         tensors = {key.replace(last, "mtp.layers.0."): tensor for key, tensor in tensors.items()}
         prefix, projection, norms, mean = "mtp", "fc", ["pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm"], 0
     else:
@@ -68,6 +70,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("llama_cpp", type=Path, help="a checkout of llama.cpp")
     parser.add_argument("libraries", type=Path, help="the folder with libllama")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(CASES)}; all of them by default")
     arguments = parser.parse_args()
     source, libraries = arguments.llama_cpp, arguments.libraries.resolve()
     sys.path.insert(0, str(source))
@@ -77,7 +80,7 @@ def main() -> None:
         program, wide = Path(scratch) / "mtp_reference", Path(scratch) / "f32.gguf"
         subprocess.run(["c++", Path(__file__).with_name("mtp_reference.cpp"), "-o", program, f"-I{source}/include",
                         f"-I{source}/ggml/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama"], check=True)
-        for name in CASES:
+        for name in arguments.names or CASES:
             folder, generator = goldens.TESTS / "mtp" / name, torch.Generator().manual_seed(1)
             folder.mkdir(parents=True, exist_ok=True)
             make_checkpoint(name, folder, generator)
