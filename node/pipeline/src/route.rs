@@ -140,6 +140,9 @@ pub struct Topology {
     pub names: BTreeMap<NodeId, String>,
     /// Whether higher precision is worth a slower route.
     pub prefers_exact: bool,
+    /// The size of a row between stages. If it is 0, chunks are bounded only by their number of rows.
+    #[doc(hidden)]
+    pub row_bytes: usize,
 }
 
 /// Layers that no usable stage runs.

@@ -16,6 +16,8 @@ use crate::tokens::Tokens;
 
 /// A pipeline idles for one chunk per stage after the first, so this many chunks for each of them lose about 6 %.
 const CHUNKS_PER_STAGE: usize = 16;
+/// Chunks fill the queues of stages and links, and heartbeats wait behind them.
+const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// Why an attempt ended, and at which hop.
 #[derive(Debug)]
@@ -133,9 +135,11 @@ impl Attempt {
     /// Sends the chunks that the window allows. Returns how many positions before `seen` some stage computes again.
     pub fn stream(&mut self, goal: Goal<'_>, seen: usize, cx: &mut Context<'_>) -> usize {
         let mut replayed = 0;
+        // A single stage is sent only tokens.
+        let row_bytes = if self.hops.len() > 1 { cx.router.topology.row_bytes } else { 0 };
         while !self.held.is_empty() && self.held_by_all() < goal.end {
             let position = self.held_by_all();
-            let rows = *self.chunk_rows.get_or_insert_with(|| chunk_rows(&self.held, goal.end, cx.settings));
+            let rows = *self.chunk_rows.get_or_insert_with(|| chunk_rows(&self.held, goal.end, row_bytes, cx.settings));
             let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
             // A window shares no chunk with replayed positions, so that stages schedule it as a decode step.
             let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
@@ -233,14 +237,16 @@ impl Attempt {
 }
 
 /// Whole pages: few enough to keep all stages that have work busy, and otherwise as many as allowed.
-fn chunk_rows(held: &[usize], end: usize, settings: &Settings) -> usize {
+fn chunk_rows(held: &[usize], end: usize, row_bytes: usize, settings: &Settings) -> usize {
+    let page = settings.page_tokens.max(1);
+    let fitting = (CHUNK_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;
     let lacking = || held.iter().map(|&held| end.saturating_sub(held));
     let most = lacking().max().unwrap_or(0);
     let rows = match lacking().filter(|&rows| rows * 4 >= most).count() {
         0 | 1 => CHUNK_ROWS_MAX,
-        busy => most.div_ceil(CHUNKS_PER_STAGE * (busy - 1)).next_multiple_of(settings.page_tokens.max(1)),
+        busy => most.div_ceil(CHUNKS_PER_STAGE * (busy - 1)).next_multiple_of(page),
     };
-    rows.max(settings.chunk_rows_min).clamp(1, CHUNK_ROWS_MAX)
+    rows.max(settings.chunk_rows_min).clamp(1, fitting.min(CHUNK_ROWS_MAX))
 }
 
 impl Context<'_> {

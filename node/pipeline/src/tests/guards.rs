@@ -38,6 +38,24 @@ fn a_full_chunk_of_four_wide_streams_is_one_message() {
     assert!(bytes.len() <= crate::MESSAGE_BYTES_MAX && Message::decode(&mut bytes.as_slice()) == Ok(message));
 }
 
+#[test]
+fn wide_rows_travel_in_shorter_chunks() {
+    let longest = |mut world: World, row_bytes: usize| {
+        world.change(|topology| topology.row_bytes = row_bytes);
+        let id = world.open();
+        world.advance(id, 0, &prompt(4000)).unwrap();
+        let rows = world.delivered.iter().filter_map(|(_, _, message)| match &message.body {
+            Body::Forward(chunk) => Some(chunk.tokens.len()),
+            _ => None,
+        });
+        rows.max().unwrap()
+    };
+    for (kib, rows) in [(0, CHUNK_ROWS_MAX), (40, 96), (64, 64), (112, 32)] {
+        assert_eq!(longest(World::new(&[(2, 0..2), (3, 2..4)]), kib << 10), rows);
+    }
+    assert_eq!(longest(World::new(&[(2, 0..4)]), 64 << 10), CHUNK_ROWS_MAX);
+}
+
 /// A world after a prompt of 10 tokens, and the next decode step on its way from node 2 to node 3.
 fn intercepted() -> (World, Message) {
     let mut world = World::new(&[(2, 0..2), (3, 2..4)]);

@@ -86,6 +86,9 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     topology.round_trips = round_trips(view, &topology.stages);
     topology.names = state.labels().into_map();
     topology.prefers_exact = state.precision().preference == Preference::Exact;
+    if meta.sizes.spec().streams().is_some() {
+        topology.row_bytes = meta.sizes.spec().residual_width() * size_of::<f32>();
+    }
     topology
 }
 
