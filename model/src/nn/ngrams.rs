@@ -2,10 +2,25 @@
 //!
 //! They depend only on tokens, so they are read before the first layer, and a failed read changes no cache.
 
-use std::{collections::BTreeMap, ops::Range, panic::resume_unwind, sync::Mutex, thread};
+use std::{
+    collections::BTreeMap,
+    fs,
+    ops::Range,
+    panic::resume_unwind,
+    path::{Path, PathBuf},
+    sync::Mutex,
+    thread,
+    time::SystemTime,
+};
 
 use coel_kernels::{DeviceRows, DynKernels};
-use coel_weights::{config::ModelSpec, error::LoadError, internal::NgramTable, tensors::Tensors};
+use coel_weights::{
+    config::ModelSpec,
+    error::LoadError,
+    internal::{NgramTable, table_shards},
+    memory::ReadError,
+    tensors::Tensors,
+};
 
 use super::batch::{DecodeError, SequenceChunk};
 
@@ -19,19 +34,41 @@ pub(crate) fn history_tokens(spec: &ModelSpec) -> usize {
     spec.layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.order - 1)).max().unwrap_or(0)
 }
 
-/// By layer, each table and the width of its embeddings.
-pub(super) struct NgramTables(BTreeMap<usize, (NgramTable, usize)>);
+/// A file's length and modification time.
+type Stamp = (u64, Option<SystemTime>);
+
+fn stamp(file: &Path) -> Option<Stamp> {
+    fs::metadata(file).ok().map(|found| (found.len(), found.modified().ok()))
+}
+
+pub(super) struct NgramTables {
+    /// By layer, each table and the width of its embeddings.
+    tables: BTreeMap<usize, (NgramTable, usize)>,
+    /// The tables' files as they were when opened.
+    files: BTreeMap<PathBuf, Stamp>,
+}
 
 impl NgramTables {
     pub(super) fn open(spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Self, LoadError> {
-        let mut tables = BTreeMap::new();
+        let (mut tables, mut files) = (BTreeMap::new(), BTreeMap::new());
         for layer in layers {
             if let Some(ngrams) = &spec.layers()[layer].ngrams {
+                for shard in table_shards(spec, layer) {
+                    if let Some(place) = tensors.get(&shard.name).and_then(|view| view.bytes.place()) {
+                        files.extend(stamp(place.file).map(|opened| (place.file.to_path_buf(), opened)));
+                    }
+                }
                 let table = NgramTable::read(spec, layer, tensors)?;
                 tables.insert(layer, (table.expect("a layer with n-grams has a table"), ngrams.width()));
             }
         }
-        Ok(Self(tables))
+        Ok(Self { tables, files })
+    }
+
+    /// A file that was moved or deleted is still open, so it does not count.
+    fn changed_file(&self) -> Option<&Path> {
+        let changed = self.files.iter().find(|(file, opened)| stamp(file).is_some_and(|now| now != **opened));
+        changed.map(|(file, _)| file.as_path())
     }
 
     /// By layer, the embeddings of the rows of `chunks`. `history` has the [`history_tokens`] before each chunk.
@@ -51,7 +88,13 @@ impl NgramTables {
                 joined.iter().flat_map(|(first, tokens)| (*first..tokens.len()).map(|last| &tokens[..=last]));
             Ok((*layer, kernels.upload(read(table, *width, &contexts.collect::<Vec<_>>())?, *width)))
         };
-        self.0.iter().map(embed).collect()
+        let rows = self.tables.iter().map(embed).collect::<Result<BTreeMap<_, _>, DecodeError>>()?;
+        // Checked last, so that a write during the reads is noticed too.
+        if let Some((file, &token)) = self.changed_file().zip(chunks.iter().find_map(|chunk| chunk.tokens.first())) {
+            let why = ReadError::Io { file: file.into(), why: "the file changed after the model was loaded".into() };
+            return Err(DecodeError::Embedding { token, why });
+        }
+        Ok(rows)
     }
 }
 

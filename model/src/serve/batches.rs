@@ -33,7 +33,7 @@ use crate::{
     lossy::ReducedPrompt,
     nn::{
         adapter::BatchAdapters,
-        batch::{BatchInput, CHUNK_ROWS, SequenceChunk, Want},
+        batch::{BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Want},
         journal::{Journal, Journaled},
         ngrams::history_tokens,
     },
@@ -473,6 +473,9 @@ impl Batches {
     }
 
     fn fail(&mut self, entries: Vec<BatchEntry>, error: EngineError) {
+        if matches!(error, EngineError::Decode(DecodeError::Embedding { .. })) {
+            self.state.has_unreadable_trunk.store(true, Ordering::Relaxed);
+        }
         let chunks: Vec<_> = entries.iter().map(|entry| entry.chunk).collect();
         entries.iter().for_each(|entry| self.admission.left_batch(entry.session));
         match self.scheduler.failed(&chunks).and_then(|id| Some((id, self.requests.remove(&id)?))) {

@@ -185,6 +185,12 @@ impl Engine {
         state.watchdog.unless_hung(state.ended()).await;
     }
 
+    /// Whether a step has failed because trunk weights that stay on disk had changed or could not be read.
+    #[doc(hidden)]
+    pub fn has_unreadable_trunk(&self) -> bool {
+        self.queue.state.has_unreadable_trunk.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Why the compute thread has ended, if a fault ended it.
     pub fn fault(&self) -> Option<String> {
         self.queue.state.fault()

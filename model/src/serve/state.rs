@@ -150,6 +150,7 @@ pub(crate) struct EngineState {
     pub(crate) watchdog: Watchdog,
     pub(crate) busy: Busy,
     pub(crate) active_sessions: AtomicUsize,
+    pub(crate) has_unreadable_trunk: AtomicBool,
     pipeline_depth: AtomicUsize,
     is_shut_down: AtomicBool,
     /// Whether the compute thread has ended and dropped all tensors.
@@ -188,6 +189,7 @@ impl EngineState {
             watchdog: Watchdog::default(),
             busy: Busy::default(),
             active_sessions: AtomicUsize::new(0),
+            has_unreadable_trunk: AtomicBool::new(false),
             pipeline_depth,
             is_shut_down: AtomicBool::new(false),
             has_ended: watch::Sender::new(false),

@@ -98,6 +98,7 @@ impl Driver {
             unleased_bytes,
             adapter_bytes: 0,
             adapter_bytes_loaded: 0,
+            has_unreadable_trunk: false,
             lost_engine: None,
         }
     }
@@ -380,6 +381,7 @@ fn an_idle_node_repeats_its_pass_only_after_a_change_or_a_failure() {
         unleased_bytes: 0,
         adapter_bytes: 0,
         adapter_bytes_loaded: 0,
+        has_unreadable_trunk: false,
         lost_engine: None,
     };
     let mut now = Instant::now();

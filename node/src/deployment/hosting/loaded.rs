@@ -334,6 +334,10 @@ impl Loaded {
         self.0.engines.borrow().values().map(|model| &model.engine).find(|engine| engine.is_stopped()).cloned()
     }
 
+    pub(super) fn has_unreadable_trunk(&self) -> bool {
+        self.0.engines.borrow().values().any(|model| model.engine.has_unreadable_trunk())
+    }
+
     pub(super) fn hosted(&self) -> Vec<Hosted> {
         self.0.engines.borrow().values().cloned().collect()
     }

@@ -138,6 +138,8 @@ impl Driver {
     pub(super) async fn stop_engines(&self) {
         if let Some(engine) = self.node.loaded.stopped() {
             warn!(fault = engine.fault(), "a compute thread has stopped; restarting the model's engines");
+        } else if self.node.loaded.has_unreadable_trunk() {
+            warn!("an n-gram table has changed on disk or cannot be read; restarting the model's engines");
         }
         self.node.loaded.clear();
         self.waiting.send_replace(Vec::new());

@@ -143,6 +143,7 @@ impl Driver {
             unleased_bytes: self.lease.unleased_bytes(),
             adapter_bytes: *adapters.reserved().borrow(),
             adapter_bytes_loaded: adapters.loaded_bytes(),
+            has_unreadable_trunk: self.node.loaded.has_unreadable_trunk(),
             lost_engine: stopped
                 .map(|model| model.engine.fault().unwrap_or_else(|| "it has stopped, see the log".into())),
         }
@@ -176,7 +177,8 @@ impl Driver {
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
             let is_pressed = || *offer.allowance().borrow() != Allowance::default();
-            let has_work = || !is_resting || is_pressed() || loaded.stopped().is_some();
+            let has_work =
+                || !is_resting || is_pressed() || loaded.stopped().is_some() || loaded.has_unreadable_trunk();
             let mut running =
                 Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
             let ended = loop {

@@ -54,7 +54,8 @@ impl Machine {
         sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
     }
 
-    /// Whether the engines run other layers than the log asks for, one of them is lost, or a GPU lacks its reserved context.
+    /// Whether the engines run other layers than the log asks for, one of them is lost or cannot read its trunk, or a GPU lacks
+    /// its reserved context.
     pub(super) fn is_restart_due(&self) -> bool {
         let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
         started.is_some_and(|(model, survey)| {
@@ -63,6 +64,7 @@ impl Machine {
                 stage.is_some_and(|role| pool < self.planned_kv_tokens(model, index, role))
             };
             self.around.lost_engine.is_some()
+                || self.around.has_unreadable_trunk
                 || self.gpu_pools.iter().any(is_short)
                 || self.wanted_roles(model, survey) != self.roles
         })

@@ -45,6 +45,8 @@ pub struct Surroundings {
     /// The memory that adapters have asked for, and the memory that they use.
     pub adapter_bytes: u64,
     pub adapter_bytes_loaded: u64,
+    /// Whether an engine's n-gram table has changed on disk or failed a read.
+    pub has_unreadable_trunk: bool,
     /// The fault by which a compute thread has ended.
     pub lost_engine: Option<String>,
 }
