@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::weights::internal::table_layer;
 use coel_model::weights::packed::Encoding;
 use coel_model::weights::parts::{Part, TensorRange};
 use serde_json::Value;
@@ -71,6 +72,11 @@ pub(super) struct Sample {
     group: Group,
 }
 
+/// An n-gram table has far more weights than the rest of the trunk, but a token reads only a few of its rows.
+fn is_table(part: &Part) -> bool {
+    table_layer(&part.kind.to_string()).is_some()
+}
+
 fn elements(tensor: &TensorRange) -> u64 {
     tensor.shape.iter().map(|side| *side as u64).product()
 }
@@ -86,7 +92,7 @@ impl Sample {
     /// The samples for `files`, whose headers agree.
     pub fn choose(files: &[&[Part]]) -> Vec<Self> {
         let mut groups: [Vec<Self>; 4] = Default::default();
-        for (part, own) in files[0].iter().enumerate() {
+        for (part, own) in files[0].iter().enumerate().filter(|(_, own)| !is_table(own)) {
             for (tensor, range) in own.tensors.iter().enumerate() {
                 let group = match files.iter().any(|parts| parts[part].tensors[tensor].is_packed()) {
                     true if own.expert().is_some() => Group::Experts,
@@ -180,7 +186,7 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
 pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32; 2] {
     let [experts, trunk] = [Group::Experts, Group::Trunk].map(|group| {
         let parts = file.parts.iter().filter(|part| part.expert().is_some() == (group == Group::Experts));
-        let tensors = parts.flat_map(|part| &part.tensors);
+        let tensors = parts.filter(|part| !is_table(part)).flat_map(|part| &part.tensors);
         let count: u64 = tensors.clone().map(elements).sum();
         let sum: f64 = tensors.map(|tensor| elements(tensor) as f64 * nominal_error(tensor)).sum();
         let ratios = samples.iter().enumerate().filter_map(|(index, sample)| {
@@ -191,4 +197,28 @@ pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32;
         (count > 0).then(|| (sum / count as f64 * median(ratios.collect()).unwrap_or(1.0)) as f32)
     });
     [experts.or(trunk), trunk].map(Option::unwrap_or_default)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use coel_model::weights::parts::parts;
+
+    use super::*;
+
+    #[test]
+    fn ngram_tables_are_not_sampled_and_add_no_error() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf/qwen4-exp.gguf");
+        let mut all = parts(&Checkpoint::open(&path).unwrap());
+        let tables: Vec<Part> = all.iter().filter(|part| is_table(part)).cloned().collect();
+        assert!(!tables.is_empty() && Sample::choose(&[tables.as_slice()]).is_empty());
+        let nominal = |parts: &[Part]| {
+            let file = Sampled { parts, values: Vec::new() };
+            errors(&[], &file, &file).map(f32::to_bits)
+        };
+        let before = nominal(&all);
+        all.iter_mut().filter(|part| is_table(part)).for_each(|part| part.tensors[0].bytes /= 4);
+        assert_eq!(nominal(&all), before);
+    }
 }
