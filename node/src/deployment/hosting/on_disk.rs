@@ -2,8 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coel_store::Blobs;
+use coel_model::weights::internal::table_layer;
 use coel_store::blobs::Pinned;
+use coel_store::{BlobEntry, BlobError, Blobs};
+use coel_transfer::exact::verify_if_changed;
 use coel_transfer::sources::Priority;
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -50,6 +52,9 @@ impl HostingHandles {
         progress: &DiskProgress,
     ) -> Result<(), HostingError> {
         let blobs = part.blobs()?;
+        let is_table = table_layer(&part.kind.to_string()).is_some();
+        let verify: fn(&Blobs, &BlobEntry) -> Result<(), BlobError> =
+            if is_table { verify_if_changed } else { Blobs::verify };
         // The first check may find damage, which the second fetch repairs.
         for _ in 0..2 {
             // Downloads for serving go first.
@@ -57,7 +62,7 @@ impl HostingHandles {
             let _turn = checks.acquire().await;
             let mut is_sound = true;
             for (_, blob) in &blobs {
-                is_sound &= self.fetcher.held(&part.what, blob, Blobs::verify).await?.is_some();
+                is_sound &= self.fetcher.held(&part.what, blob, verify).await?.is_some();
             }
             if is_sound {
                 progress.done.fetch_add(blobs.iter().map(|(_, blob)| blob.bytes).sum(), Ordering::Relaxed);
