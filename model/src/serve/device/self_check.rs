@@ -388,7 +388,8 @@ mod tests {
                 model.trunk = disturbed(&model.trunk, &spec, case.trunk, case.head);
                 // The router is exact in all cases, and its noise is too small to show beside quantization.
                 // A selection bias never shows, because it must not change a choice.
-                let is_excused = spec.shape[0] == EXPERTS && (case.tolerance > 1e-3 || spec.shape.len() == 1);
+                let is_excused = (spec.shape[0] == EXPERTS && case.tolerance > 1e-3)
+                    || spec.name.ends_with(".e_score_correction_bias");
                 assert!(is_excused || verdict(&model).is_err(), "{}: {}", case.name, spec.name);
             }
             for index in 0..EXPERTS {
