@@ -4,6 +4,7 @@ use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::model::TextModel;
 use coel_model::text::sampling::SamplingPreferences;
 use coel_model::weights::config::ModelSpec;
+use coel_model::weights::internal::table_shards;
 use coel_model::weights::layout::trunk_tensors;
 use serde::Serialize;
 
@@ -102,7 +103,24 @@ impl ModelDetails {
 
 fn parameters(spec: &ModelSpec) -> u64 {
     let config = spec.config();
-    let trunk: usize = trunk_tensors(spec).iter().map(|tensor| tensor.shape.iter().product::<usize>()).sum();
+    let tables = (0..spec.layers().len()).flat_map(|layer| table_shards(spec, layer));
+    let trunk: usize = tables.chain(trunk_tensors(spec)).map(|tensor| tensor.shape.iter().product::<usize>()).sum();
     let sparse_layers = spec.layers().iter().filter(|layer| layer.experts().is_some()).count();
     (trunk + sparse_layers * config.num_experts * 3 * config.hidden_size * config.moe_intermediate_size) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_model::weights::parts::part_kinds;
+
+    use super::*;
+
+    #[test]
+    fn the_parameter_count_includes_ngram_tables() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../model/tests/families/qwen4-exp/config.json");
+        let spec = ModelSpec::parse(&std::fs::read_to_string(path).unwrap()).unwrap();
+        let tensors = part_kinds(&spec).into_iter().flat_map(|(_, tensors)| tensors);
+        let stored: usize = tensors.map(|tensor| tensor.shape.iter().product::<usize>()).sum();
+        assert_eq!(parameters(&spec), stored as u64);
+    }
 }
