@@ -115,7 +115,7 @@ pub(in crate::cli) struct Train {
     /// LoRA alpha [default: twice the rank].
     #[arg(long, value_name = "NUMBER", help_heading = TRAINING)]
     alpha: Option<f32>,
-    /// Train each layer's most used experts, until they have this percent of its gate weight on the data. 0 trains only attention.
+    /// Train each layer's most used experts, until they have this percent of its gate weight on the data. 0 trains no routed experts.
     #[arg(long, value_name = "PERCENT", help_heading = TRAINING, default_value_t = Settings::default().expert_share)]
     expert_share: u8,
     /// Weight of the KL divergence from the base model on general text; 0 trains without general text.
