@@ -188,7 +188,7 @@ impl Engine {
     /// Whether a step has failed because trunk weights that stay on disk had changed or could not be read.
     #[doc(hidden)]
     pub fn has_unreadable_trunk(&self) -> bool {
-        self.queue.state.has_unreadable_trunk.load(std::sync::atomic::Ordering::Relaxed)
+        self.queue.state.has_unreadable_trunk.load(Ordering::Relaxed)
     }
 
     /// Why the compute thread has ended, if a fault ended it.
