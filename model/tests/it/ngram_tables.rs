@@ -71,11 +71,15 @@ fn rows_are_read_from_blobs_as_they_are_needed() {
         if cfg!(unix) {
             let shard = dir.path().join("table.1.2");
             let bytes = fs::read(&shard).unwrap();
+            assert!(!engine.has_unreadable_trunk());
             fs::write(&shard, []).unwrap();
             let error = logits(&engine, 2).unwrap_err().to_string();
             assert!(error.contains("table.1.2"), "{error}");
-            fs::write(&shard, bytes).unwrap();
-            assert!(logits(&engine, 2).unwrap() == logits(&expected, 2).unwrap(), "{precision}, after a repair");
+            assert!(engine.has_unreadable_trunk());
+            fs::write(&shard, vec![0; bytes.len()]).unwrap();
+            fs::File::options().write(true).open(&shard).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            let error = logits(&engine, 2).unwrap_err().to_string();
+            assert!(error.contains("table.1.2: the file changed"), "{error}");
         }
     }
 }
