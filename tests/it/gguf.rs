@@ -185,7 +185,8 @@ async fn every_command_refuses_an_unsupported_architecture_before_any_weights() 
 #[tokio::test]
 async fn ngram_and_routing_tables_are_pulled_exported_and_imported_as_the_same_model() {
     let _turn = turn().await;
-    let (goldens, folder) = (fixture().join("../tests/gguf"), tempfile::tempdir().unwrap());
+    let goldens = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf");
+    let folder = tempfile::tempdir().unwrap();
     let published = Published { folder, hub: Hub::start(REPOSITORY, &goldens).await.unwrap() };
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(published.node("a")).await.unwrap();

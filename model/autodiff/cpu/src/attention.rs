@@ -4,7 +4,10 @@
 
 use std::ops::Range;
 
-use crate::{Threads, heads::Heads};
+use self::heads::Heads;
+use crate::Threads;
+
+pub(crate) mod heads;
 
 /// Queries in a block.
 pub const QUERIES: usize = 48;

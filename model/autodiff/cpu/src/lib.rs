@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`experts`] | a layer's routed experts |
 //! | [`attention`] | causal attention over sequences that share prefixes |
-//! | `heads` | its loops, with sinks and masks |
+//! | `attention::heads` | its loops, with sinks and masks |
 //! | `delta_rule` | the recurrence of a delta net over such sequences |
 //! | `activation` | the activations of gated blocks |
 //! | [`linear`] | a frozen projection with a low-rank update |
@@ -23,7 +23,6 @@ mod activation;
 pub mod attention;
 mod delta_rule;
 pub mod experts;
-mod heads;
 mod isa;
 mod lanes;
 pub mod linear;
@@ -38,8 +37,8 @@ mod threads;
 pub mod internal {
     pub use crate::{
         activation::Gating,
+        attention::heads::{Heads, Mask},
         delta_rule::DeltaRule,
-        heads::{Heads, Mask},
         rotary::rotate_heads,
     };
 }
