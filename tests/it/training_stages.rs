@@ -259,7 +259,8 @@ async fn under_an_expert_split_a_willing_node_fetches_the_experts_that_it_lacks(
 async fn the_local_node_reads_token_tables_for_a_stage_elsewhere() {
     let _turn = turn().await;
     for family in ["deepseek-v4", "qwen4-exp"] {
-        let (work, model) = (Work::new(), fixture().with_file_name("tests").join("families").join(family));
+        let work = Work::new();
+        let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families").join(family);
         let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
         for (name, flags) in [("a", &[][..]), ("b", &["--train-memory", "0"])] {
             mesh.add(node(name, shares().percent(100), flags)).unwrap();
