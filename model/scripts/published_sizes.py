@@ -254,7 +254,10 @@ def figures(coel: str, name: str, folder: Path) -> Iterator[Figure]:
     yield "table", found.get("table_bytes", 0), table
     yield "KV per token", found["kv_bytes_per_token"], kv
     yield "state", found["state_bytes_per_sequence"], state
-    if "quantization_config" not in text and experts:
+    if shape.model_type == "qwen3_vl_moe_text":
+        # Its experts are stored transposed, and cannot be sliced (docs/models.md).
+        yield "offers q4", found["experts"]["base"] is not None, False
+    elif "quantization_config" not in text and experts:
         yield "experts at q4", found["experts"]["base"], experts * 4.5 / 16
 
     # The sizes of pools and buffers are coel's choice, so `plan` only has to agree with `inspect` on them.
