@@ -35,6 +35,7 @@ MODELS: Json = json.loads((HERE / "published_sizes.json").read_text())
 TOLERANCE = 0.02
 # Rows that only nearby positions read are reserved for one token in this many.
 WINDOW_SHARE = 32
+PAGE_TOKENS = 32
 KV_TOKENS = 4096
 READ_GB_S = 60
 SHARD_BYTES = 16 << 30
@@ -195,7 +196,8 @@ def cache_bytes(text: Any) -> tuple[float, float]:
             rows += (text.head_dim + text.index_head_dim) / text.compress_rates[kind]
             inputs += 4 * (text.head_dim + text.index_head_dim)
         elif kind == "heavily_compressed_attention":
-            rows += text.head_dim / text.compress_rates[kind]
+            # A page has space for a whole row, even if no group ends on it.
+            rows += text.head_dim / min(text.compress_rates[kind], PAGE_TOKENS)
             inputs += 2 * text.head_dim
     inputs += sum(text.hc_count * text.hidden_size for _ in getattr(text, "ple_layer_ids", []))
     return 2 * (rows + inputs / WINDOW_SHARE), 4 * state
@@ -246,6 +248,8 @@ def figures(coel: str, name: str, folder: Path) -> Iterator[Figure]:
         sum(it.size for it in tensors if it.part == part) for part in ("trunk", "experts", "table")
     )
     shape = model.config.get_text_config()
+    # In a multimodal model, the outer configuration decides.
+    shape.tie_word_embeddings = model.config.tie_word_embeddings
     kv, state = cache_bytes(shape)
 
     found = ask(coel, "model", "inspect", folder, "--memory", "1GB", "--kv-tokens", str(KV_TOKENS))
