@@ -21,7 +21,7 @@ MODELS = HERE.parents[1] / "model/tests"
 # Uploads are bounded too, because CubeCL waits for the device after every 64.
 LIMITS = {"sync": 4, "download": 3, "upload": 7}
 # Side caches have page tables of their own, and pooled groups have angles. Hash routes and n-grams come from the host.
-MORE_UPLOADS = {"qwen4-exp.gguf": 11, "deepseek-v4-fp4.gguf": 15}
+MORE_UPLOADS = {"qwen4-exp.gguf": 8, "deepseek-v4-fp4.gguf": 13}
 # No model ends its text early after this prompt.
 PROMPT, TOKENS = "b", 5
 # Deeper than that interval.
