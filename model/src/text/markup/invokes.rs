@@ -123,6 +123,10 @@ impl Invokes {
         while after_tag(rest, end) == Err(NoCall::Never) {
             let (name, attributes, begun) = opening(rest, open)?;
             let (value, after) = closed_value(begun, close, [open, end])?;
+            // Text cannot spell DeepSeek's tags, so this value has run into a later parameter or call.
+            if self.is_typed && (value.contains(open) || value.contains(close)) {
+                return Err(NoCall::Never);
+            }
             written.push((name, attributes, value));
             rest = after;
         }

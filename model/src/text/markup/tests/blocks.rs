@@ -116,6 +116,16 @@ fn a_block_that_is_no_call_is_text_as_it_was_written() {
 }
 
 #[test]
+fn a_malformed_deepseek_call_does_not_merge_its_parameters() {
+    let [a, b] = ["a", "b"].map(|name| dsml_parameter(name, true, "x"));
+    let unclosed = a.replace("</@parameter>", "\n");
+    for body in [format!("{a},{b}"), format!("{a}\n<@invoke name=\"now\">\n{b}"), unclosed + &b, a + "</@parameter>"] {
+        let block = in_dsml("now", &body);
+        Prompt::new(&DEEPSEEK_4, None).check(&format!("</think>{block}"), &json!([["text", block.trim()]]));
+    }
+}
+
+#[test]
 fn values_keep_their_white_space_tags_and_types() {
     let city = "\n </parameter>, </invoke></tool_call></minimax:tool_call></think>\n";
     let body = |city| format!("<parameter name=\"city\">{city}</parameter><parameter name=\"days\">5</parameter>");
