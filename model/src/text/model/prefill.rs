@@ -8,6 +8,17 @@ use crate::text::markup::gemma::{CLOSE_CHANNEL, LABEL, OPEN_CHANNEL};
 use crate::text::markup::harmony::{CHANNEL, END, MESSAGE, START};
 
 impl TextModel {
+    /// `<think>` and `</think>`, with the line breaks that the model writes around them.
+    #[doc(hidden)]
+    pub fn think_tags(&self) -> [String; 2] {
+        let ((open, close), newline) = (THOUGHT, if self.has_bare_tags() { "" } else { "\n" });
+        [[open, newline].concat(), [newline, close, newline, newline].concat()]
+    }
+
+    fn has_bare_tags(&self) -> bool {
+        self.tokenizer.markers().is_some_and(|markers| matches!(markers.markup, Markup::Kimi | Markup::Dsml))
+    }
+
     /// Appends the reasoning and the content of `prefill` to a prompt from [`render`](Self::render). Returns whether the prompt
     /// now ends inside `<think>`, which the reply's text then lacks.
     pub fn open_reply(&self, prompt: &mut String, prefill: Option<&Message>) -> bool {
@@ -21,14 +32,12 @@ impl TextModel {
             let open = format!("{OPEN_CHANNEL}{LABEL}");
             let is_open = prompt.ends_with(&open);
             (open, format!("\n{CLOSE_CHANNEL}"), String::new(), is_open)
-        } else if matches!(markup, Some(Markup::Kimi | Markup::Dsml)) {
-            if prefill.is_some_and(|message| message.reasoning.is_some()) {
+        } else {
+            if self.has_bare_tags() && prefill.is_some_and(|message| message.reasoning.is_some()) {
                 prompt.truncate(prompt.trim_end_matches(THOUGHT.1).len());
             }
-            (THOUGHT.0.into(), THOUGHT.1.into(), String::new(), prompt.trim_end().ends_with(THOUGHT.0))
-        } else {
-            let is_open = prompt.trim_end().ends_with(THOUGHT.0);
-            (format!("{}\n", THOUGHT.0), format!("\n{}\n\n", THOUGHT.1), String::new(), is_open)
+            let [open, close] = self.think_tags();
+            (open, close, String::new(), prompt.trim_end().ends_with(THOUGHT.0))
         };
         if let Some(reasoning) = prefill.and_then(|message| message.reasoning.as_ref()) {
             if !std::mem::replace(&mut is_open, true) {

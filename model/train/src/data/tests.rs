@@ -14,11 +14,20 @@ const SHOWN: &str = "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n«He
 
 /// The bundled model's text side, with another template if one is given.
 fn text_model(template: Option<&str>) -> TextModel {
+    with_tokens(template, &[])
+}
+
+/// The same with more control tokens.
+fn with_tokens(template: Option<&str>, tokens: &[&str]) -> TextModel {
     let dir = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../fixture"));
     let names = ["config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
     let mut files = BTreeMap::from(names.map(|name| (name.to_owned(), fs::read(dir.join(name)).unwrap())));
     files.extend(template.map(|template| (names[3].to_owned(), template.into())));
-    TextModel::from_files(ModelSpec::from_bytes(&files["config.json"]).unwrap().config(), &files).unwrap()
+    let [mut config, mut tokenizer] = [0, 2].map(|file| serde_json::from_slice::<Value>(&files[names[file]]).unwrap());
+    config["vocab_size"] = json!(config["vocab_size"].as_u64().unwrap() + tokens.len() as u64);
+    tokenizer["additional_special_tokens"] = json!(tokens);
+    files.insert(names[2].to_owned(), tokenizer.to_string().into());
+    TextModel::from_files(ModelSpec::parse(&config.to_string()).unwrap().config(), &files).unwrap()
 }
 
 fn read(name: &str, bytes: impl AsRef<[u8]>) -> Dataset {
@@ -351,5 +360,22 @@ fn text_takes_precedence_over_a_query_or_a_problem() {
         assert_eq!(shown(&text, &record.to_string()), SHOWN);
         record["text"] = "one two".into();
         assert_eq!(shown(&text, &record.to_string()), shown(&text, r#"{"text": "one two"}"#));
+    }
+}
+
+#[test]
+fn kimi_learns_reasoning_without_line_breaks_around_its_tags() {
+    let markers = ["calls_section_begin", "calls_section_end", "call_begin", "call_end", "call_argument_begin"]
+        .map(|name| format!("<|tool_{name}|>"));
+    let record = json!({"messages": [{"role": "user", "content": "A"}, {"role": "assistant", "content": "B", "reasoning": "R"}]});
+    for (earlier, open, expected) in [
+        ("<think></think>", "", "«<think>R</think>B.»"),
+        ("<think></think>", "<think>", "<think>«R</think>B.»"),
+        ("", "<think>", "<think>«R</think>B.»"),
+    ] {
+        let turns = "{% for m in messages %}{{ m.role }}:{{ '@' if m.role == 'assistant' }}{{ m.content }}<|im_end|>{% endfor %}";
+        let template = format!("{}assistant:{open}", turns.replace('@', earlier));
+        let text = with_tokens(Some(&template), &markers.each_ref().map(String::as_str));
+        assert_eq!(brief(&text, &record.to_string()), format!("user:A.assistant:{expected}"));
     }
 }

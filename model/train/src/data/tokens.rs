@@ -26,7 +26,7 @@ const WINDOW_TOKENS_MAX: usize = 512;
 /// A few short texts are split into about this many windows, so that one can be held out.
 const WINDOWS_MIN: usize = 10;
 const WINDOW_TOKENS_MIN: usize = 32;
-const THINK: [&str; 2] = ["<think>", "\n</think>\n\n"];
+const THINK: [&str; 2] = ["<think>", "</think>"];
 
 /// Turns records into examples, and collects what is worth telling about them.
 pub(crate) struct Encoder<'a> {
@@ -220,7 +220,7 @@ impl<'a> Encoder<'a> {
     /// `reply` with the reasoning of its `message`. Many templates drop that from a finished turn, or do not know of it. It is then
     /// written between the tags that serving reads for every model, unless the `prompt` has turned thinking off.
     fn with_reasoning(&self, prompt: &str, reply: String, message: &Message) -> String {
-        let (open, close) = (THINK[0], THINK[1].trim());
+        let ([open, close], [opening, closing]) = (THINK, self.text.think_tags());
         let (inline, answer) = message.content.split_once(close).unwrap_or(("", &message.content));
         let reasoning = message.reasoning.as_deref().unwrap_or(inline.trim_start().trim_start_matches(open)).trim();
         let shown = without_breaks(&reply);
@@ -229,11 +229,11 @@ impl<'a> Encoder<'a> {
         if before_answer.contains(reasoning) || prompt.trim_end().ends_with(close) {
             return reply;
         }
-        let opening = if prompt.trim_end().ends_with(open) { String::new() } else { format!("{open}\n") };
+        let opening = if prompt.trim_end().ends_with(open) { "" } else { &opening };
         let rest = [open, close]
             .iter()
             .fold(reply.trim_start(), |rest, tag| rest.strip_prefix(tag).unwrap_or(rest).trim_start());
-        [opening.as_str(), &self.text.tokenizer.plain(reasoning), THINK[1], rest].concat()
+        [opening, &self.text.tokenizer.plain(reasoning), &closing, rest].concat()
     }
 
     /// The prompt for message `index`, and the tokens that the model would generate for it, with the one that ends the turn.
@@ -253,8 +253,8 @@ impl<'a> Encoder<'a> {
         let reasoning = tokenizer.plain(message.reasoning.as_deref().unwrap_or_default());
         // Some templates open the reasoning in the prompt, and leave it out of the history.
         let (before, thought) = match prompt.trim_end().strip_suffix(THINK[0]) {
-            Some(before) if !whole.starts_with(&prompt) && !message.content.contains(THINK[1].trim()) => {
-                (before, reasoning + THINK[1])
+            Some(before) if !whole.starts_with(&prompt) && !message.content.contains(THINK[1]) => {
+                (before, reasoning + self.text.think_tags()[1].as_str())
             }
             _ => (prompt.as_str(), String::new()),
         };
