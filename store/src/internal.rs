@@ -1,6 +1,6 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
-pub use crate::blobs::background::{blob_changes, spare_room_bytes};
+pub use crate::blobs::background::{blob_changes, partial_bytes, spare_room_bytes};
 pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;

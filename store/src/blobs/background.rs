@@ -23,6 +23,14 @@ pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
     room(found.used_bytes, found.available_bytes, usage)
 }
 
+/// The disk space that unfinished blobs take so far. Their files are sparse.
+pub fn partial_bytes(blobs: &Blobs) -> u64 {
+    let files = quota::files(&blobs.0.partial).unwrap_or_default().into_iter();
+    files
+        .filter_map(|(name, _)| Some(coel_os::file::Stamp::of(&blobs.0.partial.join(name)).ok()?.allocated_bytes))
+        .sum()
+}
+
 /// As for `df`, a file system's size is what is used plus what is available. Reserved blocks are neither.
 fn room(used_bytes: u64, available_bytes: u64, quota: Usage) -> u64 {
     let free_bytes = used_bytes.saturating_add(available_bytes).div_ceil(FREE_PARTS).max(Blobs::RESERVE_BYTES);

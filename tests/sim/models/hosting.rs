@@ -93,6 +93,7 @@ impl Driver {
             log_changes: facts.state.applied.index,
             // The offer lists the blobs, and no file is lost unannounced.
             disk_changes: 0,
+            space_bytes: None,
             facts,
             leased_bytes,
             unleased_bytes,
@@ -377,6 +378,7 @@ fn an_idle_node_repeats_its_pass_only_after_a_change_or_a_failure() {
         },
         log_changes: 0,
         disk_changes,
+        space_bytes: None,
         leased_bytes: 0,
         unleased_bytes: 0,
         adapter_bytes: 0,

@@ -16,6 +16,9 @@ pub struct StageOffer {
     /// Its smallest KV pool, if plans may reserve a larger one. `None` if the pool has the size in its offer.
     #[serde(default)]
     pub kv_tokens_min: Option<u32>,
+    /// The disk space that the model may take without `--disk`, including what it has there. `None` sets no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space_bytes: Option<u64>,
 }
 
 /// What one device can give a stage.

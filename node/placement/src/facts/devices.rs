@@ -33,17 +33,19 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    let disk =
-        sizes.offered_disk(&Offer { disk_bytes: offer.disk_bytes, ..Offer::default() }, false).filter(|_| !has_all);
+    let (disk_bytes, pages) = (offer.disk_bytes.or(stage_offer.space_bytes), offer.disk_bytes.is_some());
+    let disk = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(|_| !has_all);
     let each = (0..).zip(devices).map(|(index, device)| Device {
         slot: Slot::new(node, index),
         memory_bytes: device.memory_bytes,
         fixed_bytes_max: device.fixed_bytes_max,
         disk_bytes: disk.map(|bytes| {
             let weights = u128::from(bytes.saturating_sub(sizes.files_bytes()));
-            (weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
+            // Without paging, the other devices store at most their memory, which leaves the rest for a table.
+            let rest = if pages { 0 } else { weights.saturating_sub(memory - u128::from(device.memory_bytes)) };
+            rest.max(weights * u128::from(device.memory_bytes) / memory.max(1)) as u64
         }),
-        pages: offer.disk_bytes.is_some(),
+        pages,
         kv_tokens: stage_offer.kv_tokens_min.map_or(offer.kv_tokens, u64::from) as usize,
         grows_kv: stage_offer.kv_tokens_min.is_some(),
         kv: offer.kv.unwrap_or(KvPrecision::F32),
@@ -65,7 +67,7 @@ pub(crate) fn sole_device(
     let offer = Offer { trunk, ..sizes.offer(limits, Precision::Exact) };
     let (memory_bytes, fixed_bytes_max) = (offer.memory_bytes, limits.fixed_budget().1);
     let devices = vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }];
-    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), kv_tokens_min: None };
+    let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(limits), ..StageOffer::default() };
     devices_of(sizes, node, (&offer, &stage_offer), has_all, precisions).remove(0)
 }
 

@@ -255,7 +255,7 @@ impl<'a> Needs<'a> {
             let Device { memory_bytes, fixed_bytes_max, .. } = device;
             let devices =
                 vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }; budget.device_count()];
-            let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits), kv_tokens_min: None };
+            let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits), ..StageOffer::default() };
             Some(devices_of(sizes, node, (&offer, &stage_offer), is_complete, self.precisions))
         });
         let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());

@@ -250,7 +250,7 @@ impl Mesh {
             ];
             facts.stage_offers.insert(
                 node,
-                Arc::new(StageOffer { devices, trunk: sizes.trunk_bounds(&limits), kv_tokens_min: None }),
+                Arc::new(StageOffer { devices, trunk: sizes.trunk_bounds(&limits), ..StageOffer::default() }),
             );
             facts.round_trips_us.insert(node, 100 + 900 * (node.0 as u32 % 3));
         }

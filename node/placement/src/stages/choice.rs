@@ -47,19 +47,20 @@ pub(crate) struct Decision {
 
 /// The devices cannot hold the model in either mode.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the model does not fit {devices} device(s), even split by layers: its weights and KV cache need {} at the lowest accepted \
-     precision, and the budgets hold at most {layers_held} of its {layers} layers in {}; raise --memory on a node, add a node, \
-     accept a lower precision, lower --kv-tokens{}",
-    Size(*.needed_bytes), Size(*.memory_bytes), if *.is_dense { "" } else { " or give a node --disk" }
-)]
-pub(crate) struct NoChain {
-    devices: usize,
-    needed_bytes: u64,
-    memory_bytes: u64,
-    layers_held: usize,
-    layers: usize,
-    is_dense: bool,
+pub(crate) enum NoChain {
+    #[error(
+        "the model does not fit {devices} device(s), even split by layers: its weights and KV cache need {} at the lowest \
+         accepted precision, and the budgets hold at most {layers_held} of its {layers} layers in {}; raise --memory on a node, \
+         add a node, accept a lower precision, lower --kv-tokens{}",
+        Size(*.needed_bytes), Size(*.memory_bytes), if *.is_dense { "" } else { " or give a node --disk" }
+    )]
+    Budgets { devices: usize, needed_bytes: u64, memory_bytes: u64, layers_held: usize, layers: usize, is_dense: bool },
+    #[error(
+        "the nodes have too little free disk space: the model needs {}, and one node must hold its n-gram table ({}) beside \
+         its layers; the nodes that are short have at most {}; free some space, use --data on a larger disk, or add a node",
+        Size(*.needed_bytes), Size(*.table_bytes), Size(*.space_bytes)
+    )]
+    Space { needed_bytes: u64, table_bytes: u64, space_bytes: u64 },
 }
 
 impl StageInput<'_> {
@@ -99,7 +100,19 @@ impl StageInput<'_> {
             let is_incumbent = self.incumbents.iter().any(Stages::is_empty);
             return Ok(Decision { mode: Mode::Whole(BTreeSet::new()), is_incumbent, merit: None });
         }
-        Err(planner.no_chain())
+        Err(self.lack_of_space().unwrap_or_else(|| planner.no_chain()))
+    }
+
+    /// The error to give if the model would fit with more free disk space.
+    fn lack_of_space(&self) -> Option<NoChain> {
+        let mut ample = self.clone();
+        let space_bytes =
+            ample.devices.iter_mut().filter(|it| !it.pages).filter_map(|it| it.disk_bytes.take()).max()?;
+        ample.decide().is_ok().then(|| NoChain::Space {
+            needed_bytes: self.sizes.stored_trunk_bytes(Precision::Q4) + self.sizes.experts_bytes(Precision::Q4),
+            table_bytes: self.sizes.table_bytes(Precision::Q4),
+            space_bytes,
+        })
     }
 
     /// Whether the model can be served in either mode, if need be from disk.
@@ -307,7 +320,7 @@ impl Planner<'_> {
         let mut by_size: Vec<usize> = self.devices().collect();
         by_size.sort_by_key(|&device| Reverse(devices[device].memory_bytes));
         let level = Level { overflow: Overflow::Disk, ..Level::LOWEST };
-        NoChain {
+        NoChain::Budgets {
             devices: devices.len(),
             needed_bytes: self
                 .devices()

@@ -139,6 +139,7 @@ struct Node {
     /// The memory of each device.
     devices: Vec<u64>,
     disk_bytes: Option<u64>,
+    space_bytes: Option<u64>,
     /// For experts and trunk.
     accepts: Bounds,
     /// Its speed, as a multiple of [`CORE`].
@@ -153,6 +154,7 @@ fn node(memory_bytes: u64) -> Node {
     Node {
         devices: vec![memory_bytes],
         disk_bytes: None,
+        space_bytes: None,
         accepts: Bounds::AUTO,
         speed: 1.0,
         ping_us: 300,
@@ -242,6 +244,7 @@ impl Mesh {
         }
         let trunk = view.own_trunk(&limits, Split::Auto, &BTreeSet::new()).unwrap();
         let fits = sizes.check_memory("test", &limits).is_ok()
+            && node.space_bytes.is_none_or(|bytes| sizes.check_space(bytes, &limits, trunk, Split::Auto).is_ok())
             && node.disk_bytes.is_none_or(|bytes| id.0 == 1 || sizes.check_disk("test", bytes, trunk).is_ok());
         let scaled = |rate: u64| (rate as f64 * node.speed) as u64;
         let rows_s = CORE.rows_s * 3 * GRANITE.hidden * GRANITE.width / sizes.block_weights();
@@ -260,8 +263,12 @@ impl Mesh {
             prefill_percent: Some([220, 150]),
         };
         let kv_tokens_min = node.grows_kv.then_some(KV_TOKENS as u32);
-        let stage_offer =
-            StageOffer { devices: node.devices.iter().map(device).collect(), trunk: node.accepts, kv_tokens_min };
+        let stage_offer = StageOffer {
+            devices: node.devices.iter().map(device).collect(),
+            trunk: node.accepts,
+            kv_tokens_min,
+            space_bytes: node.space_bytes,
+        };
         self.context.stage_offers.insert(id, Arc::new(stage_offer));
         self.nodes.insert(id, node);
         self.measure();

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coel_store::internal::blob_changes;
 use coel_store::{BlobId, Blobs, Holdings, Manifest};
@@ -42,6 +42,18 @@ impl Found {
         Self { is_complete, holds, lost, expected, gone, damaged, manifest: Version::of(manifest), changes }
     }
 
+    /// The bytes of the scanned model's blobs that are here, and of those that are not.
+    pub fn held_and_missing_bytes(&self, manifest: &Manifest) -> (u64, u64) {
+        let here: BTreeSet<_> = self.expected.iter().filter(|id| !self.gone.contains(id)).collect();
+        let bytes = |is_here| manifest.blobs().filter(|it| here.contains(&it.id) == is_here).map(|it| it.bytes).sum();
+        (bytes(true), bytes(false))
+    }
+
+    /// Whether the store has announced no change since the scan began.
+    pub fn is_current(&self) -> bool {
+        matches!(self.changes.has_changed(), Ok(false))
+    }
+
     /// Whether no file is known to need restoring.
     pub fn is_intact(&self) -> bool {
         self.gone.is_empty() && self.damaged.is_empty()
@@ -53,6 +65,8 @@ pub(super) struct Inventory {
     /// The latest scan, and the number of samples so far.
     latest: Mutex<(Option<Arc<Found>>, usize)>,
     changes: AtomicU64,
+    /// The disk space to offer once it has been measured, and whether that holds every blob.
+    space: Mutex<Option<(u64, bool)>>,
 }
 
 impl Inventory {
@@ -62,7 +76,7 @@ impl Inventory {
         *turn += 1;
         let current = latest.take().filter(|found| {
             found.manifest == Version::of(&meta.manifest)
-                && matches!(found.changes.has_changed(), Ok(false))
+                && found.is_current()
                 && found.damaged == damaged_ids(fetcher)
                 && sample(&found.expected, *turn).all(|id| blobs.has(id) != found.gone.contains(id))
         });
@@ -71,6 +85,15 @@ impl Inventory {
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
         latest.insert(current.unwrap_or_else(|| Arc::new(Found::scan(meta, blobs, fetcher)))).clone()
+    }
+
+    /// The disk space to offer, if it limits the model.
+    pub fn space_bytes(&self) -> Option<u64> {
+        self.space().and_then(|(bytes, is_ample)| (!is_ample).then_some(bytes))
+    }
+
+    pub fn space(&self) -> MutexGuard<'_, Option<(u64, bool)>> {
+        self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Grows whenever the disk is found changed or over its quota.

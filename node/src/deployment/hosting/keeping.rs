@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, blob_changes, spare_room_bytes};
-use coel_store::{Blobs, ModelId};
+use coel_store::internal::{MeshState, blob_changes, partial_bytes, spare_room_bytes};
+use coel_store::{Blobs, ModelId, Precision};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -75,9 +75,9 @@ impl HostingHandles {
     pub(super) async fn take_inventory(&self, meta: &Arc<ModelMeta>) -> Arc<Found> {
         // Slices may have been attached since the caller read the model.
         let seen = self.registry.get(meta.id).unwrap_or_else(|| meta.clone());
-        let Self { loaded, blobs, fetcher, .. } = self.clone();
+        let (Self { loaded, blobs, fetcher, .. }, scanned) = (self.clone(), seen.clone());
         let (found, room_bytes) =
-            run_blocking(move || (loaded.inventory().take(&seen, &blobs, &fetcher), spare_room_bytes(&blobs))).await;
+            run_blocking(move || (loaded.inventory().take(&scanned, &blobs, &fetcher), spare_room_bytes(&blobs))).await;
         // A client lends its disk only if it was given a quota.
         let is_client = self.limits.memory_bytes == 0 && !self.offer.get().store_only;
         self.offer.set_inventory(meta.id, found.is_complete, found.holds.clone());
@@ -85,7 +85,28 @@ impl HostingHandles {
             if is_client && self.limits.disk_bytes.is_none() { 0 } else { room_bytes },
             found.lost.clone(),
         );
+        if self.limits.disk_bytes.is_none() && seen.sizes.table_bytes(Precision::Exact) > 0 {
+            self.measure_space(&seen, &found).await;
+        }
         found
+    }
+
+    /// Adds up the free disk space and what the model has taken, so that its own downloads do not change the offer.
+    async fn measure_space(&self, meta: &ModelMeta, found: &Arc<Found>) {
+        let (blobs, scan, manifest) = (self.blobs.clone(), found.clone(), meta.manifest.clone());
+        let (held, missing) = run_blocking(move || scan.held_and_missing_bytes(&manifest)).await;
+        // Counting what other models can give up takes a question to every peer.
+        let free = match blobs.space_bytes(0) {
+            free if free / 2 >= missing => free,
+            _ => self.disk().space_for(Some(meta.id)).await,
+        };
+        let taken = held + run_blocking(move || partial_bytes(&blobs)).await;
+        let mut space = self.loaded.inventory().space();
+        // A blob that was completed since the scan is in neither number.
+        if found.is_current() || space.is_none() {
+            let bytes = meta.sizes.space_to_offer(free, taken, space.map(|(bytes, _)| bytes));
+            *space = Some((bytes, found.is_complete || bytes >= held + missing));
+        }
     }
 
     /// Hosting takes the inventory after each pass. Downloads, handovers and evictions change it in between.

@@ -256,8 +256,8 @@ fn dozens_of_nodes_share_a_deep_model() {
     mesh.check();
 }
 
-#[test]
-fn an_ngram_table_takes_no_memory_and_its_layer_goes_to_the_disk_that_holds_it() {
+/// A mesh whose model has a table of 100 GB. The leader has every blob but no memory, and `nodes` are numbered from 2.
+fn with_table(nodes: impl IntoIterator<Item = Node>) -> Mesh {
     let plain = SMALL.model();
     let mut manifest = Manifest::clone(&plain.manifest);
     let slices = Slices::exact_only(BlobEntry { bytes: 50 * GB, ..BlobEntry::default() });
@@ -265,22 +265,82 @@ fn an_ngram_table_takes_no_memory_and_its_layer_goes_to_the_disk_that_holds_it()
         .trunk
         .extend(["table.0.0", "table.0.1"].map(|name| PartEntry { name: name.into(), slices: slices.clone() }));
     let sizes = ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec());
+    let mut mesh = Mesh::new(SMALL, []);
+    mesh.facts.model = Some(ModelFacts { manifest: Arc::new(manifest), sizes: Arc::new(sizes), ..plain });
+    (1..).zip([node(0)].into_iter().chain(nodes)).for_each(|(id, node)| mesh.start(id, node));
+    mesh.settle();
+    mesh
+}
+
+#[test]
+fn an_ngram_table_takes_no_memory_and_its_layer_goes_to_the_disk_that_holds_it() {
+    let (sizes, plain) = (with_table([]).sizes(), SMALL.model());
     for (layers, table_bytes) in [(0..8, 100 * GB), (0..1, 100 * GB), (1..8, 0)] {
         let [with, without] = [&sizes, &plain.sizes].map(|sizes| sizes.of_range(layers.clone()));
         assert_eq!(with.fixed_bytes(KV_TOKENS, Q4), without.fixed_bytes(KV_TOKENS, Q4));
         assert_eq!(with.disk_fixed_bytes(Q4), without.disk_fixed_bytes(Q4) + table_bytes);
     }
-    let model = ModelFacts { manifest: Arc::new(manifest), sizes: Arc::new(sizes), ..plain };
-    for large in 2..=5 {
-        // The leader has every blob, but no memory.
-        let mut mesh = Mesh::new(SMALL, []);
-        mesh.facts.model = Some(model.clone());
-        mesh.start(1, node(0));
-        for id in 2..=5 {
-            let disk_bytes = Some(if id == large { 110 * GB } else { 10 * GB });
-            mesh.start(id, Node { disk_bytes, ..holding(SMALL, 0.33) });
-        }
-        mesh.settle();
+    for (large, is_quota) in (2..=5).flat_map(|large| [(large, true), (large, false)]) {
+        let mesh = with_table((2..=5).map(|id| {
+            let bytes = if id == large { 110 * GB } else { 10 * GB };
+            Node {
+                disk_bytes: is_quota.then_some(bytes),
+                space_bytes: (!is_quota).then_some(bytes),
+                ..holding(SMALL, 0.33)
+            }
+        }));
         assert_eq!((mesh.stages()[0].0, mesh.precisions()), (large, [Exact].into()), "{:?}", mesh.stages());
+    }
+}
+
+fn with_space(share: f64, gigabytes: u64) -> Node {
+    Node { space_bytes: Some(gigabytes * GB), ..holding(SMALL, share) }
+}
+
+#[test]
+fn a_table_leaves_a_disk_that_fills_up_for_a_peer_that_reports_no_space() {
+    let mut mesh = with_table([with_space(0.7, 110), with_space(0.7, 10)]);
+    mesh.start(3, holding(SMALL, 0.7));
+    mesh.start(2, with_space(0.7, 105));
+    assert_eq!((mesh.after(3600), mesh.stages()[0].0), (vec![], 2));
+    mesh.start(2, with_space(0.7, 60));
+    mesh.settle();
+    assert_eq!((mesh.stages()[0].0, mesh.report.problem), (3, None));
+}
+
+#[test]
+fn free_space_is_blamed_only_if_more_would_help() {
+    for nodes in [1, 2] {
+        let mut mesh = with_table(vec![with_space(2.0, 60); nodes]);
+        let why = mesh.report.problem.clone().unwrap();
+        assert!(why.contains("too little free disk space") && mesh.facts.state.placement.is_none(), "{why}");
+        let planned = crate::internal::proposal(&mesh.facts.with(&mesh.context), None, None, None);
+        assert_eq!(planned.unwrap().0.problem, Some(why));
+        mesh.start(2, with_space(2.0, 110));
+        mesh.settle();
+        assert_eq!((mesh.precisions(), mesh.report.problem), ([Exact].into(), None));
+    }
+    let why = with_table([with_space(0.2, 60)]).report.problem.unwrap();
+    assert!(why.contains("raise --memory"), "{why}");
+    assert!(with_table([with_space(0.2, 500)]).report.problem.is_some(), "free space does not enable paging");
+}
+
+#[test]
+fn several_devices_do_not_divide_the_space_for_a_table() {
+    let one = with_space(0.7, 110);
+    let mesh = with_table([Node { devices: one.devices.repeat(2), ..one }]);
+    assert_eq!((mesh.stages().len(), mesh.precisions()), (2, [Exact].into()));
+}
+
+#[test]
+fn offered_space_ignores_the_download_and_small_writes() {
+    let sizes = with_table([]).sizes();
+    let first = sizes.space_to_offer(110 * GB, 0, None);
+    for held in 0..=109 {
+        assert_eq!(sizes.space_to_offer((109 + held % 3 - held) * GB, held * GB, Some(first)), first);
+    }
+    for free in [0, 50, 70] {
+        let offered = sizes.space_to_offer(free * GB, 50 * GB, Some(first));
+        assert!(((48 + free).max(50) * GB..=(50 + free) * GB).contains(&offered), "{free}: {offered}");
     }
 }

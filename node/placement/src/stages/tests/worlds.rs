@@ -14,6 +14,7 @@ pub(super) fn random_node(shape: Shape, random: &mut StdRng) -> Node {
     Node {
         devices: (0..devices).map(|_| memory(random)).collect(),
         disk_bytes: random.random_bool(0.25).then(|| memory(random) * 2),
+        space_bytes: None,
         accepts: accepts.parse().unwrap(),
         speed: [0.2, 1.0, 1.0, 1.3, 5.0][random.random_range(0..5)],
         ping_us: [50, 500, 500, 4_000, 60_000][random.random_range(0..5)],

@@ -39,6 +39,8 @@ pub struct Surroundings {
     pub log_changes: u64,
     /// Grows when an inventory finds the disk changed.
     pub disk_changes: u64,
+    /// See [`StageOffer::space_bytes`].
+    pub space_bytes: Option<u64>,
     /// The model's lease of the node's memory, and what no model has leased.
     pub leased_bytes: u64,
     pub unleased_bytes: u64,

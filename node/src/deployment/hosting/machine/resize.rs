@@ -70,7 +70,11 @@ impl Machine {
     pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
         match &self.survey {
-            Some(survey) if survey.allotment == self.allotment && self.is_context_current(survey) => {
+            Some(survey)
+                if survey.allotment == self.allotment
+                    && survey.space_bytes == self.around.space_bytes
+                    && self.is_context_current(survey) =>
+            {
                 self.do_first([Step::Shrink])
             }
             Some(_) if all_serve && self.allotment.share != Some(0) => self.actions.push_back(self.probe()),

@@ -21,6 +21,7 @@ use crate::placement::ModelFacts;
 pub(super) struct Survey {
     /// What the budgets were settled for.
     pub allotment: Allotment,
+    pub space_bytes: Option<u64>,
     /// As selected, so never [`Device::Auto`].
     pub devices: Vec<Device>,
     pub budgets: Vec<Budget>,
@@ -171,7 +172,17 @@ impl Machine {
         let devices = devices.iter().map(|(device, _)| *device).collect();
         let (kv_tokens, speeds) =
             (if whole.is_ok() { reserved } else { budgets[0].granted.kv_tokens }, BTreeMap::new());
-        Ok(Survey { allotment, devices, budgets, whole, kv_tokens, context_floor, speeds, is_offered: false })
+        Ok(Survey {
+            allotment,
+            space_bytes: self.around.space_bytes,
+            devices,
+            budgets,
+            whole,
+            kv_tokens,
+            context_floor,
+            speeds,
+            is_offered: false,
+        })
     }
 
     /// burn's `budget`, or one `with` a longer context that is still reserved beside the working memory that it needs.
@@ -206,6 +217,7 @@ impl Machine {
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
+        self.around.space_bytes.map_or(Ok(()), |bytes| sizes.check_space(bytes, &limits, trunk, self.split()))?;
         Ok(trunk)
     }
 
@@ -226,8 +238,17 @@ impl Machine {
         let (devices, budgets) = self.setup.devices.iter().map(|(device, _)| (*device, Budget::from(nothing))).unzip();
         let (allotment, whole, speeds) = (self.allotment.clone(), Err(String::new()), BTreeMap::new());
         let kv_tokens = nothing.kv_tokens;
-        let survey =
-            Survey { allotment, devices, budgets, whole, kv_tokens, context_floor: 0, speeds, is_offered: true };
+        let survey = Survey {
+            allotment,
+            space_bytes: None,
+            devices,
+            budgets,
+            whole,
+            kv_tokens,
+            context_floor: 0,
+            speeds,
+            is_offered: true,
+        };
         let offer = self.offering(model, &survey);
         if !matches!(&offer, Action::Offer(offer) if self.offered.as_ref() == Some(offer)) {
             self.actions.extend([Action::SetBudgets(vec![nothing.into()]), offer]);
@@ -246,6 +267,7 @@ impl Machine {
         (stages.devices, stages.trunk) = (devices.collect(), model.sizes.trunk_bounds(&self.setup.request.limits));
         let granted = survey.budgets[0].granted;
         stages.kv_tokens_min = self.grows_kv().then_some(granted.kv_tokens as u32);
+        stages.space_bytes = survey.space_bytes;
         Action::Offer(Box::new(Offering {
             load: survey.allotment.load,
             share: survey.allotment.share,
@@ -253,7 +275,7 @@ impl Machine {
             memory_bytes: survey.memory_bytes(model),
             trunk: survey.whole.clone().ok(),
             // A disk budget has no room for a second trunk, and a GPU's memory is divided once.
-            is_trunk_fixed: is_gpu(survey.devices[0]) || self.disk_bytes(model).is_some(),
+            is_trunk_fixed: is_gpu(survey.devices[0]) || self.disk_bytes(model).or(survey.space_bytes).is_some(),
             stages,
         }))
     }

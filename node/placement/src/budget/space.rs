@@ -1,0 +1,38 @@
+//! The disk space of a node without `--disk`. Memory bounds most weights, so it is tracked only for models with n-gram tables.
+
+use coel_store::internal::Rounded;
+use coel_store::{Precision, Split};
+
+use super::{Limits, ModelSizes};
+
+/// The safety margin is one part in this many of the table.
+const MARGIN_PARTS: u64 = 64;
+
+impl ModelSizes {
+    /// The space to offer on a disk that has `held_bytes` of the model. The `last` offer stays while it is within the margin.
+    #[doc(hidden)]
+    pub fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
+        let margin = self.table_bytes(Precision::Exact) / MARGIN_PARTS;
+        let all = held_bytes.saturating_add(free_bytes);
+        last.filter(|last| (all.saturating_sub(2 * margin)..=all).contains(last))
+            .unwrap_or(all - margin.min(free_bytes))
+    }
+
+    /// Checks that `space_bytes` are enough to run all layers. If the node could run a stage instead, they must also hold the
+    /// experts that fit its memory, because only the stage planner limits those by space.
+    #[doc(hidden)]
+    pub fn check_space(&self, space_bytes: u64, limits: &Limits, trunk: Precision, split: Split) -> Result<(), String> {
+        let (room, highest) = (self.expert_room(limits, trunk), limits.experts.highest());
+        let experts = room.min(self.experts_bytes(highest)) + room.min(self.fallback_bytes(Precision::Q4, highest));
+        let needed = self.disk_fixed_bytes(trunk) + if split == Split::Experts { 0 } else { experts };
+        if needed <= space_bytes {
+            return Ok(());
+        }
+        Err(format!(
+            "running all layers needs {} of disk space, including the n-gram table, and this node has {}; free some space, or \
+             use --data on a larger disk",
+            Rounded::Up(needed),
+            Rounded::Down(space_bytes)
+        ))
+    }
+}
