@@ -17,7 +17,7 @@ use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::{Value, json};
 
-use crate::support::{launcher, setting, turn};
+use crate::support::{POLL, STATE_LIMIT, launcher, setting, turn};
 
 const KV_TOKENS: usize = 2048;
 /// How often a kill is tried that needs a request to be still running.
@@ -77,6 +77,31 @@ async fn other_families_work_in_both_splits() {
     for family in ["qwen4-exp-text", "qwen3_5-moe", "qwen3_5", "qwen3-next", "qwen3-vl-moe", "kimi-k25", "minimax-m2"] {
         check_family(family).await;
     }
+}
+
+/// The engine refuses a table whose file has changed until it is loaded again.
+#[tokio::test]
+#[cfg_attr(windows, ignore = "changes a file that a node has mapped")]
+async fn a_node_restarts_its_engines_after_a_table_read_error() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let model = model(folder.path(), "qwen4-exp");
+    let shares = Shares::of(&model, Precision::Exact, KV_TOKENS).unwrap();
+    let (mesh, client) = mesh(&model, &shares, Split::Auto, &[shares.whole()], Goal::SERVING).await;
+    let expected = client.complete(request(0, 0, 8)).await.unwrap();
+    fs::File::open(model.join("model.safetensors")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    let recovery = async {
+        loop {
+            match client.complete(request(0, 0, 8)).await {
+                Ok(reply) if reply.error.is_none() => break reply,
+                _ => tokio::time::sleep(POLL).await,
+            }
+        }
+    };
+    let reply = tokio::time::timeout(STATE_LIMIT, recovery).await;
+    let log = fs::read_to_string(mesh.nodes()[0].log()).unwrap();
+    assert_eq!(log.matches("an n-gram table has changed").count(), 1, "{log}");
+    assert_same(&reply.expect("the node serves again"), &expected);
 }
 
 async fn check_family(family: &str) {

@@ -35,8 +35,8 @@ pub use self::turns::{exclusive_turn, turn};
 /// No command takes longer unless it hangs.
 const COMMAND_LIMIT: Duration = Duration::from_secs(300);
 /// A mesh that has not reached a state by then never will.
-const STATE_LIMIT: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(100);
+pub const STATE_LIMIT: Duration = Duration::from_secs(180);
+pub const POLL: Duration = Duration::from_millis(100);
 /// The KV cache that a node without `--kv-tokens` starts with.
 const DEFAULT_KV_TOKENS: usize = 4096;
 
