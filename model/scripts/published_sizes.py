@@ -1,6 +1,6 @@
 """Checks `coel model inspect` and `coel plan` on sparse stand-ins of published checkpoints.
 
-Usage: published_sizes.py COEL [MODEL ...] [--keep FOLDER]
+Usage: published_sizes.py COEL [MODEL ...] [--keep FOLDER] [--gguf LLAMA_CPP]
 
 A stand-in has a text model's tensor names, shapes and types, and holes for data. Vision encoders and MTP layers are
 left out. Shapes come from transformers on the meta device, independently of coel. Needs torch, transformers
@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import sparse_gguf
 import torch
 import transformers
 from transformers.core_model_loading import revert_weight_conversion
@@ -57,7 +58,11 @@ class Tensor(NamedTuple):
 
     @property
     def part(self) -> str:
-        return "experts" if ".experts." in self.name else "table" if ".shard_" in self.name else "trunk"
+        return "experts" if re.search(r"(\.experts|_exps)\.", self.name) else "table" if self.is_table else "trunk"
+
+    @property
+    def is_table(self) -> bool:
+        return ".shard_" in self.name or "per_layer_token_embd" in self.name
 
 
 def configuration(name: str) -> Json:
@@ -231,19 +236,33 @@ def fits(coel: str, folder: Path, memory: float) -> bool:
 
 
 def is_in_stage(tensor: Tensor, layers: range, text: Any) -> bool:
-    if number := re.search(r"layers\.(\d+)\.", tensor.name):
+    if tensor.is_table:
+        return text.ple_layer_ids[0] - 1 in layers
+    if number := re.search(r"(?:layers|blk)\.(\d+)\.", tensor.name):
         return int(number[1]) in layers
     is_last = text.num_hidden_layers - 1 in layers
-    return (0 in layers or (is_last and text.tie_word_embeddings)) if "embed" in tensor.name else is_last
+    return (0 in layers or (is_last and text.tie_word_embeddings)) if "emb" in tensor.name else is_last
 
 
-def figures(coel: str, name: str, folder: Path) -> Iterator[Figure]:
+def figures(coel: str, name: str, folder: Path, is_gguf: bool) -> Iterator[Figure]:
     config = configuration(name)
     text = config.get("text_config", config)
     model = meta_model(text)
     plain = list(published_tensors(config, model))
     tensors = [stored for tensor in plain for stored in quantized(tensor, text)]
-    write(folder, config, tensors)
+    if is_gguf:
+        # The converter wants layer types spelled out, which published_sizes.json omits.
+        if period := text.get("full_attention_interval"):
+            kinds = ["linear_attention"] * (period - 1) + ["full_attention"]
+            text = text | {"layer_types": kinds * (text["num_hidden_layers"] // period)}
+        with tempfile.TemporaryDirectory() as source:
+            spelled = config | ({"text_config": text} if "text_config" in config else text)
+            write(Path(source), spelled, [it for it in tensors if it.part != "experts"])
+            folder.mkdir(parents=True, exist_ok=True)
+            sizes = sparse_gguf.convert(Path(source), folder / "model.gguf")
+        tensors = [Tensor(name, "I8", [size]) for name, size in sizes.items()]
+    else:
+        write(folder, config, tensors)
     trunk, experts, table = (
         sum(it.size for it in tensors if it.part == part) for part in ("trunk", "experts", "table")
     )
@@ -258,8 +277,8 @@ def figures(coel: str, name: str, folder: Path) -> Iterator[Figure]:
     yield "table", found.get("table_bytes", 0), table
     yield "KV per token", found["kv_bytes_per_token"], kv
     yield "state", found["state_bytes_per_sequence"], state
-    if shape.model_type == "qwen3_vl_moe_text":
-        # Its experts are stored transposed, and cannot be sliced (docs/models.md).
+    if shape.model_type == "qwen3_vl_moe_text" or (is_gguf and experts):
+        # Transposed experts cannot be sliced (docs/models.md), and 4-bit ones gain nothing.
         yield "offers q4", found["experts"]["base"] is not None, False
     elif "quantization_config" not in text and experts:
         yield "experts at q4", found["experts"]["base"], experts * 4.5 / 16
@@ -270,7 +289,7 @@ def figures(coel: str, name: str, folder: Path) -> Iterator[Figure]:
     enough = plan(coel, folder, 1, needed * (1 + TOLERANCE), "auto")
     yield "fits 2 % more memory", enough["problem"] is None, True
     yield "fits 2 % less memory", fits(coel, folder, needed * (1 - TOLERANCE)), False
-    looked_up = sum(it.size for it in tensors if re.search(r"(embed(_tokens)?\.weight|tid2eid)$", it.name))
+    looked_up = sum(it.size for it in tensors if re.search(r"(embed(_tokens)?|^token_embd)\.weight|tid2eid", it.name))
     read = trunk - looked_up * (not shape.tie_word_embeddings)
     if experts:
         count = next(text[key] for key in ("num_experts", "n_routed_experts", "num_local_experts") if key in text)
@@ -294,14 +313,18 @@ def main() -> None:
     parser.add_argument("coel")
     parser.add_argument("models", nargs="*", metavar="MODEL", help=", ".join(MODELS))
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="write the stand-ins here and keep them")
+    parser.add_argument("--gguf", metavar="LLAMA_CPP", help="check GGUF files from this checkout's converter instead")
     arguments = parser.parse_args()
+    if arguments.gguf:
+        sys.path.insert(0, arguments.gguf)
     if unknown := set(arguments.models) - MODELS.keys():
         parser.error(f"unknown models: {', '.join(sorted(unknown))}")
     failed = []
     for name in arguments.models or MODELS:
         with tempfile.TemporaryDirectory() as scratch:
+            folder = Path(arguments.keep or scratch, name)
             try:
-                for figure, found, expected in figures(arguments.coel, name, Path(arguments.keep or scratch, name)):
+                for figure, found, expected in figures(arguments.coel, name, folder, bool(arguments.gguf)):
                     error = (found - expected) / max(expected, 1)
                     print(f"{name:28} {figure:24} {found:18,.0f} {expected:18,.0f} {error:+8.2%}", flush=True)
                     failed += [f"{name}: {figure}"] * (abs(error) > TOLERANCE)
