@@ -126,9 +126,7 @@ formats! {
     }
 
     Mxfp4, MXFP4, FIVE_BITS, |block, put| {
-        // 2^(code - 128). Codes 0 and 1 give subnormals, whose bits are the second operand of `max`.
-        let code = V::words(block)[0].and(V::splat(255));
-        let scale = code.add(V::splat(u32::MAX)).shl(23).max(code.add(V::splat(1)).shl(21));
+        let scale = fp4_scale(V::words(block)[0]);
         put!(centered(translate(nibbles(block.at(1)), FP4_UNSIGNED), scale, 12.0))
     }
 
@@ -212,7 +210,7 @@ formats! {
 }
 
 const IQ4_UNSIGNED: [u8; 16] = unsigned(IQ4_LEVELS, 128);
-const FP4_UNSIGNED: [u8; 16] = unsigned(FP4_LEVELS, 12);
+pub(super) const FP4_UNSIGNED: [u8; 16] = unsigned(FP4_LEVELS, 12);
 
 const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
     let (mut table, mut at) = ([0; 16], 0);
@@ -221,6 +219,17 @@ const fn unsigned(levels: [i8; 16], zero: u8) -> [u8; 16] {
         at += 1;
     }
     table
+}
+
+/// MXFP4's scale, 2^(code - 128), for the code in the low byte of each lane.
+#[inline(always)]
+pub(super) unsafe fn fp4_scale<V: Vector>(word: V) -> V {
+    // SAFETY: the caller enables the instruction set.
+    unsafe {
+        // Codes 0 and 1 give subnormals, whose bits are the second operand of `max`.
+        let code = word.and(V::splat(255));
+        code.add(V::splat(u32::MAX)).shl(23).max(code.add(V::splat(1)).shl(21))
+    }
 }
 
 /// The unit and the sixteen signed scale codes of Q3_K or Q6_K. Q3_K's unit is for eight times its levels, which are
@@ -343,7 +352,7 @@ unsafe fn nibbles<V: Vector>(rows: Rows) -> [V; QUADS] {
 
 /// Replaces each level, which is below 16, with its entry of `table`.
 #[inline(always)]
-pub(super) unsafe fn translate<V: Vector>(mut levels: [V; QUADS], table: [u8; 16]) -> [V; QUADS] {
+pub(super) unsafe fn translate<V: Vector, const N: usize>(mut levels: [V; N], table: [u8; 16]) -> [V; N] {
     for level in &mut levels {
         // SAFETY: the caller enables the instruction set.
         *level = unsafe { V::repeat(table).shuffle(*level) };

@@ -116,6 +116,8 @@ fn kernel(isa: Isa, encoding: Option<Encoding>, rows: usize) -> Kernel {
             (Some(Encoding::Q3_K), 1) => row_major::q3_k,
             (Some(Encoding::Q4_K), 1) => row_major::q4_k,
             (Some(Encoding::Q6_K), 1) => row_major::q6_k,
+            (Some(Encoding::Q8_0), 1) => row_major::q8_0,
+            (Some(Encoding::MXFP4), 1) => row_major::mxfp4,
             _ => x86::avx2::block,
         },
         #[cfg(target_arch = "x86_64")]

@@ -1,4 +1,4 @@
-//! AVX2 kernels for one input row and Q3_K, Q4_K or Q6_K.
+//! AVX2 kernels for one input row and Q3_K, Q4_K, Q6_K, Q8_0 or MXFP4.
 //!
 //! With sixteen registers and no VNNI, the shared loops are bound by instructions rather than by memory. These kernels multiply
 //! the levels as they are stored and transpose the partial sums, which takes fewer. The float arithmetic is the same.
@@ -9,7 +9,7 @@ use coel_weights::packed::Encoding;
 
 use super::{
     AHEAD_BYTES_MIN, Block, Sums, View,
-    formats::{Format, KScales, Q3K, Q6K, field, half_scales},
+    formats::{FP4_UNSIGNED, Format, KScales, Q3K, Q6K, field, fp4_scale, half_scales, translate},
     vector::{Rows, Vector, each},
     x86::load,
 };
@@ -25,15 +25,16 @@ macro_rules! kernel {
             // Aligns the stack frame, so that no spilled vector crosses a cache line.
             std::hint::black_box(_mm256_setzero_si256());
             let bytes = Encoding::$encoding.block_bytes();
+            let blocks = 32 * x.groups() / Encoding::$encoding.block_cols();
             // Half a stripe of a wide matrix is far enough to prefetch.
-            let ahead = match V::LANES * bytes * x.groups() / 8 >= AHEAD_BYTES_MIN {
+            let ahead = match V::LANES * bytes * blocks >= AHEAD_BYTES_MIN {
                 true => [block.rows.skip(V::LANES), block.ahead],
                 false => [block.ahead, block.ahead.skip(V::LANES)],
             };
             for (part, sums) in sums[0].chunks_exact_mut(V::LANES).enumerate() {
                 let (mut weights, mut ahead) = (block.rows.skip(part * V::LANES), ahead[part]);
                 let (mut sum, mut input) = (_mm256_setzero_si256(), Input { x, at: rows[0] as usize });
-                for _ in 0..x.groups() / 8 {
+                for _ in 0..blocks {
                     // SAFETY: the caller's promises.
                     sum = unsafe { $add(weights, ahead, &mut input, sum) };
                     (weights, ahead) = (weights.at(bytes), ahead.at(bytes * V::LANES / STREAMS));
@@ -48,6 +49,8 @@ macro_rules! kernel {
 kernel!(q3_k, Q3_K, add_halves::<Q3K>);
 kernel!(q4_k, Q4_K, add_q4_k);
 kernel!(q6_k, Q6_K, add_halves::<Q6K>);
+kernel!(q8_0, Q8_0, add_q8_0);
+kernel!(mxfp4, MXFP4, add_mxfp4);
 
 /// The remaining groups of the input row.
 #[derive(Clone, Copy)]
@@ -136,6 +139,78 @@ unsafe fn add_q4_k(block: Rows, ahead: Rows, input: &mut Input<'_>, mut sum: V) 
             scales.end_pair(pair);
         });
         sum
+    }
+}
+
+#[inline(always)]
+unsafe fn add_q8_0(block: Rows, ahead: Rows, input: &mut Input<'_>, sum: V) -> V {
+    // SAFETY: the caller enables the instruction set, and every read ends within the block.
+    unsafe {
+        let (values, x) = input.next();
+        let [a, b] = each!(quad in 0 1 => {
+            prefetch(ahead, quad);
+            let [a, b] = each!(pair in 0 1 => {
+                let [a, b] = each!(row in 0 1 => {
+                    // Values are within +-127, so they can take the levels' signs, and two products fit in 16 bits.
+                    let levels: V = load(block.at(2), 4 * quad + 2 * pair + row);
+                    widen(_mm256_maddubs_epi16(_mm256_abs_epi8(levels), _mm256_sign_epi8(values, levels)))
+                });
+                _mm256_unpacklo_epi32(a, b).add(_mm256_unpackhi_epi32(a, b))
+            });
+            pin(_mm256_unpacklo_epi64(a, b).add(_mm256_unpackhi_epi64(a, b)))
+        });
+        let signed = _mm256_blend_epi32::<0xf0>(a, b).add(_mm256_permute2x128_si256::<0x21>(a, b));
+        // The shared arithmetic is defined on the levels plus 128.
+        let dots = signed.add(V::splat((-4 * (x.halves.offsets[0] + x.halves.offsets[1])) as u32));
+        add_centered(sum, dots, first_words(block).widen_f16(), 128.0, x)
+    }
+}
+
+#[inline(always)]
+unsafe fn add_mxfp4(block: Rows, ahead: Rows, input: &mut Input<'_>, sum: V) -> V {
+    // SAFETY: the caller enables the instruction set, and every read ends within the block.
+    unsafe {
+        prefetch(ahead, 0);
+        let x = input.next().1;
+        let values = each!(half in 0 1 => V::repeat(x.values.0.as_ptr().cast::<[u8; 16]>().add(half).read()));
+        let [a, b] = each!(first in 0 2 => {
+            // Eight products of a level up to 24 fit in 16 bits.
+            widen(fold(each!(row in 0 1 => {
+                let codes = [_mm256_set_m128i(load(block.at(1), first + row + 4), load(block.at(1), first + row))];
+                let [low, high] = each!(half in 0 1 => {
+                    _mm256_maddubs_epi16(translate(field(codes, 4 * half as i32, 15), FP4_UNSIGNED)[0], values[half])
+                });
+                pin(_mm256_add_epi16(low, high))
+            })))
+        });
+        let dots = _mm256_unpacklo_epi64(a, b).add(_mm256_unpackhi_epi64(a, b));
+        add_centered(sum, dots, fp4_scale(first_words(block)), 12.0, x)
+    }
+}
+
+/// The first word of each row. Unlike [`Vector::words`] it needs no shuffle, and those ports are the busy ones.
+#[inline(always)]
+unsafe fn first_words(block: Rows) -> V {
+    // SAFETY: the caller's promises.
+    unsafe {
+        let [a, b] = each!(quad in 0 4 => {
+            let [a, b] = each!(pair in 0 2 => {
+                let [a, b] = each!(row in 0 1 => pin(V::splat(load(block, quad + pair + row))));
+                pin(_mm256_blend_epi32::<0xaa>(a, b))
+            });
+            _mm256_blend_epi32::<0xcc>(a, b)
+        });
+        _mm256_blend_epi32::<0xf0>(a, b)
+    }
+}
+
+/// Adds a group of a type whose value is `scale * (level - zero)`.
+#[inline(always)]
+unsafe fn add_centered(sum: V, dots: V, scale: V, zero: f32, x: Group<'_>) -> V {
+    // SAFETY: the caller enables the instruction set.
+    unsafe {
+        let sum = sum.add_product(dots.float(), scale.times(V::splat(x.scale.step.to_bits())));
+        sum.add_product(scale.times(V::splat((-zero).to_bits())), V::splat(x.scale.sum.to_bits()))
     }
 }
 
