@@ -12,7 +12,9 @@ use std::{
 };
 
 use coel_autodiff::{
-    Batch, Device, Label, Model, Packed, Part, Routing, Target, internal::segments_max, look_up, pack,
+    Batch, Device, Label, Model, Packed, Part, Routing, Target,
+    internal::{input_width, segments_max},
+    look_up, pack,
 };
 use coel_model::text::model::TextModel;
 use coel_weights::{config::ModelSpec, tensors::Tensors};
@@ -23,7 +25,7 @@ use crate::{
     error::mebibytes,
     optimizer::Update,
     plan,
-    stage::{LayerState, Limits, Pass, Reply, Request, Rows, Stage, StageError},
+    stage::{LayerState, Limits, Pass, Reply, Request, Rows, Stage, StageError, rows_per_message},
 };
 
 /// Larger micro-batches take more memory and are hardly faster.
@@ -110,7 +112,13 @@ impl Pipeline {
     /// Sizes micro-batches for the adapter that is loaded. Fails if a sequence of `longest` rows does not fit every stage.
     pub(crate) fn fit(&mut self, longest: usize) -> Result<(), Error> {
         self.rows_max = ROWS_PREFERRED;
-        for (_, stage) in &mut self.stages {
+        for (layers, stage) in &mut self.stages {
+            let sendable = rows_per_message(input_width(&self.spec, layers.clone()));
+            if longest > sendable && stage.place().is_some() {
+                return Err(Error::Invalid(format!(
+                    "a sequence of {longest} tokens is too long to send to another node. Lower --max-length to {sendable}"
+                )));
+            }
             let limits = describe(stage.as_mut(), longest)?;
             if limits.rows_max < longest {
                 return Err(Error::Invalid(format!(

@@ -13,6 +13,11 @@ use crate::optimizer::Update;
 /// The longest message that is decoded.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
+/// How many rows of `width` values fit in a message. A sixteenth of it is left for positions and routing.
+pub(crate) fn rows_per_message(width: usize) -> usize {
+    MESSAGE_BYTES_MAX / 16 * 15 / (size_of::<f32>() * width)
+}
+
 /// A range of layers that takes part in training, in this process or elsewhere.
 pub trait Stage: Send {
     /// Blocks until the request is done, which can take minutes.

@@ -33,6 +33,10 @@ impl<F: FnMut(&Request) -> Result<(), StageError> + Send> Stage for Remote<F> {
         self.1(&request)?;
         Reply::from_bytes(&self.0.call(Request::from_bytes(&request.to_bytes())?)?.to_bytes())
     }
+
+    fn place(&self) -> Option<String> {
+        Some("a remote stage".into())
+    }
 }
 
 /// Two stages that meet at layer `cut`. `trouble` is called before the second one's backward pass number `at`.
@@ -230,4 +234,14 @@ fn layers_that_read_tokens_train_on_stages_without_them() {
         assert!(run.adapter().unwrap() == expected, "{family}");
         assert!(run.report().validation_loss.after < run.report().validation_loss.before, "{family}");
     }
+}
+
+#[test]
+fn a_sequence_that_does_not_fit_a_message_is_refused_before_training() {
+    let model = model();
+    let stage = Box::new(Remote(worker(&model, 0..6, 1 << 30), |_: &Request| Ok(())));
+    let base = Base::new(model.spec.clone(), model.text.clone(), model.tensors().clone()).unwrap();
+    let mut pipeline = Pipeline::new(base, vec![stage], CPU, Arc::default()).unwrap();
+    let error = pipeline.fit(crate::stage::MESSAGE_BYTES_MAX / (4 * model.spec.residual_width())).unwrap_err();
+    assert!(error.to_string().contains("too long to send"), "{error}");
 }
