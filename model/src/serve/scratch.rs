@@ -120,8 +120,9 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         }
         Mixer::Compressed(attention) => {
             let seen = attention.window + attention.pool.map_or(0, |pool| config.max_position_embeddings / pool.block);
-            let partial =
-                per_row(attention.heads * (attention.head_dim + 2)).saturating_mul(seen.div_ceil(ATTENTION_RUN) as u64);
+            // The windows of a batch cover its own rows too, and can start in the middle of a run.
+            let runs = (seen + CHUNK_ROWS).div_ceil(ATTENTION_RUN) + 1;
+            let partial = per_row(attention.heads * (attention.head_dim + 2)).saturating_mul(runs as u64);
             buffers.extend([partial.min(ATTENTION_MAX), input(attention.output_width())]);
             buffers.extend([input(attention.q_width()); 3]);
         }
