@@ -18,7 +18,7 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::precision::all_serve;
 use crate::support::{
-    MODEL, coel_at, continue_tokens, fixture, guarded, has_namespaces, launcher, lone_node, spec, turn, until,
+    MODEL, coel, coel_at, continue_tokens, fixture, guarded, has_namespaces, launcher, lone_node, spec, turn, until,
 };
 
 const SIZE: &str = "size=256m";
@@ -260,4 +260,39 @@ async fn gc_does_not_wait_for_slices_on_a_full_disk() {
         assert_eq!(report.fault, None, "{name}");
         mesh.node(index).kill();
     }
+}
+
+#[tokio::test]
+#[ignore = "slow: waits until an idle node measures its disk again"]
+async fn a_follower_without_space_for_a_table_says_so_and_loads_it_later() {
+    let _turn = turn().await;
+    if !may_mount("a_follower_without_space_for_a_table_says_so_and_loads_it_later").await {
+        return;
+    }
+    // The table has 49 MiB.
+    let (folder, family) = (tempfile::tempdir().unwrap(), fixture().join("../tests/families/qwen4-exp"));
+    let (like, dir) = (folder.path(), folder.path().join(MODEL));
+    disk::copy_folder(&family, like).unwrap();
+    let config = fs::read_to_string(family.join("config.json")).unwrap();
+    fs::write(like.join("config.json"), config.replace("size_base\": 50", "size_base\": 200000")).unwrap();
+    coel(["model", "synth", "--like", like.to_str().unwrap(), dir.to_str().unwrap()]).await.printed();
+
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.add(NodeSpec { memory_bytes: 0, ..spec("a") }).unwrap();
+    mesh.node(0).start(&Start::New).await.unwrap();
+    let (invite, data) = (mesh.invite(1).await.unwrap(), mesh.add(spec("b")).unwrap().data());
+    disk::mount(&data, "size=120m").unwrap();
+    mesh.node(1).start(&Start::Join(invite)).await.unwrap();
+    let import = Request::Import { dir, name: Some(MODEL.into()) };
+    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+
+    let (api, cause) = (mesh.nodes()[1].api().unwrap(), "too little free disk space");
+    until(&mut mesh, 1, "it names the cause", |status| status.readiness.to_string().contains(cause)).await;
+    let refused = format!("{:?}", continue_tokens(&api, &[5, 6], 4, |_| ()).await.err());
+    assert!(refused.contains(cause), "{refused}");
+
+    disk::mount(&data, "remount,size=512m").unwrap();
+    until(&mut mesh, 1, "it answers", |status| status.readiness.ready).await;
+    continue_tokens(&api, &[5, 6], 4, |_| ()).await.unwrap();
+    mesh.shut_down().await;
 }

@@ -26,7 +26,7 @@ use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, NodeId, Precision, Preference, Slot, Split, Stages};
 
 pub(crate) use self::capacity::nearest;
-pub(crate) use self::choice::{Decision, GAIN_MIN, Mode, SETTLED_GAIN, SLOWDOWN_MAX};
+pub(crate) use self::choice::{Decision, GAIN_MIN, Mode, NoChain, SETTLED_GAIN, SLOWDOWN_MAX};
 pub(crate) use self::contenders::Merit;
 pub(crate) use self::layout::{Forecast, StagedPlan};
 pub(crate) use self::load::Pressure;

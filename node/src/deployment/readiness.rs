@@ -183,7 +183,7 @@ impl ReadinessView {
         }
         let Some(placement) = state.placement() else {
             let planning = || "waiting for the leader to place the model".to_owned();
-            return Some(self.leader_report().problem.unwrap_or_else(planning));
+            return Some(self.leader_report().problem.or_else(|| self.view.lack_of_space()).unwrap_or_else(planning));
         };
         if let Layers::Missing(gaps) = layers {
             return Some(match self.leader_report().problem {

@@ -188,6 +188,13 @@ impl MeshView {
             return None;
         }
         coel_placement::internal::obstacle(&self.inputs_for(id), id)
+            .or_else(|| self.model().filter(|own| *own == id).and_then(|_| self.lack_of_space()))
+    }
+
+    /// Why the model that is being loaded has no placement, if the cause is free disk space.
+    pub(crate) fn lack_of_space(&self) -> Option<String> {
+        let is_unplaced = self.resident().is_some() && self.mesh().placement().is_none();
+        is_unplaced.then(|| self.planning_inputs().lack_of_space())?
     }
 
     /// The inputs of a model's planner, in which a live member whose offer is for another load or share has made none yet.

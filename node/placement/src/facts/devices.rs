@@ -12,7 +12,7 @@ use crate::cost::device::DeviceSpeed;
 use crate::cost::report::HomeReport;
 use crate::cost::speed::{Speeds, round_trip_s};
 use crate::experts::loss::ExpectedLoss;
-use crate::stages::{Device, Pressure, StageInput};
+use crate::stages::{Device, NoChain, Pressure, StageInput};
 
 /// What a layout must respect: budgets, and the weights that can be obtained. Measurements are not part of it.
 #[derive(Debug, Clone, PartialEq)]
@@ -89,6 +89,19 @@ impl PlanFacts {
         }
         let computes = |node: &NodeId| self.offer(*node).is_none_or(|offer| !offer.store_only);
         (&self.up() - &offered).into_iter().filter(computes).collect()
+    }
+
+    /// Why the model has no placement, if the cause is free disk space. Any member can tell, not only the leader.
+    #[doc(hidden)]
+    pub fn lack_of_space(&self) -> Option<String> {
+        let (_, model) = self.served()?;
+        if self.state.placement_of(model.id).is_some() || self.stage_offers.values().all(|it| it.space_bytes.is_none())
+        {
+            return None;
+        }
+        let resources = self.resources(model, &self.down(), self.state.precision().bounds)?;
+        let why = self.stage_input(model, &resources, &self.expected_loss(), &self.reports).decide().err()?;
+        matches!(why, NoChain::Space { .. }).then(|| why.to_string())
     }
 
     /// Members that are too small for the whole trunk.
