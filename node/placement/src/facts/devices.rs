@@ -33,8 +33,15 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    let (disk_bytes, pages) = (offer.disk_bytes.or(stage_offer.space_bytes), offer.disk_bytes.is_some());
-    let disk = sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(|_| !has_all);
+    // Offered space has its own margin, and on a full disk it is exactly what the stage holds.
+    let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
+    let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
+    let (disk_bytes, pages) = (offer.disk_bytes.or(space_bytes), offer.disk_bytes.is_some());
+    // Space that no stage could fill is left out, so that its changes cause no new plan.
+    let limits =
+        |bytes: &u64| pages || u128::from(bytes.saturating_sub(sizes.disk_fixed_bytes(Precision::Exact))) < memory;
+    let disk =
+        sizes.offered_disk(&Offer { disk_bytes, ..Offer::default() }, false).filter(|bytes| !has_all && limits(bytes));
     let each = (0..).zip(devices).map(|(index, device)| Device {
         slot: Slot::new(node, index),
         memory_bytes: device.memory_bytes,

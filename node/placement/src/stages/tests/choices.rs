@@ -344,3 +344,16 @@ fn offered_space_ignores_the_download_and_small_writes() {
         assert!(((48 + free).max(50) * GB..=(50 + free) * GB).contains(&offered), "{free}: {offered}");
     }
 }
+
+#[test]
+fn a_full_disk_keeps_its_stage_and_ample_space_is_no_limit() {
+    let sizes = with_table([]).sizes();
+    let limit = |space_bytes| {
+        let devices = vec![DeviceOffer { memory_bytes: 8 * GB, ..DeviceOffer::default() }];
+        let offer = StageOffer { devices, space_bytes: Some(space_bytes), ..StageOffer::default() };
+        crate::facts::devices::devices_of(&sizes, NodeId(2), (&Offer::default(), &offer), false, Bounds::AUTO)[0]
+            .disk_bytes
+    };
+    assert_eq!(limit(sizes.space_to_offer(0, 101 * GB + sizes.files_bytes(), None)), Some(101 * GB));
+    assert_eq!(limit(120 * GB), None);
+}

@@ -69,10 +69,12 @@ impl Machine {
 
     pub(super) fn follow_share(&mut self, engines: &[EngineState]) {
         let all_serve = engines.iter().filter(|engine| engine.is_serving).count() == self.setup.devices.len();
+        // A new survey would then stop engines that serve, which a change of free space does not justify.
+        let some_serve = !all_serve && engines.iter().any(|engine| engine.is_serving);
         match &self.survey {
             Some(survey)
                 if survey.allotment == self.allotment
-                    && survey.space_bytes == self.around.space_bytes
+                    && (some_serve || survey.space_bytes == self.around.space_bytes)
                     && self.is_context_current(survey) =>
             {
                 self.do_first([Step::Shrink])

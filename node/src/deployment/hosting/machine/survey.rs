@@ -149,7 +149,7 @@ impl Machine {
                 whole = match shortage.map(|missing| DeviceError::Missing { device, missing }.to_string()) {
                     Some(why) if request.gives_up_gpu(sizes, self.split()) => return Err((Fault::Device, why)),
                     Some(why) => Err(why),
-                    None => self.whole_trunk(model, &budget, reserved),
+                    None => self.whole_trunk(model, &budget, reserved, engines),
                 };
             }
             if whole.is_err() {
@@ -196,7 +196,13 @@ impl Machine {
     }
 
     /// The precision of the whole trunk within `budget` and beside a pool of `kv_tokens`, or why it does not fit.
-    fn whole_trunk(&self, model: &ModelFacts, budget: &Budget, kv_tokens: usize) -> Result<Precision, String> {
+    fn whole_trunk(
+        &self,
+        model: &ModelFacts,
+        budget: &Budget,
+        kv_tokens: usize,
+        engines: &[EngineState],
+    ) -> Result<Precision, String> {
         let (Surroundings { facts, .. }, sizes, limits) = (&self.around, &model.sizes, budget.net());
         let explain =
             |short| if self.split() == Split::Experts { sizes.explain(&short) } else { sizes.describe(&short) };
@@ -217,7 +223,11 @@ impl Machine {
         let trunk = trunk.unwrap_or_else(|| sizes.trunk_precision(&limits, disk_bytes, self.hosts().count()));
         let trunk = trunk.min(self.obtainable_trunk(&Role::Whole, self.gone()).unwrap_or(trunk));
         disk_bytes.map_or(Ok(()), |bytes| sizes.check_disk(self.name(), bytes, trunk)).map_err(explain)?;
-        self.around.space_bytes.map_or(Ok(()), |bytes| sizes.check_space(bytes, &limits, trunk, self.split()))?;
+        // An engine that serves has its weights, however full the disk has become.
+        let is_served = engines.iter().any(|engine| engine.is_serving && engine.role == Role::Whole);
+        if let Some(bytes) = self.around.space_bytes.filter(|_| !is_served) {
+            sizes.check_space(bytes, &limits, trunk, self.split())?;
+        }
         Ok(trunk)
     }
 
