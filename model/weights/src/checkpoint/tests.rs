@@ -5,10 +5,10 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    layer_weights::{LayerWeights, blank::blank_expert, expert, token_experts::token_experts},
+    layer_weights::{LayerWeights, token_experts::token_experts},
     ngram_table::NgramTable,
     parts::{Entry, Part, frame, part_kinds, parts},
-    slices::{Precision, Weight},
+    slices::Precision,
     slicing::{part_slices::write_part, quantized::ExactOnly, slice_checkpoint, widened_parts},
 };
 
@@ -263,6 +263,11 @@ fn copy_of(fixture: &str) -> TempDir {
 #[cfg(unix)]
 #[test]
 fn a_blank_expert_has_the_form_of_the_real_one_and_reads_nothing() {
+    use crate::{
+        layer_weights::{blank::blank_expert, expert},
+        slices::Weight,
+    };
+
     for fixture in ["quantized/deepseek-v4-fp4", "quantized/kimi-k2-int4", "families/qwen3-vl-moe"] {
         let dir = copy_of(fixture);
         let checkpoint = Checkpoint::open(dir.path()).unwrap();
