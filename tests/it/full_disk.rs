@@ -270,7 +270,8 @@ async fn a_follower_without_space_for_a_table_says_so_and_loads_it_later() {
         return;
     }
     // The table has 49 MiB.
-    let (folder, family) = (tempfile::tempdir().unwrap(), fixture().join("../tests/families/qwen4-exp"));
+    let family = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families/qwen4-exp");
+    let folder = tempfile::tempdir().unwrap();
     let (like, dir) = (folder.path(), folder.path().join(MODEL));
     disk::copy_folder(&family, like).unwrap();
     let config = fs::read_to_string(family.join("config.json")).unwrap();
