@@ -74,9 +74,6 @@ def semver_breaks(old: Path, new: Path) -> dict[str, str]:
         if not PATH_LINTS.fullmatch(lint):
             for line in lines.splitlines():
                 finding = re.sub(r",? (previously )?(in |at )?(file )?\S+\.rs:\d+", "", line.strip())
-                if lint == "constructible_struct_adds_private_field":
-                    # The first private field breaks a struct's literals and patterns. Others add no break.
-                    finding = re.sub(r"^field (\w+)\.\w+$", r"struct \1", finding)
                 found[f"semver {old.stem} {lint}: {finding}"] = ""
     return found
 
