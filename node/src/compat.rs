@@ -301,7 +301,7 @@ impl Deref for Facts {
     type Target = Offer;
 
     fn deref(&self) -> &Offer {
-        &self.offer
+        &self.about.offer
     }
 }
 
@@ -309,12 +309,12 @@ impl Deref for Facts {
 impl Facts {
     #[deprecated(note = "use `mesh::advert::offer_of`")]
     pub fn of(view: &PeerView) -> Option<Self> {
-        advert::decode(view)
+        advert::decode(view).map(|about| Self { about })
     }
 
     #[deprecated(note = "a node publishes its own facts")]
     pub fn encode(&self) -> bytes::Bytes {
-        advert::encode(self)
+        advert::encode(&self.about)
     }
 }
 

@@ -20,7 +20,7 @@ use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
 use coel_store::{Bounds, MeshId, NodeId, Progress, cbor};
 use serde::{Deserialize, Serialize};
 
-pub use self::compat::{about, allowance_of, offer_of, trunk_accepts_of};
+pub use self::compat::{Facts, about, allowance_of, offer_of, trunk_accepts_of};
 use super::admission::handshake::ADDRESSES_MAX;
 use super::api_address::ApiAddress;
 use super::members::parse_addresses;
@@ -35,7 +35,7 @@ pub use publisher::publish;
 
 /// What a member says of itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Facts {
+pub(crate) struct Advert {
     pub(crate) offer: Offer,
     /// How far its log has got; of which mesh, and which node's it is. Older releases send `log`, with another kind of
     /// digest, and each side would take the other's for a divergence.
@@ -81,7 +81,7 @@ pub struct Facts {
     models: ModelAdverts,
 }
 
-impl Facts {
+impl Advert {
     /// What applies to a model without a part of its own.
     fn whole(&self) -> ModelAdvert {
         ModelAdvert {
@@ -136,23 +136,23 @@ pub struct About {
 const RELEASE_CHARS_MAX: usize = 32;
 
 /// A member's facts as gossip carries them.
-pub(crate) fn encode(facts: &Facts) -> bytes::Bytes {
+pub(crate) fn encode(facts: &Advert) -> bytes::Bytes {
     cbor::to_vec(facts).expect("facts are plain data").into()
 }
 
-pub(crate) fn decode(view: &PeerView) -> Option<Facts> {
+pub(crate) fn decode(view: &PeerView) -> Option<Advert> {
     decoded(view).as_deref().cloned()
 }
 
 /// Keeps the latest adverts decoded. Gossip publishes the same bytes again with every round trip that it measures.
-fn decoded(view: &PeerView) -> Option<Arc<Facts>> {
+fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
     const KEPT: usize = 32;
-    static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Facts>)>> = Mutex::new(VecDeque::new());
+    static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());
     let (bytes, mut latest) = (view.facts.as_ref()?, LATEST.lock().unwrap_or_else(PoisonError::into_inner));
     if let Some((_, facts)) = latest.iter().find(|(known, _)| known.as_ptr_range() == bytes.as_ptr_range()) {
         return Some(facts.clone());
     }
-    let facts = Arc::new(cbor::from_slice::<Facts>(bytes, FACTS_BYTES_MAX).ok()?);
+    let facts = Arc::new(cbor::from_slice::<Advert>(bytes, FACTS_BYTES_MAX).ok()?);
     latest.truncate(KEPT - 1);
     latest.push_front((bytes.clone(), facts.clone()));
     Some(facts)
@@ -207,8 +207,8 @@ mod tests {
         let offer =
             Offer { memory_bytes: 7, disk_bytes: Some(1 << 40), trunk: Some(Precision::Q4), ..Offer::default() };
         let log = Some((MeshId([1; 16]), NodeId(3), Progress::default()));
-        let facts = Facts { offer, log, has_lost_log: true, speaks: Some(formats::spoken()), ..Facts::default() };
-        assert_eq!(cbor::from_slice::<Facts>(&encode(&facts), FACTS_BYTES_MAX).unwrap(), facts);
-        assert!(cbor::from_slice::<Facts>(b"nonsense", FACTS_BYTES_MAX).is_err());
+        let facts = Advert { offer, log, has_lost_log: true, speaks: Some(formats::spoken()), ..Advert::default() };
+        assert_eq!(cbor::from_slice::<Advert>(&encode(&facts), FACTS_BYTES_MAX).unwrap(), facts);
+        assert!(cbor::from_slice::<Advert>(b"nonsense", FACTS_BYTES_MAX).is_err());
     }
 }

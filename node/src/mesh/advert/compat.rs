@@ -1,15 +1,23 @@
-//! The released readers of an advert, which name no model.
+//! The released form of an advert, and its readers, which name no model.
 
 use std::sync::Arc;
 
 use coel_gossip::PeerView;
 use coel_store::Bounds;
+use serde::{Deserialize, Serialize};
 
-use super::{About, Facts, ModelAdvert, decode, release_of};
+use super::{About, Advert, ModelAdvert, decode, release_of};
 use crate::budget::Offer;
 use crate::placement::Allowance;
 
-impl Facts {
+/// What a member says about itself. It is encoded as the advert that it wraps.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Facts {
+    pub(crate) about: Advert,
+}
+
+impl Advert {
     /// The part of the only model, or else [the whole](Self::whole).
     fn sole(&self) -> ModelAdvert {
         let only = self.models.each.values().next().filter(|_| self.models.each.len() == 1);
@@ -39,4 +47,22 @@ pub fn about(view: &PeerView) -> Option<About> {
     let ModelAdvert { vram_bytes, speed_age_s, .. } = facts.sole().aged(since);
     let release = release_of(view)?;
     Some(About { release, vram_bytes, speed_age_s })
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_gossip::FACTS_BYTES_MAX;
+    use coel_store::cbor;
+
+    use super::*;
+    use crate::mesh::advert::encode;
+
+    #[test]
+    fn released_facts_have_the_encoding_of_an_advert() {
+        let offer = Offer { memory_bytes: 7, ..Offer::default() };
+        let encoded = encode(&Advert { offer, is_last: true, ..Advert::default() });
+        let facts: Facts = cbor::from_slice(&encoded, FACTS_BYTES_MAX).unwrap();
+        assert_eq!(facts.memory_bytes, 7);
+        assert_eq!(cbor::to_vec(&facts).unwrap(), encoded);
+    }
 }

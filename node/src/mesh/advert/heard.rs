@@ -10,7 +10,7 @@ use coel_store::{ModelId, NodeId};
 use tokio::sync::watch;
 
 use super::models::{ModelAdvert, ModelAdverts};
-use super::{Facts, decode};
+use super::{Advert, decode};
 use crate::catalog::work::Step;
 use crate::mesh::census::Census;
 use crate::placement::models::NodeBudget;
@@ -32,7 +32,7 @@ struct Inner {
 struct Member {
     /// The bytes from gossip, and what they decode to.
     encoded: Option<Bytes>,
-    gossiped: Option<Facts>,
+    gossiped: Option<Advert>,
     /// The latest [direct](super::direct) advert, and when it came.
     direct: Option<(ModelAdverts, Instant)>,
 }
@@ -136,7 +136,7 @@ mod tests {
     fn the_latest_advert_of_the_run_that_gossip_knows_counts() {
         let (heard, node) = (Heard::default(), NodeId(2));
         let gossip =
-            |models| heard.members().entry(node).or_default().gossiped = Some(Facts { models, ..Facts::default() });
+            |models| heard.members().entry(node).or_default().gossiped = Some(Advert { models, ..Advert::default() });
         let memory = |model| heard.members()[&node].advert(Some(model), Duration::ZERO).unwrap().offer.memory_bytes;
         gossip(adverts(7, 1));
         heard.receive(node, adverts(7, 3));

@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::activity::Activity;
 use super::models::ModelAdverts;
-use super::{Facts, OwnOffer, encode, work};
+use super::{Advert, OwnOffer, encode, work};
 use crate::budget::Offer;
 use crate::mesh::admission::formats;
 use crate::mesh::members::own_addresses;
@@ -59,7 +59,7 @@ fn may_evict(log: &Log) -> bool {
 
 /// The latest advert. Publishing ends only when the node stops, so dropping it announces the shutdown. Gossip sends that
 /// ahead of its farewell.
-struct Latest<'a>(&'a Handle, Facts);
+struct Latest<'a>(&'a Handle, Advert);
 
 impl Latest<'_> {
     fn gossip(&mut self, is_urgent: bool) {
@@ -133,7 +133,7 @@ impl Said {
 }
 
 /// Encodes `facts`, without as many lists of holdings as it takes to fit.
-fn encode_within_limit(facts: &mut Facts) -> Bytes {
+fn encode_within_limit(facts: &mut Advert) -> Bytes {
     loop {
         let encoded = encode(facts);
         if encoded.len() <= FACTS_BYTES_MAX || !facts.models.shrink() {
@@ -143,12 +143,12 @@ fn encode_within_limit(facts: &mut Facts) -> Bytes {
 }
 
 /// The node's whole offer and its models, without what comes from the log.
-fn facts(own: &OwnOffer, models: ModelAdverts) -> Facts {
+fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
     let mut offer = Offer::clone(&own.get());
     // What remains is of an import whose model is about to be registered.
     offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
     offer.complete_models.retain(|id| !models.each.contains_key(id));
-    Facts {
+    Advert {
         offer,
         speaks: Some(formats::spoken()),
         about: own.about(),
@@ -160,7 +160,7 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Facts {
         budget: Some(own.budget()),
         work: work::shown(own.work().steps()),
         models,
-        ..Facts::default()
+        ..Advert::default()
     }
 }
 
@@ -171,7 +171,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
     let (mut changes, mut standing) = (own.any_changes(), log.standing());
     let (mut state, mut voters) = (shown_state(&log), log.voters());
     let (mut said, mut models) = (Said::new(), Vec::new());
-    let mut latest = Latest(&gossip, Facts::default());
+    let mut latest = Latest(&gossip, Advert::default());
     loop {
         state.mark_unchanged();
         voters.mark_unchanged();
@@ -186,7 +186,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
         }
         changes.mark_unchanged();
         let (is_news, steps) = (said.update(&own, &models), own.work().changes());
-        latest.1 = Facts {
+        latest.1 = Advert {
             log: Some((log.mesh_id(), log.node_id(), log.progress())),
             has_lost_log: standing.borrow_and_update().is_lost(),
             addresses: unlogged(&log, own_addresses(&gossip, &announced)),
@@ -254,7 +254,7 @@ mod tests {
         said.update(&own, &models);
         let encoded = encode_within_limit(&mut facts(&own, said.adverts));
         assert_eq!(
-            cbor::from_slice::<Facts>(&encoded, FACTS_BYTES_MAX).unwrap().models.each[&models[0]].offer.holds,
+            cbor::from_slice::<Advert>(&encoded, FACTS_BYTES_MAX).unwrap().models.each[&models[0]].offer.holds,
             listed
         );
     }
@@ -269,7 +269,7 @@ mod tests {
         own.for_model(models[0]).set_basis(1, Some(10));
         said.update(&own, &models);
         let encoded = encode_within_limit(&mut facts(&own, said.adverts));
-        let read = cbor::from_slice::<Facts>(&encoded, FACTS_BYTES_MAX).unwrap().models.each;
+        let read = cbor::from_slice::<Advert>(&encoded, FACTS_BYTES_MAX).unwrap().models.each;
         let listed: Vec<_> = read.values().map(|advert| advert.offer.holds.is_some()).collect();
         assert!(listed[0] && !listed[7] && listed.iter().filter(|listed| **listed).count() >= 5, "{listed:?}");
         assert!(read[&models[7]].offer.has_all_of(models[7]));
