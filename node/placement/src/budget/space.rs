@@ -9,11 +9,13 @@ use super::{Limits, ModelSizes};
 const MARGIN_PARTS: u64 = 64;
 
 impl ModelSizes {
-    /// The space to offer on a disk that has `held_bytes` of the model. The `last` offer stays while it is within the margin.
+    /// The space to offer on a disk that has the model's files and `held_bytes` of its weights. The `last` offer stays while it
+    /// is within the margin.
     #[doc(hidden)]
     pub fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
         let margin = self.table_bytes(Precision::Exact) / MARGIN_PARTS;
-        let all = held_bytes.saturating_add(free_bytes);
+        // The planner subtracts `files_bytes`, which is an estimate until slices are attached.
+        let all = held_bytes.saturating_add(free_bytes).saturating_add(self.files_bytes());
         last.filter(|last| (all.saturating_sub(2 * margin)..=all).contains(last))
             .unwrap_or(all - margin.min(free_bytes))
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coel_store::internal::blob_changes;
-use coel_store::{BlobId, Blobs, Holdings, Manifest};
+use coel_store::{BlobId, Blobs, Holdings, Manifest, Slices};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::internal::damaged_ids;
 use tokio::sync::watch;
@@ -42,10 +42,11 @@ impl Found {
         Self { is_complete, holds, lost, expected, gone, damaged, manifest: Version::of(manifest), changes }
     }
 
-    /// The bytes of the scanned model's blobs that are here, and of those that are not.
+    /// The bytes of the scanned model's weights that are here, and of those that are not.
     pub fn held_and_missing_bytes(&self, manifest: &Manifest) -> (u64, u64) {
         let here: BTreeSet<_> = self.expected.iter().filter(|id| !self.gone.contains(id)).collect();
-        let bytes = |is_here| manifest.blobs().filter(|it| here.contains(&it.id) == is_here).map(|it| it.bytes).sum();
+        let weights = || manifest.slices().flat_map(Slices::blobs);
+        let bytes = |is_here| weights().filter(|it| here.contains(&it.id) == is_here).map(|it| it.bytes).sum();
         (bytes(true), bytes(false))
     }
 

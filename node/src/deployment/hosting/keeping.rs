@@ -105,7 +105,8 @@ impl HostingHandles {
         // A blob that was completed since the scan is in neither number.
         if found.is_current() || space.is_none() {
             let bytes = meta.sizes.space_to_offer(free, taken, space.map(|(bytes, _)| bytes));
-            *space = Some((bytes, found.is_complete || bytes >= held + missing));
+            let whole_bytes = meta.sizes.space_to_offer(0, held + missing, None);
+            *space = Some((bytes, found.is_complete || bytes >= whole_bytes));
         }
     }
 

@@ -340,7 +340,7 @@ fn offered_space_ignores_the_download_and_small_writes() {
         assert_eq!(sizes.space_to_offer((109 + held % 3 - held) * GB, held * GB, Some(first)), first);
     }
     for free in [0, 50, 70] {
-        let offered = sizes.space_to_offer(free * GB, 50 * GB, Some(first));
+        let offered = sizes.space_to_offer(free * GB, 50 * GB, Some(first)) - sizes.files_bytes();
         assert!(((48 + free).max(50) * GB..=(50 + free) * GB).contains(&offered), "{free}: {offered}");
     }
 }
@@ -354,6 +354,6 @@ fn a_full_disk_keeps_its_stage_and_ample_space_is_no_limit() {
         crate::facts::devices::devices_of(&sizes, NodeId(2), (&Offer::default(), &offer), false, Bounds::AUTO)[0]
             .disk_bytes
     };
-    assert_eq!(limit(sizes.space_to_offer(0, 101 * GB + sizes.files_bytes(), None)), Some(101 * GB));
+    assert_eq!(limit(sizes.space_to_offer(0, 101 * GB, None)), Some(101 * GB));
     assert_eq!(limit(120 * GB), None);
 }
