@@ -25,6 +25,7 @@ use coel_model::{
 };
 
 use crate::{
+    families::family,
     gpu::{counts_of_a_token, device, gpu, reference_file},
     whole::{self, checkpoint},
 };
@@ -100,6 +101,28 @@ fn a_third_on_the_gpu_answers_as_the_reference() {
     let device = model.engine.offload_stats().device;
     assert!(device.hits > 0 && device.on_cpu > 0 && device.promoted > 0, "{device:?}");
     assert!(device.bytes_promoted > (EXPERTS / 3) * EXPERT, "more than was loaded there: {device:?}");
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn the_newer_families_match_transformers_with_a_third_on_the_gpu() {
+    if gpu().is_none() {
+        return;
+    }
+    for name in ["qwen3-next", "qwen3-vl-moe", "kimi-k2", "minimax-m2", "qwen4-exp", "deepseek-v4"] {
+        let dir = family(name);
+        let checkpoint = Checkpoint::open(&dir).unwrap();
+        let expert_bytes = LocalModel::open(&dir, Device::Cpu).unwrap().engine.memory().expert_bytes;
+        let options =
+            EngineOptions { kv_tokens: 128, device_expert_bytes: Some(expert_bytes / 3), ..EngineOptions::default() };
+        let engine = Engine::start_with_spec(device(), checkpoint.spec().clone(), options).unwrap();
+        block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+        let model = LocalModel { text: TextModel::open(&checkpoint).unwrap(), engine };
+        let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
+        assert!(report.max_rel_logit_error <= 1e-4 && report.passed, "{name}: {report:?}");
+        let device = model.engine.offload_stats().device;
+        assert!(device.hits > 0 && device.on_cpu > 0 && device.bytes <= expert_bytes / 3, "{name}: {device:?}");
+    }
 }
 
 #[test]

@@ -194,7 +194,9 @@ impl ExpertSource for Peer {
 /// Prefetching runs the next layer on incomplete rows, which must not stay in the journal.
 #[test]
 fn drafts_work_with_experts_on_disk_and_on_a_peer() {
-    ["qwen3_5-moe", "qwen4-exp", "deepseek-v4"].into_iter().for_each(check_offloaded);
+    ["qwen3_5-moe", "qwen3-next", "qwen3-vl-moe", "kimi-k2", "minimax-m2", "qwen4-exp", "deepseek-v4"]
+        .into_iter()
+        .for_each(check_offloaded);
 }
 
 fn check_offloaded(name: &str) {

@@ -96,6 +96,7 @@ fn the_newer_families_match_transformers() {
         ("qwen3-next", 1e-4),
         ("qwen3-vl-moe", 1e-4),
         ("kimi-k2", 1e-4),
+        ("kimi-k25", 1e-4),
         ("minimax-m2", 1e-4),
         ("qwen4-exp", 1e-4),
         ("qwen4-exp-text", 1e-4),
