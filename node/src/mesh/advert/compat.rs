@@ -14,6 +14,7 @@ use crate::placement::Allowance;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Facts {
+    /// `.ci/compat` accepts only the private field names that `.ci/compat-known/4994005.txt` lists.
     pub(crate) about: Advert,
 }
 
