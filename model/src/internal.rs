@@ -10,7 +10,9 @@ pub use crate::generation::rounds::generate_speculating;
 pub use crate::serve::device::{probe::select_for, workload::Workload};
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
-pub use crate::system::guest::{at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default};
+pub use crate::system::guest::{
+    Foreground, NICE_FAIR, Yields, at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default,
+};
 pub use crate::text::chat::replacement::{read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
 use crate::text::model::{TextError, TextModel};
@@ -67,6 +69,11 @@ pub fn run_speculating(
 /// The share of the engine's latest benchmark for which it waited for a CPU.
 pub fn benchmark_wait_share(engine: &crate::serve::engine::Engine) -> f64 {
     engine.benchmark_wait_share()
+}
+
+/// Exempts a low-priority engine from yielding while `foreground` is active.
+pub fn set_foreground(engine: &crate::serve::engine::Engine, foreground: Foreground) {
+    engine.set_foreground(foreground);
 }
 
 /// Opens a local model with its MTP layer, if it has one that fits beside it.

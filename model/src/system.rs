@@ -3,12 +3,7 @@
 pub(crate) mod guest;
 mod throttle;
 
-use coel_os::{cgroup, clock::thread_wait_time, machine, priority, process};
-
-/// Puts the calling thread below the priority of everything that answers in time.
-pub(crate) fn lower_priority() {
-    priority::lower_to(10);
-}
+use coel_os::{cgroup, clock::thread_wait_time, machine, process};
 
 /// Runs `work`, and returns the share of its time for which this thread waited for a CPU. 0 if the system does not report that.
 pub(crate) fn with_wait_share<T>(work: impl FnOnce() -> T) -> (T, f64) {

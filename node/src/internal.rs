@@ -1,9 +1,21 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
+pub use crate::cli::print::shell_word;
 pub use crate::control::handover::{Handover, last_copies};
+pub use crate::control::models::await_model;
 pub use crate::import::ahead::decode_ahead;
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
+
+/// Sends an import or a pull. With `serve_first`, it returns before the model is sliced and calibrated.
+pub async fn add_model(
+    data: &std::path::Path,
+    request: &crate::control::Request,
+    serve_first: bool,
+    progress: &mut (dyn FnMut(&str, u64, u64) + Send),
+) -> Result<coel_api::service::ModelInfo, crate::control::ControlError> {
+    crate::control::ask_to_add(data, request, &[], serve_first, progress).await
+}
 
 /// The hosting state machine, for the simulator.
 pub mod hosting {

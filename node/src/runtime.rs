@@ -35,7 +35,7 @@ use crate::base::system::{open_files_max, raise_open_files, run_blocking};
 use crate::base::workers::spawn_for_clients;
 use crate::base::{beat, ids};
 pub use crate::compat::in_runtime::*;
-use crate::config::{Limits, NodeConfig, Priority, Size};
+use crate::config::{Limits, NodeConfig, Size};
 use crate::control::weights::pushing;
 use crate::control::{Listener, NodeFile, commands};
 use crate::deployment::hosting::budget::{self, Request};
@@ -187,7 +187,7 @@ pub(crate) async fn run_until(
     NodeFile::remove(&data);
     raise_open_files();
     limit_free_heap(config.limits.memory_bytes);
-    set_cpu_use(config.threads, config.priority == Priority::Low);
+    set_cpu_use(config.threads, config.yields);
     drop_ballast(&data);
     let (request, devices) = (Request::of(&config), config.devices().to_vec());
     let devices = match config.store_only {
@@ -461,7 +461,7 @@ async fn serve(
     task("preparation", Box::pin(background.run()));
     let trained = training.clone();
     task("training", calls.serve(training::PROTOCOL, Access::Members, |calls| trained.serve(calls)));
-    let deriver = Deriver::start(blobs.clone());
+    let deriver = Deriver::start_with(blobs.clone(), parts.view.waiters().any_model_of_neighbor());
     let fetcher = parts.commands.importer.fetcher.clone();
     let serving = ServeHandles {
         blobs,

@@ -316,6 +316,10 @@ impl Engine {
         self.queue.state.pace(|pace| pace.prefill_speedup)
     }
 
+    pub(crate) fn set_foreground(&self, foreground: crate::system::guest::Foreground) {
+        self.queue.state.set_foreground(foreground);
+    }
+
     pub(crate) fn benchmark_wait_share(&self) -> f64 {
         self.queue.state.pace(|pace| pace.wait_share)
     }

@@ -40,6 +40,7 @@ use crate::lossy::{Reduction, WINDOW_TOKENS};
 use crate::{
     nn::{kv_cache::CachePlan, mtp::Pool, router::GateBias},
     offload::{meter::Meter, trained::PredictorHandle},
+    system::guest::Foreground,
 };
 
 /// What an engine has done, and how full it is.
@@ -161,6 +162,7 @@ pub(crate) struct EngineState {
     gate_bias: Mutex<Option<(u64, Arc<GateBias>)>>,
     locked: Mutex<Locked>,
     source: Mutex<Option<Arc<dyn ExpertSource>>>,
+    foreground: Mutex<Foreground>,
 }
 
 /// Each change under these locks is one assignment or one call that is atomic by itself, so a poisoned lock guards a
@@ -197,7 +199,17 @@ impl EngineState {
             gate_bias: Mutex::default(),
             locked: Mutex::new(locked),
             source: Mutex::default(),
+            foreground: Mutex::default(),
         }
+    }
+
+    pub(crate) fn set_foreground(&self, foreground: Foreground) {
+        *lock(&self.foreground) = foreground;
+    }
+
+    /// Whether someone on this machine is waiting for the engine.
+    pub(crate) fn is_foreground(&self) -> bool {
+        lock(&self.foreground).is_active()
     }
 
     /// The layers that the engine runs.

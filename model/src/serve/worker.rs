@@ -44,7 +44,7 @@ use super::{
     watchdog::{give_up, in_ticks, panic_message},
     yielding::Yielding,
 };
-use crate::system::lower_priority;
+use crate::system::guest::lower_priority;
 
 /// Loading may take this long for each byte, beyond a step's limit: the weights may come from a slow disk.
 const LOAD_SECONDS_PER_BYTE: f64 = 1e-7;

@@ -1,11 +1,14 @@
 //! How the compute thread of a low-priority engine gives way: with fewer threads where it can, and with pauses.
+//!
+//! A batch may mix requests, so the whole engine stops yielding while it has any foreground work.
 
 use std::time::Duration;
 
 use coel_kernels::cpu::{CpuKernels, isa::Isa};
+use coel_os::priority;
 
 use super::{device_name::Device, executor::Executor, setup::ExecutorKind, state::EngineState};
-use crate::system::guest::Guest;
+use crate::system::guest::{Guest, NICE_FAIR, NICE_LOW};
 
 /// Jobs wait during a pause, and some have deadlines.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -33,10 +36,15 @@ impl Yielding {
         let state = executor.state();
         self.guest.give_way(self.threads, |paused| {
             state.watchdog.rest();
-            paused < PAUSE_MAX && !state.is_shut_down()
+            paused < PAUSE_MAX && !state.is_shut_down() && !state.is_foreground()
         });
-        let threads = self.resizes_up_to.map_or(self.threads, |most| most.min(self.guest.threads_max()));
-        if std::mem::replace(&mut self.threads, threads) != threads {
+        let is_foreground = state.is_foreground();
+        let threads_max = if is_foreground { usize::MAX } else { self.guest.threads_max() };
+        let threads = self.resizes_up_to.map_or(self.threads, |most| most.min(threads_max));
+        // macOS and Windows yield by priority instead of pauses. A new pool inherits it.
+        let has_new_priority = priority::switch_to(if is_foreground { NICE_FAIR } else { NICE_LOW });
+        let needs_new_pool = has_new_priority && self.resizes_up_to.is_some();
+        if std::mem::replace(&mut self.threads, threads) != threads || needs_new_pool {
             tracing::debug!(threads, "adapting the compute threads to other programs' load");
             executor.replace_kernels(Box::new(CpuKernels::new(Isa::best(), threads)));
         }

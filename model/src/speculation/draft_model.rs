@@ -30,7 +30,7 @@ use crate::{
         setup::ExecutorKind,
         verify::{Verify, unverified_rows_max},
     },
-    system::guest::threads_or_default,
+    system::guest::{Foreground, favors_foreground, threads_or_default},
     text::{model::TextModel, tokenizer::Tokenizer},
 };
 
@@ -94,11 +94,18 @@ impl DraftModel {
         let (threads, low_priority) = (threads_or_default(setup.threads), setup.low_priority);
         let options = EngineOptions { kv_tokens, kv, threads, low_priority, ..EngineOptions::default() };
         let engine = Engine::start_with_spec(device, spec.clone(), options)?;
+        // The command that starts the node is waiting for this load.
+        engine.set_foreground(Foreground::new(favors_foreground));
         block_on(engine.load_trunk_tensors(folder.trunk(Precision::Exact)?))?;
         for id in layout::experts(config) {
             block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact)?))?;
         }
         Ok(Self { engine, bytes, vocab_size, samples, is_taken: Arc::default() })
+    }
+
+    /// Exempts it from yielding while `foreground` is active.
+    pub fn set_foreground(&self, foreground: Foreground) {
+        self.engine.set_foreground(foreground);
     }
 
     /// The memory of its weights, KV cache and buffers, which is less than the budget that it was opened with.

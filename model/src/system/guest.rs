@@ -1,11 +1,12 @@
 //! Makes compute threads give way to other programs, by carrying out what a [`Throttle`] decides.
 //!
-//! A nice value counts only within one autogroup or cgroup, and lowering the group's weight would also slow heartbeats and the user's
-//! shell. So the threads pause by themselves, between two steps, where they hold no lock.
+//! A nice value counts only within one autogroup or cgroup and cannot be undone, and lowering the group's weight would
+//! also slow heartbeats and the user's shell. So the threads pause by themselves, between two steps, where they hold no
+//! lock. [`Foreground`] work is exempt.
 
 use std::{
     cell::RefCell,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     thread,
     time::Duration,
 };
@@ -13,6 +14,7 @@ use std::{
 use coel_os::{
     clock::{monotonic, process_cpu_time, thread_cpu_time},
     cores::{Ticks, physical_cores},
+    priority,
 };
 
 use super::throttle::Throttle;
@@ -22,16 +24,56 @@ const SLICE: Duration = Duration::from_millis(2);
 /// Work in a pool is charged for the whole process, also for what that did while the work waited.
 const BACKGROUND_PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// The thread count, and whether the priority is low.
-static SETTINGS: Mutex<(usize, bool)> = Mutex::new((0, false));
+/// The nice value of threads that may do foreground work. It has 80 % of a normal thread's weight, and `/proc/stat`
+/// counts it as niced, so that the nodes of one machine do not yield to each other.
+pub const NICE_FAIR: i32 = 1;
+/// The nice value of threads that always yield.
+pub(crate) const NICE_LOW: i32 = 10;
 
-/// Sets what [`compute_threads`] returns, 0 for the default, and whether [`give_way`] has an effect in this process.
-pub fn set_cpu_use(threads: usize, low_priority: bool) {
-    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) = (threads_or_default(threads), low_priority);
+/// The work of a process that yields to other programs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Yields {
+    Never,
+    /// Work for other machines, and background work.
+    #[default]
+    ExceptForeground,
+    Always,
 }
 
-fn settings() -> (usize, bool) {
+/// Tells whether a request or command made on this machine is waiting for some work. The default never does.
+#[derive(Clone, Default)]
+pub struct Foreground(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+
+impl Foreground {
+    /// `is_active` is called between layers, so it must be cheap.
+    pub fn new(is_active: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(is_active)))
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.0.as_ref().is_some_and(|is_active| is_active())
+    }
+}
+
+static SETTINGS: Mutex<(usize, Yields)> = Mutex::new((0, Yields::Never));
+
+/// Sets what [`compute_threads`] returns, 0 for the default, and whether [`give_way`] has an effect in this process.
+pub fn set_cpu_use(threads: usize, yields: Yields) {
+    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) = (threads_or_default(threads), yields);
+}
+
+fn settings() -> (usize, Yields) {
     *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether this process exempts foreground work from yielding.
+pub(crate) fn favors_foreground() -> bool {
+    settings().1 == Yields::ExceptForeground
+}
+
+/// Lowers the calling thread to the priority of compute threads that yield.
+pub(crate) fn lower_priority() {
+    priority::lower_to(if favors_foreground() { NICE_FAIR } else { NICE_LOW });
 }
 
 /// How many threads this process computes on.
@@ -44,12 +86,13 @@ pub fn threads_or_default(threads: usize) -> usize {
     if threads == 0 { physical_cores() } else { threads }
 }
 
-/// In a process of low priority, pauses for other programs while `is_wanted`. Background work on `threads` threads calls it between steps.
+/// In a process that yields, pauses for other programs while `is_wanted`. Background work on `threads` threads calls it
+/// between steps.
 pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     thread_local! {
         static GUEST: RefCell<Option<Guest>> = const { RefCell::new(None) };
     }
-    if settings().1 {
+    if settings().1 != Yields::Never {
         GUEST.with_borrow_mut(|guest| {
             guest
                 .get_or_insert_with(|| Guest::new(threads == 1))
@@ -60,12 +103,12 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
 
 /// Runs `work` at the priority of the compute threads, so that it shares a CPU with them and does not displace them.
 pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    if !settings().1 {
+    if settings().1 == Yields::Never {
         return work();
     }
     // A thread cannot raise its priority again.
     let lowered = || {
-        super::lower_priority();
+        lower_priority();
         work()
     };
     thread::scope(|scope| scope.spawn(lowered).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -39,10 +39,7 @@ use crate::{
         sums::ExpertSums,
         trunk::{Trunk, expert_weights_with_spec},
     },
-    system::{
-        guest::{compute_threads, give_way},
-        lower_priority,
-    },
+    system::guest::{compute_threads, favors_foreground, give_way, lower_priority},
 };
 
 /// Four more bits divide a squared error by this.
@@ -104,6 +101,12 @@ pub trait SurveySource {
 
     /// Called between short steps. It may block to let other work run.
     fn pause(&mut self) {}
+
+    /// Whether a command on this machine is waiting for the result.
+    #[doc(hidden)]
+    fn is_foreground(&self) -> bool {
+        false
+    }
 }
 
 /// Takes `tokens` through the model, with its exact trunk, on `threads` threads of this machine's CPU (0: one for each
@@ -174,7 +177,7 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
             let threads = if threads == 0 { compute_threads() } else { threads };
             work(&mut CpuKernels::new(Isa::best(), threads))
         };
-        scope.spawn(run).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        scope.spawn(coel_os::priority::inherited(run)).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -269,10 +272,10 @@ fn measure(
             places.entry(expert).or_default().extend(pairs.into_iter().map(|pair| (batch, pair)));
         }
     }
-    let threads = compute_threads();
+    let (threads, yields) = (compute_threads(), !(source.is_foreground() && favors_foreground()));
     for (index, places) in places {
         source.pause();
-        give_way(threads, || true);
+        give_way(threads, || yields);
         let id = ExpertId { layer, index };
         let rows: Vec<f32> = places.iter().flat_map(|(batch, pair)| calls[*batch].row(pair.row)).copied().collect();
         let counted = places.partition_point(|(batch, _)| *batch < surveyed);

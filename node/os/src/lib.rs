@@ -4,6 +4,7 @@
 //! meshes. `docs/design/os.md` lists what each system provides.
 
 pub mod access;
+pub mod beacon;
 pub mod cgroup;
 pub mod channel;
 pub mod child;

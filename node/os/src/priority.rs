@@ -1,4 +1,4 @@
-//! Lowers the CPU priority of the calling thread, for good. Priorities are Unix's nice values, from 0 (normal) to 19.
+//! The CPU priority of the calling thread. Priorities are Unix's nice values, from 0 (normal) to 19.
 
 use std::cell::Cell;
 use std::io;
@@ -16,6 +16,15 @@ pub fn lower_to(nice: i32) {
             Err(error) => tracing::debug!(%error, "the thread keeps its priority"),
         }
     }
+}
+
+/// Sets the priority on systems that let a thread raise it again, which Linux does not. Returns whether it changed.
+pub fn switch_to(nice: i32) -> bool {
+    let has_changed = cfg!(not(target_os = "linux")) && nice != current() && set(nice).is_ok();
+    if has_changed {
+        NICE.set(nice);
+    }
+    has_changed
 }
 
 pub fn lower_by(steps: i32) {
@@ -63,8 +72,14 @@ fn set(nice: i32) -> io::Result<()> {
 fn set(nice: i32) -> io::Result<()> {
     use windows_sys::Win32::System::Threading::{
         GetCurrentThread, SetThreadPriority, THREAD_PRIORITY_BELOW_NORMAL, THREAD_PRIORITY_LOWEST,
+        THREAD_PRIORITY_NORMAL,
     };
-    let priority = if nice <= 10 { THREAD_PRIORITY_BELOW_NORMAL } else { THREAD_PRIORITY_LOWEST };
+    // Windows runs a lower level only when no higher one is ready, so nice 1 must not map to one.
+    let priority = match nice {
+        ..=1 => THREAD_PRIORITY_NORMAL,
+        2..=10 => THREAD_PRIORITY_BELOW_NORMAL,
+        _ => THREAD_PRIORITY_LOWEST,
+    };
     // SAFETY: the handle of the current thread is always valid.
     crate::windows::check(unsafe { SetThreadPriority(GetCurrentThread(), priority) })
 }

@@ -1,5 +1,6 @@
 //! The resources of a process: memory, CPU time, the heap and open files.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[cfg(unix)]
@@ -18,11 +19,59 @@ pub struct Memory {
     pub anonymous_bytes: u64,
 }
 
-#[cfg(target_os = "linux")]
-pub fn memory(id: u32) -> Option<Memory> {
+/// The pages of a process's executable and libraries. How many are resident depends on the kernel's page cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProgramPages {
+    pub resident_bytes: u64,
+    pub mapped_bytes: u64,
+}
+
+impl ProgramPages {
+    /// Zero on systems other than Linux. It walks the page tables, so it is slower than [`memory`].
+    pub fn of(id: u32) -> Self {
+        Self::parse(&read_proc(id, "smaps").unwrap_or_default())
+    }
+
+    /// A file belongs to the program if any of its mappings is executable.
+    fn parse(smaps: &str) -> Self {
+        let (mut files, mut file) = (BTreeMap::<(&str, &str), (bool, Self)>::new(), ("", "0"));
+        for line in smaps.lines() {
+            let fields: Vec<_> = line.split_whitespace().take(5).collect();
+            let (is_code, pages) = files.entry(file).or_default();
+            let bytes = || fields[1].parse::<u64>().unwrap_or(0) * 1024;
+            match fields[..] {
+                ["Size:", _, "kB"] => pages.mapped_bytes += bytes(),
+                ["Rss:", _, "kB"] => pages.resident_bytes += bytes(),
+                // Pages that the process has written are its own.
+                ["Anonymous:", _, "kB"] => pages.resident_bytes = pages.resident_bytes.saturating_sub(bytes()),
+                ["VmFlags:", ..] => *is_code |= line.contains(" ex"),
+                [range, _, _, device, inode] if range.contains('-') => file = (device, inode),
+                _ => {}
+            }
+        }
+        let program = files.into_iter().filter(|((_, inode), (is_code, _))| *is_code && *inode != "0");
+        program.fold(Self::default(), |sum, (_, (_, pages))| Self {
+            resident_bytes: sum.resident_bytes + pages.resident_bytes,
+            mapped_bytes: sum.mapped_bytes + pages.mapped_bytes,
+        })
+    }
+}
+
+/// Resident memory without the program's own pages: what the process has allocated, and the data files that it maps.
+pub fn data_bytes(id: u32) -> Option<u64> {
+    let program = ProgramPages::of(id);
+    Some(memory(id)?.resident_bytes.saturating_sub(program.resident_bytes))
+}
+
+fn read_proc(id: u32, file: &str) -> Option<String> {
     // In a PID namespace, /proc may count in another one.
     let name = if id == std::process::id() { "self".to_owned() } else { id.to_string() };
-    let status = procfs::read(format!("/proc/{name}/status"))?;
+    procfs::read(format!("/proc/{name}/{file}"))
+}
+
+#[cfg(target_os = "linux")]
+pub fn memory(id: u32) -> Option<Memory> {
+    let status = read_proc(id, "status")?;
     let resident_bytes = procfs::bytes_field(&status, "VmRSS:")?;
     let [peak_bytes, anonymous_bytes] =
         ["VmHWM:", "RssAnon:"].map(|key| procfs::bytes_field(&status, key).unwrap_or(resident_bytes));
@@ -140,6 +189,26 @@ pub fn skip_exit_handlers() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_clean_pages_of_executable_files_belong_to_the_program() {
+        let mapping = |inode: u32, [size, rss, anonymous]: [u32; 3], flags: &str| {
+            let header = format!("1000-2000 r--p 00000000 fe:00 {inode}  /some file");
+            format!(
+                "{header}\nSize: {size} kB\nRss: {rss} kB\nAnonymous: {anonymous} kB\nVmFlags: rd {flags} mr mw me\n"
+            )
+        };
+        let smaps = [
+            mapping(7, [100, 60, 0], ""),
+            mapping(7, [200, 100, 0], "ex"),
+            mapping(7, [20, 20, 15], "wr"),
+            mapping(8, [9000, 9000, 0], "sh"),
+            mapping(0, [500, 500, 500], "wr ex"),
+        ];
+        let expected = ProgramPages { resident_bytes: 165 << 10, mapped_bytes: 320 << 10 };
+        assert_eq!(ProgramPages::parse(&smaps.concat()), expected);
+        assert_eq!(ProgramPages::of(std::process::id()).resident_bytes > 0, procfs::EXISTS);
+    }
 
     #[test]
     fn written_pages_count_as_memory_until_they_are_dropped() {

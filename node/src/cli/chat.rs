@@ -15,6 +15,7 @@ use coel_os::signals::{Stop, StopSignals};
 use serde_json::{Value, json};
 
 use super::console::{ReplyText, note};
+use super::print::slow_replies;
 use super::{Failure, interruptible, stdin, until_ctrl_c};
 use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
@@ -96,7 +97,8 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         // The node may be lost before the first message.
         nodes.learn_nodes().await;
     }
-    let mut conversation = Conversation { nodes, messages: Vec::new(), route: None };
+    let mut conversation = Conversation { nodes, messages: Vec::new(), route: None, busy_nodes: Vec::new() };
+    conversation.note_busy_nodes(status.map(|status| status.extra.deployment.busy_nodes).unwrap_or_default());
     if args.prompt.is_none() && io::stdin().is_terminal() {
         note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model_name));
         let mut terminate = StopSignals::new(&[Stop::Terminate])?;
@@ -178,9 +180,19 @@ struct Conversation {
     messages: Vec<Value>,
     /// The route of the previous reply, if it was worth showing.
     route: Option<String>,
+    /// The busy nodes that were last reported.
+    busy_nodes: Vec<String>,
 }
 
 impl Conversation {
+    /// Names the machines that slow replies, once for each change.
+    fn note_busy_nodes(&mut self, busy_nodes: Vec<String>) {
+        if let Some(slow) = slow_replies(&busy_nodes).filter(|_| busy_nodes != self.busy_nodes) {
+            note(format_args!("({slow}.)"));
+        }
+        self.busy_nodes = busy_nodes;
+    }
+
     /// Prints the reply to `message` as it arrives, until Ctrl-C. A partial reply stays in the conversation; a message
     /// that got none is removed, because chat templates expect the roles to alternate.
     async fn send(&mut self, message: &str) -> Result<(), ReplyError> {
@@ -199,6 +211,7 @@ impl Conversation {
         if was_cut_off && io::stderr().is_terminal() {
             note("(The reply reached its token limit.)");
         }
+        self.note_busy_nodes(route.as_ref().map(|route| route.busy_nodes.clone()).unwrap_or_default());
         let route = route.filter(|route| route.route.len() > 1 || route.failovers > 0).map(|route| route.to_string());
         if let Some(route) = route.as_ref().filter(|route| Some(*route) != self.route.as_ref())
             && io::stderr().is_terminal()

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use coel_api::service::ModelInfo;
-use coel_model::internal::{DraftModel, DraftSetup};
+use coel_model::internal::{DraftModel, DraftSetup, Yields, set_cpu_use};
 
 use super::console::note;
 use super::folders::model_dir;
 use super::{Failure, interruptible};
 use crate::base::system::run_blocking;
-use crate::config::{NodeConfig, Priority, Settings, Size};
+use crate::config::{NodeConfig, Settings, Size};
 use crate::control::Scope;
 
 /// How a node's warning about its draft model begins.
@@ -33,11 +33,12 @@ pub(super) fn open(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failu
 /// `config` with its draft model loaded, and with the budgets that this leaves.
 pub(super) async fn load(mut config: NodeConfig) -> Result<NodeConfig, Failure> {
     let Some(source) = config.draft_source.clone() else { return Ok(config) };
+    set_cpu_use(config.threads, config.yields);
     let limits = &mut config.limits;
     let setup = DraftSetup {
         device: config.device,
         threads: config.threads,
-        low_priority: config.priority == Priority::Low,
+        low_priority: config.yields != Yields::Never,
         budget: Some(limits.fixed_budget()),
     };
     let opened = interruptible(run_blocking(move || open(&source, setup))).await;

@@ -18,7 +18,7 @@ pub mod paths;
 mod plan;
 pub(crate) mod policies;
 mod predictor;
-mod print;
+pub(crate) mod print;
 mod provision;
 mod recover;
 mod run;

@@ -25,7 +25,7 @@ use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
-pub(super) use status::shell_word;
+pub use status::shell_word;
 pub use status::status;
 
 /// Moves listed in text output. The JSON documents have all that the log keeps.
@@ -79,6 +79,14 @@ pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>, rungs
         return writeln!(out, "weights   a ladder of {}", single_line(&list));
     }
     source_type.map_or(Ok(()), |name| writeln!(out, "weights   {} (exact means as in the source)", single_line(name)))
+}
+
+/// Names the busy machines that slow replies, if there are any.
+pub(super) fn slow_replies(busy_nodes: &[String]) -> Option<String> {
+    let verb = if busy_nodes.len() == 1 { "is" } else { "are" };
+    let names = busy_nodes.join(", ");
+    (!busy_nodes.is_empty())
+        .then(|| format!("{} {verb} busy with other programs, which slows replies", single_line(&names)))
 }
 
 fn load(out: &mut impl Write, details: &PlacementDetails) -> std::io::Result<()> {

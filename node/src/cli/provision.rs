@@ -14,7 +14,7 @@ use super::paths;
 use super::print::Progress;
 use super::{Failure, client, interruptible, models};
 use crate::catalog::work::LOADING;
-use crate::control::models::ModelRequest;
+use crate::control::models::{ModelRequest, await_model};
 use crate::control::{ControlError, Request, Scope};
 use crate::import::ollama::OllamaModel;
 use crate::mesh::progress::{WorkKind, WorkStatus};
@@ -114,6 +114,7 @@ pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Resul
         true => register(data, wanted).await?,
         false => find_or_add(data, wanted, &status, gives_up).await?,
     };
+    let _waiter = await_model(data, &model.id).await;
     let is_removed = async || Scope::from(data).status().await.is_ok_and(|status| !status.models.contains(&model));
     match interruptible(wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false)).await {
         Ok(status) => announce(&model, &status),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Args};
 use coel_api::http;
 use coel_gossip::Multiaddr;
+use coel_model::internal::Yields;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
@@ -67,7 +68,8 @@ pub struct NodeArgs {
     #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "devices::text_or_list")]
     pub device: Option<String>,
-    /// CPU priority of the compute threads [default: low].
+    /// CPU priority of the compute threads [default: normal for requests and commands made on this machine, low for
+    /// all other work].
     #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
     pub priority: Option<Priority>,
 
@@ -192,7 +194,7 @@ impl NodeArgs {
             store_only: config.store_only,
             upload_limit: config.upload_limit,
             device: config.device,
-            priority: config.priority,
+            priority: if config.yields == Yields::Never { Priority::Normal } else { Priority::Low },
             gate_bias: config.gate_bias,
             quality: config.quality,
             name: config.name,
@@ -299,7 +301,7 @@ impl From<Config> for NodeConfig {
             store_only: config.store_only,
             upload_limit: config.upload_limit,
             device: config.device,
-            priority: config.priority,
+            yields: config.priority.yields(),
             gate_bias: config.gate_bias,
             quality: config.quality,
             name: config.name,

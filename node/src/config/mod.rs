@@ -20,7 +20,7 @@ use clap::Args;
 use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
-use coel_model::internal::DraftModel;
+use coel_model::internal::{DraftModel, Yields};
 use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::KlBudget;
@@ -79,11 +79,20 @@ pub fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Priority {
-    /// Yield to other programs. The machine stays responsive, but inference is much slower while it is busy.
+    /// Always yield to other programs. The machine stays responsive, but inference is much slower while it is busy.
     #[default]
     Low,
-    /// Share the CPU equally with other programs.
+    /// Always share the CPU equally with other programs.
     Normal,
+}
+
+impl Priority {
+    pub(crate) fn yields(self) -> Yields {
+        match self {
+            Self::Low => Yields::Always,
+            Self::Normal => Yields::Never,
+        }
+    }
 }
 
 /// A checked configuration.
@@ -111,8 +120,8 @@ pub(crate) struct NodeConfig {
     pub upload_limit: Option<Rate>,
     /// Where to compute. Of a list of GPUs, this is the first.
     pub device: Device,
-    /// How it computes beside other programs.
-    pub priority: Priority,
+    /// From `--priority`.
+    pub yields: Yields,
     /// Compute threads; 0 is one per physical core.
     pub threads: usize,
     /// How much its answers prefer experts that it holds, in standard deviations of the router's logits, by layer; the last one
@@ -235,7 +244,7 @@ impl Flags {
             speculates,
             draft_source: args.draft.filter(|_| speculates && !args.store_only),
             draft: None,
-            priority: args.priority.unwrap_or_default(),
+            yields: args.priority.map(Priority::yields).unwrap_or_default(),
             threads: args.threads.unwrap_or(0),
             gate_bias: args.gate_bias,
             quality: args.quality.unwrap_or_default(),
@@ -412,7 +421,7 @@ mod tests {
             (config.name.as_str(), config.limits.memory_bytes, config.limits.kv_tokens),
             ("flag", 70 << 20, 128)
         );
-        assert_eq!((config.priority, config.limits.kv), (Priority::Normal, KvPrecision::F32));
+        assert_eq!((config.yields, config.limits.kv), (Yields::Never, KvPrecision::F32));
         assert_eq!((config.limits.disk_bytes, config.limits.vram_bytes), (Some(2 << 30), None));
         assert_eq!((config.limits.experts, config.limits.trunk.to_string().as_str()), (Bounds::AUTO, "..q8"));
         assert_eq!((config.api.to_string().as_str(), config.upload_limit), ("127.0.0.1:4680", Some(Rate(2_000_000))));

@@ -1,6 +1,6 @@
 //! Control requests that load, unload, remove and name models, and the client call that makes them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_store::{ModelId, Update};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::{ControlError, Conversation, Reply, Scope, exchange, explain_older, on_progress, template};
+use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::import::pull::registered_as;
@@ -54,6 +54,9 @@ pub(crate) enum ModelRequest {
     /// Replies with a [`Q8Gain`], if there is one worth telling.
     #[serde(rename = "model_q8_gain")]
     Q8Gain,
+    /// Keeps the model's load in the foreground until the command closes the connection.
+    #[serde(rename = "model_await")]
+    Await,
 }
 
 impl ModelRequest {
@@ -81,6 +84,12 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     exchange(scope, request, on_progress(progress)).await.map_err(explain_older)
 }
 
+/// Tells the node on `data` that a command is waiting for `model` to load, until the result is dropped. The load then
+/// gets a fair share of this machine. Older nodes refuse the request, which has no effect.
+pub async fn await_model(data: &Path, model: &str) -> impl Send + use<> {
+    connect(Scope::new(data, model), ModelRequest::Await).await.ok()
+}
+
 pub(crate) fn unknown_alias(alias: &str) -> String {
     format!("the mesh has no alias '{alias}'; `coel model alias` lists them")
 }
@@ -105,8 +114,14 @@ pub(super) async fn handle(
     Ok(match request {
         ModelRequest::Identify { dir } => json!(registered_as(importer, &dir.into()).await?),
         ModelRequest::Q8Gain => json!(Q8Gain::of(&find()?.1)),
+        ModelRequest::Await => {
+            let _waiter = view.waiters().wait_for_load(find()?.0);
+            conversation.closed().await;
+            Value::Null
+        }
         ModelRequest::Load { pin } => {
             let (id, deployment) = find()?;
+            let _waiter = view.waiters().wait_for_load(id);
             load(conversation, deployments, id, &deployment, pin).await?;
             json!(deployment.summary())
         }

@@ -5,6 +5,7 @@ mod client;
 pub(crate) use client::Mesh;
 
 use super::{Conversation, Reply};
+use crate::mesh::foreground::Need;
 use crate::training::Training;
 use crate::training::link::Link;
 
@@ -16,6 +17,7 @@ pub(super) async fn converse(mut conversation: Conversation, training: Option<Tr
         return conversation.say(&Reply::Failed("this node does not support training".into())).await;
     };
     conversation.say(&Reply::Done(serde_json::Value::Null)).await;
+    let _waiter = training.waiters().wait_for(Need::Training);
     let process = coel_os::channel::peer_pid(&conversation.stream);
     training.assist(Link::to_command(conversation.stream), process).await;
 }

@@ -20,12 +20,14 @@ use std::sync::Arc;
 use coel_store::{Blobs, ModelId};
 use coel_transfer::fetch::Fetcher;
 
+use coel_model::internal::Yields;
+
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
-use crate::config::{Limits, NodeConfig, Priority};
+use crate::config::{Limits, NodeConfig};
 use crate::mesh::reports::{OwnMeasurements, OwnTraffic};
 use crate::mesh::{MeshView, OwnOffer};
 use experts::caller::{Caller, CallerHandles};
@@ -112,7 +114,7 @@ impl Deployment {
         let hosting = HostingHandles {
             limits: *limits,
             device: config.device,
-            low_priority: config.priority == Priority::Low,
+            low_priority: config.yields != Yields::Never,
             view: view.clone(),
             registry: node.registry.clone(),
             blobs: node.blobs.clone(),

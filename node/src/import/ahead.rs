@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::budget::inventory::range_needs;
+use coel_model::internal::NICE_FAIR;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::parts::Part;
@@ -38,7 +39,11 @@ const TRIES: usize = 20;
 
 /// The importer's side: for each peer, which parts it gets and the queue of its lists. It must outlive the registration.
 #[derive(Default)]
-pub(super) struct Ahead(Vec<(Vec<bool>, UnboundedSender<Vec<BlobEntry>>)>);
+pub(super) struct Ahead {
+    peers: Vec<(Vec<bool>, UnboundedSender<Vec<BlobEntry>>)>,
+    /// Whether other programs leave this machine's CPUs to the import.
+    is_idle: bool,
+}
 
 impl Ahead {
     /// Plans a new model from its headers. Blocks.
@@ -73,14 +78,21 @@ impl Ahead {
             let needs = |part: &Part| layers.iter().any(|range| range_needs(checkpoint.spec(), range, &part.kind));
             Some((parts.iter().map(needs).collect(), sender))
         });
-        Self(peers.collect())
+        let is_idle = importer.view.gossip().status().is_none_or(|status| status.compute == u8::MAX);
+        Self { peers: peers.collect(), is_idle }
+    }
+
+    /// The nice value for hashing. The peers finish last, so uploads to them go first, unless that would also put other
+    /// programs first.
+    pub fn hashing_nice(&self) -> i32 {
+        if self.is_idle && !self.peers.is_empty() { 7 } else { NICE_FAIR }
     }
 
     /// Sorts the indices of parts so that the peers' come first, and no peer waits for all of another's.
     pub fn sort(&self, order: &mut [usize]) {
         const TURN_PARTS: usize = 128;
         let mut turns = BTreeMap::new();
-        for (needs, _) in &self.0 {
+        for (needs, _) in &self.peers {
             turns.extend(
                 order.iter().filter(|index| needs[**index]).enumerate().map(|(nth, index)| (*index, nth / TURN_PARTS)),
             );
@@ -90,7 +102,7 @@ impl Ahead {
 
     /// Announces parts that this node can serve now, by their indices.
     pub fn announce<'a>(&self, kept: impl Iterator<Item = (usize, &'a BlobEntry)> + Clone) {
-        for (needs, sender) in &self.0 {
+        for (needs, sender) in &self.peers {
             let list: Vec<_> = kept.clone().filter(|(index, _)| needs[*index]).map(|(_, blob)| blob.clone()).collect();
             if !list.is_empty() {
                 let _ = sender.send(list);
@@ -100,7 +112,7 @@ impl Ahead {
 
     /// Ends the downloads. They would disturb the benchmarks that the real plan is made from.
     pub fn stop(&self) {
-        self.0.iter().for_each(|(_, sender)| _ = sender.send(Vec::new()));
+        self.peers.iter().for_each(|(_, sender)| _ = sender.send(Vec::new()));
     }
 }
 

@@ -153,6 +153,10 @@ impl SurveySource for Experts<'_> {
         // A stop is noticed again at the next expert.
         let _ = self.workspace.pause();
     }
+
+    fn is_foreground(&self) -> bool {
+        self.workspace.is_urgent()
+    }
 }
 
 /// Routed rows and losses of a survey, both `[layers][experts]`, as the log keeps them and the planner reads them.

@@ -131,7 +131,7 @@ impl<'a> Cut<'a> {
         ahead.announce(cut.iter().enumerate().filter_map(|(index, noted)| Some((index, &noted.as_ref()?.exact))));
         ahead.sort(&mut open);
         let (mut batch, mut kept, mut left) = (Vec::new(), done, open.len());
-        let hashed = hash_parts(&self.parts, &self.source, self.paths, &open, |index, exact| {
+        let hashed = hash_parts(&self.parts, &self.source, self.paths, &open, ahead.hashing_nice(), |index, exact| {
             batch.push((index, self.part(index, exact)));
             (done, left) = (done + self.parts[index].data_bytes(), left - 1);
             if done - kept >= BATCH_BYTES || batch.len() >= BATCH_PARTS || left == 0 {

@@ -76,12 +76,14 @@ impl Digest for ExactHash {
     }
 }
 
-/// Calls `each` with the exact blob of every part in `order`, roughly in that order, until it fails.
+/// Calls `each` with the exact blob of every part in `order`, roughly in that order, until it fails. The threads run
+/// `nice` steps below the caller.
 pub(super) fn hash_parts<E: Send>(
     parts: &[Part],
     source: &SourceFiles,
     paths: &[PathBuf],
     order: &[usize],
+    nice: i32,
     mut each: impl FnMut(usize, BlobEntry) -> Result<(), E>,
 ) -> Result<(), PartError<E>> {
     let hash = |reader: &Reader<'_>, index: usize| {
@@ -104,8 +106,7 @@ pub(super) fn hash_parts<E: Send>(
         let (sender, hashed) = sync_channel::<Result<Vec<(usize, BlobEntry)>, PartError<E>>>(2 * threads);
         for sender in vec![sender; threads.min(runs.len())] {
             scope.spawn(move || {
-                // The peers finish last, so uploads to them go first.
-                coel_os::priority::lower_by(7);
+                coel_os::priority::lower_by(nice);
                 let reader = Reader {
                     source,
                     paths,

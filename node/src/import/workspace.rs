@@ -24,6 +24,11 @@ pub(super) trait Workspace: Send {
     fn pause(&mut self) -> Result<(), String>;
 
     fn report(&mut self, what: &str, done: u64, total: u64);
+
+    /// Whether a request or command is waiting for the work.
+    fn is_urgent(&self) -> bool {
+        false
+    }
 }
 
 /// Keeps hosting from counting on an exact blob while the guard exists. `None` if hosting wants that blob itself.
@@ -97,5 +102,9 @@ impl Workspace for OnNode<'_> {
 
     fn report(&mut self, what: &str, done: u64, total: u64) {
         (self.progress)(what, done, total);
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.is_urgent
     }
 }

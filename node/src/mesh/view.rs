@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::advert::heard::Heard;
 use super::advert::{self, OwnOffer};
+use super::foreground::Waiters;
 use super::local::Local;
 use super::models::Adverts;
 use super::quorum::Quorum;
@@ -55,6 +56,7 @@ pub struct MeshView {
     is_placement_held: Arc<AtomicBool>,
     kl_budget: Option<KlBudget>,
     lossy: LossySettings,
+    waiters: Waiters,
     pub(super) local: Arc<Local>,
     /// Set in a [planner's view](Self::for_planner).
     pub(super) era: Option<u64>,
@@ -77,6 +79,7 @@ impl MeshView {
             is_placement_held,
             kl_budget: None,
             lossy: LossySettings::default(),
+            waiters: Waiters::default(),
             local: Arc::default(),
             era: None,
         }
@@ -90,6 +93,15 @@ impl MeshView {
     /// Sets `--fuse` and `--prune`.
     pub(crate) fn with_lossy(self, lossy: LossySettings) -> Self {
         Self { lossy, ..self }
+    }
+
+    /// Enables foreground work.
+    pub(crate) fn with_waiters(self) -> Self {
+        Self { waiters: Waiters::new(ids::peer_key(self.gossip.local_peer_id()), self.unscoped().watch_mesh()), ..self }
+    }
+
+    pub(crate) fn waiters(&self) -> &Waiters {
+        &self.waiters
     }
 
     /// The view of a mesh in which `id` is the only model.

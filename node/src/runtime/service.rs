@@ -1,5 +1,6 @@
 //! The node as the HTTP API sees it: each model's requests, together with the metrics and the dashboard.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use super::api_pull::ApiPuller;
 use crate::deployment::generation::Requests;
 use crate::deployment::{self, Deployment, Deployments};
 use crate::mesh::api_address;
+use crate::mesh::foreground::Need;
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::update_node_metrics;
 
@@ -143,6 +145,10 @@ impl Service for NodeService {
             }
         }
         Some(details)
+    }
+
+    fn prioritize(&self, model: &str) -> Option<Arc<dyn Any + Send + Sync>> {
+        Some(self.deployments.view().waiters().wait_for(Need::Model(model.parse().ok()?))?)
     }
 
     fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coel_gossip::Handle;
+use coel_model::internal::Yields;
+use coel_os::process::data_bytes;
 use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::mpsc;
 
@@ -11,7 +13,6 @@ use super::api_pull::ApiPuller;
 use super::service::NodeService;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
-use crate::base::system::resident_bytes;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
@@ -96,6 +97,10 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         .with_kl_budget(config.kl_budget())
         .with_lossy(config.lossy)
         .with_unregistered(&config.data);
+    let view = if config.yields == Yields::ExceptForeground { view.with_waiters() } else { view };
+    if let Some(draft) = &config.draft {
+        draft.set_foreground(view.waiters().any_model());
+    }
     let repairs = RepairHandles {
         view: view.clone(),
         registry: registry.clone(),
@@ -158,7 +163,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         fetcher: fetcher.clone(),
         metrics: metrics.clone(),
         limits,
-        rss_before_bytes: resident_bytes(),
+        rss_before_bytes: data_bytes(std::process::id()).unwrap_or(0),
     };
     let stats =
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{compute_threads, give_way};
+use coel_model::internal::{Foreground, compute_threads, give_way};
 use coel_model::serve::device::{self, Device as EngineDevice};
 use coel_store::Blobs;
 use coel_store::blobs::Pinned;
@@ -145,7 +145,8 @@ impl ModelTraining<'_> {
             Share { host_bytes: grant.bytes, gpu_bytes: if is_gpu { grant.bytes } else { 0 }, ..Share::default() };
         let evicted = share.evicted.clone();
         let metrics = self.node.metrics.clone();
-        let source = source(self.node.blobs.clone(), layers.start, stored, gate.0.clone(), metrics.clone());
+        let source =
+            source(self.node.blobs.clone(), layers.start, stored, gate.0.clone(), self.foreground(), metrics.clone());
         let counted = self.all.load.count(share);
         let lease = Lease { _weights: pinned, counted, gate: gate.0.clone(), layers: layers.len(), metrics };
         lease.report(1);
@@ -258,12 +259,13 @@ fn source(
     first: usize,
     layers: Vec<Vec<StoredPart>>,
     gate: Arc<Gate>,
+    foreground: Foreground,
     metrics: Arc<Metrics>,
 ) -> LayerSource {
     Box::new(move |part| {
         let parts = if let Part::Layer(layer) = part { layers.get(layer.wrapping_sub(first)) } else { None };
         let parts = parts.ok_or_else(|| format!("this stage does not have {part:?}"))?;
-        give_way(compute_threads(), || !gate.is_closed());
+        give_way(compute_threads(), || !gate.is_closed() && !foreground.is_active());
         let start = Instant::now();
         if !gate.pass(PAUSE_MAX) {
             return Err("the stage has ended".into());

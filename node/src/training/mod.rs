@@ -21,12 +21,15 @@ use coel_gossip::Incoming;
 use coel_store::ModelId;
 use tokio::task::JoinSet;
 
+use coel_model::internal::Foreground;
+
 use crate::base::ids;
 use crate::base::training::TrainingLoad;
 use crate::catalog::registry::ModelMeta;
 use crate::config::NodeConfig;
 use crate::deployment::hosting::HostingHandles;
 use crate::deployment::{Deployment, Deployments};
+use crate::mesh::foreground::{Need, Waiters};
 use admission::Runs;
 use link::Link;
 use wire::Fault;
@@ -62,6 +65,10 @@ impl Training {
         &self.load
     }
 
+    pub fn waiters(&self) -> &Waiters {
+        self.deployments.view().waiters()
+    }
+
     /// Serves the streams that members open, until the swarm stops. Dropping the future ends their stages.
     pub async fn serve(self, mut incoming: Incoming) {
         let mut sessions = JoinSet::new();
@@ -93,9 +100,14 @@ impl Training {
 }
 
 impl ModelTraining<'_> {
-    /// The nice value of training threads: about a tenth of the engine's share of a core.
+    /// Active while a command on this machine trains.
+    fn foreground(&self) -> Foreground {
+        self.all.waiters().foreground(Need::Training)
+    }
+
+    /// The nice value of training threads, which leaves most of a shared core to the engine.
     fn nice(&self) -> i32 {
-        if self.node.low_priority { 19 } else { 10 }
+        if self.node.low_priority && !self.foreground().is_active() { 19 } else { 10 }
     }
 
     fn meta(&self) -> Result<Arc<ModelMeta>, Fault> {

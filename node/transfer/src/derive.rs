@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_model::internal::give_way;
+use coel_model::internal::{Foreground, NICE_FAIR, give_way};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::parts::{Part, PartKind};
@@ -23,7 +23,6 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::exact::ExactBlob;
-use coel_base::system::yield_to_everybody;
 
 /// Pieces of slices that are kept for the next question: those of a few experts.
 const KEPT_BYTES: usize = 32 << 20;
@@ -86,22 +85,24 @@ struct Question {
     reply: oneshot::Sender<Result<Bytes, DeriveError>>,
 }
 
-/// Makes chunks of slices. Cloning is cheap; all clones share one thread, which ends with the last of them.
+/// Makes chunks of slices. Cloning is cheap; all clones share the threads, which end with the last of them.
 #[derive(Clone)]
-pub struct Deriver(Sender<Question>);
+pub struct Deriver {
+    background: Sender<Question>,
+    /// A thread that does not yield, and the condition for using it.
+    foreground: Option<(Sender<Question>, Foreground)>,
+}
 
 impl Deriver {
     /// A thread that reads `blobs`.
     pub fn start(blobs: Arc<Blobs>) -> Self {
-        let (questions, asked) = channel();
-        let work = move || {
-            yield_to_everybody();
-            answer(&blobs, &asked);
-        };
-        if let Err(error) = std::thread::Builder::new().name("coel-derive".into()).spawn(work) {
-            warn!(%error, "no slices are made for other nodes");
-        }
-        Self(questions)
+        Self { background: spawn(blobs, false), foreground: None }
+    }
+
+    /// Like [`start`](Self::start), but gives slicing a fair share of the CPU while `foreground` is active.
+    #[doc(hidden)]
+    pub fn start_with(blobs: Arc<Blobs>, foreground: Foreground) -> Self {
+        Self { foreground: Some((spawn(blobs.clone(), true), foreground)), ..Self::start(blobs) }
     }
 
     /// A chunk of a slice whose exact weights lie here. Whoever asks waits for one answer at a time.
@@ -110,12 +111,26 @@ impl Deriver {
     /// [`DeriveError`].
     pub async fn chunk(&self, wanted: Derived, chunk: u32) -> Result<Bytes, DeriveError> {
         let (reply, answer) = oneshot::channel();
-        self.0.send(Question { wanted, chunk, reply }).map_err(|_| DeriveError::Ending)?;
+        let foreground = self.foreground.as_ref().filter(|(_, foreground)| foreground.is_active());
+        let thread = foreground.map_or(&self.background, |(thread, _)| thread);
+        thread.send(Question { wanted, chunk, reply }).map_err(|_| DeriveError::Ending)?;
         answer.await.map_err(|_| DeriveError::Ending)?
     }
 }
 
-fn answer(blobs: &Blobs, asked: &Receiver<Question>) {
+fn spawn(blobs: Arc<Blobs>, is_foreground: bool) -> Sender<Question> {
+    let (questions, asked) = channel();
+    let work = move || {
+        coel_os::priority::lower_to(if is_foreground { NICE_FAIR } else { 19 });
+        answer(&blobs, &asked, is_foreground);
+    };
+    if let Err(error) = std::thread::Builder::new().name("coel-derive".into()).spawn(work) {
+        warn!(%error, "no slices are made for other nodes");
+    }
+    questions
+}
+
+fn answer(blobs: &Blobs, asked: &Receiver<Question>, is_foreground: bool) {
     let mut workshop = Workshop::default();
     let mut kept = Duration::MAX;
     loop {
@@ -125,7 +140,7 @@ fn answer(blobs: &Blobs, asked: &Receiver<Question>) {
             // Who has hung up meanwhile needs no answer.
             Ok(question) if question.reply.is_closed() => {}
             Ok(Question { wanted, chunk, reply }) => {
-                give_way(1, || !reply.is_closed());
+                give_way(1, || !is_foreground && !reply.is_closed());
                 let made = workshop.chunk(blobs, &wanted, chunk);
                 if made.is_err() {
                     workshop = Workshop::default();

@@ -59,6 +59,8 @@ pub(super) struct Target {
     is_default: bool,
     /// The request's field that holds the prompt.
     prompt_field: &'static str,
+    /// Keeps a local request in the foreground until its reply has ended.
+    _foreground: Option<Arc<dyn std::any::Any + Send + Sync>>,
 }
 
 impl Target {
@@ -77,6 +79,7 @@ impl Target {
             pinned_id: found.pinned_id(),
             is_default: catalog.default_model().is_none_or(|default| default == found.model),
             prompt_field,
+            _foreground: super::origin::is_local().then(|| app.service.prioritize(&found.model.id)).flatten(),
         })
     }
 

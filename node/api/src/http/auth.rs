@@ -93,7 +93,7 @@ impl Auth {
 }
 
 /// The `Host` header in lower case, without its port.
-fn host_name(headers: &HeaderMap) -> String {
+pub(super) fn host_name(headers: &HeaderMap) -> String {
     let host = headers.get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes())).unwrap_or_default();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => name,

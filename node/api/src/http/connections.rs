@@ -34,6 +34,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
+use super::origin::Endpoints;
+
 /// Accepting fails where the process has no descriptors left; some are free again soon.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -141,6 +143,8 @@ async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limi
     if let Err(error) = set_options(&connection, limits) {
         tracing::debug!(%error, "a connection keeps its options");
     }
+    let addresses = connection.peer_addr().ok().zip(connection.local_addr().ok());
+    let endpoints = addresses.map(|(client, server)| Endpoints { client: client.ip(), server: server.ip() });
     let answering = place.taken.answering.clone();
     let answer = service_fn(move |request: Request<Incoming>| {
         let (app, answering) = (app.clone(), answering.clone());
@@ -148,6 +152,9 @@ async fn converse(connection: TcpStream, app: Router, place: Place, limits: Limi
             let mut request = request.map(Body::new);
             *request.uri_mut() = normal(request.uri());
             request.extensions_mut().insert(answering.clone());
+            if let Some(endpoints) = endpoints {
+                request.extensions_mut().insert(endpoints);
+            }
             let ended = Ended(answering);
             let response = app.oneshot(request).await;
             response.map(|response| response.map(|body| Answer { body, _ended: ended }))

@@ -30,6 +30,7 @@ mod media_type;
 mod models;
 mod ollama;
 pub mod openai;
+mod origin;
 mod page;
 mod reply;
 pub mod responses;

@@ -115,7 +115,8 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             Ok(audience) => {
                 request.extensions_mut().insert(audience);
                 // Otherwise the connection would close without a reply, and clients would blame the network.
-                let handled = AssertUnwindSafe(next.run(request)).catch_unwind().await;
+                let handler = super::origin::scope(super::origin::is_made_locally(&request), next.run(request));
+                let handled = AssertUnwindSafe(handler).catch_unwind().await;
                 handled
                     .unwrap_or_else(|_| refuse(ApiError::internal("the request hit a bug in coel; see the node's log")))
             }

@@ -265,6 +265,12 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// Gives the work on the model with this id a fair share of this machine, until the returned guard is dropped.
+    #[doc(hidden)]
+    fn prioritize(&self, _model: &str) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
+        None
+    }
+
     /// Loads the model with this id as a request would, and resolves once it serves. By default all models are always loaded.
     ///
     /// # Errors

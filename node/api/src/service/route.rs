@@ -52,6 +52,9 @@ pub struct RouteUsage {
     /// The adapter that the request selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adapter: Option<AdapterUsage>,
+    /// The nodes on other machines that slowed the request because other programs kept their CPUs busy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub busy_nodes: Vec<String>,
 }
 
 impl RouteUsage {

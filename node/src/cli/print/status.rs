@@ -94,7 +94,8 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
     }
 }
 
-pub(in crate::cli) fn shell_word(text: &str) -> String {
+/// `text` as one word of a POSIX shell.
+pub fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
@@ -136,6 +137,9 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
     }
     for single in status.extra.single_copies.iter().filter(|single| !single.stalled) {
         writeln!(out, "disk      {}", line(&single.message))?;
+    }
+    if let Some(slow) = super::slow_replies(&status.extra.deployment.busy_nodes) {
+        writeln!(out, "slow      {slow}")?;
     }
     super::load(out, &status.extra.placement)?;
     models::removals(out, &status.extra.removals)

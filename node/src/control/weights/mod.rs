@@ -41,6 +41,7 @@ use crate::base::rung_names::RungNames;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::deployment::Deployments;
+use crate::mesh::foreground::Need;
 
 pub use crate::compat::in_weights::{Stock, run};
 pub(crate) use leaving::hand_over;
@@ -299,6 +300,10 @@ pub(crate) async fn run_named(
         None if task.covers_disk() => deployments.all(),
         None => vec![deployments.default()],
     };
+    let awaited = chosen.iter().filter_map(|deployment| deployment.model.map(Need::Model));
+    // A fetch may wait for slices that another node on this machine makes.
+    let awaited = awaited.filter(|_| matches!(task, Task::Fetch { .. }));
+    let _waiters: Vec<_> = awaited.map(|need| node.view.waiters().wait_for(need)).collect();
     for deployment in chosen {
         let mut stock = stock_for(&node.scoped(&deployment), &task, talk).await;
         if let Ok(stock::Stock { running: Some(running), .. }) = &mut stock {

@@ -156,6 +156,8 @@ impl Completion {
             let mut route = RouteUsage::new(stages.collect(), self.failovers).with_reduced(self.reduced);
             route.adapter = self.adapter.as_ref().map(|adapter| adapter.usage.clone());
             (route.drafted_tokens, route.accepted_tokens) = (self.drafts.drafted as u64, self.drafts.accepted as u64);
+            let nodes: Vec<_> = self.hops.iter().map(|(slot, _)| slot.node).collect();
+            route.busy_nodes = self.node.view.busy_nodes(&nodes);
             route
         });
         info!(completion_tokens, rows_local = usage.rows_local, rows_remote = usage.rows_remote, %route, "request finished");

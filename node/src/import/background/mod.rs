@@ -226,7 +226,8 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
             loads = Some(members.iter().map(|member| member.bytes_held).fold(loads.unwrap_or(0), u64::wrapping_add));
         }
     }
-    (loads, has_requests)
+    // A command that waits for a model may also be waiting for its replicas, or for the next plan.
+    (loads.or(view.waiters().has_command().then_some(0)), has_requests)
 }
 
 /// Waits while a model is imported or loaded, unless that has stalled.

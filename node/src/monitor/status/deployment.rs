@@ -37,6 +37,9 @@ pub struct DeploymentStatus {
     pub context_advice: Option<String>,
     /// The layout that nodes are downloading while this one serves.
     pub pending: Option<PendingStatus>,
+    /// The nodes on other machines that slow this node's requests, because other programs keep their CPUs busy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub busy_nodes: Vec<String>,
 }
 
 /// A range of layers on one device.
@@ -152,13 +155,9 @@ impl DeploymentStatus {
             down: view.down(),
         };
         let layers = view.model_meta(model).map_or(0, |meta| meta.config.num_hidden_layers);
-        Self {
-            split,
-            layers,
-            context_tokens,
-            context_advice,
-            ..facts.status(stages::route(view, loaded, model).ok().as_ref())
-        }
+        let status = facts.status(stages::route(view, loaded, model).ok().as_ref());
+        let busy_nodes = view.busy_nodes(&Vec::from_iter(status.route.iter().map(|hop| hop.node)));
+        Self { split, layers, context_tokens, context_advice, busy_nodes, ..status }
     }
 
     /// The stages of one node.

@@ -314,7 +314,7 @@ pub struct OwnStatus {
     /// What it consists of, summed over devices, once an engine runs.
     #[serde(default)]
     pub ledger: Option<Ledger>,
-    /// Resident memory of the process after its start, before it knew a model.
+    /// Resident memory of the process after its start, before it knew a model, without the program's own pages.
     pub rss_before_bytes: u64,
     /// What the ledger may reach.
     pub memory_budget_bytes: u64,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coel_model::internal::{compute_threads, select_for};
+use coel_model::internal::{compute_threads, select_for, set_foreground};
 use coel_model::kernels::fault::DeviceFault;
 use coel_model::serve::device::{Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
@@ -21,6 +21,7 @@ use super::super::machine::{EngineStart, EngineState, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
+use crate::mesh::foreground::Need;
 
 /// Requests are not waited for once the engines have been idle for so long: their clients do not read.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
@@ -122,6 +123,7 @@ impl Driver {
         let mut started = self.started.clone().lock_owned().await;
         let start = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
         let engine = run_blocking(start).await.map_err(failed)?;
+        set_foreground(&engine, node.view.waiters().foreground(Need::Model(meta.id)));
         engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
         let model = Hosted { device: index, role, meta, sizes, engine, trunk };
         self.waiting.send_modify(|waiting| waiting.push(model.clone()));

@@ -1,0 +1,91 @@
+//! Tells requests that were made on this machine from those of other machines, including those that a proxy forwards.
+//!
+//! The answer only selects a CPU priority. It is a heuristic, and must never decide access.
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use axum::http::Version;
+use coel_base::system::host_name;
+
+use super::auth;
+
+/// Headers that reverse proxies and tunnels add.
+const PROXY_HEADERS: [&str; 7] =
+    ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip", "cf-connecting-ip"];
+
+tokio::task_local! {
+    static IS_LOCAL: bool;
+}
+
+/// The addresses of a connection. Each of its requests has them as an extension.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Endpoints {
+    pub client: IpAddr,
+    pub server: IpAddr,
+}
+
+pub(super) fn is_made_locally(request: &Request) -> bool {
+    let Some(Endpoints { client, server }) = request.extensions().get::<Endpoints>().copied() else { return false };
+    let (headers, is_loopback) = (request.headers(), client.to_canonical().is_loopback());
+    // nginx adds no header by default, but speaks HTTP/1.0. A proxy may also pass on the name that its client used.
+    let has_foreign_name = || {
+        let name = auth::host_name(headers);
+        let own = host_name();
+        !auth::is_addressed_locally(headers) && !name.ends_with(".localhost") && !name.eq_ignore_ascii_case(&own)
+    };
+    let is_forwarded = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+        || request.version() == Version::HTTP_10
+        || (is_loopback && has_foreign_name());
+    (is_loopback || client == server) && !is_forwarded
+}
+
+/// Runs a request's `handler`, within which [`is_local`] returns the given value.
+pub(super) fn scope<F: Future>(is_local: bool, handler: F) -> impl Future<Output = F::Output> {
+    IS_LOCAL.scope(is_local, handler)
+}
+
+/// Whether the request that this task is handling was made on this machine.
+pub(super) fn is_local() -> bool {
+    IS_LOCAL.try_with(|is_local| *is_local).unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+
+    use super::*;
+
+    fn request(client: &str, server: &str, host: &str) -> Request {
+        let endpoints = Endpoints { client: client.parse().unwrap(), server: server.parse().unwrap() };
+        Request::builder().header("host", host).extension(endpoints).body(Body::empty()).unwrap()
+    }
+
+    #[test]
+    fn a_request_is_local_on_any_address_of_this_machine() {
+        for (client, server, host, is_local) in [
+            ("127.0.0.1", "127.0.0.1", "localhost:4680", true),
+            ("::1", "::1", "[::1]:4680", true),
+            ("::ffff:127.0.0.1", "::ffff:127.0.0.1", "127.0.0.1:4680", true),
+            ("127.0.0.1", "127.0.1.1", &host_name(), true),
+            ("192.0.2.7", "192.0.2.7", "desktop.lan:4680", true),
+            ("192.0.2.8", "192.0.2.7", "localhost", false),
+            ("127.0.0.1", "127.0.0.1", "llm.example.org", false),
+        ] {
+            assert_eq!(is_made_locally(&request(client, server, host)), is_local, "{client} to {host}");
+        }
+    }
+
+    #[test]
+    fn a_forwarded_request_is_not_local() {
+        let direct = || request("127.0.0.1", "127.0.0.1", "127.0.0.1:4680");
+        for header in ["Forwarded", "X-Forwarded-For", "X-Real-IP", "Via"] {
+            let mut request = direct();
+            request.headers_mut().insert(header.parse::<axum::http::HeaderName>().unwrap(), "x".parse().unwrap());
+            assert!(!is_made_locally(&request), "{header}");
+        }
+        let mut request = direct();
+        *request.version_mut() = Version::HTTP_10;
+        assert!(!is_made_locally(&request));
+    }
+}
