@@ -37,11 +37,12 @@ use crate::laboratory::command::Run;
 use crate::laboratory::{optimum, predictions};
 use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
+use crate::main_job::peaks::Peaks;
 use crate::main_job::rejected;
 use crate::main_job::report::Report;
 use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
-use crate::main_job::{assigned, checks};
+use crate::main_job::{assigned, checks, next_steps};
 use crate::progress::{Progress, print_report};
 use crate::system::process::{Launcher, NODE_ARGUMENT};
 use crate::system::{linux, namespaces};
@@ -402,12 +403,13 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
         None if job.fault.is_some() => Source::Copy,
         None => Source::Folder,
     };
+    let peaks = Peaks::watch(mesh.folder().to_owned());
     let budget = job.assemble_with(source, args.quality, mesh, &mut progress).await?;
     note(format_args!("\nnode-{}: {}", job.nodes, job.question));
     let mut reply = ReplyText::new(args.json || std::io::stdout().is_terminal());
     let (report, answer) = job.ask_for_answer(mesh, |text| show(&reply.push(text), args.json)).await?;
     show(&format!("{}\n\n", reply.finish()), args.json);
-    let usage = Usage::of(mesh, remote.as_ref()).await?;
+    let usage = Usage::of(mesh, remote.as_ref(), &peaks).await?;
     let staging = Staging::of(mesh, &job.model, &answer).await?;
     let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none()).await?;
     let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report, &job.model)?);
@@ -428,10 +430,12 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     staging.add_to(&mut document);
     let written = print_report(&if args.json { document.to_string() } else { tables }, args.json);
     if args.once {
-        return Ok(written?);
+        written?;
+        note(next_steps::after_exit(args.model.as_deref()));
+        return Ok(());
     }
     // A mesh that stays up does not depend on a reader of its output.
-    note(how_to_go_on(&job, &report));
+    note(next_steps::while_running(&job, &report));
     Ok(())
 }
 
@@ -461,29 +465,6 @@ fn show(text: &str, json: bool) {
         let mut stdout = std::io::stdout();
         let _ = write!(stdout, "{text}").and_then(|()| stdout.flush());
     }
-}
-
-fn how_to_go_on(job: &Job, report: &Report) -> String {
-    let Some(first) = report.nodes.first() else {
-        return String::new();
-    };
-    let program = std::env::current_exe().unwrap_or_else(|_| "coel-testnet".into());
-    let coel = match program.with_file_name("coel") {
-        coel if coel.exists() => coel.display().to_string(),
-        _ => format!("{} {NODE_ARGUMENT}", program.display()),
-    };
-    let body = serde_json::json!({
-        "model": job.model_name,
-        "messages": [{"role": "user", "content": "What is 12 times 11?"}],
-    });
-    format!(
-        "\nThe mesh stays up until Ctrl-C. Every node serves the API:\n  curl --noproxy '*' \
-         {api}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\nand reports its status:\n  \
-         {coel} status --data {data}\nStop one with `kill -9 {pid}` and ask again: the others take over.",
-        api = first.api,
-        data = first.data,
-        pid = first.pid,
-    )
 }
 
 /// Until Ctrl-C; tells of nodes that end meanwhile.

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use coel_node::control::Request;
-use coel_node::service::ModelInfo;
+use coel_node::internal::add_model;
 use coel_node::status::Status;
 use tokio::sync::Notify;
 
@@ -25,21 +25,24 @@ pub(crate) const POLL: Duration = Duration::from_millis(250);
 /// A refusal; no progress for [`PULL_LIMIT`].
 pub async fn import(mesh: &Mesh, dir: PathBuf, name: &str, progress: &mut Progress) -> Result<()> {
     progress.step(format!("importing {name} into {}", mesh.nodes()[0].name()));
-    register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, progress).await
+    register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, false, progress).await
 }
 
-/// Sends an import or a pull to the first node. It may take any time, as long as it makes progress.
-pub(crate) async fn register(mesh: &Mesh, request: &Request, progress: &mut Progress) -> Result<()> {
+/// Sends an import or a pull to the first node. It may take any time, as long as it makes progress. With `serve_first`,
+/// slicing and calibration are left to the background.
+pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, progress: &mut Progress) -> Result<()> {
     let (moved, mut last) = (Notify::new(), (0, 0));
-    let registering = mesh.nodes()[0].ask::<ModelInfo>(request, |what, done, total| {
+    let mut report = |what: &str, done, total| {
         progress.count(what, done, total);
         if std::mem::replace(&mut last, (done, total)) != (done, total) {
             moved.notify_one();
         }
-    });
+    };
+    let (name, data) = (mesh.nodes()[0].name(), mesh.nodes()[0].data());
+    let registering = add_model(&data, request, serve_first, &mut report);
     let stalled = async { while tokio::time::timeout(PULL_LIMIT, moved.notified()).await.is_ok() {} };
     let model = tokio::select! {
-        model = registering => model?,
+        model = registering => model.with_context(|| format!("asking {name}"))?,
         () = stalled => bail!("no progress for {} s\n{}", PULL_LIMIT.as_secs(), mesh.nodes()[0].tail()),
     };
     progress.done(&format!("{} is registered as {}", model.name, model.id.get(..12).unwrap_or(&model.id)));

@@ -14,6 +14,7 @@ use coel_model::nn::wire_costs::WireSetting;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
 use coel_node::control::Request;
+use coel_node::internal::await_model;
 use coel_node::status::Status;
 use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
@@ -110,6 +111,11 @@ impl Job {
         }
     }
 
+    /// Whether the run depends on the model's slices or calibration. Exact weights on an exact wire need neither.
+    fn uses_calibration(&self, budget: &Budget, quality: WireSetting) -> bool {
+        !self.auto_goal(budget).is_exact || quality.budget().is_some()
+    }
+
     /// Everything up to a mesh that is ready to be asked.
     ///
     /// # Errors
@@ -163,14 +169,21 @@ impl Job {
         progress.step("starting node-1, which creates the mesh");
         mesh.create(spec(1)).await?;
         progress.done(&format!("node-1 is up, with memory for {share}"));
+        let serve_first = !self.uses_calibration(budget, quality);
         match source {
             Source::Copy => self.import(mesh, progress).await?,
-            Source::Folder => import(mesh, std::path::absolute(&self.model)?, &self.model_name, progress).await?,
+            Source::Folder => {
+                progress.step(format!("importing {} into node-1", self.model_name));
+                let (dir, name) = (std::path::absolute(&self.model)?, Some(self.model_name.clone()));
+                register(mesh, &Request::Import { dir, name }, serve_first, progress).await?;
+            }
             Source::Pull(_) => {}
         }
         if let Some(fault) = self.fault {
             self.damage(mesh, progress, fault).await?;
         }
+        let data = mesh.nodes()[0].data();
+        let mut _waiter = await_model(&data, &self.model_name).await;
         if self.nodes > 1 {
             progress.step(format!("{} more nodes join by its invite", self.nodes - 1));
             let invite = mesh.invite(self.nodes as u32 - 1).await?;
@@ -179,7 +192,8 @@ impl Job {
             progress.done(&format!("{} nodes are up", self.nodes));
         }
         if let Source::Pull(location) = source {
-            self.pull(location, mesh, progress).await?;
+            self.pull(location, serve_first, mesh, progress).await?;
+            _waiter = await_model(&data, &self.model_name).await;
         }
         if split != Split::Experts {
             progress.step("placing the model and fetching it");
@@ -208,7 +222,13 @@ impl Job {
     }
 
     /// Has the nodes pull the model together. Only members that the first node sees as up are asked to help.
-    async fn pull(&self, location: &Location, mesh: &mut Mesh, progress: &mut Progress) -> Result<()> {
+    async fn pull(
+        &self,
+        location: &Location,
+        serve_first: bool,
+        mesh: &mut Mesh,
+        progress: &mut Progress,
+    ) -> Result<()> {
         progress.step(format!("pulling {}", self.model_name));
         let deadline = Instant::now() + STEP_LIMIT;
         while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() + 1 < self.nodes
@@ -222,8 +242,8 @@ impl Job {
             }
             tokio::time::sleep(POLL).await;
         }
-        register(mesh, &Request::Pull { location: location.clone(), name: Some(self.model_name.clone()) }, progress)
-            .await
+        let request = Request::Pull { location: location.clone(), name: Some(self.model_name.clone()) };
+        register(mesh, &request, serve_first, progress).await
     }
 
     /// Damages the importer's copy while the node is down: mapped bytes are not pulled from under a running process.

@@ -4,6 +4,8 @@ pub mod assigned;
 pub mod checks;
 pub(crate) mod executor;
 pub mod job;
+pub(crate) mod next_steps;
+pub(crate) mod peaks;
 pub(crate) mod rejected;
 pub mod report;
 pub(crate) mod staging;

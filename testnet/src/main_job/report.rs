@@ -64,7 +64,7 @@ pub struct NodeReport {
     pub bytes_assigned: u64,
     /// The node's own ledger.
     pub memory_bytes: u64,
-    /// Resident memory, as the system reports it.
+    /// Resident memory without the program's own pages, as the system reports it.
     pub rss_bytes: u64,
     /// The same before its first weight, as the node noted it.
     pub rss_before_bytes: u64,

@@ -12,8 +12,9 @@ use serde_json::Value;
 
 use crate::checkpoint::remote::Remote;
 use crate::cluster::mesh::Mesh;
+use crate::main_job::peaks::Peaks;
 
-/// How far a node's peak resident memory may exceed its budget, the pull or import included.
+/// How far a node's peak memory may exceed its budget, the pull or import included.
 pub(crate) const PEAK_SLACK_BYTES: u64 = 150 << 20;
 const DOWNLOADED_METRIC: &str = "coel_cloud_received_bytes_total ";
 
@@ -36,7 +37,7 @@ struct NodeUsage {
 
 impl Usage {
     /// Measures the running nodes.
-    pub(crate) async fn of(mesh: &Mesh, pulled: Option<&Remote>) -> Result<Self> {
+    pub(crate) async fn of(mesh: &Mesh, pulled: Option<&Remote>, peaks: &Peaks) -> Result<Self> {
         let client = reqwest::Client::builder().no_proxy().build()?;
         let mut nodes = Vec::new();
         for node in mesh.nodes() {
@@ -46,7 +47,10 @@ impl Usage {
             nodes.push(NodeUsage {
                 hub_bytes: hub_bytes.with_context(|| format!("{name} does not report its downloads"))?,
                 budget_bytes: node.spec().memory_bytes,
-                peak_rss_bytes: node.peak_rss_bytes().with_context(|| format!("{name} has exited"))?,
+                peak_rss_bytes: node
+                    .pid()
+                    .and_then(|pid| peaks.of(pid))
+                    .with_context(|| format!("{name} has exited"))?,
                 disk_bytes: disk_bytes(&node.data()),
                 name,
             });

@@ -161,9 +161,9 @@ impl Process {
         self.0.kill();
     }
 
-    /// Resident memory in bytes; `None` once it has ended.
+    /// Resident memory in bytes, without the program's own pages; `None` once it has ended.
     pub fn rss_bytes(&self) -> Option<u64> {
-        rss_bytes(self.pid())
+        coel_os::process::data_bytes(self.pid())
     }
 
     /// Peak resident memory in bytes; `None` once it has ended.

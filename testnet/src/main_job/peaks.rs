@@ -1,0 +1,101 @@
+//! Samples the peak memory of a mesh's nodes: what they allocate, and the weights that they map.
+//!
+//! The kernel's own peak includes the pages of the executable, whose number depends on the page cache.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use coel_node::control::NodeFile;
+use coel_os::process::{Memory, ProgramPages, memory};
+
+const PERIOD: Duration = Duration::from_millis(20);
+/// Samples between two looks for new nodes and at their mappings, which take longer.
+const SLOW_EVERY: usize = 25;
+
+/// The peak of each node, by process id. Sampling ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Peaks(Arc<Mutex<BTreeMap<u32, Peak>>>);
+
+#[derive(Debug, Default)]
+struct Peak {
+    /// Resident pages of mapped data files, at the last look.
+    mapped_bytes: u64,
+    bytes: u64,
+}
+
+impl Peak {
+    fn observe(&mut self, memory: Memory, program: Option<ProgramPages>) {
+        if let Some(program) = program {
+            self.mapped_bytes = memory.resident_bytes.saturating_sub(memory.anonymous_bytes + program.resident_bytes);
+            // A spike between two samples shows in the kernel's peak, of which the program is at most this much.
+            self.bytes = self.bytes.max(memory.peak_bytes.saturating_sub(program.mapped_bytes));
+        }
+        let mapped_bytes = self.mapped_bytes.min(memory.resident_bytes.saturating_sub(memory.anonymous_bytes));
+        self.bytes = self.bytes.max(memory.anonymous_bytes + mapped_bytes);
+    }
+
+    fn sample(&mut self, pid: u32, reads_mappings: bool) -> Option<u64> {
+        let program = reads_mappings.then(|| ProgramPages::of(pid));
+        self.observe(memory(pid)?, program);
+        Some(self.bytes)
+    }
+}
+
+impl Peaks {
+    /// Starts sampling the nodes that run, or will run, in the mesh's `folder`.
+    pub fn watch(folder: PathBuf) -> Self {
+        let peaks = Arc::<Mutex<BTreeMap<u32, Peak>>>::default();
+        let shared = Arc::downgrade(&peaks);
+        std::thread::spawn(move || {
+            for (round, peaks) in std::iter::from_fn(|| shared.upgrade()).enumerate() {
+                let is_slow = round.is_multiple_of(SLOW_EVERY);
+                let found = if is_slow { pids(&folder) } else { Vec::new() };
+                let mut peaks = peaks.lock().unwrap_or_else(PoisonError::into_inner);
+                found.into_iter().for_each(|pid| _ = peaks.entry(pid).or_default());
+                peaks.retain(|pid, peak| peak.sample(*pid, is_slow).is_some());
+                drop(peaks);
+                std::thread::sleep(PERIOD);
+            }
+        });
+        Self(peaks)
+    }
+
+    /// The peak of a process so far; `None` once it has ended.
+    pub fn of(&self, pid: u32) -> Option<u64> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(pid).or_default().sample(pid, true)
+    }
+}
+
+fn pids(folder: &Path) -> Vec<u32> {
+    let nodes = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    nodes.filter_map(|node| Some(NodeFile::read(&node.path().join("data"))?.pid)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The peak after samples of (anonymous, mapped weights), in a process with `code` resident bytes of a 90-byte program.
+    fn peak(code: u64, samples: &[(u64, u64)], unseen_spike: u64) -> u64 {
+        let mut peak = Peak::default();
+        for &(anonymous_bytes, weights) in samples {
+            let resident_bytes = anonymous_bytes + weights + code;
+            let memory =
+                Memory { resident_bytes, anonymous_bytes, peak_bytes: resident_bytes.max(unseen_spike + code) };
+            peak.observe(memory, Some(ProgramPages { resident_bytes: code, mapped_bytes: 90 }));
+        }
+        peak.bytes
+    }
+
+    #[test]
+    fn the_peak_counts_allocations_and_mapped_weights_but_not_code() {
+        assert_eq!([10, 90].map(|code| peak(code, &[(100, 0), (120, 30), (60, 30)], 0)), [150, 150]);
+    }
+
+    #[test]
+    fn a_large_spike_between_samples_is_seen() {
+        assert_eq!([10, 90].map(|code| peak(code, &[(100, 0)], 1000)), [920, 1000]);
+    }
+}
