@@ -3,7 +3,7 @@
     python3 testnet/benchmarks/guest.py share CHECKPOINT target/release/coel
     python3 testnet/benchmarks/guest.py wakeups CHECKPOINT target/release/coel
 
-`share` keeps nodes busy beside busy loops, each process in a session of its own. `wakeups` counts the voluntary context
+`share` keeps nodes busy beside busy loops, each process in a session of its own, with local or with forwarded requests. `wakeups` counts the voluntary context
 switches of all threads of an idle node: alone, in a mesh of three with two models, and with one of the three switched off.
 Needs two otherwise idle cores, `taskset` and `setsid`.
 """
@@ -34,17 +34,17 @@ def serving(stack: ExitStack, under: list[str], *flags: str) -> Node:
     return node
 
 
-def ask(node: Node, model: str = "first") -> None:
+def ask(node: Node, model: str = "first", is_forwarded: bool = False) -> None:
     prompt = f"{random.random()} Once upon a time" * 20
     body = {"model": model, "prompt": prompt, "max_tokens": 200, "ignore_eos": True}
-    with post(f"{node.api}/v1/completions", body) as reply:
+    with post(f"{node.api}/v1/completions", body, {"X-Forwarded-For": "192.0.2.1"} if is_forwarded else {}) as reply:
         reply.read()
 
 
-def keep_busy(node: Node) -> None:
+def keep_busy(node: Node, is_forwarded: bool) -> None:
     with suppress(OSError, HTTPException):
         while True:
-            ask(node)
+            ask(node, is_forwarded=is_forwarded)
 
 
 def cpu_seconds(pids: list[int]) -> float:
@@ -55,9 +55,10 @@ def cpu_seconds(pids: list[int]) -> float:
 def share(cores: int, count: int, priority: str) -> None:
     under = ["setsid", "taskset", "-c", ",".join(map(str, sorted(os.sched_getaffinity(0))[:cores]))]
     with cleanup() as stack:
-        nodes = [serving(stack, under, "--priority", priority) for _ in range(count)]
+        flags = [] if priority in ("local", "forwarded") else ["--priority", priority]
+        nodes = [serving(stack, under, *flags) for _ in range(count)]
         for node in nodes * 4:
-            threading.Thread(target=keep_busy, args=[node], daemon=True).start()
+            threading.Thread(target=keep_busy, args=[node, priority == "forwarded"], daemon=True).start()
         pids = [node.process.pid for node in nodes]
         loops: list[int] = []
         while len(loops) <= cores:
@@ -119,7 +120,7 @@ def wakeups() -> None:
 
 
 if MODE == "share":
-    for case in [(1, 1, "normal"), (1, 1, "low"), (1, 2, "low"), (2, 1, "low")]:
+    for case in [(1, 1, "normal"), (1, 1, "low"), (2, 1, "local"), (1, 2, "forwarded"), (2, 1, "forwarded")]:
         share(*case)
 elif MODE == "wakeups":
     wakeups()

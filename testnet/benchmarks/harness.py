@@ -42,8 +42,9 @@ def until(what: str, condition: Callable[[], object], poll_s: float = 0.3, limit
     return time.monotonic() - start
 
 
-def post(url: str, body: object) -> HTTPResponse:
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+def post(url: str, body: object, headers: dict[str, str] | None = None) -> HTTPResponse:
+    all_headers = {"Content-Type": "application/json", **(headers or {})}
+    request = urllib.request.Request(url, json.dumps(body).encode(), all_headers)
     reply: HTTPResponse = HTTP.open(request)
     return reply
 

@@ -27,6 +27,7 @@ mod entry_failover;
 mod executors;
 mod failover;
 mod families;
+mod foreground;
 mod full_disk;
 mod gate;
 mod gguf;

@@ -15,6 +15,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 pub(super) struct Yielding {
     guest: Guest,
+    is_foreground: bool,
     threads: usize,
     /// The most threads, if their number can change. Tuned CPU kernels own no tensors, and give the same bits on any number.
     resizes_up_to: Option<usize>,
@@ -28,7 +29,8 @@ impl Yielding {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             threads => threads,
         };
-        Self { guest: Guest::new(is_tuned || !on_cpu), threads, resizes_up_to: (on_cpu && is_tuned).then_some(threads) }
+        let resizes_up_to = (on_cpu && is_tuned).then_some(threads);
+        Self { guest: Guest::new(is_tuned || !on_cpu), is_foreground: false, threads, resizes_up_to }
     }
 
     /// To be called between two rounds.
@@ -39,6 +41,9 @@ impl Yielding {
             paused < PAUSE_MAX && !state.is_shut_down() && !state.is_foreground()
         });
         let is_foreground = state.is_foreground();
+        if std::mem::replace(&mut self.is_foreground, is_foreground) != is_foreground {
+            tracing::debug!("{}", if is_foreground { "foreground work began" } else { "foreground work ended" });
+        }
         let threads_max = if is_foreground { usize::MAX } else { self.guest.threads_max() };
         let threads = self.resizes_up_to.map_or(self.threads, |most| most.min(threads_max));
         // macOS and Windows yield by priority instead of pauses. A new pool inherits it.
