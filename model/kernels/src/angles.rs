@@ -1,11 +1,12 @@
-//! The angles by which rotary embedding turns rows.
+//! Angles and preprocessing options for rotary position embedding (RoPE).
 
-/// What happens to queries and keys between their projection and attention, in this order.
+/// The steps applied to queries and keys between projection and attention, in field order.
 pub struct Rotary<'a, V> {
-    /// Weights of the norms of queries and of keys. Each norms runs of its own width: a head, or a row.
+    /// RMS norm weights for queries and keys. A weight's length decides whether it normalizes each head or the whole
+    /// row.
     pub norms: Option<[&'a V; 2]>,
     pub eps: f32,
-    /// Queries, keys and values are cut to `-clip..=clip`.
+    /// Clamps queries, keys and values to `-clip..=clip`.
     pub clip: Option<f32>,
     /// One position for each row.
     pub angles: &'a Angles,
@@ -17,7 +18,7 @@ impl<'a, V> From<&'a Angles> for Rotary<'a, V> {
     }
 }
 
-/// Cosines and sines of the positions of rows, `[n, head_dim / 2]` each.
+/// RoPE cosines and sines for the position of each row, both `[n, head_dim / 2]`.
 #[derive(Clone, Debug)]
 pub struct Angles {
     half: usize,

@@ -1,15 +1,15 @@
 //! The arguments of attention with sinks, a custom scale or a latent cache.
 
-/// How attention turns dot products into weights, and what it mixes with them.
+/// Attention options.
 #[non_exhaustive]
 pub struct Attend<'a, V> {
     /// Multiplies the dot product of a query and a key.
     pub scale: f32,
-    /// How many positions a row sees at most, including its own.
+    /// Sliding window size in positions, including the row's own.
     pub window: Option<usize>,
     /// One logit per query head, which takes part in the softmax but has no value. It is not scaled.
     pub sinks: Option<&'a V>,
-    /// Set exactly for a latent cache: a position's value is the first `latent` elements of its key.
+    /// `Some` if and only if the cache is latent: a position's value is then the first `latent` elements of its key.
     pub latent: Option<usize>,
 }
 

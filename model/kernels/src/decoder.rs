@@ -17,7 +17,7 @@ pub trait Interpreter {
     fn load(&self, spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Box<dyn Decoder>, LoadError>;
 }
 
-/// What the first half of a layer reads besides the residual stream.
+/// The inputs of a layer's mixer, apart from the residual stream.
 #[doc(hidden)]
 #[non_exhaustive]
 pub struct Mixing<'a> {
@@ -25,7 +25,7 @@ pub struct Mixing<'a> {
     /// The layer's index in `cache`.
     pub slot: usize,
     pub spans: &'a [Span<'a>],
-    /// One for each span in a recurrent layer, and otherwise none.
+    /// One per span in a recurrent layer, otherwise empty.
     pub states: &'a [StateSpan],
     pub adapted: &'a [AdaptedRows<'a>],
     pub sides: Sides<'a>,

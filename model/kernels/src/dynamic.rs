@@ -1,9 +1,9 @@
 //! The object-safe form of [`Kernels`].
 //!
-//! Owns [`DynKernels`], which every [`Kernels`] implements, and the handles it takes and gives: tensors and weights of a
-//! device whose type is erased. The invariant: a handle is used only with the kernels that made it. Each has their
-//! [`DeviceTag`], and an operation that gets a foreign handle panics before it touches the device. An operation costs one virtual call and one allocation more than the typed one, against
-//! kernels of microseconds and more.
+//! Every [`Kernels`] implements [`DynKernels`], which takes and returns type-erased handles to device tensors and
+//! weights. A handle is valid only with the kernels that created it: it carries their [`DeviceTag`], and an operation
+//! panics on a foreign handle before it touches the device. Erasure costs one virtual call and one allocation per
+//! operation, while a kernel takes microseconds or more.
 
 use std::{any::Any, sync::Arc};
 
@@ -64,7 +64,7 @@ pub struct DeviceWork<'a> {
 }
 
 impl DeviceRows {
-    /// A tensor of the kernels `K`, whose device is not checked. Prefer [`tagged`](Self::tagged).
+    /// Wraps a tensor of the kernels `K` without a device check. Prefer [`tagged`](Self::tagged).
     pub fn of<K: Kernels>(tensor: Rows<K>) -> Self {
         Self { dims: tensor.dims(), tensor: Arc::new(tensor), owner: None }
     }
@@ -79,12 +79,12 @@ impl DeviceRows {
         self.dims
     }
 
-    /// As the kernels `K` that made it know it.
+    /// Downcasts to the tensor type of `K`, the kernels that created the handle.
     pub fn as_tensor<K: Kernels>(&self) -> &Rows<K> {
         self.tensor.downcast_ref().expect(OTHER_DEVICE)
     }
 
-    /// The tensor itself where this is its only handle, so that an operation may work in place.
+    /// Unwraps the tensor. If this is its only handle, an operation can then work in place.
     pub fn into_tensor<K: Kernels>(self) -> Rows<K> {
         let tensor: Arc<Rows<K>> = self.tensor.downcast().expect(OTHER_DEVICE);
         Arc::unwrap_or_clone(tensor)
@@ -92,28 +92,28 @@ impl DeviceRows {
 }
 
 impl DeviceMatrix {
-    /// As the kernels `K` that made it know it.
+    /// Downcasts to the matrix type of `K`, the kernels that created the handle.
     pub fn get<K: Kernels>(&self) -> &K::Matrix {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
 }
 
 impl DeviceVector {
-    /// As the kernels `K` that made it know it.
+    /// Downcasts to the vector type of `K`, the kernels that created the handle.
     pub fn get<K: Kernels>(&self) -> &K::Vector {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
 }
 
 impl DeviceExpert {
-    /// As the kernels `K` that made it know it.
+    /// Downcasts to the matrix type of `K`, the kernels that created the handle.
     pub fn get<K: Kernels>(&self) -> &Gated<K::Matrix> {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
 }
 
 impl DeviceCache {
-    /// As the kernels `K` that made it know it.
+    /// Downcasts to the cache type of `K`, the kernels that created the handle.
     pub fn get<K: Kernels>(&self) -> &K::Cache {
         self.0.downcast_ref().expect(OTHER_DEVICE)
     }
@@ -127,38 +127,38 @@ impl DeviceCache {
 /// The operations of a decoder layer on some device. Shapes are checked by the caller, who owns the model. See
 /// [`Kernels`] for what each operation means.
 pub trait DynKernels: Send {
-    /// The kernel class as a usage record names it: replicas of one class give equal bits.
+    /// The kernel class, as named in usage records. Replicas of one class give bit-identical results.
     fn class(&self) -> String;
 
-    /// Brings a packed matrix to the device (in place where that is this memory).
+    /// Uploads a packed matrix. Devices that compute in host memory use it in place.
     fn matrix(&self, weight: Weight) -> DeviceMatrix;
 
-    /// Brings the matrices of a gated block to the device.
+    /// Uploads the matrices of a gated block.
     fn expert(&self, weights: Gated<Weight>) -> DeviceExpert;
 
-    /// The matrices in host memory again, bit for bit what [`expert`](Self::expert) was given.
+    /// Downloads an expert. The result is bit-identical to the argument of [`expert`](Self::expert).
     fn expert_weights(&self, expert: &DeviceExpert) -> Gated<Weight>;
 
     /// Bytes that a gated block takes on the device.
     fn expert_bytes(&self, weights: &Gated<Weight>) -> u64;
 
-    /// Reserves so many bytes of the device's memory for matrices to come.
+    /// Preallocates device memory for later matrices.
     fn reserve(&self, bytes: u64);
 
-    /// Returns when the device has done all queued work.
+    /// Blocks until the device has finished all queued work.
     fn wait(&self);
 
     fn vector(&self, values: Vec<f32>) -> DeviceVector;
 
-    /// Set where the device routes rows by itself.
+    /// `Some` if the device can route rows without the host.
     fn routing(&mut self) -> Option<&mut dyn Routing>;
 
-    /// Set for kernels that compute whole layers from their specs.
+    /// `Some` if the kernels compute whole layers from their specs.
     fn interpreter(&self) -> Option<&dyn Interpreter> {
         None
     }
 
-    /// An empty cache, all of its memory reserved.
+    /// Allocates an empty KV cache at its full size.
     fn cache(&self, shape: CacheShape) -> DeviceCache;
 
     operations!(erased_methods);
@@ -175,8 +175,8 @@ pub trait DynKernels: Send {
         self.upload(experts_on_host(values, width, &work, pairs), width)
     }
 
-    /// Whether a small computation with a matrix of either kind gives the right result. A device is checked before it gets a
-    /// model, and after it has failed.
+    /// Self-test: checks a small matmul with a sliced and an exact matrix. It runs before a device loads a model, and
+    /// after a failure.
     fn works(&mut self) -> bool {
         // Every high nibble is 3, the scale 2, the zero point -0.25: a weight is 2 * (16 * 3 + 7.5 + 0.25).
         let constants = [Constants::new(Constants::scale_code(2.0), 7).0.to_le_bytes(); BLOCK_ROWS];

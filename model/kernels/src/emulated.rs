@@ -1,8 +1,8 @@
-//! Kernels that take their time and compute next to nothing: a stand-in for a machine of a given speed.
+//! Mock kernels that simulate a machine of a given speed.
 //!
-//! Owns the cost of an operation, in bytes that are read and operations that are done, and the waiting for it. So many nodes on few cores
-//! each have a speed of their own. Outputs are a hash of the inputs. The invariant: a row's output depends on that row alone, as for
-//! every class, so answers are the same whichever node computes them. They mean nothing.
+//! An operation sleeps for the time that its bytes and FLOPs would take, so many nodes on a few cores can each have
+//! their own speed. Outputs are meaningless hashes of the inputs. As in every kernel class, a row's output depends on
+//! that row alone, so completions are the same whichever node computes them.
 
 use std::{
     thread,
@@ -25,34 +25,36 @@ use crate::{
     streams::{StreamGates, Streams},
 };
 
-/// So small a matrix takes less time than a wait can keep to, so it is computed. (The check of a new device has such matrices.)
+/// Matrices up to this size are really computed, because a sleep cannot be that short. The device self-test uses such
+/// matrices.
 const COMPUTED_BYTES: usize = 4096;
-/// What an operation makes up for at most: the time by which the wait before it was too long, and what the thread has computed since. More than
-/// that says that the processors are busy, and no operation may seem to take no time at all.
+/// The most that one sleep is shortened to compensate for earlier oversleeping and real CPU time. A larger lag means
+/// that the CPUs are busy, and operations must not appear instantaneous.
 const LATE_MAX: Duration = Duration::from_micros(200);
 
-/// A machine that reads so many bytes and does so many operations in a second.
+/// A simulated machine with a fixed memory bandwidth and FLOP rate.
 #[derive(Debug)]
 pub struct EmulatedKernels {
-    /// For what is small, and for the tensors.
+    /// Stores the tensors and computes the small operations.
     cpu: CpuKernels,
     bytes_per_s: f64,
     flop_per_s: f64,
-    /// How much too long the waits so far were. The next ones make up for it.
+    /// Accumulated oversleep, which is deducted from later sleeps.
     late: Duration,
-    /// What the thread had computed in all when the last operation ended.
+    /// The thread's CPU time at the end of the last operation.
     computed: Duration,
 }
 
-/// The beginning of an operation.
+/// The start of an operation.
 struct Begun {
     at: Instant,
-    /// What the thread has really computed since the last one: norms, attention, the node's own work. It is a part of the machine's time.
+    /// CPU time used since the previous operation, by norms, attention and the node's own work. It counts towards the
+    /// simulated time.
     computed: Duration,
 }
 
 impl EmulatedKernels {
-    /// To be called by the thread that computes.
+    /// Must be called on the compute thread.
     pub fn new(bytes_per_s: f64, flop_per_s: f64) -> Self {
         // Without it the thread may be woken 50 µs late.
         set_timer_slack(Duration::from_nanos(1));
@@ -63,7 +65,7 @@ impl EmulatedKernels {
         Begun { at: Instant::now(), computed: thread_cpu_time().saturating_sub(self.computed) }
     }
 
-    /// Waits until the operation has taken its time.
+    /// Sleeps until the operation's simulated duration has passed.
     fn take(&mut self, begun: &Begun, bytes: usize, flop: usize) {
         let takes = Duration::from_secs_f64((bytes as f64 / self.bytes_per_s).max(flop as f64 / self.flop_per_s));
         let owed = (self.late + begun.computed).min(LATE_MAX);
@@ -82,7 +84,7 @@ fn hash(row: &[f32]) -> u64 {
     })
 }
 
-/// Appends `width` values from -0.5 to 0.5 that follow from `seed` (SplitMix64).
+/// Appends `width` pseudorandom values from -0.5 to 0.5 (SplitMix64).
 fn fill(outputs: &mut Vec<f32>, mut seed: u64, width: usize) {
     outputs.extend((0..width).map(|_| {
         seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -168,7 +170,7 @@ impl Kernels for EmulatedKernels {
         self.cpu.append(cache, layer, spans, qkv, rotary)
     }
 
-    /// Computed: beside the experts it is little, and grows with the context as it should.
+    /// Really computed: it is cheap compared with the experts, and its cost then grows with the context.
     fn attention(
         &mut self,
         q: Rows<Self>,
@@ -188,7 +190,7 @@ impl Kernels for EmulatedKernels {
         if matrix.bytes() <= COMPUTED_BYTES {
             return self.cpu.head_linear(x, matrix, heads);
         }
-        // An emulated product takes its cost and its output's width from the matrix alone.
+        // An emulated matmul takes its cost and output width from the matrix alone.
         self.linear(x, matrix, None)
     }
 
@@ -224,7 +226,7 @@ impl Kernels for EmulatedKernels {
         self.cpu.state_cache(shape)
     }
 
-    /// Computed, like attention, so that a wrong state changes the answer.
+    /// Really computed, like attention, so that a wrong state changes the completion.
     fn delta_net(
         &mut self,
         cache: &mut Self::Cache,
@@ -340,7 +342,7 @@ impl Kernels for EmulatedKernels {
         self.cpu.upload(outputs, width)
     }
 
-    /// Outputs mean nothing here, and terms take little time.
+    /// Ignores the LoRA terms: they take little time, and outputs are meaningless anyway.
     fn adapted_experts(
         &mut self,
         x: &Rows<Self>,

@@ -1,16 +1,16 @@
-//! How a device fails.
+//! Device failures.
 //!
-//! A device works through a queue, so its failure shows at some later operation, whichever that is. Operations therefore return no
-//! errors: they unwind with a [`DeviceFault`], which the owner of the kernels catches.
+//! Devices execute asynchronously, so a failure surfaces in an arbitrary later operation. Operations therefore return
+//! no errors. They unwind with a [`DeviceFault`], which the owner of the kernels catches.
 
 use std::{fmt, panic};
 
-/// Why a device did not do its work.
+/// The unwind payload of a failed device operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceFault {
-    /// It has no room for so many bytes more. What it holds is unharmed.
+    /// An allocation of `bytes` failed. Existing allocations are intact.
     Full { bytes: u64 },
-    /// Queued work is lost, in the driver's words. The device may be, too.
+    /// Queued work was lost, and possibly the device too. Holds the driver's message.
     Failed(String),
 }
 

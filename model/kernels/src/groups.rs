@@ -57,7 +57,7 @@ pub fn completed<'a>(span: &Span<'a>, ratio: usize) -> Span<'a> {
     Span { rows: (span.past + span.rows) / ratio - past, past, pages: span.pages }
 }
 
-/// How the stored rows of a group's positions become one row.
+/// Parameters for pooling the stored rows of a group into one row.
 pub struct Pooling<'a, V> {
     pub ratio: usize,
     /// Whether values and logits have two halves. A group then pools the first half at the previous group's positions, and the

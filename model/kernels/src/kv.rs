@@ -1,29 +1,29 @@
-//! The shape of a KV cache, how exactly it stores, and where the rows of a batch lie in it.
+//! KV cache shape and precision, and the mapping from batch rows to cache positions.
 //!
-//! Owns [`CacheShape`], [`KvPrecision`] and [`Span`]. A cache lies on pages; a page holds keys and values of all layers for
-//! `page_tokens` positions. Which session has which page, the caller knows.
+//! The cache is paged: a page holds the keys and values of all layers for `page_tokens` positions. The caller assigns
+//! pages to sessions.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// Values that a stored row is padded to: the lanes of every kernel.
+/// Stored rows are padded to a multiple of this many values, the vector width of all kernels.
 const ROW_VALUES: usize = 16;
 
-/// How exactly keys and values are stored. Attention computes in f32 over what is stored.
+/// Storage precision of keys and values. Attention always computes in f32.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KvPrecision {
-    /// As they were computed.
+    /// Not rounded.
     F32,
-    /// Rounded to 16 bits; what is beyond their range becomes the largest number.
+    /// Half precision. Out-of-range values saturate.
     #[default]
     F16,
-    /// Rounded to 8 bits, by a scale for each head of a row.
+    /// 8-bit integers with one scale per head and position.
     Q8,
 }
 
-/// Text that names no [`KvPrecision`].
+/// The error from parsing an unknown [`KvPrecision`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadKvPrecision(String);
 
@@ -38,7 +38,7 @@ impl KvPrecision {
         }
     }
 
-    /// Bytes of one head of a row: the scale first, if there is one. A whole number of 32-bit words.
+    /// Stored size of one head at one position, including the leading scale of Q8. Always a multiple of 4.
     pub const fn row_bytes(self, head_dim: usize) -> usize {
         let values = head_dim.next_multiple_of(ROW_VALUES);
         match self {
@@ -84,8 +84,8 @@ pub struct CacheShape {
     pub precision: KvPrecision,
 }
 
-/// Consecutive rows of a batch which are the positions `past..past + rows` of one session, whose position `p` lies on
-/// page `pages[p / page_tokens]`.
+/// Consecutive batch rows at positions `past..past + rows` of one session. Position `p` is stored in page `pages[p /
+/// page_tokens]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span<'a> {
     pub rows: usize,

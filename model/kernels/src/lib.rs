@@ -1,13 +1,13 @@
-//! The operations of a decoder layer, on which exactness and speed depend: one implementation per kernel class.
+//! Compute kernels for a decoder layer, with one implementation per kernel class.
 //!
-//! [`Kernels`] lists the operations on tensors of a burn [`Backend`]: packed matrix times rows, norm, rotary embedding,
-//! cached attention, gated feed-forward. [`cpu::CpuKernels`] implements them on `Flex` in plain
-//! Rust; `coel-gpu` implements them in CubeCL for CUDA and Vulkan. [`emulated::EmulatedKernels`] only take
-//! the time that they would. [`DynKernels`] is the object-safe form: code that drives
-//! a device is compiled once, not once per device.
+//! [`Kernels`] declares the operations on tensors of a burn [`Backend`]: matmul with packed weights, norm, rotary
+//! embedding, cached attention and gated feed-forward. [`cpu::CpuKernels`] implements them on `Flex` in plain Rust, and
+//! `coel-gpu` in CubeCL for CUDA and Vulkan. [`emulated::EmulatedKernels`] only simulates their running time.
+//! [`DynKernels`] is the object-safe form, so code that drives a device is compiled once instead of once per device.
 //!
-//! On tuned kernels, a row's result has the same bits alone and in any batch. They store values in burn's tensors but call none
-//! of its operations. `coel-burn` does the opposite, and provides a [`decoder`] as well.
+//! The tuned kernels are batch-invariant: a row's result has the same bits alone and in any batch. They store values in
+//! burn's tensors but call none of its operations. `coel-burn` is built on those operations, and also provides a
+//! [`decoder`].
 
 use burn::tensor::{Tensor, backend::Backend};
 use coel_weights::slices::Weight;
@@ -98,26 +98,26 @@ impl<M> Copy for ExpertWork<'_, M> {}
 /// The operations of a decoder layer on one device. Shapes are checked by the caller, who owns the model.
 pub trait Kernels: Send + 'static {
     type Backend: Backend;
-    /// A packed weight matrix of any precision, where this class computes with it.
+    /// A packed weight matrix of any precision, resident on the device.
     type Matrix: Send + 'static;
     /// A small f32 vector (norm weight, bias).
     type Vector: Send + 'static;
-    /// What layers keep of all sessions: pages of keys and values, pages of latent rows, or slots of recurrent state.
+    /// Layer state for all sessions: pages of keys and values, pages of latent rows, or slots of recurrent state.
     type Cache: Send + 'static;
 
-    /// The kernel class as a usage record names it: replicas of one class give equal bits.
+    /// The kernel class, as named in usage records. Replicas of one class give bit-identical results.
     fn class(&self) -> String;
 
-    /// The tag of the handles that these kernels make and accept as [`DynKernels`]. It never changes. Kernels whose tensors are
-    /// not in host memory return a [unique](DeviceTag::unique) one.
+    /// The tag of the handles that these kernels create and accept as [`DynKernels`]. It never changes. Kernels whose
+    /// tensors are not in host memory return a [unique](DeviceTag::unique) one.
     fn tag(&self) -> DeviceTag {
         DeviceTag::HOST
     }
 
-    /// Brings a packed matrix to the device (in place where that is this memory).
+    /// Uploads a packed matrix. Devices that compute in host memory use it in place.
     fn matrix(&self, weight: Weight) -> Self::Matrix;
 
-    /// The matrix in host memory again, bit for bit what [`matrix`](Self::matrix) was given.
+    /// Downloads a matrix. The result is bit-identical to the argument of [`matrix`](Self::matrix).
     fn weight(&self, matrix: &Self::Matrix) -> Weight;
 
     /// Bytes that a matrix takes on the device.
@@ -125,31 +125,32 @@ pub trait Kernels: Send + 'static {
         weight.bytes() as u64
     }
 
-    /// Reserves so many bytes of the device's memory for matrices to come, so that they take no more than that.
+    /// Preallocates device memory for later matrices, so that together they take no more than this.
     fn reserve(&self, _bytes: u64) {}
 
-    /// Returns when the device has done all queued work.
+    /// Blocks until the device has finished all queued work.
     fn wait(&self) {}
 
-    /// Set where the device routes rows by itself.
+    /// `Some` if the device can route rows without the host.
     fn routing(&mut self) -> Option<&mut dyn Routing> {
         None
     }
 
-    /// Set for kernels that compute whole layers from their specs.
+    /// `Some` if the kernels compute whole layers from their specs.
     fn interpreter(&self) -> Option<&dyn Interpreter> {
         None
     }
 
     fn vector(&self, values: Vec<f32>) -> Self::Vector;
 
-    /// An empty cache, all of its memory reserved.
+    /// Allocates an empty KV cache at its full size.
     fn cache(&self, shape: CacheShape) -> Self::Cache;
 
     operations!(typed_methods);
 
-    /// Like [`experts`](Self::experts), with the terms of `pairs`, which has an entry for each of `work`. Work without pairs has
-    /// the same bits as there. The default reads the weights back and computes on the host, so it does not keep that promise.
+    /// Like [`experts`](Self::experts), plus the LoRA terms of `pairs`, which has one entry per item of `work`. Items
+    /// without pairs are bit-identical to `experts`, except in the default implementation, which downloads the weights
+    /// and computes on the host.
     fn adapted_experts(
         &mut self,
         x: &Rows<Self>,

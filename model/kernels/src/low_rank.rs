@@ -1,10 +1,10 @@
-//! Low-rank terms that adapters add to a matrix's outputs: `W x + B (A x)`.
+//! LoRA terms, which adapters add to a matrix's outputs: `W x + B (A x)`.
 //!
 //! The weights stay in host memory and belong to no device, so an expert can move between a GPU and the CPU without them.
 //! Kernels that need another form, a device copy or BF16, make it on first use.
 //!
-//! The terms of a sliced expert read the int8 form of their rows, as the expert does. A peer that gets only that form
-//! therefore computes the same bits.
+//! The terms of a sliced expert read int8 activations, as the expert does. A peer that receives only those therefore
+//! computes the same bits.
 
 use std::{
     collections::BTreeMap,
@@ -128,9 +128,9 @@ pub type GatedPairs = Gated<Option<LowRank>>;
 pub struct LayerPairs {
     pub qkv: [Option<LowRank>; 3],
     pub output: Option<LowRank>,
-    /// Of the dense block or the shared expert.
+    /// Pairs of the dense block or the shared expert.
     pub block: Option<GatedPairs>,
-    /// Of the mixer's other projections.
+    /// Pairs of the mixer's other projections.
     pub others: BTreeMap<Role, LowRank>,
 }
 

@@ -1,7 +1,7 @@
 //! Elementwise functions whose bits must not depend on a platform's math library.
 //!
-//! Owns `exp` and what is built on it. Each is a fixed sequence of IEEE additions, multiplications and divisions on
-//! one element, so the compiler may vectorise a loop over it without changing a bit.
+//! Each is a fixed sequence of IEEE additions, multiplications and divisions on one element, so the compiler may
+//! vectorise a loop over it without changing a bit.
 
 /// e^x in f32 within about one unit in the last place; 0 below -87, infinity above 88.7; NaN stays NaN.
 #[inline(always)]

@@ -60,7 +60,7 @@ macro_rules! operations {
                 outputs.into_iter().enumerate().map(adapt).collect()
             };
 
-            /// Norm of each run of `weight`'s width, which is a row or a head: `x [n, d] -> [n, d]`.
+            /// RMS norm over chunks of `weight`'s length, which is a row or a head: `x [n, d] -> [n, d]`.
             fn rms_norm(self: &mut Self, x: &handle![Rows], weight: &handle![Vector], eps: f32) -> handle![Rows];
 
             /// `a + b`, and its norm.
@@ -72,9 +72,9 @@ macro_rules! operations {
                 eps: f32
             ) -> [handle![Rows]; 2];
 
-            /// Takes the queries `[n, heads * head_dim]`, keys and values `[n, kv_heads * head_dim]` of the rows of `spans`
-            /// through `rotary`. Stores the keys and values, and returns the queries. If there are fewer angles than pairs
-            /// in a head, only its first `2 * half` values are rotated.
+            /// Applies `rotary` to the queries `[n, heads * head_dim]`, keys and values `[n, kv_heads * head_dim]` of
+            /// `spans`. Stores the keys and values, and returns the queries. If there are fewer angles than pairs in a
+            /// head, only its first `2 * half` values are rotated.
             fn append(
                 self: &mut Self,
                 cache: &mut handle![Cache],
@@ -84,8 +84,8 @@ macro_rules! operations {
                 rotary: Rotary<'_, handle![Vector]>
             ) -> handle![Rows];
 
-            /// Causal attention of `q [n, heads * head_dim]`, the rows of `spans`, each over the stored positions of its own
-            /// session up to itself; over the last `window` of them, if there is one.
+            /// Causal attention of `q [n, heads * head_dim]`, the rows of `spans`. Each row attends to its own
+            /// session's cached positions up to its own, or to the last `window` of them.
             fn attention(
                 self: &mut Self,
                 q: handle![Rows],
@@ -95,12 +95,12 @@ macro_rules! operations {
                 spans: &[Span<'_>]
             ) -> handle![Rows];
 
-            /// Each expert over its rows of `x [n, d]`: `[sum of rows, d]`, in order of work, then rows. There is at least one
-            /// row in all, and each is one of `x`.
+            /// Runs each expert on its rows of `x [n, d]`. Returns `[sum of rows, d]`, ordered by `work` and then by
+            /// row. There must be at least one row in total, and all must be within `x`.
             fn experts(self: &mut Self, x: &handle![Rows], work: &[handle![Work]]) -> handle![Rows];
 
-            /// Whether the device has the operations below that have no default, rotates part of a head in `append`, and norms
-            /// runs in `rms_norm`. Layers that need any of this are refused at load otherwise.
+            /// Whether the device implements the operations below that have no default, partial rotation in `append`,
+            /// and per-head `rms_norm`. If not, layers that need any of these are refused at load.
             fn has_extended_operations(self: &Self) -> bool {
                 false
             };
@@ -112,7 +112,7 @@ macro_rules! operations {
                 self.upload(kept.concat(), x.dims()[1] / run * count)
             };
 
-            /// `function` of each value.
+            /// Applies `function` to each value.
             fn elementwise(self: &mut Self, x: handle![Rows], function: Elementwise) -> handle![Rows] {
                 let (width, mut values) = (x.dims()[1], self.download(x));
                 function.apply(&mut values);
@@ -126,8 +126,8 @@ macro_rules! operations {
                 self.upload(values, width)
             };
 
-            /// One product per head: `x [n, heads * in] -> [n, heads * out]`. `matrix [heads * out, in]` has the heads' matrices
-            /// one below the other, and is not sliced.
+            /// One matmul per head: `x [n, heads * in] -> [n, heads * out]`. `matrix [heads * out, in]` stacks the
+            /// heads' matrices and must not be sliced.
             fn head_linear(self: &mut Self, _x: &handle![Rows], _matrix: &handle![Matrix], _heads: usize) -> handle![Rows] {
                 $crate::operations::unsupported("head_linear")
             };
@@ -167,7 +167,7 @@ macro_rules! operations {
                 $crate::operations::unsupported("append_latent")
             };
 
-            /// A pool of recurrent state, all of its memory reserved. A slot is undefined until it is written.
+            /// Allocates a pool of recurrent state at its full size. A slot is undefined until it is written.
             fn state_cache(self: &Self, _shape: StateShape) -> handle![Cache] {
                 $crate::operations::unsupported("state_cache")
             };
@@ -333,7 +333,7 @@ macro_rules! operations {
     };
 }
 
-/// A trait method, with or without a default.
+/// Expands to a trait method, with or without a default.
 macro_rules! method {
     ([$($signature:tt)*]) => { $($signature)*; };
     ([$($signature:tt)*] $body:block) => { $($signature)* $body };
@@ -366,14 +366,14 @@ macro_rules! forwarding_methods {
     };
 }
 
-/// A device's own types.
+/// Maps a handle name to the device's own type.
 macro_rules! typed_handle {
     (Rows) => { Rows<Self> };
     (Work) => { ExpertWork<'_, Self::Matrix> };
     ($other:ident) => { Self::$other };
 }
 
-/// The types of any device.
+/// Maps a handle name to its type-erased form.
 macro_rules! erased_handle {
     (Rows) => { DeviceRows };
     (Work) => { DeviceWork<'_> };

@@ -1,8 +1,9 @@
-//! Routers and sums of experts on a device that works beside the host.
+//! On-device expert routing and summation, asynchronous to the host.
 //!
-//! Owns [`Routing`]. A GPU is fast while its queue is full, so it chooses a row's experts, computes those that it holds and adds
-//! them up by itself. The host reads the routes when it needs them. The invariant: a layer's output has the same bits
-//! whichever of its experts the device computed in this way, and whichever came as sums from elsewhere.
+//! A GPU is fast only while its queue is full, so it selects each row's experts, computes the resident ones and sums
+//! their outputs without waiting for the host. The host reads the routes back when it needs them. A layer's output has
+//! the same bits regardless of which experts ran on the device and which arrived as partial sums. The sums are
+//! fixed-point, in multiples of a per-row step.
 
 use std::{
     any::Any,
@@ -17,15 +18,15 @@ use crate::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, low_rank::Adap
 pub struct Router<'a> {
     /// `[num_experts, d]`
     pub matrix: &'a DeviceMatrix,
-    /// `[1, d]`, where there is a shared expert.
+    /// `[1, d]`, if the shared expert has a gate.
     pub shared_gate: Option<&'a DeviceMatrix>,
     pub top_k: usize,
     pub norm_topk_prob: bool,
-    /// How much finer than the residual's values the step of sums is, in bits.
+    /// Extra precision of the fixed-point step relative to the residual's magnitude, in bits.
     pub finer_bits: i32,
 }
 
-/// How a router differs from a softmax over its matrix's outputs. The default does not differ.
+/// Router scoring options. The default is a plain softmax over the logits.
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct Scoring<'a> {
@@ -71,17 +72,18 @@ impl Default for Scoring<'_> {
     }
 }
 
-/// The routes of rows, on the device.
+/// Each row's selected experts and their weights, in device memory.
 #[derive(Clone)]
 pub struct Routes {
-    /// Experts `[n, top_k + 1]` as u32, their weights `[n, top_k + 1]`, and the exponents of steps `[n]` as i32. A row's last
-    /// expert is the shared one, whose number is `num_experts`.
+    /// Expert ids `[n, top_k + 1]` as u32, their weights `[n, top_k + 1]`, and step exponents `[n]` as i32. A row's
+    /// last expert is the shared one, with id `num_experts`.
     pub words: DeviceRows,
     pub top_k: usize,
 }
 
 impl Routes {
-    /// The routed experts of `row` with their weights, ascending, and the exponent of its step; `words` were read from the device.
+    /// The routed experts of `row` in ascending order with their weights, and its step exponent. `words` is the host
+    /// copy of the field of that name.
     pub fn row<'a>(&self, words: &'a [f32], row: usize) -> (impl Iterator<Item = (u16, f32)> + use<'a>, i8) {
         let (first, pairs) = (row * (self.top_k + 1), self.rows() * (self.top_k + 1));
         let routes = (first..first + self.top_k).map(move |pair| (words[pair].to_bits() as u16, words[pairs + pair]));
@@ -100,7 +102,7 @@ pub struct Shortlists {
 }
 
 impl Shortlists {
-    /// Each row's tokens, ascending, and their logits; `words` were read from the device.
+    /// Each row's tokens in ascending order, and their logits. `words` is the host copy of the field of that name.
     pub fn rows<'a>(&self, words: &'a [f32]) -> impl Iterator<Item = (Vec<u32>, Vec<f32>)> + use<'a> {
         words.chunks_exact(self.words.dims()[1]).map(|row| {
             let pairs = row.as_chunks().0.iter().map(|[token, logit]| (token.to_bits(), *logit));
@@ -112,18 +114,18 @@ impl Shortlists {
 /// The outputs of routed experts, on the device.
 pub struct RoutedOutputs(pub Box<dyn Any + Send>);
 
-/// The values of rows, where the device has put them.
+/// Downloaded row values, in whichever host buffer the device wrote them to.
 pub type Values = Box<dyn Deref<Target = [f32]>>;
 
-/// Waits for rows that are being read, and gives their values.
+/// An asynchronous download. Calling it blocks until the values arrive.
 pub type PendingRead = Box<dyn FnOnce() -> Vec<Values>>;
 
-/// What the host has asked of a device so far. Decoding one sequence is bound by these.
+/// Cumulative counts of device requests. Their overhead limits single-sequence decoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueCounts {
     pub launches: u64,
     pub uploads: u64,
-    /// How often the host waited for the device.
+    /// Number of times the host waited for the device.
     pub round_trips: u64,
 }
 
@@ -140,12 +142,12 @@ impl Sub for QueueCounts {
     }
 }
 
-/// The second half of a layer with experts, and the end of a step. No operation waits for the device.
+/// On-device MoE feed-forward and top-k token selection. No operation waits for the device.
 pub trait Routing {
-    /// Routes the rows `x [n, d]`, the norm of `residual`. `None` where the router is too large for the device's kernel.
+    /// Routes the rows `x [n, d]`, the norm of `residual`. `None` if the router is too large for the device's kernel.
     fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes>;
 
-    /// Like [`route`](Self::route), with another `scoring`. `None` where the device lacks it; the host then routes the rows.
+    /// Like [`route`](Self::route), with custom `scoring`. `None` if unsupported; the host then routes the rows.
     fn scored_route(
         &mut self,
         _x: &DeviceRows,
@@ -156,7 +158,8 @@ pub trait Routing {
         None
     }
 
-    /// Computes the pairs of `routes` whose expert is given. `experts` are all of `layer` by index, and then the shared one.
+    /// Computes the (row, expert) pairs of `routes` whose expert is `Some`. `experts` lists the routed experts of
+    /// `layer` by index, followed by the shared one.
     fn routed_experts(
         &mut self,
         layer: usize,
@@ -178,8 +181,8 @@ pub trait Routing {
         None
     }
 
-    /// `residual` plus the weighted `outputs`, and the norm of that. `others` are the sums of the experts that were computed
-    /// elsewhere, in multiples of each row's step, `[n, d]`.
+    /// Returns `residual` plus the weighted `outputs`, and the norm of that sum. `others [n, d]` holds the partial sums
+    /// of experts computed elsewhere, in multiples of each row's step.
     fn mix(
         &mut self,
         residual: &DeviceRows,
@@ -189,8 +192,8 @@ pub trait Routing {
         eps: f32,
     ) -> [DeviceRows; 2];
 
-    /// The norm of the weighted `outputs` and `others` alone, for a layer that norms them before it adds the residual. `None`
-    /// where the device lacks it.
+    /// The norm of the sum of the weighted `outputs` and `others`, for layers that normalize before adding the
+    /// residual. `None` if unsupported.
     fn normed_sum(
         &mut self,
         _outputs: &RoutedOutputs,
@@ -201,24 +204,24 @@ pub trait Routing {
         None
     }
 
-    /// The weighted `outputs` and `others` alone, for a layer with several residual streams. `None` where the device lacks it.
+    /// The sum of the weighted `outputs` and `others`, for layers with several residual streams. `None` if unsupported.
     fn sum(&mut self, _outputs: &RoutedOutputs, _others: Option<&[f64]>) -> Option<DeviceRows> {
         None
     }
 
-    /// The rows of one or more `parts` of equal width, in order. `None` where the device cannot join them.
+    /// Concatenates the rows of one or more `parts` of equal width. `None` if unsupported.
     fn concat(&self, _parts: &[&DeviceRows]) -> Option<DeviceRows> {
         None
     }
 
-    /// At least the `count` likeliest tokens of each row of `logits [n, vocab]`, equal ones by id. Logits that are not finite count as
-    /// the likeliest. `None` where `count` is too large for the device's kernel.
+    /// Selects at least the top `count` tokens of each row of `logits [n, vocab]`, breaking ties by id. Non-finite
+    /// logits rank highest. `None` if `count` is too large for the device's kernel.
     fn shortlist(&mut self, logits: &DeviceRows, count: usize) -> Option<Shortlists>;
 
-    /// Begins to read `rows`, in one round trip. Work that is queued later does not hold it up.
+    /// Starts downloading `rows` in one round trip. Work queued later does not delay it.
     fn read(&self, rows: &[&DeviceRows]) -> PendingRead;
 
-    /// Has the device begin with what is queued, since the host turns to other things.
+    /// Submits the queued work, so that the device runs it while the host does something else.
     fn flush(&self);
 
     fn counts(&self) -> QueueCounts;

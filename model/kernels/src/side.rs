@@ -11,16 +11,16 @@ use crate::{
     kv::{CacheShape, KvPrecision, Span},
 };
 
-/// What a side cache holds.
+/// The kind of a side cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     /// The pooled rows that compressed attention attends to.
     Compressed,
-    /// The projections that they are pooled from.
+    /// The projections from which `Compressed` is pooled.
     CompressorInputs,
     /// The indexer's pooled keys.
     IndexKeys,
-    /// The projections that they are pooled from.
+    /// The projections from which `IndexKeys` is pooled.
     IndexInputs,
     /// The inputs of the convolution over n-gram embeddings.
     NgramInputs,
@@ -70,7 +70,7 @@ pub struct Paged<'a> {
     pub cache: &'a mut DeviceCache,
     /// The layer's index in `cache`.
     pub slot: usize,
-    /// They count positions. In a cache with a row per group, their pages are from [`GroupPages::table`].
+    /// The spans count positions. In a cache with a row per group, their pages are from [`GroupPages::table`].
     pub spans: Vec<Span<'a>>,
 }
 

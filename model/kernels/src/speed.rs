@@ -1,7 +1,7 @@
-//! How fast a device computes experts, measured with experts that mean nothing.
+//! Measures a device's expert throughput with synthetic weights.
 //!
-//! Owns [`ExpertSpeed`]. One row at a time reads every weight that it needs, so decoding is bound by memory. In a prompt, many rows share
-//! what is read, and arithmetic is the bound.
+//! Decode reads every weight for a single row, so it is memory-bound. Prefill shares each read among many rows, so it
+//! is compute-bound.
 
 use std::{
     hint::black_box,
@@ -17,20 +17,20 @@ use coel_weights::{
 
 use crate::{DeviceExpert, DeviceWork, DynKernels, Gated};
 
-/// Most bytes that are read in one pass: more than the caches of most processors hold.
+/// The most bytes read in one pass. It exceeds the caches of most processors.
 const BYTES_MAX: usize = 64 << 20;
-/// Passes, of which the fastest counts: other programs may take their share of a processor. A slow device makes fewer.
+/// The most passes. The fastest one counts, because other programs may take CPU time. Slow devices run fewer.
 const PASSES: usize = 12;
 const LONGEST: Duration = Duration::from_millis(60);
-/// Rows that pass through each expert of a prompt. More would take slow machines long.
+/// Rows per expert in the prefill measurement. More would take too long on slow machines.
 const PROMPT_ROWS: u32 = 32;
 
-/// What a token reads of a model's experts.
+/// The number and shape of the experts that one token activates.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenExperts {
     /// Layers with experts.
     pub layers: usize,
-    /// Experts that a token chooses in each of them.
+    /// Active experts per layer.
     pub per_layer: usize,
     pub hidden_size: usize,
     pub intermediate_size: usize,
@@ -43,7 +43,7 @@ impl TokenExperts {
         3 * self.hidden_size * self.intermediate_size * self.dtype.size()
     }
 
-    /// An expert that means nothing; `None` where this shape has no slices.
+    /// A synthetic expert. `None` if this shape cannot be sliced.
     fn expert(self, precision: Precision) -> Option<Gated<Weight>> {
         let Self { hidden_size, intermediate_size, dtype, .. } = self;
         let matrix = |rows: usize, cols: usize| {
@@ -63,13 +63,14 @@ impl TokenExperts {
         })
     }
 
-    /// The experts that a token chooses in so many layers.
+    /// Uploads one token's experts for `layers` layers.
     fn experts(self, kernels: &mut dyn DynKernels, layers: usize, precision: Precision) -> Vec<DeviceExpert> {
         (0..layers * self.per_layer).filter_map(|_| Some(kernels.expert(self.expert(precision)?))).collect()
     }
 }
 
-/// Filled, because untouched pages are read faster than weights. Mapped, because the allocator would keep freed heap memory.
+/// Allocates synthetic weights. They are filled because untouched pages read faster than real weights, and mapped
+/// because the allocator would retain freed heap memory.
 fn written(bytes: usize) -> WeightBytes {
     const VALUE: u8 = 0x3c;
     let Ok(mut pages) = Resident::new(bytes) else { return vec![VALUE; bytes].into() };
@@ -77,17 +78,17 @@ fn written(bytes: usize) -> WeightBytes {
     pages.into()
 }
 
-/// How fast a device computes experts.
+/// A device's expert throughput.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ExpertSpeed {
-    /// Bytes of experts that it reads in a second while one row passes through them, by [`Precision`]: fewer bits take more arithmetic a byte.
+    /// Decode throughput in weight bytes per second, indexed by [`Precision`]. Lower precisions need more arithmetic
+    /// per byte.
     pub bytes_s: [f64; 3],
-    /// Rows that pass through an expert in a second, where many do.
+    /// Prefill throughput in rows per second through one expert.
     pub rows_s: f64,
 }
 
 impl ExpertSpeed {
-    /// Measures a device.
     pub fn measure(kernels: &mut dyn DynKernels, token: TokenExperts) -> Self {
         let mut reading = |precision| {
             let bytes = token.expert(precision)?.each().iter().map(|weight| weight.bytes()).sum::<usize>();
@@ -102,7 +103,7 @@ impl ExpertSpeed {
         Self { bytes_s, rows_s: rows / fastest(kernels, token, &layer, PROMPT_ROWS) }
     }
 
-    /// Of work of which this device does a `share`, and another one the rest.
+    /// The combined speed when this device does the fraction `share` of the work and `other` does the rest.
     pub fn with(self, share: f64, other: Self) -> Self {
         let both = |this: f64, other: f64| 1.0 / (share / this + (1.0 - share) / other);
         let bytes_s = std::array::from_fn(|precision| both(self.bytes_s[precision], other.bytes_s[precision]));
@@ -110,8 +111,8 @@ impl ExpertSpeed {
     }
 }
 
-/// How many times as fast the rows of a prompt pass through Q4 and through Q8 experts as through exact ones. Quantized weights
-/// have integer kernels of their own, so one rate does not predict the others.
+/// Prefill speedup of Q4 and Q8 experts over exact ones. Quantized weights have their own integer kernels, so one rate
+/// does not predict the others.
 pub fn prefill_speedup(kernels: &mut dyn DynKernels, token: TokenExperts) -> [f64; 2] {
     let [q4, q8, exact] = [Precision::Q4, Precision::Q8, Precision::Exact].map(|precision| {
         let layer = token.experts(kernels, 1, precision);
@@ -120,7 +121,7 @@ pub fn prefill_speedup(kernels: &mut dyn DynKernels, token: TokenExperts) -> [f6
     [q4, q8].map(|sliced| exact.zip(sliced).map_or(1.0, |(exact, sliced)| exact / sliced))
 }
 
-/// Seconds of the fastest pass of so many rows through all of the experts, layer by layer.
+/// Seconds taken by the fastest pass of `rows` rows through all `experts`, layer by layer.
 fn fastest(kernels: &mut dyn DynKernels, token: TokenExperts, experts: &[DeviceExpert], rows: u32) -> f64 {
     let all: Vec<u32> = (0..rows).collect();
     let input = kernels.upload(vec![0.5; rows as usize * token.hidden_size], token.hidden_size);
@@ -135,7 +136,7 @@ fn fastest(kernels: &mut dyn DynKernels, token: TokenExperts, experts: &[DeviceE
         }
         since.elapsed()
     };
-    // The first one also prepares what the device needs.
+    // The first pass also warms up the device.
     let (began, mut fastest) = (Instant::now(), pass());
     for _ in 1..PASSES {
         fastest = fastest.min(pass());

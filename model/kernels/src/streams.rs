@@ -18,7 +18,8 @@ impl Streams {
     }
 }
 
-/// How logits become the gates of [`Streams::Mixed`]. With `z = logit * scale + bias`, a row has, in order:
+/// Parameters that turn logits into the gates of [`Streams::Mixed`]. With `z = logit * scale + bias`, a row has, in
+/// order:
 ///
 /// - `pre [streams]`: `sigmoid(z) + eps`. The model's last read has only these.
 /// - `post [streams]`: `2 * sigmoid(z)`.

@@ -1,14 +1,13 @@
-//! Activations as int8: the input of sliced and packed matrices.
+//! Int8 quantization of activations, the input of sliced and packed matrices.
 //!
-//! Owns [`Quantized`] and its arithmetic. A row's values are grouped by [`GROUP`] columns. With `a` the largest
-//! magnitude of a group, the scale is `d = a / 127` and a value becomes `x * (127 / a)`, rounded to the nearest integer
-//! (ties to even), which is within +-127; beside the values stand `d` and `d * (their sum)`. A group whose largest
-//! magnitude is below [`TINY`] is zero. A group with a NaN or an infinity has `d = NaN`, which every output that reads
-//! it becomes. Each step is one IEEE operation or exact, so every instruction set gives the same bits.
+//! A row is quantized in groups of [`GROUP`] columns. With `a` the largest magnitude in a group, the scale is `d = a /
+//! 127`, and a value becomes `x * (127 / a)` rounded to the nearest integer (ties to even), which is within +-127. Each
+//! group also stores `d` and `d * (sum of its values)`. A group whose largest magnitude is below [`TINY`] is zero. A
+//! group with a NaN or an infinity has `d = NaN`, which propagates to every output that reads it. Each step is exact or
+//! a single IEEE operation, so all instruction sets give the same bits.
 //!
-//! The layout is `[groups, n, 32]`: groups are outermost, then rows. So the rows of one tile of a batch are neighbours at
-//! every group, and the rows of a batch do not compete for the same cache sets. The invariant: a quantized group depends
-//! on its own 32 values alone.
+//! The layout is `[groups, n, 32]`, so the rows of a tile are adjacent within each group and do not compete for the
+//! same cache sets. A quantized group depends on its own 32 values alone.
 
 use super::{
     isa::{Isa, Level},
@@ -16,10 +15,10 @@ use super::{
 };
 use coel_weights::slices::GROUP;
 
-/// Below this largest magnitude a group counts as zero: 127 / a would leave f32's range.
+/// A group with a smaller maximum is flushed to zero, because `127 / a` would overflow f32.
 const TINY: f32 = 1e-35;
 
-/// Rows a worker quantizes at once: fewer are not worth a second thread.
+/// Rows per work item. Fewer are not worth a second thread.
 const ROWS_AT_ONCE: usize = 8;
 
 /// Rows of a batch, quantized.
@@ -50,7 +49,7 @@ pub(super) struct Halves {
     pub(super) sums: Pair,
 }
 
-/// What the narrow sums of each half of a group start from, modulo 2^16.
+/// Initial values of the narrow sums for each half of a group, modulo 2^16.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NarrowOffsets {
     /// For levels that are stored plus 32.
@@ -161,14 +160,14 @@ impl Quantized {
             // In the order of the layout, so that whole cache lines are written.
             for group in 0..cols / GROUP {
                 for row in part * ROWS_AT_ONCE..slots.rows.min((part + 1) * ROWS_AT_ONCE) {
-                    // SAFETY: a row is given to one worker only, and nobody reads before all are done.
+                    // SAFETY: each row goes to one worker, and nothing is read until all have finished.
                     unsafe { slots.put(isa, group, row, &x[row * cols..].as_chunks().0[group]) };
                 }
             }
         });
     }
 
-    /// Becomes a copy of `rows` of `x`.
+    /// Replaces the contents with a copy of `rows` of `x`.
     pub(super) fn gather(&mut self, x: View<'_>, rows: &[u32]) {
         self.reset(rows.len(), x.groups * GROUP);
         for group in 0..x.groups {
@@ -181,7 +180,7 @@ impl Quantized {
         }
     }
 
-    /// For workers that fill different groups or rows.
+    /// A shared writer for workers that fill disjoint groups or rows.
     pub(super) fn slots(&mut self) -> Slots<'_> {
         Slots {
             rows: self.rows,
@@ -204,7 +203,7 @@ impl Quantized {
     }
 }
 
-/// Where workers store groups.
+/// Write access to a [`Quantized`] for several workers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slots<'a> {
     rows: usize,
@@ -218,10 +217,10 @@ impl Slots<'_> {
     /// Quantizes group `group` of row `row`.
     ///
     /// # Safety
-    /// Nobody else reads or fills this group of this row meanwhile.
+    /// No other thread may access this group of this row during the call.
     pub(super) unsafe fn put(&self, isa: Isa, group: usize, row: usize, x: &[f32; GROUP]) {
         let at = group * self.rows + row;
-        // SAFETY: nobody else reads or fills this group of this row meanwhile, as the caller promises.
+        // SAFETY: the caller has exclusive access to this group of this row.
         let (values, scale, halves, narrow) = unsafe {
             (self.values.part(at, 1), self.scales.part(at, 1), self.halves.part(at, 1), self.narrow.part(at, 1))
         };
@@ -323,10 +322,10 @@ fn quantize_avx512(x: &[f32; GROUP], values: &mut Values) -> Scale {
     Scale { step, sum: step * _mm512_reduce_add_epi32(_mm512_add_epi32(low, high)) as f32 }
 }
 
-/// The bits of a magnitude.
+/// Clears the sign bit of an f32.
 const MAGNITUDE: u32 = 0x7FFF_FFFF;
 
-/// `d` and `127 / a` for a group whose largest magnitude has these bits; `None` if its values are not to be divided.
+/// `d` and `127 / a`, given the bits of the largest magnitude `a`. `None` if `a` is below [`TINY`] or not finite.
 #[inline(always)]
 fn scales(most: u32) -> Option<(f32, f32)> {
     let most = f32::from_bits(most);

@@ -1,12 +1,13 @@
-//! Causal attention over a paged KV cache, on plain slices; all of it, or a sliding window.
+//! Causal attention, full or sliding-window, over a paged KV cache.
 //!
-//! Owns the loops, written once over [`Lanes`] and compiled for every instruction set. Work is cut into units: a few
-//! consecutive rows of one session against one head of keys and values, with all query heads that share it, so that a
-//! key or a value is loaded once for several products. The invariant is the kernels': a row's result is one fixed
-//! sequence of operations on its own query and the positions it sees (scores in 16 lanes, exponentials added in lanes by
-//! position, values added by position), so neither unit nor page size, batch or instruction set changes a bit. Stored keys
-//! and values become f32 in registers. A session's pages are scattered, which defeats hardware prefetch, so each page is
-//! prefetched while the ones before it are computed.
+//! The loops are generic over [`Lanes`]. A unit of work is a few consecutive rows of one session against one KV head,
+//! with the query heads that share it, so each key and value is loaded once for several dot products. Stored keys and
+//! values are converted to f32 in registers. A session's pages are scattered, which defeats hardware prefetch, so each
+//! page is prefetched while earlier ones are computed.
+//!
+//! A row's result is a fixed sequence of operations on its own query and visible positions: scores are summed in 16
+//! lanes, exponentials in lanes by position, and values in position order. Its bits therefore do not depend on the unit
+//! size, page size, batch or instruction set.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -27,8 +28,8 @@ use crate::{
     math,
 };
 
-/// Query rows of a unit, all heads of a group counted: enough to reuse what is loaded, few enough that their scores
-/// stay in the second-level cache over long contexts.
+/// Target number of (row, head) queries in a unit: enough to reuse loaded keys, few enough that the scores stay in the
+/// L2 cache at long contexts.
 const UNIT_ROWS: usize = 12;
 
 /// The most query heads in a unit, and the fewest that a larger group of heads is split into.
@@ -79,26 +80,26 @@ impl Aligned {
 #[derive(Clone, Copy, Debug)]
 struct Unit<'a> {
     span: Span<'a>,
-    /// First row in the batch, and how many.
+    /// The first row in the batch, and the row count.
     first: usize,
     rows: usize,
-    /// Positions up to the first row's own, that one included; each further row has one more.
+    /// One past the first row's position.
     end: usize,
-    /// How many of them a row sees at most.
+    /// The most positions that a row attends to.
     window: usize,
     kv_head: usize,
-    /// The first query head, and how many.
+    /// The first query head, and the head count.
     head: usize,
     heads: usize,
 }
 
-/// What all units of a call have in common.
+/// Arguments shared by all units of a call.
 struct Call<'a> {
     cache: &'a CpuCache,
     layer: usize,
     scale: f32,
     sinks: Option<&'a [f32]>,
-    /// How many values of a stored value row are mixed.
+    /// The number of leading elements of a stored value row that are used.
     value_dim: usize,
 }
 
@@ -110,7 +111,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// One comparison for both ends: it is made for every row and position.
+    /// Checks both bounds with one comparison, since it runs for every row and position.
     #[inline(always)]
     fn has(self, position: usize) -> bool {
         position.wrapping_sub(self.start) < self.count
@@ -122,20 +123,20 @@ impl Seen {
 }
 
 impl Unit<'_> {
-    /// What row `row` of the unit sees.
+    /// The positions visible to row `row` of the unit.
     fn seen(&self, row: usize) -> Seen {
         let end = self.end + row;
         let count = end.min(self.window);
         Seen { start: end - count, count }
     }
 
-    /// Positions from the first that any row sees to the last.
+    /// The length of the range of positions visible to any row.
     fn positions(&self) -> usize {
         self.seen(self.rows - 1).end() - self.seen(0).start
     }
 }
 
-/// How many query heads a unit has: all that share their keys, unless they are too many or threads would be idle.
+/// Query heads per unit: all that share a KV head, unless they are too many or threads would be idle.
 fn unit_heads(shape: CacheShape, rows: usize, threads: usize) -> usize {
     let mut heads = shape.heads / shape.kv_heads;
     let smaller = (UNIT_HEADS_MIN..heads).rev().filter(move |part| heads.is_multiple_of(*part));
@@ -148,7 +149,7 @@ fn unit_heads(shape: CacheShape, rows: usize, threads: usize) -> usize {
     heads
 }
 
-/// The work of one call, the longest units of each session first.
+/// Splits a call into units, with each session's longest units first.
 fn units<'a>(shape: CacheShape, heads: usize, window: usize, spans: &[Span<'a>]) -> Vec<Unit<'a>> {
     let (together, group) = ((UNIT_ROWS / heads).max(1), shape.heads / shape.kv_heads);
     let mut units = Vec::new();
@@ -166,7 +167,7 @@ fn units<'a>(shape: CacheShape, heads: usize, window: usize, spans: &[Span<'a>])
     units
 }
 
-/// [`attention_with`] the usual scale, and no sinks.
+/// [`attention_with`] with the scale `1 / sqrt(head_dim)` and no sinks.
 #[allow(clippy::too_many_arguments)]
 pub(super) fn attention(
     pool: &mut Pool,
@@ -182,7 +183,8 @@ pub(super) fn attention(
     attention_with(pool, isa, scratch, q, cache, layer, spans, &how)
 }
 
-/// Attention of `q [n, heads * head_dim]`, the rows of `spans`: `[n, heads * value_dim]`. `scratch` is for each thread.
+/// Attention of `q [n, heads * head_dim]`, the rows of `spans`. Returns `[n, heads * value_dim]`. `scratch` has one
+/// entry per thread.
 #[allow(clippy::too_many_arguments)]
 pub(super) fn attention_with(
     pool: &mut Pool,
@@ -216,7 +218,7 @@ pub(super) fn attention_with(
         scratch.scores.resize(unit.rows * together * unit.positions(), 0.0);
         attend(isa, unit, &call, scratch);
         for (row, values) in (unit.first..).zip(scratch.out.chunks_exact(piece)) {
-            // SAFETY: no two units have a row and a head in common, so nobody else writes here.
+            // SAFETY: units cover disjoint (row, head) pairs, so no other worker writes here.
             unsafe { shares.part((row * heads + unit.head) * value_dim, piece) }.copy_from_slice(values);
         }
     });
@@ -327,7 +329,7 @@ struct Prefetch {
     part_bytes: usize,
     /// Bytes of each part that were requested.
     done: usize,
-    /// Stored bytes times query rows: what was multiplied since the last request, and what earns the next.
+    /// Work since the last prefetch, and the work between two prefetches, in stored bytes times query rows.
     work: usize,
     work_per_request: usize,
 }
@@ -340,7 +342,7 @@ impl Prefetch {
         ahead
     }
 
-    /// Moves on by one page.
+    /// Advances by one page.
     #[inline(always)]
     fn turn(&mut self, farthest: Option<*const u8>) {
         let [_, b, c, d] = self.parts.map(|part| part.wrapping_add(self.part_bytes));
@@ -534,7 +536,7 @@ unsafe fn columns<V: Lanes, S: Stored, const R: usize, const C: usize, const ALL
                 columns[c] = S::load::<V>(row, first + c * LANES);
             }
             for r in 0..R {
-                // Other positions are not added with weight zero: their rows may hold anything.
+                // Masked positions are skipped instead of weighted by zero, because their rows may hold anything.
                 if ALL || seen[r].has(values.positions.start + index) {
                     let weight = V::splat(*weights[r].get_unchecked(index));
                     for c in 0..C {

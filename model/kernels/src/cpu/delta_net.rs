@@ -23,7 +23,7 @@ use crate::{
 /// Vectors in a row of a strip. With 128 keys a strip has 16 KiB.
 const VECTORS: usize = 2;
 const STRIP: usize = VECTORS * LANES;
-/// How many rows ahead a head's inputs are prefetched. They are too far apart for the hardware to do it.
+/// Prefetch distance for a head's inputs, in rows. Their stride is too large for the hardware prefetcher.
 const ROWS_AHEAD: usize = 4;
 
 /// Slots of recurrent state. Slots that were never written take no memory.
@@ -89,7 +89,8 @@ struct Unit<'a> {
     before: Option<(&'a [f32], &'a [f32])>,
 }
 
-/// Runs the rows of `spans` through layer `layer` of `states`: `[n, value_heads * value_dim]`. `scratch` is for each thread.
+/// Runs the rows of `spans` through layer `layer` of `states`. Returns `[n, value_heads * value_dim]`. `scratch` has
+/// one entry per thread.
 #[allow(clippy::too_many_arguments)]
 pub(super) fn delta_net(
     pool: &mut Pool,
@@ -250,7 +251,7 @@ unsafe fn run_body<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Takes a strip through one row. Its state is read `from` another strip if one is given.
+/// Applies one row's state update to a strip. The old state is read from `from` if given, otherwise from `strip`.
 ///
 /// The output is `q^T S'` for the new state `S' = decay * S + k d^T`. It is computed as `decay * q^T S + (q . k) d`, so that one pass
 /// over `S` gives both products and the second pass has no chain of additions.

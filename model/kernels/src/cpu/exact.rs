@@ -1,10 +1,9 @@
-//! Matrices in the checkpoint's own type, times f32 rows.
+//! Matmul of weights in the checkpoint's own type with f32 rows.
 //!
-//! Owns the arithmetic of exact weights. An output is the dot product of a weight row, converted to f32 without loss,
-//! with an activation row, added as [`Lanes`] adds: 16 partial sums, then a fixed tree. Weights are converted in
-//! registers, so no widened copy exists. The unit of work is that of sliced matrices, a block of [`BLOCK_ROWS`] output
-//! rows over some rows of a batch, taken in tiles of `R` rows by `C` outputs that stay in registers over the whole
-//! length. No result depends on tiles or batches.
+//! An output is the dot product of an activation row and a weight row that is converted to f32 without loss. It is
+//! summed in the order of [`Lanes`]: 16 partial sums, then a fixed tree. Weights are converted in registers, so no
+//! widened copy exists. As for sliced matrices, the unit of work is a block of [`BLOCK_ROWS`] output rows for some rows
+//! of a batch. It is computed in register tiles of `R` rows by `C` outputs. Results do not depend on tiles or batches.
 //!
 //! FP8 is converted in registers for a single row. The rows of a batch share the conversion, a few weight rows at a time.
 
@@ -66,8 +65,8 @@ per_isa! {
     pub(super) fn stripe(stripe: Stripe<'_>, x: &[f32], sums: &mut Sums) = stripe_body
 }
 
-/// How far ahead of its use memory is asked for where weight rows are read one after the other: a row is one chain of
-/// additions, too long for the processor to look past it (measured on Zen 4).
+/// Prefetch distance for sequential weight rows. A row is one dependency chain of additions, too long for out-of-order
+/// execution to look past (measured on Zen 4).
 pub(super) const BYTES_AHEAD: usize = 512;
 
 /// A packed element type.
@@ -214,7 +213,7 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
     sums: &mut [Sums],
 ) {
     let row_bytes = len * E::BYTES;
-    // With one or two rows the loop waits for memory, and neighbouring weight rows are fastest read one after the other.
+    // One or two rows are memory-bound, and weight rows are then fastest to read sequentially.
     let one_by_one = rows.len() <= 2;
     let mut first = 0;
     while first < rows.len() {
@@ -238,7 +237,7 @@ unsafe fn typed<V: Lanes, E: Element, const R: usize, const C: usize>(
     }
 }
 
-/// Picks the tile of as many rows as there are, at most `R`.
+/// Dispatches to the tile for `rows.len()` rows, at most `R`.
 #[inline(always)]
 unsafe fn sized<V: Lanes, E: Element, const R: usize, const C: usize>(
     weights: &[u8],

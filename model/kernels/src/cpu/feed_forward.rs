@@ -1,14 +1,14 @@
-//! Gated feed-forward blocks, many at once.
+//! Batched evaluation of gated feed-forward experts.
 //!
-//! Owns [`experts`]: each expert over its rows of a batch, in two regions of the pool whatever the number of experts.
-//! The first computes the gate's [`Activation`] of `gate(x)` and `up(x)` in pieces of [`GROUP`] hidden columns. That is
-//! also the group of a `down` that reads int8, so each piece quantizes its own output. The second computes `down`. A
-//! matrix's bias is added before its low-rank term. An output depends on its own row and expert alone.
+//! [`experts`] uses two parallel regions regardless of the number of experts. The first computes the gate's
+//! [`Activation`] of `gate(x)` and `up(x)` in pieces of [`GROUP`] hidden columns. That is also the quantization group
+//! of a `down` that reads int8, so each piece quantizes its own output. The second computes `down`. A matrix's bias is
+//! added before its LoRA term. An output depends only on its own row and expert.
 //!
-//! Stripes do not line up with groups, so the gate and up matmuls that read stripes run in an earlier region.
+//! Stripes do not line up with groups, so striped gate and up matmuls run in an earlier region.
 //!
-//! The terms of an adapted gate and up are computed by the first piece that needs them, or for larger batches in a region of their
-//! own. The terms of `down` are further pieces of the last region.
+//! LoRA terms of gate and up are computed by the first piece that needs them, or in a separate region for larger
+//! batches. Those of `down` are extra pieces of the last region.
 
 use std::{cmp::Reverse, sync::OnceLock};
 
@@ -32,7 +32,7 @@ use crate::{
     math,
 };
 
-/// What the two regions exchange; kept between calls.
+/// Buffers passed between the parallel regions; kept between calls.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     input: Quantized,
@@ -41,8 +41,8 @@ pub(super) struct Scratch {
     gathered: Vec<Gathered>,
 }
 
-/// The input rows of the expert that a worker is at, side by side. Scattered over a batch they take more cache lines and pages,
-/// in an order that no hardware foresees.
+/// A contiguous copy of the input rows of a worker's current expert. Scattered rows touch more cache lines and pages,
+/// and defeat hardware prefetch.
 #[derive(Debug, Default)]
 struct Gathered {
     expert: Option<usize>,
@@ -69,8 +69,8 @@ struct Item<'a> {
     outputs: &'a [Vec<f32>; 2],
 }
 
-/// Every expert of `work` over its rows of `x [n, d]`: `[sum of rows, d]`, in order of work, then rows. `pairs` has an entry
-/// for each of `work`, or none.
+/// Runs each expert of `work` on its rows of `x [n, d]`. Returns `[sum of rows, d]`, ordered by `work` and then by row.
+/// `pairs` is empty or has one entry per item of `work`.
 pub(super) fn experts(
     pool: &mut Pool,
     isa: Isa,
@@ -99,7 +99,7 @@ pub(super) fn experts(
     };
     hidden.resize_with(hidden.len().max(work.len()), Hidden::default);
 
-    // The largest need gets the first buffer, so that the memory kept does not depend on where a call's largest expert stood.
+    // Buffers are assigned by descending size, so retained memory does not depend on the order of `work`.
     let mut by_need: Vec<usize> = (0..work.len()).collect();
     by_need.sort_by_key(|index| Reverse(work[*index].rows.len() * work[*index].expert.gate.rows()));
     let mut places = vec![0; work.len()];
@@ -144,14 +144,14 @@ pub(super) fn experts(
         let ExpertWork { expert, rows: chosen } = item.work;
         let is_scattered = (ROWS_HELD_FEW + 1..=ROWS_HELD_MANY).contains(&chosen.len()) && chosen.len() < x.len() / d;
         if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
-            // SAFETY: each worker has its own, and is in one piece at a time.
+            // SAFETY: each worker has its own buffer and runs one piece at a time.
             let own = unsafe { &mut gathered.part(worker, 1)[0] };
             if own.expert.replace(index) != Some(index) {
                 own.rows.gather(batch.quantized, chosen);
             }
             (item.work.rows, batch) = (&rows[..chosen.len()], Batch { x: &[], quantized: own.rows.view() });
         }
-        // SAFETY: no two pieces are the same group of the same expert, so nobody else touches these columns.
+        // SAFETY: each piece is a distinct group of an expert, so no other worker accesses these columns.
         unsafe {
             match chosen.len() {
                 ..=ROWS_HELD_FEW => gate_up::<ROWS_HELD_FEW>(isa, item, group, batch),
@@ -228,7 +228,7 @@ fn striped_outputs(pool: &mut Pool, isa: Isa, batch: Batch<'_>, work: &[ExpertWo
     outputs
 }
 
-/// The term of `pair` beside `weight`. It reads the form of the rows that `weight` reads.
+/// The LoRA job of `pair` on `weight`. It reads the same input as `weight`, int8 or f32.
 fn job<'a>(weight: &Weight, pair: &'a LowRank, batch: Batch<'a>, rows: &'a [u32]) -> Job<'a> {
     assert_eq!([pair.outputs(), pair.inputs()], [weight.rows(), weight.cols()]);
     let narrow = reads_int8(weight);
@@ -263,10 +263,10 @@ fn gate_up_terms(
     terms
 }
 
-/// The hidden columns `32 * group..` of one expert for all of its rows.
+/// Computes the hidden columns `32 * group..` of one expert for all of its rows.
 ///
 /// # Safety
-/// Nobody else reads or writes them meanwhile.
+/// No other thread may access these columns during the call.
 unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, batch: Batch<'_>) {
     const HALVES: usize = GROUP / BLOCK_ROWS;
     let expert = item.work.expert;
@@ -302,7 +302,7 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
         for (row, values) in gate[..rows.len()].iter().enumerate() {
             let row = part * HELD + row;
             let values = values.as_flattened();
-            // SAFETY: nobody else reads or writes these hidden columns meanwhile, as the caller promises.
+            // SAFETY: the caller has exclusive access to these hidden columns.
             unsafe {
                 match reads_int8(&expert.down) {
                     true => item.slots.put(isa, group, row, values.try_into().expect("a whole group")),
@@ -351,7 +351,7 @@ unsafe fn activate_body<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Limits `gate` from above and `up` from both sides. It compares, because `min` and `max` would drop a NaN.
+/// Clamps `gate` from above and `up` from both sides. Uses comparisons, because `min` and `max` would drop a NaN.
 #[inline(always)]
 fn clamped(gate: f32, up: f32, limit: f32) -> (f32, f32) {
     let at_most = |value: f32| if value > limit { limit } else { value };

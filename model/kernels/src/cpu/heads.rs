@@ -1,4 +1,4 @@
-//! Operations on the heads of rows: rotary embedding, and a product with one matrix per head.
+//! Per-head operations: rotary embedding, and matmul with one matrix per head.
 
 use coel_weights::{matrix::Matrix, slices::Weight};
 
@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{angles::Angles, rotation::Rotation};
 
-/// The weights of one head from which all threads share it. Smaller heads are many, and each is one worker's.
+/// A head with at least this many weights is split across all threads. Smaller heads are numerous, so each goes to one
+/// worker.
 const LARGE_HEAD: usize = 1 << 20;
 
 /// Rotary embedding of rows of `width` values. In each head of `head_dim` values, those from `first` on are rotated, two for each angle.

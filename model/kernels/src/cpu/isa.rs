@@ -1,8 +1,7 @@
-//! How a CPU kernel is compiled for every instruction set.
+//! Compiles each CPU kernel once per instruction set and dispatches at run time.
 //!
-//! Owns `per_isa`, which compiles a generic body once per set and calls the one an [`Isa`] names. An `Isa` exists only
-//! for a set this machine has, which is what makes that call sound. Every set computes the same bits (see `lanes` and
-//! `sliced`), so the choice is about speed alone.
+//! An [`Isa`] can only be constructed for a set that this machine supports, which makes the dispatch sound. All sets
+//! compute the same bits (see `lanes` and `sliced`), so the choice affects only speed.
 
 pub use coel_weights::isa::{Isa, Level};
 
@@ -44,7 +43,7 @@ macro_rules! per_isa {
 
 pub(super) use per_isa;
 
-/// Asks for the cache line at `at`, which need not be readable.
+/// Prefetches the cache line at `at`, which need not be readable.
 #[inline(always)]
 pub(super) fn fetch(at: *const u8) {
     #[cfg(target_arch = "x86_64")]
@@ -61,7 +60,7 @@ pub(super) fn fetch(at: *const u8) {
     let _ = at;
 }
 
-/// Like [`fetch`], but on x86-64 only as far as the second-level cache, which can have more requests to memory outstanding.
+/// Like [`fetch`], but on x86-64 only into the L2 cache, which allows more outstanding memory requests.
 #[inline(always)]
 pub(super) fn fetch_far(at: *const u8) {
     #[cfg(target_arch = "x86_64")]

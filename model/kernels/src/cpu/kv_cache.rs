@@ -1,8 +1,8 @@
 //! The KV cache in host memory.
 //!
-//! Owns [`CpuCache`], and how a row is stored and read ([`Stored`]). A page holds, for each layer, keys then values, and for
-//! each head `[page_tokens, row]`, so that attention reads a head's page in one go. The invariants: the place of a position
-//! depends on its session's pages alone; what is stored of a row depends on that row alone.
+//! For each layer, a page holds keys and then values, each as `[kv_heads, page_tokens, row]`, so attention reads a
+//! head's part of a page contiguously. A position's address depends only on its session's pages, and a stored row only
+//! on that row's values.
 //!
 //! A latent cache has keys only, which are also read as its values. A recurrent cache has a pool of slots instead of pages.
 
@@ -26,7 +26,7 @@ pub enum Half {
     Values,
 }
 
-/// A cache in host memory. Pages that were never written take none.
+/// A cache in host memory. Pages that were never written use no physical memory.
 #[derive(Debug)]
 pub struct CpuCache {
     shape: CacheShape,
@@ -72,7 +72,7 @@ impl CpuCache {
         self.shape
     }
 
-    /// Index of the first position of a head on a page.
+    /// Byte offset of a head's first position in a page.
     fn at(&self, page: u32, layer: usize, half: Half, head: usize) -> usize {
         let CacheShape { layers, kv_heads, page_tokens, head_dim, precision, .. } = self.shape;
         let place =
@@ -111,7 +111,7 @@ impl CpuCache {
     }
 }
 
-/// What one session has stored in one layer.
+/// One session's cached rows in one layer.
 #[derive(Clone, Copy)]
 pub(super) struct SessionRows<'a> {
     pub(super) cache: &'a CpuCache,
@@ -187,7 +187,7 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
         }
         KvPrecision::Q8 => {
             let most = values.iter().fold(0.0, |most: f32, value| if value.abs() > most { value.abs() } else { most });
-            // Below it, quotients would overflow.
+            // A smaller maximum would overflow the division.
             let (scale, step) = if most < 1e-30 { (0.0, 0.0) } else { (127.0 / most, most / 127.0) };
             let (first, rest) = to.split_at_mut(4);
             first.copy_from_slice(&step.to_le_bytes());
@@ -198,7 +198,7 @@ fn store(precision: KvPrecision, values: &[f32], to: &mut [u8]) {
     }
 }
 
-/// How rows of one precision are read.
+/// Loads cached rows of one precision as f32.
 pub(super) trait Stored {
     const PRECISION: KvPrecision;
     /// Bytes of one stored value.

@@ -1,9 +1,8 @@
-//! Sixteen f32 lanes: the unit in which every CPU kernel adds.
+//! A 16-lane f32 SIMD abstraction that fixes the order of floating-point addition.
 //!
-//! Owns the order of floating-point addition. A sum over a vector is kept in 16 partial sums, lane `l` holding the
-//! elements at `16 i + l`, which are then added as a fixed tree (8 + 8, 4 + 4, 2 + 2, 1 + 1). A product is added to its
-//! partial sum with one rounding, by a fused multiply-add. So all forms of [`Lanes`] give
-//! the same bits, and a result does not depend on how rows are blocked.
+//! A reduction keeps 16 partial sums, with lane `l` accumulating the elements at `16 i + l`, and then adds them in a
+//! fixed tree (8 + 8, 4 + 4, 2 + 2, 1 + 1). Products are accumulated by fused multiply-add, with one rounding. All
+//! implementations of [`Lanes`] therefore give the same bits, and results do not depend on how rows are blocked.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -24,7 +23,7 @@ pub(super) trait Lanes: Copy {
     unsafe fn load_bf16(from: *const u8) -> Self;
     /// Sixteen packed F16 values, converted exactly.
     unsafe fn load_f16(from: *const u8) -> Self;
-    /// 1/256 of sixteen E4M3 values, which is what the same fields mean in an F16, subnormals included.
+    /// Sixteen E4M3 values divided by 256. That is the value of the same fields in an F16, subnormals included.
     #[inline(always)]
     unsafe fn load_e4m3(from: *const u8) -> Self {
         // SAFETY: `from` is readable for 16 elements, by the trait's contract, and so is the array.
@@ -58,7 +57,7 @@ pub(super) trait Lanes: Copy {
     unsafe fn times(self, x: Self) -> Self;
     /// `self + x * w`, rounded once.
     unsafe fn add_product(self, x: Self, w: Self) -> Self;
-    /// The fixed tree.
+    /// Horizontal sum in the fixed tree order.
     unsafe fn sum(self) -> f32;
     /// The [`sum`](Self::sum) of each.
     #[inline(always)]

@@ -1,8 +1,8 @@
-//! Low-rank terms on the CPU.
+//! LoRA terms on the CPU.
 //!
-//! A term is computed into a buffer of its own and added to the matrix's output afterwards. It therefore runs as further
-//! pieces of the matrix's region of the pool, and the matrix's own arithmetic is untouched. Beside a sliced matrix the factors
-//! are read as BF16: decoding is bound by memory, and their rounding is far below the matrix's.
+//! A term is computed into its own buffer and added to the matmul's output afterwards. It therefore runs as extra
+//! pieces of the matmul's parallel region and leaves the base arithmetic unchanged. With a sliced base matrix the
+//! factors are read as BF16, because decode is memory-bound and their rounding error is far below the matrix's.
 
 // Loops over tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -26,7 +26,7 @@ use crate::{
     low_rank::{GatedPairs, LowRank},
 };
 
-/// Rows of a piece: whole tiles of every instruction set.
+/// Rows per piece. It is a multiple of every instruction set's tile.
 const PIECE_ROWS: usize = 12;
 const FIRST_ROWS: [u32; PIECE_ROWS] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
 
@@ -37,7 +37,7 @@ pub(super) enum Input<'a> {
     Int8(View<'a>),
 }
 
-/// A pair over some rows of an input.
+/// A LoRA pair applied to some rows of an input.
 #[derive(Clone, Copy)]
 pub(super) struct Job<'a> {
     pub(super) pair: &'a LowRank,
@@ -47,7 +47,7 @@ pub(super) struct Job<'a> {
     pub(super) rows: &'a [u32],
 }
 
-/// Some rows of a job, and where their terms go.
+/// Some rows of a job, and their output buffer.
 pub(super) struct Piece<'a>(Job<'a>, Mutex<&'a mut [f32]>);
 
 /// Sizes each job's buffer to `[rows, outputs]`, and divides the work.
@@ -133,7 +133,7 @@ pub(crate) fn experts_on_host(
 }
 
 per_isa! {
-    /// The values that quantized `rows` of `x` stand for.
+    /// Dequantizes `rows` of `x`.
     fn widen(x: View<'_>, rows: &[u32], out: &mut [f32]) = widen_body
 }
 

@@ -1,8 +1,7 @@
-//! The CPU's kernels: plain Rust over packed weights in place, on several threads.
+//! Multithreaded CPU kernels in plain Rust, which read packed weights in place.
 //!
-//! Owns [`CpuKernels`], which takes and returns `Flex` tensors and only unwraps them. The loops are in the modules below,
-//! each compiled for every instruction set ([`isa`]). The invariant: a row's bits depend neither on its batch nor on the
-//! number of threads nor on the instruction set.
+//! [`CpuKernels`] only wraps and unwraps `Flex` tensors. The loops are in the submodules, each compiled for every
+//! instruction set ([`isa`]). A row's bits do not depend on its batch, the thread count or the instruction set.
 
 use burn::{
     backend::flex::{Flex, FlexDevice, FlexTensor},
@@ -54,7 +53,7 @@ mod streams;
 mod stripe;
 pub mod threads;
 
-/// The CPU kernels at one instruction set, on some threads.
+/// The CPU kernels for one instruction set, with their thread pool.
 #[derive(Debug)]
 pub struct CpuKernels {
     isa: Isa,
@@ -72,7 +71,7 @@ pub struct CpuKernels {
 }
 
 impl CpuKernels {
-    /// On `threads` threads, the caller's included; 0 means one for each core this process may use.
+    /// `threads` includes the calling thread. 0 means one per core available to the process.
     pub fn new(isa: Isa, threads: usize) -> Self {
         let pool = Pool::new(threads);
         Self {
@@ -86,12 +85,13 @@ impl CpuKernels {
         }
     }
 
-    /// Threads in use, the caller's included.
+    /// The thread count, including the calling thread.
     pub fn threads(&self) -> usize {
         self.pool.threads()
     }
 
-    /// A tensor `[n, width]`. `f` gets each row's index, the same row of all `inputs`, and the row itself as zeros.
+    /// Builds a `[n, width]` tensor in parallel. `f` gets the row index, that row of each of `inputs`, and the zeroed
+    /// output row.
     fn map_rows<const N: usize>(
         &mut self,
         inputs: [&FlexRows; N],
@@ -108,7 +108,7 @@ impl CpuKernels {
     }
 }
 
-/// The machine's best instruction set, on the caller's thread alone.
+/// The machine's best instruction set, single-threaded.
 impl Default for CpuKernels {
     fn default() -> Self {
         Self::new(Isa::best(), 1)

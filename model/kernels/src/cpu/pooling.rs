@@ -1,4 +1,4 @@
-//! Sums over a few stored positions, column by column: the pooling of a group, and a dilated convolution.
+//! Column-wise sums over a few cached positions: group pooling and dilated convolution.
 //!
 //! A row's own position is read from the cache too, so the result does not depend on where a batch starts.
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{groups::Pooling, math};
 
-/// The stored rows at `positions` as f32, and the distance between two of them.
+/// The cached rows at `positions` as f32, and their stride.
 fn read(isa: Isa, session: SessionRows<'_>, positions: impl Iterator<Item = usize>) -> (Vec<f32>, usize) {
     let shape = session.cache.shape();
     let stored: Vec<_> = positions.map(|position| session.row(position, Half::Keys, 0)).collect();
@@ -19,7 +19,7 @@ fn read(isa: Isa, session: SessionRows<'_>, positions: impl Iterator<Item = usiz
     (rows, stride)
 }
 
-/// The row of `group`. `out` starts as zeros.
+/// Computes the pooled row of `group`. `out` starts as zeros.
 pub(super) fn pool(isa: Isa, session: SessionRows<'_>, group: usize, how: &Pooling<'_, Vec<f32>>, out: &mut [f32]) {
     let Pooling { ratio, overlap, bias } = *how;
     let positions = group.saturating_sub(overlap.into()) * ratio..(group + 1) * ratio;

@@ -1,8 +1,8 @@
-//! The CPU kernels, on plain slices.
+//! Norms, activations, fixed-point accumulation and dot products on plain slices.
 //!
-//! Owns the loops of norm and gated activation and the tile of dot products, each written once over [`Lanes`] and
-//! compiled for every instruction set. The invariant is exactness: each output element is one fixed sequence of operations on its
-//! own row, so a row's bits are the same in any batch, block or instruction set. Nothing here knows tensors or layers.
+//! Each loop is generic over [`Lanes`] and compiled for every instruction set. Each output is a fixed sequence of
+//! operations on its own row, so its bits are the same in any batch, block or instruction set. This module knows
+//! nothing of tensors or layers.
 
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -33,12 +33,12 @@ per_isa! {
     pub(super) fn elementwise(x: &mut [f32], function: Elementwise) = elementwise_body
 }
 
-/// The largest term of [`add_whole`], 2^46: a hundred of them stay exact in f64.
+/// The largest term of [`add_whole`], 2^46. A sum of a hundred such terms is exact in f64.
 pub const WHOLE_MAX: f32 = (1u64 << 46) as f32;
 
 per_isa! {
-    /// `sums += weight * x * scale`, elementwise, each term rounded to a whole number up to [`WHOLE_MAX`]; what is infinite makes the sum no number.
-    /// `scale` is a power of two.
+    /// Fixed-point accumulation: `sums += weight * x * scale` elementwise, with each term rounded to an integer and
+    /// clamped to [`WHOLE_MAX`]. An infinite `x` makes the sum NaN. `scale` is a power of two.
     pub fn add_whole(sums: &mut [f64], weight: f32, scale: f32, x: &[f32]) = add_whole_body
 }
 
@@ -49,14 +49,14 @@ unsafe fn add_whole_body<V: Lanes, const R: usize, const C: usize>(
     scale: f32,
     x: &[f32],
 ) {
-    /// Adding and subtracting 1.5 * 2^52 rounds to a whole number, ties to even.
+    /// Adding and subtracting 1.5 * 2^52 rounds to an integer, ties to even.
     const ROUND: f64 = 6_755_399_441_055_744.0;
     for (sum, x) in sums.iter_mut().zip(x) {
         let term = weight * x * scale;
-        // Not `clamp`, which takes twice as long; what is no number stays none here, too.
+        // `clamp` takes twice as long. These comparisons also preserve NaN.
         let term = if term > WHOLE_MAX { WHOLE_MAX } else { term };
         let term = if term < -WHOLE_MAX { -WHOLE_MAX } else { term };
-        // Nothing, unless `x` is infinite: then no number. Clipped, it would go on as one.
+        // NaN if `x` is infinite, otherwise zero. Clamping alone would hide the overflow.
         let odd = x * 0.0;
         *sum += f64::from(term + odd) + ROUND - ROUND;
     }
@@ -79,7 +79,7 @@ pub(super) unsafe fn load_at<V: Lanes>(from: &[f32], at: usize) -> V {
     }
 }
 
-/// Dot products of `R` rows with `C` rows, all of length `len`, packed one behind the other.
+/// Dot products of the `R` rows of `x` with the `C` rows of `w`. Both are contiguous with row length `len`.
 ///
 /// # Safety
 /// As [`Lanes`].

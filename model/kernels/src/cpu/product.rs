@@ -1,8 +1,8 @@
-//! Weights of any precision times a batch.
+//! Multithreaded matmul for weights of any precision.
 //!
-//! Owns the one unit of work all matrices have in common, a block of sixteen output rows over some rows of a batch, and
-//! [`linears`]: several matrices over the same rows as one region of the pool. A block is one worker's, whichever that
-//! is, so results do not depend on threads.
+//! The unit of work for all matrix types is a block of sixteen output rows for some rows of a batch. [`linears`]
+//! multiplies several matrices by the same rows in one parallel region. Each block is computed by a single worker, so
+//! results do not depend on threading.
 
 use super::{
     activations::{Quantized, View},
@@ -22,23 +22,23 @@ use coel_weights::{
 
 use crate::low_rank::Term;
 
-/// Rows whose sums are held at a time: whole tiles of every instruction set.
+/// Batch rows accumulated at a time. It is a multiple of every instruction set's tile.
 pub(super) const ROWS_HELD: usize = 48;
-/// The same for small batches, whose sums would take longer to clear than to compute.
+/// [`ROWS_HELD`] for small batches, where clearing the accumulators would take longer than the matmul.
 pub(super) const ROWS_HELD_FEW: usize = 4;
-/// The same for large batches, since a packed block is unpacked again for each part of the rows.
+/// [`ROWS_HELD`] for large batches, since a packed block is unpacked again for each chunk of rows.
 pub(super) const ROWS_HELD_MANY: usize = 3 * ROWS_HELD;
 
-/// Rows as matrices read them: int8 for those with an integer kernel, f32 for the others.
+/// The input rows in both forms: int8 for matrices with an integer kernel, f32 for the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Batch<'a> {
     /// `[n, cols]`
     pub(super) x: &'a [f32],
-    /// The same; empty if no matrix reads int8.
+    /// The same rows as int8. Empty if no matrix reads int8.
     pub(super) quantized: View<'a>,
 }
 
-/// Blocks of a matrix.
+/// The number of row blocks in `weight`.
 pub(super) fn blocks(weight: &Weight) -> usize {
     weight.rows().div_ceil(BLOCK_ROWS)
 }
@@ -48,8 +48,8 @@ pub(super) fn reads_int8(weight: &Weight) -> bool {
     matches!(weight, Weight::Sliced(_)) || weight.encoding().is_some_and(Encoding::has_integer_kernel)
 }
 
-/// Output rows `16 * block..` of `weight` for `rows` of the batch, into `sums`; past the matrix's last row they mean
-/// nothing.
+/// Computes output rows `16 * block..` of `weight` for `rows` of the batch into `sums`. Outputs past the matrix's last
+/// row are unspecified.
 pub(super) fn block(isa: Isa, weight: &Weight, block: usize, batch: Batch<'_>, rows: &[u32], sums: &mut [Sums]) {
     match weight {
         Weight::Exact(matrix) if reads_int8(weight) => packed::block(isa, matrix, block, batch.quantized, rows, sums),
@@ -66,7 +66,7 @@ pub(super) fn striped(weight: &Weight) -> Option<&Matrix> {
     }
 }
 
-/// A matrix and what is added to its outputs.
+/// A weight matrix and its optional bias.
 pub(super) type Linear<'a> = (&'a Weight, Option<&'a [f32]>);
 
 /// For each matrix `x [n, cols] -> [n, rows]`, plus its `terms`. `quantized` is scratch.
@@ -126,7 +126,7 @@ pub(super) fn linears(
 /// Computes stripe or block `index` of `output [rows.len(), weight.rows()]`. `next` is the matrix that is read afterwards.
 ///
 /// # Safety
-/// Meanwhile `output` is used only by calls for other indices of the same matrix and rows.
+/// During the call, `output` may be used only by calls for other indices of the same matrix and rows.
 pub(super) unsafe fn columns(
     isa: Isa,
     linear @ (weight, bias): Linear<'_>,
@@ -163,7 +163,7 @@ pub(super) unsafe fn columns(
 /// Computes the columns of one block in all rows of `output [rows.len(), weight.rows()]`.
 ///
 /// # Safety
-/// Nobody else reads or writes these columns meanwhile.
+/// No other thread may access these columns during the call.
 unsafe fn block_columns<const HELD: usize>(
     isa: Isa,
     (weight, bias): Linear<'_>,
@@ -186,9 +186,9 @@ unsafe fn block_columns<const HELD: usize>(
                     *sum += bias;
                 }
             }
-            // SAFETY: nobody else reads or writes these columns meanwhile, as the caller promises.
+            // SAFETY: the caller has exclusive access to these columns.
             unsafe {
-                // A copy of constant size needs no call.
+                // A constant-size copy is inlined.
                 match width {
                     BLOCK_ROWS => output.write(at(row), sums),
                     _ => output.write(at(row), &sums[..width]),

@@ -1,6 +1,6 @@
 //! The order in which a row-major matrix is read for a single input row.
 //!
-//! That matmul waits for memory, and a core reads several long sequential streams faster than one. The matrix's whole
+//! That matmul is memory-bound, and a core reads several long sequential streams faster than one. The matrix's whole
 //! blocks are therefore divided into [`STREAMS`] bands of consecutive rows, and a [`Stripe`] takes the next rows of each
 //! band. It has as many rows as a block, and replaces the block with the same index as the unit of work.
 

@@ -1,4 +1,4 @@
-//! Which device a handle belongs to, and the check that it is used only there.
+//! Device tags, which catch the use of a handle on the wrong device.
 //!
 //! The handles of two GPUs have the same types, so the type system cannot tell them apart. A kernel that got the other GPU's
 //! buffer would read unrelated memory.

@@ -23,7 +23,7 @@ pub fn check_near(found: &[f32], expected: &[f64]) {
     }
 }
 
-/// Every instruction set, each on another number of threads.
+/// Kernels for every instruction set, each with a different thread count.
 pub fn all_kernels() -> impl Iterator<Item = CpuKernels> {
     Isa::available().into_iter().zip(2..).map(|(isa, threads)| CpuKernels::new(isa, threads))
 }

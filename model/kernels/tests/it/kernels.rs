@@ -1,4 +1,4 @@
-//! CPU kernels on shapes that do not divide nicely, against plain sums in the documented order.
+//! Tests the CPU kernels on irregular shapes, against plain sums in the documented order.
 
 use coel_kernels::{
     Kernels, cpu::CpuKernels, cpu::isa::Isa, cpu::primitives, kv::CacheShape, kv::KvPrecision, kv::Span, math,
@@ -27,7 +27,7 @@ fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|value| value.to_bits()).collect()
 }
 
-/// Packs values; what they become in `dtype` is what the matrix holds.
+/// Packs `values` into a matrix of `dtype`, and also returns them as rounded.
 fn pack(values: &[f32], dtype: DType, rows: usize) -> (Matrix, Vec<f32>) {
     let bytes: Vec<u8> = match dtype {
         DType::BF16 => values.iter().flat_map(|value| bf16::from_f32(*value).to_le_bytes()).collect(),
@@ -54,7 +54,7 @@ fn linear_case() -> impl Strategy<Value = (usize, usize, DType, Vec<f32>, Vec<f3
     })
 }
 
-/// A session's rows in a batch: heads, group, head size; past and rows of each session; and page size.
+/// An attention test case. `sessions` has the `(past, rows)` of each session.
 #[derive(Clone, Debug)]
 struct Attended {
     kv_heads: usize,
@@ -97,7 +97,7 @@ impl Attended {
         CacheShape { layers: 2, pages: 400, page_tokens, heads, kv_heads, head_dim, precision }
     }
 
-    /// Attention of the last `rows` rows of each of `sessions`, in one batch over a cache of odd contents.
+    /// Attention of the last `rows` rows of each of `sessions`, in one batch over a cache prefilled with NaN.
     fn attend(&self, (isa, threads): (Isa, usize), sessions: &[usize], rows: impl Fn(usize) -> usize) -> Vec<Vec<u32>> {
         let shape = self.shape();
         let (width, kv_width) = (shape.heads * shape.head_dim, shape.kv_heads * shape.head_dim);
@@ -108,7 +108,7 @@ impl Attended {
             let (q, angles) = (kernels.upload(vec![0.0; span.rows * width], width), unturned(span.rows, self.dim));
             kernels.append(&mut cache, 1, &[span], [q, k, v], (&angles).into());
         };
-        // What lies behind a session's last position must not matter.
+        // Cache contents past a session's last position must not matter.
         let every: Vec<u32> = (0..shape.pages as u32).collect();
         let whole = Span { rows: shape.pages * shape.page_tokens, past: 0, pages: &every };
         let junk = vec![f32::NAN; whole.rows * kv_width];
@@ -166,7 +166,7 @@ impl Attended {
     }
 }
 
-/// What a cache keeps of one head of a row.
+/// Rounds one head of a row as the cache does.
 fn round(precision: KvPrecision, head: &mut [f32]) {
     let most = head.iter().fold(0.0f32, |most, value| most.max(value.abs()));
     for value in head {

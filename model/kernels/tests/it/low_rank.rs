@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::support::{bits, experts, linear, mixed, oracle, rng, rows, weight};
 
-/// More than a piece of terms, and more than the sums of a block hold.
+/// More rows than one LoRA piece or one matmul accumulator chunk.
 const ROWS: usize = 53;
 
 fn pair(weight: &Weight, rank: usize, rng: &mut ChaCha8Rng) -> LowRank {

@@ -1,4 +1,4 @@
-//! Tests of the CPU kernels as their users see them, in one binary.
+//! Integration tests of the CPU kernels, in one binary.
 
 mod definitions;
 mod groups;

@@ -13,7 +13,7 @@ use coel_weights::{
 
 use crate::support::{bits, experts, linear, oracle, rng, rows, weight};
 
-/// More rows than the sums of a block hold.
+/// More rows than one matmul accumulator chunk.
 const ROWS: usize = 50;
 
 fn every_kernel() -> impl Iterator<Item = CpuKernels> {

@@ -1,5 +1,5 @@
-//! Kernels over every precision: instruction sets, threads and batches against the portable path on one thread, and
-//! that against sums in f64.
+//! Tests matmuls at every precision. All instruction sets, thread counts and batches are compared with single-threaded
+//! portable code, and that with sums in f64.
 
 use coel_kernels::{
     Gated,
@@ -31,7 +31,7 @@ fn every_instruction_set_gives_the_oracles_bits() {
     }
 }
 
-/// An emulator is told which processor to be; a set that went undetected there would go untested.
+/// Under an emulator the CPU model is known. An instruction set that went undetected there would go untested.
 #[test]
 fn the_expected_instruction_set_is_found() {
     match std::env::var("COEL_REQUIRE_ISA") {
@@ -182,7 +182,7 @@ fn what_is_not_a_number_stays_none() {
             x[64 + 37] = f32::NEG_INFINITY;
             let found = linear(&mut kernels, &x, &weight);
             assert!(found[20..40].iter().all(|value| !value.is_finite()), "{} {precision}", isa.name());
-            // Magnitudes at the ends of what f32 holds are numbers.
+            // Magnitudes at the ends of the f32 range must not give NaN.
             let ends: Vec<f32> = (0..64).map(|index| [1e-45, 1e-38, 0.0, -0.0][index % 4]).collect();
             assert!(linear(&mut kernels, &ends, &weight).iter().all(|value| value.abs() < 1e-30));
             let ends: Vec<f32> = (0..64).map(|index| if index < 32 { 1e35 } else { 1e-45 }).collect();
@@ -217,7 +217,7 @@ proptest! {
     }
 }
 
-/// The other tests compare with portable code for the same processor. This hash was taken on x86, and holds ARM to it.
+/// The other tests compare with portable code on the same processor. This hash from x86 also pins the results on ARM.
 #[test]
 fn every_architecture_has_the_same_bits() {
     let mut rng = rng(21);

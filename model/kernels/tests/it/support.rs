@@ -47,7 +47,7 @@ pub fn rows(n: usize, cols: usize, rng: &mut ChaCha8Rng) -> Vec<f32> {
     (0..n * cols).map(|_| rng.random_range(-4.0f32..4.0)).collect()
 }
 
-/// Angles that leave `n` rows with heads of `dim` values as they are.
+/// Identity rotation angles for `n` rows with heads of `dim` values.
 pub fn unturned(n: usize, dim: usize) -> Angles {
     let half = dim / 2;
     Angles::new(half, vec![1.0; n * half], vec![0.0; n * half])
@@ -71,7 +71,7 @@ pub fn linear(kernels: &mut dyn DynKernels, x: &[f32], weight: &Weight) -> Vec<f
     kernels.download(product)
 }
 
-/// What a row means to a matrix of `precision`: itself, or its int8 values times their scales.
+/// The input that a matrix of `precision` sees: the row itself, or its dequantized int8 form.
 fn as_read(x: &[f32], precision: Precision) -> Vec<f64> {
     if precision == Precision::Exact {
         return x.iter().map(|x| f64::from(*x)).collect();

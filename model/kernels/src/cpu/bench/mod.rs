@@ -1,8 +1,7 @@
-//! What the CPU's kernels reach, beside the two limits of this machine: its memory and its execution ports.
+//! Roofline benchmark of the CPU kernels against this machine's memory bandwidth and peak arithmetic rate.
 //!
-//! Owns [`KernelBench`]. Weights, keys and values mean nothing and are taken in turn from more memory than caches hold. Both
-//! limits are measured anew before every sample of a kernel, so that other work on the machine slows all three alike. No model
-//! is known here.
+//! Weights, keys and values are synthetic, and rotate through a buffer larger than the CPU caches. Both limits are
+//! measured again before every kernel sample, so background load slows all three alike. No model is needed.
 
 use std::{
     hint::black_box,
@@ -32,36 +31,36 @@ use crate::{
 
 mod ports;
 
-/// Rows that pass an expert: of one sequence, of several, of a prompt, and of a prompt through a shared expert.
+/// Rows per expert: single decode, batched decode, prefill, and prefill of a shared expert.
 const EXPERT_ROWS: [usize; 4] = [1, 4, 16, 256];
-/// Rows that attend: of decoding, and of a prompt.
+/// Query rows for decode and for prefill.
 const ATTENTION_ROWS: [usize; 2] = [1, 48];
 const HEAD_DIM: usize = 128;
 const PAGE_TOKENS: usize = 32;
 
-/// Shapes to measure at.
+/// The benchmark's shapes and sample length.
 #[derive(Clone, Copy, Debug)]
 pub struct KernelBench {
     hidden_size: usize,
     intermediate_size: usize,
     context: usize,
-    /// Bytes that are read before any is read again.
+    /// Working set size.
     bytes: usize,
-    /// The least time of a sample.
+    /// Minimum duration of a sample.
     sample: Duration,
 }
 
-/// One kernel: medians, in 10^9 bytes and multiply-adds a second.
+/// One kernel's median throughput, in GB/s and 10^9 multiply-adds per second.
 #[derive(Clone, Debug, Serialize)]
 pub struct KernelFigures {
     pub kernel: String,
     pub isa: &'static str,
     pub rows: usize,
     pub gb_s: f64,
-    /// What plain reads get.
+    /// Bandwidth of plain reads.
     pub memory_gb_s: f64,
     pub gmac_s: f64,
-    /// What the kernel's multiplying and adding instructions get by themselves; not known of portable code.
+    /// Peak rate of the kernel's multiply-add instructions in isolation. `None` for portable code.
     pub ports_gmac_s: Option<f64>,
 }
 
@@ -69,7 +68,7 @@ pub struct KernelFigures {
 struct Call {
     kernel: String,
     rows: usize,
-    /// Whose instructions it multiplies with.
+    /// Selects the instructions whose peak rate the kernel is compared with.
     arithmetic: Precision,
     bytes: usize,
     macs: usize,
@@ -85,9 +84,9 @@ impl KernelBench {
         sample: Duration::from_millis(15),
     };
 
-    /// Measures every instruction set of this machine; portable code only where there is no other.
+    /// Measures every instruction set that this machine supports. Portable code is measured only if there is no other.
     pub fn run(self, threads: usize, rounds: usize) -> Vec<KernelFigures> {
-        // Written, not zeroed: memory that was never written is read faster than weights are.
+        // Nonzero, because untouched pages read faster than real weights.
         let memory = vec![0x3c; self.bytes].into();
         let mut run = Run { bench: self, pool: Pool::new(threads), memory, rounds, figures: Vec::new() };
         Precision::ALL.into_iter().for_each(|precision| run.experts(precision));
@@ -160,7 +159,7 @@ impl Run {
         }
     }
 
-    /// `kernel` is told the number of each call, by which it chooses what to read.
+    /// `kernel` receives the call index, which it uses to rotate through the working set.
     fn measure(&mut self, call: Call, mut kernel: impl FnMut(&mut Pool, Isa, usize) -> Vec<f32>) {
         let (sets, pool, sample) = (Isa::available(), &mut self.pool, self.bench.sample);
         for &isa in &sets[usize::from(sets.len() > 1)..] {
@@ -190,7 +189,7 @@ impl Run {
     }
 }
 
-/// Repeats `work` for at least `time`: the sum of what it returns, a second.
+/// Repeats `work` for at least `time`, and returns the sum of its results per second.
 fn rate(time: Duration, mut work: impl FnMut(usize) -> usize) -> f64 {
     let began = Instant::now();
     let done: usize = (0..).take_while(|turn| *turn == 0 || began.elapsed() < time).map(&mut work).sum();

@@ -1,7 +1,7 @@
-//! What the execution ports of a core give.
+//! Measures the peak multiply-add rate of a core's execution ports.
 //!
-//! Owns, for each instruction set, a loop of nothing but the instructions with which its kernels multiply and add: on twelve
-//! accumulators, so that none waits for another, and without memory. They are assembly, so that no compiler shortens them.
+//! Each instruction set has a loop of only the multiply-add instructions that its kernels use, with no memory access
+//! and twelve accumulators to hide latency. The loops are assembly so that the compiler cannot optimize them away.
 
 use coel_weights::slices::Precision;
 
@@ -33,7 +33,7 @@ macro_rules! steps {
     }};
 }
 
-/// Keeps the ports busy for a moment, and returns how many multiply-adds of weights of `precision` that stands for: none for
+/// Saturates the ports briefly, and returns the equivalent number of multiply-adds at `precision`. Returns 0 for
 /// portable code, whose instructions the compiler chooses.
 pub(super) fn saturate(isa: Isa, precision: Precision) -> usize {
     match (isa.level(), precision) {

@@ -59,7 +59,7 @@ pub(super) trait Sink<V: Copy> {
 /// A block type.
 pub(super) trait Format {
     const ENCODING: Encoding;
-    /// What [`Self::read`] passes to [`Sink::put`].
+    /// The level width that [`Self::read`] passes to [`Sink::put`].
     const BITS: u8;
 
     /// Reads one block of each row.
@@ -244,7 +244,7 @@ pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4
         let (unit, [_, first, second, top]) = (V::words(block.at(94))[3].shr(16).widen_f16(), V::words(block.at(92)));
         let mut codes = [first, second, first.shr(4), second.shr(4)];
         for (codes, shift) in codes.iter_mut().zip([0, 2, 4, 6]) {
-            // Six bits less 32, as signed bytes.
+            // Six bits minus 32, as signed bytes.
             *codes = codes.and(bytes(15)).or(top.shr(shift).shl(4).and(bytes(0x30))).add(bytes(96)).xor(bytes(128));
         }
         (unit.times(V::splat(0.125f32.to_bits())), codes)
@@ -253,7 +253,7 @@ pub(super) unsafe fn half_scales<V: Vector, F: Format>(block: Rows) -> (V, [V; 4
 
 /// The 6-bit scales and minimums of Q4_K and Q5_K.
 pub(super) struct KScales<V> {
-    /// What the codes are multiplied by to give a scale and an offset.
+    /// The factors that turn codes into a scale and an offset.
     units: [V; 2],
     /// The codes of up to four groups, the next in the low byte.
     codes: [V; 2],

@@ -148,7 +148,7 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Starts at the share of that block that `done` groups of one row have, and advances by that of `step` groups.
+    /// Starts at the stored size of `done` groups of one row, and advances by that of `step` groups.
     #[inline(always)]
     pub(super) fn new<F: Format>(block: Block, done: usize, step: usize) -> Self {
         Self { next: block.ahead.at(bytes::<F>(done)).row(0), step: bytes::<F>(step) }
@@ -193,7 +193,7 @@ pub(super) unsafe fn single<D: Dot, F: Format>(block: Block, x: View<'_>, row: u
         /// The index of the next group of the row.
         at: usize,
         sums: [[D::Vector; 1]; 1],
-        /// What is prefetched next in each stream, and how many bytes of it for each cell.
+        /// The next address to prefetch in each stream, and the bytes to prefetch per cell.
         ahead: Rows,
         step: usize,
     }
@@ -369,11 +369,11 @@ struct Operand<'a, D: Dot, const BITS: u8, const P: usize> {
     high: &'a [Cell<D::Vector>; P],
 }
 
-/// Something for each vector of outputs and each row of a tile.
+/// A value for each row of a tile and each vector of outputs.
 type Tile<D, const P: usize, const R: usize> = [[<D as Dot>::Vector; P]; R];
 
 impl<D: Dot, const BITS: u8, const P: usize> Operand<'_, D, BITS, P> {
-    /// Takes as many whole tiles as there are, and returns the rest.
+    /// Processes all whole tiles, and returns the remaining rows and sums.
     #[inline(always)]
     unsafe fn tiles<'a, const R: usize>(
         &self,

@@ -58,7 +58,7 @@ mod vector;
 #[cfg(target_arch = "x86_64")]
 mod x86;
 
-/// The least distance at which weights are prefetched. A block of a narrow matrix is done before memory answers.
+/// Minimum prefetch distance. A block of a narrow matrix takes less time than a memory access.
 const AHEAD_BYTES_MIN: usize = 8192;
 
 /// [`BLOCK_ROWS`] rows of a matrix whose encoding has an integer kernel.
@@ -108,7 +108,7 @@ fn checked_encoding(matrix: &Matrix, x: View<'_>, rows: &[u32]) -> Encoding {
 fn kernel(isa: Isa, encoding: Option<Encoding>, rows: usize) -> Kernel {
     match isa.level() {
         Level::Portable => portable::block,
-        // These processors lower their clock for 512-bit vectors, which pays only where arithmetic is the bound.
+        // These processors lower their clock for 512-bit vectors, which pays off only for compute-bound work.
         #[cfg(target_arch = "x86_64")]
         Level::Avx2 if rows > 1 && isa.has_avx512_without_vnni() => x86::avx512::block,
         #[cfg(target_arch = "x86_64")]

@@ -1,4 +1,4 @@
-//! Every vector kernel against the portable one, and that one against the decoded matrix.
+//! Tests every vector kernel against the portable one, and the portable one against the decoded matrix.
 
 use super::*;
 use crate::cpu::{activations::Quantized, threads::Pool};

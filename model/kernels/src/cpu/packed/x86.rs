@@ -210,7 +210,7 @@ dot!(Avx512, __m512i, "avx512f,avx512bw", zmm_reg, _mm512_maddubs_epi16, _mm512_
 dot!(AvxVnni, __m256i, _mm256_dpbusd_avx_epi32);
 dot!(Avx512Vnni, __m512i, _mm512_dpbusd_epi32);
 
-/// For machines without VNNI: all of its kernels but the one instruction.
+/// Tests the VNNI kernels on machines without it, by emulating its one instruction.
 #[cfg(test)]
 pub(super) mod emulated {
     use super::*;

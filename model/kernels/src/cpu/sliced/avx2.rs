@@ -1,7 +1,7 @@
-//! Sliced matrices in vectors of 256 bits: by AVX2, and by AVX-VNNI.
+//! Sliced matmul with 256-bit vectors, for AVX2 and AVX-VNNI.
 //!
-//! A vector is four columns of eight rows, so four broadcast activations advance a block with two products. The two sets
-//! differ in that product alone, a [`Dot`].
+//! A vector holds four columns of eight rows, so a block takes two multiply-adds per four broadcast activations. The
+//! two sets differ only in that instruction, a [`Dot`].
 
 // Tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -33,7 +33,7 @@ pub(super) unsafe fn block_vnni(cells: Cells<'_>, x: View<'_>, rows: &[u32], sum
     unsafe { unpacked::block::<Cell<Vnni>>(cells, x, rows, sums) }
 }
 
-/// Products of unsigned levels and signed values, added up.
+/// Multiply-accumulate of unsigned levels and signed values.
 trait Dot {
     /// Whether levels are whole bytes and sums have 32 bits. Otherwise sums have 16 bits, and the nibbles of each slice are
     /// multiplied in a pass of their own: a group's sums stay within 8 * 2 * 15 * 127 = 30480.
@@ -52,7 +52,7 @@ impl Dot for Avx2 {
     #[inline]
     unsafe fn add(sums: __m256i, levels: __m256i, values: __m256i) -> __m256i {
         let mut sums = _mm256_add_epi16(sums, _mm256_maddubs_epi16(levels, values));
-        // SAFETY: no instruction. It keeps the compiler from putting off the additions, for which it would spill products.
+        // SAFETY: emits no instruction. It keeps the compiler from delaying the additions, which would spill products.
         unsafe { asm!("/* {} */", inout(ymm_reg) sums, options(nomem, nostack, preserves_flags)) };
         sums
     }
@@ -68,12 +68,12 @@ impl Dot for Vnni {
     }
 }
 
-/// Something of the sixteen rows of a block.
+/// A value for each half of a block's sixteen rows.
 type Halves<T = __m256i> = [T; 2];
 
 /// A cell, unpacked for `D`.
 struct Cell<D> {
-    /// By pass.
+    /// Indexed by pass, then quad.
     levels: [[Halves; QUADS]; 2],
     constants: Halves<(__m256, __m256)>,
     refined: bool,
@@ -164,7 +164,7 @@ unsafe fn constants(cell: Packed<'_>) -> Halves<(__m256, __m256)> {
     }
 }
 
-/// The integer dot products of a cell, whose `levels` are asked for by pass and quad.
+/// The integer dot products of a cell. `levels` is called with the pass and the quad.
 #[inline(always)]
 unsafe fn dots<D: Dot, const R: usize>(
     refined: bool,
@@ -178,7 +178,7 @@ unsafe fn dots<D: Dot, const R: usize>(
     }
 }
 
-/// `dots`, and what one pass adds to them.
+/// Returns `dots` plus the contribution of one pass.
 #[inline(always)]
 unsafe fn pass<D: Dot, const R: usize>(
     pass: usize,
@@ -268,7 +268,7 @@ mod tests {
         }
     }
 
-    /// For machines without AVX-VNNI: all of its kernel but the one instruction.
+    /// Tests the AVX-VNNI kernel on machines without it, by emulating its one instruction.
     #[test]
     fn whole_bytes_give_the_portable_bits() {
         if Isa::best().level() < Level::Avx2 {

@@ -1,5 +1,7 @@
-//! Sliced matrices by AVX-512 VNNI: a vector of 64 bytes is four columns of sixteen rows, so one `vpdpbusd` with four
-//! broadcast activations advances all sixteen, without shuffles.
+//! Sliced matmul with AVX-512 VNNI.
+//!
+//! A 64-byte vector holds four columns of sixteen rows, so one `vpdpbusd` with four broadcast activations updates all
+//! sixteen without shuffles.
 
 // Tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
@@ -10,9 +12,9 @@ use super::{Cells, Sums, View, tile_rows};
 use crate::cpu::isa::fetch_far;
 use coel_weights::slices::{BASE_CELL, NIBBLES, REFINE_CELL, constants};
 
-/// Rows of the largest tile: as many accumulators as leave room for the eight vectors of a cell.
+/// Rows of the largest tile. Its accumulators leave eight registers for a cell.
 const TILE: usize = 16;
-/// How far ahead cells are prefetched. The hardware's prefetching falls behind when gate and up alternate (measured on Zen 4).
+/// Prefetch distance. The hardware prefetcher falls behind when gate and up alternate (measured on Zen 4).
 const BYTES_AHEAD: usize = 4096;
 
 /// # Safety

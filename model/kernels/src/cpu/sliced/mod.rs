@@ -1,21 +1,20 @@
-//! Sliced matrices times int8 rows.
+//! Matmul of sliced (Q4 and Q8) matrices with int8 rows.
 //!
-//! Owns the arithmetic of Q4 and Q8, in one place for all instruction sets. An output is one f32 accumulator that
-//! starts at zero and runs over the groups of a row, ascending. With `s` and `z` the group's constants, `d` and
-//! `d * sum` the activations' (see `activations`), and `D` the exact integer dot product of levels and values, a group
-//! does
+//! All instruction sets use the same arithmetic. An output is one f32 accumulator that starts at zero and runs over the
+//! groups of a row in ascending order. Let `s` and `z` be the group's constants, `d` and `d * sum` those of the
+//! activations (see `activations`), and `D` the exact integer dot product of levels and values. Each group computes
 //!
 //! ```text
 //! acc = fma(D, s * d, acc)
 //! acc = fma(o, d * sum, acc)
 //! ```
 //!
-//! where the levels are `q` and `o = -s z` at Q8, `16 * (q >> 4)` and `o = s (7.5 - z)` at Q4, both exact. `D` stays below
-//! 2^24, so its conversion to f32 is exact. Nothing else is rounded, and no result depends on tiles or batches: the invariant
-//! that [`portable`] states and the other sets are tested against.
+//! At Q8 the levels are `q` and `o = -s z`. At Q4 they are `16 * (q >> 4)` and `o = s (7.5 - z)`. Both are exact. `D`
+//! stays below 2^24, so it converts to f32 exactly. Nothing else is rounded, and no result depends on tiles or batches.
+//! [`portable`] is the reference that the other sets are tested against.
 //!
-//! The unit of work is a block of [`BLOCK_ROWS`] output rows over some rows of a batch. Rows are taken in tiles, so
-//! that the cells of a block come from memory once, and from the first-level cache for the tiles after the first.
+//! The unit of work is a block of [`BLOCK_ROWS`] output rows for some rows of a batch. Rows are processed in tiles, so
+//! only the first tile reads a block's cells from memory and later tiles read them from the L1 cache.
 
 use super::{
     activations::View,
@@ -79,7 +78,7 @@ pub fn block(isa: Isa, matrix: &Sliced, block: usize, x: View<'_>, rows: &[u32],
     }
 }
 
-/// How many of `left` rows the next tile takes: tiles are of nearly equal size and none is above `most`.
+/// The size of the next tile with `left` rows remaining. Tiles are nearly equal and have at most `most` rows.
 #[inline(always)]
 pub(super) fn tile_rows(left: usize, most: usize) -> usize {
     left.div_ceil(left.div_ceil(most))

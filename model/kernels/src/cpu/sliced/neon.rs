@@ -1,4 +1,4 @@
-//! Sliced matrices by NEON: with `sdot`, and with the `usmmla` of I8MM.
+//! Sliced matmul with NEON, using `sdot` or I8MM's `usmmla`.
 //!
 //! A stored vector is four columns of four rows, a quarter of a block. Both instructions are written as assembly, since their
 //! intrinsics are not stable.
@@ -66,7 +66,7 @@ impl<Q: Quarter> Kernel for [Q; 4] {
     }
 }
 
-/// For `sdot`, whose operands are both signed: nibbles at Q4, levels less 128 at Q8.
+/// Levels for `sdot`, whose operands are both signed: nibbles at Q4, levels minus 128 at Q8.
 struct Sdot {
     levels: [int8x16_t; QUADS],
     refined: bool,
@@ -104,9 +104,9 @@ impl Quarter for Sdot {
     }
 }
 
-/// For `usmmla`, which multiplies eight columns of two rows by two rows of a batch.
+/// Levels for `usmmla`, which multiplies eight columns of two weight rows by two batch rows.
 struct Mmla {
-    /// By eight columns, then by two rows.
+    /// Indexed by run of eight columns, then by pair of rows.
     levels: [[uint32x4_t; 2]; QUADS / 2],
     scaling: Scaling,
 }
@@ -128,7 +128,7 @@ impl Quarter for Mmla {
         // SAFETY: the caller enables the instruction set.
         unsafe {
             for two in 0..R.div_ceil(2) {
-                // An odd row is its own partner.
+                // An odd last row is paired with itself.
                 let (a, b) = (2 * two, (2 * two + 1).min(R - 1));
                 let mut dots = [vdupq_n_s32(0); 2];
                 for pair in 0..QUADS / 2 {

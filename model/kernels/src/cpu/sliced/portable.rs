@@ -8,7 +8,7 @@ const QUAD: usize = 4 * BLOCK_ROWS;
 
 /// A cell, unpacked.
 struct Cell {
-    /// By column, then row: compilers turn neighbouring rows into vectors.
+    /// Column-major, so that the compiler vectorizes across rows.
     levels: [[i16; BLOCK_ROWS]; GROUP],
     scale: [f32; BLOCK_ROWS],
     offset: [f32; BLOCK_ROWS],

@@ -1,8 +1,8 @@
-//! The loops of instruction sets whose registers cannot hold a cell beside the accumulators of many rows.
+//! Sliced matmul loops for instruction sets with too few registers for a cell plus the accumulators of many rows.
 //!
-//! Owns the order of work. For many rows, a cell is unpacked once, into the first-level cache, and all rows pass it in tiles,
-//! their sums in memory. That does not pay for one or two tiles, which unpack in registers. Either way a row sees its groups in
-//! ascending order. The instructions are a [`Kernel`]'s, and are not known here.
+//! For many rows, each cell is unpacked once into the L1 cache and multiplied by all rows in tiles, with the
+//! accumulators in memory. That does not pay off for one or two tiles, which unpack in registers. Either way, a row
+//! accumulates its groups in ascending order. A [`Kernel`] supplies the instructions.
 
 use super::{Cells, Sums, View, tile_rows};
 use crate::cpu::{
@@ -15,7 +15,7 @@ use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL};
 const TILE: usize = 4;
 /// Runs of four columns in a group.
 pub(super) const QUADS: usize = GROUP / 4;
-/// Cells between the one in use and the one asked for from memory (measured on Zen 3).
+/// Prefetch distance in cells (measured on Zen 3).
 const CELLS_AHEAD: usize = 8;
 
 /// A cell as it is stored.
@@ -42,7 +42,7 @@ pub(super) trait Kernel: Sized {
     unsafe fn once<const R: usize>(cell: Packed<'_>, x: [Group<'_>; R], sums: &mut [Sums; R]);
 }
 
-/// [`super::block`] by `K`.
+/// [`super::block`] with the kernel `K`.
 ///
 /// # Safety
 /// As [`Kernel`]; `rows` are rows of `x`; slices and `x` have the groups `cells` says.
@@ -99,7 +99,7 @@ unsafe fn few<K: Kernel, const R: usize, const REFINED: bool>(
     sums.copy_from_slice(&own);
 }
 
-/// Takes as many whole tiles as there are, and returns the rest.
+/// Processes all whole tiles, and returns the remaining rows and sums.
 #[inline(always)]
 unsafe fn tiles<'a, K: Kernel, const R: usize>(
     cell: &K,
@@ -115,7 +115,7 @@ unsafe fn tiles<'a, K: Kernel, const R: usize>(
     (rows.1, sums.1)
 }
 
-/// The cell of `group`; a later one is asked for from memory.
+/// Returns the cell of `group`, and prefetches a later one.
 #[inline(always)]
 fn packed<const REFINED: bool>(cells: Cells<'_>, group: usize) -> Packed<'_> {
     #[inline(always)]
