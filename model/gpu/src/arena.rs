@@ -1,9 +1,9 @@
-//! The device's memory for weights.
+//! Slab allocator for weights in device memory.
 //!
-//! Owns [`Arena`]: a few large slabs that hold every matrix, so that one launch reads the experts of a layer from
-//! a few bindings, and [`SlabRange`], the words of one of them, given back when it is dropped. The arena grows by half of
-//! what it has, within bounds, or by what is reserved, and never shrinks: what one expert leaves the next one takes. What is written goes through a
-//! buffer of bounded size, so loading takes no second copy of a large matrix.
+//! An [`Arena`] stores every matrix in a few large slabs, so one launch can read a layer's experts through a few
+//! bindings. A [`SlabRange`] is an allocation, freed on drop. The arena grows by the reserved amount, or otherwise by
+//! half its size within bounds. It never shrinks: later experts reuse freed ranges. Uploads pass through bounded
+//! staging buffers, so loading needs no second copy of a large matrix.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -16,30 +16,31 @@ use crate::{
     ranges::{ALIGNED, Range, Ranges},
 };
 
-/// Largest slab of what is reserved. Experts come and go anywhere in those, so a launch should bind them all.
+/// Largest slab of a reservation, in bytes. A cached expert can be in any of these slabs, so one launch should bind
+/// them all.
 const RESERVED_MOST: u64 = 2 << 30;
-/// Smallest and largest other slab, in bytes.
+/// Smallest and largest slab outside a reservation, in bytes.
 const SLAB_LEAST: u64 = 16 << 20;
 const SLAB_MOST: u64 = 256 << 20;
-/// Slabs beside what was reserved are multiples of this.
+/// After a reservation, further slabs are multiples of this many bytes.
 const SLAB_STEP: u64 = 64 << 10;
-/// Bytes written at once, and bytes that may be on their way.
+/// Bytes per staging upload, and the most such uploads in flight.
 const PIECE: usize = 16 << 20;
 const PIECES_AHEAD: usize = 4;
 
-/// Weights' memory on one device.
+/// The weight memory of one device.
 pub(crate) struct Arena {
-    /// Most bytes that the device binds.
+    /// The device's largest binding, in bytes.
     binding_most: u64,
     slabs: Vec<Words>,
     ranges: Arc<Mutex<Ranges>>,
-    /// Bytes written since the device was waited for.
+    /// Bytes uploaded since the arena last waited for the device.
     ahead: usize,
-    /// Something was reserved: it grows by no more than is needed.
+    /// Set by a reservation. The arena then grows only as much as needed.
     bounded: bool,
 }
 
-/// Words of a slab, until this is dropped.
+/// An allocation in a slab, freed on drop.
 #[derive(Debug)]
 pub(crate) struct SlabRange {
     range: Range,
@@ -51,7 +52,7 @@ impl SlabRange {
         self.range.slab
     }
 
-    /// The first word.
+    /// The offset in the slab, in words.
     pub(crate) fn at(&self) -> u32 {
         self.range.at
     }
@@ -68,9 +69,9 @@ impl Arena {
         Self { binding_most, slabs: Vec::new(), ranges: Arc::default(), ahead: 0, bounded: false }
     }
 
-    /// Most bytes of one place.
+    /// The largest single allocation, in bytes.
     pub(crate) fn place_most(&self) -> usize {
-        // A device's limit may be any number; slabs are whole ranges.
+        // The device's limit can be any number, so round it down to an aligned slab size.
         (SLAB_MOST.min(self.binding_most) & !0xFFFF) as usize
     }
 
@@ -78,7 +79,7 @@ impl Arena {
         &self.slabs[slab]
     }
 
-    /// Brings `parts`, one behind the other and each of whole words, to the device.
+    /// Uploads `parts` back to back into a new allocation. Each must be a whole number of words.
     pub(crate) fn put<R: Runtime>(&mut self, queue: &Queue<R>, parts: &[&[u8]]) -> SlabRange {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         assert!(bytes <= self.place_most() && parts.iter().all(|part| part.len().is_multiple_of(4)));
@@ -88,29 +89,30 @@ impl Arena {
             self.write(queue, place.slab(), at, piece);
             at += (piece.len() / 4) as u32;
         }
-        // A failed upload shows here, and not in an answer.
+        // Flush so that a failed upload is reported during loading, not during a request.
         queue.flush();
         place
     }
 
-    /// The first `bytes` of a place, a whole number of words, as they were put there.
+    /// Downloads the first `bytes` of an allocation, a whole number of words.
     pub(crate) fn get<R: Runtime>(&self, queue: &Queue<R>, place: &SlabRange, bytes: usize) -> Vec<u8> {
         let words = self.slabs[place.slab()].part(place.at() as usize, bytes / 4);
         bytemuck::cast_slice(&queue.read(vec![words])()[0][..]).to_vec()
     }
 
-    /// What a matrix of `bytes` takes of the slabs, with its part of what is left at the end of one where several such lie.
+    /// The slab memory that a matrix of `bytes` costs, including its share of the unusable tail of a slab filled with
+    /// such matrices.
     pub(crate) fn share(&self, bytes: u64) -> u64 {
         let slab = self.place_most() as u64;
         match slab / bytes.max(1) {
             0 => bytes.next_multiple_of(slab),
-            // So many that the rest is next to nothing.
+            // With 64 or more per slab, the tail is negligible.
             each @ 1..64 => slab / each,
             _ => bytes,
         }
     }
 
-    /// Takes slabs until `bytes` are free.
+    /// Allocates slabs until `bytes` are free.
     pub(crate) fn reserve<R: Runtime>(&mut self, queue: &Queue<R>, bytes: u64) {
         self.bounded = true;
         let ranges = self.ranges.clone();
@@ -137,7 +139,7 @@ impl Arena {
         SlabRange { range, ranges }
     }
 
-    /// Adds a slab of at least `words` words, and says of how many.
+    /// Adds a slab of at least `words` words, and returns its size in words.
     fn grow<R: Runtime>(&mut self, queue: &Queue<R>, words: u32) -> u32 {
         let held: u64 = self.slabs.iter().map(|slab| 4 * slab.len() as u64).sum();
         let most = self.place_most() as u64;
@@ -157,7 +159,7 @@ impl Arena {
         }
         let words = bytes.len() / 4;
         let from = queue.upload(bytes);
-        // SAFETY: the piece lies inside the place, and the place inside the slab.
+        // SAFETY: the piece is within the allocation, which is within the slab.
         unsafe {
             launch!(
                 memory::copy::Copy,

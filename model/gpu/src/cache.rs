@@ -2,7 +2,7 @@
 
 use crate::{kv_cache::PagedCache, state_pool::StatePool};
 
-/// What some layers keep of all sessions on one device.
+/// The KV pages or recurrent state of some layers, for all sessions on one device.
 #[derive(Debug)]
 pub struct GpuCache(pub(crate) Contents);
 

@@ -1,4 +1,4 @@
-//! What the drivers say about a GPU, in the same terms for CUDA, Vulkan and Metal.
+//! GPU information from the drivers, in a form common to CUDA, Vulkan and Metal.
 
 use std::{fs, path::Path};
 
@@ -6,7 +6,7 @@ pub(crate) const CPU_ONLY: &str = "this is a CPU-only build (for GPUs, build coe
 
 pub(crate) const USES_METAL: bool = cfg!(target_os = "macos");
 
-/// How a device relates to the machine's memory and processors.
+/// The type of a GPU device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum GpuKind {
@@ -33,7 +33,7 @@ pub struct GpuInfo {
     pub rated_bytes_s: Option<u64>,
 }
 
-/// Why CUDA or Vulkan lists no GPU.
+/// The reason that CUDA or Vulkan lists no GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Unavailable {
@@ -52,7 +52,7 @@ impl Unavailable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceMemory {
-    /// What this process could still allocate.
+    /// Memory that this process could still allocate.
     pub free: u64,
     pub total: u64,
     /// The device is integrated or a software renderer, so its allocations also use up host memory.
@@ -65,7 +65,7 @@ impl DeviceMemory {
     }
 }
 
-/// Whether the PCI bus has an NVIDIA GPU, with or without a driver. Only Linux tells.
+/// Whether the PCI bus has an NVIDIA GPU, with or without a driver. Always false outside Linux.
 pub fn has_nvidia_gpu() -> bool {
     const NVIDIA: &str = "0x10de";
     const DISPLAY: &str = "0x03";

@@ -9,5 +9,5 @@ pub const HAS_BACKENDS: bool = cfg!(feature = "gpu");
 /// The API behind [`vulkan`](crate::vulkan) on this system, as in the names of devices and kernel classes.
 pub const WGPU_API: &str = if crate::hardware::USES_METAL { "metal" } else { "vulkan" };
 
-/// Why a build without them cannot use a GPU.
+/// The error message for using a GPU in a build without the backends.
 pub const CPU_ONLY: &str = crate::hardware::CPU_ONLY;

@@ -1,7 +1,7 @@
 //! The KV cache on the device, and attention over it.
 //!
-//! Owns [`PagedCache`]: for each layer a buffer of keys and one of values, `[pages, kv_heads, page_tokens]` of stored rows, all
-//! reserved when it is made. A latent cache has keys only.
+//! A [`PagedCache`] has a key buffer and a value buffer per layer, each `[pages, kv_heads, page_tokens]` stored rows
+//! and allocated up front. A latent cache has keys only.
 
 use std::{cell::RefCell, sync::Arc};
 
@@ -26,7 +26,7 @@ use crate::{
 mod attend;
 mod side;
 
-/// Most floats between the launches of attention, or of an indexer. Rows are taken as many at a time as fit.
+/// The most floats of intermediate results in attention or an indexer. Larger batches are processed in chunks of rows.
 const PARTS_MOST: usize = 16 << 20;
 
 /// Keys and values of all sessions on one device.
@@ -36,7 +36,8 @@ pub(crate) struct PagedCache {
     /// Keys and values. In a latent cache both are the same buffer.
     layers: Vec<[Words; 2]>,
     is_latent: bool,
-    /// The [`table`] and [`tiles`] of the latest batch, for all of its layers: of its rows, and of the groups that it completes.
+    /// The latest batch's [`table`] and [`tiles`], shared by all layers: one entry for its rows, and one for the groups
+    /// that it completes.
     spans: RefCell<Uploaded<2>>,
 }
 
@@ -47,7 +48,8 @@ fn rows(spans: &[Span<'_>]) -> usize {
     spans.iter().map(|span| span.rows).sum()
 }
 
-/// For each row that ends a group of `ratio` positions, how many positions it sees and where its pages are. Then the pages of all sessions.
+/// Builds the page table. Each row that ends a group of `ratio` positions has its visible position count and the offset
+/// of its page list. The page lists of all sessions follow.
 fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
     let spans = spans.iter().map(|span| completed(span, ratio));
     let rows: usize = spans.clone().map(|span| span.rows).sum();
@@ -61,7 +63,7 @@ fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
     table
 }
 
-/// The fewest rows whose queries for one head of keys fill whole cubes.
+/// The fewest rows whose queries for one KV head fill whole cubes.
 fn tile_rows(shape: CacheShape) -> usize {
     attention::QUERIES >> (shape.heads / shape.kv_heads).trailing_zeros().min(attention::QUERIES.ilog2())
 }
@@ -88,12 +90,12 @@ impl PagedCache {
         Self { shape, layers: layers.collect(), is_latent, spans: RefCell::default() }
     }
 
-    /// Of one head of a stored row.
+    /// Words per head of a stored row.
     fn row_words(shape: CacheShape) -> usize {
         shape.precision.row_bytes(shape.head_dim) / 4
     }
 
-    /// How the kernels call the precision.
+    /// The kernels' code for the cache precision.
     fn kind(shape: CacheShape) -> u32 {
         match shape.precision {
             KvPrecision::F32 => attention::F32,
@@ -107,7 +109,7 @@ impl PagedCache {
         self.group_ends(queue, spans, 1)
     }
 
-    /// The same, with only the rows that end a group in the table.
+    /// Like [`Self::spans`], but the table has only the rows that end a group.
     fn group_ends<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>], ratio: usize) -> Arc<[Words; 2]> {
         let tables = [table(spans, ratio), tiles(spans, tile_rows(self.shape))];
         self.spans.borrow_mut().get(tables, |[table, tiles]| queue.upload_all([table, tiles]))
@@ -118,7 +120,7 @@ impl PagedCache {
         PagesLaunch::new(table.arg(), kv_heads as u32, page_tokens as u32, Self::row_words(self.shape) as u32)
     }
 
-    /// Stores the keys and values of the rows of `spans`, and gives their queries as attention takes them.
+    /// Stores the keys and values of `spans`, and returns the queries, ready for attention.
     pub(crate) fn append<R: Runtime>(
         &self,
         queue: &Queue<R>,
@@ -165,7 +167,7 @@ impl PagedCache {
         queries
     }
 
-    /// Stores the latent rows of `spans`, normed by `norm` and rotated, and gives their queries as attention takes them.
+    /// Stores the latent rows of `spans`, normed by `norm` and rotated, and returns the queries, ready for attention.
     pub(crate) fn append_latent<R: Runtime>(
         &self,
         queue: &Queue<R>,

@@ -1,7 +1,7 @@
-//! Launches that cost the host little.
+//! Kernel launches with low host overhead.
 //!
-//! The launch function that CubeCL generates for a kernel first copies all properties of the device, trees of supported types
-//! among them, though no argument of ours needs them. [`launch!`] does the rest of what that function does.
+//! The launch function that CubeCL generates first clones all device properties, including the trees of supported
+//! types, although none of our arguments needs them. [`launch!`] does the same work without that clone.
 
 use cubecl::prelude::*;
 
@@ -14,9 +14,9 @@ use crate::device::{
     product::{Product, ProductLaunch},
 };
 
-/// What is passed to a kernel at run time.
+/// A run-time kernel argument.
 pub(crate) trait Argument<R: Runtime>: Sized {
-    /// As the kernel declares it. Arrays of 32-bit values are all passed alike.
+    /// The parameter type in the kernel's signature. All arrays of 32-bit values are passed the same way.
     type Declared: LaunchArg<RuntimeArg<R> = Self>;
 
     fn pass(self, launcher: &mut KernelLauncher<R>) -> <Self::Declared as LaunchArg>::CompilationArg {
@@ -53,7 +53,7 @@ macro_rules! launch {
      [$($argument:expr),* $(,)?] $(, [$($constant:expr),* $(,)?])? $(,)?) => {{
         let (client, dim) = ($queue.launch(), cubecl::CubeDim::new_1d($threads as u32));
         if false {
-            // Has the compiler check the arguments against the kernel's.
+            // Never runs. It makes the compiler type-check the arguments against the kernel.
             $module::$function::launch_unchecked::<R>(client, $cubes, dim, $($argument,)* $($($constant),*)?);
         } else {
             let settings = cubecl::KernelSettings::default().cube_dim(dim);

@@ -1,21 +1,21 @@
-//! The GPU's kernels: CubeCL over weights packed in device memory, one source for CUDA, Vulkan and Metal.
+//! GPU kernels in CubeCL over packed weights in device memory, with one source for CUDA, Vulkan and Metal.
 //!
-//! | room | what it owns |
+//! | Module | Job |
 //! |---|---|
-//! | [`cuda`], [`vulkan`] | whether a device is there; opening one; for CUDA, the choice of NVRTC |
-//! | [`hardware`] | what drivers say about a device and its memory |
+//! | [`cuda`], [`vulkan`] | Device discovery and opening; NVRTC selection for CUDA |
+//! | [`hardware`] | Device and memory information from the drivers |
 //! | [`kernels`] | [`GpuKernels`](kernels::GpuKernels), the implementation of `Kernels` and `Routing` |
-//! | `device` | the kernels themselves, in CubeCL |
-//! | `matmul` | the burn executor's tiled f32 matmul |
-//! | `arena`, `ranges`, `matrix` | device memory: slabs, the ranges in them, matrices |
-//! | `cache`, `kv_cache`, `state_pool` | keys and values, latent rows, recurrent state |
-//! | `tables` | where matrices lie and which rows pass them, as kernels read it |
-//! | `queue`, `launch`, [`watch`] | uploads, launches and reads; how they fail |
-//! | [`pools`], [`reclaim`] | what temporary buffers cost; freeing the memory of an ended thread |
-//! | `absent` | the backends of a build without the `gpu` feature, which find no device |
+//! | `device` | The CubeCL kernels |
+//! | `matmul` | The burn executor's tiled f32 matmul |
+//! | `arena`, `ranges`, `matrix` | Weight memory: slabs, their allocator, and matrices |
+//! | `cache`, `kv_cache`, `state_pool` | Keys and values, latent rows, recurrent state |
+//! | `tables` | Matrix descriptors and work plans for the matmul kernels |
+//! | `queue`, `launch`, [`watch`] | Uploads, launches, downloads and failure detection |
+//! | [`pools`], [`reclaim`] | Memory use of temporary buffers; freeing the memory of ended threads |
+//! | `absent` | Stub backends for builds without the `gpu` feature |
 //!
-//! The invariant is every kernel class's: a row's bits are the same alone and in any batch. Nothing here knows sessions, or
-//! where else an expert is.
+//! The kernels are batch-invariant: a row's bits are the same alone and in any batch. This crate knows nothing of
+//! sessions or expert placement.
 
 #[cfg(not(all(feature = "gpu", any(target_os = "linux", windows))))]
 mod absent;

@@ -10,7 +10,7 @@ use crate::{device::tiled, queue::cubes};
 const SMALL: usize = 8;
 const LARGE: usize = 32;
 
-/// The product over the last two dimensions, in f32 throughout. Other dimensions of size one are broadcast.
+/// Matmul over the last two dimensions, in f32 throughout. Other dimensions of size one are broadcast.
 ///
 /// # Panics
 /// If the operands are not f32, or their shapes do not match.

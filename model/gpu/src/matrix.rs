@@ -1,9 +1,9 @@
-//! Packed matrices and vectors where the device computes with them.
+//! Weight matrices and vectors in device memory.
 //!
-//! Owns [`GpuMatrix`] and [`GpuVector`]. A matrix lies in the arena as it lies in its blob or checkpoint, packed, base
-//! slice and refine slice one behind the other; rows of an exact one are padded to sixteen columns where they are not a multiple
-//! already. One that is larger than a place is cut between blocks of rows. No other copy of a weight exists on the device.
-//! FP8's scales and an expert's bias follow the rows of each part.
+//! A [`GpuMatrix`] is stored in the arena in the packed layout of its blob or checkpoint, and the device has no other
+//! copy. The refine slice follows the base slice. Rows of a float matrix are padded to a multiple of sixteen columns. A
+//! matrix that exceeds the largest allocation is split into parts at row-block boundaries. FP8 scales and an expert's
+//! bias follow the rows of each part.
 
 use std::{
     borrow::Cow,
@@ -26,15 +26,15 @@ use coel_weights::{
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
 };
 
-/// What a matrix's words mean.
+/// A matrix's storage format, which selects the matmul kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
-    /// One of the types [`exact`] knows.
+    /// One of the element types of [`exact`].
     Exact(u32),
     Sliced {
         refined: bool,
     },
-    /// Any encoding that [`blocks`] knows.
+    /// Any encoding that [`blocks`] decodes.
     Packed,
 }
 
@@ -45,13 +45,13 @@ impl Form {
     }
 }
 
-/// What the kernels need to know about a packed matrix.
+/// The block layout of a packed matrix.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Blocks {
-    /// For ggml's types, the kernels' number for the encoding, and the bytes of a block.
+    /// For ggml's types, the kernels' encoding id and the block size in bytes.
     pub(crate) code: usize,
     pub(crate) bytes: usize,
-    /// For FP8, the rows and columns that share a scale, and how many scales there are.
+    /// For FP8, the rows and columns that share a scale, and the number of scales.
     pub(crate) scaled: [usize; 2],
     scales: usize,
 }
@@ -125,7 +125,7 @@ pub(crate) fn codebooks() -> Vec<u32> {
     words
 }
 
-/// What a matrix was made of, where its [`Form`] does not say.
+/// The original format of a matrix, where its [`Form`] does not determine it.
 #[derive(Debug)]
 enum Source {
     Plain,
@@ -134,7 +134,7 @@ enum Source {
     Widened(Box<Matrix>),
 }
 
-/// Tells a matrix or a vector from every other, also from one that takes its place later.
+/// A unique id of a matrix or vector. Unlike its address, it is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Id(u64);
 
@@ -158,7 +158,7 @@ pub struct GpuMatrix {
     source: Source,
 }
 
-/// Whole blocks of a matrix's rows.
+/// A range of whole row blocks of a matrix, in one allocation.
 #[derive(Debug)]
 pub(crate) struct MatrixPart {
     pub(crate) first: usize,
@@ -203,7 +203,7 @@ impl GpuMatrix {
         self.has_bias.then(|| part.floats_at as usize + self.blocks().scales)
     }
 
-    /// What it was made of, read back.
+    /// Downloads the original weight.
     pub(crate) fn weight<R: Runtime>(&self, queue: &Queue<R>, arena: &Arena) -> Weight {
         if let Source::Widened(original) = &self.source {
             return Weight::Exact(Matrix::clone(original));
@@ -277,7 +277,7 @@ impl GpuMatrix {
 }
 
 impl MatrixPart {
-    /// Brings `rows` to the device: their `bytes`, their `refine` slice, which may be empty, and then `floats`.
+    /// Uploads a part: its `bytes`, its `refine` slice, which may be empty, and then `floats`.
     fn put<R: Runtime>(
         queue: &Queue<R>,
         arena: &mut Arena,
@@ -294,7 +294,7 @@ impl MatrixPart {
     }
 }
 
-/// Most bytes of the rows of a part that also holds `floats`.
+/// The most bytes of rows in a part that also stores `floats`.
 fn part_most(arena: &Arena, floats: &[f32]) -> usize {
     arena.place_most().saturating_sub(size_of_val(floats))
 }
@@ -363,12 +363,12 @@ fn put_packed<R: Runtime>(
     parts.into_iter().map(put).collect()
 }
 
-/// Bytes of a row of an exact matrix.
+/// Bytes of a padded row of a float matrix.
 fn padded(cols: usize, dtype: DType) -> usize {
     cols.next_multiple_of(BLOCK_ROWS) * dtype.size()
 }
 
-/// Bytes that a matrix takes, in one place.
+/// Device bytes of a matrix, assuming a single allocation.
 pub(crate) fn bytes(weight: &Weight) -> u64 {
     let bytes = match weight {
         Weight::Exact(matrix) => match Blocks::of(matrix) {
@@ -380,12 +380,13 @@ pub(crate) fn bytes(weight: &Weight) -> u64 {
     (bytes + weight.bias().map_or(0, size_of_val)).next_multiple_of(4 * ALIGNED as usize) as u64
 }
 
-/// Memory to read back into, which goes back to the system when it is dropped.
+/// A download buffer, whose memory is returned to the OS on drop.
 fn buffer(bytes: usize) -> Buffer {
     Buffer::new(bytes).expect("this much was given up when it went to the device")
 }
 
-/// Cuts `rows` rows, in blocks of `block` rows which take `bytes` bytes, into parts of at most `most` bytes.
+/// Splits `rows` rows into `(first, count)` parts of at most `most` bytes. Parts have whole blocks of `block` rows and
+/// `bytes` bytes.
 fn cut(rows: usize, block: usize, bytes: usize, most: usize) -> Vec<(usize, usize)> {
     assert!(bytes <= most, "a block of {bytes} bytes is more than this device binds");
     let step = most / bytes.max(1) * block;
@@ -397,7 +398,7 @@ fn cut(rows: usize, block: usize, bytes: usize, most: usize) -> Vec<(usize, usiz
 pub struct GpuVector {
     pub(crate) id: Id,
     pub(crate) words: Words,
-    /// A bias is copied into the table of its matrix.
+    /// The host copy, from which a bias is written into its matrix's table.
     pub(crate) values: Vec<f32>,
 }
 

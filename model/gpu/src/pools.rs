@@ -3,7 +3,7 @@
 //! A buffer goes to the first pool that accepts its size, and a pool grows by whole pages. Weights and KV caches are allocated
 //! outside the pools.
 
-/// The most words that a queue keeps for reuse: in one buffer, and in all.
+/// The most words that a queue caches for reuse, per buffer and in total.
 pub(crate) const KEPT_WORDS_MAX: usize = 1 << 17;
 pub(crate) const KEPT_TOTAL_MAX: usize = 1 << 21;
 

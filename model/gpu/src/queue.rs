@@ -1,7 +1,7 @@
-//! The way to a device and back.
+//! The host's command queue for one device.
 //!
-//! Owns [`Queue`], through which every allocation, upload, launch and read goes, and is counted. The invariant: no values are
-//! read once any work before them has failed; the read raises a [`DeviceFault`]. It does not know what the words mean.
+//! Every allocation, upload, launch and read goes through [`Queue`], which counts the requests. Once any work has
+//! failed, a later read raises a [`DeviceFault`] instead of returning values. Buffers are untyped 32-bit words.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,18 +25,18 @@ use crate::{
     watch::{self, FAULTS, Lost, attempt, block_on, checked},
 };
 
-/// Cubes along the first axis of a launch that has more.
+/// The width of a launch grid. Larger launches wrap into the second axis.
 const CUBES_WIDE: usize = 32768;
-/// The most words of a recurring upload that is kept, and the most such uploads.
+/// The largest recurring upload that is cached, in words, and the most cached uploads.
 const RECURRING_WORDS_MAX: usize = 1024;
 const RECURRING_MAX: usize = 512;
 
-/// At least `n` cubes, which their kernel counts in a row.
+/// A grid of at least `n` cubes, for a kernel that indexes them linearly.
 pub(crate) fn cubes(n: usize) -> CubeCount {
     CubeCount::Static(n.clamp(1, CUBES_WIDE) as u32, n.div_ceil(CUBES_WIDE).max(1) as u32, 1)
 }
 
-/// 32-bit words on the device.
+/// A device buffer of 32-bit words.
 #[derive(Clone, Debug)]
 pub(crate) struct Words(pub(crate) Handle);
 
@@ -45,25 +45,26 @@ impl Words {
         self.0.size_in_used() as usize / 4
     }
 
-    /// `count` words from `first` on. For a kernel, `first` is a multiple of [`Queue::alignment`].
+    /// A view of `count` words starting at `first`. To be bound to a kernel, `first` must be a multiple of
+    /// [`Queue::alignment`].
     pub(crate) fn part(&self, first: usize, count: usize) -> Self {
         Self(self.0.clone().offset_start(4 * first as u64).offset_end(4 * (self.len() - first - count) as u64))
     }
 
-    /// As an argument of a kernel.
+    /// The buffer as a kernel argument.
     pub(crate) fn arg<R: Runtime>(&self) -> ArrayArg<R> {
-        // SAFETY: the handle is of so many words.
+        // SAFETY: the handle has `self.len()` words.
         unsafe { ArrayArg::from_raw_parts(self.0.clone(), self.len()) }
     }
 }
 
-/// One device, as one thread uses it.
+/// One thread's queue on one device.
 pub(crate) struct Queue<R: Runtime> {
     client: ComputeClient<R>,
     lost: Lost,
     scratch: RefCell<Scratch>,
     counts: Cell<QueueCounts>,
-    /// Launches and uploads at the last flush.
+    /// The number of launches plus uploads at the last flush.
     flushed: Cell<u64>,
 }
 
@@ -73,12 +74,12 @@ impl<R: Runtime> Queue<R> {
         Self { client, lost, scratch: RefCell::default(), counts: Cell::default(), flushed: Cell::default() }
     }
 
-    /// For its properties, and for tensors.
+    /// The client, for device properties and tensor creation. Use is not counted.
     pub(crate) fn client(&self) -> &ComputeClient<R> {
         &self.client
     }
 
-    /// The client for one launch.
+    /// Counts a launch, and returns the client for it.
     pub(crate) fn launch(&self) -> &ComputeClient<R> {
         self.counts.update(|counts| QueueCounts { launches: counts.launches + 1, ..counts });
         &self.client
@@ -88,18 +89,18 @@ impl<R: Runtime> Queue<R> {
         self.counts.get()
     }
 
-    /// A binding begins at a multiple of so many words.
+    /// Required alignment of a binding's offset, in words.
     pub(crate) fn alignment(&self) -> usize {
         (self.client.properties().memory.alignment as usize / 4).max(1)
     }
 
-    /// Words for a kernel to write.
+    /// An uninitialized temporary buffer.
     pub(crate) fn empty(&self, words: usize) -> Words {
         assert!(u32::try_from(words).is_ok(), "kernels count words in 32 bits");
         self.scratch.borrow_mut().get(words, || Words(self.client.empty(4 * words.max(1))))
     }
 
-    /// Words that stay for long, outside of CubeCL's pools. Raises [`DeviceFault::Full`].
+    /// Allocates a long-lived buffer outside CubeCL's pools. Raises [`DeviceFault::Full`] on failure.
     pub(crate) fn reserve(&self, words: usize) -> Words {
         self.flush();
         let client = &self.client;
@@ -108,7 +109,7 @@ impl<R: Runtime> Queue<R> {
             client.flush().map(|()| Words(handle))
         });
         reserved.unwrap_or_else(|_| {
-            // A device that is lost refuses memory too.
+            // Allocation also fails on a lost device. Waiting raises that fault instead.
             self.wait();
             DeviceFault::Full { bytes: 4 * words as u64 }.raise()
         })
@@ -119,18 +120,18 @@ impl<R: Runtime> Queue<R> {
         Words(self.client.create(Bytes::from_bytes_vec(bytemuck::cast_slice(values).to_vec())))
     }
 
-    /// Several tables in one upload.
+    /// Uploads several tables in one transfer.
     pub(crate) fn upload_all<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
         self.aligned(tables, |all| self.upload(&all))
     }
 
-    /// The same for tables that every layer or token needs again, of which small ones stay on the device. On CUDA, CubeCL waits
-    /// for the device after every 64 uploads.
+    /// Like [`Self::upload_all`], for tables that every layer or token needs again. Small ones are cached on the
+    /// device, because on CUDA, CubeCL synchronizes after every 64 uploads.
     pub(crate) fn upload_recurring<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
         self.aligned(tables, |all| self.scratch.borrow_mut().recurring(all, |all| self.upload(all)))
     }
 
-    /// Puts `tables` into one buffer, in which each can be bound.
+    /// Packs `tables` into one buffer, each aligned for binding.
     fn aligned<const N: usize>(&self, tables: [&[u32]; N], upload: impl FnOnce(Vec<u32>) -> Words) -> [Words; N] {
         let mut all = Vec::new();
         let places = tables.map(|table| {
@@ -143,9 +144,9 @@ impl<R: Runtime> Queue<R> {
         places.map(|(first, count)| all.part(first, count))
     }
 
-    /// Begins to read. On CUDA the words come through pinned memory.
+    /// Starts an asynchronous download. On CUDA it goes through pinned memory.
     pub(crate) fn read(&self, words: Vec<Words>) -> PendingRead {
-        // On Vulkan, a read does not report the launches before it that failed.
+        // On Vulkan, a read does not report failures of earlier launches, but a flush does.
         self.flush();
         self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
         let (client, handles) = (self.client.clone(), words.into_iter().map(|words| words.0).collect());
@@ -161,23 +162,23 @@ impl<R: Runtime> Queue<R> {
         Box::new(move || checked(|| block_on(read, &lost)).into_iter().map(values).collect())
     }
 
-    /// Has the device begin with what is queued, and raises the fault of what could not be.
+    /// Submits the queued work, and raises a fault if any of it could not be submitted.
     pub(crate) fn flush(&self) {
-        // On CUDA a flush waits for the work before the last one, so none is made in vain.
+        // On CUDA a flush waits for the work before the previous flush, so skip it if nothing new is queued.
         let QueueCounts { launches, uploads, .. } = self.counts();
         if self.flushed.replace(launches + uploads) != launches + uploads {
             checked(|| self.client.flush());
         }
     }
 
-    /// Returns when the device has done what is queued.
+    /// Blocks until the device has finished all queued work.
     pub(crate) fn wait(&self) {
         self.counts.update(|counts| QueueCounts { round_trips: counts.round_trips + 1, ..counts });
         checked(|| block_on(self.client.sync(), &self.lost));
     }
 }
 
-/// What was read, without a copy.
+/// Views downloaded bytes as f32 without a copy.
 fn values(bytes: Bytes) -> Values {
     struct Read(Bytes);
     impl Deref for Read {
@@ -190,14 +191,16 @@ fn values(bytes: Bytes) -> Values {
     Box::new(Read(bytes))
 }
 
-/// Small buffers, by their words. To ask CubeCL for one costs as much as a launch, and every layer needs the same ones.
+/// A cache of small buffers by size in words. A CubeCL allocation costs as much as a launch, and every layer needs the
+/// same sizes.
 #[derive(Default)]
 struct Scratch {
     buffers: HashMap<usize, Vec<Words>>,
     /// Recurring uploads, by their contents. No kernel writes to them.
     tables: HashMap<Vec<u32>, Words>,
     words: usize,
-    /// A fault may have struck an allocation, so buffers are given up when there were more than these.
+    /// The fault count when the cache was created. A later fault may have hit an allocation, so it invalidates the
+    /// cache.
     faults: u64,
 }
 
@@ -221,7 +224,8 @@ impl Scratch {
         kept.clone()
     }
 
-    /// A buffer that nobody holds. Queued launches may still use it: they run before any later one.
+    /// Returns a buffer without other handles. Queued launches may still use it, which is safe because launches run in
+    /// order.
     fn get(&mut self, words: usize, allocate: impl FnOnce() -> Words) -> Words {
         self.forget_if_stale_or_full();
         if let Some(free) = self.buffers.get(&words).into_iter().flatten().find(|buffer| buffer.0.can_mut()) {
@@ -236,7 +240,7 @@ impl Scratch {
     }
 }
 
-/// Values on the device for the `N` most recently used keys. They are made again after a fault, which may have struck an upload.
+/// An LRU cache of `N` device values. Entries are rebuilt after a fault, which may have hit their upload.
 #[derive(Debug)]
 pub(crate) struct Memo<K, V, const N: usize = 1>([Option<(K, u64, Arc<V>)>; N]);
 

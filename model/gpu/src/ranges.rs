@@ -1,12 +1,11 @@
-//! Which words of which slab are whose.
+//! First-fit free-list allocator for the slabs of the [`Arena`](crate::arena::Arena).
 //!
-//! Owns [`Ranges`], the accounting of the [`Arena`](crate::arena::Arena): pure, so that it is tested without a device. The
-//! invariant: a word is free or in exactly one range that was taken, and free neighbours are one range, so that what was
-//! given back whole can be taken whole again.
+//! It only does the bookkeeping, so it is tested without a device. Every word is either free or in exactly one
+//! allocated range. Adjacent free ranges are coalesced, so freed memory can be allocated whole again.
 
 use std::collections::BTreeMap;
 
-/// Ranges begin at multiples of so many words: 256 bytes, what devices want of the start of a binding, and whole lines.
+/// Alignment of ranges, in words. 256 bytes meet devices' binding alignment and are whole cache lines.
 pub(crate) const ALIGNED: u32 = 64;
 
 /// Words `at..at + words` of slab `slab`.
@@ -17,25 +16,25 @@ pub(crate) struct Range {
     pub(crate) words: u32,
 }
 
-/// Free words of each slab, by their start.
+/// Each slab's free list, mapping offset to length in words.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
     slabs: Vec<BTreeMap<u32, u32>>,
 }
 
 impl Ranges {
-    /// Adds a slab of `words` words, all free, and says which it is.
+    /// Adds a free slab of `words` words, and returns its index.
     pub(crate) fn add_slab(&mut self, words: u32) -> usize {
         self.slabs.push(BTreeMap::from([(0, words)]));
         self.slabs.len() - 1
     }
 
-    /// Words that are free, all together.
+    /// The total of free words.
     pub(crate) fn free(&self) -> u64 {
         self.slabs.iter().flat_map(BTreeMap::values).map(|words| u64::from(*words)).sum()
     }
 
-    /// Takes `words` words, where they fit first.
+    /// Allocates `words` words, first fit.
     pub(crate) fn take(&mut self, words: u32) -> Option<Range> {
         let words = words.max(1).checked_next_multiple_of(ALIGNED)?;
         self.slabs.iter_mut().enumerate().find_map(|(slab, free)| {
@@ -48,7 +47,7 @@ impl Ranges {
         })
     }
 
-    /// Takes back what [`take`](Self::take) gave.
+    /// Frees a range from [`take`](Self::take).
     pub(crate) fn give_back(&mut self, range: Range) {
         let free = &mut self.slabs[range.slab];
         let (mut at, mut words) = (range.at, range.words);
@@ -91,7 +90,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes and goes, no word is anyone's twice, and all of them are free in the end.
+        /// Under any sequence of allocations and frees, ranges never overlap and all memory is free at the end.
         #[test]
         fn words_are_conserved(moves in vec((1u32..400, 0usize..6), 1..80)) {
             let mut ranges = Ranges::default();

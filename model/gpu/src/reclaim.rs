@@ -42,8 +42,8 @@ fn cleaned(gpu: Gpu) -> Cleaned {
     all[index].1.clone()
 }
 
-/// Notes that the calling thread has dropped all of its buffers on `gpu`. It does not call the driver, because the process may
-/// already be exiting.
+/// Records that the calling thread has dropped all of its buffers on `gpu`. It does not call the driver, because the
+/// process may already be exiting.
 pub fn retire_this_thread(gpu: Gpu) {
     RETIRED.lock().unwrap_or_else(PoisonError::into_inner).push((gpu, StreamId::current()));
 }
@@ -53,7 +53,8 @@ pub fn reclaim(gpu: Gpu) {
     fn clean<R: Runtime>(mut client: ComputeClient<R>, stream: StreamId) {
         // SAFETY: the stream's thread has ended its work, and this client touches none of its buffers.
         unsafe { client.set_stream(stream) };
-        // The first wait ends the launches that still hold buffers. An error belongs to work that nobody waits for.
+        // The first sync finishes the launches that still hold buffers. Errors belong to abandoned work and are
+        // ignored.
         let _ = block_on(client.sync());
         client.memory_cleanup();
         let _ = block_on(client.sync());
@@ -77,7 +78,8 @@ pub fn reclaim(gpu: Gpu) {
     }
 }
 
-/// Has the calling thread continue a [reclaimed](reclaim) stream of `gpu`, if there is one, and unless it already uses a device.
+/// Switches the calling thread to a [reclaimed](reclaim) stream of `gpu`, if there is one and the thread has not used a
+/// device yet.
 pub fn reuse_stream(gpu: Gpu) {
     if !watch::has_started()
         && let Some(stream) = cleaned(gpu).lock().unwrap_or_else(PoisonError::into_inner).pop()

@@ -14,7 +14,7 @@ use crate::{
     queue::{Memo, Queue, Words, cubes},
 };
 
-/// One buffer of slots for each layer, all reserved when the pool is made.
+/// One buffer of slots per layer, allocated up front.
 #[derive(Debug)]
 pub(crate) struct StatePool {
     shape: StateShape,
@@ -51,7 +51,7 @@ impl StatePool {
         Self { shape, layers: (0..shape.layers).map(|_| queue.reserve(words)).collect(), tables: Memo::default() }
     }
 
-    /// Advances the state of `spans` in `layer`, and writes the gated, normed outputs to `out` in both forms.
+    /// Advances the state of `spans` in `layer`, and writes the gated, normed outputs to `out` as f32 and int8.
     pub(crate) fn advance<R: Runtime>(
         &mut self,
         queue: &Queue<R>,

@@ -1,8 +1,8 @@
-//! The tables by which kernels of products find matrices and rows, as `device::product` reads them.
+//! Builds the matrix descriptors and work plans that the matmul kernels read (see `device::product`).
 //!
-//! Owns [`Table`] (where matrices lie, and which launch computes each) and [`plan`] (which rows pass which expert). A launch
-//! takes all matrices of one form in the slabs that it can bind, so the experts of a layer are mostly one launch. How work
-//! is shared out changes no result. Pure.
+//! A [`Table`] gives each matrix's location and the launch that computes it, and a [`plan`] assigns rows to experts.
+//! One launch covers all matrices of one form in as many slabs as it can bind, so a layer's experts usually need a
+//! single launch. The division of work changes no result. Nothing here touches the device.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use crate::{
     matrix::{Form, GpuMatrix, MatrixPart},
 };
 
-/// What is added to a matrix's outputs.
+/// The source of a matrix's bias.
 #[derive(Clone, Copy)]
 pub(crate) enum Bias<'a> {
     None,
@@ -30,14 +30,14 @@ pub(crate) enum Bias<'a> {
 pub(crate) struct Entry<'a> {
     pub(crate) matrix: &'a GpuMatrix,
     pub(crate) bias: Bias<'a>,
-    /// Where its outputs begin, in multiples of the product's stride.
+    /// Offset of its outputs, in multiples of the matmul's stride.
     pub(crate) offset: usize,
-    /// Its rows are the matrices of so many heads, each with an input of its own.
+    /// The number of per-head matrices stacked in its rows. Each reads its own input.
     pub(crate) heads: usize,
 }
 
 impl Entry<'_> {
-    /// Its rows, cut at the ends of parts and of heads, each range with its part and its head.
+    /// Splits the rows at part and head boundaries, and yields each range with its part and head.
     fn pieces(&self) -> impl Iterator<Item = (&MatrixPart, usize, Range<usize>)> {
         let Self { matrix, heads, .. } = *self;
         assert!(matrix.rows.is_multiple_of(heads) && (heads == 1 || !matches!(matrix.form, Form::Sliced { .. })));
@@ -50,20 +50,20 @@ impl Entry<'_> {
     }
 }
 
-/// One launch of a product.
+/// One kernel launch of a matmul.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Launch {
     pub(crate) form: Form,
     pub(crate) slabs: Vec<usize>,
-    /// Of its largest part.
+    /// The output count of its largest part.
     pub(crate) outputs: usize,
 }
 
-/// The matrices of one product. Its words are on the host at first, then on the device.
+/// The descriptors of one matmul's matrices. `W` is a host vector before upload and a device buffer after it.
 #[derive(Debug)]
 pub(crate) struct Table<W> {
     pub(crate) words: W,
-    /// Entries of each expert.
+    /// Entries per expert.
     pub(crate) parts: usize,
     pub(crate) launches: Vec<Launch>,
 }
@@ -75,7 +75,7 @@ impl<W> Table<W> {
 }
 
 impl Table<Vec<u32>> {
-    /// Of `experts`, each with its matrices or with none. A launch binds at most `slabs_max` slabs.
+    /// Builds the table of `experts`. An absent expert has no entries. A launch binds at most `slabs_max` slabs.
     pub(crate) fn new(experts: &[Vec<Entry<'_>>], slabs_max: usize) -> Self {
         let parts = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.pieces().count()).sum::<usize>();
         let parts = experts.iter().map(parts).max().unwrap_or(0).max(1);
@@ -122,15 +122,15 @@ impl Table<Vec<u32>> {
         Self { words, parts, launches }
     }
 
-    /// The same table with its words elsewhere.
+    /// The same table with `words` as its storage.
     pub(crate) fn at<W>(self, words: W) -> Table<W> {
         Table { words, parts: self.parts, launches: self.launches }
     }
 }
 
-/// The launch for matrices of a form in a slab, and the slab's place among those that it binds.
+/// Assigns a matrix to a launch. Returns the launch index, and the slab's index among that launch's bindings.
 fn bind(launches: &mut Vec<Launch>, form: Form, slab: usize, slabs_max: usize) -> (usize, usize) {
-    // Only the last launch of a form has room left.
+    // Only the last launch of a form can have free bindings.
     for (index, launch) in launches.iter_mut().enumerate().filter(|(_, launch)| launch.form == form) {
         if !launch.slabs.contains(&slab) && launch.slabs.len() < slabs_max {
             launch.slabs.push(slab);
@@ -143,8 +143,8 @@ fn bind(launches: &mut Vec<Launch>, form: Form, slab: usize, slabs_max: usize) -
     (launches.len() - 1, 0)
 }
 
-/// For each pair, given as its row and its expert's width: the row, and where its hidden values begin. Then the hidden values of
-/// all pairs.
+/// Encodes (row, expert) pairs, each given as its row and its expert's width. Returns each pair's row and hidden-value
+/// offset, and the total number of hidden values.
 pub(crate) fn pairs(pairs: impl Iterator<Item = (u32, usize)>) -> (Vec<u32>, usize) {
     let (mut words, mut hidden) = (Vec::new(), 0);
     for (row, width) in pairs {
@@ -154,7 +154,7 @@ pub(crate) fn pairs(pairs: impl Iterator<Item = (u32, usize)>) -> (Vec<u32>, usi
     (words, hidden.max(GROUP))
 }
 
-/// The plan of pairs that are sorted by expert already; `counts` says how many each expert has.
+/// Builds the plan for pairs that are already sorted by expert. `counts` has the number of pairs of each expert.
 pub(crate) fn plan(counts: impl Iterator<Item = usize>, unit_rows: usize) -> Vec<u32> {
     let (mut words, mut first) = (Vec::new(), 0);
     for (count, expert) in counts.zip(0..) {
@@ -170,7 +170,7 @@ pub(crate) fn plan(counts: impl Iterator<Item = usize>, unit_rows: usize) -> Vec
     words
 }
 
-/// Words of a unit of a plan.
+/// Words per unit of a plan.
 pub(crate) fn unit_words(unit_rows: usize) -> usize {
     if unit_rows == 1 { 1 } else { UNIT_HEAD + unit_rows }
 }

@@ -1,8 +1,7 @@
-//! wgpu's devices, which are Metal's on macOS and Vulkan's elsewhere: which there are, and one of them opened.
+//! Lists and opens wgpu devices, through Metal on macOS and Vulkan elsewhere.
 //!
-//! Owns the probe and [`open`]. Devices are numbered as the driver lists them. Where there is no loader or no driver the
-//! list is empty, which is an error that says what to install. A device is opened once in a process and then shared, since a
-//! driver's memory and its compiled kernels belong to it.
+//! Devices are numbered in the driver's order. Without a loader or driver the list is empty, and the error says what to
+//! install. A device is opened once per process and then shared, because its memory and compiled kernels belong to it.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +36,7 @@ const NO_DRIVER: &str = if USES_METAL {
 #[derive(Clone, Debug)]
 pub struct Opened {
     pub device: WgpuDevice,
-    /// As the driver calls it.
+    /// The driver's name for the device.
     pub name: String,
     pub(crate) number: usize,
     pub(crate) lost: Lost,
@@ -52,7 +51,7 @@ fn adapters() -> (Instance, Vec<Adapter>) {
     (instance, adapters)
 }
 
-/// Adapter `number` of `found`, or what is wrong, in words.
+/// Checks that adapter `number` is among the `found` ones. The error is a message for the user.
 fn pick(found: usize, number: usize) -> Result<(), String> {
     match found {
         0 => Err(NO_DRIVER.into()),
@@ -61,7 +60,7 @@ fn pick(found: usize, number: usize) -> Result<(), String> {
     }
 }
 
-/// Every device, software ones included. The drivers are asked once.
+/// Every device, including software ones. The drivers are queried once.
 fn listed() -> &'static [GpuInfo] {
     static LISTED: OnceLock<Vec<GpuInfo>> = OnceLock::new();
     let describe = |adapter: &Adapter| {
@@ -88,19 +87,19 @@ pub fn describe(number: usize) -> Result<GpuInfo, String> {
     probe(number).map(|()| listed()[number].clone())
 }
 
-/// The memory of a device now; all of it counts as free if its driver reports no budget.
+/// A device's current memory. All of it counts as free if the driver reports no budget.
 pub fn memory(number: usize) -> Option<DeviceMemory> {
     let name = &listed().get(number)?.name;
     budget::memory(name, listed()[..number].iter().filter(|other| other.name == *name).count())
 }
 
-/// Of devices of these kinds the one to use unasked: a discrete GPU before an integrated one, never anything else.
+/// The default device: the first discrete GPU, else the first integrated one, and never any other kind.
 fn best(kinds: impl Iterator<Item = GpuKind>) -> Option<usize> {
     kinds.zip(0..).filter(|(kind, _)| *kind <= GpuKind::Integrated).min().map(|(_, number)| number)
 }
 
-/// Whether this machine may have a GPU at all. Asking the drivers of one that has none would load a software renderer,
-/// compiler included, into a process that is not going to use it.
+/// Whether this machine may have a GPU at all. Without one, querying the drivers would needlessly load a software
+/// renderer and its compiler into the process.
 fn may_have_gpu() -> bool {
     let nodes = |dir: &str, prefix: &str| {
         let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
@@ -126,12 +125,12 @@ pub fn gpus() -> Result<Vec<GpuInfo>, Unavailable> {
     }
 }
 
-/// The number of a real GPU.
+/// The number of the default GPU, if there is a real one.
 pub fn gpu() -> Option<usize> {
     best(gpus().ok()?.iter().map(|device| device.kind))
 }
 
-/// Opens device `number`, or gives the one that is open.
+/// Opens device `number`, or returns it if it is already open.
 pub fn open(number: usize) -> Result<Opened, String> {
     static OPEN: Mutex<BTreeMap<usize, Opened>> = Mutex::new(BTreeMap::new());
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -162,7 +161,8 @@ pub fn open(number: usize) -> Result<Opened, String> {
     Ok(opened)
 }
 
-/// What a test needs from Vulkan, or `None` to skip the test. With `COEL_REQUIRE_VULKAN`, as in CI, the test fails instead.
+/// Unwraps a Vulkan resource that a test needs, or returns `None` to skip the test. With `COEL_REQUIRE_VULKAN`, as in
+/// CI, the test fails instead.
 #[cfg(test)]
 pub(crate) fn or_skip<T>(needed: Result<T, String>) -> Option<T> {
     let is_required = std::env::var_os("COEL_REQUIRE_VULKAN").is_some();

@@ -1,4 +1,4 @@
-//! Notices that work on a device has failed, including the failures that CubeCL does not report.
+//! Detects failed device work, including failures that CubeCL does not report.
 
 use std::{
     cell::Cell,
@@ -18,12 +18,12 @@ use std::{
 use coel_kernels::fault::DeviceFault;
 use cubecl::{Runtime, client::ComputeClient, stream_id::StreamId};
 
-/// Why the driver has given a device up, once it has.
+/// The driver's reason for losing a device, set once that happens.
 pub(crate) type Lost = Arc<OnceLock<String>>;
 
 /// Faults in this process so far.
 pub(crate) static FAULTS: AtomicU64 = AtomicU64::new(0);
-/// The first panic of a device's thread that has not been reported, by the thread whose work it struck.
+/// The first unreported panic on a device thread, keyed by the stream whose work it hit.
 static PANICS: LazyLock<Mutex<HashMap<StreamId, String>>> = LazyLock::new(Mutex::default);
 
 thread_local!(static HAS_STARTED: Cell<bool> = const { Cell::new(false) });
@@ -49,8 +49,8 @@ pub fn wait<T, E: Display>(work: impl Future<Output = Result<T, E>>) -> Result<T
     block_on(work, &Lost::default())
 }
 
-/// CubeCL runs a device's work on a thread of its own. Where an allocation fails there, it panics, catches the panic, and skips
-/// the launches that need the memory; later kernels then read stale values, and no error is left. So we note those panics.
+/// Records panics on CubeCL's device thread. When an allocation fails there, CubeCL panics, catches the panic and skips
+/// the launches that need the memory. Later kernels would then read stale values without any error.
 fn watch_this_thread() {
     thread_local!(static WATCHED: Cell<bool> = const { Cell::new(false) });
     static HOOK: Once = Once::new();
@@ -67,7 +67,7 @@ fn watch_this_thread() {
     });
 }
 
-/// Waits for the device, or until it is `lost`: what waits for a lost Vulkan device is never woken.
+/// Blocks on `work`, or until the device is `lost`. A future on a lost Vulkan device is never woken.
 pub(crate) fn block_on<T, E: Display>(work: impl Future<Output = Result<T, E>>, lost: &Lost) -> Result<T, String> {
     struct Unpark(Thread);
     impl Wake for Unpark {
@@ -85,7 +85,7 @@ pub(crate) fn block_on<T, E: Display>(work: impl Future<Output = Result<T, E>>, 
     }
 }
 
-/// The result of a call that waits for the device's thread, unless it or any work before it has failed.
+/// Runs a call that waits for the device thread. Fails if the call or any earlier work has failed.
 pub fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
     let result = panic::catch_unwind(AssertUnwindSafe(call));
     let earlier = PANICS.lock().unwrap_or_else(PoisonError::into_inner).remove(&StreamId::current());
@@ -97,7 +97,7 @@ pub fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, 
     };
     FAULTS.fetch_add(1, Ordering::Relaxed);
     tracing::debug!(why, "work on the GPU failed");
-    // Drivers add backtraces and whole sources.
+    // Truncate, because drivers append backtraces and whole kernel sources.
     Err(why.split_whitespace().take_while(|word| !word.starts_with("Backtrace")).take(40).collect::<Vec<_>>().join(" "))
 }
 

@@ -10,7 +10,7 @@ use super::{
     system::{alias, set_variable},
 };
 
-/// Has cudarc load `nvrtc`, and checks that it did.
+/// Makes cudarc load `nvrtc`, and checks that it did.
 pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), String> {
     let aliased = alias(NAMES.nvrtc, &nvrtc.path);
     // SAFETY: NVRTC's initializers have no preconditions, and the symbol is only compared.
@@ -25,7 +25,7 @@ pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), String> {
     Err(aliased.err().unwrap_or_else(|| format!("another {} is already loaded", NAMES.nvrtc)))
 }
 
-/// Has CubeCL include the headers under `root`.
+/// Makes CubeCL include the headers under `root`.
 pub(super) fn headers(root: &Path) {
     if cubecl::cuda::install::cuda_path().as_deref() != Some(root) {
         set_variable("CUDA_PATH", root);

@@ -1,4 +1,4 @@
-//! What coel keeps in the user's cache folder for CUDA: compiled kernels, repaired headers, and on Windows a copy of NVRTC.
+//! CUDA files in the user's cache folder: compiled kernels, repaired headers, and on Windows a copy of NVRTC.
 
 use std::{
     fs,

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable, has_nvidia_gpu};
 
-/// Starts the driver, and counts its devices; there is at least one.
+/// Initializes the driver and returns its device count, which is at least one.
 pub(super) fn device_count() -> Result<usize, Unavailable> {
     static COUNT: OnceLock<Result<usize, Unavailable>> = OnceLock::new();
     let count = || {
@@ -77,7 +77,7 @@ impl Card {
         Ok(self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED)? != 0)
     }
 
-    /// What a compiler has to support.
+    /// The driver version and architecture that a compiler must support.
     pub(super) fn target(self) -> Result<Target, String> {
         let major = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
         let minor = self.attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;

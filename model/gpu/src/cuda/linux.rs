@@ -1,4 +1,4 @@
-//! What selecting an NVRTC needs from the dynamic loader and the environment on Linux.
+//! Linux dynamic loader and environment support for selecting an NVRTC.
 
 use std::{
     env,

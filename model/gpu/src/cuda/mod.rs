@@ -1,4 +1,4 @@
-//! CUDA devices: which there are, whether kernels can be compiled for them, and where compiled kernels are cached.
+//! CUDA device discovery, compiler selection and the on-disk kernel cache.
 //!
 //! [`probe`] must pass before any other CUDA code runs, because CubeCL panics if the driver, NVRTC or the headers are missing.
 //! Any call here can block for as long as the driver does.
@@ -58,11 +58,11 @@ pub fn probe(device: usize) -> Result<(), String> {
 
 /// The version and path of the NVRTC that a [`probe`] has selected, and its headers.
 pub fn compiler() -> Option<String> {
-    // The lock is taken for long only by a probe, which may hang.
+    // Only a probe holds the lock for long, and it may hang.
     TOOLCHAIN.try_lock().ok()?.as_ref().map(Toolchain::to_string)
 }
 
-/// The memory of a device now. This creates the device's context if the process has none, so `free` excludes it.
+/// A device's current memory. This creates the device's context if the process has none, so `free` excludes it.
 pub fn memory(device: usize) -> Option<DeviceMemory> {
     Card::get(device).and_then(Card::memory).ok()
 }
@@ -78,8 +78,8 @@ pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// A folder in the user's cache that can be written. CubeCL finds a kernel by its name alone, so the folder's name covers the
-/// rest: device, driver, compiler and source.
+/// A writable folder in the user's cache. CubeCL keys kernels by name alone, so the folder name hashes the device,
+/// driver, compiler and source.
 fn cache_folder(device: usize) -> Option<PathBuf> {
     probe(device).ok()?;
     let compiler = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.to_string();

@@ -1,4 +1,4 @@
-//! One installed copy of NVRTC, loaded so that it can be questioned and tried before cudarc commits to it.
+//! An installed NVRTC, loaded so that it can be queried and tested before cudarc commits to it.
 
 use std::{
     ffi::{CStr, CString, c_char, c_int, c_void},

@@ -1,4 +1,4 @@
-//! Which NVRTC works with which driver and GPU, and what to install otherwise. Pure.
+//! Compatibility rules between NVRTC, driver and GPU, with installation advice.
 //!
 //! CubeCL hands the driver PTX, not machine code. A driver rejects the PTX of any newer toolkit, even within one major version,
 //! so NVIDIA's minor version compatibility does not apply.
@@ -38,7 +38,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Why NVRTC `version` cannot be used, as a predicate of a sentence. `architectures` is empty if NVRTC does not list them.
+    /// The reason that NVRTC `version` is unusable, phrased to follow its name. `architectures` is empty if NVRTC does
+    /// not list them.
     pub(super) fn objection(self, version: Version, architectures: &[u32]) -> Option<String> {
         let Self { driver, architecture } = self;
         let is_dropped = version > LAST_BEFORE_13 && architecture < TURING;
@@ -57,7 +58,7 @@ impl Target {
         if self.architecture < TURING { newest.min(LAST_BEFORE_13) } else { newest }
     }
 
-    /// How to get an NVRTC that can be used.
+    /// Instructions for installing a usable NVRTC.
     pub(super) fn advice(self) -> String {
         let best = self.best();
         format!("install NVRTC {best} and its headers ({})", packages(best, &["nvrtc", "runtime"]))
@@ -74,7 +75,7 @@ pub(super) fn names_missing_file(error: &str) -> bool {
     error.contains("not open source file")
 }
 
-/// How to get the headers for an NVRTC.
+/// Instructions for installing the headers of an NVRTC.
 pub(super) fn header_advice(version: Version) -> String {
     let packages = packages(version, &["runtime"]);
     format!("install the headers ({packages}), or set CUDA_PATH to the folder that has include/cuda_runtime.h")

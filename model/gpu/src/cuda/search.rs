@@ -1,4 +1,4 @@
-//! Where NVRTC and the CUDA headers may be installed. This reads folders, and loads nothing.
+//! Finds installed NVRTC libraries and CUDA headers. It only reads folders and loads no library.
 
 use std::{
     cmp::Reverse,
@@ -13,18 +13,19 @@ use super::rules::Version;
 /// Every generated kernel includes this header.
 pub(super) const HEADER: &str = "include/cuda_runtime.h";
 
-/// What a system calls NVIDIA's libraries, and where it keeps them.
+/// Platform-specific names and locations of NVIDIA's libraries.
 pub(super) struct Names {
     pub(super) driver: &'static str,
     /// The name that cudarc tries first.
     pub(super) nvrtc: &'static str,
-    /// Lists the dynamic loader's folders.
+    /// The environment variable with the dynamic loader's search path.
     pub(super) path_variable: &'static str,
-    /// How the names of NVRTC's files start.
+    /// The prefix of NVRTC's file names.
     prefix: &'static str,
-    /// For the dynamic loader to resolve. Not `nvrtc`: opening that name would decide which library cudarc gets.
+    /// Sonames for the dynamic loader to resolve. `nvrtc` is excluded, because opening that name would decide which
+    /// library cudarc gets.
     sonames: &'static [&'static str],
-    /// Where a toolkit or a wheel has its libraries.
+    /// Library subfolders of a toolkit or wheel.
     folders: &'static [&'static str],
 }
 
@@ -75,7 +76,7 @@ impl Places {
         Self { cuda_path: variable("CUDA_PATH"), library_path, roots }
     }
 
-    /// What to pass to the dynamic loader: paths of files that exist, and sonames that may.
+    /// NVRTC candidates for the dynamic loader: paths of existing files, and sonames that may resolve.
     pub(super) fn libraries(&self, names: &Names) -> Vec<PathBuf> {
         let in_folder = |folder: &Path| {
             let files = newest_first(folder, names.prefix).into_iter();
@@ -123,7 +124,7 @@ fn roots(system: &Path, environments: Vec<PathBuf>) -> Vec<PathBuf> {
     roots
 }
 
-/// The same on Windows.
+/// [`roots`] for Windows.
 fn windows_roots(program_files: Option<PathBuf>, environments: Vec<PathBuf>) -> Vec<PathBuf> {
     let toolkits = program_files.map(|folder| newest_first(&folder.join("NVIDIA GPU Computing Toolkit/CUDA"), "v"));
     let mut roots = toolkits.unwrap_or_default();
@@ -136,7 +137,7 @@ fn windows_roots(program_files: Option<PathBuf>, environments: Vec<PathBuf>) -> 
     roots
 }
 
-/// Where NVIDIA's wheels go in a folder of Python packages.
+/// The folders of NVIDIA's wheels under a Python package folder.
 fn wheels(packages: &Path) -> [PathBuf; 3] {
     ["cu13", "cuda_nvrtc", "cuda_runtime"].map(|wheel| packages.join("nvidia").join(wheel))
 }

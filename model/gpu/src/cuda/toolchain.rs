@@ -97,7 +97,7 @@ fn suits(nvrtc: &Nvrtc, target: Target) -> Result<(), String> {
     }
 }
 
-/// Why an NVRTC that suits the device compiles nothing.
+/// The reason that an NVRTC which suits the device fails the test compilation.
 struct Refusal {
     why: String,
     /// Installing headers would help. Otherwise NVRTC itself is at fault.

@@ -1,4 +1,4 @@
-//! What selecting an NVRTC needs from the Windows loader and environment.
+//! Windows loader and environment support for selecting an NVRTC.
 
 use std::{
     env,

@@ -1,4 +1,4 @@
-//! From projections to attention: queries and keys are normed, clipped and rotated, keys and values are stored.
+//! Prepares projections for attention: normalizes, clips and rotates queries and keys, and stores keys and values.
 
 use cubecl::prelude::*;
 
@@ -8,21 +8,21 @@ use super::{
     numbers::f32_to_half,
 };
 
-/// Threads of a cube, which takes one head of a row.
+/// Threads per cube. A cube handles one head of one row.
 pub const THREADS: usize = 64;
 
-/// Queries or keys, as they were projected.
+/// Projected queries or keys, before the norm and rotation.
 #[derive(CubeLaunch, CubeType)]
 pub struct Projected {
     /// `[n, heads, dim]`
     pub values: Array<f32>,
-    /// The weight of their norm, which takes runs of `run` values: a head, or a row.
+    /// The norm's weights. It normalizes chunks of `run` values: a head or a row.
     pub norm: Array<f32>,
     pub run: u32,
     pub heads: u32,
 }
 
-/// Word `word` of a row of `dim` values.
+/// Encodes word `word` of a cache row of `dim` values at precision `kind`.
 #[cube]
 pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[comptime] dim: usize) -> u32 {
     let mut bits = 0u32;
@@ -61,13 +61,13 @@ pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[
     bits
 }
 
-/// `x` within `-limit..=limit`; a negative limit is none.
+/// Clamps `x` to `-limit..=limit`. A negative limit disables clamping.
 #[cube]
 fn clipped(x: f32, limit: f32) -> f32 {
     select(limit < 0.0f32, x, clamp(x, -limit, limit))
 }
 
-/// This cube's head of `x`, normed, clipped and rotated, to `head`.
+/// Writes this cube's head of `x` to `head`, normed, clipped and rotated.
 #[cube]
 fn rotate(
     x: &Projected,
@@ -114,8 +114,8 @@ fn turn(head: &mut SharedMemory<f32>, from: usize, half: usize, cos: &Array<f32>
     sync_cube();
 }
 
-/// For each head (`CUBE_POS_X`) and row (`CUBE_POS_Y`): its query to `queries`, its key and value to the last position that the
-/// row sees. `cos` and `sin` are `[n, half]`, and the first `2 * half` values of a head are rotated.
+/// For each head (`CUBE_POS_X`) and row (`CUBE_POS_Y`), writes the query to `queries` and stores the key and value at
+/// the row's position. `cos` and `sin` are `[n, half]`, and the first `2 * half` values of a head are rotated.
 #[cube(launch_unchecked)]
 pub fn append(
     q: &Projected,
@@ -159,8 +159,8 @@ pub fn append(
     }
 }
 
-/// For each row (`CUBE_POS_Y`): the query of head `CUBE_POS_X` to `queries`, as its `absorbed` part and then its rotated one. One
-/// more cube stores the row's `compressed` vector, normed, and its rotated key.
+/// For each row (`CUBE_POS_Y`), writes the query of head `CUBE_POS_X` to `queries`: its `absorbed` part, then its
+/// rotated part. One extra cube stores the row's normed `compressed` vector and its rotated key.
 #[cube(launch_unchecked)]
 pub fn append_latent(
     absorbed: &Array<f32>,

@@ -1,14 +1,15 @@
-//! Causal attention over a paged cache: the arithmetic of `kernels::attention`, cut into runs of positions.
+//! Split-KV causal attention over a paged cache, with the arithmetic of the CPU kernels.
 //!
-//! Keys and values of a layer lie apart, each `[pages, kv_heads, page_tokens, row]`, a row being the words of a head as
-//! `kernels::kv` stores it. Runs of [`RUN`] positions, counted from a session's first, are computed by cubes of their own and put
-//! together in ascending order by [`combine`]: so many cubes work on one row of a long session, and what a row's sum is made
-//! of depends on its position alone. In a layer with a sliding window a row's first run begins where its window does, and
-//! no cube computes the runs before it. In sparse attention, runs count the entries of a row's list instead: see [`View`].
+//! A layer's keys and values are separate buffers, each `[pages, kv_heads, page_tokens, row]`, where a row is one head
+//! in the format of `coel_kernels::kv`. A session's positions are split from its start into *runs* of [`RUN`]. Each run
+//! is computed by its own cube, and [`combine`] merges them in ascending order. Many cubes can thus work on one row of
+//! a long session, and the summation order depends only on the row's position. With a sliding window, a row's first run
+//! starts at the window, and earlier runs are skipped. In sparse attention, runs count the entries of a row's list
+//! instead: see [`View`].
 //!
-//! A cube reads its run once for [`QUERIES`] queries: neighbouring rows of a prompt, and heads that share their keys. Large
-//! heads pass through shared memory in pieces, which changes no sum. A latent cache has no values: the first `value_dim`
-//! elements of its keys stand in for them.
+//! A cube reads its run once for [`QUERIES`] queries: adjacent rows of a prompt, and heads that share a KV head. Large
+//! heads pass through shared memory in pieces, which changes no sum. A latent cache has no values, so the first
+//! `value_dim` elements of its keys are used instead.
 
 use cubecl::prelude::*;
 
@@ -18,33 +19,34 @@ use super::{
     quantize::{self, emit},
 };
 
-/// Positions of a run, and threads of a cube.
+/// Positions per run, and threads per cube.
 pub const RUN: usize = 256;
-/// Queries of a cube, and most rows of a tile.
+/// Queries per cube, and the most rows in a tile.
 pub const QUERIES: usize = 8;
 const LANES: usize = 16;
-/// Threads of a query while scores are computed.
+/// Threads per query while scores are computed.
 const SHARE: usize = RUN / QUERIES;
-/// Most values of a head in shared memory at a time: for all queries and [`SHARE`] positions, and with the rest, less than the
-/// 32 KiB that devices have.
+/// The most values of a head in shared memory at a time. With all queries, [`SHARE`] positions and the other arrays,
+/// this stays below the devices' 32 KiB.
 const PIECE: usize = 128;
 
-/// What a word of a row holds: one of F32, two of F16, four of Q8 behind a first word with their scale.
+/// Cache precisions. A word holds one F32, two F16 or four Q8 values, and a Q8 row starts with its scale.
 pub const F32: u32 = 0;
 pub const F16: u32 = 1;
 pub const Q8: u32 = 2;
 
-/// Where the rows of a batch have their keys and values.
+/// A batch's page table and the cache's dimensions.
 #[derive(CubeLaunch, CubeType)]
 pub struct Pages {
-    /// For each row how many positions it sees (itself the last), and where in this table the pages of its session are.
+    /// For each row, its visible position count (including its own) and the offset of its session's page list in this
+    /// array.
     pub spans: Array<u32>,
     pub kv_heads: u32,
     pub page_tokens: u32,
     pub row_words: u32,
 }
 
-/// Where `position` of a row's session lies in a cache, in words.
+/// The cache offset of `head` at `position` of a row's session, in words.
 #[cube]
 pub fn place(pages: &Pages, row: usize, position: usize, head: usize) -> usize {
     let tokens = pages.page_tokens as usize;
@@ -62,7 +64,7 @@ pub struct View {
     pub ratio: u32,
     pub group_rows: u32,
     pub groups_max: u32,
-    /// Where this cache's runs begin among the parts of a head.
+    /// The index of this cache's first run among a head's partial results.
     pub first_part: u32,
 }
 
@@ -73,7 +75,7 @@ fn extent(view: &View, seen: u32) -> (usize, usize) {
     ((end - min(end, view.window)) as usize, end as usize)
 }
 
-/// What a row sees of the run that begins at entry `origin`, counted from there.
+/// The range of a row's visible entries in the run that starts at `origin`, relative to `origin`.
 #[cube]
 fn visible(pages: &Pages, row: usize, origin: usize, view: &View) -> (usize, usize) {
     let (first, end) = extent(view, pages.spans[2usize * row]);
@@ -87,7 +89,8 @@ fn first_run(pages: &Pages, row: usize, view: &View) -> usize {
     first / RUN
 }
 
-/// The stored row that `entry` of a row's list stands for. After a failed launch `chosen` is any bits, which must not lead out of the cache.
+/// The stored row for `entry` of a row's list. The result is clamped to the cache, because `chosen` may hold garbage
+/// after a failed launch.
 #[cube]
 fn listed_position(pages: &Pages, row: usize, entry: u32, view: &View, chosen: &Array<u32>) -> usize {
     let (groups, slot) = (pages.spans[2usize * row] / view.ratio, entry / view.group_rows);
@@ -102,8 +105,8 @@ fn first_row(tiles: &Array<u32>, tile: usize, #[comptime] listed: bool) -> usize
     if comptime!(listed) { tile } else { tiles[tile] as usize }
 }
 
-/// Widens the `piece` values from `offset` on of `count` stored rows, at `places` from `first` on, to `held [count, piece + 1]`.
-/// What would be beyond a row's `dim` values means nothing.
+/// Converts `piece` values from `offset` on of `count` stored rows to f32, into `held [count, piece + 1]`. The rows'
+/// offsets are `places[first..]`. Values beyond a row's `dim` are undefined.
 #[cube]
 fn widen(
     cache: &Array<u32>,
@@ -118,7 +121,7 @@ fn widen(
 ) {
     let per_word = comptime!(1usize << kind);
     let words = comptime!(piece.div_ceil(per_word));
-    // All loads of a thread are on their way before the first is used.
+    // Issue a thread's loads together, before the first is used.
     let together = comptime!((SHARE * words).div_ceil(RUN).min(8));
     let mut next = UNIT_POS as usize;
     while next < count * words {
@@ -189,7 +192,7 @@ fn add_products(
     }
 }
 
-/// The fixed tree over sixteen partial `sums`.
+/// Reduces sixteen partial `sums` in the fixed tree order.
 #[cube]
 fn total(sums: &mut Array<f32>) -> f32 {
     #[unroll]
@@ -202,11 +205,12 @@ fn total(sums: &mut Array<f32>) -> f32 {
     sums[0usize]
 }
 
-/// For each run (`CUBE_POS_X`, from the first that is seen) and tile (`CUBE_POS_Z`, from `first_tile` on): the values mixed by the
-/// exponentials of scores, unscaled, then the highest score and the sum of exponentials, to `parts [rows, heads, runs, value_dim + 2]`.
+/// Computes partial attention for each run (`CUBE_POS_X`, from the first visible one) and tile (`CUBE_POS_Z`, from
+/// `first_tile` on). `parts [rows, heads, runs, value_dim + 2]` receives the unnormalized weighted sum of values, the
+/// highest score, and the sum of exponentials.
 ///
-/// `tiles` has the first row of each tile, and the end of the last. `CUBE_POS_Y` counts the heads of keys, and within one the
-/// tile's queries in eights. If `listed`, each row is a tile, and `tiles` has the rows' chosen groups instead.
+/// `tiles` has the first row of each tile, and the end of the last. `CUBE_POS_Y` counts KV heads, and within each the
+/// tile's queries in groups of eight. If `listed`, each row is a tile, and `tiles` has the rows' chosen groups instead.
 #[cube(launch_unchecked)]
 pub fn run(
     q: &Array<f32>,
@@ -226,7 +230,7 @@ pub fn run(
     #[comptime] value_dim: usize,
 ) {
     let piece = comptime!(dim.min(PIECE));
-    // Where the last piece of a key begins.
+    // The offset of a key's last piece.
     let last = comptime!((dim - 1) / piece * piece);
     let outputs = comptime!((QUERIES * piece).div_ceil(RUN));
     let heads = heads as usize;
@@ -234,7 +238,7 @@ pub fn run(
     let eights = (CUBE_COUNT_Y / pages.kv_heads) as usize;
     let kv_head = CUBE_POS_Y as usize / eights;
     let tile = (first_tile + CUBE_POS_Z) as usize;
-    // Queries of this head of keys count row by row.
+    // This KV head's queries are numbered row by row.
     let end_query = first_row(tiles, tile + 1usize, listed) * group;
     let first_query = min(first_row(tiles, tile, listed) * group + CUBE_POS_Y as usize % eights * QUERIES, end_query);
     let count = min(end_query - first_query, QUERIES);
@@ -248,7 +252,7 @@ pub fn run(
         let mut places = SharedMemory::<u32>::new(RUN);
         let mut weights = SharedMemory::<f32>::new(QUERIES * RUN);
         let mut lanes = SharedMemory::<f32>::new(RUN);
-        // For each query: the positions that it sees, and where its part goes.
+        // For each query: its visible range, and the offset of its partial result.
         let mut bounds = SharedMemory::<u32>::new(3 * QUERIES);
         let thread = UNIT_POS as usize;
         let (query, lane) = (thread / SHARE, thread % SHARE);
@@ -332,7 +336,7 @@ pub fn run(
             parts[part + value_dim + 1usize] = tree(&lanes, thread);
         }
 
-        // From here on a thread has some values of the outputs.
+        // From here on, each thread owns some of the output values.
         let mine = turns(count * piece);
         for index in 0..comptime!(value_dim.div_ceil(piece)) {
             let offset = index * piece;
@@ -373,15 +377,15 @@ pub fn run(
     }
 }
 
-/// Where the parts of one view begin among those of a head, and where they end.
+/// The range of one view's partial results among those of a head.
 #[cube]
 fn parts_of(view: &View, seen: u32) -> (usize, usize) {
     let (first, end) = extent(view, seen);
     (view.first_part as usize, view.first_part as usize + (end + (RUN - 1)) / RUN - first / RUN)
 }
 
-/// Puts the runs of the rows `first..end` together, in ascending order, and quantizes them: a thread for each value. If
-/// `has_sinks`, each head's softmax has one more logit, without a value.
+/// Merges the runs of rows `first..end` in ascending order and quantizes the result, with one thread per value. If
+/// `has_sinks`, each head's softmax has one extra logit without a value.
 #[cube(launch_unchecked)]
 pub fn combine(
     parts: &Array<f32>,

@@ -1,4 +1,4 @@
-//! Decodes ggml's block types, in the layout of their file, to what integer instructions multiply.
+//! Decodes ggml's block types from their file layout into operands for integer instructions.
 //!
 //! A group of 32 columns becomes signed bytes, its *levels*, and constants for up to three *terms*. Each term is an exact dot
 //! product with the inputs, which [`accumulate`](super::sliced::accumulate) scales and adds:
@@ -47,7 +47,7 @@ pub const OFFSET: usize = 3;
 /// Four levels of one.
 pub const ONES: u32 = 0x0101_0101;
 
-/// Where one thread finds its group in every span of an output.
+/// The location of one thread's group within each span of an output.
 #[derive(CubeType)]
 pub struct Layout {
     pub span_bytes: usize,

@@ -14,14 +14,14 @@ use super::{
 
 /// Threads of a cube of [`convolve`] and of [`delta_rule`].
 pub const THREADS: usize = 64;
-/// Words of a row's entry: its position in its span, where the slot to read begins, and where the slot to write begins if it
-/// is the span's last row. [`NONE`] stands for no slot.
+/// Words per row entry: the row's position in its span, the offset of the slot to read, and the offset of the slot to
+/// write if it is the span's last row. [`NONE`] means no slot.
 pub const ROW_WORDS: usize = 3;
-/// Words of a span's entry: its first row, and its last.
+/// Words per span entry: its first and last row.
 pub const SPAN_WORDS: usize = 2;
 const L2_EPS: f32 = coel_kernels::recurrent::L2_EPS;
 
-/// What decides how much of each value head's state a token keeps and overwrites.
+/// The inputs of each value head's decay and update gates.
 #[derive(CubeLaunch, CubeType)]
 pub struct Rates {
     /// The projections, `[n, value_heads]`.
@@ -68,8 +68,8 @@ pub fn convolve(
 
 /// The delta rule over span `CUBE_POS_Z` in value head `CUBE_POS_Y`. `x` is the output of [`convolve`].
 ///
-/// Columns of a head's matrix do not interact, so each thread keeps one in registers for the whole span. The factors that give
-/// queries and keys their length are applied to the sums.
+/// Columns of a head's matrix are independent, so each thread keeps one in registers for the whole span. The L2
+/// normalization of queries and keys is applied to the sums.
 #[cube(launch_unchecked)]
 pub fn delta_rule(
     x: &Array<f32>,
@@ -140,7 +140,7 @@ pub fn delta_rule(
     }
 }
 
-/// The norm of each head of `x` times `silu(z)` or `sigmoid(z)`, in both forms: a thread for each of so many `values`.
+/// Writes the norm of each head of `x` times `silu(z)` or `sigmoid(z)` as f32 and int8, with one thread per value.
 #[cube(launch_unchecked)]
 pub fn gated_norm(
     x: &Array<f32>,

@@ -5,7 +5,7 @@
 
 use cubecl::{intrinsic, prelude::*};
 
-/// What CubeCL translates a kernel to.
+/// The source language that CubeCL compiles a kernel to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Language {
     Cuda,

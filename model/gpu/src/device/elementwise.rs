@@ -1,4 +1,4 @@
-//! Kernels with one thread for each output value. They write [both forms](super::quantize) unless `int8_at` is zero.
+//! Kernels with one thread per output value. They also write the [int8 form](super::quantize) unless `int8_at` is zero.
 
 use cubecl::prelude::*;
 
@@ -16,7 +16,7 @@ pub const GATE: u32 = 2;
 /// `silu(x * constant)`
 pub const SCALED_SILU: u32 = 3;
 
-/// `function` of so many `values`.
+/// Applies `function` to the first `values` elements of `x`.
 #[cube(launch_unchecked)]
 pub fn apply(
     x: &Array<f32>,
@@ -43,7 +43,7 @@ pub fn apply(
     emit(value, at, end, out, int8_at);
 }
 
-/// The values `first..first + count` of every `run` values of `x`; so many `values` in all.
+/// Copies the values `first..first + count` of every `run` values of `x`. `values` is the output length.
 #[cube(launch_unchecked)]
 pub fn columns(x: &Array<f32>, out: &mut Array<u32>, int8_at: u32, values: u32, run: u32, first: u32, count: u32) {
     let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);

@@ -1,8 +1,9 @@
-//! Matrices as in the checkpoint, times f32 rows: the arithmetic of `kernels::exact`.
+//! Matmul of float and FP8 matrices with f32 rows, with the arithmetic of `coel_kernels::cpu::exact`.
 //!
-//! A cube computes one block of sixteen outputs over a tile of rows. Eight threads share an output; each has two of its sixteen
-//! partial sums. A partial sum is a long chain, so weights come to shared memory first, many at once, and the chain never waits
-//! for the device's memory. Rows of a matrix are padded to a multiple of sixteen columns; a padded column is multiplied by zero.
+//! A cube computes one block of sixteen outputs for a tile of rows. Eight threads share an output, each with two of its
+//! sixteen partial sums. A partial sum is a long dependency chain, so weights are first staged in shared memory in
+//! bulk, and the chain never waits for device memory. Matrix rows are padded to a multiple of sixteen columns, and
+//! padding is multiplied by zero.
 
 use cubecl::prelude::*;
 
@@ -17,14 +18,14 @@ use super::{
 
 /// Partial sums of an output.
 const LANES: usize = 16;
-/// Distance of two outputs' partial sums in shared memory: not a multiple of the banks.
+/// Stride of the outputs' partial sums in shared memory, padded to avoid bank conflicts.
 const STRIDE: usize = LANES + 1;
-/// Threads of an output.
+/// Threads per output.
 const SHARE: usize = LANES / 2;
-/// Threads of a cube.
+/// Threads per cube.
 pub const THREADS: usize = BLOCK * SHARE;
 
-/// What a word of weights holds: two of BF16, two of F16, one of F32, four of FP8.
+/// Element types. A word holds two BF16, two F16, one F32 or four FP8 weights.
 pub const BF16: u32 = 0;
 pub const F16: u32 = 1;
 pub const F32: u32 = 2;
@@ -48,7 +49,8 @@ fn fp8_scale(product: &Product, tile: &Tile, output: usize, column: usize) -> u3
     slab_word(product, tile, field(product, tile, SCALES_AT) + down * across + column / width)
 }
 
-/// FP8's shared words are the values of all codes, and then for each output the scales of a round's groups and its weights.
+/// For FP8, shared memory starts with a lookup table of all codes. Each output then has one round's group scales and
+/// weights.
 const CODES: usize = 256;
 const SCALES: usize = 16;
 
@@ -69,7 +71,7 @@ fn weight(words: &SharedMemory<u32>, from: usize, column: usize, #[comptime] whi
     }
 }
 
-/// The products of a launch, in tiles of so many `rows`.
+/// The matmul kernel, with tiles of `rows` rows.
 #[cube(launch_unchecked)]
 pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[comptime] rows: usize) {
     let per_quad = comptime!(match kind {
@@ -79,7 +81,7 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
     });
     let codes = comptime!(if kind == FP8 { CODES } else { 0 });
     let scales = comptime!(if kind == FP8 { SCALES } else { 0 });
-    // Of one output at a time: columns, and words in shared memory.
+    // Per output and round: the columns, and the words of shared memory.
     let round = comptime!(per_quad.min(8) * if rows == 1 { 64 } else { 32 });
     let held = comptime!(scales + 4 * round / per_quad + SHARE);
     let tile = locate(product, rows, BLOCK);
@@ -93,7 +95,7 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         let (lane, share) = (thread / SHARE, thread % SHARE);
         let output = min(CUBE_POS_X as usize * BLOCK + lane, field(product, &tile, OUTPUTS) - 1usize);
         let from = field(product, &tile, AT) + (field(product, &tile, SKIPPED) + output) * (padded / per_quad);
-        // For the rows, the threads are shared out anew.
+        // Threads are regrouped by row to copy the inputs.
         let copiers = comptime!(THREADS / rows);
         let copied = thread / copiers;
         let source = input(product, &tile, min(copied, tile.rows - 1usize));

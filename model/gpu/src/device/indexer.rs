@@ -11,11 +11,11 @@ use super::{
     side::stored,
 };
 
-/// Threads of a cube.
+/// Threads per cube.
 pub const THREADS: usize = 256;
 /// The values of a digit of four bits.
 const DIGITS: usize = 16;
-/// Distance of two digits' counts in shared memory, which puts them in different banks.
+/// Stride of the digits' counts in shared memory, padded to avoid bank conflicts.
 const COUNTS: usize = THREADS + 1;
 
 /// A thread for each group, which keeps the group's key in registers for all heads.

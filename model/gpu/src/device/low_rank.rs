@@ -1,4 +1,4 @@
-//! An adapter's term `B (A x)`, added to the outputs of a product. A cube takes one row.
+//! Adds a LoRA term `B (A x)` to the outputs of a matmul, with one cube per row.
 
 use cubecl::prelude::*;
 

@@ -1,8 +1,8 @@
-//! Copies: words on their way into a slab, rows picked from others, and buffers joined into one.
+//! Copy kernels: upload into a slab, row gather, and buffer concatenation.
 
 use cubecl::prelude::*;
 
-/// Threads of a cube.
+/// Threads per cube.
 pub const THREADS: usize = 256;
 
 /// Writes the words of `from` to `to`, from word `at` on.
@@ -40,7 +40,7 @@ pub fn join(parts: &Parts, out: &mut Array<u32>, at: u32) {
     }
 }
 
-/// The rows of `x [n, width]` that `selected` names, in its order.
+/// Gathers the rows of `x [n, width]` listed in `selected`.
 #[cube(launch_unchecked)]
 pub fn select(x: &Array<f32>, selected: &Array<u32>, out: &mut Array<f32>, values: u32, width: u32) {
     let index = ABSOLUTE_POS;

@@ -1,7 +1,8 @@
 //! The end of a layer: the weighted sum of a row's experts, the gated shared expert, the residual, and the next norm.
 //!
-//! Weighted outputs are rounded to whole multiples of the row's step and added exactly, as the host does in f64. Here a whole
-//! number is two words, `high * 2^24 + low`. So a sum has the same bits whichever of its terms this device has computed.
+//! Weighted outputs are rounded to integer multiples of the row's step and added exactly, as the host does in f64. Here
+//! a fixed-point sum is two words, `high * 2^24 + low`. It therefore has the same bits whichever of its terms this
+//! device computed.
 
 use cubecl::prelude::*;
 
@@ -11,7 +12,7 @@ use super::{
     product::{LAUNCH, NONE, entries},
 };
 
-/// Bits of the low word, and their worth.
+/// The bits in the low word, and the weight of the high word.
 pub const LOW_BITS: i32 = 24;
 const HIGH: f32 = 16_777_216.0;
 /// `primitives::WHOLE_MAX`.
@@ -29,10 +30,11 @@ fn rounded(high: i32, low: i32) -> f32 {
     f32::cast_from(high - (high & moved)) * HIGH + f32::cast_from(rest)
 }
 
-/// For each row (`CUBE_POS_X`): its experts, plus `residual` if `has_residual`, to `sum`, and the norm of that to `out` if `normed`.
+/// For each row (`CUBE_POS_X`), writes the sum of its experts to `sum`, plus `residual` if `has_residual`. If `normed`,
+/// also writes the norm of that to `out`.
 ///
-/// `outputs` is `[n, top_k + 1, width]`. Only those count whose expert is in `table`, which has `expert_words` for each. If
-/// `has_others`, the sums begin with `others`, `[n, width, 2]`; a negative low word there is no number.
+/// `outputs` is `[n, top_k + 1, width]`. Only experts present in `table` count; it has `expert_words` words per expert.
+/// If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
 #[cube(launch_unchecked)]
 pub fn mix(
     residual: &Array<f32>,

@@ -1,12 +1,12 @@
-//! Slices and ggml's block types times many int8 rows on integer tensor cores, with the bits of [`sliced`](super::sliced) and
-//! [`packed`](super::packed).
+//! Batched matmul of sliced and ggml block matrices on integer tensor cores, bit-identical to [`sliced`](super::sliced)
+//! and [`packed`](super::packed).
 //!
 //! One `mma.m16n8k32` multiplies a cell (16 outputs by 32 columns) by a group of eight rows, exactly. A warp adds its groups in
 //! ascending order, in registers. For slices it takes all groups of one block of outputs. For block types, which are decoded to
 //! cells first, it takes one of the eight partial sums of two blocks.
 //!
-//! Thread `4 g + t` of a warp gives the instruction word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`.
-//! It gets those two outputs for rows `2 t` and `2 t + 1`. The instruction numbers the columns otherwise, but alike in both
+//! Thread `4 g + t` of a warp supplies word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`. It
+//! receives those two outputs for rows `2 t` and `2 t + 1`. The instruction permutes the columns, but equally in both
 //! operands, so slices need no other layout.
 
 use cubecl::prelude::*;
@@ -19,26 +19,26 @@ use super::{
 };
 
 const WARP: usize = 32;
-/// Blocks and threads of a cube, for slices and for block types, and its rows.
+/// Output blocks and threads per cube, for slices and for block types, and rows per cube.
 pub const BLOCKS: usize = 4;
 pub const THREADS: usize = BLOCKS * WARP;
 pub const PACKED_BLOCKS: usize = WARP / BLOCK;
 pub const PACKED_THREADS: usize = SPAN * WARP;
 pub const ROWS: usize = 32;
-/// Groups in shared memory at a time, and the distance of two rows there. Padding here and below avoids bank conflicts.
+/// Groups in shared memory at a time, and the row stride there. Padding here and below avoids bank conflicts.
 const ROUND: usize = SPAN;
 const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
-/// Words of an output's span before decoding: Q8_0's, from anywhere in a quad.
+/// Words of an output's undecoded span. This fits Q8_0, the largest type, at any offset in a quad.
 const SPAN_WORDS: usize = 73;
 /// Words of a decoded group: its even words of levels, its odd ones, and its constants. Then those of a warp's two cells.
 const DECODED: usize = 12;
 const WARP_WORDS: usize = WARP * DECODED + 4;
 /// Words of a row of a warp's partial sums.
 const SUM_WORDS: usize = WARP + 4;
-/// The bits of 1.5 * 2^23. A sum that begins with them is a float already, which saves a slow conversion.
+/// The bits of 1.5 * 2^23. An integer sum that starts from them can be read as a float, which saves a slow conversion.
 const FLOAT: i32 = 0x4B40_0000;
 
-/// What cells hold.
+/// The contents of cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Kind {
     Base,
@@ -53,7 +53,7 @@ struct Cells {
     refine: SharedMemory<u32>,
 }
 
-/// What a `term` of an `output` of a cell multiplies columns `8 t..8 t + 8` by, as bytes: the first four, and the last four.
+/// The levels of columns `8 t..8 t + 8` for one `term` and `output` of a cell, as two words of four bytes.
 #[cube]
 fn levels(cells: &Cells, cell: usize, term: usize, output: usize, t: usize, #[comptime] kind: Kind) -> Array<u32> {
     let mut both = Array::<u32>::new(2usize);
@@ -99,7 +99,7 @@ fn instruction<A: Scalar>(weights: &Array<u32>, x: &SharedMemory<u32>, at: usize
     sums
 }
 
-/// What [`instruction`] gives, slowly, so that the rest of the kernel is tested on any device.
+/// A slow equivalent of [`instruction`], so that the rest of the kernel can be tested on any device.
 #[cube]
 fn emulation(
     cells: &Cells,
@@ -187,7 +187,8 @@ fn add_cell(
     }
 }
 
-/// Copies `count` groups of inputs from word `from` on to a row of `x`. So many neighbouring `threads` share a row.
+/// Copies `count` groups of inputs from word `from` on to a row of `x`. Each row is copied by `threads` adjacent
+/// threads.
 #[cube]
 fn copy_row(
     product: &Product,
@@ -206,7 +207,7 @@ fn copy_row(
     }
 }
 
-/// The products of a launch of slices.
+/// The tensor core matmul kernel for sliced matrices.
 #[cube(launch_unchecked)]
 pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #[comptime] emulated: bool) {
     let tile = locate(product, ROWS, BLOCKS * BLOCK);
@@ -263,7 +264,7 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
     }
 }
 
-/// The products of a launch of block types.
+/// The tensor core matmul kernel for ggml's block types.
 #[cube(launch_unchecked)]
 pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] emulated: bool) {
     let tile = locate(product, ROWS, WARP);
@@ -313,7 +314,7 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
             }
             first += SPAN;
         }
-        // Of every eight rows, each warp adds up and stores one.
+        // Each warp reduces and stores one of every eight rows.
         let output = CUBE_POS_X as usize * WARP + thread % WARP;
         let bias = bias(product, &tile, output);
         #[unroll]

@@ -1,17 +1,18 @@
-//! What runs on the device: the kernels themselves, in CubeCL, one source for CUDA and Vulkan.
+//! The CubeCL kernels, with one source for CUDA and Vulkan.
 //!
-//! Nothing here knows tensors, slabs' owners or launches; a kernel sees arrays of words, tables that say where things
-//! lie, and numbers fixed when it is compiled. The arithmetic is that of the CPU kernels, operation for operation, so where a
-//! device rounds as IEEE 754 says and fuses what is to be fused, sums come out with the same bits; [`blocks`], [`delta`],
-//! [`indexer`], [`side`] and [`streams`] have an order of their own. The invariant: what is
-//! written for a row depends on that row, and the order in which it is added is fixed by the shape of a matrix or by
-//! positions, never by the batch or by who else runs.
+//! A kernel sees only arrays of words, descriptor tables and compile-time constants. The arithmetic matches the CPU
+//! kernels operation for operation, so results are bit-identical on devices with IEEE 754 rounding and a fused `fma`.
+//! The exceptions are [`blocks`], [`delta`], [`indexer`], [`side`] and [`streams`], which sum in their own order. A
+//! row's result depends only on that row. The summation order is fixed by the matrix shape or by positions, never by
+//! the batch or by scheduling.
 //!
-//! Kernels use 32-bit words only, integers and floats: no 8-bit or 16-bit types and no atomics. Every Vulkan device has
-//! these. Tensor cores in [`mma`] and shuffles in [`packed`] are optional, and change no bit. [`tiled`] serves the burn executor,
-//! so it alone takes tensors and adds in an order that depends on the batch.
+//! Kernels use only 32-bit integers and floats, without atomics, so every Vulkan device can run them. Tensor cores in
+//! [`mma`] and shuffles in [`packed`] are optional and change no bit. [`tiled`] serves the burn executor, and is the
+//! only kernel that takes tensors and sums in a batch-dependent order.
+//!
+//! In CubeCL's terms, a *cube* is a CUDA thread block or a Vulkan workgroup.
 
-// The language of kernels has fewer methods and constants than Rust, and a kernel takes every buffer as an argument.
+// CubeCL has fewer methods and constants than Rust, and a kernel takes every buffer as an argument.
 #![allow(clippy::approx_constant, clippy::manual_div_ceil, clippy::manual_range_contains)]
 #![allow(clippy::manual_is_multiple_of, clippy::too_many_arguments, clippy::collapsible_if, clippy::manual_rotate)]
 
@@ -40,7 +41,7 @@ pub(crate) mod sliced;
 pub(crate) mod streams;
 pub(crate) mod tiled;
 
-/// The text of every kernel. Compiled kernels are cached by it.
+/// The source text of every kernel, which is part of the kernel cache's key.
 #[cfg(any(test, target_os = "linux", windows))]
 pub(crate) const SOURCES: &[&str] = &[
     include_str!("append.rs"),

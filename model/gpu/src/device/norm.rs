@@ -1,4 +1,4 @@
-//! Norms of rows, with the arithmetic of the CPU's kernels. A cube takes one row, and [quantizes](super::quantize) it too.
+//! RMS norm with the arithmetic of the CPU kernels. A cube handles one row, and also [quantizes](super::quantize) it.
 //!
 //! Thread `t` reads the values `t`, `t + CUBE_DIM`, and so on. So a kernel may write a row in that way and norm it at once.
 
@@ -9,13 +9,13 @@ use super::{
     quantize::{GROUP, put, spread},
 };
 
-/// Threads of a cube.
+/// Threads per cube.
 pub const THREADS: usize = 256;
 /// Values of a row in shared memory at a time.
 const HELD: usize = 2048;
 const LANES: usize = 16;
 
-/// A norm over rows of `width` values, and where the int8 form of its output begins.
+/// A norm over rows of `width` values, and the offset of its output's int8 form.
 #[derive(CubeLaunch, CubeType)]
 pub struct Norm {
     /// The weights of `weight_rows` consecutive rows, which then repeat.
@@ -26,7 +26,8 @@ pub struct Norm {
     pub int8_at: u32,
 }
 
-/// How many of `count` values this thread takes. A loop that is counted beforehand has several loads on their way at once.
+/// The number of this thread's values in a cube-strided loop over `count`. A loop with a known trip count keeps several
+/// loads in flight.
 #[cube]
 pub fn turns(count: usize) -> usize {
     (count + CUBE_DIM as usize - 1usize - UNIT_POS as usize) / CUBE_DIM as usize
@@ -66,7 +67,7 @@ pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
     1.0f32 / f32::sqrt(mean_square(x, from, width) + eps)
 }
 
-/// `weight * x / sqrt(mean(x^2) + eps)` of row `CUBE_POS_X`, in both forms.
+/// Writes `weight * x / sqrt(mean(x^2) + eps)` of row `CUBE_POS_X` as f32 and int8.
 #[cube]
 pub fn norm_row(x: &Array<f32>, norm: &Norm, out: &mut Array<u32>) {
     let mut held = SharedMemory::<f32>::new(HELD + HELD / GROUP);

@@ -1,4 +1,4 @@
-//! Numbers from bits, and the elementwise functions of `kernels::math`.
+//! Bit-level number conversions, and the elementwise functions of `coel_kernels::math`.
 
 use cubecl::prelude::*;
 
@@ -9,14 +9,14 @@ pub fn half_to_f32(bits: u32) -> f32 {
     let exponent = (bits >> 10u32) & 31u32;
     let mantissa = bits & 1023u32;
     let normal = ((bits & 0x7FFFu32) << 13u32) + 0x3800_0000u32;
-    // 2^-24 times an integer: what subnormals are.
+    // A subnormal is its mantissa times 2^-24.
     let subnormal = u32::reinterpret(f32::cast_from(mantissa) * 5.960_464_5e-8f32);
     let special = (mantissa << 13u32) | 0x7F80_0000u32;
     let finite = select(exponent == 0u32, subnormal, normal);
     f32::reinterpret(select(exponent == 31u32, special, finite) | sign)
 }
 
-/// The f16 nearest to `x`, ties to even, in the low half. What is beyond its range becomes the largest number.
+/// The f16 nearest to `x`, ties to even, in the low half. Out-of-range values saturate.
 #[cube]
 pub fn f32_to_half(x: f32) -> u32 {
     let bits = u32::reinterpret(x);
@@ -51,7 +51,8 @@ pub fn exp(x: f32) -> f32 {
     let second = f32::reinterpret(u32::cast_from(whole - half + 127i32) << 23u32);
     let value = mantissa * first * second;
     let value = select(x < low, 0.0f32, value);
-    // Infinity and NaN are no constants of every shading language, and comparisons may be held to be of numbers.
+    // Not every shading language has infinity and NaN constants, and compilers may assume that compared values are
+    // finite.
     let value = select(x > high, x * 3.0e38f32, value);
     select(u32::reinterpret(x) & 0x7FFF_FFFFu32 > 0x7F80_0000u32, x, value)
 }
@@ -93,7 +94,7 @@ pub fn softplus(x: f32) -> f32 {
     select(x > 0.0f32, x, 0.0f32) + 2.0f32 * t * series
 }
 
-/// The fixed tree over sixteen partial sums at `at`, as `kernels::lanes` adds.
+/// Reduces the sixteen partial sums at `at` in the same tree order as the CPU kernels.
 #[cube]
 pub fn tree(lanes: &SharedMemory<f32>, at: usize) -> f32 {
     let mut quarters = Array::<f32>::new(4usize);

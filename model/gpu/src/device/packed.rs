@@ -1,4 +1,4 @@
-//! ggml's block types times a few int8 rows, with integer dot products.
+//! Matmul of ggml's block types with a few int8 rows, using integer dot products.
 //!
 //! A cube computes one block of sixteen outputs over a tile of rows. Eight neighbouring threads share an output: they load its
 //! bytes together, each multiplies every eighth group, and shuffles add their sums. [`blocks`](super::blocks) defines the order.
@@ -14,9 +14,9 @@ use super::{
 };
 
 pub const THREADS: usize = BLOCK * SPAN;
-/// Most bytes of an output in shared memory at a time: three spans of Q6_K.
+/// The most bytes per output in shared memory at a time: three spans of Q6_K.
 const ROUND_BYTES: usize = 640;
-/// Their words, from anywhere in a quad. The number is odd to avoid bank conflicts.
+/// The words for those bytes at any offset in a quad. The number is odd to avoid bank conflicts.
 const HELD: usize = ROUND_BYTES / 4 + 5;
 
 /// `sum` plus the `terms` of a decoded group times the inputs at word `at`.
@@ -54,7 +54,7 @@ fn add_group(
     result
 }
 
-/// The products of a launch, in tiles of up to [`SPAN`] `rows`. Without `shuffles`, sums pass through shared memory.
+/// The matmul kernel, with tiles of up to [`SPAN`] `rows`. Without `shuffles`, sums are reduced through shared memory.
 #[cube(launch_unchecked)]
 pub fn packed(
     product: &Product,

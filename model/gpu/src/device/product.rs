@@ -1,8 +1,8 @@
-//! What the kernels of products share: which matrix and which rows a cube takes, and where its outputs go.
+//! Indexing shared by the matmul kernels: a cube's matrix, its input rows and its output addresses.
 //!
-//! A *pair* is a row and an expert. A *unit* is some pairs of one expert. `CUBE_POS_Y` counts units, or tiles of them where a
-//! kernel takes fewer rows at a time; `CUBE_POS_Z` counts the parts of the expert's matrices; `CUBE_POS_X` counts blocks of
-//! outputs. Plain projections are one expert that every row passes.
+//! A *pair* is a row and an expert. A *unit* is some pairs of one expert. `CUBE_POS_Y` counts units, or tiles of units
+//! if the kernel takes fewer rows at a time. `CUBE_POS_Z` counts the parts of the expert's matrices, and `CUBE_POS_X`
+//! blocks of outputs. Plain projections are treated as one expert that gets every row.
 
 use cubecl::prelude::*;
 
@@ -12,27 +12,27 @@ pub type Quad = Vector<u32, Const<4>>;
 /// Outputs of a block.
 pub const BLOCK: usize = 16;
 
-/// Words of an entry of a table, which describes a part of a matrix.
+/// Words per table entry. An entry describes one part of a matrix, and the constants below index its fields.
 pub const ENTRY: usize = 19;
-/// The launch that computes it, or [`NONE`] where the device does not hold the expert.
+/// The launch that computes the part, or [`NONE`] if the expert is not on the device.
 pub const LAUNCH: usize = 0;
-/// Its slab, among those of that launch.
+/// The index of its slab among that launch's bindings.
 pub const SLAB: usize = 1;
-/// Where it begins in the slab, and where its refine slice does, in quads.
+/// The offsets of the part and of its refine slice in the slab, in quads.
 pub const AT: usize = 2;
 pub const REFINE_AT: usize = 3;
 pub const COLUMNS: usize = 4;
-/// Its outputs, the first of them among those of its matrix, and all of the matrix.
+/// The part's output count, the index of its first output in the matrix, and the matrix's output count.
 pub const OUTPUTS: usize = 5;
 pub const FIRST: usize = 6;
 pub const WIDTH: usize = 7;
-/// Where the outputs of its matrix begin, in multiples of [`Product::stride`].
+/// The offset of the matrix's outputs, in multiples of [`Product::stride`].
 pub const OFFSET: usize = 8;
-/// Where its bias begins in the table, or [`NONE`].
+/// The offset of its bias in the table, or [`NONE`].
 pub const BIAS: usize = 9;
-/// The word of the slab where the bias of an expert's matrix begins, or [`NONE`].
+/// The offset of an expert matrix's bias in the slab, in words, or [`NONE`].
 pub const OWN_BIAS: usize = 10;
-/// A row of inputs has so many heads of [`COLUMNS`] values, and this entry reads one of them.
+/// The number of heads in an input row, each of [`COLUMNS`] values, and the head that this entry reads.
 pub const HEADS: usize = 11;
 pub const HEAD: usize = 12;
 /// Stored rows between [`AT`] and its first output. Zero in a sliced matrix.
@@ -40,7 +40,7 @@ pub const SKIPPED: usize = 13;
 /// For [block types](super::blocks): the encoding and the bytes of a block.
 pub const ENCODING: usize = 14;
 pub const BLOCK_BYTES: usize = 15;
-/// For FP8: the word of the slab where the scales begin, and the rows and columns that share one.
+/// For FP8: the offset of the scales in the slab, in words, and the rows and columns that share a scale.
 pub const SCALES_AT: usize = 16;
 pub const SCALE_ROWS: usize = 17;
 pub const SCALE_COLUMNS: usize = 18;
@@ -51,7 +51,7 @@ pub const LINEAR: u32 = 0;
 pub const GATE_UP: u32 = 1;
 pub const DOWN: u32 = 2;
 
-/// Words of a unit before its pairs: the expert, and how many pairs there are.
+/// Words in a unit's header: the expert and the pair count.
 pub const UNIT_HEAD: usize = 2;
 
 /// The operands of a launch.
@@ -60,9 +60,9 @@ pub struct Product {
     pub slabs: Sequence<Array<Quad>>,
     /// `[experts, parts, ENTRY]`, then biases.
     pub table: Array<u32>,
-    /// `[units, UNIT_HEAD + unit_rows]`. Where a unit has one row: the expert of each pair.
+    /// `[units, UNIT_HEAD + unit_rows]`, or just the expert of each pair if units have one row.
     pub plan: Array<u32>,
-    /// For each pair its row, and where its hidden values begin.
+    /// Each pair's row and the offset of its hidden values.
     pub pairs: Array<u32>,
     /// Floats, and from word `int8_at` on their [int8 form](super::quantize).
     pub x: Array<u32>,
@@ -70,7 +70,7 @@ pub struct Product {
     pub stage: u32,
     pub launch: u32,
     pub unit_rows: u32,
-    /// For projections, the rows; for experts, the hidden values of all pairs.
+    /// The row count for projections. For experts, the number of hidden values of all pairs.
     pub stride: u32,
 }
 
@@ -80,19 +80,19 @@ pub struct Tile {
     pub entry: usize,
     /// Zero where the cube has nothing to do.
     pub rows: usize,
-    /// The first pair, or where the plan lists it.
+    /// The first pair, or its offset in the plan if `listed`.
     first: usize,
     listed: bool,
 }
 
-/// Where the entries of an expert begin, which take so many `words`. After a launch that failed, routes are any bits; they must not
-/// lead out of the table, which would cost the whole device.
+/// The offset of an expert's entries, which take `words` words. It is clamped to the table, because routes may hold
+/// garbage after a failed launch and an out-of-bounds access would crash the device.
 #[cube]
 pub fn entries(table: &Array<u32>, expert: usize, words: usize) -> usize {
     min(expert, table.len() / words - 1usize) * words
 }
 
-/// What this cube computes, in a kernel that takes so many `rows` and `outputs` at a time.
+/// Finds this cube's tile, in a kernel that takes `rows` rows and `outputs` outputs per cube.
 #[cube]
 pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
     let index = CUBE_POS_Y as usize;
@@ -133,7 +133,7 @@ fn pair(product: &Product, tile: &Tile, row: usize) -> usize {
     pair
 }
 
-/// The first float of a row of the tile.
+/// The offset of one of the tile's input rows, in floats.
 #[cube]
 pub fn input(product: &Product, tile: &Tile, row: usize) -> usize {
     let pair = pair(product, tile, row);
@@ -194,7 +194,7 @@ pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32
     }
 }
 
-/// Copies `count` quads of the tile's slab to shared memory, from word `to` on. So many neighbouring `threads` do it together.
+/// Copies `count` quads of the tile's slab to shared memory from word `to` on, using `threads` adjacent threads.
 #[cube]
 pub fn fetch(
     product: &Product,

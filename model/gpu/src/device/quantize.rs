@@ -1,7 +1,8 @@
-//! Rows to int8, as `activations` says, and the gated activation before the second half of an expert.
+//! Int8 quantization of rows, as in `coel_kernels::cpu::activations`, and the gated activation of experts.
 //!
-//! A kernel whose output a matrix will read writes it twice into one buffer: the floats, and from word `int8_at` on their int8
-//! form, `[groups, GROUP_WORDS]`. So quantizing takes no launch of its own. Where `int8_at` is zero there is no int8 form.
+//! A kernel whose output feeds a matmul writes it twice into one buffer: the floats, and from word `int8_at` on their
+//! *int8 form*, `[groups, GROUP_WORDS]`. Quantization therefore needs no separate launch. If `int8_at` is zero, there
+//! is no int8 form.
 
 use cubecl::prelude::*;
 
@@ -18,7 +19,7 @@ pub const THREADS: usize = 256;
 /// `activations::TINY`, as bits.
 const TINY: u32 = 0x0554_AD2E;
 
-/// Where value `index` lies in shared memory: groups begin in different banks.
+/// The shared memory index of value `index`, padded so that groups start in different banks.
 #[cube]
 pub fn spread(index: usize) -> usize {
     index + index / GROUP
@@ -56,7 +57,8 @@ pub fn put(held: &SharedMemory<f32>, first: usize, count: usize, out: &mut Array
     }
 }
 
-/// Writes each thread's `value` in both forms, as value `at` of `out` if that is before `end`. Threads have consecutive values.
+/// Writes each thread's `value` as f32 and int8 at index `at` of `out`, if that is before `end`. Threads must have
+/// consecutive indices.
 #[cube]
 pub fn emit(value: f32, at: usize, end: usize, out: &mut Array<u32>, int8_at: u32) {
     let mut held = SharedMemory::<f32>::new(THREADS + THREADS / GROUP);
@@ -69,7 +71,7 @@ pub fn emit(value: f32, at: usize, end: usize, out: &mut Array<u32>, int8_at: u3
     put(&held, first, min(end - first, THREADS), out, int8_at);
 }
 
-/// So many `values` of `x` in both forms.
+/// Writes the first `values` elements of `x` as f32 and int8.
 #[cube(launch_unchecked)]
 pub fn quantize(x: &Array<f32>, out: &mut Array<u32>, values: u32) {
     let (at, end) = (CUBE_POS * THREADS + UNIT_POS as usize, values as usize);
@@ -82,8 +84,9 @@ pub const GELU_TANH: u32 = 1;
 pub const CLAMPED_SWIGLU: u32 = 2;
 pub const CLAMPED_SILU: u32 = 3;
 
-/// The hidden values `first..end` in both forms; `first` begins a group. `gates_ups` has so many `values` of gates, and then as
-/// many of ups. Only [`CLAMPED_SWIGLU`] reads `alpha`, and only the clamped kinds `limit`.
+/// Writes the hidden values `first..end` as f32 and int8. `first` must start a group. `gates_ups` has `values` gate
+/// outputs, followed by as many up outputs. Only [`CLAMPED_SWIGLU`] reads `alpha`, and only the clamped kinds read
+/// `limit`.
 #[cube(launch_unchecked)]
 pub fn activate(
     gates_ups: &Array<f32>,

@@ -1,7 +1,7 @@
-//! From router logits to routes, and from routes to the plan of expert work.
+//! Selects experts from router logits, and sorts the routes into a work plan.
 //!
-//! Routes are laid out as `kernels::routing::Routes` says. They begin with the expert of each pair, so for one row they are the
-//! plan already.
+//! Routes have the layout of `coel_kernels::routing::Routes`. They start with the expert of each pair, so for a single
+//! row they already are the plan.
 
 use cubecl::prelude::*;
 
@@ -15,12 +15,12 @@ use super::{
 pub const THREADS: usize = 256;
 pub const PLAN_THREADS: usize = 64;
 
-/// How logits become scores.
+/// Scoring functions, which turn logits into scores.
 pub const SOFTMAX: u32 = 0;
 pub const SIGMOID: u32 = 1;
 pub const SQRT_SOFTPLUS: u32 = 2;
 
-/// The mean exponent of the values of this cube's row that have one, for the first thread.
+/// The mean exponent of the normal values in this cube's row. The result is valid only in thread 0.
 #[cube]
 fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
     let mut sums = SharedMemory::<u32>::new(THREADS);
@@ -33,7 +33,7 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
         sum += exponent;
         count += min(exponent, 1u32);
     }
-    // Sixteen to one, twice.
+    // Two levels of 16-to-1 reduction.
     #[unroll]
     for level in 0..2usize {
         let left = comptime!(if level == 0 { 16usize } else { 1usize });
@@ -51,14 +51,14 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
     select(count == 0u32, 0i32, i32::cast_from(sum / max(count, 1u32)) - 127i32)
 }
 
-/// Bits that compare as `x` does, and are not zero. Every expert then has a rank of its own, even among NaNs.
+/// A nonzero sort key that is ordered like `x`. It gives every expert a distinct rank, even among NaNs.
 #[cube]
 pub fn key(x: f32) -> u32 {
     let bits = u32::reinterpret(x);
     max(bits ^ select(bits < 0x8000_0000u32, 0x8000_0000u32, 0xFFFF_FFFFu32), 1u32)
 }
 
-/// How many of the first `count` of `keys` precede that of `index`. Ties go to the lower index.
+/// The rank of `index` among the first `count` of `keys`, highest first. Ties go to the lower index.
 #[cube]
 fn rank(keys: &SharedMemory<u32>, index: usize, count: usize) -> usize {
     let mine = keys[index];
@@ -102,12 +102,14 @@ fn keep_groups(
     sync_cube();
 }
 
-/// For each row (`CUBE_POS_X`): the scores of its `logits`, the best `top_k` experts in ascending order with their weights, the
-/// weight of the shared expert, and the step of its sums, so many bits `finer` than its `residual`.
+/// Routes each row (`CUBE_POS_X`). Writes the best `top_k` experts in ascending order with their weights, the shared
+/// expert's weight, and the exponent of the fixed-point step, which is `finer` bits below the magnitude of the
+/// `residual`.
 ///
-/// If `given`, `selection` has each row's distinct experts. Otherwise they are chosen by their scores, plus `selection` if `biased`. The shared
-/// expert's weight is the sigmoid of its `gate`, or one if `ungated`. There are at most [`THREADS`] `groups`.
-/// If `scaled`, weights are multiplied by `expert_scales`. If `squared`, the step follows the mean square of the `residual`.
+/// If `given`, `selection` has each row's distinct experts. Otherwise they are chosen by score, plus `selection` if
+/// `biased`. The shared expert's weight is the sigmoid of its `gate`, or one if `ungated`. There are at most
+/// [`THREADS`] `groups`. If `scaled`, weights are multiplied by `expert_scales`. If `squared`, the step follows the
+/// mean square of the `residual`.
 #[cube(launch_unchecked)]
 pub fn route(
     logits: &Array<f32>,
@@ -133,7 +135,7 @@ pub fn route(
     #[comptime] groups: usize,
 ) {
     let mut values = SharedMemory::<f32>::new(experts);
-    // The exponentials of a softmax, and then what experts are chosen by.
+    // First the softmax exponentials, later the selection scores.
     let mut powers = SharedMemory::<f32>::new(experts);
     let mut keys = SharedMemory::<u32>::new(experts);
     let mut best = SharedMemory::<u32>::new(top_k);
@@ -230,9 +232,11 @@ pub fn route(
     }
 }
 
-/// Sorts `pairs` into [units](super::product) of `unit_rows`, a cube for each expert. The rest of the `units` have no pairs.
+/// Sorts `pairs` into [units](super::product) of `unit_rows`, with one cube per expert. The remaining `units` are left
+/// empty.
 ///
-/// No cube waits for another: it leaves a unit for each earlier expert that is chosen, and one for every `unit_rows` of their pairs.
+/// Cubes do not synchronize. Each skips one unit per earlier expert that is chosen, plus one per `unit_rows` of those
+/// experts' pairs.
 #[cube(launch_unchecked)]
 pub fn plan(
     routes: &Array<u32>,
@@ -243,7 +247,7 @@ pub fn plan(
     #[comptime] experts: usize,
 ) {
     let mut chosen = SharedMemory::<u32>::new(experts);
-    // Each thread's count of this expert's pairs, and of the room that earlier experts take, in pairs.
+    // Per thread: this expert's pair count, and the space that earlier experts take, in pairs.
     let mut counts = SharedMemory::<u32>::new(PLAN_THREADS);
     let mut rooms = SharedMemory::<u32>::new(PLAN_THREADS);
     let words = comptime!(UNIT_HEAD + unit_rows);
@@ -259,7 +263,7 @@ pub fn plan(
         mine += select(of == expert, 1u32, 0u32);
         if of < expert {
             earlier += 1u32;
-            // Whoever else writes here writes the same.
+            // A benign race: all writers store the same value.
             chosen[of as usize] = comptime!(unit_rows as u32);
         }
     }

@@ -1,25 +1,27 @@
-//! The likeliest tokens of each block of the vocabulary. The likeliest of all are among them, so a sampler needs no others.
+//! Top-k token selection per block of the vocabulary. The results include the global top k, so the sampler needs no
+//! others.
 //!
-//! The order is the sampler's: by logit, equal ones by id. Logits that are not finite come first, so that it sees and reports them.
+//! The order is the sampler's: by logit, with ties broken by id. Non-finite logits come first, so that the sampler sees
+//! and reports them.
 
 use cubecl::prelude::*;
 
 use super::norm::turns;
 
-/// Threads of a cube: a square of this side.
+/// A cube's threads form a square with this side.
 const SIDE: usize = 16;
 pub const THREADS: usize = SIDE * SIDE;
 /// Tokens of one cube.
 pub const BLOCK: usize = 4096;
 
-/// A word that is ordered as logits are, and never zero. Both zeros have the same.
+/// A nonzero sort key that is ordered like the logits. Both zeros have the same key.
 #[cube]
 fn key(logit: u32) -> u32 {
     let ordered = select(logit > 0x8000_0000u32, 0xFFFF_FFFFu32 - logit, logit | 0x8000_0000u32);
     select((logit & 0x7FFF_FFFFu32) >= 0x7F80_0000u32, 0xFFFF_FFFFu32, ordered)
 }
 
-/// The likelier of two places among `keys`.
+/// Of two indices into `keys`, the one with the higher key. Ties go to the lower index.
 #[cube]
 fn likelier(keys: &SharedMemory<u32>, a: u32, b: u32) -> u32 {
     let (of_a, of_b) = (keys[a as usize], keys[b as usize]);

@@ -11,7 +11,7 @@ use super::{
     numbers::{exp, half_to_f32, signed, silu},
 };
 
-/// Threads of a cube.
+/// Threads per cube.
 pub const THREADS: usize = 64;
 
 /// Value `index` of the stored row at word `at`.

@@ -1,8 +1,9 @@
-//! Sliced matrices times int8 rows on the ordinary units: the arithmetic of `kernels::sliced`.
+//! Matmul of sliced matrices with int8 rows without tensor cores, with the arithmetic of `coel_kernels::cpu::sliced`.
 //!
-//! A cube computes one block of sixteen outputs over a tile of rows. Four threads share a cell: each loads the nibbles of four
-//! outputs and multiplies them by the rows, exactly, in integers. Then one thread for each output adds the groups in ascending
-//! order, with the two fused operations of a group. So the integers run wide, and the floats in the order of every other class.
+//! A cube computes one block of sixteen outputs for a tile of rows. Four threads share a cell: each loads the nibbles
+//! of four outputs and computes their exact integer dot products with the rows. One thread per output then accumulates
+//! the groups in ascending order, with two fused multiply-adds each. The integer work is thus parallel, and the floats
+//! add in the same order as in every other kernel class.
 //!
 //! A word holds eight nibbles of one output; masked with `0x000F000F` at four shifts it is two nibbles 16 bits apart, `a` and
 //! `b`. Times `y + 2^16 x` it is `a y + 2^16 (a x + b y)` modulo 2^32. Over sixteen columns both halves stay below 2^15 in
@@ -19,7 +20,7 @@ use super::{
 pub const BASE: usize = 18;
 pub const REFINE: usize = 16;
 
-/// Threads of a cube that takes so many rows. For one row, 2,048 columns are on their way from memory at once.
+/// Threads per cube for a tile of `rows` rows. For one row, loads of 2,048 columns are in flight at once.
 pub const fn threads(rows: usize) -> usize {
     if rows == 1 { 256 } else { 128 }
 }
@@ -30,7 +31,7 @@ pub fn constants(word: u32, #[comptime] refined: bool) -> (f32, f32) {
     let code = (word & 0xFFFFu32) >> 7u32;
     let scale = f32::reinterpret(select(code == 0u32, 0u32, (code << 19u32) + 0x3280_0000u32));
     let zero = comptime!(if refined { 16.0f32 } else { 23.5f32 });
-    // Exact: no order of operations shows.
+    // Exact, so the order of operations does not matter.
     (scale, scale * (zero - 2.25f32 * f32::cast_from(word & 127u32)))
 }
 
@@ -46,7 +47,7 @@ pub fn int8_input(product: &Product, tile: &Tile, row: usize) -> usize {
     product.int8_at as usize + input(product, tile, row) / GROUP * GROUP_WORDS
 }
 
-/// The group at `at` as sixteen multiplicands, in the order in which shifts bring nibbles.
+/// Expands the group at `at` into sixteen multiplicands, in the order in which [`dot`] extracts nibbles.
 #[cube]
 fn multiplicands(x: &Array<u32>, at: usize) -> Array<u32> {
     let mut pairs = Array::<u32>::new(16usize);
@@ -79,11 +80,11 @@ fn dot(nibbles: &Array<Quad>, pairs: &Array<u32>, #[comptime] output: usize) -> 
     whole
 }
 
-/// The products of a launch, in tiles of so many `rows`.
+/// The matmul kernel, with tiles of `rows` rows.
 #[cube(launch_unchecked)]
 pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #[comptime] rows: usize) {
     let round = comptime!(threads(rows) / 4);
-    // Distance of a thread's four outputs in shared memory, at which no two readers meet in a bank.
+    // Stride of a thread's four outputs in shared memory, padded to avoid bank conflicts.
     let apart = comptime!(threads(rows) + 4);
     let tile = locate(product, rows, BLOCK);
     if tile.rows > 0usize {

@@ -78,7 +78,7 @@ pub fn stream_gates(
     }
 }
 
-/// A block's input in both forms, a thread for each of its `values`. A row has `row_gates` gates.
+/// Writes a block's input as f32 and int8, with one thread per value. A row has `row_gates` gates.
 #[cube(launch_unchecked)]
 pub fn read_streams(
     x: &Array<f32>,

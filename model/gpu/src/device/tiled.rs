@@ -1,4 +1,4 @@
-//! The product of two f32 tensors over their last two dimensions, with any strides.
+//! Tiled matmul of two f32 tensors over their last two dimensions, with any strides.
 //!
 //! A cube computes a square tile of the output from pieces of both operands in shared memory, and a thread keeps four by four
 //! sums in registers. Where a tile is too small for all threads, they also divide the inner dimension.
@@ -18,7 +18,7 @@ struct Lines {
     inner_stride: usize,
 }
 
-/// Where matrix `batch` of `out` begins in `tensor`, whose dimensions of size one are broadcast.
+/// The offset in `tensor` of the matrix for `batch` of `out`. Dimensions of size one are broadcast.
 #[cube]
 fn matrix_at(tensor: &Tensor<f32>, out: &Tensor<f32>, batch: usize) -> usize {
     let mut rest = batch;
@@ -54,7 +54,7 @@ fn copy(
     }
 }
 
-/// `out = left * right`, in so many `tiles` whose `side` is 8 or 32.
+/// `out = left * right`, in `tiles` square tiles whose `side` is 8 or 32.
 #[cube(launch_unchecked)]
 pub fn tiled(left: &Tensor<f32>, right: &Tensor<f32>, out: &mut Tensor<f32>, tiles: u32, #[comptime] side: usize) {
     // Threads along a side, the groups of them that divide the inner dimension, and its length in a piece.

@@ -1,11 +1,11 @@
-//! The class of GPUs: kernels of our own in CubeCL, over weights packed in device memory.
+//! Host side of the GPU kernels: the implementation of `Kernels` that launches the code in `device`.
 //!
-//! Owns [`GpuKernels`], generic over CubeCL's runtime, so that CUDA and Vulkan run the same source (`device`). Tensors are burn's
-//! on the same runtime, and always contiguous. A call queues its launches and does not wait: the host waits where it reads,
-//! nowhere else. Tables stay on the device until what they describe changes.
+//! [`GpuKernels`] is generic over the CubeCL runtime, so CUDA and Vulkan run the same source. Tensors are burn's on
+//! that runtime, and always contiguous. Operations queue their launches without waiting; the host blocks only on reads.
+//! Descriptor tables stay on the device until what they describe changes.
 //!
-//! The invariant is every class's: a row's bits are the same alone and in any batch. For float and sliced matrices
-//! the order of additions is the CPU's, so their sums have the CPU's bits wherever the device fuses a multiply-add that is asked to be fused.
+//! A row's bits are the same alone and in any batch. Float and sliced matmuls add in the same order as on the CPU, so
+//! they are bit-identical to it on devices that really fuse `fma`.
 
 use std::{cell::RefCell, collections::HashMap};
 
@@ -67,10 +67,10 @@ mod terms;
 
 /// The backend whose tensors the kernels take.
 pub type Backend<R> = CubeBackend<R, f32, i32, u32>;
-/// The buffer of such a tensor may go on behind its floats, with their int8 form.
+/// A tensor's buffer may continue after its floats with their int8 form.
 type Rows<R> = Tensor<Backend<R>, 2>;
 
-/// A table that stays while its matrices and biases are the same.
+/// A descriptor table, cached while its matrices and biases stay the same.
 type TableMemo<T> = Memo<Vec<Option<Id>>, T>;
 
 /// The GPU kernels on one device.
@@ -84,25 +84,27 @@ pub struct GpuKernels<R: CubeRuntime> {
     arena: RefCell<Arena>,
     /// See [`matrix::codebooks()`].
     codebooks: Words,
-    /// Tables of projections, by where their first matrix lies, and by their heads.
+    /// Tables of projections, keyed by the slab and offset of the first matrix, and the head count.
     projections: HashMap<(usize, u32, usize), TableMemo<Table<Words>>>,
     /// Tables of the experts on the device, by layer.
     layers: HashMap<usize, TableMemo<ExpertTables>>,
-    /// The pairs of routed rows.
+    /// The (row, expert) pairs of the latest routed batch.
     pairs: Memo<[usize; 4], Pairs>,
     factors: RefCell<Factors>,
     /// Cosines and sines of the latest batch. DeepSeek-V4 has two bases for rows, and two sizes of groups.
     angles: Uploaded<4>,
 }
 
-/// The kernels on the CUDA device of this number, which is there. Every CUDA device rounds alike.
+/// Creates the kernels for CUDA device `index`, which must exist. All CUDA devices round alike, so they form one kernel
+/// class.
 ///
 /// Kernels are boxed here, so that this crate compiles what a device needs, and no other does.
 pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
     Box::new(GpuKernels::cuda(index, tensor_cores))
 }
 
-/// The kernels on an open Vulkan or Metal device. What a driver rounds and fuses is its own, so its name is part of the class.
+/// Creates the kernels for an open Vulkan or Metal device. Rounding and fusing vary by driver, so the kernel class
+/// includes the device name.
 pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
     Box::new(GpuKernels::vulkan(opened, tensor_cores))
 }
@@ -145,7 +147,7 @@ fn floats<R: CubeRuntime>(rows: &Rows<R>) -> Words {
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    /// `class` names what gives equal bits.
+    /// Devices with the same `class` must give bit-identical results.
     fn new(
         device: R::Device,
         tag: DeviceTag,
@@ -186,13 +188,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         Tensor::from_primitive(TensorPrimitive::Float(rows))
     }
 
-    /// A buffer for rows that a matrix will read, and where their int8 form begins: at zero, if they cannot have one.
+    /// Allocates a matmul input, and returns it with the offset of its int8 form. The offset is zero if the width
+    /// cannot be quantized.
     fn operand(&self, [n, width]: [usize; 2]) -> (Words, u32) {
         let quantized = if width.is_multiple_of(GROUP) { n * width } else { 0 };
         (self.queue.empty(n * width + quantized / GROUP * GROUP_WORDS), quantized as u32)
     }
 
-    /// The argument of a kernel that norms rows, and the buffer for them.
+    /// The argument and the output buffer for a norm kernel.
     fn norm(&self, dims: [usize; 2], weight: &GpuVector, eps: f32) -> (NormLaunch<R>, Words) {
         assert!(weight.values.len().is_multiple_of(dims[1]));
         let (out, int8_at) = self.operand(dims);
@@ -208,11 +211,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.rows(out.0, dims)
     }
 
-    /// One of the functions of [`elementwise::apply`], to `out`.
+    /// Launches one of the functions of [`elementwise::apply`], writing to `out`.
     fn apply(&self, [x, gate]: [&Rows<R>; 2], function: u32, constant: f32, (out, int8_at): (Words, u32)) -> Rows<R> {
         assert_eq!(x.dims(), gate.dims());
         let values = floats(x).len();
-        // SAFETY: all three buffers have so many values.
+        // SAFETY: all three buffers have `values` values.
         unsafe {
             launch!(
                 elementwise::apply::Apply,

@@ -1,7 +1,7 @@
-//! Matrices times rows: projections, and experts.
+//! Launches the matmuls of projections and experts.
 //!
-//! Any number of projections of the same rows are one launch. All experts of a layer are three: gates and ups, activation,
-//! downs. Each further form of matrices adds a launch to a product.
+//! Any number of projections of the same rows take one launch. All experts of a layer take three: gate and up,
+//! activation, and down. Each additional matrix form adds a launch to a matmul.
 
 use std::ops::Range;
 
@@ -30,15 +30,15 @@ use crate::{
     vulkan::Opened,
 };
 
-/// Rows of a tile on the ordinary units.
+/// Rows per tile without tensor cores.
 const TILE_ROWS: usize = SPAN;
-/// A launch binds few slabs or many: each number is a kernel to compile.
+/// A launch binds one of two slab counts, because each count compiles a separate kernel.
 const SLABS_FEW: usize = 2;
 const SLABS_MANY: usize = 8;
-/// Most bindings of a product beside its slabs.
+/// The most bindings of a matmul apart from its slabs.
 const OTHER_BINDINGS: usize = 6;
 
-/// What the products may use on a device, apart from tensor cores.
+/// The instructions available to matmul kernels on a device, apart from tensor cores.
 #[derive(Clone, Copy)]
 pub(super) struct Instructions {
     language: Language,
@@ -54,17 +54,17 @@ impl Instructions {
     }
 }
 
-/// Of gates and ups, and of downs.
+/// The gate and up table, and the down table.
 pub(super) type ExpertTables = [Table<Words>; 2];
 
-/// What [`tables::pairs`] gives, on the device.
+/// The result of [`tables::pairs`], on the device.
 #[derive(Clone)]
 pub(super) struct Pairs {
     pub(super) words: Words,
     pub(super) hidden: usize,
 }
 
-/// Which rows pass which expert.
+/// The assignment of rows to experts, on the device.
 pub(super) struct Plan {
     pub(super) words: Words,
     pub(super) units: usize,
@@ -72,7 +72,7 @@ pub(super) struct Plan {
     pub(super) pairs: Pairs,
 }
 
-/// The rows of a product.
+/// The kind of a matmul, and the rows that it reads.
 #[derive(Clone, Copy)]
 enum Stage<'a> {
     Linear { rows: usize },
@@ -95,14 +95,14 @@ pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, sla
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    /// Most slabs of one launch.
+    /// The most slabs that one launch binds.
     pub(super) fn slabs_max(&self) -> usize {
         let bindings = self.queue.client().properties().hardware.max_bindings as usize;
         bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
     }
 
-    /// Rows of a unit, where a matrix of `table` has up to so many `rows`. The kernels for tensor cores have too few cubes
-    /// for one tile.
+    /// Rows per unit, when a matrix of `table` gets up to `rows` rows. The tensor core kernels launch too few cubes to
+    /// pay off for a single tile.
     pub(super) fn unit_rows<W>(&self, rows: usize, table: &Table<W>) -> usize {
         match rows {
             0..=1 => 1,
@@ -139,7 +139,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         outputs
     }
 
-    /// The outputs of work that the host has planned, in its order. `adapted` has an entry for each of `work`, or none.
+    /// Runs experts on rows that the host has assigned, with outputs in the order of `work`. `adapted` is empty or has
+    /// one entry per item of `work`.
     pub(super) fn planned_experts(
         &self,
         x: &Rows<R>,
@@ -172,8 +173,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.feed_forward(x, &[gate_up.at(first), down.at(second)], &plan, &activations, &terms)
     }
 
-    /// `[pairs, d]`. The output of a pair whose expert is not in the tables means nothing. Each of `activations` applies to the
-    /// next so many hidden values.
+    /// Runs the experts of `plan`, and returns `[pairs, d]`. A pair's output is undefined if its expert is not in the
+    /// tables. Each of `activations` has the number of consecutive hidden values that it applies to.
     pub(super) fn feed_forward(
         &self,
         x: &Rows<R>,
@@ -208,7 +209,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         outputs
     }
 
-    /// Writes the hidden values `range` to `hidden`, in both forms.
+    /// Writes the hidden values in `range` to `hidden`, as f32 and int8.
     fn activate(&self, activation: Activation, gates_ups: &Words, hidden: &Words, range: Range<usize>) {
         let (kind, alpha, limit) = match activation {
             Activation::Silu => (quantize::SILU, 0.0, 0.0),
@@ -219,7 +220,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         };
         let values = gates_ups.len() / 2;
         assert!(range.end <= values);
-        // SAFETY: both buffers were made for so many values.
+        // SAFETY: both buffers were allocated for `values` hidden values.
         unsafe {
             launch!(
                 quantize::activate::Activate,
@@ -232,7 +233,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
     }
 
-    /// `x` as the matrices of `table` read it, and where its int8 form begins.
+    /// `x` and the offset of its int8 form. Quantizes it first if `table` needs that form and `x` lacks it.
     fn input(&self, x: &Rows<R>, table: &Table<Words>) -> (Words, u32) {
         let (buffer, values) = (words(x), x.dims().iter().product::<usize>());
         if buffer.len() > values || !table.reads_int8() {

@@ -23,7 +23,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         assert!(width.is_multiple_of(head_dim) && first + 2 * half <= head_dim);
         assert!(norm.is_none_or(|norm| norm.values.len() == head_dim));
         let ([cos, sin], out) = (&*self.angles(angles, n), self.queue.empty(n * width));
-        // SAFETY: all lengths were checked above. The cosines stand in for a missing norm, which is not read.
+        // SAFETY: all lengths were checked above. `cos` is a placeholder for a missing norm, and is not read as one.
         unsafe {
             launch!(
                 append::rotate_heads::RotateHeads,

@@ -1,4 +1,4 @@
-//! [`Routing`] on a GPU: the second half of a layer in six launches, and a seventh that plans where there are several rows.
+//! [`Routing`] on a GPU. A layer's MoE block takes six launches, plus one to plan a batch of several rows.
 
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
@@ -21,28 +21,28 @@ use crate::{
     tables,
 };
 
-/// The probabilities of so many experts fit shared memory.
+/// The most experts whose scores fit in shared memory.
 const EXPERTS_MAX: usize = 2048;
-/// The low words of so many terms add up without overflow.
+/// The most fixed-point terms whose low words add up without overflow.
 const TOP_K_MAX: usize = 64;
 /// The exponent of the finest step, as on the host.
 const STEP_MIN: i8 = -120;
 /// A shortlist takes a round for each token. Longer ones are left to the host.
 const SHORTLIST_MAX: usize = 64;
 
-/// What [`Routing::mix`] needs.
+/// The inputs of [`Routing::mix`].
 struct Outputs {
     /// `[n, top_k + 1, d]`
     values: Words,
     routes: Routes,
-    /// Says which experts were computed, in so many words for each.
+    /// The down table, which shows which experts were computed. It has `expert_words` words per expert.
     table: Words,
     expert_words: usize,
 }
 
-/// A whole number as the two words that `device::mix` reads.
+/// Splits a fixed-point sum into the high and low words that `device::mix` reads.
 fn two_words(whole: f64) -> [i32; 2] {
-    // No sum of experts gets further, and no NaN is below it.
+    // Valid sums are below 2^53. NaN fails the comparison, and is encoded as a negative low word.
     match whole.abs() < (1u64 << 53) as f64 {
         true => [(whole as i64 >> mix::LOW_BITS) as i32, (whole as i64 & ((1 << mix::LOW_BITS) - 1)) as i32],
         false => [0, -1],
@@ -110,7 +110,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         [sum.clone(), if weight.is_some() { out } else { sum }].map(|words| self.handle(words, [n, d]))
     }
 
-    /// Sorts the pairs of `routes` by expert, of which there are so many.
+    /// Sorts the pairs of `routes` by expert. `experts` is the number of experts.
     fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> Plan {
         let count = routes.rows() * (routes.top_k + 1);
         let chosen = words(routes.words.as_tensor::<Self>());
@@ -173,7 +173,8 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         };
         let width = 2 * (top_k + 1) + 1;
         let routes = self.queue.empty(n * width);
-        // SAFETY: there are logits for each row. They stand in for a missing gate or vector, which nothing uses.
+        // SAFETY: there are logits for each row. They are also the placeholder for a missing gate or vector, whose
+        // values are unused.
         unsafe {
             launch!(
                 route::route::Route,
@@ -302,7 +303,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let [n, vocab] = logits.dims();
         let blocks = vocab.div_ceil(shortlist::BLOCK);
         let pairs = self.queue.empty(n * blocks * count * 2);
-        // SAFETY: every block has a token, and room for its pairs.
+        // SAFETY: every block has a token, and `pairs` has space for its results.
         unsafe {
             launch!(
                 shortlist::shortlist::Shortlist,

@@ -1,4 +1,4 @@
-//! Whether batches use integer tensor cores. The invariant: they do only where that changes no bit.
+//! Enables integer tensor cores for batches, but only where their results are bit-identical.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -13,14 +13,14 @@ use cubecl::{CubeElement, features::MmaConfig};
 
 use super::GpuKernels;
 
-/// What multiplies slices and ggml's block types by several rows.
+/// Whether batched matmuls of sliced and ggml block matrices use tensor cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TensorCores {
-    /// Tensor cores, where the device has them and they pass a trial.
+    /// Use them if the device has them and they pass a self-test.
     Auto,
-    /// The ordinary units.
+    /// Use the regular ALUs.
     Off,
-    /// The kernels for tensor cores, with the ordinary units in place of their instruction, and no shuffles. Slow; for tests.
+    /// Run the tensor core kernels with an emulated MMA instruction, and use no shuffles. Slow; for tests.
     Emulated,
 }
 
@@ -38,7 +38,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         passed
     }
 
-    /// Whether rows have the same bits together as alone, where the ordinary units compute them.
+    /// Whether a batch on tensor cores is bit-identical to its single rows, which run on the regular ALUs.
     fn batches_are_exact(&mut self) -> bool {
         let noise = |index: usize| ((index as u32).wrapping_mul(0x9E37_79B9) >> 24) as u8;
         let constants = |row| Constants::new(Constants::scale_code(1.0 + row as f32), 7).0.to_le_bytes();

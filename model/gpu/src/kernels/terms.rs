@@ -1,4 +1,4 @@
-//! Low-rank terms of adapters: one launch for each, behind the product that it adds to.
+//! LoRA terms on the GPU: one launch per term, after the matmul that it adds to.
 
 use std::{
     collections::HashMap,
@@ -31,18 +31,18 @@ pub(super) struct Strided {
     pub(super) count: usize,
 }
 
-/// An expert's low-rank pairs, and the pairs of a plan that they apply to.
+/// An expert's LoRA matrices, and the (row, expert) pairs of a plan that they apply to.
 pub(super) struct ExpertTerms<'a> {
     pub(super) expert: &'a Gated<GpuMatrix>,
     pub(super) pairs: &'a GatedPairs,
     pub(super) at: Strided,
 }
 
-/// The buffers of a product.
+/// The buffers of a matmul.
 pub(super) struct Operands<'a> {
     /// One of the stages of [`product`](crate::device::product).
     pub(super) stage: u32,
-    /// The input, and where its int8 form begins: at zero, if terms are to read floats.
+    /// The input and the offset of its int8 form. Zero makes terms read the floats.
     pub(super) x: &'a (Words, u32),
     /// The plan's pairs. Projections do not read them.
     pub(super) pairs: &'a Words,
@@ -58,7 +58,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
         let [a, b] = pair.factors().map(|factor| self.factor(factor));
         let int8_at = if matrix.form.reads_int8() { of.x.1 } else { 0 };
-        // SAFETY: the pair has the matrix's shape, and the product has read and written the same places.
+        // SAFETY: the pair has the matrix's shape, and the matmul has read and written the same ranges.
         unsafe {
             launch!(
                 low_rank::add_term::AddTerm,

@@ -1,4 +1,4 @@
-//! Attention over one or two caches: a launch for the runs of each, and one that combines them.
+//! Launches split-KV attention over one or two caches: one launch for the runs of each cache, and one to combine them.
 
 use coel_kernels::{
     attention::Attend,
@@ -70,7 +70,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Attention of `q` over `sources` with one softmax, to `out` in both forms. The first source has the layer's main cache.
+/// Attention of `q` over `sources` with one softmax, written to `out` as f32 and int8. The first source has the layer's
+/// main cache.
 pub(crate) fn attend<R: Runtime>(
     queue: &Queue<R>,
     sources: &[Source<'_>],
@@ -105,7 +106,7 @@ pub(crate) fn attend<R: Runtime>(
         let end = tiles.partition_point(|row| *row <= tiles[first] + together as u32) - 1;
         let rows = (tiles[end] - tiles[first]) as usize;
         for (index, Source { cache, layer, chosen, .. }) in sources.iter().enumerate() {
-            // A row with a list of its own is a tile of its own.
+            // Rows with their own list of groups cannot share a tile.
             let (first, count, tile_rows) = match chosen {
                 Some(_) => (tiles[first], rows, 1),
                 None => (first as u32, end - first, tile_rows),

@@ -69,7 +69,7 @@ impl PagedCache {
             (spans.iter().map(|span| completed(span, ratio).rows).sum::<usize>(), 1 + usize::from(overlap));
         assert!(n > 0 && bias.is_none_or(|bias| bias.values.len() == ratio * halves * dim));
         let ([table, _], out) = (&*self.group_ends(queue, spans, ratio), queue.empty(n * dim));
-        // SAFETY: as in `store`. The table stands in for a missing bias, which is not read.
+        // SAFETY: as in `store`. The table is a placeholder for a missing bias, and is not read as one.
         unsafe {
             launch!(
                 side::pool_groups::PoolGroups,
@@ -111,7 +111,8 @@ impl PagedCache {
             (&*self.spans(queue, spans), queue.empty(together * stride), queue.empty(n * count));
         for first in (0..n).step_by(together) {
             let rows = together.min(n - first) as u32;
-            // SAFETY: as in `store`, and `scores` holds these rows. `q` stands in for missing weights, which are not read.
+            // SAFETY: as in `store`, and `scores` holds these rows. `q` is a placeholder for missing weights, and is
+            // not read as such.
             unsafe {
                 launch!(
                     indexer::score_groups::ScoreGroups,

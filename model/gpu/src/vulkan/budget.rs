@@ -61,8 +61,8 @@ fn devices() -> &'static [Listed] {
     })
 }
 
-/// The largest device-local heap of the first device that has this name, or of the next one for each of `namesakes`. Numbers
-/// would not do, because wgpu hides some devices. Without the extension, the whole heap counts as free.
+/// The largest device-local heap of the device called `name`, skipping `namesakes` earlier devices with that name.
+/// Indices cannot be used, because wgpu hides some devices. Without the extension, the whole heap counts as free.
 pub(super) fn memory(name: &str, namesakes: usize) -> Option<DeviceMemory> {
     let instance = instance()?;
     let device = devices().iter().filter(|device| device.name == name).nth(namesakes)?;

@@ -5,8 +5,8 @@ use objc2_metal::{MTLCopyAllDevices, MTLDevice};
 
 use crate::hardware::DeviceMemory;
 
-/// The recommended working set of the first device that has this name, or of the next one for each of `namesakes`. On Apple
-/// silicon it is a part of the machine's memory, and other programs do not reduce it.
+/// The recommended working set of the device called `name`, skipping `namesakes` earlier devices with that name. On
+/// Apple silicon it is a part of the machine's memory, and other programs do not reduce it.
 pub(super) fn memory(name: &str, namesakes: usize) -> Option<DeviceMemory> {
     autoreleasepool(|_| {
         let devices = MTLCopyAllDevices().to_vec();

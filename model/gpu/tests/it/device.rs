@@ -1,6 +1,6 @@
-//! The device that tests run on: `cuda:0` where there is one, else `vulkan:0`, software or not.
+//! The test device: `cuda:0` if present, otherwise `vulkan:0`, which may be a software renderer.
 //!
-//! Where there is neither the tests say so and pass; with `COEL_REQUIRE_VULKAN=1`, as in CI, they fail.
+//! Without either, tests print a notice and pass. With `COEL_REQUIRE_VULKAN=1`, as in CI, they fail.
 
 use std::{
     env,
@@ -33,7 +33,7 @@ pub fn vulkan_device() -> Option<vulkan::Opened> {
         Ok(opened) => Some(opened),
         Err(why) => {
             assert!(env::var_os("COEL_REQUIRE_VULKAN").is_none(), "a Vulkan device is required here: {why}");
-            // Past the test harness, which keeps what passing tests print to itself.
+            // Bypass the test harness, which captures the output of passing tests.
             let said = "skipped: no Vulkan driver; apt-get install mesa-vulkan-drivers";
             SAID.call_once(|| writeln!(stderr(), "{said}").expect("stderr"));
             None

@@ -1,7 +1,8 @@
-//! The GPU kernels against the CPU's, on [the device of the tests](crate::device).
+//! Compares the GPU kernels with the CPU's, on [the test device](crate::device).
 //!
-//! Matrices and norms must have the bits of the documented order of operations: the portable kernels' where the device
-//! fuses multiply-adds, which is asked of it first, and those of the same operations rounded twice where it does not.
+//! Matmuls and norms must be bit-identical to the documented order of operations. The tests first probe whether the
+//! device fuses multiply-adds. If so, results must match the portable kernels, and otherwise the same operations with
+//! two roundings.
 
 use std::{
     io::{Write, stderr},
@@ -215,14 +216,14 @@ fn a_full_device_says_so_and_gives_no_wrong_values() {
     fn fault<T>(work: impl FnOnce() -> T) -> DeviceFault {
         *catch_unwind(AssertUnwindSafe(work)).err().expect("it fails").downcast().expect("a typed fault")
     }
-    // Only of software Vulkan do we know what it refuses.
+    // Only software Vulkan has a known allocation limit.
     let Some(mut kernels) = gpu().filter(|kernels| kernels.class().contains("llvmpipe")) else { return };
     let precision = KvPrecision::F32;
     let shape =
         CacheShape { layers: 1, pages: 1 << 20, page_tokens: 32, heads: 1, kv_heads: 1, head_dim: 64, precision };
     assert_eq!(fault(|| kernels.cache(shape)), DeviceFault::Full { bytes: 8 << 30 });
     assert!(kernels.works());
-    // What lies between two launches does not fit, while the result does.
+    // The intermediate buffer does not fit, but the result does.
     let row = kernels.upload(vec![1.0; 1 << 16], 1 << 16);
     let huge = kernels.select(&row, &vec![(0, 1); 1 << 15]);
     let failed = fault(|| kernels.download(kernels.select(&huge, &[(0, 1)])));
@@ -480,7 +481,7 @@ fn what_was_brought_to_the_device_is_read_back() {
     let mut rng = rng(10);
     let values: Vec<f32> = (0..21 * 50).map(|_| rng.random_range(-0.3f32..0.3)).collect();
     let mut weights: Vec<Weight> = Precision::ALL.map(|precision| weight(precision, 37, 96, &mut rng)).into();
-    // Rows that are padded there.
+    // Rows that the device pads.
     weights.extend([DType::BF16, DType::F16, DType::F32].map(|dtype| exact(&values, dtype, 21)));
     for expected in &weights {
         let expert = kernels.expert(Gated { gate: expected.clone(), up: expected.clone(), down: expected.clone() });
@@ -534,7 +535,7 @@ fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
         head_dim: dim,
         precision,
     });
-    // One page stands for all, and many short prompts keep the work small.
+    // All positions map to one page, and many short prompts keep the work small.
     let pages = [0; 2051];
     let (prompt, long) = (Span { rows: n, past: 0, pages: &pages }, Span { rows: 1, past: 16_400, pages: &pages });
     let qkv = [(); 3].map(|()| kernels.upload(rows(n, dim, &mut rng), dim));

@@ -67,7 +67,7 @@ fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
     let batches = [
         vec![span(0, 12, None, 0)],
         vec![span(0, 2, None, 1)],
-        // Shorter than the window, so rows of the old one move on.
+        // Shorter than the convolution window, so rows of the old window are carried over.
         vec![span(2, 1, Some(1), 2)],
         // Two spans read one slot, beside a new sequence.
         vec![span(3, 4, Some(2), 0), span(0, 1, None, 3), span(3, 9, Some(2), 1)],
@@ -87,7 +87,7 @@ fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
     }
 }
 
-/// An attention layer with one of the newer features.
+/// An attention layer with sinks, partial rotation, a window or a latent cache.
 #[derive(Clone, Copy, Debug)]
 struct Layer {
     shape: CacheShape,
@@ -103,7 +103,7 @@ impl Layer {
         Self { shape, half, window: None, has_sinks: false, is_latent: false }
     }
 
-    /// Stores 259 positions, and attends with the last five, so many `together` at a time.
+    /// Stores 259 positions, and attends with the last five, in batches of `together`.
     fn run(self, kernels: &mut dyn DynKernels, together: usize) -> Vec<f32> {
         let CacheShape { heads, kv_heads, head_dim, .. } = self.shape;
         let (rank, pages) = (head_dim - 2 * self.half, [2, 0, 1]);
@@ -176,7 +176,7 @@ fn elementwise_operations_and_norms_of_heads_match_the_cpu() {
         let (found, weight) = (kernels.download(rows.clone()), weight(Precision::Q8, 5, rows.dims()[1], &mut rng));
         let off = distance(&found, &DynKernels::download(&cpu, expected));
         assert!(off < 1e-6, "operation {index}: off by {off}");
-        // The int8 form that an operation leaves behind its floats is that of these floats.
+        // The int8 form that an operation appends must match its floats.
         let product = kernels.linear(&rows, &kernels.matrix(weight.clone()), None);
         check(&kernels.download(product), &linear(&mut *kernels, &found, &weight), "a product");
     }

@@ -118,7 +118,7 @@ fn a_normed_sum_has_the_chosen_experts_and_no_residual() {
     let mut random = |outputs| weight(Precision::Exact, outputs, d, rng);
     let blocks = [(); 4].map(|()| Gated { gate: random(d), up: random(d), down: random(d) });
     let held = blocks.clone().map(|block| kernels.expert(block));
-    // The last place is that of the shared expert.
+    // The last entry is the shared expert.
     let held = Vec::from_iter(held.iter().map(Some).chain([None]));
     let (input, matrix, norm) = (kernels.upload(x.clone(), d), kernels.matrix(random(4)), kernels.vector(vec![1.0; d]));
     let router = Router { matrix: &matrix, shared_gate: None, top_k: 2, norm_topk_prob: true, finer_bits: 22 };
