@@ -1,52 +1,51 @@
-//! What fits a memory budget.
+//! Divides a memory budget among the parts of a model.
 //!
-//! Pure arithmetic: [`Needs`] of a model on one machine, and what divides a budget among them: [`Fit`] of one memory, or
-//! [`Needs::fit_device`] and [`HostFit`] where a device has memory of its own. The invariant: what is granted adds up to no
-//! more than the budget.
+//! [`Needs`] are a model's requirements on one machine. [`Fit`] divides a single memory. [`Needs::fit_device`] and
+//! [`HostFit`] divide GPU and host memory separately. The parts never add up to more than the budget.
 
 use super::size::{rounded_down, rounded_up};
 
-/// What a model takes, bytes.
+/// A model's memory requirements, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Needs {
-    /// What the process has besides: code, tokenizer, threads.
+    /// Process overhead: code, tokenizer and threads.
     pub process: u64,
     /// Everything but routed experts, the embedding table included.
     pub trunk: u64,
     /// The embedding table, if it can stay on disk; else 0.
     pub embedding: u64,
-    /// The same table, wherever it can be: beside a device it stays in host memory.
+    /// The embedding table, whether or not it can stay on disk. With a GPU it stays in host memory.
     pub table: u64,
-    /// What of the trunk lies in the memory of a device that has its own.
+    /// The part of the trunk that is stored in a discrete GPU's memory.
     pub device_trunk: u64,
     pub kv: u64,
     pub buffers: u64,
     /// All routed experts.
     pub experts: u64,
-    /// The largest of them.
+    /// The largest routed expert.
     pub expert: u64,
-    /// How many must have room at once.
+    /// The number of experts that must fit in memory at once.
     pub experts_least: usize,
 }
 
-/// How a budget is divided.
+/// The division of a budget for a single memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
     /// Everything is in memory.
     All,
-    /// Experts take turns in `experts` bytes.
+    /// Experts are streamed from disk through a cache of `experts` bytes.
     DiskOffload { experts: u64, embedding_on_disk: bool },
 }
 
-/// How host memory is divided where a device has memory of its own.
+/// The division of host memory when the GPU has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostFit {
-    /// Bytes that experts on disk take by turns, if not all of them fit both memories.
+    /// The disk cache's size in bytes, or `None` if all experts fit in GPU and host memory together.
     pub disk_cache: Option<u64>,
     pub embedding_on_disk: bool,
 }
 
-/// Not even what must be in a device's memory fits.
+/// The GPU budget is below the model's minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{} of GPU memory is not enough: at least {} is needed (trunk {}, KV cache {}, buffers {}); raise --vram, shorten \
@@ -55,14 +54,14 @@ pub struct HostFit {
 )]
 pub struct DeviceTooSmall {
     pub budget: u64,
-    /// The least that works.
+    /// The smallest sufficient budget.
     pub least: u64,
     pub trunk: u64,
     pub kv: u64,
     pub buffers: u64,
 }
 
-/// Not even what must be in memory fits.
+/// The memory budget is below the model's minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{} of memory is not enough: at least {} is needed (trunk {}, KV cache {}, {}{} for everything else); raise \
@@ -73,7 +72,7 @@ pub struct DeviceTooSmall {
 )]
 pub struct TooSmall {
     pub budget: u64,
-    /// The least that works.
+    /// The smallest sufficient budget.
     pub least: u64,
     pub trunk: u64,
     pub kv: u64,
@@ -89,7 +88,7 @@ impl Needs {
         if fixed + self.experts <= budget {
             return Ok(Fit::All);
         }
-        // One row of the table is read for each token: its memory is worth more as experts'.
+        // A token reads only one row of the embedding table, so its memory is better spent on experts.
         let fixed = fixed - self.embedding;
         let least = fixed + (self.expert * self.experts_least as u64).min(self.experts);
         if budget < least {
@@ -100,27 +99,27 @@ impl Needs {
         Ok(Fit::DiskOffload { experts: (budget - fixed).min(self.experts), embedding_on_disk: self.embedding > 0 })
     }
 
-    /// What is left of `budget` with everything in one memory.
+    /// The unused part of `budget` with the whole model in one memory.
     pub(crate) fn spare(&self, budget: u64) -> u64 {
         budget.saturating_sub(self.process + self.trunk + self.kv + self.buffers + self.experts)
     }
 
-    /// What is left of `budget` bytes of host memory that hold all experts but `device` bytes of them.
+    /// The unused part of the host `budget` when it holds all experts except `device` bytes of them.
     pub(crate) fn host_spare(&self, budget: u64, device: u64) -> u64 {
         budget.saturating_sub(self.process + self.table + self.experts.saturating_sub(device) + self.expert)
     }
 
-    /// Of `budget` bytes of a device's memory, those that are left for experts.
+    /// The part of the GPU `budget` that is left for experts.
     pub fn fit_device(&self, budget: u64) -> Result<u64, DeviceTooSmall> {
         let Self { device_trunk: trunk, kv, buffers, .. } = *self;
         let least = trunk + kv + buffers;
         budget.checked_sub(least).ok_or(DeviceTooSmall { budget, least, trunk, kv, buffers })
     }
 
-    /// Divides `budget` bytes of host memory, where so many bytes of a device's are left for experts.
+    /// Divides the host `budget`, given that the GPU has `device` bytes for experts.
     pub fn fit_host(&self, budget: u64, device: u64) -> Result<HostFit, TooSmall> {
         let experts = self.experts.saturating_sub(device);
-        // Two that change places are both here for a moment.
+        // During a swap with the GPU, both experts are briefly in host memory.
         let exchange = if experts > 0 { self.expert } else { 0 };
         let fixed = self.process + self.table;
         if fixed + experts + exchange <= budget {

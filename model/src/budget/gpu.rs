@@ -1,4 +1,4 @@
-//! How much of a GPU's memory a model may take.
+//! Computes a model's GPU memory budget.
 //!
 //! Pure arithmetic. [`serve::scratch`](crate::serve::scratch) measures a device.
 
@@ -18,9 +18,10 @@ pub const KV_TOKENS_MIN: usize = 1024;
 pub struct GpuMemory {
     pub free: u64,
     pub total: u64,
-    /// It is the host's memory, as on integrated GPUs and software devices.
+    /// Whether the memory is shared with the host, as on integrated GPUs and software devices.
     pub is_shared: bool,
-    /// What a model needs here that no ledger counts: scratch buffers, and the unused parts of pages and slabs.
+    /// Memory that a model needs on this device but no ledger counts: scratch buffers, and the unused parts of pages
+    /// and slabs.
     pub overhead: u64,
 }
 

@@ -1,7 +1,7 @@
-//! What a model takes in memory, and what fits a budget.
+//! Estimates a model's memory use and fits it to a budget.
 //!
-//! Pure arithmetic: [`footprint`] over a configuration, [`inventory`] over the parts of a model folder, [`fit`] over both
-//! and a budget. The invariant: nothing is counted as less than an engine allocates for it.
+//! [`footprint`] works from a configuration, [`inventory`] from the parts of a model folder, and [`fit`] from both and
+//! a budget. No estimate is lower than what an engine allocates.
 
 pub mod fit;
 pub mod gpu;

@@ -1,13 +1,14 @@
 //! Byte counts in error messages.
 //!
-//! A need is rounded up and a limit down, so that the two never look equal and the printed need is enough as a budget.
+//! Requirements are rounded up and limits down, so the two never look equal and a printed requirement is a sufficient
+//! budget.
 
 pub(crate) fn rounded_up(bytes: &u64) -> String {
     format(*bytes, |unit| unit - 1)
 }
 
 pub(crate) fn rounded_down(bytes: &u64) -> String {
-    // A budget of 1.2 GiB has lost a fraction of a byte.
+    // A budget such as 1.2 GiB was truncated to whole bytes, and must still print as 1.2.
     format(*bytes, |_| 9)
 }
 

@@ -1,4 +1,4 @@
-//! What fusion and pruning save and cost one model, and when that beats coarser rounding.
+//! A model's calibrated savings and KL cost of fusion and pruning, compared with coarser rounding.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ const EFFECT: f32 = 0.02;
 /// The reductions that a calibration runs, and so the ones that `auto` can choose: merging, and pruning.
 pub(crate) const CALIBRATED: [Reduction; 2] =
     [Reduction::OFF.with_fusion(SIMILARITY), Reduction::OFF.with_pruning(EFFECT)];
-/// A smaller share of the bytes is within the noise of a calibration.
+/// The smallest fraction of bytes saved that exceeds calibration noise.
 const GAIN_MIN: f32 = 0.03;
 
 /// The names in the stored calibration, which also has those of [`WireCosts`].
@@ -28,7 +28,8 @@ pub(crate) struct Measured {
     pub(crate) nats: f32,
 }
 
-/// What fusion and pruning did to the calibration text. Every expert was remote for fusion, and every other one for pruning.
+/// Calibration results for fusion and pruning. Fusion is measured with every expert remote, and pruning with every
+/// second one.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LossyCosts {
     /// The share of rounded bytes that [differences](super::differences) saved.
@@ -61,7 +62,8 @@ impl LossyCosts {
         })
     }
 
-    /// Of fusion and pruning, where allowed, those that fit `spare` nats and save more than rounding would with the same nats.
+    /// Chooses those of the allowed reductions that fit in `spare` nats and save more than coarser rounding would for
+    /// the same nats.
     pub(super) fn choose(
         &self,
         rounding: &WireCosts,
@@ -70,7 +72,7 @@ impl LossyCosts {
         [may_fuse, may_prune]: [bool; 2],
     ) -> Reduction {
         let mut chosen = Reduction::OFF;
-        // Only whole numbers have differences, and any rounding saves more than dropping some exact rows.
+        // Difference coding needs integer rows, and any rounding saves more than dropping some exact rows.
         let WirePrecision::Bits(_) = precision else { return chosen };
         if may_fuse && self.differences >= GAIN_MIN {
             chosen = chosen.with_fusion(1.0);
@@ -114,12 +116,12 @@ mod tests {
     use super::*;
     use crate::lossy::LossySettings;
 
-    /// Each bit less doubles the divergence, from 5e-4 at int8.
+    /// Each bit removed doubles the divergence, from 5e-4 at int8.
     fn rounding() -> WireCosts {
         WireCosts::measured([1e-4, 5e-4, 2e-3, 8e-3])
     }
 
-    /// `--fuse` and `--prune` as they resolve, where merging and pruning saved so much for so many nats.
+    /// The resolved `--fuse` and `--prune`, given `(saved, nats)` for merging and pruning.
     fn resolved(wire: &str, fuse: Option<&str>, differences: f32, results: [(f32, f32); 2]) -> String {
         let costs = LossyCosts::measured(differences, results.map(|(saved, nats)| Measured { saved, nats }));
         let settings = LossySettings::new(fuse.map(|text| text.parse().unwrap()), None);

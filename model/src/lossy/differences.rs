@@ -1,4 +1,4 @@
-//! A lossless code for rounded rows and their sums: what a row shares with earlier ones is sent once.
+//! Lossless predictive coding of rounded rows and their sums.
 //!
 //! Each row is predicted as a weighted sum of a few earlier rows of its request, and only the difference from the prediction is
 //! Rice-coded. Decoding gives back the same bits, so which rows travel together affects only the size. Rows of different requests are
@@ -16,9 +16,9 @@ use bytes::{Buf, BufMut, BytesMut};
 use self::references::{REFERENCES_MAX, Reference, Search, WEIGHT_ONE};
 use crate::nn::codec::{SumFormat, common_exponent, vectorized};
 
-/// Only rows of smaller numbers take part in predictions, which keeps the arithmetic exact.
+/// Only rows whose magnitudes are all below this take part in predictions, which keeps the arithmetic exact.
 const NUMBER_MAX: f64 = (1 << 24) as f64;
-/// Adding and subtracting 1.5 * 2^52 rounds to a whole number, in vector instructions that every CPU has.
+/// Adding and subtracting 1.5 * 2^52 rounds to an integer, with vector instructions that every CPU has.
 const ROUND: f64 = 6_755_399_441_055_744.0;
 
 /// Appends finite, [rounded](crate::nn::rounding::WirePrecision::round) rows `[n, width]`. `requests` has the number of rows of each
@@ -54,7 +54,7 @@ pub fn decode_rows(bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f32>> 
     Some(values)
 }
 
-/// Appends whole numbers or NaN, `[n, width]`. `requests` is as for [`encode_rows`].
+/// Appends `[n, width]` integers or NaNs. `requests` is as for [`encode_rows`].
 pub fn encode_sums(sums: &[f64], width: usize, requests: &[usize], to: &mut BytesMut) {
     assert_eq!(requests.iter().sum::<usize>() * width, sums.len(), "every row belongs to a request");
     let (mut rest, mut blocks) = (sums, BytesMut::with_capacity(sums.len()));
@@ -131,7 +131,8 @@ fn add_predictions(sums: &mut [f64], width: usize, references: &[Vec<Reference>]
     Some(())
 }
 
-/// Writes the prediction of the row that follows `earlier`. Every term is a whole number below 2^39, so both ends agree.
+/// Writes the prediction of the row that follows `earlier`. Every term is an integer below 2^39, so encoder and decoder
+/// agree exactly.
 #[inline(always)]
 fn predict(earlier: &[f64], references: &[Reference], prediction: &mut [f64]) {
     prediction.fill(0.0);
@@ -155,7 +156,7 @@ fn is_small(row: &[f64]) -> bool {
     small == row.len() as u64
 }
 
-/// The sum of the magnitudes of whole numbers.
+/// The L1 norm of a row of integers.
 #[inline(always)]
 fn magnitude(row: &[f64]) -> u64 {
     let mut sum = 0;

@@ -1,14 +1,15 @@
-//! Token fusion and pruning: fewer bytes in the expert calls of a prompt. Pure.
+//! Token fusion and pruning, which reduce the bytes that expert calls send during prefill.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `setting` | `--fuse` and `--prune`, and the [`Reduction`] that they resolve to |
-//! | `costs` | what calibration measured, and what `auto` makes of it |
-//! | `reduce` | which rows of a call are merged or pruned, and their outputs |
-//! | [`differences`] | a lossless code for rounded rows that resemble earlier ones |
+//! | `costs` | calibration results, and the choices of `auto` |
+//! | `reduce` | selects the rows to merge or prune, and reconstructs their outputs |
+//! | [`differences`] | lossless predictive coding of rounded rows |
 //!
-//! A row's fate depends only on earlier rows of its own request in the same window of [`WINDOW_TOKENS`] positions. The engine cuts
-//! prompts at window boundaries, so batching, chunking and the prefix cache cannot change a reply (docs/design/expert-calls.md).
+//! Whether a row is reduced depends only on earlier rows of its own request in the same window of [`WINDOW_TOKENS`]
+//! positions. The engine splits prompts at window boundaries, so batching, chunking and the prefix cache cannot change
+//! a reply (docs/design/expert-calls.md).
 
 mod costs;
 pub mod differences;

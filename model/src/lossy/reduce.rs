@@ -1,4 +1,4 @@
-//! Which rows of an expert call are not sent, and what stands in for their outputs.
+//! Removes merged and pruned rows from an expert call, and reconstructs their outputs.
 //!
 //! A row costs the same bytes whether a host computes one expert for it or eight, so only whole rows are merged or pruned. The rules
 //! look at a row's remote routes and not at hosts, so the choice of replicas does not matter.
@@ -22,9 +22,9 @@ pub const WINDOW_TOKENS: usize = coel_common::PAGE_TOKENS;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReducedRows {
-    /// They took the output of a similar row.
+    /// Rows that reused the output of a similar row.
     pub fused: u64,
-    /// They went without their remote experts.
+    /// Rows that skipped their remote experts.
     pub pruned: u64,
 }
 
@@ -39,19 +39,19 @@ impl AddAssign for ReducedRows {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReducedPrompt {
     pub(crate) reduction: Reduction,
-    /// The first position that is left alone.
+    /// The first position that is not reduced.
     pub(crate) end: usize,
 }
 
 impl ReducedPrompt {
-    /// For a prompt whose last `wanted` rows yield logits. Those are left alone, and the last row always is. `None` if no row can
-    /// change.
+    /// For a prompt whose last `wanted` rows yield logits. Those rows, and always the last one, are not reduced. `None`
+    /// if no row can change.
     pub(crate) fn new(reduction: Reduction, tokens: usize, wanted: usize) -> Option<Self> {
         let end = tokens.saturating_sub(wanted.max(1));
         (reduction.is_lossy() && end > 1).then_some(Self { reduction, end })
     }
 
-    /// A chunk that does not end the prompt must have a multiple of so many rows.
+    /// The row count of every chunk except a prompt's last must be a multiple of this.
     pub(crate) fn chunk_multiple(self) -> usize {
         if self.reduction.merges_from().is_some() { WINDOW_TOKENS } else { 1 }
     }
@@ -60,13 +60,13 @@ impl ReducedPrompt {
 /// The consecutive rows of one request in a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
-    /// The position of the first one.
+    /// The position of the first row.
     pub(crate) position: usize,
     pub(crate) rows: usize,
     pub(crate) prompt: Option<ReducedPrompt>,
 }
 
-/// What the rules need to know of a model.
+/// The model properties that the reduction rules use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Model {
     layers: usize,
@@ -97,11 +97,11 @@ struct Merged {
     scale: f32,
 }
 
-/// What was taken out of a call.
+/// The rows removed from a call.
 #[derive(Debug, Default)]
 pub(crate) struct ReducedCall {
     merged: Vec<Merged>,
-    /// For each span, its rows that were taken out and their number of (row, expert) pairs.
+    /// For each span, the counts of removed rows and of their (row, expert) pairs.
     pub(crate) spans: Vec<(ReducedRows, usize)>,
 }
 
@@ -171,7 +171,7 @@ impl ReducedCall {
         counts
     }
 
-    /// Adds to `sums` what stands in for the pairs that were taken out. `received` are the outputs of the reduced call.
+    /// Adds the substitute outputs of the removed pairs to `sums`. `received` are the outputs of the reduced call.
     pub(crate) fn restore(&self, received: &ExpertSums, steps: &[SumStep], sums: &mut ExpertSums) {
         let (width, pairs) = (received.width(), self.spans.iter().map(|(_, pairs)| pairs).sum());
         if pairs == 0 {

@@ -65,7 +65,7 @@ impl fmt::Display for Choice {
     }
 }
 
-/// Text that is no value of `--fuse` or `--prune`.
+/// The error from parsing an invalid value of `--fuse` or `--prune`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}' is not known; write off, auto, or {expected}")]
 pub struct BadLossySetting {
@@ -111,7 +111,7 @@ impl fmt::Display for Prune {
     }
 }
 
-/// `--fuse` and `--prune` as they were given. One that was not is `auto` with a KL budget in `--wire`, and `off` otherwise.
+/// `--fuse` and `--prune` as given. An omitted one is `auto` if `--wire` has a KL budget, and `off` otherwise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LossySettings {
     fuse: Option<Fuse>,
@@ -123,7 +123,7 @@ impl LossySettings {
         Self { fuse, prune }
     }
 
-    /// What applies on every link: the settings that are numbers.
+    /// The reduction for every link, from the settings that are explicit numbers.
     pub fn fixed(self) -> Reduction {
         Reduction {
             similarity: self.fuse.and_then(|fuse| fuse.0.fixed()),
@@ -136,7 +136,7 @@ impl LossySettings {
         self.choices(wire).contains(&Choice::Auto)
     }
 
-    /// What applies on a slow link. Without a calibration, `auto` is `off`.
+    /// The reduction for a slow link. Without a calibration, `auto` is `off`.
     pub fn resolve(self, wire: WireSetting, costs: Option<(&WireCosts, &LossyCosts)>) -> Reduction {
         let Some((rounding, costs)) = costs else { return self.fixed() };
         let [fuse, prune] = self.choices(wire).map(|choice| choice == Choice::Auto);
@@ -153,7 +153,7 @@ impl LossySettings {
     }
 }
 
-/// What is done to the rows of prompts on their way to other nodes. The default is nothing.
+/// The fusion and pruning thresholds for prompt rows sent to other nodes. Both are off by default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Reduction {
     similarity: Option<Threshold>,

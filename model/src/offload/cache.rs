@@ -1,23 +1,23 @@
-//! A cache whose entries take turns in a memory of bounded size: decisions only.
+//! Generic admission and eviction bookkeeping for a cache with a byte capacity.
 //!
-//! Owns [`Cache`]. Each entry has a size, a [`Score`] that grows with use, pins by those who need it now, and
-//! predictions that it will be needed next. The cache decides which entries are resident, and which of them make room
-//! for another: the coldest first, and among equals the one used last, because a pass over all entries comes back to it
-//! last. Entries that are not resident keep their score. Policies on top of it decide which entry to bring, and when.
+//! Each entry has a size, a [`Score`] that grows with use, pins while it is needed, and predictions that it will be
+//! needed next. The entry with the lowest score is evicted first. Ties evict the most recently used, because a cyclic
+//! pass over all entries returns to it last. Evicted entries keep their score. The policies built on [`Cache`] decide
+//! which entries to load, and when.
 //!
 //! Invariants:
-//! - no admission takes resident entries and reservations beyond the capacity; after the capacity was made smaller, they
-//!   exceed it only while [`shrink`](Cache::shrink) finds nothing that it may evict;
-//! - a pinned entry is never evicted to make room;
-//! - an admission evicts as much as it needs, or nothing.
+//! - An admission never takes resident and reserved bytes beyond the capacity. After the capacity is lowered, they
+//!   exceed it only while [`shrink`](Cache::shrink) finds nothing to evict.
+//! - A pinned entry is never evicted to free space.
+//! - An admission evicts as much as it needs, or nothing.
 //!
-//! Nothing here moves bytes or knows experts, disks, devices or a clock other than its ticks.
+//! This module moves no data and knows nothing of experts or devices. Its only clock is the tick count.
 
 use std::collections::BTreeMap;
 
 use super::score::Score;
 
-/// What a new resident may displace.
+/// The entries that an admission may evict.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Admission {
     /// Any entry that is not pinned; predicted ones last.
@@ -26,7 +26,7 @@ pub(super) enum Admission {
     IfWorth(Score),
 }
 
-/// Bytes set aside for an entry whose load is under way. It must be given back to the cache it came from.
+/// Bytes reserved for a load in flight. It must be returned to the cache that issued it.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct Reservation {
@@ -88,7 +88,7 @@ impl<Id: Copy + Ord> Cache<Id> {
         self.resident_count
     }
 
-    /// Whether there is an entry, resident or not.
+    /// Whether the entry is known, resident or not.
     pub(super) fn contains(&self, id: Id) -> bool {
         self.entries.contains_key(&id)
     }
@@ -107,7 +107,7 @@ impl<Id: Copy + Ord> Cache<Id> {
         self.entries.iter().filter(|(_, entry)| !entry.resident).map(|(id, entry)| (*id, entry.score))
     }
 
-    /// Adds an entry that is not resident. One that replaces another keeps its score, pins and predictions.
+    /// Adds a non-resident entry. If it replaces an entry, it inherits the score, pins and predictions.
     pub(super) fn insert(&mut self, id: Id, bytes: u64) {
         self.evict(id);
         let (score, pins, predictions) =
@@ -115,18 +115,18 @@ impl<Id: Copy + Ord> Cache<Id> {
         self.entries.insert(id, Entry { bytes, resident: false, score, last_used: 0, pins, predictions });
     }
 
-    /// Forgets an entry, with its pins and predictions.
+    /// Removes an entry, with its pins and predictions.
     pub(super) fn remove(&mut self, id: Id) {
         self.evict(id);
         self.entries.remove(&id);
     }
 
-    /// Begins the next tick.
+    /// Advances the clock by one tick.
     pub(super) fn tick(&mut self) {
         self.tick += 1;
     }
 
-    /// Counts a use by a share of the rows. The new score, or nothing if there is no such entry.
+    /// Records a use by the fraction `share` of a batch's rows. Returns the new score, or `None` for an unknown entry.
     pub(super) fn touch(&mut self, id: Id, share: f64) -> Option<Score> {
         let entry = self.entries.get_mut(&id)?;
         self.sequence += 1;
@@ -140,28 +140,26 @@ impl<Id: Copy + Ord> Cache<Id> {
         self.entries.get(&id).map(|entry| entry.score.after_use(self.tick, share))
     }
 
-    /// Adds one pin: somebody needs the entry now.
+    /// Adds a pin, which protects the entry from eviction. Pins are counted.
     pub(super) fn pin(&mut self, id: Id) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.pins += 1;
         }
     }
 
-    /// Takes one pin back.
     pub(super) fn unpin(&mut self, id: Id) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.pins -= 1;
         }
     }
 
-    /// Adds one prediction: somebody will probably need the entry next.
+    /// Adds a prediction that the entry will be needed next. Predictions are counted.
     pub(super) fn predict(&mut self, id: Id) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.predictions += 1;
         }
     }
 
-    /// Takes one prediction back.
     pub(super) fn unpredict(&mut self, id: Id) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.predictions -= 1;
@@ -176,7 +174,7 @@ impl<Id: Copy + Ord> Cache<Id> {
         self.entries.get(&id).is_some_and(|entry| entry.predictions > 0)
     }
 
-    /// Makes an absent entry resident. The entries that were evicted for it, or nothing if it was not admitted.
+    /// Makes a non-resident entry resident. Returns the evicted entries, or `None` if it was not admitted.
     pub(super) fn admit(&mut self, id: Id, admission: Admission) -> Option<Vec<Id>> {
         let bytes = self.absent_bytes(id)?;
         let evicted = self.make_room(bytes, admission, |_| 0.0)?;
@@ -184,7 +182,7 @@ impl<Id: Copy + Ord> Cache<Id> {
         Some(evicted)
     }
 
-    /// Makes an absent entry resident if that evicts nothing; whether it did.
+    /// Makes a non-resident entry resident if that evicts nothing. Returns whether it did.
     pub(super) fn admit_if_free(&mut self, id: Id) -> bool {
         let free = self.absent_bytes(id).is_some_and(|bytes| self.used() + bytes <= self.capacity);
         if free {
@@ -193,8 +191,8 @@ impl<Id: Copy + Ord> Cache<Id> {
         free
     }
 
-    /// Sets bytes aside for the load of an absent entry, with the entries that were evicted for it; or nothing.
-    /// Entries of a lower `worth` are evicted first, whatever their scores.
+    /// Reserves bytes for loading a non-resident entry. Returns the reservation and the evicted entries, or `None` if
+    /// it was not admitted. Entries with a lower `worth` are evicted first, regardless of score.
     pub(super) fn reserve(
         &mut self,
         id: Id,
@@ -207,7 +205,7 @@ impl<Id: Copy + Ord> Cache<Id> {
         Some((Reservation { bytes }, evicted))
     }
 
-    /// Makes an entry resident in the bytes that were reserved for it: its load has ended.
+    /// Completes a load: makes the entry resident in its reserved bytes.
     pub(super) fn fulfil(&mut self, id: Id, reservation: Reservation) {
         debug_assert_eq!(self.absent_bytes(id), Some(reservation.bytes), "reserved for another entry");
         self.cancel(reservation);
@@ -218,12 +216,12 @@ impl<Id: Copy + Ord> Cache<Id> {
         }
     }
 
-    /// Frees reserved bytes: their load has ended in vain.
+    /// Frees the reservation of a load that failed or was cancelled.
     pub(super) fn cancel(&mut self, reservation: Reservation) {
         self.reserved_bytes -= reservation.bytes;
     }
 
-    /// Evicts an entry, pinned or not; whether it was resident.
+    /// Evicts an entry even if it is pinned. Returns whether it was resident.
     pub(super) fn evict(&mut self, id: Id) -> bool {
         let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.resident) else { return false };
         entry.resident = false;
@@ -232,15 +230,15 @@ impl<Id: Copy + Ord> Cache<Id> {
         true
     }
 
-    /// Evicts entries that are not pinned, predicted or not, until what is used is within the capacity or nothing more
-    /// may be evicted. The evicted entries.
+    /// Evicts unpinned entries, including predicted ones, until usage is within the capacity or none is left. Returns
+    /// the evicted entries.
     pub(super) fn shrink(&mut self) -> Vec<Id> {
         let excess = self.used().saturating_sub(self.capacity);
         let (victims, _) = self.victims(excess, |entry| entry.pins == 0, |_, _| (false, 0.0));
         self.evict_all(victims)
     }
 
-    /// Evicts entries until `bytes` fit; nothing if they cannot.
+    /// Evicts entries until `bytes` fit. If that is impossible, evicts nothing and returns `None`.
     fn make_room(&mut self, bytes: u64, admission: Admission, worth: impl Fn(Id) -> f32) -> Option<Vec<Id>> {
         let excess = (self.used() + bytes).saturating_sub(self.capacity);
         let may_go = |entry: &Entry| match admission {
@@ -251,8 +249,8 @@ impl<Id: Copy + Ord> Cache<Id> {
         enough.then(|| self.evict_all(victims))
     }
 
-    /// The residents that `may_go` to free `bytes`, in order of eviction, by `rank` and then by score; and
-    /// whether they free as much.
+    /// Selects residents that `may_go` to free `bytes`, ordered by `rank` and then by score. Also returns whether they
+    /// free enough.
     fn victims(
         &self,
         bytes: u64,
@@ -270,7 +268,7 @@ impl<Id: Copy + Ord> Cache<Id> {
             let ranks = of_a.0.cmp(&of_b.0).then(of_a.1.total_cmp(&of_b.1));
             ranks.then_with(|| a.score.total_cmp(&b.score).then(b.last_used.cmp(&a.last_used)))
         };
-        // Usually one is enough, and this runs before every read.
+        // Fast path: one victim is usually enough, and this runs before every read.
         if let Some((id, ..)) = residents().min_by(order).filter(|(_, entry, _)| entry.bytes >= bytes) {
             return (vec![*id], true);
         }

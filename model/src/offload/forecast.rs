@@ -1,16 +1,17 @@
-//! What an expert in memory is worth, from when it will probably be needed. Pure.
+//! Eviction priorities from the predicted next use of each expert.
 //!
-//! Decoding visits the layers in a cycle. An expert is worth the hits that it is expected to bring, divided by the time that it
-//! occupies memory until then. So an unlikely expert is evicted just after its layer has passed, not just before it comes again.
+//! Decoding visits the layers in a cycle. An expert's worth is its expected hits divided by the time that it occupies
+//! memory until then. An unlikely expert is therefore evicted just after its layer has run, not just before it runs
+//! again.
 
 use coel_weights::layout::ExpertId;
 
 /// The probabilities that an expert is needed when its layer is computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Outlook {
-    /// The next time.
+    /// On the layer's next visit.
     pub next: f32,
-    /// At each time after that.
+    /// On each later visit.
     pub later: f32,
 }
 
@@ -29,7 +30,7 @@ impl Forecast {
         self.outlooks.is_empty()
     }
 
-    /// `layer` is being computed, and these are the outlooks of its experts afterwards.
+    /// Records that `layer` is being computed, with the outlooks for its following visits.
     pub(super) fn set(&mut self, layer: u16, outlooks: Vec<Outlook>) {
         self.current = layer.into();
         self.outlooks.resize_with(self.outlooks.len().max(self.current + 1), Vec::new);

@@ -1,8 +1,7 @@
 //! Counters of offloading and prediction.
 //!
-//! Owns [`OffloadStats`], the counters, and [`Meter`], through which the compute thread shares them with its handles.
-//! The invariant: counters only grow. To measure a stretch of time, take two readings and subtract
-//! ([`OffloadStats::since`]). Nothing here decides by them.
+//! The compute thread shares its [`OffloadStats`] with its handles through a [`Meter`]. Counters only grow: to measure
+//! an interval, subtract two readings with [`OffloadStats::since`]. No decision here depends on them.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -11,17 +10,17 @@ use std::{
 
 use serde::Serialize;
 
-/// How many choices of a router were predicted.
+/// Counts of a router's choices and of how many were predicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Tally {
     /// (row, expert) pairs that the router chose.
     pub pairs: u64,
-    /// Of these, predicted.
+    /// The pairs that were predicted.
     pub found: u64,
 }
 
 impl Tally {
-    /// The share that was predicted; nothing if there were no pairs.
+    /// The fraction that was predicted, or `None` without pairs.
     pub fn recall(&self) -> Option<f64> {
         (self.pairs > 0).then(|| share(self.found, self.pairs))
     }
@@ -36,12 +35,12 @@ impl Tally {
     }
 }
 
-/// How well the experts of one layer were predicted for rows that decode.
+/// Prediction recall for one layer, over decode rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LayerRecall {
-    /// Predicted before any expert of the layer before was computed. Counted only on request.
+    /// Predictions made before any expert of the previous layer was computed. Counted only on request.
     pub early: Tally,
-    /// Predicted from the experts in memory while others were missing. These are prefetched.
+    /// Predictions made from the resident experts while others were still loading. These are prefetched.
     pub late: Tally,
 }
 
@@ -52,7 +51,7 @@ impl LayerRecall {
     }
 }
 
-/// The GPU's memory, for an engine that offloads experts to the CPU; all 0 where everything is in one memory.
+/// GPU expert cache statistics under CPU offload. All zero if the engine has a single memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DeviceStats {
     /// Bytes of the GPU's memory that experts may take.
@@ -61,7 +60,7 @@ pub struct DeviceStats {
     pub experts: usize,
     /// Bytes of the experts on the GPU now.
     pub bytes: u64,
-    /// Of these bytes, those of experts that are on disk too.
+    /// The part of `bytes` whose experts are also on disk.
     pub on_disk_bytes: u64,
     /// Experts that were on the GPU when a layer needed them.
     pub hits: u64,
@@ -99,30 +98,30 @@ impl DeviceStats {
     }
 }
 
-/// What an engine's offloading has done so far.
+/// An engine's cumulative offload counters and current gauges.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct OffloadStats {
     /// Experts on disk.
     pub on_disk: usize,
-    /// Bytes of memory in which experts on disk take turns.
+    /// The disk cache's memory budget.
     pub budget_bytes: u64,
     /// Experts on disk that are in memory now.
     pub in_memory: usize,
-    /// Bytes of memory taken for experts on disk now. After the budget was made smaller, they exceed it for a moment.
+    /// The disk cache's current memory use. It briefly exceeds the budget after that is lowered.
     pub bytes_in_memory: u64,
     /// Whether the embedding table is on disk too, and read row by row.
     pub embedding_on_disk: bool,
-    /// Experts on disk that were in memory when a batch or a call came to need them.
+    /// Experts on disk that were in memory when a batch or a peer's call needed them.
     pub hits: u64,
-    /// Experts on disk that were not.
+    /// Experts on disk that were not in memory when needed.
     pub misses: u64,
     /// Prefetches of experts on disk.
     pub prefetched: u64,
-    /// Of these, the ones whose expert was needed afterwards.
+    /// Prefetches whose expert was needed afterwards.
     pub prefetch_used: u64,
     /// Bytes read from disk.
     pub bytes_read: u64,
-    /// Time in which the compute thread had nothing to do but wait for the disk.
+    /// Time that the compute thread was idle, waiting for the disk.
     pub stall: Duration,
     /// By layer; empty if nothing was predicted.
     pub recall: Vec<LayerRecall>,
@@ -144,7 +143,7 @@ impl OffloadStats {
         [mean(|layer| layer.early), mean(|layer| layer.late)]
     }
 
-    /// Adds the counters of another stretch of time, and takes its gauges.
+    /// Adds the counters of another interval, and takes its gauges except `bytes_in_memory` and `embedding_on_disk`.
     pub fn add(&mut self, other: &Self) {
         (self.on_disk, self.budget_bytes, self.in_memory) = (other.on_disk, other.budget_bytes, other.in_memory);
         self.hits += other.hits;

@@ -1,26 +1,26 @@
-//! Experts that do not fit into the memory of the device that computes them.
+//! Offloading of experts that do not fit in the compute device's memory.
 //!
-//! They are offloaded to two places: to host memory beside a GPU, where the CPU computes them (`cpu`), and to disk,
-//! from where they are read while others are computed (`disk`). Each offload is a driver, which moves bytes, and a
-//! policy, which decides as values. Both policies stand on one cache.
+//! There are two tiers. With a GPU, experts can stay in host memory and run on the CPU (`cpu`). They can also stay on
+//! disk and be read while others are computed (`disk`). Each tier has a driver, which moves bytes, and a pure policy,
+//! which returns decisions. Both policies are built on one generic cache.
 //!
-//! | room | what it owns |
+//! | Module | Job |
 //! |---|---|
-//! | `cpu` | the driver of CPU offload, its policy `DeviceCache`, and the measured costs of moving and computing |
-//! | `disk` | the driver of disk offload, its policy `DiskCache`, read plans and reading threads |
-//! | `cache` | capacity, pins, predictions and eviction, for any kind of entry |
-//! | `score` | how much an entry is used |
-//! | `forecast` | what an expert in memory is worth, from when it will probably be needed |
-//! | [`predict`] | lookahead: which experts the next layer will need, without training |
-//! | [`trained`] | the trained predictor, for several layers ahead and for the next token |
-//! | [`meter`] | counters of all this |
+//! | `cpu` | CPU offload: its driver, its policy `DeviceCache`, and measured transfer and compute costs |
+//! | `disk` | Disk offload: its driver, its policy `DiskCache`, read plans and reader threads |
+//! | `cache` | Capacity, pins, predictions and eviction, for any kind of entry |
+//! | `score` | An entry's combined recency and frequency of use |
+//! | `forecast` | The eviction priority of an expert, from its predicted next use |
+//! | [`predict`] | Lookahead, which predicts the next layer's experts without training |
+//! | [`trained`] | The trained predictor, for several layers ahead and for the next token |
+//! | [`meter`] | Counters |
 //!
-//! Arrows: driver → policy → cache → score.
+//! Dependencies: driver → policy → cache → score.
 //!
-//! The invariants: budgets are hard, because experts are read into memory that was counted beforehand, past the page
-//! cache; and no result depends on what was read when, because sums of expert outputs have no order.
-//! An expert that the CPU computes beside a GPU may differ in its last bits; the usage of an answer then names the
-//! CPU's kernel class. Nothing here knows sessions or peers.
+//! Budgets are hard limits, because experts are read into preaccounted buffers and bypass the page cache. Results do
+//! not depend on the order of reads, because expert outputs are summed in fixed point. An expert that the CPU computes
+//! for a GPU may differ in its last bits, and the reply's usage then names the CPU's kernel class. This module knows
+//! nothing of sessions or peers.
 
 use std::collections::HashMap;
 
@@ -41,7 +41,7 @@ pub mod trained;
 /// Experts in the memory of the device that computes them, with their precisions.
 pub(crate) type DeviceExperts = HashMap<ExpertId, (DeviceExpert, Precision)>;
 
-/// Why an expert cannot be kept on disk, or cannot be read. Requests that need the expert fail; others do not.
+/// A failure to add or read an expert on disk. Only requests that need the expert fail.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OffloadError {
     #[error("{id} cannot be read: {why}")]

@@ -1,27 +1,26 @@
-//! Which experts the next layer will need.
+//! Lookahead prediction of the next layer's experts.
 //!
-//! Owns [`Predictor`], and [`Prediction`]: the routes predicted for the rows of a batch, and how many came true. While
-//! a layer waits for experts, its rows go ahead without them. The known part of the layer's output (from the shared
-//! expert and the experts in memory, both computed anyway) passes through the next layer's own attention to its router.
-//! This needs no training and no memory, and costs one attention while the layer waits for the disk. The invariant:
-//! predictions change what is prefetched, and nothing else. Nothing here reads.
+//! While a layer waits for experts, its partial output is passed through the next layer's attention to its router. That
+//! output comes from the shared expert and the resident experts, which are computed anyway. Lookahead needs no training
+//! or memory, and costs one attention while the layer waits for the disk. Predictions affect only what is prefetched.
+//! This module does no I/O.
 
 use super::meter::{LayerRecall, Tally};
 use crate::nn::{batch::Batch, forward::ForwardContext, outputs::LayerOutputs, router::Route};
 
-/// How the experts of the next layer are predicted.
+/// The method for predicting the next layer's experts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Predictor {
-    /// Not at all.
+    /// No prediction.
     Off,
-    /// By the next layer's attention and router, from the rows as far as they are known.
+    /// Runs the next layer's attention and router on the partial output.
     #[default]
     Attention,
 }
 
 impl Predictor {
-    /// Predicts from the `known` outputs which experts the next layer with experts will need, ascending, for each row
-    /// of `batch`; nothing if there is no such layer.
+    /// Predicts each row's experts in the next MoE layer from the `known` outputs, in ascending order. Empty if there
+    /// is no such layer.
     pub(crate) fn predict(
         self,
         context: &mut ForwardContext<'_>,
@@ -40,14 +39,14 @@ impl Predictor {
 pub(crate) struct Prediction {
     /// The layer that the routes are for.
     pub layer: usize,
-    /// For each row, predicted before any expert of the layer before was computed.
+    /// Per row, predicted before any expert of the previous layer was computed.
     pub early: Vec<Vec<Route>>,
-    /// For each row, predicted from the experts in memory while others were missing.
+    /// Per row, predicted from the resident experts while others were still loading.
     pub late: Vec<Vec<Route>>,
 }
 
 impl Prediction {
-    /// How many of the routes `chosen` in `layer` were predicted, over the rows for which `counts` holds.
+    /// Counts how many of the routes `chosen` in `layer` were predicted, over the rows that `counts` accepts.
     pub(crate) fn recall(&self, layer: usize, chosen: &[Vec<Route>], counts: impl Fn(usize) -> bool) -> LayerRecall {
         let tally = |predicted: &[Vec<Route>]| {
             let mut tally = Tally::default();
@@ -66,7 +65,7 @@ impl Prediction {
     }
 }
 
-/// The experts of some routes, by the sum of their weights, largest first.
+/// The experts of `routes`, sorted by descending total weight.
 pub(crate) fn by_weight(routes: &[Vec<Route>]) -> Vec<u16> {
     let mut weights = std::collections::BTreeMap::<u16, f32>::new();
     for route in routes.iter().flatten() {

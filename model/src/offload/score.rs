@@ -1,8 +1,8 @@
-//! How much an entry of a cache is used.
+//! The usage score of a cache entry.
 //!
-//! Owns [`Score`]: the sum of an entry's uses, in which a use counts half after [`HALF_LIFE`] ticks. This is the
-//! combined recency and frequency of LRFU (Lee et al., 2001), kept as a logarithm. The invariant: two scores compare
-//! the same now and at any later tick, unless one of the entries is used in between. So nothing has to decay.
+//! A [`Score`] is the sum of an entry's uses, each decaying by half every [`HALF_LIFE`] ticks. This is the combined
+//! recency and frequency of LRFU (Lee et al., 2001), stored as a logarithm. Two scores keep their order over time
+//! unless one of the entries is used, so no periodic decay is needed.
 
 /// Ticks after which a use counts half.
 pub(super) const HALF_LIFE: f64 = 64.0;
@@ -15,7 +15,7 @@ impl Score {
     /// The score of an entry that was never used.
     pub(super) const NONE: Self = Self(f64::NEG_INFINITY);
 
-    /// The score after one more use, at `tick`, by a share of the rows.
+    /// The score after one more use at `tick`, weighted by the fraction `share` of the batch's rows.
     #[must_use]
     pub(super) fn after_use(self, tick: u64, share: f64) -> Self {
         let use_now = tick as f64 / HALF_LIFE + share.max(f64::MIN_POSITIVE).log2();

@@ -38,7 +38,7 @@ impl Search {
         Self { width, rows: Vec::new(), products: Vec::new() }
     }
 
-    /// Adds a row of whole numbers, and returns its references. `None` is a row that neither has references nor is one.
+    /// Adds a row of integers, and returns its references. `None` adds a row that has no references and cannot be one.
     #[inline(always)]
     pub(super) fn push(&mut self, row: Option<&[f64]>) -> Vec<Reference> {
         let start = self.rows.len();

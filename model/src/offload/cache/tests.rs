@@ -1,4 +1,4 @@
-//! [`Cache`]: rules of eviction one by one, then properties of any history.
+//! Tests of [`Cache`]: each eviction rule, then properties of random operation sequences.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::{super::score::HALF_LIFE, *};
 
 type Id = u8;
 
-/// A cache of `capacity` bytes with such entries, the first of which are resident as far as they fit.
+/// A cache of `capacity` bytes with entries of these `sizes`, admitted in order where they fit.
 fn cache(capacity: u64, sizes: &[u64]) -> Cache<Id> {
     let mut cache = Cache::new(capacity);
     for (id, bytes) in (0..).zip(sizes) {
@@ -214,8 +214,8 @@ fn check_admission(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// The capacity is never exceeded by what is brought in, no pinned entry is evicted to make room, admissions are
-    /// all or nothing, and the accounts agree with the entries.
+    /// Admissions never exceed the capacity or evict a pinned entry, they are all or nothing, and the byte counts match
+    /// the entries.
     #[test]
     fn any_history(
         capacity in 0u64..60,
@@ -223,7 +223,7 @@ proptest! {
         steps in prop::collection::vec(step(), 0..120),
     ) {
         let mut cache = cache(capacity, &sizes);
-        // Loads under way, and whether their entry still waits for them.
+        // Loads in flight, and whether each is still its entry's current one.
         let mut loads: Vec<(Id, Reservation, bool)> = Vec::new();
         for step in steps {
             let (before, used) = (residents(&cache), cache.used());

@@ -1,17 +1,17 @@
-//! What it costs to move an expert to the GPU, and to compute it on the CPU.
+//! Measured costs of uploading an expert to the GPU and of computing it on the CPU.
 //!
-//! Owns [`Costs`]: running means of measurements, both in seconds per byte of weights, so that they compare for experts
-//! of any size. Pure: the driver holds the clock. The invariant: moving is not said to pay before both were measured.
+//! Both are moving averages in seconds per byte of weights, so they are comparable for experts of any size. The driver
+//! takes the timings. An upload is never reported as cheaper until both costs have been measured.
 
-/// The weight of a new measurement in a mean.
+/// The weight of a new sample in the exponential moving average.
 const FRESH: f64 = 0.125;
-/// Classes of numbers of rows: 1, 2 to 3, 4 to 7 and so on; the last one has no end.
+/// Row counts are bucketed by powers of two: 1, 2 to 3, 4 to 7 and so on. The last bucket is unbounded.
 const CLASSES: usize = 10;
-/// The first moves are all measured, later ones once in so many, because measuring waits for the device.
+/// The first uploads are all timed, and later ones only sampled, because timing one synchronizes with the device.
 const MEASURED_FIRST: u64 = 8;
 const MEASURED_EVERY: u64 = 64;
 
-/// Means of the measurements so far.
+/// Moving averages of upload and CPU compute time, in seconds per byte.
 #[derive(Debug, Default)]
 pub(crate) struct Costs {
     moving: Option<f64>,
@@ -29,18 +29,18 @@ fn take(mean: &mut Option<f64>, bytes: u64, seconds: f64) {
 }
 
 impl Costs {
-    /// Counts the next move; whether it is to be measured.
+    /// Counts an upload, and returns whether to time it.
     pub(super) fn measures(&mut self) -> bool {
         self.moves += 1;
         self.moves <= MEASURED_FIRST || self.moves.is_multiple_of(MEASURED_EVERY)
     }
 
-    /// Notes that moving `bytes` to the device took `seconds`.
+    /// Records that uploading `bytes` took `seconds`.
     pub(super) fn moved(&mut self, bytes: u64, seconds: f64) {
         take(&mut self.moving, bytes, seconds);
     }
 
-    /// Notes that computing experts of `bytes` on the CPU, each for `rows` rows on average, took `seconds`.
+    /// Records that computing `bytes` of experts on the CPU, for `rows` rows each on average, took `seconds`.
     pub(super) fn computed(&mut self, bytes: u64, rows: f64, seconds: f64) {
         take(&mut self.computing[class(rows)], bytes, seconds);
     }

@@ -1,14 +1,13 @@
-//! Which experts have a copy in a GPU's memory while the others are in host memory: decisions only.
+//! The policy that decides which experts are on the GPU and which stay in host memory.
 //!
-//! Owns [`DeviceCache`], the synchronous policy on top of a [`Cache`]. The driver names the experts that a layer of a
-//! batch needs, and for how many rows; the policy answers with the experts to promote and to demote, and the driver
-//! does so at once. Two reasons promote an expert. Either moving it costs less than computing it on the CPU for that
-//! many rows, as for prompts; or it is used much more than those it displaces ([`MARGIN`]). Promotions of the second
-//! kind are few in a layer ([`SWAPS_MAX`]), so that moving never starves computing.
+//! [`DeviceCache`] is a synchronous policy on a [`Cache`]. The driver reports the experts that a layer needs and their
+//! row counts. The policy returns promotions and demotions, which the driver applies at once. An expert is promoted if
+//! uploading it is cheaper than computing its rows on the CPU, as in prefill, or if it is used much more than the
+//! experts it displaces ([`MARGIN`]). The second kind is limited per layer ([`SWAPS_MAX`]), so that uploads never
+//! starve compute.
 //!
-//! Invariants: bytes on the device never exceed the capacity; no expert that a layer needs is demoted for another one
-//! that the layer needs; the experts that are used most end up on the device. Nothing here knows devices or weights, or
-//! a clock other than its ticks.
+//! Bytes on the device never exceed the capacity, a layer never demotes an expert that it needs, and the most used
+//! experts end up on the device. This module knows nothing of devices or weights. Its only clock is the tick count.
 
 use super::costs::Costs;
 use crate::offload::{
@@ -17,9 +16,9 @@ use crate::offload::{
 };
 use coel_weights::layout::ExpertId;
 
-/// How many times as much as its victims an expert must be used.
+/// Hysteresis: the factor by which an expert's score must exceed those of its victims.
 const MARGIN: f64 = 2.0;
-/// Experts promoted in one layer although moving them costs more than computing them on the CPU.
+/// The most promotions per layer that cost more than computing the expert on the CPU.
 const SWAPS_MAX: usize = 2;
 
 /// An expert that a layer needs.
@@ -31,7 +30,7 @@ pub(crate) struct Need {
     pub(crate) share: f64,
 }
 
-/// What the driver has to do, in this order.
+/// An action for the driver. Moves must be applied in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Move {
     /// Free the expert's memory on the device.
@@ -40,7 +39,7 @@ pub(super) enum Move {
     Promote(ExpertId),
 }
 
-/// How often an expert that a layer needed was in each place.
+/// Counts of needed experts, by where they were computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Uses {
     /// On the device already.
@@ -72,7 +71,7 @@ impl DeviceCache {
         self.cache.used()
     }
 
-    /// How many experts are on the device.
+    /// The number of experts on the device.
     pub(super) fn promoted_count(&self) -> usize {
         self.cache.resident_count()
     }
@@ -90,23 +89,23 @@ impl DeviceCache {
         self.cache.is_resident(id)
     }
 
-    /// Adds an expert in host memory that takes `bytes` on the device. It replaces another one of this id.
+    /// Adds an expert in host memory that would take `bytes` on the device. It replaces any expert with this id.
     pub(super) fn add(&mut self, id: ExpertId, bytes: u64) {
         self.cache.insert(id, bytes);
     }
 
-    /// Forgets an expert, wherever it is.
+    /// Removes an expert, promoted or not.
     pub(super) fn remove(&mut self, id: ExpertId) {
         self.cache.remove(id);
     }
 
-    /// Promotes an expert if there is free space for it; whether there was.
+    /// Promotes an expert if it fits in free space. Returns whether it did.
     pub(super) fn promote_if_free(&mut self, id: ExpertId) -> bool {
         self.cache.admit_if_free(id)
     }
 
-    /// Promotes experts for which `in_memory` holds into free space, those with the highest score first. The device
-    /// stays full, and host memory holds only the rest.
+    /// Promotes the experts that `in_memory` accepts into free space, highest score first. This keeps the device full,
+    /// so host memory holds only the rest.
     pub(super) fn fill(&mut self, in_memory: impl Fn(ExpertId) -> bool) -> Vec<Move> {
         let mut absent: Vec<(ExpertId, Score)> = self.cache.absent().filter(|(id, _)| in_memory(*id)).collect();
         absent.sort_by(|(_, a), (_, b)| b.total_cmp(a));
@@ -114,12 +113,13 @@ impl DeviceCache {
         absent.into_iter().map(|(id, _)| Move::Promote(id)).collect()
     }
 
-    /// A batch begins.
+    /// Advances the clock. Called once per batch.
     pub(super) fn tick(&mut self) {
         self.cache.tick();
     }
 
-    /// A layer needs these experts, each of which is on the device or in host memory.
+    /// Records the experts that a layer needs, and returns the moves to make. Each expert must be on the device or in
+    /// host memory.
     pub(super) fn need(&mut self, needs: &[Need], costs: &Costs) -> Vec<Move> {
         let mut on_cpu = Vec::new();
         for need in needs {
@@ -134,7 +134,7 @@ impl DeviceCache {
         let (mut moves, mut swaps) = (Vec::new(), 0);
         for (need, score) in on_cpu {
             if self.is_promoted(need.id) {
-                continue; // named twice
+                continue; // listed twice
             }
             let pays = costs.moving_pays(need.rows);
             let admission = if pays { Admission::Required } else { Admission::IfWorth(score.divided_by(MARGIN)) };
@@ -152,8 +152,8 @@ impl DeviceCache {
         moves
     }
 
-    /// These experts, which are in host memory, are predicted to be needed next, the likeliest first. Each counts as if
-    /// it had been used once more.
+    /// Returns the moves for predicted experts in host memory. `ids` has the likeliest first. Each is scored as if it
+    /// had been used once more.
     pub(super) fn prefetch(&mut self, ids: &[ExpertId]) -> Vec<Move> {
         for id in ids {
             self.cache.predict(*id);

@@ -1,13 +1,14 @@
-//! Experts in host memory that are not on the GPU, computed by the CPU.
+//! CPU offload: computes the experts that do not fit on the GPU from host memory.
 //!
-//! Owns [`CpuOffload`], the driver: the weights in host memory of the experts that are not on the GPU, the CPU's
-//! kernels, and the measured [costs](costs). It carries out what the [`DeviceCache`] decides. The invariant: an expert
-//! that is held in memory for good is on the GPU or has its weights here, so it can be computed at once; and it does
-//! not take both memories. Weights in a mapped file stay mapped, and their pages are released while the expert is on
-//! the GPU. Weights in memory of this process are freed meanwhile, and read back from the GPU when the expert is
-//! demoted. Weights of experts on disk belong to [`DiskOffload`](super::disk). Nothing here knows batches.
+//! [`CpuOffload`] is the driver. It holds the host weights, the CPU kernels and the measured [costs](costs), and
+//! applies the decisions of the [`DeviceCache`]. It knows nothing of batches.
 //!
-//! Arrows: this driver → `device_cache` → [`costs`], [`Cache`](super::cache) → [`Score`](super::score).
+//! An expert that is not offloaded to disk is either on the GPU or in host memory, so it can be computed at once and
+//! never occupies both. Memory-mapped weights stay mapped, but their pages are released while the expert is on the GPU.
+//! Other weights are freed on promotion and downloaded again on demotion. The weights of experts on disk belong to
+//! [`DiskOffload`](super::disk).
+//!
+//! Dependencies: this driver → `device_cache` → [`costs`], [`Cache`](super::cache) → [`Score`](super::score).
 
 use std::{collections::HashMap, time::Instant};
 
@@ -32,7 +33,7 @@ mod device_cache;
 
 pub(crate) use self::device_cache::{Need, Uses};
 
-/// Where an expert's weights in host memory come from.
+/// The backing of an expert's weights in host memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     /// A mapped file.
@@ -43,11 +44,11 @@ enum Origin {
     Disk,
 }
 
-/// An expert that is held, on the GPU or not.
+/// The host's record of an expert, whether or not it is on the GPU.
 struct HostExpert {
     origin: Origin,
     precision: Precision,
-    /// Nothing while they are not in host memory.
+    /// `None` while the weights are not in host memory.
     weights: Option<Gated<Weight>>,
 }
 
@@ -62,13 +63,13 @@ pub(crate) struct CpuOffload {
     on_disk_bytes: u64,
 }
 
-/// The CPU's kernels, which start at the first use.
+/// The CPU kernels, created on first use.
 fn started(kernels: &mut Option<CpuKernels>, threads: usize) -> &mut CpuKernels {
     kernels.get_or_insert_with(|| CpuKernels::new(Isa::best(), threads))
 }
 
 impl CpuOffload {
-    /// `capacity` bytes for experts on the GPU, and so many threads that compute on the CPU.
+    /// `capacity` is the GPU memory for experts in bytes, and `threads` the number of CPU compute threads.
     pub(crate) fn new(capacity: u64, threads: usize) -> Self {
         Self {
             cache: DeviceCache::new(capacity),
@@ -110,7 +111,7 @@ impl CpuOffload {
         self.on_disk_bytes
     }
 
-    /// Lets go of the weights of an expert, which is dropped or replaced; whether it was held.
+    /// Releases the host record of an expert that is dropped or replaced. Returns whether there was one.
     fn detach(&mut self, id: ExpertId) -> bool {
         let Some(host) = self.experts.remove(&id) else { return false };
         if host.origin == Origin::Disk && self.cache.is_promoted(id) {
@@ -128,7 +129,7 @@ impl CpuOffload {
         self.experts.len() > self.cache.promoted_count()
     }
 
-    /// What computes experts that are not on the GPU.
+    /// The CPU kernels for experts that are not on the GPU.
     pub(crate) fn kernels(&mut self) -> &mut CpuKernels {
         started(&mut self.kernels, self.threads)
     }
@@ -138,8 +139,8 @@ impl CpuOffload {
         self.experts.get(&id)?.weights.as_ref()
     }
 
-    /// Holds an expert in memory for good, on the GPU if there is space. It replaces another one of this id, whose copy
-    /// on the GPU the caller has removed.
+    /// Adds an expert that stays in memory, on the GPU if there is space. It replaces any expert with this id, whose
+    /// GPU copy the caller must have removed.
     pub(crate) fn add(
         &mut self,
         id: ExpertId,
@@ -157,7 +158,7 @@ impl CpuOffload {
         }
     }
 
-    /// Promotes experts held for good into space that has become free on the GPU.
+    /// Promotes experts into free GPU memory, except those offloaded to disk.
     pub(crate) fn fill(&mut self, kernels: &dyn DynKernels, on_device: &mut DeviceExperts) {
         let experts = &self.experts;
         let for_good = |id| experts.get(&id).is_some_and(|host: &HostExpert| host.origin != Origin::Disk);
@@ -165,8 +166,8 @@ impl CpuOffload {
         self.carry_out(moves, kernels, on_device);
     }
 
-    /// Adds an expert that is on disk, with weights of the same shape and precision as `weights`. It replaces another
-    /// one of this id, whose copy on the GPU the caller has removed.
+    /// Adds an expert on disk with the shape and precision of `weights`. It replaces any expert with this id, whose GPU
+    /// copy the caller must have removed.
     pub(crate) fn add_on_disk(
         &mut self,
         id: ExpertId,
@@ -179,34 +180,34 @@ impl CpuOffload {
         self.experts.insert(id, HostExpert { origin: Origin::Disk, precision, weights: None });
     }
 
-    /// An expert on disk was loaded into host memory, or evicted from it.
+    /// Records that an expert on disk was loaded into host memory (`Some`) or evicted from it (`None`).
     pub(crate) fn set_weights(&mut self, id: ExpertId, weights: Option<Gated<Weight>>) {
         if let Some(host) = self.experts.get_mut(&id).filter(|host| host.origin == Origin::Disk) {
             host.weights = weights;
         }
     }
 
-    /// Drops an expert, but for its copy on the GPU; whether it was held.
+    /// Removes an expert, except for its GPU copy. Returns whether it was present.
     pub(crate) fn remove(&mut self, id: ExpertId) -> bool {
         let held = self.detach(id);
         self.cache.remove(id);
         held
     }
 
-    /// A batch begins.
+    /// Advances the cache's clock. Called once per batch.
     pub(crate) fn tick(&mut self) {
         self.cache.tick();
     }
 
-    /// A layer needs these experts, each of which is on the GPU or in host memory. Promotes those that are worth it;
-    /// whether there were any.
+    /// Records the experts that a layer needs, and promotes those worth promoting. Each must be on the GPU or in host
+    /// memory. Returns whether any expert moved.
     pub(crate) fn need(&mut self, needs: &[Need], kernels: &dyn DynKernels, on_device: &mut DeviceExperts) -> bool {
         let moves = self.cache.need(needs, &self.costs);
         self.carry_out(moves, kernels, on_device)
     }
 
-    /// These experts are predicted to be needed next, the likeliest first. Promotes those in host memory that are worth
-    /// it; whether there were any.
+    /// Promotes predicted experts that are in host memory and worth promoting. `ids` has the likeliest first. Returns
+    /// whether any expert moved.
     pub(crate) fn prefetch(
         &mut self,
         ids: &[ExpertId],
@@ -257,8 +258,8 @@ impl CpuOffload {
         any
     }
 
-    /// Computes experts in host memory, each for some of `rows [n, hidden]`. Their outputs in the order of `calls`,
-    /// `hidden` values a row. A call may have an adapter's pairs for its expert.
+    /// Computes experts in host memory, each on some of `rows [n, hidden]` and with optional LoRA pairs. Returns
+    /// `hidden` values per row, in the order of `calls`.
     pub(crate) fn compute(
         &mut self,
         rows: Vec<f32>,

@@ -1,19 +1,18 @@
-//! Which experts on disk are in memory, which are being read, and which must go: decisions only.
+//! The policy that decides which experts to read from disk and which to evict from memory.
 //!
-//! Owns [`DiskCache`], the asynchronous policy on top of a [`Cache`]. Whoever computes with experts holds a claim,
-//! which names the experts needed now and those predicted to be needed next. From all claims the policy decides what to
-//! read and what to evict, and says so as [`Effect`]s. A driver carries these out and reports how each load ended. Time
-//! is counted in ticks, one for each batch.
+//! [`DiskCache`] is an asynchronous policy on a [`Cache`]. Each batch or peer call holds a *claim*, which lists the
+//! experts that it needs now and those predicted next. The policy turns all claims into [`Effect`]s. A driver applies
+//! them and reports how each load ended. Time is counted in ticks, one per batch.
 //!
-//! A use counts with the share of a batch's rows that it was for. So a prompt that passes all experts once, in order,
-//! adds next to nothing to their scores, and experts that are used token after token stay.
+//! A use is weighted by the fraction of the batch's rows that it served. A prompt that scans all experts once therefore
+//! barely raises their scores, and experts that are used token after token stay resident.
 //!
-//! With the trained predictor, a [`Forecast`] orders evictions instead. It knows nothing of peers' calls, so scores take over
-//! again while there are any.
+//! With the trained predictor, a [`Forecast`] orders evictions instead. It does not cover peers' calls, so scores take
+//! over while there are any.
 //!
-//! Invariants: bytes in memory and on their way never exceed the capacity; an expert that a claim needs is not evicted
-//! before it is computed, and either arrives or fails; a prefetched expert displaces only experts with a lower score
-//! that no claim predicts. Nothing here knows disks or weights.
+//! Resident and in-flight bytes never exceed the capacity. A needed expert either arrives or fails, and is not evicted
+//! before it is computed. A prefetch displaces only experts that have a lower score and that no claim predicts. This
+//! module knows nothing of disks or weights.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,36 +23,36 @@ use crate::offload::{
 };
 use coel_weights::layout::ExpertId;
 
-/// Loads under way that a claim waits for. More would evict experts earlier than necessary.
+/// The most demand loads in flight. More would evict experts earlier than necessary.
 const URGENT_MAX: usize = 8;
-/// Loads under way that no claim waits for yet.
+/// The most prefetches in flight.
 const PREFETCH_MAX: usize = 4;
-/// The share with which a predicted use counts: the score of an expert that is needed in as many ticks as predictions
-/// come true, in nine of ten.
+/// The weight of a predicted use. Predictions are right nine times in ten, so this is the steady-state score of an
+/// expert that is used in nine of ten ticks.
 const PREDICTED_SHARE: f64 = 0.9 * HALF_LIFE / std::f64::consts::LN_2;
 
-/// One that computes with experts: a batch, or a call of a peer.
+/// Identifies a user of experts: a batch or a peer's call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ClaimId(pub(super) u64);
 
-/// One read under way.
+/// Identifies a read in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct LoadId(pub(super) u64);
 
-/// What the driver has to do, in this order.
+/// An action for the driver. Effects must be applied in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Free the expert's memory.
     Evict(ExpertId),
     /// Read the expert into memory, before all prefetches if it is urgent.
     Read { id: ExpertId, load: LoadId, urgent: bool },
-    /// A claim now waits for a load that was a prefetch.
+    /// Raise a prefetch to urgent, because a claim now waits for it.
     Hurry(LoadId),
-    /// No claim wants the load any more. It still comes back.
+    /// Cancel a load that no claim wants any more. Its end must still be reported.
     Abandon(LoadId),
 }
 
-/// What a complete load is good for.
+/// The outcome of a completed load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
     /// The expert is in memory now.
@@ -62,27 +61,27 @@ pub(super) enum Arrival {
     Discarded,
 }
 
-/// Counters that only grow.
+/// Cumulative cache counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// Experts that were in memory when a claim came to need them.
+    /// Needed experts that were in memory.
     pub(crate) hits: u64,
-    /// Experts that were not.
+    /// Needed experts that were not in memory.
     pub(crate) misses: u64,
-    /// Prefetches that were begun.
+    /// Prefetches started.
     pub(crate) prefetched: u64,
-    /// Of these, the ones whose expert was needed afterwards.
+    /// Prefetches whose expert was needed afterwards.
     pub(crate) prefetch_used: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Claim {
-    /// Pinned, in the order in which they are to be read.
+    /// Pinned experts, in read order.
     needs: Vec<ExpertId>,
-    /// The likeliest first.
+    /// Predicted experts, likeliest first.
     predicted: Vec<ExpertId>,
     failed: BTreeSet<ExpertId>,
-    /// Its uses are part of the forecast.
+    /// Whether the forecast covers this claim's uses.
     is_forecast: bool,
 }
 
@@ -98,16 +97,16 @@ struct Load {
 pub(crate) struct DiskCache {
     cache: Cache<ExpertId>,
     claims: BTreeMap<ClaimId, Claim>,
-    /// All loads under way, also for experts that were removed or replaced in the meantime.
+    /// All loads in flight, including those of experts that have since been removed or replaced.
     loads: BTreeMap<LoadId, Load>,
-    /// The load that brings an expert that is not in memory.
+    /// The current load of each expert that is being read.
     coming: BTreeMap<ExpertId, LoadId>,
     next_load: u64,
     /// Experts that were prefetched and not needed since.
     unused_prefetches: BTreeSet<ExpertId>,
     counts: Counts,
     forecast: Forecast,
-    /// Ticks until the forecast counts again, after a use that it knew nothing of.
+    /// Ticks for which the forecast is ignored, after a use that it did not cover.
     forecast_pause: u32,
     effects: Vec<Effect>,
 }
@@ -133,14 +132,14 @@ impl DiskCache {
         self.cache.capacity()
     }
 
-    /// Sets the capacity. If it is less than what is used, the coldest experts are evicted at once, and needed ones
-    /// after they were computed. Until then more is used than the capacity.
+    /// Sets the capacity. If usage exceeds it, the coldest experts are evicted at once and needed ones after they are
+    /// computed. Until then, usage stays above the capacity.
     pub(super) fn set_capacity(&mut self, capacity: u64) {
         self.cache.set_capacity(capacity);
         self.pump();
     }
 
-    /// Bytes in memory and on their way.
+    /// Resident and in-flight bytes.
     #[cfg(test)]
     pub(super) fn used(&self) -> u64 {
         self.cache.used()
@@ -150,8 +149,8 @@ impl DiskCache {
         self.counts
     }
 
-    /// Adds an expert on disk that takes `bytes` in memory; whether it could ever fit. If it replaces another one of
-    /// this id, the claims on that one hold for it.
+    /// Adds an expert on disk that takes `bytes` in memory. Returns false if it can never fit. Claims on a replaced
+    /// expert with this id carry over.
     pub(super) fn add(&mut self, id: ExpertId, bytes: u64) -> bool {
         if bytes > self.cache.capacity() {
             return false;
@@ -163,7 +162,7 @@ impl DiskCache {
         true
     }
 
-    /// Forgets an expert. To claims that need it, it has failed.
+    /// Removes an expert. Claims that need it see it as failed.
     pub(super) fn remove(&mut self, id: ExpertId) {
         self.leave(id);
         self.unused_prefetches.remove(&id);
@@ -178,7 +177,7 @@ impl DiskCache {
         self.pump();
     }
 
-    /// Evicts an expert that is in memory; abandons the load of one that is coming and takes no notice of its end.
+    /// Evicts the expert if it is resident. If it is loading, cancels the load and discards its result.
     fn leave(&mut self, id: ExpertId) {
         if self.cache.evict(id) {
             self.effects.push(Effect::Evict(id));
@@ -187,13 +186,13 @@ impl DiskCache {
         self.coming.remove(&id);
     }
 
-    /// A batch begins.
+    /// Advances the clock. Called once per batch.
     pub(super) fn tick(&mut self) {
         self.cache.tick();
         self.forecast_pause = self.forecast_pause.saturating_sub(1);
     }
 
-    /// `claim` is at `layer`, whose experts have these outlooks afterwards.
+    /// Records that `claim` is at `layer`, with the outlooks for that layer's following visits.
     pub(super) fn forecast(&mut self, claim: ClaimId, layer: u16, outlooks: Vec<Outlook>) {
         if self.forecast.is_empty() {
             self.forecast_pause = 0;
@@ -202,17 +201,17 @@ impl DiskCache {
         self.forecast.set(layer, outlooks);
     }
 
-    /// Scores order evictions again.
+    /// Drops the forecast, so that scores order evictions again.
     pub(super) fn forget_forecast(&mut self) {
         self.forecast = Forecast::default();
     }
 
-    /// `claim` needs these experts now, in this order. Its predictions were for now, and end.
+    /// Pins the experts that `claim` needs now, to be read in this order, and clears its predictions.
     pub(super) fn need(&mut self, claim: ClaimId, ids: impl IntoIterator<Item = ExpertId>) {
         self.reach(claim, u16::MAX, ids);
     }
 
-    /// The same for a claim that has reached `layer`. Its predictions for later layers stay.
+    /// Like [`need`](Self::need), but keeps the claim's predictions for layers after `layer`.
     pub(super) fn reach(&mut self, claim: ClaimId, layer: u16, ids: impl IntoIterator<Item = ExpertId>) {
         for id in ids {
             if !self.cache.contains(id) {
@@ -244,7 +243,7 @@ impl DiskCache {
         self.prefetch(claim, later);
     }
 
-    /// `claim` will probably need these experts next, the likeliest first. They replace its former predictions.
+    /// Replaces the predictions of `claim`. `ids` has the likeliest first.
     pub(super) fn prefetch(&mut self, claim: ClaimId, ids: impl IntoIterator<Item = ExpertId>) {
         let mut new: Vec<ExpertId> = Vec::new();
         for id in ids {
@@ -277,7 +276,7 @@ impl DiskCache {
         in_memory.chain(&claim.failed).copied().collect()
     }
 
-    /// `claim` has computed `id` for the given share of its rows, and needs it no more.
+    /// Records that `claim` has computed `id` for the fraction `share` of its rows, and unpins it.
     pub(super) fn computed(&mut self, claim: ClaimId, id: ExpertId, share: f64) {
         let Some(claim) = self.claims.get_mut(&claim) else { return };
         claim.failed.remove(&id);
@@ -294,7 +293,7 @@ impl DiskCache {
         self.pump();
     }
 
-    /// Ends `claim`.
+    /// Ends `claim`, dropping its pins and predictions.
     pub(super) fn release(&mut self, claim: ClaimId) {
         let Some(claim) = self.claims.remove(&claim) else { return };
         for id in claim.needs {
@@ -308,18 +307,18 @@ impl DiskCache {
         self.pump();
     }
 
-    /// Claims that are not released.
+    /// The open claims.
     pub(super) fn claims(&self) -> Vec<ClaimId> {
         self.claims.keys().copied().collect()
     }
 
-    /// A load has ended and has read everything.
+    /// Records that a load has completed.
     pub(super) fn arrived(&mut self, load_id: LoadId) -> Arrival {
         let Some((Load { id, reservation, .. }, is_current)) = self.end_load(load_id) else {
             return Arrival::Discarded;
         };
         let arrival = if is_current {
-            // Perhaps it was abandoned a moment too late.
+            // The load may have been cancelled too late to stop it.
             self.cache.fulfil(id, reservation);
             Arrival::Kept(id)
         } else {
@@ -330,8 +329,8 @@ impl DiskCache {
         arrival
     }
 
-    /// A load has ended in vain: it was abandoned, or it failed. After a failure no claim needs the expert any more;
-    /// the claims that did are returned.
+    /// Records that a load was cancelled or `failed`. A failure removes the expert from all claims, and those that
+    /// needed it are returned.
     pub(super) fn came_back(&mut self, load_id: LoadId, failed: bool) -> Vec<ClaimId> {
         let Some((Load { id, reservation, .. }, is_current)) = self.end_load(load_id) else { return Vec::new() };
         self.cache.cancel(reservation);
@@ -346,7 +345,7 @@ impl DiskCache {
         losers
     }
 
-    /// Takes a load off the list, and whether it was the one that its expert waited for.
+    /// Removes a load, and also returns whether it was its expert's current one.
     fn end_load(&mut self, load_id: LoadId) -> Option<(Load, bool)> {
         let load = self.loads.remove(&load_id)?;
         let is_current = self.coming.get(&load.id) == Some(&load_id);
@@ -356,7 +355,7 @@ impl DiskCache {
         Some((load, is_current))
     }
 
-    /// Takes an expert that could not be read out of all claims. Those that needed it.
+    /// Removes an unreadable expert from all claims, and returns those that needed it.
     fn fail(&mut self, id: ExpertId) -> Vec<ClaimId> {
         let mut losers = Vec::new();
         for (loser, claim) in &mut self.claims {
@@ -380,7 +379,7 @@ impl DiskCache {
         std::mem::take(&mut self.effects)
     }
 
-    /// Evicts what exceeds the capacity, then begins the loads that can begin: needed experts first.
+    /// Evicts down to the capacity, then starts as many loads as possible, needed experts first.
     fn pump(&mut self) {
         if self.cache.used() > self.cache.capacity() {
             self.abandon_prefetches();
@@ -400,7 +399,7 @@ impl DiskCache {
             }
             if !self.begin_load(id, true) {
                 self.abandon_prefetches();
-                // Prefetches must not take what little memory there is.
+                // Memory is short, so start no prefetches.
                 return;
             }
             urgent += 1;
@@ -417,12 +416,12 @@ impl DiskCache {
         }
     }
 
-    /// Whether an expert is neither in memory nor coming.
+    /// Whether an expert is neither resident nor loading.
     fn is_on_disk_only(&self, id: ExpertId) -> bool {
         !self.cache.is_resident(id) && !self.coming.contains_key(&id)
     }
 
-    /// Begins to read an expert if there is room for it, or room can be made; whether it did.
+    /// Starts reading an expert if enough memory is free or can be evicted. Returns whether it did.
     fn begin_load(&mut self, id: ExpertId, urgent: bool) -> bool {
         let admission = match urgent {
             true => Some(Admission::Required),
@@ -468,7 +467,7 @@ impl DiskCache {
         }
     }
 
-    /// Abandons all prefetches in favour of claims that wait.
+    /// Cancels all prefetches, to free memory for waiting claims.
     fn abandon_prefetches(&mut self) {
         let coming = self.coming.iter().filter(|(id, load)| !self.loads[load].urgent && !self.cache.is_pinned(**id));
         for id in coming.map(|(id, _)| *id).collect::<Vec<_>>() {

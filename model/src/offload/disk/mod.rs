@@ -1,13 +1,12 @@
-//! Experts on disk that take turns in memory.
+//! Disk offload: streams experts from disk through a bounded memory cache.
 //!
-//! Owns [`DiskOffload`], the driver: the read plans of all experts on disk, the buffers of those in memory, and the
-//! threads that read. It carries out what the [`DiskCache`] decides and reports how loads ended. The invariant: a
-//! buffer is with the readers, or holds an expert that the sink has, or is free. Where loaded experts go is up to the
-//! [`CacheSink`], which makes weights of tensors in memory, in place or by a copy to a device. Nothing here knows
-//! batches or calls of peers: both come as claims.
+//! [`DiskOffload`] is the driver. It holds the read plans, the buffers of resident experts and the reader threads. It
+//! applies the decisions of the [`DiskCache`] and reports back how loads ended. Every buffer is with the readers, holds
+//! an expert that the sink has, or is free. The [`CacheSink`] turns loaded tensors into weights, in place or by copying
+//! them to a device. Batches and peers' calls both appear here only as claims.
 //!
-//! Arrows: this driver → `disk_cache` → [`Cache`](super::cache) → [`Score`](super::score); this driver → `readers` →
-//! `read_plan`.
+//! Dependencies: this driver → `disk_cache` → [`Cache`](super::cache) → [`Score`](super::score); this driver →
+//! `readers` → `read_plan`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -38,7 +37,7 @@ mod readers;
 
 pub(crate) use self::disk_cache::ClaimId;
 
-/// Where experts are computed.
+/// Receives experts as they are loaded and evicted.
 pub(crate) trait CacheSink {
     /// An expert was loaded into memory.
     fn loaded(&mut self, id: ExpertId, precision: Precision, tensors: &Tensors) -> Result<(), LoadError>;
@@ -66,7 +65,7 @@ pub(crate) struct DiskOffload {
     loading: HashMap<LoadId, ExpertId>,
     readers: Readers,
     loaded: mpsc::UnboundedReceiver<Loaded>,
-    /// A load that came back while [`poll`](Self::poll) waited.
+    /// A finished load that [`poll`](Self::poll) has received but not yet processed.
     seen: Option<Loaded>,
     failures: BTreeMap<ClaimId, OffloadError>,
     claims: u64,
@@ -94,7 +93,7 @@ impl DiskOffload {
         })
     }
 
-    /// Adds an expert whose tensors lie in files. It replaces another one of this id.
+    /// Adds an expert with file-backed tensors. It replaces any expert with this id.
     pub(crate) fn add(
         &mut self,
         id: ExpertId,
@@ -126,7 +125,7 @@ impl DiskOffload {
         self.carry_out(sink);
     }
 
-    /// Takes so many bytes off the budget for the trained predictor; 0 if it does not run.
+    /// Takes `bytes` out of the budget for the trained predictor; 0 if it does not run.
     pub(crate) fn reserve_for_predictor(&mut self, bytes: u64, sink: &mut dyn CacheSink) {
         if bytes != self.predictor_bytes {
             self.predictor_bytes = bytes;
@@ -149,7 +148,7 @@ impl DiskOffload {
         self.buffers.bytes()
     }
 
-    /// Removes an expert; whether it was on disk.
+    /// Removes an expert. Returns whether it was on disk.
     pub(crate) fn remove(&mut self, id: ExpertId, sink: &mut dyn CacheSink) -> bool {
         self.cache.remove(id);
         self.carry_out(sink);
@@ -165,7 +164,7 @@ impl DiskOffload {
         self.cache.counts()
     }
 
-    /// How many experts are in memory.
+    /// The number of experts in memory.
     pub(crate) fn in_memory(&self) -> usize {
         self.held.len()
     }
@@ -181,29 +180,29 @@ impl DiskOffload {
         ClaimId(self.claims)
     }
 
-    /// A batch begins.
+    /// Advances the cache's clock. Called once per batch.
     pub(crate) fn tick(&mut self) {
         self.cache.tick();
     }
 
-    /// `claim` needs these experts now, in this order: pins them, and reads those that are not in memory.
+    /// Pins the experts that `claim` needs now, and reads those that are not in memory in this order.
     pub(crate) fn need(&mut self, claim: ClaimId, ids: &[ExpertId], sink: &mut dyn CacheSink) {
         self.cache.need(claim, ids.iter().copied());
         self.carry_out(sink);
     }
 
-    /// Like [`need`](Self::need), for a batch at `layer`. Its prefetches for later layers go on.
+    /// Like [`need`](Self::need), for a batch at `layer`. Its prefetches for later layers continue.
     pub(crate) fn reach(&mut self, claim: ClaimId, layer: u16, ids: &[ExpertId], sink: &mut dyn CacheSink) {
         self.cache.reach(claim, layer, ids.iter().copied());
         self.carry_out(sink);
     }
 
-    /// `claim` is at `layer`, whose experts have these outlooks afterwards. They decide what is evicted.
+    /// Records that `claim` is at `layer`, with the outlooks for that layer's following visits. They order evictions.
     pub(crate) fn forecast(&mut self, claim: ClaimId, layer: u16, outlooks: Vec<Outlook>) {
         self.cache.forecast(claim, layer, outlooks);
     }
 
-    /// `claim` will probably need these experts next, the likeliest first. They replace its former predictions.
+    /// Replaces the predictions of `claim` and prefetches them. `ids` has the likeliest first.
     pub(crate) fn prefetch(&mut self, claim: ClaimId, ids: &[ExpertId], sink: &mut dyn CacheSink) {
         self.cache.prefetch(claim, ids.iter().copied());
         self.carry_out(sink);
@@ -222,7 +221,7 @@ impl DiskOffload {
         self.failures.contains_key(&claim) || !self.cache.ready(claim).is_empty()
     }
 
-    /// `claim` has computed these experts, each for a share of its rows, and needs them no more.
+    /// Records that `claim` has computed these experts, each for a fraction of its rows, and unpins them.
     pub(crate) fn computed(&mut self, claim: ClaimId, ids: &[(ExpertId, f64)], sink: &mut dyn CacheSink) {
         for (id, share) in ids {
             self.cache.computed(claim, *id, *share);
@@ -245,7 +244,7 @@ impl DiskOffload {
         self.failures.clear();
     }
 
-    /// Ready when a load has come back, which [`settle`](Self::settle) takes in.
+    /// Ready when a load has finished. Call [`settle`](Self::settle) to process it.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.seen.is_none() {
             match self.loaded.poll_recv(context) {
@@ -257,7 +256,7 @@ impl DiskOffload {
         if self.seen.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Takes in all loads that have come back.
+    /// Processes all finished loads.
     pub(crate) fn settle(&mut self, sink: &mut dyn CacheSink) {
         while let Some(loaded) = self.seen.take().or_else(|| self.loaded.try_recv().ok()) {
             self.take_in(loaded, sink);

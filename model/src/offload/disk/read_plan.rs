@@ -1,10 +1,9 @@
-//! How an expert's weights get from files into a buffer.
+//! Plans and performs the direct I/O that reads an expert's weights into a buffer.
 //!
-//! Owns [`ReadPlan`]: the runs of bytes to read, their places in the buffer, and the tensors that are in a filled
-//! buffer. Runs start and end at whole pages of both the file and the buffer, so that they can bypass the page cache.
-//! Tensors that lie near each other in a file share a run. The invariant: the tensors in a filled buffer have the same
-//! bytes as those that the plan was made of, or filling it returned an error that names the file. Nothing here knows
-//! when to read.
+//! A [`ReadPlan`] lists the runs of bytes to read and the position of each tensor in the buffer. Runs are page-aligned
+//! in both the file and the buffer, so they can bypass the page cache. Tensors that are close together in a file share
+//! a run. A filled buffer has the same tensor bytes as the plan's source; otherwise filling returns an error that names
+//! the file. This module does not decide when to read.
 
 use std::{
     fs::File,
@@ -24,40 +23,40 @@ use coel_weights::{
 
 /// Tensors closer than this in a file share a run, which reads the gap as well.
 const GAP: u64 = 64 << 10;
-/// Bytes of one read: enough for a disk's full speed, few enough that an abandoned load ends soon.
+/// Bytes per read call: enough for a disk's full speed, and few enough that a cancelled load ends soon.
 const READ_BYTES: usize = 4 << 20;
 
-/// Consecutive bytes of one file, and their place in the buffer.
+/// A contiguous range of one file, and its position in the buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Run {
     file: PathBuf,
     /// A multiple of [`PAGE`], as is `at`.
     offset: u64,
-    /// Up to the end of the last tensor.
+    /// The length up to the end of the last tensor.
     bytes: u64,
-    /// Where they begin in the buffer.
+    /// The offset in the buffer.
     at: usize,
 }
 
 impl Run {
-    /// Where the next run may begin in the buffer.
+    /// The first page-aligned buffer offset after this run.
     fn end(&self) -> usize {
         (self.at + self.bytes as usize).next_multiple_of(PAGE)
     }
 }
 
-/// How to read an expert's tensors.
+/// The reads that load one expert's tensors.
 #[derive(Clone, Debug)]
 pub(super) struct ReadPlan {
     runs: Vec<Run>,
     /// The tensors, without their bytes.
     tensors: Tensors,
-    /// Where each range of bytes begins and ends in the buffer, in the order of [`Tensors::moved`].
+    /// The start and end of each byte range in the buffer, in the order of [`Tensors::moved`].
     ranges: Vec<(usize, usize)>,
 }
 
 impl ReadPlan {
-    /// Plans to read `tensors`, all of which must lie in files.
+    /// Plans to read `tensors`, which must all be file-backed.
     pub(super) fn of(tensors: &Tensors) -> Result<Self, ReadError> {
         let mut places = Vec::new();
         let empty = WeightBytes::from(Vec::new());
@@ -94,7 +93,7 @@ impl ReadPlan {
         self.runs.last().map_or(PAGE, Run::end).max(PAGE) as u64
     }
 
-    /// Reads everything, unless `abandoned` becomes true. The number of bytes read.
+    /// Fills `buffer`, stopping early if `abandoned` is set. Returns the number of bytes read.
     pub(super) fn fill(&self, buffer: &mut Buffer, abandoned: &AtomicBool) -> Result<u64, ReadError> {
         let mut total = 0;
         for run in &self.runs {
@@ -154,7 +153,7 @@ impl<'a> Reading<'a> {
                 // A file may end in the middle of a page; before its end, reads return whole pages.
                 Ok(read) => done += read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Some file systems accept the flag and then refuse to read.
+                // Some file systems accept the direct I/O flag but then reject the read.
                 Err(error) if self.direct && error.kind() == io::ErrorKind::InvalidInput => {
                     return Self::open_cached(self.path)?.read(run, into, abandoned);
                 }

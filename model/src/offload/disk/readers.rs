@@ -1,9 +1,8 @@
 //! Threads that read experts from disk.
 //!
-//! Owns [`Readers`]. Urgent loads are read before prefetches, each kind in order. A prefetch that becomes urgent moves
-//! up; an abandoned load is returned unread, or stops in the middle. The invariant: every load comes back exactly once,
-//! with its buffer, however it ends. The queue is bounded by the buffers, because each load has one. Nothing here knows
-//! which experts are worth reading.
+//! Urgent loads are read before prefetches, and each kind in FIFO order. A prefetch can be raised to urgent. A
+//! cancelled load is returned unread, or stops partway. Every load is returned exactly once with its buffer, however it
+//! ends. The queue is bounded, because each load holds a buffer. This module does not decide which experts to read.
 
 use std::{
     collections::VecDeque,
@@ -35,7 +34,7 @@ pub(super) struct Loaded {
     pub(super) result: Result<u64, ReadError>,
 }
 
-/// A pool of reading threads, which ends when it is dropped.
+/// A pool of reader threads, which are joined on drop.
 pub(super) struct Readers {
     pool: Arc<Pool>,
     threads: Vec<JoinHandle<()>>,
@@ -50,7 +49,7 @@ struct Pool {
 struct Queue {
     urgent: VecDeque<Load>,
     prefetches: VecDeque<Load>,
-    /// Loads that are being read, each with the flag that abandons it.
+    /// Loads that are being read, each with its cancellation flag.
     reading: Vec<(LoadId, Arc<AtomicBool>)>,
     closed: bool,
 }
@@ -93,7 +92,7 @@ impl Pool {
 }
 
 impl Readers {
-    /// Starts `threads` threads, at least one. Loads come back through the channel.
+    /// Starts `threads` threads, at least one. Finished loads arrive on the returned channel.
     pub(super) fn start(threads: usize) -> std::io::Result<(Self, mpsc::UnboundedReceiver<Loaded>)> {
         // Bounded by the loads, each of which has a buffer.
         let (done, loaded) = mpsc::unbounded_channel();
@@ -118,7 +117,7 @@ impl Readers {
         self.pool.changed.notify_one();
     }
 
-    /// A prefetch becomes urgent.
+    /// Moves a queued prefetch to the urgent queue.
     pub(super) fn hurry(&self, id: LoadId) {
         let mut queue = self.pool.queue();
         let found = queue.prefetches.iter().position(|load| load.id == id);
@@ -127,8 +126,7 @@ impl Readers {
         }
     }
 
-    /// A load is not wanted any more. It is returned if it was not begun; otherwise it comes back like any other,
-    /// perhaps sooner.
+    /// Cancels a load. Returns it if it has not started. Otherwise it arrives on the channel as usual, possibly sooner.
     pub(super) fn abandon(&self, id: LoadId) -> Option<Load> {
         let mut queue = self.pool.queue();
         let queue = &mut *queue;

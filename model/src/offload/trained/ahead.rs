@@ -1,6 +1,6 @@
 //! Predicts which experts a later layer will choose for the same rows.
 //!
-//! The prior is that layer's router applied to the rows as far as they are known. A [`Head`] learns the difference to the real
+//! The prior is that layer's router applied to the current hidden state. A [`Head`] learns the difference to the real
 //! logits, and how a margin between logits translates into a probability.
 
 use coel_kernels::math::sigmoid;
@@ -9,20 +9,20 @@ use serde::Serialize;
 use super::linear::{Centering, Linear, either, squares};
 use crate::nn::router::{Route, route};
 
-/// Input lengths, relative to those of the centered logits.
+/// Input scales, relative to the norm of the centered logits.
 const MISSING_SCALE: f32 = 2.0;
 const BIAS_INPUT: f32 = 0.7;
-/// The learning rate falls from the sum of these to the first, which stays high to follow the topic of a text.
+/// The learning rate decays from `RATE_FLOOR + RATE_START` to `RATE_FLOOR`, which stays high to track topic changes.
 const RATE_FLOOR: f32 = 0.15;
 const RATE_START: f32 = 0.3;
 const RATE_HALF_ROWS: f32 = 500.0;
-/// The log-odds for one standard deviation of a row's logits: at the start, and their bounds.
+/// Log-odds per standard deviation of a row's logits: the initial value and its bounds.
 const SLOPE_START: f32 = 6.0;
 const SLOPE_MIN: f32 = 0.1;
 const SLOPE_MAX: f32 = 100.0;
 const SLOPE_RATE: f32 = 0.01;
 
-/// How far ahead a prediction looks, in layers with experts.
+/// The distance of a prediction, in MoE layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -46,7 +46,7 @@ impl Horizon {
     }
 }
 
-/// How many of the experts that routers chose had been predicted.
+/// Counts of how many router choices were predicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recall {
@@ -61,7 +61,7 @@ pub struct Recall {
 }
 
 impl Recall {
-    /// Half as many predictions again as the router chooses.
+    /// `top_k` times 1.5, rounded up.
     pub const fn widened(top_k: usize) -> usize {
         top_k + top_k.div_ceil(2)
     }
@@ -78,7 +78,7 @@ impl Recall {
     }
 }
 
-/// What is known of a batch at the layer that predicts.
+/// A batch's state at the layer that makes a prediction.
 pub(crate) struct Source<'a> {
     pub layer: usize,
     /// The rows before this one are left out.
@@ -88,11 +88,11 @@ pub(crate) struct Source<'a> {
     pub routes: &'a [Vec<Route>],
     /// By expert, whether its output is missing from the state that priors were computed from.
     pub missing: &'a [bool],
-    /// Whether the prediction is used, and not only learned from.
+    /// Whether the prediction is acted on. Otherwise it is only for training.
     pub is_used: bool,
 }
 
-/// A prediction that travels with its batch until the target layer shows how good it was.
+/// A prediction that stays with its batch until the target layer reveals the true routes.
 #[derive(Clone, Debug)]
 pub(crate) struct Guess {
     pub(super) source: usize,
@@ -165,8 +165,8 @@ impl Head {
         guess
     }
 
-    /// Learns from the target layer's `logits` and `routes`, after `trained_rows` others; with `None` it only counts. Each row is
-    /// counted before it is learned from, as in decoding.
+    /// Trains on the target layer's `logits` and `routes`. `trained_rows` is the number of rows learned so far; with
+    /// `None`, only recall is counted. Each row is counted before it is trained on, as in decoding.
     pub fn learn(
         &mut self,
         guess: &Guess,
@@ -206,13 +206,13 @@ impl Head {
     }
 }
 
-/// Routing is the same if all logits move by one amount.
+/// Centers logits. Routing is invariant to a constant shift.
 fn without_mean(logits: &[f32]) -> Vec<f32> {
     let mean = logits.iter().sum::<f32>() / logits.len() as f32;
     logits.iter().map(|logit| logit - mean).collect()
 }
 
-/// How far each logit is above the border of the top k, in standard deviations.
+/// Each logit's distance above the top-k boundary, in standard deviations.
 fn margins(logits: &[f32], top_k: usize) -> Vec<f32> {
     let mut sorted = logits.to_vec();
     sorted.sort_unstable_by(|a, b| b.total_cmp(a));

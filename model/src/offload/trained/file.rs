@@ -8,7 +8,8 @@
 //! | and its parameters, whose number follows from the number of experts | f32 each |
 //! | FNV-1a of everything before | u64 |
 //!
-//! A file may have any of a model's layers, and an engine takes those that it runs. Nothing is allocated from the file's numbers.
+//! A file may have any subset of a model's layers, and an engine loads those that it runs. No allocation is sized by a
+//! number from the file.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -54,7 +55,7 @@ impl Checksum {
     }
 }
 
-/// A stream, and the checksum of what has passed through it.
+/// A stream with a running checksum.
 struct Checked<T>(T, Checksum);
 
 impl<T: Read> Checked<T> {

@@ -20,16 +20,16 @@ use super::{
     network::{Network, Shape},
 };
 
-/// The predictor may take one part in so many of the disk cache: by default, and if it was asked for.
+/// The predictor may take at most 1/N of the disk cache: in auto mode, and when selected explicitly.
 const AUTO_SHARE: u64 = 16;
 const TRAINED_SHARE: u64 = 2;
 
-/// Where an engine's experts are, as far as the choice of predictor depends on it.
+/// The facts about an engine's offloading that the choice of predictor depends on.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Offload {
     /// The budget of the disk cache, or 0 without one.
     pub disk_cache_bytes: u64,
-    /// What must remain of that budget.
+    /// The part of that budget that must remain for experts.
     pub disk_cache_bytes_min: u64,
     /// Some experts are in host memory beside a GPU.
     pub to_cpu: bool,
@@ -91,7 +91,7 @@ impl PredictorHandle {
         self.lock().spare_bytes = bytes;
     }
 
-    /// How many tokens the trained predictor has learned from, or `None` if it is not in use.
+    /// The number of tokens that the trained predictor has learned from, or `None` if it is not in use.
     pub fn trained_tokens(&self) -> Option<u64> {
         self.lock().network.as_ref().map(Network::rows)
     }
@@ -151,8 +151,8 @@ impl PredictorHandle {
         }
     }
 
-    /// Decides whether the trained predictor runs. `reserve` is told the bytes to take from the disk cache: before the weights are
-    /// allocated, or after they were freed.
+    /// Decides whether the trained predictor runs. Calls `reserve` with the bytes to take from the disk cache, before
+    /// the weights are allocated or after they are freed.
     pub(crate) fn decide(&self, offload: Offload, reserve: impl FnOnce(u64)) -> bool {
         let shared = &mut *self.lock();
         let (bytes, cache) = (shared.shape.as_ref().map_or(0, Shape::bytes), offload.disk_cache_bytes);

@@ -1,5 +1,6 @@
-//! Online linear regression by normalized least mean squares. An update costs as much as a prediction, needs no memory besides
-//! the weights, and cannot diverge at a rate below 2.
+//! Online linear regression by normalized least mean squares (NLMS).
+//!
+//! An update costs as much as a prediction, needs no memory besides the weights, and cannot diverge at a rate below 2.
 
 /// The weight of the latest row in a running mean of inputs.
 const MEAN_RATE: f32 = 0.02;
@@ -12,7 +13,7 @@ pub(super) struct Linear {
 }
 
 impl Linear {
-    /// A model that adds nothing.
+    /// A model with zero weights.
     pub fn new(inputs: usize, outputs: usize) -> Self {
         Self { outputs, weights: vec![0.0; inputs * outputs] }
     }
@@ -26,7 +27,8 @@ impl Linear {
         sums
     }
 
-    /// Removes the share `rate` of `errors` at these inputs. Values that are not finite are ignored.
+    /// One NLMS step, which removes the fraction `rate` of `errors` at these inputs. It is skipped if any value is not
+    /// finite.
     pub fn update(&mut self, inputs: &[f32], errors: &[f32], rate: f32) {
         let energy = squares(inputs);
         if !(energy + squares(errors)).is_finite() {
@@ -40,7 +42,7 @@ impl Linear {
     }
 }
 
-/// Turns a group of inputs into its direction from their running mean. Without that, the mean dominates every update.
+/// Centers a group of inputs on their running mean and normalizes it. Otherwise the mean would dominate every update.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Centering {
     pub mean: Vec<f32>,
@@ -51,7 +53,7 @@ impl Centering {
         Self { mean: vec![0.0; width] }
     }
 
-    /// Appends the direction of `values`, with the given length, to `inputs`.
+    /// Appends the centered `values`, scaled to the norm `length`, to `inputs`.
     pub fn push(&mut self, values: &[f32], length: f32, inputs: &mut Vec<f32>) {
         let start = inputs.len();
         inputs.extend(values.iter().zip(&self.mean).map(|(value, mean)| value - mean));

@@ -11,7 +11,7 @@
 //! | `next_token` | predicts the same layer's experts for the next token |
 //! | `network` | these models for every layer of an engine |
 //! | `file` | the stored format |
-//! | `handle` | what an engine's users share with its compute thread |
+//! | `handle` | the state shared between an engine's handles and its compute thread |
 
 use std::{fmt, str::FromStr};
 
@@ -48,7 +48,7 @@ pub enum PredictorMode {
     Off,
 }
 
-/// Text that names no [`PredictorMode`].
+/// The error from parsing an unknown [`PredictorMode`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a predictor; expected auto, trained, lookahead or off")]
 #[non_exhaustive]

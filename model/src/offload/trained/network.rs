@@ -1,4 +1,4 @@
-//! The predictor's models for every layer with experts of one engine. Pure.
+//! The predictor's models for all MoE layers of one engine.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{nn::router::Route, offload::forecast::Outlook};
 
-/// What a predictor must agree on with its model.
+/// The model dimensions and routers that a predictor must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub hidden: usize,
@@ -47,7 +47,7 @@ impl Shape {
 /// The models that predict from one layer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Layer {
-    /// How many rows they have learned from.
+    /// The number of rows trained on.
     pub rows: u64,
     heads: [Head; Horizon::ALL.len()],
     next_token: NextToken,
@@ -74,7 +74,7 @@ impl Layer {
 pub(crate) struct Network {
     top_k: usize,
     pub(super) layers: BTreeMap<usize, Layer>,
-    /// The weights stay as they are.
+    /// Disables training.
     pub(super) is_frozen: bool,
     /// By horizon.
     pub(super) recall: [Recall; Horizon::ALL.len()],
@@ -126,7 +126,7 @@ impl Network {
         layer.next_token.observe(runs, (rows, routes), first_row, !self.is_frozen)
     }
 
-    /// Moves the parameters towards those of `other` by `share`, and takes over its counts of rows.
+    /// Moves the parameters towards those of `other` by the fraction `share`, and copies its row counts.
     pub fn blend(&mut self, other: &mut Self, share: f32) {
         for (own, other) in self.layers.values_mut().zip(other.layers.values_mut()) {
             own.rows = other.rows;
@@ -134,7 +134,7 @@ impl Network {
         }
     }
 
-    /// By expert, whether it is in the quarter of the layer's that was used most lately.
+    /// For each expert of `layer`, whether it is in the top quartile by recent use.
     pub fn busiest_quarter(&self, layer: usize) -> Vec<bool> {
         let rates = self.layers.get(&layer).map(|layer| layer.next_token.rates()).unwrap_or_default();
         let mut order: Vec<usize> = (0..rates.len()).collect();

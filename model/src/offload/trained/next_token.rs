@@ -7,7 +7,7 @@ use crate::{nn::router::Route, offload::forecast::Outlook};
 
 /// The hidden state is folded to this many inputs. The whole state predicts no better, and its weights would displace experts.
 const FOLDED: usize = 256;
-/// Input lengths.
+/// Input scales.
 const STATE_LENGTH: f32 = 2.0;
 const USE_SCALE: f32 = 0.3;
 const RATE: f32 = 0.12;
@@ -20,12 +20,12 @@ const SEQUENCES_MAX: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub sequence: u64,
-    /// Of the first row, in its sequence.
+    /// The first row's position in its sequence.
     pub position: usize,
     pub rows: usize,
 }
 
-/// A row whose successor has not come yet.
+/// A prediction that awaits the sequence's next row.
 #[derive(Clone, Debug, PartialEq)]
 struct Pending {
     /// The successor's sequence and position.
@@ -58,7 +58,7 @@ impl NextToken {
         (FOLDED + experts + 2) * experts + FOLDED
     }
 
-    /// The values that are held besides the parameters.
+    /// The most values held besides the parameters.
     pub fn pending_size(experts: usize) -> usize {
         SEQUENCES_MAX * (FOLDED + 2 * experts)
     }
@@ -73,7 +73,8 @@ impl NextToken {
         self.uses[0].iter().zip(&self.uses[1]).map(|(fast, slow)| (fast + slow) / 2.0).collect()
     }
 
-    /// Takes in a batch from `first_row` on, and returns each expert's outlook for the following batch. `rows` is what the router saw.
+    /// Observes a batch from `first_row` on, and returns each expert's outlook for the following batch. `rows` is the
+    /// router's input.
     pub fn observe(
         &mut self,
         runs: &[Run],
@@ -82,7 +83,7 @@ impl NextToken {
         learns: bool,
     ) -> Vec<Outlook> {
         let mut earlier = std::mem::take(&mut self.pending);
-        // Where decoding sequences take turns, as in a pipeline, a batch says nothing about the following one.
+        // If decoding sequences alternate between batches, as in a pipeline, one batch does not predict the next.
         let is_successor = |run: &Run| earlier.iter().any(|row| row.awaits == (run.sequence, run.position));
         let takes_turns = !earlier.is_empty() && runs.iter().all(|run| run.rows == 1 && !is_successor(run));
         let mut outlooks = vec![Outlook::default(); self.uses[0].len()];

@@ -1,4 +1,4 @@
-//! [`DeviceCache`] against a driver that keeps its own accounts.
+//! Tests of [`DeviceCache`] against a mock driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ fn id(index: u16) -> ExpertId {
     ExpertId { layer: index / 16, index: index % 16 }
 }
 
-/// A device as the cache believes it to be.
+/// A mock driver that tracks device state independently of the cache.
 struct World {
     cache: DeviceCache,
     costs: Costs,
@@ -66,7 +66,7 @@ impl World {
         assert!(self.sizes.keys().all(|id| self.cache.is_promoted(*id) == self.promoted.contains(id)));
     }
 
-    /// A layer of a batch of so many rows, each expert needed by `rows` of them.
+    /// Runs a layer of a batch of `of` rows, in which each expert is needed by `rows` rows.
     fn need(&mut self, indices: &[u16], rows: usize, of: usize) -> usize {
         let needs: Vec<Need> =
             indices.iter().map(|index| Need { id: id(*index), rows, share: rows as f64 / of as f64 }).collect();

@@ -1,5 +1,4 @@
-//! [`DiskCache`] against a driver that keeps its own accounts: rules of eviction one by one, then properties of any
-//! history.
+//! Tests of [`DiskCache`] against a mock driver: each eviction rule, then properties of random operation sequences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +10,12 @@ fn id(index: u16) -> ExpertId {
     ExpertId { layer: index / 100, index: index % 100 }
 }
 
-/// A disk and a memory, as the cache believes them to be.
+/// A mock driver that tracks disk and memory state independently of the cache.
 struct World {
     cache: DiskCache,
     sizes: BTreeMap<ExpertId, u64>,
     memory: BTreeSet<ExpertId>,
-    /// Loads under way, with the bytes that they have taken.
+    /// Loads in flight, with their reserved bytes.
     loads: BTreeMap<LoadId, (ExpertId, u64)>,
     /// The experts that each claim still needs.
     needs: BTreeMap<ClaimId, BTreeSet<ExpertId>>,
@@ -47,7 +46,7 @@ impl World {
         self.sizes.insert(id, bytes);
     }
 
-    /// Carries out the effects, and checks that each is allowed.
+    /// Applies the effects, and checks that each is allowed.
     fn carry_out(&mut self) {
         for effect in self.cache.effects() {
             match effect {
@@ -69,7 +68,7 @@ impl World {
         }
     }
 
-    /// An expert that was replaced may be on its way twice.
+    /// A replaced expert may have two loads in flight.
     fn removed_once(&self, id: ExpertId) -> bool {
         self.loads.values().any(|(other, _)| *other == id)
     }
@@ -86,7 +85,7 @@ impl World {
         self.carry_out();
     }
 
-    /// The oldest load ends and has read everything.
+    /// Completes the oldest load.
     fn arrive(&mut self) -> bool {
         let Some((&load, &(id, _))) = self.loads.first_key_value() else { return false };
         self.loads.remove(&load);
@@ -110,7 +109,7 @@ impl World {
         self.carry_out();
     }
 
-    /// All claims compute the experts that are ready; how many.
+    /// Computes the ready experts of all claims, and returns their number.
     fn compute(&mut self) -> usize {
         let mut done = 0;
         for claim in self.needs.keys().copied().collect::<Vec<_>>() {
@@ -229,7 +228,7 @@ fn a_prefetch_is_abandoned_or_becomes_urgent() {
     let effects = world.cache.effects();
     let read = Effect::Read { id: id(5), load: load(2), urgent: true };
     assert_eq!(effects, [Effect::Hurry(load(1)), Effect::Abandon(load(0)), read]);
-    // Abandoned, then needed: read again once the load has come back.
+    // Cancelled, then needed: it is read again once the first load has ended.
     world.loads.insert(load(2), (id(5), 10));
     world.cache.need(ClaimId(2), [id(3)]);
     assert!(world.cache.effects().is_empty());
@@ -314,8 +313,7 @@ fn moves() -> impl Strategy<Value = Vec<Move>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// What is used never exceeds the capacity, no needed expert is evicted (it would never arrive), and every needed
-    /// expert arrives.
+    /// Usage never exceeds the capacity, no needed expert is evicted, and every needed expert arrives.
     #[test]
     fn any_history_keeps_the_capacity_and_ends_with_everything_computed(capacity in 6u64..40, moves in moves()) {
         let mut world = World::new(capacity, (0..24).map(|index| (index, 1 + u64::from(index) % 5)));
@@ -337,7 +335,7 @@ proptest! {
                 }
                 Move::Replace(index, bytes) => {
                     let id = id(index);
-                    // Its old loads keep their memory until they come back.
+                    // Its old loads keep their memory until they end.
                     prop_assert!(world.cache.add(id, bytes));
                     let replaced = world.cache.effects();
                     let (evictions, others): (Vec<_>, Vec<_>) =
