@@ -18,20 +18,20 @@ use crate::{
 
 /// Largest slab of a reservation, in bytes. A cached expert can be in any of these slabs, so one launch should bind
 /// them all.
-const RESERVED_MOST: u64 = 2 << 30;
+const RESERVED_SLAB_BYTES_MAX: u64 = 2 << 30;
 /// Smallest and largest slab outside a reservation, in bytes.
-const SLAB_LEAST: u64 = 16 << 20;
-const SLAB_MOST: u64 = 256 << 20;
+const SLAB_BYTES_MIN: u64 = 16 << 20;
+const SLAB_BYTES_MAX: u64 = 256 << 20;
 /// After a reservation, further slabs are multiples of this many bytes.
 const SLAB_STEP: u64 = 64 << 10;
 /// Bytes per staging upload, and the most such uploads in flight.
-const PIECE: usize = 16 << 20;
-const PIECES_AHEAD: usize = 4;
+const UPLOAD_BYTES_MAX: usize = 16 << 20;
+const UPLOADS_IN_FLIGHT_MAX: usize = 4;
 
 /// The weight memory of one device.
 pub(crate) struct Arena {
     /// The device's largest binding, in bytes.
-    binding_most: u64,
+    binding_bytes_max: u64,
     slabs: Vec<Words>,
     ranges: Arc<Mutex<Ranges>>,
     /// Bytes uploaded since the arena last waited for the device.
@@ -60,19 +60,19 @@ impl SlabRange {
 
 impl Drop for SlabRange {
     fn drop(&mut self) {
-        self.ranges.lock().unwrap_or_else(PoisonError::into_inner).give_back(self.range);
+        self.ranges.lock().unwrap_or_else(PoisonError::into_inner).release(self.range);
     }
 }
 
 impl Arena {
-    pub(crate) fn new(binding_most: u64) -> Self {
-        Self { binding_most, slabs: Vec::new(), ranges: Arc::default(), ahead: 0, bounded: false }
+    pub(crate) fn new(binding_bytes_max: u64) -> Self {
+        Self { binding_bytes_max, slabs: Vec::new(), ranges: Arc::default(), ahead: 0, bounded: false }
     }
 
     /// The largest single allocation, in bytes.
-    pub(crate) fn place_most(&self) -> usize {
+    pub(crate) fn allocation_bytes_max(&self) -> usize {
         // The device's limit can be any number, so round it down to an aligned slab size.
-        (SLAB_MOST.min(self.binding_most) & !0xFFFF) as usize
+        (SLAB_BYTES_MAX.min(self.binding_bytes_max) & !0xFFFF) as usize
     }
 
     pub(crate) fn slab(&self, slab: usize) -> &Words {
@@ -82,10 +82,10 @@ impl Arena {
     /// Uploads `parts` back to back into a new allocation. Each must be a whole number of words.
     pub(crate) fn put<R: Runtime>(&mut self, queue: &Queue<R>, parts: &[&[u8]]) -> SlabRange {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        assert!(bytes <= self.place_most() && parts.iter().all(|part| part.len().is_multiple_of(4)));
+        assert!(bytes <= self.allocation_bytes_max() && parts.iter().all(|part| part.len().is_multiple_of(4)));
         let place = self.place(queue, (bytes / 4) as u32);
         let mut at = place.at();
-        for piece in parts.iter().flat_map(|part| part.chunks(PIECE)) {
+        for piece in parts.iter().flat_map(|part| part.chunks(UPLOAD_BYTES_MAX)) {
             self.write(queue, place.slab(), at, piece);
             at += (piece.len() / 4) as u32;
         }
@@ -103,7 +103,7 @@ impl Arena {
     /// The slab memory that a matrix of `bytes` costs, including its share of the unusable tail of a slab filled with
     /// such matrices.
     pub(crate) fn share(&self, bytes: u64) -> u64 {
-        let slab = self.place_most() as u64;
+        let slab = self.allocation_bytes_max() as u64;
         match slab / bytes.max(1) {
             0 => bytes.next_multiple_of(slab),
             // With 64 or more per slab, the tail is negligible.
@@ -118,7 +118,8 @@ impl Arena {
         let ranges = self.ranges.clone();
         let mut ranges = ranges.lock().unwrap_or_else(PoisonError::into_inner);
         let mut short = (bytes / 4).saturating_sub(ranges.free());
-        let most = RESERVED_MOST.min(self.binding_most) / self.place_most() as u64 * self.place_most() as u64;
+        let most = RESERVED_SLAB_BYTES_MAX.min(self.binding_bytes_max) / self.allocation_bytes_max() as u64
+            * self.allocation_bytes_max() as u64;
         while short > 0 {
             let words = short.min(most / 4).next_multiple_of(u64::from(ALIGNED)) as u32;
             self.slabs.push(queue.reserve(words as usize));
@@ -133,7 +134,7 @@ impl Arena {
         let range = free.take(words).unwrap_or_else(|| {
             let slab = free.add_slab(self.grow(queue, words));
             debug_assert_eq!(slab + 1, self.slabs.len());
-            free.take(words).expect("a place is no larger than a slab")
+            free.take(words).expect("an allocation fits in a new slab")
         });
         drop(free);
         SlabRange { range, ranges }
@@ -142,11 +143,11 @@ impl Arena {
     /// Adds a slab of at least `words` words, and returns its size in words.
     fn grow<R: Runtime>(&mut self, queue: &Queue<R>, words: u32) -> u32 {
         let held: u64 = self.slabs.iter().map(|slab| 4 * slab.len() as u64).sum();
-        let most = self.place_most() as u64;
+        let most = self.allocation_bytes_max() as u64;
         let needed = 4 * u64::from(words);
         let wanted = match self.bounded {
             true => needed.next_multiple_of(SLAB_STEP).min(most),
-            false => needed.max(held / 2).next_multiple_of(SLAB_LEAST).min(most),
+            false => needed.max(held / 2).next_multiple_of(SLAB_BYTES_MIN).min(most),
         };
         let words = (wanted / 4) as u32;
         self.slabs.push(queue.reserve(words as usize));
@@ -170,7 +171,7 @@ impl Arena {
             );
         }
         self.ahead += bytes.len();
-        if self.ahead >= PIECES_AHEAD * PIECE {
+        if self.ahead >= UPLOADS_IN_FLIGHT_MAX * UPLOAD_BYTES_MAX {
             self.ahead = 0;
             queue.wait();
         }

@@ -27,7 +27,7 @@ mod attend;
 mod side;
 
 /// The most floats of intermediate results in attention or an indexer. Larger batches are processed in chunks of rows.
-const PARTS_MOST: usize = 16 << 20;
+const SCRATCH_FLOATS_MAX: usize = 16 << 20;
 
 /// Keys and values of all sessions on one device.
 #[derive(Debug)]

@@ -237,7 +237,7 @@ impl GpuMatrix {
                     Encoding::FP8 => Matrix::fp8(bytes.into(), *rows, *cols, scales, blocks.scaled),
                     _ => Matrix::packed(bytes.into(), encoding, *rows, *cols),
                 };
-                Weight::Exact(matrix.expect("the shape is the one that was put there"))
+                Weight::Exact(matrix.expect("the shape is unchanged since upload"))
             }
             Form::Sliced { refined } => {
                 let cells = |rows: usize| rows.div_ceil(BLOCK_ROWS) * cols / GROUP;
@@ -254,7 +254,7 @@ impl GpuMatrix {
                     }
                 }
                 let sliced = Sliced::new(*rows, *cols, base.into(), refine.map(Into::into));
-                Weight::Sliced(sliced.expect("the shape is the one that was put there"))
+                Weight::Sliced(sliced.expect("the shape is unchanged since upload"))
             }
             Form::Exact(kind) => {
                 let dtype = match *kind {
@@ -270,7 +270,7 @@ impl GpuMatrix {
                     into.zip(found.chunks_exact(padded)).for_each(|(to, wide)| to.copy_from_slice(&wide[..row]));
                 }
                 let matrix = Matrix::new(bytes.into(), dtype, *rows, *cols);
-                Weight::Exact(matrix.expect("the shape is the one that was put there"))
+                Weight::Exact(matrix.expect("the shape is unchanged since upload"))
             }
         }
     }
@@ -295,8 +295,8 @@ impl MatrixPart {
 }
 
 /// The most bytes of rows in a part that also stores `floats`.
-fn part_most(arena: &Arena, floats: &[f32]) -> usize {
-    arena.place_most().saturating_sub(size_of_val(floats))
+fn part_bytes_max(arena: &Arena, floats: &[f32]) -> usize {
+    arena.allocation_bytes_max().saturating_sub(size_of_val(floats))
 }
 
 fn put_sliced<R: Runtime>(
@@ -308,7 +308,7 @@ fn put_sliced<R: Runtime>(
     let groups = sliced.groups();
     let refined = sliced.refine().is_some();
     let cell = BASE_CELL + if refined { REFINE_CELL } else { 0 };
-    let parts = cut(sliced.rows(), BLOCK_ROWS, groups * cell, part_most(arena, bias));
+    let parts = cut(sliced.rows(), BLOCK_ROWS, groups * cell, part_bytes_max(arena, bias));
     let parts = parts.into_iter().map(|(first, rows)| {
         let cells = first / BLOCK_ROWS * groups..(first + rows).div_ceil(BLOCK_ROWS) * groups;
         let base = &sliced.base()[cells.start * BASE_CELL..cells.end * BASE_CELL];
@@ -330,7 +330,7 @@ fn put_floats<R: Runtime>(
         DType::F32 => exact::F32,
     };
     let padded = padded(matrix.cols(), matrix.dtype());
-    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * padded, part_most(arena, bias));
+    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * padded, part_bytes_max(arena, bias));
     let parts = parts.into_iter().map(|(first, rows)| {
         let mut bytes = Cow::from(matrix.rows_bytes(first..first + rows));
         if padded != matrix.row_bytes() {
@@ -356,7 +356,7 @@ fn put_packed<R: Runtime>(
     let scales =
         scales.flat_map(|scales| (0..matrix.rows()).step_by(blocks.scaled[0]).flat_map(|row| scales.of_row(row)));
     let floats: Vec<f32> = scales.chain(bias).copied().collect();
-    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes(), part_most(arena, &floats));
+    let parts = cut(matrix.rows(), BLOCK_ROWS, BLOCK_ROWS * matrix.row_bytes(), part_bytes_max(arena, &floats));
     let put = |(first, rows)| {
         MatrixPart::put(queue, arena, (first, rows), [matrix.rows_bytes(first..first + rows), &[]], &floats)
     };
@@ -382,13 +382,13 @@ pub(crate) fn bytes(weight: &Weight) -> u64 {
 
 /// A download buffer, whose memory is returned to the OS on drop.
 fn buffer(bytes: usize) -> Buffer {
-    Buffer::new(bytes).expect("this much was given up when it went to the device")
+    Buffer::new(bytes).expect("the host memory was freed on upload")
 }
 
 /// Splits `rows` rows into `(first, count)` parts of at most `most` bytes. Parts have whole blocks of `block` rows and
 /// `bytes` bytes.
 fn cut(rows: usize, block: usize, bytes: usize, most: usize) -> Vec<(usize, usize)> {
-    assert!(bytes <= most, "a block of {bytes} bytes is more than this device binds");
+    assert!(bytes <= most, "a block of {bytes} bytes exceeds the binding limit of this device");
     let step = most / bytes.max(1) * block;
     (0..rows).step_by(step).map(|first| (first, step.min(rows - first))).collect()
 }

@@ -48,11 +48,11 @@ impl Ranges {
     }
 
     /// Frees a range from [`take`](Self::take).
-    pub(crate) fn give_back(&mut self, range: Range) {
+    pub(crate) fn release(&mut self, range: Range) {
         let free = &mut self.slabs[range.slab];
         let (mut at, mut words) = (range.at, range.words);
         if let Some((&before, &size)) = free.range(..at).next_back() {
-            assert!(before + size <= at, "a range is given back once");
+            assert!(before + size <= at, "double free of a range");
             if before + size == at {
                 (at, words) = (before, size + words);
             }
@@ -82,7 +82,7 @@ mod tests {
         );
         assert_eq!(ranges.take(1), None);
         for index in [0, 2, 1] {
-            ranges.give_back(taken[index]);
+            ranges.release(taken[index]);
         }
         assert_eq!(ranges.take(256), Some(Range { slab: 0, at: 0, words: 256 }));
         assert_eq!((ranges.add_slab(128), ranges.take(65)), (1, Some(Range { slab: 1, at: 0, words: 128 })));
@@ -101,7 +101,7 @@ mod tests {
             let mut held = Vec::<Range>::new();
             for (words, which) in moves {
                 match held.len() > which {
-                    true => ranges.give_back(held.swap_remove(which)),
+                    true => ranges.release(held.swap_remove(which)),
                     false => held.extend(ranges.take(words)),
                 }
                 let mut sorted = held.clone();
@@ -112,7 +112,7 @@ mod tests {
                 prop_assert!(sorted.iter().all(|range| range.at + range.words <= slabs[range.slab]));
             }
             for range in held {
-                ranges.give_back(range);
+                ranges.release(range);
             }
             prop_assert_eq!(ranges.take(1024), Some(Range { slab: 0, at: 0, words: 1024 }));
             prop_assert_eq!(ranges.take(640), Some(Range { slab: 1, at: 0, words: 640 }));

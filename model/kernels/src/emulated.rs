@@ -30,7 +30,7 @@ use crate::{
 const COMPUTED_BYTES: usize = 4096;
 /// The most that one sleep is shortened to compensate for earlier oversleeping and real CPU time. A larger lag means
 /// that the CPUs are busy, and operations must not appear instantaneous.
-const LATE_MAX: Duration = Duration::from_micros(200);
+const COMPENSATION_MAX: Duration = Duration::from_micros(200);
 
 /// A simulated machine with a fixed memory bandwidth and FLOP rate.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub struct EmulatedKernels {
 }
 
 /// The start of an operation.
-struct Begun {
+struct OperationStart {
     at: Instant,
     /// CPU time used since the previous operation, by norms, attention and the node's own work. It counts towards the
     /// simulated time.
@@ -61,14 +61,14 @@ impl EmulatedKernels {
         Self { cpu: CpuKernels::default(), bytes_per_s, flop_per_s, late: Duration::ZERO, computed: thread_cpu_time() }
     }
 
-    fn begin(&self) -> Begun {
-        Begun { at: Instant::now(), computed: thread_cpu_time().saturating_sub(self.computed) }
+    fn begin(&self) -> OperationStart {
+        OperationStart { at: Instant::now(), computed: thread_cpu_time().saturating_sub(self.computed) }
     }
 
     /// Sleeps until the operation's simulated duration has passed.
-    fn take(&mut self, begun: &Begun, bytes: usize, flop: usize) {
+    fn take(&mut self, begun: &OperationStart, bytes: usize, flop: usize) {
         let takes = Duration::from_secs_f64((bytes as f64 / self.bytes_per_s).max(flop as f64 / self.flop_per_s));
-        let owed = (self.late + begun.computed).min(LATE_MAX);
+        let owed = (self.late + begun.computed).min(COMPENSATION_MAX);
         let shorter = owed.min(takes);
         let ends = begun.at + (takes - shorter);
         thread::sleep(ends.saturating_duration_since(Instant::now()));

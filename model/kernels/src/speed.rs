@@ -21,7 +21,7 @@ use crate::{DeviceExpert, DeviceWork, DynKernels, Gated};
 const BYTES_MAX: usize = 64 << 20;
 /// The most passes. The fastest one counts, because other programs may take CPU time. Slow devices run fewer.
 const PASSES: usize = 12;
-const LONGEST: Duration = Duration::from_millis(60);
+const MEASUREMENT_TIME_MAX: Duration = Duration::from_millis(60);
 /// Rows per expert in the prefill measurement. More would take too long on slow machines.
 const PROMPT_ROWS: u32 = 32;
 
@@ -140,7 +140,7 @@ fn fastest(kernels: &mut dyn DynKernels, token: TokenExperts, experts: &[DeviceE
     let (began, mut fastest) = (Instant::now(), pass());
     for _ in 1..PASSES {
         fastest = fastest.min(pass());
-        if began.elapsed() > LONGEST {
+        if began.elapsed() > MEASUREMENT_TIME_MAX {
             break;
         }
     }

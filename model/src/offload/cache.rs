@@ -177,7 +177,7 @@ impl<Id: Copy + Ord> Cache<Id> {
     /// Makes a non-resident entry resident. Returns the evicted entries, or `None` if it was not admitted.
     pub(super) fn admit(&mut self, id: Id, admission: Admission) -> Option<Vec<Id>> {
         let bytes = self.absent_bytes(id)?;
-        let evicted = self.make_room(bytes, admission, |_| 0.0)?;
+        let evicted = self.evict_to_fit(bytes, admission, |_| 0.0)?;
         self.set_resident(id);
         Some(evicted)
     }
@@ -200,7 +200,7 @@ impl<Id: Copy + Ord> Cache<Id> {
         worth: impl Fn(Id) -> f32,
     ) -> Option<(Reservation, Vec<Id>)> {
         let bytes = self.absent_bytes(id)?;
-        let evicted = self.make_room(bytes, admission, worth)?;
+        let evicted = self.evict_to_fit(bytes, admission, worth)?;
         self.reserved_bytes += bytes;
         Some((Reservation { bytes }, evicted))
     }
@@ -239,29 +239,29 @@ impl<Id: Copy + Ord> Cache<Id> {
     }
 
     /// Evicts entries until `bytes` fit. If that is impossible, evicts nothing and returns `None`.
-    fn make_room(&mut self, bytes: u64, admission: Admission, worth: impl Fn(Id) -> f32) -> Option<Vec<Id>> {
+    fn evict_to_fit(&mut self, bytes: u64, admission: Admission, worth: impl Fn(Id) -> f32) -> Option<Vec<Id>> {
         let excess = (self.used() + bytes).saturating_sub(self.capacity);
-        let may_go = |entry: &Entry| match admission {
+        let is_evictable = |entry: &Entry| match admission {
             Admission::Required => entry.pins == 0,
             Admission::IfWorth(worth) => entry.pins == 0 && entry.predictions == 0 && !entry.score.is_at_least(&worth),
         };
-        let (victims, enough) = self.victims(excess, may_go, |id, entry| (entry.predictions > 0, worth(id)));
+        let (victims, enough) = self.victims(excess, is_evictable, |id, entry| (entry.predictions > 0, worth(id)));
         enough.then(|| self.evict_all(victims))
     }
 
-    /// Selects residents that `may_go` to free `bytes`, ordered by `rank` and then by score. Also returns whether they
+    /// Selects evictable residents to free `bytes`, ordered by `rank` and then by score. Also returns whether they
     /// free enough.
     fn victims(
         &self,
         bytes: u64,
-        may_go: impl Fn(&Entry) -> bool,
+        is_evictable: impl Fn(&Entry) -> bool,
         rank: impl Fn(Id, &Entry) -> (bool, f32),
     ) -> (Vec<Id>, bool) {
         if bytes == 0 {
             return (Vec::new(), true);
         }
         let residents = || {
-            let residents = self.entries.iter().filter(|(_, entry)| entry.resident && may_go(entry));
+            let residents = self.entries.iter().filter(|(_, entry)| entry.resident && is_evictable(entry));
             residents.map(|(id, entry)| (id, entry, rank(*id, entry)))
         };
         let order = |(_, a, of_a): &(&Id, &Entry, (bool, f32)), (_, b, of_b): &(&Id, &Entry, (bool, f32))| {

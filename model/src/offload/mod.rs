@@ -48,8 +48,8 @@ pub enum OffloadError {
     Read { id: ExpertId, why: ReadError },
     #[error("cannot allocate memory to read {id}: {why}")]
     Memory { id: ExpertId, why: String },
-    #[error("{id} takes {} in memory, and experts on disk may take {}", rounded_up(.bytes), rounded_down(.budget))]
+    #[error("{id} needs {} of memory, but the cache for experts on disk has only {}", rounded_up(.bytes), rounded_down(.budget))]
     TooSmall { id: ExpertId, bytes: u64, budget: u64 },
-    #[error("reading threads cannot be started: {why}")]
+    #[error("cannot start the disk reader threads: {why}")]
     Start { why: String },
 }

@@ -41,7 +41,7 @@ struct Outputs {
 }
 
 /// Splits a fixed-point sum into the high and low words that `device::mix` reads.
-fn two_words(whole: f64) -> [i32; 2] {
+fn split_fixed_point(whole: f64) -> [i32; 2] {
     // Valid sums are below 2^53. NaN fails the comparison, and is encoded as a negative low word.
     match whole.abs() < (1u64 << 53) as f64 {
         true => [(whole as i64 >> mix::LOW_BITS) as i32, (whole as i64 & ((1 << mix::LOW_BITS) - 1)) as i32],
@@ -77,7 +77,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         assert!(
             weight.is_none_or(|weight| weight.values.len() == d) && others.is_none_or(|others| others.len() == n * d)
         );
-        let others = others.map(|others| self.queue.upload(&others.iter().copied().map(two_words).collect::<Vec<_>>()));
+        let others =
+            others.map(|others| self.queue.upload(&others.iter().copied().map(split_fixed_point).collect::<Vec<_>>()));
         let sum = self.queue.empty(n * d);
         let (norm, out) = match weight {
             Some(weight) => self.norm([n, d], weight, eps),

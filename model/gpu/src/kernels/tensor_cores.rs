@@ -33,7 +33,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
         let passed = catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false);
         if !passed {
-            tracing::warn!("the GPU's tensor cores failed their trial; prompts take longer without them");
+            tracing::warn!("the GPU's tensor cores failed their self-test and are disabled; prefill will be slower");
         }
         passed
     }

@@ -6,7 +6,7 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime, prelude::SequenceArg};
 
-use super::{PARTS_MOST, PagedCache, rows, tile_rows, tiles};
+use super::{PagedCache, SCRATCH_FLOATS_MAX, rows, tile_rows, tiles};
 use crate::{
     device::{
         attention::{self, ViewLaunch},
@@ -99,7 +99,7 @@ pub(crate) fn attend<R: Runtime>(
     };
     let ([table, tiles_there], tiles, all_runs) = (&*tables[0], tiles(spans, tile_rows), runs.iter().sum::<usize>());
     let row_floats = heads * all_runs * (value_dim + 2);
-    let together = (PARTS_MOST / row_floats).max(tile_rows).min(n);
+    let together = (SCRATCH_FLOATS_MAX / row_floats).max(tile_rows).min(n);
     let parts = queue.empty(together * row_floats);
     let mut first = 0;
     while first + 1 < tiles.len() {

@@ -6,7 +6,7 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime};
 
-use super::{PARTS_MOST, PagedCache, rows};
+use super::{PagedCache, SCRATCH_FLOATS_MAX, rows};
 use crate::{
     device::{indexer, side},
     launch::launch,
@@ -106,7 +106,7 @@ impl PagedCache {
         assert!(q.len() == n * heads * dim && weights.is_none_or(|weights| weights.len() == n * heads));
         let groups = spans.iter().map(|span| (span.past + span.rows) / ratio).fold(1, usize::max);
         let stride = groups.next_multiple_of(indexer::THREADS);
-        let together = (PARTS_MOST / stride).clamp(1, n);
+        let together = (SCRATCH_FLOATS_MAX / stride).clamp(1, n);
         let ([table, _], scores, chosen) =
             (&*self.spans(queue, spans), queue.empty(together * stride), queue.empty(n * count));
         for first in (0..n).step_by(together) {

@@ -61,11 +61,11 @@ fn devices() -> &'static [Listed] {
     })
 }
 
-/// The largest device-local heap of the device called `name`, skipping `namesakes` earlier devices with that name.
-/// Indices cannot be used, because wgpu hides some devices. Without the extension, the whole heap counts as free.
-pub(super) fn memory(name: &str, namesakes: usize) -> Option<DeviceMemory> {
+/// The largest device-local heap of the device called `name`, skipping `same_name_index` earlier devices with that
+/// name. Indices cannot be used, because wgpu hides some devices. Without the extension, the whole heap counts as free.
+pub(super) fn memory(name: &str, same_name_index: usize) -> Option<DeviceMemory> {
     let instance = instance()?;
-    let device = devices().iter().filter(|device| device.name == name).nth(namesakes)?;
+    let device = devices().iter().filter(|device| device.name == name).nth(same_name_index)?;
     let mut budget = vk::PhysicalDeviceMemoryBudgetPropertiesEXT::default();
     let memory = if device.has_budget {
         let mut memory = vk::PhysicalDeviceMemoryProperties2::default().push_next(&mut budget);

@@ -17,7 +17,7 @@ use crate::{
     kernels::{check, distance},
     mixers::rows_at,
     streams::vector,
-    support::{oracle, rng, rows, unturned},
+    support::{identity_angles, oracle, rng, rows},
 };
 
 const PAGES: [u32; 3] = [2, 0, 1];
@@ -46,7 +46,7 @@ fn filled(kernels: &mut dyn DynKernels, shape: CacheShape) -> DeviceCache {
     }
     let (mut cache, q) = (kernels.cache(shape), kernels.upload(vec![0.0; n * shape.heads * dim], shape.heads * dim));
     let qkv = [q, random(shape.kv_heads * dim), random(shape.kv_heads * dim)];
-    kernels.append(&mut cache, 1, &[span(0, n)], qkv, (&unturned(n, 2)).into());
+    kernels.append(&mut cache, 1, &[span(0, n)], qkv, (&identity_angles(n, 2)).into());
     cache
 }
 

@@ -29,7 +29,7 @@ use rand::Rng;
 
 use crate::{
     device::{gpu, gpu_with},
-    support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, unturned, weight},
+    support::{bits, check_close, experts, identity_angles, linear, mixed, oracle, reference, rng, rows, weight},
 };
 
 pub fn exact(values: &[f32], dtype: DType, rows: usize) -> Weight {
@@ -399,7 +399,7 @@ fn attend(
         let stored = Span { rows: past + n, past: 0, pages: &pages };
         let (keys, values) = (kernels.upload(keys.clone(), kv_width), kernels.upload(values.clone(), kv_width));
         let (unused, angles) =
-            (kernels.upload(vec![0.0; stored.rows * width], width), unturned(stored.rows, shape.head_dim));
+            (kernels.upload(vec![0.0; stored.rows * width], width), identity_angles(stored.rows, shape.head_dim));
         kernels.append(&mut cache, 1, &[stored], [unused, keys, values], (&angles).into());
         q.extend_from_slice(queries);
         tables.push(pages);
@@ -539,7 +539,7 @@ fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
     let pages = [0; 2051];
     let (prompt, long) = (Span { rows: n, past: 0, pages: &pages }, Span { rows: 1, past: 16_400, pages: &pages });
     let qkv = [(); 3].map(|()| kernels.upload(rows(n, dim, &mut rng), dim));
-    let q = kernels.append(&mut cache, 0, &[prompt], qkv, (&unturned(n, dim)).into());
+    let q = kernels.append(&mut cache, 0, &[prompt], qkv, (&identity_angles(n, dim)).into());
     let mut attend = |spans: &[Span<'_>]| {
         let q = kernels.select(&q, &spans.iter().map(|span| (0, span.rows)).collect::<Vec<_>>());
         let before = kernels.routing().unwrap().counts();

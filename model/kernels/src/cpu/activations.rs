@@ -19,7 +19,7 @@ use coel_weights::slices::GROUP;
 const TINY: f32 = 1e-35;
 
 /// Rows per work item. Fewer are not worth a second thread.
-const ROWS_AT_ONCE: usize = 8;
+const ROWS_PER_TASK: usize = 8;
 
 /// Rows of a batch, quantized.
 #[derive(Debug, Default)]
@@ -156,10 +156,10 @@ impl Quantized {
         assert!(cols > 0 && x.len().is_multiple_of(cols));
         self.reset(x.len() / cols, cols);
         let slots = self.slots();
-        pool.each(slots.rows.div_ceil(ROWS_AT_ONCE), 1, |_, part| {
+        pool.each(slots.rows.div_ceil(ROWS_PER_TASK), 1, |_, part| {
             // In the order of the layout, so that whole cache lines are written.
             for group in 0..cols / GROUP {
-                for row in part * ROWS_AT_ONCE..slots.rows.min((part + 1) * ROWS_AT_ONCE) {
+                for row in part * ROWS_PER_TASK..slots.rows.min((part + 1) * ROWS_PER_TASK) {
                     // SAFETY: each row goes to one worker, and nothing is read until all have finished.
                     unsafe { slots.put(isa, group, row, &x[row * cols..].as_chunks().0[group]) };
                 }

@@ -18,7 +18,7 @@ use super::{
     lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
     primitives,
-    product::{Batch, ROWS_HELD, ROWS_HELD_FEW, ROWS_HELD_MANY, block, blocks, columns, reads_int8, striped},
+    product::{Batch, CHUNK_ROWS, CHUNK_ROWS_LARGE, CHUNK_ROWS_SMALL, block, blocks, columns, reads_int8, striped},
     threads::{Pool, Shares},
 };
 use coel_weights::{
@@ -93,7 +93,7 @@ pub(super) fn experts(
     }
     let batch = Batch { x, quantized: input.view() };
     assert!(pairs.is_empty() || pairs.len() == work.len());
-    let terms: Vec<OnceLock<Terms>> = match most > ROWS_HELD_FEW {
+    let terms: Vec<OnceLock<Terms>> = match most > CHUNK_ROWS_SMALL {
         true => gate_up_terms(Some(pool), isa, batch, work, pairs).into_iter().map(OnceLock::from).collect(),
         false => vec![OnceLock::new(); pairs.len()],
     };
@@ -110,7 +110,7 @@ pub(super) fn experts(
     let mut items = Vec::with_capacity(work.len());
     let mut pieces = Vec::new();
     for (index, work) in work.iter().enumerate() {
-        let hidden = free[places[index]].take().expect("places are different");
+        let hidden = free[places[index]].take().expect("each expert has its own buffer");
         let (expert, rows, width) = (work.expert, work.rows.len(), work.expert.gate.rows());
         assert!(expert.gate.cols() == d && expert.up.cols() == d && expert.down.rows() == d);
         assert!(expert.up.rows() == width && expert.down.cols() == width);
@@ -142,7 +142,8 @@ pub(super) fn experts(
             item.terms = terms[index].get_or_init(compute).each_ref().map(Vec::as_slice);
         }
         let ExpertWork { expert, rows: chosen } = item.work;
-        let is_scattered = (ROWS_HELD_FEW + 1..=ROWS_HELD_MANY).contains(&chosen.len()) && chosen.len() < x.len() / d;
+        let is_scattered =
+            (CHUNK_ROWS_SMALL + 1..=CHUNK_ROWS_LARGE).contains(&chosen.len()) && chosen.len() < x.len() / d;
         if is_scattered && reads_int8(&expert.gate) && reads_int8(&expert.up) {
             // SAFETY: each worker has its own buffer and runs one piece at a time.
             let own = unsafe { &mut gathered.part(worker, 1)[0] };
@@ -154,9 +155,9 @@ pub(super) fn experts(
         // SAFETY: each piece is a distinct group of an expert, so no other worker accesses these columns.
         unsafe {
             match chosen.len() {
-                ..=ROWS_HELD_FEW => gate_up::<ROWS_HELD_FEW>(isa, item, group, batch),
-                count if count <= ROWS_HELD => gate_up::<ROWS_HELD>(isa, item, group, batch),
-                _ => gate_up::<ROWS_HELD_MANY>(isa, item, group, batch),
+                ..=CHUNK_ROWS_SMALL => gate_up::<CHUNK_ROWS_SMALL>(isa, item, group, batch),
+                count if count <= CHUNK_ROWS => gate_up::<CHUNK_ROWS>(isa, item, group, batch),
+                _ => gate_up::<CHUNK_ROWS_LARGE>(isa, item, group, batch),
             }
         }
     });

@@ -23,11 +23,11 @@ use coel_weights::{
 use crate::low_rank::Term;
 
 /// Batch rows accumulated at a time. It is a multiple of every instruction set's tile.
-pub(super) const ROWS_HELD: usize = 48;
-/// [`ROWS_HELD`] for small batches, where clearing the accumulators would take longer than the matmul.
-pub(super) const ROWS_HELD_FEW: usize = 4;
-/// [`ROWS_HELD`] for large batches, since a packed block is unpacked again for each chunk of rows.
-pub(super) const ROWS_HELD_MANY: usize = 3 * ROWS_HELD;
+pub(super) const CHUNK_ROWS: usize = 48;
+/// [`CHUNK_ROWS`] for small batches, where clearing the accumulators would take longer than the matmul.
+pub(super) const CHUNK_ROWS_SMALL: usize = 4;
+/// [`CHUNK_ROWS`] for large batches, since a packed block is unpacked again for each chunk of rows.
+pub(super) const CHUNK_ROWS_LARGE: usize = 3 * CHUNK_ROWS;
 
 /// The input rows in both forms: int8 for matrices with an integer kernel, f32 for the others.
 #[derive(Clone, Copy, Debug)]
@@ -140,9 +140,9 @@ pub(super) unsafe fn columns(
         // SAFETY: blocks are disjoint, and no stripe has a row of a partial block.
         return unsafe {
             match rows.len() {
-                ..=ROWS_HELD_FEW => block_columns::<ROWS_HELD_FEW>(isa, linear, index, batch, rows, output),
-                count if count <= ROWS_HELD => block_columns::<ROWS_HELD>(isa, linear, index, batch, rows, output),
-                _ => block_columns::<ROWS_HELD_MANY>(isa, linear, index, batch, rows, output),
+                ..=CHUNK_ROWS_SMALL => block_columns::<CHUNK_ROWS_SMALL>(isa, linear, index, batch, rows, output),
+                count if count <= CHUNK_ROWS => block_columns::<CHUNK_ROWS>(isa, linear, index, batch, rows, output),
+                _ => block_columns::<CHUNK_ROWS_LARGE>(isa, linear, index, batch, rows, output),
             }
         };
     };

@@ -10,7 +10,7 @@ use coel_kernels::{
 
 use crate::{
     definitions::{all_kernels, check_near, dot, sigmoid, wide},
-    support::{bits, oracle, rng, rows, unturned},
+    support::{bits, identity_angles, oracle, rng, rows},
 };
 
 const LAYER: usize = 1;
@@ -60,7 +60,7 @@ impl Sessions {
             kernels.store_rows(&mut cache, LAYER, &spans, &first, Some(&rest));
             return cache;
         }
-        let (mut cache, angles) = (kernels.cache(self.shape), unturned(2 * self.tokens, dim));
+        let (mut cache, angles) = (kernels.cache(self.shape), identity_angles(2 * self.tokens, dim));
         let values = kernels.upload(self.keys.iter().map(|key| -key).collect(), keys.dims()[1]);
         kernels.append(&mut cache, LAYER, &spans, [keys.clone(), keys, values], Rotary::from(&angles));
         cache

@@ -7,7 +7,7 @@ use coel_weights::matrix::{DType, Matrix};
 use half::{bf16, f16};
 use proptest::{collection::vec, prelude::*};
 
-use crate::support::unturned;
+use crate::support::identity_angles;
 
 /// The documented order: 16 partial sums, then a fixed tree.
 fn dot(x: &[f32], w: &[f32]) -> f32 {
@@ -105,7 +105,8 @@ impl Attended {
         let mut cache = kernels.cache(shape);
         let mut append = |kernels: &mut CpuKernels, span: Span<'_>, [k, v]: [Vec<f32>; 2]| {
             let (k, v) = (kernels.upload(k, kv_width), kernels.upload(v, kv_width));
-            let (q, angles) = (kernels.upload(vec![0.0; span.rows * width], width), unturned(span.rows, self.dim));
+            let (q, angles) =
+                (kernels.upload(vec![0.0; span.rows * width], width), identity_angles(span.rows, self.dim));
             kernels.append(&mut cache, 1, &[span], [q, k, v], (&angles).into());
         };
         // Cache contents past a session's last position must not matter.

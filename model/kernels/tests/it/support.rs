@@ -48,7 +48,7 @@ pub fn rows(n: usize, cols: usize, rng: &mut ChaCha8Rng) -> Vec<f32> {
 }
 
 /// Identity rotation angles for `n` rows with heads of `dim` values.
-pub fn unturned(n: usize, dim: usize) -> Angles {
+pub fn identity_angles(n: usize, dim: usize) -> Angles {
     let half = dim / 2;
     Angles::new(half, vec![1.0; n * half], vec![0.0; n * half])
 }

@@ -179,7 +179,7 @@ fn check_admission(
         prop_assert!(evicted.is_none(), "{id} is unknown or resident");
         return Ok(());
     };
-    let may_go = |id: &Id| {
+    let is_evictable = |id: &Id| {
         let entry = &cache.entries[id];
         let spared = match admission {
             Admission::Required => false,
@@ -190,13 +190,13 @@ fn check_admission(
     let sum = |ids: &mut dyn Iterator<Item = &Id>| ids.map(|id| cache.entries[id].bytes).sum::<u64>();
     let excess = (used + entry.bytes).saturating_sub(cache.capacity);
     let Some(evicted) = evicted else {
-        prop_assert!(sum(&mut before.iter().filter(|id| may_go(id))) < excess, "{id} would have fitted");
+        prop_assert!(sum(&mut before.iter().filter(|id| is_evictable(id))) < excess, "{id} would have fitted");
         let mut now = residents(cache);
         now.remove(&id);
         prop_assert!(now == *before && cache.used() == used, "a refused admission changes nothing");
         return Ok(());
     };
-    prop_assert!(evicted.iter().all(|id| before.contains(id) && may_go(id)), "{evicted:?} of {before:?}");
+    prop_assert!(evicted.iter().all(|id| before.contains(id) && is_evictable(id)), "{evicted:?} of {before:?}");
     prop_assert!(sum(&mut evicted.iter()) >= excess);
     if let Some((_, rest)) = evicted.split_last() {
         prop_assert!(sum(&mut rest.iter()) < excess, "{evicted:?} is more than needed");
@@ -205,7 +205,7 @@ fn check_admission(
         let (a, b) = (&cache.entries[a], &cache.entries[b]);
         (a.predictions > 0).cmp(&(b.predictions > 0)).then(a.score.total_cmp(&b.score)).is_le()
     };
-    for stays in before.iter().filter(|id| !evicted.contains(id) && may_go(id)) {
+    for stays in before.iter().filter(|id| !evicted.contains(id) && is_evictable(id)) {
         prop_assert!(evicted.iter().all(|goes| colder(goes, stays)), "{stays} is colder than some of {evicted:?}");
     }
     Ok(())

@@ -4,9 +4,9 @@
 //! takes the timings. An upload is never reported as cheaper until both costs have been measured.
 
 /// The weight of a new sample in the exponential moving average.
-const FRESH: f64 = 0.125;
+const EMA_WEIGHT: f64 = 0.125;
 /// Row counts are bucketed by powers of two: 1, 2 to 3, 4 to 7 and so on. The last bucket is unbounded.
-const CLASSES: usize = 10;
+const ROW_BUCKETS: usize = 10;
 /// The first uploads are all timed, and later ones only sampled, because timing one synchronizes with the device.
 const MEASURED_FIRST: u64 = 8;
 const MEASURED_EVERY: u64 = 64;
@@ -16,16 +16,16 @@ const MEASURED_EVERY: u64 = 64;
 pub(crate) struct Costs {
     moving: Option<f64>,
     moves: u64,
-    computing: [Option<f64>; CLASSES],
+    computing: [Option<f64>; ROW_BUCKETS],
 }
 
 fn class(rows: f64) -> usize {
-    (rows.max(1.0).log2() as usize).min(CLASSES - 1)
+    (rows.max(1.0).log2() as usize).min(ROW_BUCKETS - 1)
 }
 
 fn take(mean: &mut Option<f64>, bytes: u64, seconds: f64) {
     let new = seconds / bytes.max(1) as f64;
-    *mean = Some(mean.map_or(new, |mean| mean + FRESH * (new - mean)));
+    *mean = Some(mean.map_or(new, |mean| mean + EMA_WEIGHT * (new - mean)));
 }
 
 impl Costs {
@@ -46,7 +46,7 @@ impl Costs {
     }
 
     /// Whether moving an expert to the device takes less time than computing it on the CPU for `rows` rows.
-    pub(super) fn moving_pays(&self, rows: usize) -> bool {
+    pub(super) fn is_upload_cheaper(&self, rows: usize) -> bool {
         // More rows never cost less: the time for fewer rows is a lower bound.
         let known = self.computing[..=class(rows as f64)].iter().rev().find_map(|mean| *mean);
         self.moving.zip(known).is_some_and(|(moving, computing)| moving < computing)
@@ -61,15 +61,15 @@ mod tests {
     fn moving_pays_for_many_rows() {
         let mut costs = Costs::default();
         costs.computed(100, 1.0, 1.0);
-        assert!(!costs.moving_pays(1000), "moving was not measured yet");
+        assert!(!costs.is_upload_cheaper(1000), "moving was not measured yet");
         costs.moved(100, 3.0);
-        assert!(!costs.moving_pays(1) && !costs.moving_pays(64), "more rows are not known to cost more");
+        assert!(!costs.is_upload_cheaper(1) && !costs.is_upload_cheaper(64), "more rows are not known to cost more");
         costs.computed(100, 20.0, 4.0);
-        assert!(!costs.moving_pays(15) && costs.moving_pays(16) && costs.moving_pays(100_000));
+        assert!(!costs.is_upload_cheaper(15) && costs.is_upload_cheaper(16) && costs.is_upload_cheaper(100_000));
         for _ in 0..100 {
             costs.moved(200, 10.0);
         }
-        assert!(!costs.moving_pays(100_000), "the bus has become slow");
+        assert!(!costs.is_upload_cheaper(100_000), "the bus has become slow");
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl DeviceCache {
             if self.is_promoted(need.id) {
                 continue; // listed twice
             }
-            let pays = costs.moving_pays(need.rows);
+            let pays = costs.is_upload_cheaper(need.rows);
             let admission = if pays { Admission::Required } else { Admission::IfWorth(score.divided_by(MARGIN)) };
             let may_move = pays || swaps < SWAPS_MAX;
             if may_move && self.promote(need.id, admission, &mut moves) {

@@ -161,8 +161,8 @@ impl CpuOffload {
     /// Promotes experts into free GPU memory, except those offloaded to disk.
     pub(crate) fn fill(&mut self, kernels: &dyn DynKernels, on_device: &mut DeviceExperts) {
         let experts = &self.experts;
-        let for_good = |id| experts.get(&id).is_some_and(|host: &HostExpert| host.origin != Origin::Disk);
-        let moves = self.cache.fill(for_good);
+        let is_memory_backed = |id| experts.get(&id).is_some_and(|host: &HostExpert| host.origin != Origin::Disk);
+        let moves = self.cache.fill(is_memory_backed);
         self.carry_out(moves, kernels, on_device);
     }
 

@@ -47,7 +47,7 @@ pub(super) enum Effect {
     /// Read the expert into memory, before all prefetches if it is urgent.
     Read { id: ExpertId, load: LoadId, urgent: bool },
     /// Raise a prefetch to urgent, because a claim now waits for it.
-    Hurry(LoadId),
+    Prioritize(LoadId),
     /// Cancel a load that no claim wants any more. Its end must still be reported.
     Abandon(LoadId),
 }
@@ -100,7 +100,7 @@ pub(crate) struct DiskCache {
     /// All loads in flight, including those of experts that have since been removed or replaced.
     loads: BTreeMap<LoadId, Load>,
     /// The current load of each expert that is being read.
-    coming: BTreeMap<ExpertId, LoadId>,
+    current_loads: BTreeMap<ExpertId, LoadId>,
     next_load: u64,
     /// Experts that were prefetched and not needed since.
     unused_prefetches: BTreeSet<ExpertId>,
@@ -118,7 +118,7 @@ impl DiskCache {
             cache: Cache::new(capacity),
             claims: BTreeMap::new(),
             loads: BTreeMap::new(),
-            coming: BTreeMap::new(),
+            current_loads: BTreeMap::new(),
             next_load: 0,
             unused_prefetches: BTreeSet::new(),
             counts: Counts::default(),
@@ -183,7 +183,7 @@ impl DiskCache {
             self.effects.push(Effect::Evict(id));
         }
         self.abandon(id);
-        self.coming.remove(&id);
+        self.current_loads.remove(&id);
     }
 
     /// Advances the clock. Called once per batch.
@@ -235,7 +235,7 @@ impl DiskCache {
                 && !load.abandoned
             {
                 load.urgent = true;
-                self.effects.push(Effect::Hurry(load_id));
+                self.effects.push(Effect::Prioritize(load_id));
             }
         }
         let predicted = self.claims.get(&claim).into_iter().flat_map(|claim| &claim.predicted);
@@ -331,34 +331,34 @@ impl DiskCache {
 
     /// Records that a load was cancelled or `failed`. A failure removes the expert from all claims, and those that
     /// needed it are returned.
-    pub(super) fn came_back(&mut self, load_id: LoadId, failed: bool) -> Vec<ClaimId> {
+    pub(super) fn load_aborted(&mut self, load_id: LoadId, failed: bool) -> Vec<ClaimId> {
         let Some((Load { id, reservation, .. }, is_current)) = self.end_load(load_id) else { return Vec::new() };
         self.cache.cancel(reservation);
-        let mut losers = Vec::new();
+        let mut failed_claims = Vec::new();
         if is_current {
             self.unused_prefetches.remove(&id);
             if failed {
-                losers = self.fail(id);
+                failed_claims = self.fail(id);
             }
         }
         self.pump();
-        losers
+        failed_claims
     }
 
     /// Removes a load, and also returns whether it was its expert's current one.
     fn end_load(&mut self, load_id: LoadId) -> Option<(Load, bool)> {
         let load = self.loads.remove(&load_id)?;
-        let is_current = self.coming.get(&load.id) == Some(&load_id);
+        let is_current = self.current_loads.get(&load.id) == Some(&load_id);
         if is_current {
-            self.coming.remove(&load.id);
+            self.current_loads.remove(&load.id);
         }
         Some((load, is_current))
     }
 
     /// Removes an unreadable expert from all claims, and returns those that needed it.
     fn fail(&mut self, id: ExpertId) -> Vec<ClaimId> {
-        let mut losers = Vec::new();
-        for (loser, claim) in &mut self.claims {
+        let mut failed_claims = Vec::new();
+        for (failed_claim, claim) in &mut self.claims {
             // Another prefetch would fail again.
             if claim.predicted.contains(&id) {
                 claim.predicted.retain(|predicted| *predicted != id);
@@ -368,10 +368,10 @@ impl DiskCache {
                 claim.needs.retain(|need| *need != id);
                 claim.failed.insert(id);
                 self.cache.unpin(id);
-                losers.push(*loser);
+                failed_claims.push(*failed_claim);
             }
         }
-        losers
+        failed_claims
     }
 
     /// Takes the effects that were decided since the last call.
@@ -386,7 +386,8 @@ impl DiskCache {
             let evicted = self.cache.shrink();
             self.effects.extend(evicted.into_iter().map(Effect::Evict));
         }
-        let current = self.loads.values().map(|load| self.coming.get(&load.id).map(|current| &self.loads[current]));
+        let current =
+            self.loads.values().map(|load| self.current_loads.get(&load.id).map(|current| &self.loads[current]));
         let mut urgent = current.flatten().filter(|load| load.urgent && !load.abandoned).count();
         let mut prefetches = self.loads.len() - urgent;
         let needed: Vec<ExpertId> = self.claims.values().flat_map(|claim| &claim.needs).copied().collect();
@@ -418,7 +419,7 @@ impl DiskCache {
 
     /// Whether an expert is neither resident nor loading.
     fn is_on_disk_only(&self, id: ExpertId) -> bool {
-        !self.cache.is_resident(id) && !self.coming.contains_key(&id)
+        !self.cache.is_resident(id) && !self.current_loads.contains_key(&id)
     }
 
     /// Starts reading an expert if enough memory is free or can be evicted. Returns whether it did.
@@ -434,7 +435,7 @@ impl DiskCache {
         let load = LoadId(self.next_load);
         self.next_load += 1;
         self.loads.insert(load, Load { id, reservation, urgent, abandoned: false });
-        self.coming.insert(id, load);
+        self.current_loads.insert(id, load);
         if urgent {
             self.unused_prefetches.remove(&id);
         } else {
@@ -446,7 +447,7 @@ impl DiskCache {
     }
 
     fn current_load(&mut self, id: ExpertId) -> Option<(LoadId, &mut Load)> {
-        let load_id = *self.coming.get(&id)?;
+        let load_id = *self.current_loads.get(&id)?;
         self.loads.get_mut(&load_id).map(|load| (load_id, load))
     }
 
@@ -469,8 +470,9 @@ impl DiskCache {
 
     /// Cancels all prefetches, to free memory for waiting claims.
     fn abandon_prefetches(&mut self) {
-        let coming = self.coming.iter().filter(|(id, load)| !self.loads[load].urgent && !self.cache.is_pinned(**id));
-        for id in coming.map(|(id, _)| *id).collect::<Vec<_>>() {
+        let prefetches =
+            self.current_loads.iter().filter(|(id, load)| !self.loads[load].urgent && !self.cache.is_pinned(**id));
+        for id in prefetches.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.abandon(id);
         }
     }

@@ -259,12 +259,12 @@ impl DiskOffload {
     /// Processes all finished loads.
     pub(crate) fn settle(&mut self, sink: &mut dyn CacheSink) {
         while let Some(loaded) = self.seen.take().or_else(|| self.loaded.try_recv().ok()) {
-            self.take_in(loaded, sink);
+            self.finish_load(loaded, sink);
             self.carry_out(sink);
         }
     }
 
-    fn take_in(&mut self, loaded: Loaded, sink: &mut dyn CacheSink) {
+    fn finish_load(&mut self, loaded: Loaded, sink: &mut dyn CacheSink) {
         let Loaded { id: load, buffer, result } = loaded;
         let Some(id) = self.loading.remove(&load) else { return };
         let failure = match result {
@@ -279,10 +279,10 @@ impl DiskOffload {
             Err(why) => Some(OffloadError::Read { id, why }),
         };
         self.buffers.take_back(buffer);
-        let losers = self.cache.came_back(load, failure.is_some());
+        let failed_claims = self.cache.load_aborted(load, failure.is_some());
         if let Some(failure) = failure {
             tracing::warn!("{failure}");
-            self.failures.extend(losers.into_iter().map(|claim| (claim, failure.clone())));
+            self.failures.extend(failed_claims.into_iter().map(|claim| (claim, failure.clone())));
         }
     }
 
@@ -319,12 +319,12 @@ impl DiskOffload {
                         }
                     }
                     Effect::Read { id, load, urgent } => self.read(id, load, urgent),
-                    Effect::Hurry(load) => self.readers.hurry(load),
+                    Effect::Prioritize(load) => self.readers.prioritize(load),
                     Effect::Abandon(load) => {
                         if let Some(Load { id, buffer, .. }) = self.readers.abandon(load) {
                             self.loading.remove(&id);
                             self.buffers.take_back(buffer);
-                            self.cache.came_back(id, false);
+                            self.cache.load_aborted(id, false);
                         }
                     }
                 }
@@ -341,8 +341,8 @@ impl DiskOffload {
             }
             Err(error) => {
                 let failure = OffloadError::Memory { id, why: error.to_string() };
-                let losers = self.cache.came_back(load, true);
-                self.failures.extend(losers.into_iter().map(|claim| (claim, failure.clone())));
+                let failed_claims = self.cache.load_aborted(load, true);
+                self.failures.extend(failed_claims.into_iter().map(|claim| (claim, failure.clone())));
             }
         }
     }

@@ -118,7 +118,7 @@ impl Readers {
     }
 
     /// Moves a queued prefetch to the urgent queue.
-    pub(super) fn hurry(&self, id: LoadId) {
+    pub(super) fn prioritize(&self, id: LoadId) {
         let mut queue = self.pool.queue();
         let found = queue.prefetches.iter().position(|load| load.id == id);
         if let Some(load) = found.and_then(|index| queue.prefetches.remove(index)) {

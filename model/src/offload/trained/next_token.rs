@@ -85,7 +85,7 @@ impl NextToken {
         let mut earlier = std::mem::take(&mut self.pending);
         // If decoding sequences alternate between batches, as in a pipeline, one batch does not predict the next.
         let is_successor = |run: &Run| earlier.iter().any(|row| row.awaits == (run.sequence, run.position));
-        let takes_turns = !earlier.is_empty() && runs.iter().all(|run| run.rows == 1 && !is_successor(run));
+        let is_interleaved = !earlier.is_empty() && runs.iter().all(|run| run.rows == 1 && !is_successor(run));
         let mut outlooks = vec![Outlook::default(); self.uses[0].len()];
         let mut rows = rows.chunks_exact(rows.len() / routes.len()).zip(routes).enumerate();
         for run in runs {
@@ -98,7 +98,7 @@ impl NextToken {
                 }
             }
             let rates = self.rates();
-            let predicted = last.as_ref().filter(|_| !takes_turns).map_or(&rates, |last| &last.predicted);
+            let predicted = last.as_ref().filter(|_| !is_interleaved).map_or(&rates, |last| &last.predicted);
             for ((outlook, next), later) in outlooks.iter_mut().zip(predicted).zip(&rates) {
                 *outlook =
                     Outlook { next: either(outlook.next, chance(*next)), later: either(outlook.later, chance(*later)) };

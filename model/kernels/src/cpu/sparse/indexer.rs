@@ -13,7 +13,7 @@ use crate::cpu::{
 /// Groups in a unit of work.
 const UNIT_GROUPS: usize = 384;
 /// Rows whose scores are held at a time, which bounds the memory of long contexts.
-const ROWS_HELD: usize = 16;
+const CHUNK_ROWS: usize = 16;
 
 /// The best `count` groups of each row, `[n, count]`. `rows` has each row's keys and how many groups it sees.
 pub(in crate::cpu) fn top_groups(
@@ -29,8 +29,8 @@ pub(in crate::cpu) fn top_groups(
     let heads = width / shape.head_dim;
     scratch.resize_with(pool.threads(), Scratch::default);
     let (scratch, mut out) = (Shares::of(scratch), vec![-1.0; rows.len() * count]);
-    for (part, (rows, out)) in rows.chunks(ROWS_HELD).zip(out.chunks_mut(ROWS_HELD * count)).enumerate() {
-        let (first, units) = (part * ROWS_HELD, units(rows, (LANES / heads).max(1)));
+    for (part, (rows, out)) in rows.chunks(CHUNK_ROWS).zip(out.chunks_mut(CHUNK_ROWS * count)).enumerate() {
+        let (first, units) = (part * CHUNK_ROWS, units(rows, (LANES / heads).max(1)));
         let stride = rows.iter().fold(0, |most, (_, seen)| most.max(*seen));
         let mut scores = vec![0.0f32; rows.len() * stride];
         let shares = Shares::of(&mut scores);

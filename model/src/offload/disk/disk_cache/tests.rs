@@ -58,7 +58,7 @@ impl World {
                     assert!(self.loads.insert(load, (id, self.sizes[&id])).is_none());
                     self.reads.push((id, urgent));
                 }
-                Effect::Hurry(load) | Effect::Abandon(load) => assert!(self.loads.contains_key(&load)),
+                Effect::Prioritize(load) | Effect::Abandon(load) => assert!(self.loads.contains_key(&load)),
             }
             // Only reads take memory; a smaller capacity takes effect over time.
             let loading: u64 = self.loads.values().map(|(_, bytes)| bytes).sum();
@@ -103,8 +103,8 @@ impl World {
     fn fail(&mut self) {
         let Some((&load, &(id, _))) = self.loads.first_key_value() else { return };
         self.loads.remove(&load);
-        for loser in self.cache.came_back(load, true) {
-            assert!(self.needs.get_mut(&loser).is_some_and(|needs| needs.remove(&id)), "{id} was needed by it");
+        for failed_claim in self.cache.load_aborted(load, true) {
+            assert!(self.needs.get_mut(&failed_claim).is_some_and(|needs| needs.remove(&id)), "{id} was needed by it");
         }
         self.carry_out();
     }
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Runs until every needed expert is computed.
-    fn come_to_rest(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..100_000 {
             if self.compute() == 0 && !self.arrive() {
                 break;
@@ -145,7 +145,7 @@ impl World {
     fn use_once(&mut self, ids: &[u16]) {
         self.cache.tick();
         self.need(1, ids);
-        self.come_to_rest();
+        self.run_until_idle();
     }
 
     fn in_memory(&self) -> Vec<u16> {
@@ -227,13 +227,13 @@ fn a_prefetch_is_abandoned_or_becomes_urgent() {
     world.cache.need(ClaimId(1), [id(4), id(5)]);
     let effects = world.cache.effects();
     let read = Effect::Read { id: id(5), load: load(2), urgent: true };
-    assert_eq!(effects, [Effect::Hurry(load(1)), Effect::Abandon(load(0)), read]);
+    assert_eq!(effects, [Effect::Prioritize(load(1)), Effect::Abandon(load(0)), read]);
     // Cancelled, then needed: it is read again once the first load has ended.
     world.loads.insert(load(2), (id(5), 10));
     world.cache.need(ClaimId(2), [id(3)]);
     assert!(world.cache.effects().is_empty());
     world.loads.remove(&load(0));
-    assert!(world.cache.came_back(load(0), false).is_empty());
+    assert!(world.cache.load_aborted(load(0), false).is_empty());
     assert_eq!(world.cache.effects(), [Effect::Read { id: id(3), load: load(3), urgent: true }]);
 }
 
@@ -242,7 +242,7 @@ fn two_claims_that_need_more_than_fits_are_both_served() {
     let mut world = World::new(20, (0..16).map(|index| (index, 10)));
     world.need(1, &[0, 1, 2, 3, 4, 5, 6, 7]);
     world.need(2, &[8, 9, 10, 11, 4, 5, 6, 7]);
-    world.come_to_rest();
+    world.run_until_idle();
     assert!(world.reads.len() <= 16, "{} reads: no read was in vain", world.reads.len());
 }
 
@@ -254,7 +254,7 @@ fn a_failure_reaches_the_claims_that_wait_and_the_next_claim_tries_again() {
     world.arrive();
     let load = *world.loads.first_key_value().unwrap().0;
     world.loads.remove(&load);
-    assert_eq!(world.cache.came_back(load, true), [ClaimId(1), ClaimId(2)]);
+    assert_eq!(world.cache.load_aborted(load, true), [ClaimId(1), ClaimId(2)]);
     assert_eq!(world.cache.ready(ClaimId(1)), [id(0), id(1)], "a claim does not wait for an expert that failed");
     world.carry_out();
     assert!(world.loads.is_empty(), "nor is it read again without a claim");
@@ -262,7 +262,7 @@ fn a_failure_reaches_the_claims_that_wait_and_the_next_claim_tries_again() {
     world.release(1);
     world.release(2);
     world.need(3, &[1]);
-    world.come_to_rest();
+    world.run_until_idle();
     assert_eq!(world.in_memory(), [0, 1]);
 }
 
@@ -277,7 +277,7 @@ fn an_expert_that_is_removed_or_replaced_leaves_no_claim_waiting() {
     assert_eq!(world.cache.ready(ClaimId(1)), [id(0)], "removed, which its claim must learn");
     world.sizes.insert(id(0), 10);
     world.add(id(1), 20);
-    world.come_to_rest();
+    world.run_until_idle();
     assert!(world.memory.contains(&id(1)));
     assert_eq!(world.cache.used(), 20);
     assert!(!world.cache.add(id(2), 41), "it could never fit");
@@ -354,12 +354,12 @@ proptest! {
                 }
             }
         }
-        world.come_to_rest();
+        world.run_until_idle();
         prop_assert!(world.loads.is_empty());
         for claim in 0..3 {
             world.release(claim);
         }
-        world.come_to_rest();
+        world.run_until_idle();
         let held: u64 = world.memory.iter().map(|id| world.sizes[id]).sum();
         prop_assert_eq!(world.cache.used(), held, "the accounts agree at rest");
     }
@@ -374,7 +374,7 @@ fn a_smaller_capacity_takes_effect_as_far_as_no_claim_needs_it() {
         world.carry_out();
     };
     world.need(1, &[0, 1, 2, 3]);
-    world.come_to_rest();
+    world.run_until_idle();
     world.need(1, &[0]);
     resize(&mut world, 25);
     assert_eq!(world.in_memory().len(), 2);
@@ -385,7 +385,7 @@ fn a_smaller_capacity_takes_effect_as_far_as_no_claim_needs_it() {
     assert_eq!((world.in_memory(), world.cache.used()), (vec![], 0));
     assert!(world.loads.is_empty(), "there is no room for the expert that is needed now");
     resize(&mut world, 10);
-    world.come_to_rest();
+    world.run_until_idle();
     assert_eq!(world.in_memory(), [1]);
 }
 
@@ -410,7 +410,7 @@ fn a_forecast_overrules_scores_except_while_peers_call() {
         world.cache.forecast(ClaimId(1), 0, [0.1, 0.9, 0.5].map(|next| Outlook { next, later: 0.1 }).into());
         if peer_calls {
             world.need(2, &[0]);
-            world.come_to_rest();
+            world.run_until_idle();
         }
         world.use_once(&[2]);
         assert_eq!(world.memory, [id(u16::from(!peer_calls)), id(2)].into());
