@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_tells_every_row_what_it_sees() {
+    fn page_table_lists_visible_positions_and_pages() {
         let spans = [Span { rows: 2, past: 3, pages: &[7, 9] }, Span { rows: 1, past: 0, pages: &[4] }];
         assert_eq!(table(&spans, 1), [4, 6, 5, 6, 1, 8, 7, 9, 4]);
         assert_eq!(table(&spans, 2), [4, 2, 7, 9, 4]);

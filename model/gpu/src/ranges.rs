@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_grow_together_again() {
+    fn adjacent_free_ranges_coalesce() {
         let mut ranges = Ranges::default();
         assert_eq!(ranges.take(1), None);
         assert_eq!((ranges.add_slab(256), ranges.free()), (0, 256));

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_become_units_and_have_groups_of_their_own() {
+    fn plan_splits_pairs_into_units_and_aligns_hidden_values() {
         assert_eq!(plan([1, 0, 1].into_iter(), 1), [0, 2]);
         assert_eq!(plan([3, 0, 1].into_iter(), 2), [0, 2, 0, 1, 0, 1, 2, 3, 2, 1, 3, 4]);
         assert_eq!(pairs([(7, 50), (2, 32)].into_iter()), (vec![7, 0, 2, 64], 96));

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_real_gpu_is_used_unasked() {
+    fn default_device_is_a_real_gpu() {
         use GpuKind::{Discrete, Integrated, Other, Software};
         assert_eq!(best([Software, Other].into_iter()), None);
         assert_eq!(best([Software, Integrated, Discrete, Discrete].into_iter()), Some(2));
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn what_is_missing_is_said() {
+    fn errors_name_the_missing_driver_or_device() {
         assert!(pick(0, 0).unwrap_err().contains("apt-get install mesa-vulkan-drivers"));
         assert_eq!(pick(1, 1).unwrap_err(), "the Vulkan drivers list 1 device(s)");
         assert_eq!(pick(2, 1), Ok(()));

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_that_nobody_ends_ends_with_the_device() {
+    fn pending_wait_fails_when_the_device_is_lost() {
         let (lost, mut polls) = (Lost::default(), 0);
         let never = poll_fn(|_| {
             polls += 1;

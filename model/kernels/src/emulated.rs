@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn it_passes_for_a_device() {
+    fn passes_the_device_self_test() {
         assert!(crate::DynKernels::works(&mut kernels()));
     }
 
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_take_their_time_together() {
+    fn total_time_covers_all_operations() {
         let begun = Instant::now();
         let mut kernels = EmulatedKernels::new(1e9, 1e9);
         for (bytes, flop) in [(1000, 10), (10, 2000), (0, 0)] {

@@ -153,7 +153,7 @@ mod tests {
     use crate::emulated::EmulatedKernels;
 
     #[test]
-    fn an_emulated_device_is_no_faster_than_it_was_told_to_be() {
+    fn measured_speed_does_not_exceed_the_emulated_rate() {
         let token =
             TokenExperts { layers: 2, per_layer: 2, hidden_size: 64, intermediate_size: 128, dtype: DType::BF16 };
         let ExpertSpeed { bytes_s, rows_s } = ExpertSpeed::measure(&mut EmulatedKernels::new(20e6, 1e9), token);

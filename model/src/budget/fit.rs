@@ -157,7 +157,7 @@ mod tests {
     };
 
     #[test]
-    fn two_memories_are_divided() {
+    fn gpu_and_host_budgets_are_divided() {
         assert_eq!((NEEDS.fit_device(85), NEEDS.fit_device(385)), (Ok(0), Ok(300)));
         let short = NEEDS.fit_device(84).unwrap_err();
         assert_eq!(short.least, 85);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_or_by_turns_or_not_at_all() {
+    fn budget_selects_resident_disk_offload_or_error() {
         assert_eq!(NEEDS.fit(320), Ok(Fit::All));
         assert_eq!(NEEDS.fit(319), Ok(Fit::DiskOffload { experts: 200, embedding_on_disk: true }));
         assert_eq!(NEEDS.fit(150), Ok(Fit::DiskOffload { experts: 60, embedding_on_disk: true }));

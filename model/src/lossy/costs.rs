@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn rounding_saves_a_bit_for_each_doubling() {
+    fn rounding_saves_one_bit_per_doubling_of_kl() {
         for (bits, more, saved) in [(8, 0.0, 0.0), (8, 5e-4, 1.0 / 7.0), (6, 6e-3, 0.4), (4, 8e-3, 1.0 / 3.0)] {
             let found = saved_by_rounding(&rounding(), WirePrecision::Bits(bits), more);
             assert!((found - saved).abs() < 1e-3, "int{bits} and {more}: {found}");

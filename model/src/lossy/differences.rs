@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn similar_rows_arrive_unchanged_in_fewer_bytes() {
+    fn similar_rows_round_trip_in_fewer_bytes() {
         let numbers = similar(300, 1);
         let step = |index: usize| 2f32.powi((index / WIDTH % 5) as i32 - 9);
         let rows: Vec<f32> = numbers.iter().enumerate().map(|(index, number)| *number as f32 * step(index)).collect();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn extreme_rows_arrive_unchanged() {
+    fn extreme_rows_round_trip() {
         let mut sums = similar(8, 3);
         sums[..WIDTH].fill(0.0);
         sums[WIDTH] = f64::NAN;
@@ -239,7 +239,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_bytes_are_refused_or_give_whole_numbers(at in 0..80usize, byte: u8, cut in 0..3usize) {
+        fn corrupt_bytes_are_refused_or_decode_to_integers(at in 0..80usize, byte: u8, cut in 0..3usize) {
             let mut bytes = encoded(&similar(8, 5), &[8]);
             bytes[at] = byte;
             if let Some(sums) = decode_sums(&bytes[..bytes.len() - cut], 8, WIDTH) {

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_read_as_they_are_written() {
+    fn values_parse_and_display() {
         for (text, shown) in
             [("off", "off"), ("0", "off"), ("-0", "off"), ("AUTO", "auto"), ("0.98", "0.98"), ("1", "1")]
         {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_on_unless_it_is_asked_for() {
+    fn reductions_are_off_by_default() {
         let wire = |text: &str| text.parse::<WireSetting>().unwrap();
         let unset = LossySettings::default();
         assert_eq!(unset.fixed(), Reduction::OFF);

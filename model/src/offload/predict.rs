@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn hits_are_counted_for_the_rows_that_count() {
+    fn recall_counts_only_selected_rows() {
         let early = vec![routes(&[(1, 0.5), (4, 0.5)]), routes(&[(0, 0.5), (1, 0.5)])];
         let late = vec![routes(&[(1, 0.5), (5, 0.5)]), routes(&[(0, 0.5), (2, 0.5)])];
         let chosen = [routes(&[(1, 0.6), (5, 0.4)]), routes(&[(2, 0.6), (3, 0.4)])];

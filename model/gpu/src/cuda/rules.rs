@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn nvrtc_must_know_a_new_card() {
+    fn nvrtc_must_support_the_architecture() {
         let card = target(13010, 120);
         assert_eq!(card.objection(Version(12, 4), &[75, 89, 90]), Some("cannot compile for sm_120".into()));
         assert!(card.advice().contains("'nvidia-cuda-nvrtc==13.1.*'"), "{}", card.advice());

@@ -131,7 +131,7 @@ pub fn check(found: &[f32], expected: &[f32], what: &str) {
 }
 
 #[test]
-fn the_order_is_the_portable_kernels() {
+fn reference_order_matches_the_portable_kernels() {
     let (order, mut rng) = (Order { fused: true }, rng(9));
     for precision in Precision::ALL {
         let weight = weight(precision, 19, 544, &mut rng);
@@ -149,7 +149,7 @@ fn the_device_works() {
 }
 
 #[test]
-fn matrices_have_the_oracles_bits() {
+fn matmul_matches_the_reference_order() {
     let Some(mut kernels) = gpu_with(TensorCores::Off) else { return };
     let (order, mut rng) = (Order::of(&mut *kernels), rng(1));
     for (out, cols) in [(1, 32), (5, 96), (16, 512), (17, 544), (250, 1408), (18, 2112)] {
@@ -212,7 +212,7 @@ fn experts_in_more_slabs_than_a_launch_binds_have_the_same_bits() {
 }
 
 #[test]
-fn a_full_device_says_so_and_gives_no_wrong_values() {
+fn out_of_memory_raises_a_fault_and_the_device_recovers() {
     fn fault<T>(work: impl FnOnce() -> T) -> DeviceFault {
         *catch_unwind(AssertUnwindSafe(work)).err().expect("it fails").downcast().expect("a typed fault")
     }
@@ -254,7 +254,7 @@ fn several_matrices_and_biases_at_once() {
 }
 
 #[test]
-fn a_rows_bits_do_not_hang_on_the_batch() {
+fn results_are_batch_invariant() {
     let Some(mut kernels) = gpu() else { return };
     let (d, width, most) = (96, 160, 64);
     let mut rng = rng(3);
@@ -286,7 +286,7 @@ pub fn distance(found: &[f32], expected: &[f32]) -> f32 {
 }
 
 #[test]
-fn experts_are_the_cpus() {
+fn experts_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(4);
     // A width that is no multiple of a group, which only exact matrices may have.
@@ -310,7 +310,7 @@ fn experts_are_the_cpus() {
 }
 
 #[test]
-fn norms_are_the_cpus() {
+fn norms_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     let (order, mut rng) = (Order::of(&mut *kernels), rng(5));
     for (n, width) in [(1, 32), (3, 52), (7, 256), (2, 4099)] {
@@ -358,7 +358,7 @@ fn queries_and_keys_are_normed_clipped_and_rotated_as_on_the_cpu() {
 }
 
 #[test]
-fn sums_and_selections_are_the_cpus() {
+fn sums_and_selections_match_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     let (mut rng, n, width) = (rng(6), 5, 96);
     let [a, b, weight] = [n, n, 1].map(|n| rows(n, width, &mut rng));
@@ -372,7 +372,7 @@ fn sums_and_selections_are_the_cpus() {
 }
 
 #[test]
-fn a_norm_quantizes_its_rows_as_a_launch_of_its_own_would() {
+fn fused_norm_quantization_matches_a_separate_launch() {
     let Some(mut kernels) = gpu() else { return };
     let (mut rng, width) = (rng(14), 2112);
     let (x, norm) = (kernels.upload(rows(3, width, &mut rng), width), kernels.vector(rows(1, width, &mut rng)));
@@ -411,7 +411,7 @@ fn attend(
 }
 
 #[test]
-fn attention_is_the_cpus() {
+fn attention_matches_the_cpu() {
     let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(6);
     for (kv_heads, group, dim) in [(2, 1, 32), (1, 4, 19), (3, 2, 128)] {
@@ -457,7 +457,7 @@ fn attention_is_the_cpus() {
 }
 
 #[test]
-fn what_is_not_a_number_stays_none() {
+fn nan_propagates_only_to_its_own_row() {
     let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(7);
     for precision in Precision::ALL {
@@ -476,7 +476,7 @@ fn what_is_not_a_number_stays_none() {
 }
 
 #[test]
-fn what_was_brought_to_the_device_is_read_back() {
+fn uploaded_weights_download_unchanged() {
     let Some(kernels) = gpu() else { return };
     let mut rng = rng(10);
     let values: Vec<f32> = (0..21 * 50).map(|_| rng.random_range(-0.3f32..0.3)).collect();
@@ -500,7 +500,7 @@ fn what_was_brought_to_the_device_is_read_back() {
 }
 
 #[test]
-fn what_one_matrix_leaves_the_next_one_takes() {
+fn matrices_are_correct_in_reused_memory() {
     let Some(mut kernels) = gpu() else { return };
     let mut rng = rng(8);
     let x = rows(2, 96, &mut rng);
@@ -523,7 +523,7 @@ fn what_one_matrix_leaves_the_next_one_takes() {
 }
 
 #[test]
-fn a_prompt_beside_a_long_context_is_attended_in_parts_with_the_same_bits() {
+fn chunked_attention_is_bit_identical() {
     let Some(mut kernels) = gpu() else { return };
     let (mut rng, n, dim, precision) = (rng(15), 8, 256, KvPrecision::F16);
     let mut cache = kernels.cache(CacheShape {

@@ -71,7 +71,7 @@ fn expert_scales_change_only_weights_and_a_step_can_follow_the_mean_square() {
 }
 
 #[test]
-fn roots_of_softplus_weight_the_best_experts_or_the_given_ones() {
+fn sqrt_softplus_weights_top_k_or_given_experts() {
     let Some(mut kernels) = gpu() else { return };
     let logits = [1.0f32, 4.0, 3.0, 2.0].map(|score| (score * score).exp_m1().ln());
     // Two residual streams, with mean exponents of 3 and -1.

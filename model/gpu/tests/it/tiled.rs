@@ -40,7 +40,7 @@ fn check_shapes<R: CubeRuntime>(device: &R::Device) {
 }
 
 #[test]
-fn products_are_exact_at_edges_transposed_and_broadcast() {
+fn matmul_is_exact_at_edges_transposed_and_broadcast() {
     if cuda::probe(0).is_ok() {
         check_shapes::<CudaRuntime>(&Default::default());
     } else if let Some(opened) = vulkan_device() {

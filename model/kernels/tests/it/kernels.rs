@@ -218,7 +218,7 @@ proptest! {
     }
 
     #[test]
-    fn gates_do_not_hang_on_their_place(gate in (1usize..60).prop_flat_map(values)) {
+    fn silu_gate_matches_scalar_in_every_lane(gate in (1usize..60).prop_flat_map(values)) {
         let up = vec![3.0; gate.len()];
         let expected: Vec<f32> = gate.iter().map(|gate| math::silu(*gate) * 3.0).collect();
         for isa in Isa::available() {
@@ -230,7 +230,7 @@ proptest! {
 
     /// Attention over what is stored is attention in f32 over the rounded values, bit for bit.
     #[test]
-    fn attention_computes_over_what_is_stored(case in attention_case()) {
+    fn attention_matches_f32_over_the_rounded_cache(case in attention_case()) {
         let sessions: Vec<usize> = (0..case.sessions.len()).collect();
         for precision in [KvPrecision::F16, KvPrecision::Q8] {
             let found = Attended { precision, ..case.clone() }.attend((Isa::best(), 2), &sessions, |n| n);

@@ -22,7 +22,7 @@ fn every_kernel() -> impl Iterator<Item = CpuKernels> {
 }
 
 #[test]
-fn a_term_adds_the_product_of_its_factors_to_its_own_rows() {
+fn lora_term_is_added_only_to_its_rows() {
     let (rng, rank, scale, [outputs, inputs]) = (&mut rng(1), 19, 0.25, [37, 64]);
     let (a, bt, x) = (rows(rank, inputs, rng), rows(rank, outputs, rng), rows(ROWS, inputs, rng));
     let pair = LowRank::new(&a, &bt, rank, scale).unwrap();
@@ -81,7 +81,7 @@ fn adapted_experts_have_the_same_bits_in_any_batch_and_on_any_instruction_set() 
 }
 
 #[test]
-fn factors_must_have_their_rank() {
+fn lora_factors_must_match_the_rank() {
     assert!(LowRank::new(&[1.0; 6], &[1.0; 4], 2, 1.0).is_some_and(|pair| [pair.inputs(), pair.outputs()] == [3, 2]));
     for (a, bt, rank) in [(6, 4, 0), (5, 4, 2), (6, 0, 2), (RANK_MAX + 1, RANK_MAX + 1, RANK_MAX + 1)] {
         assert!(LowRank::new(&vec![1.0; a], &vec![1.0; bt], rank, 1.0).is_none());

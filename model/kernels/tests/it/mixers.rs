@@ -246,7 +246,7 @@ fn latent_attention_mixes_the_normed_part_of_its_keys() {
 }
 
 #[test]
-fn each_head_gets_the_product_with_its_own_rows() {
+fn head_linear_uses_each_heads_matrix() {
     let rng = &mut rng(4);
     let packed = |rows, cols| Matrix::random(Encoding::Q8_0, rows, cols, 1).unwrap().into();
     // The last heads are large enough for all threads to share each.

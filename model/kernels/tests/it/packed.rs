@@ -30,7 +30,7 @@ fn check_near(found: &[f32], expected: &[f32], tolerance: f32) {
 }
 
 #[test]
-fn a_packed_product_is_that_of_its_f32_copy() {
+fn packed_matmul_matches_its_f32_copy() {
     let x = rows(ROWS, 256, &mut rng(1));
     for &encoding in Encoding::ALL {
         let matrix = Matrix::random(encoding, 19, 256, 1).unwrap();
@@ -47,7 +47,7 @@ fn a_packed_product_is_that_of_its_f32_copy() {
 
 /// A single row reads the matrices in another order than a batch does.
 #[test]
-fn experts_of_one_row_have_the_bits_of_a_batch() {
+fn single_row_experts_match_batched_ones() {
     let (rng, d) = (&mut rng(4), 256);
     let x = rows(3, d, rng);
     for (&encoding, width) in Encoding::ALL.iter().zip([83, 64, 7].into_iter().cycle()) {
@@ -68,7 +68,7 @@ fn experts_of_one_row_have_the_bits_of_a_batch() {
 
 /// The streams of a stripe are in different blocks of scales, and the last block of a row is partial.
 #[test]
-fn one_row_times_fp8_has_the_bits_of_the_f32_copy() {
+fn single_row_fp8_matmul_matches_its_f32_copy() {
     let (x, matrix) = (rows(1, 272, &mut rng(5)), Matrix::random(Encoding::FP8, 300, 272, 1).unwrap());
     let matrix = matrix.row_range(3..300).unwrap();
     let expected = bits(&linear(&mut oracle(), &x, &matrix.widened().into()));

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use crate::support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, weight};
 
 #[test]
-fn every_instruction_set_gives_the_oracles_bits() {
+fn every_instruction_set_matches_portable() {
     let mut rng = rng(1);
     for precision in Precision::ALL {
         for (out, cols) in [(1, 32), (5, 96), (17, 160), (250, 1408), (64, 2048)] {
@@ -41,7 +41,7 @@ fn the_expected_instruction_set_is_found() {
 }
 
 #[test]
-fn no_sum_overflows_and_every_constant_is_read_alike() {
+fn extreme_levels_and_all_constants_match_portable() {
     let constants: Vec<u8> = (0..=u16::MAX).flat_map(u16::to_le_bytes).collect();
     let x: Vec<f32> =
         [1.0, -1.0, 3.0, -3.0, 0.0, 5.0, -5.0, 7.0, -7.0].iter().flat_map(|value| [*value; GROUP]).collect();
@@ -60,7 +60,7 @@ fn no_sum_overflows_and_every_constant_is_read_alike() {
 }
 
 #[test]
-fn rows_gathered_for_one_expert_serve_no_other_and_no_later_call() {
+fn gathered_rows_are_not_reused_across_experts_or_calls() {
     let mut rng = rng(6);
     let plans = mixed(64, 96, &mut rng);
     let work = Vec::from_iter((0..plans.len()).map(|expert| (expert, Vec::from_iter((expert as u32..30).step_by(4)))));
@@ -75,7 +75,7 @@ fn rows_gathered_for_one_expert_serve_no_other_and_no_later_call() {
 }
 
 #[test]
-fn a_rows_bits_do_not_hang_on_the_batch() {
+fn results_are_batch_invariant() {
     let (d, width, most) = (96, 160, 65);
     let mut rng = rng(2);
     let plans = mixed(d, width, &mut rng);
@@ -111,7 +111,7 @@ fn a_rows_bits_do_not_hang_on_the_batch() {
 }
 
 #[test]
-fn a_large_batch_is_many_single_rows() {
+fn large_batch_matches_single_rows() {
     let mut rng = rng(3);
     for precision in Precision::ALL {
         let weight = weight(precision, 40, 64, &mut rng);
@@ -150,7 +150,7 @@ fn experts_take_their_rows_in_the_order_given() {
 }
 
 #[test]
-fn a_feed_forward_block_is_what_its_parts_are() {
+fn feed_forward_matches_separate_matmuls() {
     let mut rng = rng(5);
     let (d, width) = (64, 96);
     let x = rows(3, d, &mut rng);
@@ -165,7 +165,7 @@ fn a_feed_forward_block_is_what_its_parts_are() {
 }
 
 #[test]
-fn what_is_not_a_number_stays_none() {
+fn nan_propagates_only_to_its_own_row() {
     let mut rng = rng(7);
     for precision in Precision::ALL {
         let weight = weight(precision, 20, 64, &mut rng);
@@ -198,7 +198,7 @@ fn group() -> impl Strategy<Value = [f32; GROUP]> {
 
 proptest! {
     #[test]
-    fn int8_values_are_the_nearest(x in group()) {
+    fn int8_quantization_rounds_to_nearest(x in group()) {
         let mut first = None;
         for isa in Isa::available() {
             let mut values = Values::default();

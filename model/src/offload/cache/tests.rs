@@ -23,7 +23,7 @@ fn residents(cache: &Cache<Id>) -> BTreeSet<Id> {
 }
 
 #[test]
-fn the_coldest_goes_first_and_among_equals_the_one_used_last() {
+fn evicts_lowest_score_then_most_recently_used() {
     let mut cache = cache(30, &[10; 6]);
     for id in [0, 1, 2, 0] {
         cache.touch(id, 1.0);
@@ -40,7 +40,7 @@ fn the_coldest_goes_first_and_among_equals_the_one_used_last() {
 }
 
 #[test]
-fn pins_and_predictions_protect() {
+fn pins_and_predictions_protect_from_eviction() {
     let mut cache = cache(30, &[10; 5]);
     for id in [1, 2, 2, 3, 3] {
         cache.touch(id, 1.0);

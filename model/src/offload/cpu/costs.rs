@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moving_pays_for_many_rows() {
+    fn upload_is_cheaper_for_many_rows() {
         let mut costs = Costs::default();
         costs.computed(100, 1.0, 1.0);
         assert!(!costs.is_upload_cheaper(1000), "moving was not measured yet");
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_moves_are_measured_then_few() {
+    fn first_uploads_are_timed_and_later_ones_sampled() {
         let mut costs = Costs::default();
         let measured = (0..128).filter(|_| costs.measures()).count() as u64;
         assert_eq!(measured, MEASURED_FIRST + 128 / MEASURED_EVERY);

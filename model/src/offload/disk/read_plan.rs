@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_in_no_file_cannot_stay_on_disk() {
+    fn read_plan_requires_file_backed_weights() {
         let sliced = tensors(fixture(), ExpertId { layer: 0, index: 0 }).sliced(Precision::Q4).unwrap();
         assert!(matches!(ReadPlan::of(&sliced), Err(ReadError::NotInAFile { .. })));
     }

@@ -99,7 +99,7 @@ fn alternate(network: &mut Network, sequence: u64, position: usize) -> [f32; 2] 
 }
 
 #[test]
-fn the_next_token_is_forecast_unless_sequences_take_turns() {
+fn next_token_is_forecast_unless_sequences_interleave() {
     let mut network = Network::new(&shape(&[0]));
     (0..200).for_each(|position| _ = alternate(&mut network, 1, position));
     let [just_used, due] = alternate(&mut network, 1, 200);
@@ -110,7 +110,7 @@ fn the_next_token_is_forecast_unless_sequences_take_turns() {
 }
 
 #[test]
-fn values_that_are_not_numbers_teach_nothing() {
+fn non_finite_values_do_not_affect_training() {
     let mut network = trained(&shape(&[0, 1]));
     for bad in [f32::NAN, f32::INFINITY, f32::MAX] {
         step(&mut network, &[bad; EXPERTS], &[bad; EXPERTS], &[bad; EXPERTS]);
@@ -179,7 +179,7 @@ fn a_bad_file_is_refused_with_its_cause() {
 }
 
 #[test]
-fn it_runs_only_where_a_budget_pays_for_it() {
+fn predictor_runs_only_if_it_fits_the_budget() {
     use PredictorMode::{Auto, Lookahead, Off, Trained};
     let (handle, bytes) = (PredictorHandle::default(), shape(&[0, 1]).bytes());
     handle.set_shape(shape(&[0, 1]));

@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kernel_has_both_limits_and_counts_its_bits_a_weight() {
+    fn every_kernel_reports_both_roofline_limits_and_bits_per_weight() {
         let small = KernelBench {
             hidden_size: 128,
             intermediate_size: 32,

@@ -145,7 +145,7 @@ fn narrow_sums_are_split_before_they_overflow() {
 }
 
 #[test]
-fn products_are_those_of_the_decoded_matrix() {
+fn matmul_matches_the_decoded_matrix() {
     for encoding in integer_encodings() {
         let matrix = Matrix::random(encoding, ROWS, cols(encoding), 3).unwrap();
         let (x, mut weights) = (batch(matrix.cols()), vec![0.0; matrix.cols()]);

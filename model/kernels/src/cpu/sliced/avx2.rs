@@ -270,7 +270,7 @@ mod tests {
 
     /// Tests the AVX-VNNI kernel on machines without it, by emulating its one instruction.
     #[test]
-    fn whole_bytes_give_the_portable_bits() {
+    fn emulated_vnni_matches_portable() {
         if Isa::best().level() < Level::Avx2 {
             return eprintln!("skipped: no AVX2");
         }

@@ -107,7 +107,7 @@ fn an_expert_that_is_used_much_more_displaces_the_coldest() {
 }
 
 #[test]
-fn few_at_once_unless_moving_pays() {
+fn swaps_are_limited_unless_upload_is_cheaper() {
     let mut world = World::new(60, (0..12).map(|index| (index, 10)));
     world.cache.tick();
     let six = [6, 7, 8, 9, 10, 11];
@@ -124,7 +124,7 @@ fn few_at_once_unless_moving_pays() {
 }
 
 #[test]
-fn a_prompt_leaves_the_hot_experts() {
+fn prefill_does_not_evict_hot_experts() {
     let mut world = World::new(100, (0..32).map(|index| (index, 10)));
     for _ in 0..50 {
         world.cache.tick();

@@ -154,7 +154,7 @@ impl World {
 }
 
 #[test]
-fn the_coldest_goes_first() {
+fn evicts_the_lowest_score_first() {
     let mut world = World::new(30, (0..5).map(|index| (index, 10)));
     for ids in [[0, 1, 2], [0, 1, 2], [0, 2, 2]] {
         world.use_once(&ids);
@@ -174,7 +174,7 @@ fn the_coldest_goes_first() {
 }
 
 #[test]
-fn a_long_pass_leaves_the_hot_experts_and_the_rest_take_turns() {
+fn a_scan_does_not_evict_hot_experts() {
     let mut world = World::new(120, (0..30).map(|index| (index, 10)));
     for _ in 0..3 {
         world.use_once(&[7, 8, 9]);
@@ -247,7 +247,7 @@ fn two_claims_that_need_more_than_fits_are_both_served() {
 }
 
 #[test]
-fn a_failure_reaches_the_claims_that_wait_and_the_next_claim_tries_again() {
+fn read_failure_reaches_waiting_claims_and_is_retried_by_the_next() {
     let mut world = World::new(30, (0..3).map(|index| (index, 10)));
     world.need(1, &[0, 1]);
     world.need(2, &[1]);
@@ -366,7 +366,7 @@ proptest! {
 }
 
 #[test]
-fn a_smaller_capacity_takes_effect_as_far_as_no_claim_needs_it() {
+fn shrinking_defers_eviction_of_needed_experts() {
     let mut world = World::new(40, (0..4).map(|index| (index, 10)));
     let resize = |world: &mut World, capacity: u64| {
         world.capacity = capacity;
