@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The time between two beats, which is that between two Raft heartbeats.
+/// Interval between beats. Equal to the Raft heartbeat interval.
 pub const PERIOD: Duration = Duration::from_millis(375);
 
 /// Changes at each beat. The value is whether there is a source.
@@ -39,7 +39,7 @@ pub async fn sleep(duration: Duration) {
     sleep_on(subscribe(), duration).await;
 }
 
-/// The output of `future`, or `None` if a [`sleep`] of `duration` ends first.
+/// Runs `future`, and returns `None` if a [`sleep`] of `duration` ends first.
 pub async fn timeout<T>(duration: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;

@@ -1,7 +1,6 @@
-//! The errors of the crate, and whether trying again can help.
+//! The crate's error types.
 //!
-//! Owns: the errors of the driver half. Invariant: each names the peer, protocol or address it is about, and
-//! `is_retryable` tells callers what they may do without reading text.
+//! Each error names the peer, protocol or address concerned. `is_retryable` lets callers decide without parsing text.
 
 use std::io;
 use std::time::Duration;
@@ -32,7 +31,7 @@ pub enum StartError {
     Transport { cause: String },
 }
 
-/// Why no address led to a peer.
+/// Why a dial failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("no address to dial was given")]
@@ -41,7 +40,7 @@ pub enum DialError {
     Failed {
         /// One line per address.
         causes: Vec<String>,
-        /// Every machine that was asked refused: no node listens there.
+        /// Every dialled host refused the connection, so no node listens there.
         refused: bool,
     },
     #[error("no peer was reached within {after:?}")]
@@ -51,7 +50,7 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Whether somebody may answer the next time: a node that others keep busy hangs up, or is slow.
+    /// Whether a retry may succeed. An overloaded node drops connections or answers slowly.
     pub fn is_retryable(&self) -> bool {
         matches!(self, DialError::Failed { refused: false, .. } | DialError::TimedOut { .. })
     }
@@ -60,27 +59,26 @@ impl DialError {
 /// Why a stream could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Down, or its connection was lost meanwhile.
+    /// The peer is down, or its connection was lost.
     #[error("{peer} is unreachable")]
     Unreachable { peer: PeerId },
     #[error("{peer} did not accept a stream for {protocol} within {after:?}")]
     TimedOut { peer: PeerId, protocol: &'static str, after: Duration },
-    /// It has not registered the protocol: another version of the software, or still starting.
+    /// The peer has not registered the protocol: it runs another version, or is still starting.
     #[error("{peer} does not support {protocol} (yet)")]
     Unsupported { peer: PeerId, protocol: &'static str },
     #[error("cannot open a stream for {protocol} to {peer}: {cause}")]
     Io { peer: PeerId, protocol: &'static str, cause: io::Error },
-    /// It closed every stream before accepting it: this node is no member there, or holds as many streams of the protocol
-    /// as a peer may.
+    /// The peer closed every attempt without accepting it: it does not consider this node a member, or this node has
+    /// reached the stream limit for the protocol.
     #[error("{peer} refuses {protocol} to this node, which is not among its members or has too many streams open")]
     Refused { peer: PeerId, protocol: &'static str },
-    /// Neither a member nor connected.
     #[error("{peer} is neither a member nor connected")]
     UnknownPeer { peer: PeerId },
 }
 
 impl OpenError {
-    /// Whether the same call can succeed later or, for the caller's purpose, at another peer.
+    /// Whether a retry may succeed, later or at another peer.
     pub fn is_retryable(&self) -> bool {
         !matches!(self, OpenError::Refused { .. } | OpenError::UnknownPeer { .. })
     }
@@ -92,19 +90,19 @@ pub enum StreamError {
     /// The peer went down, or its last connection closed.
     #[error("{peer} was lost during {protocol}")]
     PeerLost { peer: PeerId, protocol: &'static str },
-    /// The peer closed the stream where a frame was due, or within one.
+    /// The peer closed the stream before or in the middle of an expected frame.
     #[error("{peer} closed a stream of {protocol} early")]
     Closed { peer: PeerId, protocol: &'static str },
     #[error("a stream of {protocol} with {peer} failed: {cause}")]
     Io { peer: PeerId, protocol: &'static str, cause: io::Error },
-    /// Ours or theirs; the other side of the stream never saw it whole.
+    /// An inbound or outbound frame exceeds the limit, and was not delivered.
     #[error("a frame of {bytes} bytes with {peer} exceeds the limit of {protocol}, {max}")]
     FrameTooLarge { peer: PeerId, protocol: &'static str, bytes: u64, max: u32 },
     #[error("a frame header of {bytes} bytes exceeds the limit of 65535")]
     HeaderTooLarge { bytes: usize },
     #[error("{peer} sent a malformed frame on {protocol}: its header is longer than itself")]
     Malformed { peer: PeerId, protocol: &'static str },
-    /// A send was dropped half way, so the stream holds half a frame.
+    /// An earlier send was cancelled partway, leaving a partial frame on the stream.
     #[error("the stream of {protocol} with {peer} holds half a frame: an earlier send was abandoned")]
     Torn { peer: PeerId, protocol: &'static str },
 }
@@ -124,7 +122,7 @@ impl StreamError {
     }
 }
 
-/// Why a request has no reply.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     #[error(transparent)]
@@ -151,18 +149,18 @@ impl RequestError {
 #[error("another process with the identity of this node, {peer}, is running and started earlier")]
 pub struct Duplicate {
     pub peer: PeerId,
-    /// When the earlier one started, in milliseconds since the Unix epoch, by its own clock.
+    /// Start time of the earlier process, in Unix milliseconds by its own clock.
     pub earlier_ms: u64,
 }
 
-/// The protocol has a server already.
+/// The protocol already has a server.
 #[derive(Debug, thiserror::Error)]
 #[error("{protocol} is served already")]
 pub struct ServeError {
     pub protocol: &'static str,
 }
 
-/// The facts exceed what travels.
+/// The facts exceed [`FACTS_BYTES_MAX`].
 #[derive(Debug, thiserror::Error)]
 #[error("facts of {bytes} bytes exceed the limit of {FACTS_BYTES_MAX}")]
 pub struct FactsTooLarge {

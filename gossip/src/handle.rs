@@ -1,8 +1,7 @@
-//! How the rest of the node talks to gossip.
+//! The public interface to a running gossip node.
 //!
-//! Owns: [`Handle`] and [`start`]. Invariant: members, status and facts are desired values of which only the latest counts,
-//! so setting them never waits; commands wait in a bounded queue.
-//! The node stops when [`Handle::shutdown`] is called or the last handle is dropped.
+//! Members, status and facts are latest-value settings, so setting them never blocks. Commands go through a bounded
+//! queue. The node stops when [`Handle::shutdown`] is called or the last handle is dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,16 +26,16 @@ use crate::transport::pool::StreamPool;
 use crate::transport::stream::{self, Access, FrameStream, Incoming};
 use crate::transport::swarm;
 
-/// Commands that wait for the driver.
+/// Capacity of the driver's command queue.
 const COMMANDS: usize = 64;
-/// Gossip messages that wait for the driver.
+/// Capacity of the driver's queue of gossip messages.
 const EVENTS: usize = 256;
-/// Unauthorized attempts that wait to be looked at. More are dropped: a peer that is a member tries again.
+/// Capacity of the queue of unauthorized attempts. Overflow is dropped; a real member retries.
 const UNAUTHORIZED: usize = 16;
-/// Members that wait to be dialled because somebody has something for them.
+/// Capacity of the queue of members that callers are waiting to reach.
 const WANTED: usize = 64;
 
-/// One running node. Cloning is cheap; all clones are the same node.
+/// A handle to a running node. Clones are cheap and refer to the same node.
 #[derive(Clone)]
 pub struct Handle {
     endpoint: Arc<Endpoint>,
@@ -86,34 +85,37 @@ impl Handle {
         self.endpoint.listening.borrow().clone()
     }
 
-    /// The [`Self::listen_addresses`], and when they change.
+    /// Subscribes to [`Self::listen_addresses`].
     pub fn listen_address_changes(&self) -> watch::Receiver<Vec<Multiaddr>> {
         self.endpoint.listening.subscribe()
     }
 
-    /// Replaces the members: the admitted nodes, and where each was last seen. In a small mesh a connection to each is kept from now
-    /// on; in a larger one to some, and to others while they are used. This node's own id may be among them. A former member is refused at once on protocols for members, and
-    /// disconnected a few seconds later, so that a farewell can still be answered.
+    /// Replaces the members and their last known addresses. The map may include this node.
+    ///
+    /// A small mesh keeps a connection to every member; a larger one only to neighbours and members in use. A removed
+    /// member is refused at once on members-only protocols, and is disconnected a few seconds later so that its leave
+    /// request can still be answered.
     pub fn set_members(&self, members: BTreeMap<PeerId, Vec<Multiaddr>>) {
         let admitted: BTreeSet<PeerId> = members.keys().copied().filter(|peer| *peer != self.endpoint.me).collect();
-        // Here and not in the driver, so that a stream opened right after this call meets the new members.
+        // Set here, not in the driver, so that a stream opened right after this call sees the new members.
         self.endpoint.members.send_replace(Arc::new(admitted));
         self.desired.send_modify(|desired| desired.members = Arc::new(members));
     }
 
-    /// Says that this process probably runs on a copy of the node's data, so that [`Self::confirmed`] waits a few seconds for the
-    /// original. Call it before [`Self::set_members`].
+    /// Marks this process as probably running on a copy of the data folder, so that [`Self::confirmed`] waits a few
+    /// seconds for the original. Call it before [`Self::set_members`].
     pub fn suspect_copy(&self) {
         self.desired.send_modify(|desired| desired.suspects_copy = true);
     }
 
-    /// Has a member looked for, which was not heard when it should have been. If its process is gone, that is known a moment later.
+    /// Asks the failure detector to check a member that missed an expected message. A dead process is then detected
+    /// quickly.
     pub fn doubt(&self, peer: PeerId) {
-        // Where the driver is that busy, a member's silence tells in the end.
+        // If the queue is full, the silence timeout still detects the failure.
         let _ = self.commands.try_send(Command::Doubt(peer));
     }
 
-    /// Sets this node's load; it is published when the policy finds it worth a message.
+    /// Sets this node's load. It is published when the status policy finds the change significant.
     pub fn set_status(&self, status: Status) {
         self.desired.send_modify(|desired| desired.status = Some(status));
     }
@@ -123,8 +125,8 @@ impl Handle {
         self.desired.borrow().status
     }
 
-    /// Sets what else this node says about itself, at most [`FACTS_BYTES_MAX`] bytes; published when it differs
-    /// from what was said before. In a large mesh that may take a minute, unless it is `urgent`.
+    /// Sets this node's opaque metadata, at most [`FACTS_BYTES_MAX`] bytes. It is published if it has changed, which
+    /// may take a minute in a large mesh unless it is `urgent`.
     pub fn set_facts(&self, facts: Bytes, urgent: bool) -> Result<(), FactsTooLarge> {
         if facts.len() > FACTS_BYTES_MAX {
             return Err(FactsTooLarge { bytes: facts.len() });
@@ -133,14 +135,14 @@ impl Handle {
         Ok(())
     }
 
-    /// All members but this node. The value changes at once with liveness and connections, and a few times a
-    /// second with everything else. In an idle node, a later `last_heard` alone may wake no receiver.
+    /// Subscribes to the view of all other members. Liveness and connection changes appear at once, and other changes a
+    /// few times a second. On an idle node, a change of `last_heard` alone may not wake receivers.
     pub fn peers(&self) -> watch::Receiver<Peers> {
         self.endpoint.peers.subscribe()
     }
 
-    /// What a member last reported about its software, even if it speaks another gossip protocol. `None` for a stranger, and for a
-    /// member that has not been connected since this node started.
+    /// The member's latest identify message, even if it speaks another gossip protocol. `None` for a non-member, and
+    /// for a member that has not been connected since this node started.
     pub fn identified(&self, peer: PeerId) -> Option<Identified> {
         if !self.endpoint.is_member(&peer) {
             return None;
@@ -148,9 +150,10 @@ impl Handle {
         lock(&self.endpoint.identified).get(&peer, Instant::now())
     }
 
-    /// Connects to the peer that answers first at `addresses`. With `peer`, or an address that ends in `/p2p/ID`, only that
-    /// peer counts. For the handshake with a mesh that this node is not a member of yet; members are connected to
-    /// without a call.
+    /// Connects to the first peer that answers at `addresses`. If `peer` is given or an address ends in `/p2p/ID`, only
+    /// that peer is accepted.
+    ///
+    /// This is for joining a mesh. Members are connected automatically.
     ///
     /// # Errors
     /// [`DialError`], with one cause per address.
@@ -172,21 +175,22 @@ impl Handle {
         tokio::time::timeout(deadline, asking).await.unwrap_or(Err(DialError::TimedOut { after: deadline }))
     }
 
-    /// Opens a stream to a connected peer. For a member that is not connected but not down either, waits a few
-    /// seconds for its connection.
+    /// Opens a stream to a connected peer. For a member that is disconnected but not down, waits a few seconds for a
+    /// connection.
     ///
     /// # Errors
-    /// [`OpenError`]; `is_retryable` tells whether it can help to try again.
+    /// [`OpenError`]; see its `is_retryable`.
     pub async fn open(&self, peer: PeerId, protocol: Protocol) -> Result<FrameStream, OpenError> {
         self.endpoint.watching(peer, stream::open(&self.endpoint, peer, protocol)).await
     }
 
-    /// Sends one frame and returns the reply, over a stream that is kept for the next request. When an idle stream
-    /// turns out to have died before any byte of a reply, the request is sent once more on a new one, so the far
-    /// side may see it twice: it must not matter.
+    /// Sends one frame on a pooled stream and returns the reply.
+    ///
+    /// Requests must be idempotent: if a pooled stream fails before any byte of the reply arrives, the request is
+    /// resent once on a new stream.
     ///
     /// # Errors
-    /// [`RequestError`]; when the peer goes down while it is pending, at once and retryable.
+    /// [`RequestError`]. If the peer goes down, a pending request fails at once with a retryable error.
     pub async fn request(
         &self,
         peer: PeerId,
@@ -199,8 +203,8 @@ impl Handle {
         tokio::time::timeout(deadline, self.endpoint.watching(peer, exchange)).await.unwrap_or(Err(late))
     }
 
-    /// Accepts streams of `protocol` from now on. A peer holds a bounded number of them at once, so each may have a task of
-    /// its own. A server of strangers bounds what it keeps for them too: an open stream keeps their connection open.
+    /// Starts accepting streams of `protocol`. Streams per peer are bounded, so the server may spawn a task for each. A
+    /// server open to non-members must bound what it keeps for them, since an open stream keeps their connection alive.
     ///
     /// # Errors
     /// [`ServeError`] if the protocol is served already.
@@ -208,22 +212,22 @@ impl Handle {
         stream::serve(&self.endpoint, protocol, access)
     }
 
-    /// Waits until members have been asked whether an earlier process of this node is alive. Where there are no other members
-    /// that is at once; where none answers, about a second after the first call of [`Self::set_members`].
+    /// Waits for the check that no earlier process with this identity is alive. Without other members it completes at
+    /// once; if none answers, about a second after the first call of [`Self::set_members`].
     ///
     /// # Errors
-    /// [`Duplicate`]: one is alive, and this process must not act as the node.
+    /// [`Duplicate`] if an earlier process is alive. This process must then not act as the node.
     pub async fn confirmed(&self) -> Result<(), Duplicate> {
         let mut standing = self.endpoint.standing.subscribe();
         tokio::select! {
-            // Whatever waits fails by itself then.
+            // Gossip has stopped, so the caller's next operation fails anyway.
             () = self.endpoint.stopped.cancelled() => {}
             _ = standing.wait_for(|standing| *standing != Standing::Unknown) => {}
         }
         self.duplicate().map_or(Ok(()), Err)
     }
 
-    /// The earlier process of this node that is alive, if one is. Gossip has stopped then.
+    /// The earlier live process with this identity, if one was detected. Gossip has stopped in that case.
     pub fn duplicate(&self) -> Option<Duplicate> {
         self.endpoint.duplicate()
     }
@@ -233,17 +237,17 @@ impl Handle {
         self.endpoint.stopped.cancelled().await;
     }
 
-    /// Attempts of strangers to use a protocol for members, as they are refused. One of them may come from a member of whom
-    /// this node has not heard yet. A slow receiver misses some; a member tries again.
+    /// Subscribes to the non-members that are refused on members-only protocols. One of them may be a member that this
+    /// node has not learned of yet. A slow receiver misses some, but a real member retries.
     pub fn unauthorized_attempts(&self) -> broadcast::Receiver<PeerId> {
         self.endpoint.unauthorized.subscribe()
     }
 
-    /// Says goodbye, closes every connection so that others see it at once, and stops this node for all handles.
+    /// Sends a goodbye, closes every connection so that peers notice at once, and stops the node for all handles.
     pub async fn shutdown(self) {
         let (done, stopped) = oneshot::channel();
         if self.commands.send(Command::Shutdown { done }).await.is_ok() {
-            // An error means that the driver has ended, which is what was asked for.
+            // An error means that the driver has already stopped.
             let _ = stopped.await;
         }
     }

@@ -1,6 +1,4 @@
-//! A node's identity: an ed25519 key pair.
-//!
-//! Owns: the key, and its form as bytes. Deliberately does not know: where the bytes are kept, and what the peer id is used for.
+//! A node's identity: an ed25519 key pair and its serialization. Storing it is up to the caller.
 
 use libp2p::PeerId;
 use libp2p::identity::Keypair;
@@ -11,7 +9,7 @@ pub struct Identity {
     keypair: Keypair,
 }
 
-/// Shows the public half only.
+/// Shows only the peer id, never the secret key.
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Identity").field(&self.peer_id()).finish()
@@ -19,25 +17,24 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// A new identity.
     pub fn generate() -> Identity {
         Identity { keypair: Keypair::generate_ed25519() }
     }
 
-    /// The identity whose secret is `seed`: for simulations, in which a seed gives the same history each time.
+    /// Derives the identity from `seed`, for deterministic simulations.
     pub fn from_seed(seed: [u8; 32]) -> Identity {
         let keypair = Keypair::ed25519_from_bytes(seed).expect("any 32 bytes are a secret");
         Identity { keypair }
     }
 
-    /// The identity that [`Self::to_bytes`] encoded; nothing if these bytes are no ed25519 key pair.
+    /// Decodes the output of [`Self::to_bytes`]. `None` if the bytes are not an ed25519 key pair.
     pub fn from_bytes(bytes: &[u8]) -> Option<Identity> {
         let keypair = Keypair::from_protobuf_encoding(bytes).ok()?;
         keypair.clone().try_into_ed25519().ok()?;
         Some(Identity { keypair })
     }
 
-    /// Both halves of the key. To be kept secret.
+    /// Encodes the key pair, including the secret key.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.keypair.to_protobuf_encoding().expect("ed25519 keys have an encoding")
     }

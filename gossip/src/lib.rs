@@ -1,31 +1,30 @@
-//! Who is here and how loaded; carries bytes between nodes.
+//! Peer-to-peer networking for a mesh: load gossip, failure detection and framed streams.
 //!
-//! A mesh is the set of peers that one log has admitted. This crate is told which they are and does the rest: it keeps a
-//! connection to each (QUIC, or TCP with TLS and Yamux), finds them again when they move (identify, mDNS, configured
-//! addresses), exchanges load with them, notices their death, and carries frames of bytes whose meaning other crates know.
+//! The caller supplies the members, which come from the replicated log. This crate connects to them (QUIC, or TCP with
+//! TLS and Yamux), rediscovers them when they move (identify, mDNS, bootstrap addresses), exchanges load with them,
+//! detects failures, and carries opaque frames for other crates.
 //!
-//! | room | what it does | it imports |
+//! | module | contents | imports |
 //! |---|---|---|
-//! | [`Handle`] (`handle`) | how the rest of the node talks to gossip: cloneable, with bounded queues | driver, transport, membership |
-//! | `driver` | the one task that owns the libp2p swarm, and the tasks that carry gossip | transport, membership |
-//! | `transport` | swarm, frames, links, streams and their pool | membership (values only) |
-//! | `membership` | the pure half: adverts, processes, liveness, addresses, status, messages, measures | identity |
-//! | `config`, `identity`, `error`, `sync`, `beat` | what a node is started with; faults; locks; the shared timer | membership |
+//! | `handle` | [`Handle`], the cloneable public interface | driver, transport, membership |
+//! | `driver` | the task that owns the libp2p swarm, and the gossip stream tasks | transport, membership |
+//! | `transport` | swarm, frames, links, streams and their pool | membership (types only) |
+//! | `membership` | state machines for gossip, liveness, addresses and status | identity |
+//! | `config`, `identity`, `error`, `sync`, `beat` | settings, keys, errors, locks and the shared timer | membership |
 //!
-//! **The pure half decides.** It takes the time and a random generator as arguments, returns what is to be done as values,
-//! and is tested without a network or a clock. **The driver acts**: it feeds the pure half with what happens, and carries
-//! out what it returns.
+//! `membership` makes the decisions and does no I/O. It takes the time and an RNG as arguments and returns effects as
+//! values, so it is tested without a network or a clock. `driver` feeds it events and executes the effects.
 //!
-//! Invariants across all rooms:
-//! - A stranger may connect, identify itself, ping, and use protocols that were opened to anyone. On a protocol for members
-//!   its streams close without a byte; its connections are few and end when idle.
-//! - A peer's bytes never panic this node, sizes are checked before memory is set aside, and what a peer may hold here
-//!   (connections, streams, queued messages, facts, addresses) is bounded.
-//! - Of several processes with this node's identity that have a common neighbour, the earliest goes on and the others stop.
-//! - Nothing waits on a peer that is down: its connections are closed with the verdict, and whatever was pending fails with
-//!   an error that says it may be retried.
+//! Invariants:
+//! - A non-member may connect, identify, ping, and use protocols that are open to anyone. Its streams on members-only
+//!   protocols are closed without a reply. Its connections are limited and close when idle.
+//! - Peer input never causes a panic, sizes are checked before allocation, and per-peer resources (connections,
+//!   streams, queued messages, facts, addresses) are bounded.
+//! - If several processes share an identity and have a common neighbour, all but the earliest stop.
+//! - Nothing waits on a peer that is down: its connections are closed, and pending operations fail with a retryable
+//!   error.
 //!
-//! Deliberately absent: models, weights, the log, and any idea of what a payload says.
+//! The crate knows nothing about models, weights, the log or the meaning of payloads.
 
 mod beat;
 mod compat;
@@ -42,7 +41,7 @@ pub mod membership;
 mod sync;
 mod transport;
 
-/// The protocol by which members tell one another how they are.
+/// Name of the gossip stream protocol.
 pub const GOSSIP_PROTOCOL: &str = driver::neighbours::GOSSIP.name;
 
 #[doc(hidden)]

@@ -1,11 +1,9 @@
-//! The one policy for a poisoned lock.
+//! Locking that ignores poisoning.
 //!
-//! A lock is poisoned when a thread panics while it holds it. In this crate nothing that runs under a lock can leave a
-//! value half changed, so the value is taken as it is.
+//! No critical section in this crate can leave a value half updated, so a poisoned lock is safe to use.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks `mutex`, whether it is poisoned or not.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,7 @@
-//! The connections there are, per peer: a table without I/O.
+//! Tracks each peer's connections and finds the stale ones, without I/O.
 //!
-//! Invariant: a peer that is listed has at least one connection, and at most [`CONNECTIONS_PER_PEER_MAX`] that the table has
-//! not asked to close. It does not know which peers are members.
+//! A listed peer has at least one connection, and at most [`CONNECTIONS_PER_PEER_MAX`] that are not being closed. The
+//! table does not know which peers are members.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,36 +13,35 @@ use libp2p::{Multiaddr, PeerId};
 use crate::membership::addresses::{is_tcp, split_peer};
 use crate::transport::traversal::is_relayed;
 
-/// Connections kept with one peer: one dialled by each side, each being replaced, twice. Members pass the limits of the
-/// swarm, so this bounds theirs.
+/// One connection per direction plus a replacement for each, doubled. Members bypass the swarm's limits, so this is
+/// their only bound.
 const CONNECTIONS_PER_PEER_MAX: usize = 8;
 
-/// How long a connection that was asked may go on saying nothing once another one to the same peer has answered.
+/// Time a probed QUIC connection may stay silent after another connection to the same peer has answered.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The same over TCP, where a question waits behind all that fills the send buffer: 4 MB take 8 s at 4 Mbit/s.
+/// The same for TCP, where a probe queues behind the send buffer: 4 MB take 8 s at 4 Mbit/s.
 const PATIENCE_TCP: Duration = Duration::from_secs(10);
 /// The same after either end has lost its address.
 const PATIENCE_MOVED: Duration = Duration::from_millis(500);
-/// A connection that has answered nothing for so long has missed a ping.
+/// Silence after which a connection has missed a ping.
 const OVERDUE: Duration = Duration::from_secs(16);
-/// How long a question waits for its answer. Then it is asked again.
+/// Time after which an unanswered probe may be repeated.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an answer counts.
+/// Time after an answer during which a connection is not probed again.
 const PROVEN: Duration = Duration::from_secs(1);
 
-/// One established connection.
 struct Connection {
     id: ConnectionId,
     remote: Multiaddr,
-    /// When it was established, or answered last.
+    /// Time of the last answer, or of establishment.
     alive: Instant,
-    /// The table has asked to close it.
+    /// The driver has been told to close it.
     closing: bool,
-    /// When it was asked, if it has not answered since.
+    /// Send time of the outstanding probe.
     asked: Option<Instant>,
-    /// When another one answered meanwhile.
+    /// When another connection to the peer first answered while the probe was outstanding.
     outdone: Option<Instant>,
-    /// An end has lost its address since it answered last.
+    /// One end has lost its address since the last answer.
     moved: bool,
 }
 
@@ -56,8 +55,8 @@ impl Connection {
 pub(super) struct Connections(HashMap<PeerId, Vec<Connection>>);
 
 impl Connections {
-    /// Adds a connection. Returns the one to close, if the peer has too many: the one that has been silent for longest,
-    /// which a restarted process may have left behind.
+    /// Adds a connection. If the peer now has too many, returns the one to close: the longest silent, which may be left
+    /// over from a restarted process.
     pub fn add(&mut self, peer: PeerId, id: ConnectionId, remote: Multiaddr, now: Instant) -> Option<ConnectionId> {
         let connections = self.0.entry(peer).or_default();
         connections.push(Connection {
@@ -88,13 +87,15 @@ impl Connections {
         connections.is_empty() && self.0.remove(peer).is_some()
     }
 
-    /// The peers with several connections of which one is due for a question. Traffic on one of them says nothing of the others.
+    /// Peers with several connections, one of which is due for a probe. Traffic on one connection says nothing about
+    /// the others.
     pub fn due(&self, now: Instant) -> Vec<PeerId> {
         let is_due = |connection: &Connection| now >= connection.alive + OVERDUE;
         self.0.iter().filter(|(_, all)| all.len() > 1 && all.iter().any(is_due)).map(|(peer, _)| *peer).collect()
     }
 
-    /// This node or the peer has lost the address of some connections. Returns those to ask: all, whatever they have answered before.
+    /// Records that one end of the `affected` connections lost its address. Returns the connections to probe: all of
+    /// the peer's, even those that answered recently.
     pub fn moved(&mut self, peer: &PeerId, affected: &[ConnectionId], now: Instant) -> Vec<ConnectionId> {
         let ask = |connection: &mut Connection| {
             connection.asked = Some(now);
@@ -104,7 +105,8 @@ impl Connections {
         self.0.get_mut(peer).into_iter().flatten().map(ask).collect()
     }
 
-    /// Which connections of a peer are asked now whether they still lead anywhere: those that have not answered lately.
+    /// Returns the peer's connections that have neither a recent answer nor an outstanding probe, and marks them as
+    /// probed.
     pub fn question(&mut self, peer: &PeerId, now: Instant) -> Vec<ConnectionId> {
         let mut to_ask = Vec::new();
         for connection in self.0.get_mut(peer).into_iter().flatten() {
@@ -116,7 +118,7 @@ impl Connections {
         to_ask
     }
 
-    /// A connection answered.
+    /// Records an answer to a probe or ping.
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
         for connection in self.0.get_mut(peer).into_iter().flatten() {
             if connection.id == id {
@@ -128,48 +130,43 @@ impl Connections {
         }
     }
 
-    /// Whether the peer has a connection over TCP.
     pub fn has_tcp(&self, peer: &PeerId) -> bool {
         self.0.get(peer).into_iter().flatten().any(|connection| is_tcp(&connection.remote))
     }
 
-    /// How many of the peer's connections would break if its process ended.
+    /// Number of direct TCP connections to the peer. These break at once if its process exits.
     pub fn direct_tcp(&self, peer: &PeerId) -> usize {
         self.0.get(peer).into_iter().flatten().filter(|it| is_tcp(&it.remote) && !is_relayed(&it.remote)).count()
     }
 
-    /// Whether the peer has a connection.
     pub fn has(&self, peer: &PeerId) -> bool {
         self.0.contains_key(peer)
     }
 
-    /// The peers that have a connection.
     pub fn peers(&self) -> impl Iterator<Item = &PeerId> {
         self.0.keys()
     }
 
-    /// Every connection, with its peer.
     pub fn all(&self) -> impl Iterator<Item = (PeerId, ConnectionId)> {
         self.0.iter().flat_map(|(peer, all)| all.iter().map(|connection| (*peer, connection.id)))
     }
 
-    /// The far end of a connection.
     pub fn remote(&self, peer: &PeerId, id: ConnectionId) -> Option<&Multiaddr> {
         self.0.get(peer)?.iter().find(|connection| connection.id == id).map(|connection| &connection.remote)
     }
 
-    /// The far end of a peer's latest connection.
+    /// The remote address of the peer's newest connection.
     pub fn latest(&self, peer: &PeerId) -> Option<&Multiaddr> {
         self.0.get(peer)?.last().map(|connection| &connection.remote)
     }
 
-    /// Whether a connection leads to this address.
+    /// Whether any connection has this remote address.
     pub fn leads_to(&self, address: &Multiaddr) -> bool {
         self.0.values().flatten().any(|connection| split_peer(&connection.remote).0 == *address)
     }
 
-    /// Connections to close: those that say nothing where another one to the same peer answers. A change of address leaves them behind, and a
-    /// restarted process on a transport that does not notice.
+    /// Connections to close because they are silent while another one to the same peer answers. They are left over from
+    /// an address change, or from a restart that the transport did not notice.
     pub fn stale(&self, now: Instant) -> Vec<ConnectionId> {
         let is_stale = |connection: &&Connection| {
             let patience = if connection.moved {
@@ -236,7 +233,7 @@ mod tests {
         let mut table = Connections::default();
         table.add(peer, id(1), remote_quic(), start);
         assert!(table.question(&peer, start).is_empty() && table.due(start + OVERDUE).is_empty());
-        // The peer has another address now.
+        // The peer's address has changed.
         let moved = start + 10 * SECOND;
         table.add(peer, id(2), remote(), moved);
         assert_eq!((table.question(&peer, moved), table.due(start + OVERDUE)), (vec![id(1)], vec![peer]));

@@ -1,7 +1,6 @@
-//! The dials under way, and how each kind of dial is made: a table without I/O.
+//! Tracks pending dials and builds their options, without I/O.
 //!
-//! Four kinds: members that the detector wants back, peers that a handle requested, configured addresses, and better paths to members. Invariant: a
-//! requested dial is answered once, with the first peer that is reached or with every failure.
+//! A dial requested through a handle is answered exactly once: with the first peer reached, or with every failure.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,19 +12,18 @@ use tokio::sync::oneshot;
 use crate::error::DialError;
 use crate::membership::addresses::split_peer;
 
-/// Why a dial is under way.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DialPurpose {
     Member(PeerId),
-    /// A handle waits for it, under this number.
+    /// Requested through a handle, with the request's id.
     Requested(u64),
-    /// A configured address.
+    /// A bootstrap address from the configuration.
     Seed,
-    /// A path to a member that may be connected already.
+    /// An additional path to a member that may already be connected.
     Path(PeerId),
 }
 
-/// A dial that a handle waits for; it may make several attempts at once.
+/// A dial that a handle is waiting for. It may have several concurrent attempts.
 struct RequestedDial {
     reply: oneshot::Sender<Result<PeerId, DialError>>,
     under_way: usize,
@@ -41,25 +39,26 @@ pub(super) struct Dials {
     requests_made: u64,
 }
 
-/// A dial of this very peer. It is made beside an existing connection too, because the detector asks for that when it no
-/// longer trusts the connection. And it takes a new port each time: two nodes that dial each other between the same two
-/// ports would open one and the same TCP connection, with both ends believing that they began it.
+/// Dials `peer` even if it is connected, because the failure detector redials when it distrusts a connection.
+///
+/// Each dial uses a new port. Two nodes dialling each other from their listen ports would cause a TCP simultaneous
+/// open, in which both ends act as the dialer.
 pub(super) fn to_peer(peer: PeerId, addresses: Vec<Multiaddr>) -> DialOpts {
     DialOpts::peer_id(peer).condition(PeerCondition::Always).addresses(addresses).allocate_new_port().build()
 }
 
-/// A dial of this very peer from the port that this node listens on, which a NAT on the way maps by it.
+/// Dials `peer` from the listen port, so that a NAT creates a mapping for that port.
 pub(super) fn from_own_port(peer: PeerId, addresses: Vec<Multiaddr>) -> DialOpts {
     DialOpts::peer_id(peer).condition(PeerCondition::Always).addresses(addresses).build()
 }
 
-/// A dial of any peer at this address.
+/// Dials `address` and accepts any peer.
 pub(super) fn to_address(address: Multiaddr) -> DialOpts {
     DialOpts::unknown_peer_id().address(address).allocate_new_port().build()
 }
 
-/// Addresses by the peer that has to answer there, and those at which any may: `peer` if it is given, else the one that an
-/// address names.
+/// Groups addresses by expected peer: `peer` if given, otherwise the address's `/p2p` suffix. Addresses with neither
+/// are returned separately.
 pub(super) fn by_peer(
     addresses: &[Multiaddr],
     peer: Option<PeerId>,
@@ -76,7 +75,6 @@ pub(super) fn by_peer(
 }
 
 impl Dials {
-    /// A dial has begun.
     pub fn began(&mut self, connection: ConnectionId, purpose: DialPurpose) {
         if let DialPurpose::Requested(number) = purpose
             && let Some(dial) = self.requested.get_mut(&number)
@@ -86,7 +84,7 @@ impl Dials {
         self.under_way.insert(connection, purpose);
     }
 
-    /// A new request; its attempts follow, and then [`Dials::settle`].
+    /// Registers a request and returns its id. Start its attempts next, then call [`Dials::settle`].
     pub fn request(&mut self, reply: oneshot::Sender<Result<PeerId, DialError>>) -> u64 {
         let number = self.requests_made;
         self.requests_made += 1;
@@ -94,7 +92,7 @@ impl Dials {
         number
     }
 
-    /// An attempt for a request failed before it began.
+    /// Records an attempt that could not be started.
     pub fn refuse(&mut self, number: u64, cause: String) {
         if let Some(dial) = self.requested.get_mut(&number) {
             dial.causes.push(cause);
@@ -102,7 +100,7 @@ impl Dials {
         }
     }
 
-    /// Answers a request that has no attempt left.
+    /// Fails the request if it has no pending attempts.
     pub fn settle(&mut self, number: u64) {
         if self.requested.get(&number).is_some_and(|dial| dial.under_way == 0)
             && let Some(dial) = self.requested.remove(&number)
@@ -112,7 +110,7 @@ impl Dials {
         }
     }
 
-    /// A connection to `peer` was established: answers the request that waits for it, if one does.
+    /// Records a successful dial and answers its request, if any.
     pub fn connected(&mut self, connection: ConnectionId, peer: PeerId) {
         if let Some(DialPurpose::Requested(number)) = self.under_way.remove(&connection)
             && let Some(dial) = self.requested.remove(&number)
@@ -121,7 +119,8 @@ impl Dials {
         }
     }
 
-    /// A dial failed; `refused` if no node listens where it led. Returns its purpose; what a request waits for is settled here.
+    /// Records a failed dial, settles its request if any, and returns its purpose. `refused` means that no node listens
+    /// at the address.
     pub fn failed(
         &mut self,
         connection: ConnectionId,
@@ -140,7 +139,7 @@ impl Dials {
         Some(purpose)
     }
 
-    /// Forgets requests whose callers have gone.
+    /// Drops requests whose callers have stopped waiting.
     pub fn prune(&mut self) {
         self.requested.retain(|_, dial| !dial.reply.is_closed());
     }

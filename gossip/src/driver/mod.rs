@@ -1,11 +1,11 @@
-//! The driver: feeds the pure half with what happens, and carries out what it returns.
+//! The I/O driver: feeds events to the membership state machines and executes their outputs.
 //!
-//! | module | idea |
+//! | module | contents |
 //! |---|---|
-//! | [`task`] | the one task that owns the swarm |
-//! | [`connections`], [`dials`] | its tables: what is connected, and what is being dialled (plain values) |
-//! | [`paths`] | what is done about members that cannot be connected to just so (plain values) |
-//! | [`neighbours`] | the tasks that carry gossip to and from members |
+//! | [`task`] | the task that owns the swarm |
+//! | [`connections`], [`dials`] | tables of established connections and pending dials (no I/O) |
+//! | [`paths`] | NAT traversal decisions (no I/O) |
+//! | [`neighbours`] | the tasks that read and write gossip streams |
 
 mod connections;
 mod dials;

@@ -1,14 +1,15 @@
-//! The tasks that carry gossip messages to and from connected members.
+//! Tasks that carry gossip messages to and from connected members.
 //!
-//! Owns: the gossip protocol's streams. Each member is written to on a stream of ours and read from on streams of its own,
-//! so that both directions come up and fail independently. What goes against the stream is small: what the reader knows of the
-//! process that opened it, since a peer may be two processes, and a stream of ours reaches one of them. A member that has this node for a
-//! neighbour, but is none of its own, gets everything that way.
-//! Who asks for a word is answered here at once, so the time it takes is the round trip.
-//! Invariants: the driver keeps one writer per connected member, and the log bounds the members; a member's readers are
-//! bounded with its streams; the queue to a neighbour is bounded, and what does not fit is dropped (anti-entropy repairs
-//! it); a message that was read waits for the driver, which slows down a member that sends too much.
-//! Deliberately does not know: what messages say.
+//! Each side writes on a stream that it opened itself, so the two directions start and fail independently. The reverse
+//! direction of an inbound stream carries *reflections*: this node's record of the process that opened it. Two
+//! processes may share a peer id, and an outbound stream reaches only one of them. A member that has this node as a
+//! neighbour, but is not a neighbour of this node, gets all its messages that way.
+//!
+//! [`Message::Ask`] is answered here without going through the driver, so that it measures the RTT.
+//!
+//! Everything is bounded. There is one writer per connected neighbour, and readers are limited by the per-peer stream
+//! limit. Outbound messages that overflow the queue are dropped, and anti-entropy repairs the loss. Inbound messages
+//! wait for the driver, which applies backpressure to the sender.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,22 +28,21 @@ use crate::transport::stream::{self, FrameStream, Incoming};
 
 pub(crate) const GOSSIP: Protocol = Protocol::new("/coel/gossip/3", MESSAGE_BYTES_MAX as u32 + 2).in_background();
 
-/// Messages that wait for one neighbour: a greeting and a burst of news. A neighbour with more in its queue is too slow.
+/// Outbound queue length per neighbour: enough for the initial sync and a burst of updates.
 const QUEUE: usize = 32;
-/// Messages that wait to go against a member's stream. More are dropped: a pulse shows what is missing.
+/// Queue length for reflections. Overflow is dropped, and a later heartbeat reveals the loss.
 const REFLECTIONS: usize = QUEUE;
-/// Pause between attempts to open the stream; a new member needs a moment to learn that this node is one too.
+/// Initial backoff for opening the stream. A new member needs a moment to learn that this node is a member.
 const REOPEN_FIRST: Duration = Duration::from_millis(200);
 const REOPEN_MAX: Duration = Duration::from_secs(2);
-/// Pause between attempts to deliver a farewell.
+/// Retry interval for the goodbye message.
 const RESEND_AFTER: Duration = Duration::from_millis(50);
-/// How long a neighbour may take for a message.
 const SEND_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What the tasks here tell the driver.
+/// An event from a stream task to the driver.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// Messages written to this writer's queue are carried from now on.
+    /// The writer's stream is open, so queued messages are now delivered.
     Linked {
         peer: PeerId,
         writer: u64,
@@ -51,15 +51,15 @@ pub(crate) enum Event {
         peer: PeerId,
         writer: u64,
     },
-    /// The peer is there, but takes this node for a stranger.
+    /// The peer is reachable but does not consider this node a member.
     Excluded {
         peer: PeerId,
     },
-    /// The peer's machine says that its ports are closed.
+    /// The peer's host refused a TCP connection to its port.
     Refused {
         peer: PeerId,
     },
-    /// The peer opened a stream. What is put into the queue goes against it; without the queue, the stream ends.
+    /// The peer opened a stream. Messages sent to `reflections` are written back on it; dropping the sender closes it.
     Opened {
         peer: PeerId,
         reflections: mpsc::Sender<Message>,
@@ -68,24 +68,24 @@ pub(crate) enum Event {
         peer: PeerId,
         message: Message,
     },
-    /// The peer answered a question after so long.
+    /// The peer answered a [`Message::Ask`].
     Answered {
         peer: PeerId,
         took: Duration,
     },
 }
 
-/// What a stream has brought.
+/// The result of reading one frame.
 enum Word {
-    /// A message, which the driver has now.
+    /// A message that was forwarded to the driver.
     Told,
     Asked,
     Answered,
-    /// Nothing that makes sense: the stream is of no use any more.
+    /// The stream ended, failed or carried a malformed message.
     Nothing,
 }
 
-/// The task that writes to one neighbour; it ends with this value.
+/// The task that writes to one neighbour. Dropping this aborts it.
 pub(crate) struct NeighbourWriter {
     pub id: u64,
     queue: mpsc::Sender<Message>,
@@ -135,7 +135,7 @@ async fn write(
                 }
             }
             Err(error) => {
-                // One that is starting speaks it soon.
+                // A peer that is still starting registers the protocol soon, so warn only after the full backoff.
                 let is_other = matches!(error, OpenError::Unsupported { .. }) && pause == REOPEN_MAX;
                 if is_other && !std::mem::replace(&mut is_told, true) {
                     tracing::warn!(%peer, "a member runs another version of coel: update the older of the two");
@@ -147,7 +147,7 @@ async fn write(
                 }
             }
         }
-        // Messages that are queued meanwhile are dropped, like those that do not fit.
+        // Messages queued during the backoff are dropped, as on overflow.
         let dropped = async { while messages.recv().await.is_some() {} };
         if timeout(pause, dropped).await.is_ok() {
             return;
@@ -173,7 +173,7 @@ async fn carry(stream: &mut FrameStream, messages: &mut mpsc::Receiver<Message>,
                 Word::Asked => send(stream, Message::Answer).await,
                 Word::Answered => {
                     if let Some(asked) = asked.take() {
-                        // A driver that is ending measures nothing more.
+                        // Fails only if the driver is shutting down.
                         let _ = events.send(Event::Answered { peer: stream.peer(), took: asked.elapsed() }).await;
                     }
                     true
@@ -194,14 +194,14 @@ pub(crate) async fn keep_sending(endpoint: &Endpoint, peer: PeerId, messages: &[
             for message in messages {
                 send(&mut stream, message.clone()).await;
             }
-            // Dropping the stream would discard what the peer has not read yet.
+            // Dropping the stream would discard data that the peer has not read yet.
             while let Ok(Some(_)) = stream.recv().await {}
         }
         tokio::time::sleep(RESEND_AFTER).await;
     }
 }
 
-/// Reads from every stream that members open to us.
+/// Spawns a reader for each inbound gossip stream.
 pub(crate) async fn listen(mut incoming: Incoming, events: mpsc::Sender<Event>) {
     while let Some((peer, stream)) = incoming.next().await {
         tokio::spawn(read(peer, stream, events.clone()));
@@ -214,10 +214,10 @@ async fn read(peer: PeerId, mut stream: FrameStream, events: mpsc::Sender<Event>
         return;
     }
     loop {
-        // Who is ending reads no more, but its farewell is still to be read. So it does not matter here whether something can be sent.
+        // Send errors are ignored: a peer that is shutting down stops reading, but its goodbye must still be read.
         tokio::select! {
             message = reflected.recv() => {
-                // The driver lets go of what a former member has opened, which so finds out that it is a stranger now.
+                // The driver drops the sender when the member is removed. Closing the stream tells the peer so.
                 let Some(message) = message else { return };
                 send(&mut stream, message).await;
             }
@@ -232,15 +232,15 @@ async fn read(peer: PeerId, mut stream: FrameStream, events: mpsc::Sender<Event>
     }
 }
 
-/// Whether the stream can be used further.
+/// Returns whether the stream is still usable.
 async fn send(stream: &mut FrameStream, message: Message) -> bool {
-    // Two that only write to each other would wait for ever.
+    // Without a timeout, two peers that are both blocked on writing would deadlock.
     let sent = timeout(SEND_PATIENCE, stream.send(&Frame::new(Bytes::new(), message.encode()))).await;
     let Ok(sent) = sent else { return false };
     sent.inspect_err(|error| tracing::debug!(peer = %stream.peer(), %error, "a gossip stream failed")).is_ok()
 }
 
-/// Hands what was received to the driver, unless it is answered here.
+/// Decodes a frame and forwards it to the driver, except for `Ask` and `Answer`.
 async fn receive(peer: PeerId, received: Result<Option<Frame>, StreamError>, events: &mpsc::Sender<Event>) -> Word {
     let frame = match received {
         Ok(Some(frame)) => frame,
@@ -254,7 +254,7 @@ async fn receive(peer: PeerId, received: Result<Option<Frame>, StreamError>, eve
         Ok(Message::Ask) => Word::Asked,
         Ok(Message::Answer) => Word::Answered,
         Ok(message) => {
-            // A driver that is ending hears nothing more, but what is queued for this stream is still sent.
+            // Keep going if the driver is shutting down, so that this stream's queue is still sent.
             let _ = events.send(Event::Message { peer, message }).await;
             Word::Told
         }

@@ -1,11 +1,17 @@
-//! The paths to members, where a NAT or a firewall is in the way: a table without I/O.
+//! Decides how to reach members across NATs and firewalls, without I/O.
 //!
-//! Who is behind one can connect to others, and nobody to it. So it reserves a place at a *relay*: a member that it has connected to itself.
-//! Others connect to it through that. Over such a connection both ends agree on a moment at which each connects to the other. Each NAT
-//! takes what comes from there for an answer to what it has just let out (*hole punching*), and the two have a direct path.
+//! A node that cannot accept connections makes a reservation at a *relay*: a member that it has dialled directly.
+//! Others connect through the relay, and the two ends then coordinate a hole punch: simultaneous dials open both NAT
+//! mappings and give a direct connection.
 //!
-//! Invariants: a node reserves only at members that have not connected to it or see it behind a NAT, and gives the place back once they have; a relayed
-//! connection ends as soon as a direct one to the same member has answered after it began; nothing is remembered of strangers without a connection. It does not know how long a member was silent, nor its direct addresses.
+//! Invariants:
+//! - A node reserves only at members that see it behind a NAT or have not connected to it, and releases the reservation
+//!   once they reach it directly.
+//! - A relayed connection is closed as soon as a direct connection to the same member has answered after the relayed
+//!   one was established.
+//! - No state is kept for disconnected non-members.
+//!
+//! Liveness and the members' direct addresses are tracked elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -20,45 +26,47 @@ use crate::membership::addresses::{ip, is_global, is_tcp, rank_circuits, split_p
 use crate::membership::view::Path;
 use crate::transport::traversal::{relay_of, relays};
 
-/// Relays of one node: a second one in case that the first ends. Those at private addresses, which may help nobody elsewhere, take no place from
-/// the others.
+/// Number of reservations to hold; the second is a spare. Relays at private addresses may be useless to remote peers,
+/// so they do not count against public ones.
 const RELAYS: usize = 2;
-/// Most relayed addresses that are remembered of one member.
+/// Maximum number of relayed addresses kept per member.
 const CIRCUITS_MAX: usize = 8;
-/// How long a node without a NAT waits for a member to reach it, before it takes a firewall for the reason that it does not. The member has tried
-/// three times by then.
+/// Time a node without a NAT waits for an inbound connection from a member before assuming a firewall. The member has
+/// dialled three times by then.
 const UNREACHED: Duration = Duration::from_secs(10);
-/// How long a member has for connecting to this node, before this node tries whether it can be connected to.
+/// Delay before dialling back a member that has connected to this node.
 const UNTRIED: Duration = Duration::from_secs(1);
-/// What a direct connection gets before a relayed one is tried. Where both nodes are behind a NAT, the one with the lower id begins.
+/// Head start of a direct dial over a relayed one, for the lower and the higher peer id. If both nodes are behind NATs,
+/// the lower id dials first.
 const HEAD_STARTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
-/// First and longest pause between attempts to get a place at a relay, and to reach a member through one.
+/// Initial and maximum backoff for reservations. The next two are for dial-backs and relayed dials.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 const PAUSE_BETWEEN_TRIES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 const PAUSE_BETWEEN_CALLS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
-/// The same between attempts to replace a relayed path by a direct one. Each costs the calls that are on their way then another attempt.
+/// Backoff for upgrading a relayed path to a direct one. Each attempt forces in-flight calls to retry.
 const PAUSE_WHILE_RELAYED: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(60 * 60));
-/// Two relayed connections that begin so shortly one after the other were begun by both ends, which could not agree on which to close.
+/// Two relayed connections established within this window count as a simultaneous dial. Both are kept, since the ends
+/// could disagree on which to close.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
-/// What is to be done about the paths.
+/// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Ask a relay for a place, by listening there.
+    /// Request a reservation by listening on the relay's circuit address.
     Reserve {
         relay: PeerId,
         listen: Multiaddr,
     },
-    /// Give back a place at a relay.
+    /// Release a reservation.
     Release(ListenerId),
-    /// Connect to a relay from the port that this node listens on: it sees where the NAT maps that.
+    /// Dial a relay from the listen port, so that it observes the NAT's mapping for that port.
     Map(PeerId),
-    /// Connect to a member through relays. Where that is the path already, the two try again to punch a hole.
+    /// Dial a member through relays. If the path is already relayed, this retries the hole punch.
     Call {
         peer: PeerId,
         through: Vec<Multiaddr>,
     },
-    /// Try whether this member can be connected to. It learns so by it.
+    /// Dial a member back, which tells it whether it is reachable.
     Try {
         peer: PeerId,
         attempt: u32,
@@ -66,12 +74,12 @@ pub(super) enum Step {
     Close(ConnectionId),
 }
 
-/// What a peer's word on where it sees this node means.
+/// The meaning of an address at which a peer observes this node.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Seen {
-    /// It has connected to this address.
+    /// The peer connected to this listen address.
     Reached(Multiaddr),
-    /// A NAT maps this address to the port that this node listens on.
+    /// The NAT maps this external address to the listen port.
     Mapped(Multiaddr),
     Nothing,
 }
@@ -81,26 +89,27 @@ struct Connection {
     id: ConnectionId,
     end: ConnectedPoint,
     since: Instant,
-    /// When it answered last.
+    /// Time of the last answer to a ping or probe.
     answered: Option<Instant>,
-    /// Where the other end sees this node.
+    /// This node's address as observed by the peer.
     seen: Option<Multiaddr>,
 }
 
 impl Connection {
-    /// Whether this node has reached the other one as anybody could. A hole is punched from the port that this node listens on.
+    /// Whether this is a plain direct dial, which shows that the peer is reachable. Hole punches reuse the listen port
+    /// and do not count.
     fn reaches(&self) -> bool {
         matches!(self.end, ConnectedPoint::Dialer { port_use: PortUse::New, .. }) && !self.end.is_relayed()
     }
 
-    /// Whether the other end sees how a NAT maps the port that this node listens on. For TCP that is known of no connection.
+    /// Whether the peer observes the NAT's mapping of the listen port. This is never certain for TCP.
     fn is_mapped(&self) -> bool {
         matches!(&self.end, ConnectedPoint::Dialer { port_use: PortUse::Reuse, address, .. } if !is_tcp(address))
             && !self.end.is_relayed()
     }
 }
 
-/// When something is tried next, and how often it was.
+/// Exponential backoff state.
 #[derive(Debug, Clone, Copy)]
 struct Attempts {
     next: Instant,
@@ -112,7 +121,7 @@ impl Attempts {
         Attempts { next: now + wait, made: 0 }
     }
 
-    /// Whether it is time for one, which is counted.
+    /// Returns whether an attempt is due, and if so counts it and schedules the next.
     fn take(&mut self, (first, longest): (Duration, Duration), now: Instant) -> bool {
         let is_due = self.next <= now;
         if is_due {
@@ -126,26 +135,26 @@ impl Attempts {
 #[derive(Debug)]
 pub(super) struct Paths {
     me: PeerId,
-    /// Addresses that a person has announced: others reach this node there.
+    /// The operator has announced an external address, so no relay is needed.
     announced: bool,
-    /// Direct addresses that this node listens on, and those at which others have reached it.
+    /// Direct listen addresses. `reached` is the subset at which a peer has connected.
     own: BTreeSet<Multiaddr>,
     reached: BTreeSet<Multiaddr>,
-    /// The connected peers that have reached this node.
+    /// Connected peers that have dialled this node directly.
     reached_by: BTreeSet<PeerId>,
-    /// The connected peers whose process this node has reached, so that they know that it can.
+    /// Connected peers whose current process this node has dialled, so they know that they are reachable.
     assured: BTreeSet<PeerId>,
     connections: HashMap<PeerId, Vec<Connection>>,
     /// Relayed addresses of each member.
     circuits: BTreeMap<PeerId, Vec<Multiaddr>>,
-    /// The places of this node at relays, asked for or given.
+    /// This node's reservations, pending or granted.
     places: BTreeMap<PeerId, ListenerId>,
-    /// Attempts to get a place, to learn its NAT's mapping, to reach a member through relays, and to connect to one that has connected.
+    /// Backoffs for reservations, NAT mapping discovery, relayed dials and dial-backs.
     asking: BTreeMap<PeerId, Attempts>,
     mapping: BTreeMap<PeerId, Attempts>,
     calling: BTreeMap<PeerId, Attempts>,
     trying: BTreeMap<PeerId, Attempts>,
-    /// Members to which this node has connected as anybody could, at some time.
+    /// Members that this node has reached with a plain direct dial at some point.
     open: BTreeSet<PeerId>,
 }
 
@@ -169,22 +178,21 @@ impl Paths {
         }
     }
 
-    /// This node listens on a direct address.
+    /// Adds a direct listen address.
     pub fn add_own(&mut self, address: &Multiaddr) {
         self.own.insert(address.clone());
     }
 
-    /// It does not any more.
     pub fn remove_own(&mut self, address: &Multiaddr) {
         self.own.remove(address);
         self.reached.remove(address);
-        // That others have seen it there means no NAT.
+        // Forget observations of the old address, which would now look like a NAT.
         for connection in self.connections.values_mut().flatten() {
             connection.seen.take_if(|seen| relays(address) == 0 && ip(seen) == ip(address));
         }
     }
 
-    /// The members, and the addresses that the mesh gives for them.
+    /// Replaces the members and their registered addresses.
     pub fn set_members(&mut self, members: &BTreeMap<PeerId, Vec<Multiaddr>>) {
         self.circuits = members.iter().map(|(peer, addresses)| (*peer, self.usable(*peer, addresses))).collect();
         for attempts in [&mut self.asking, &mut self.mapping, &mut self.calling] {
@@ -193,9 +201,9 @@ impl Paths {
         self.open.retain(|peer| members.contains_key(peer));
     }
 
-    /// The relayed ones among the addresses of a member.
+    /// The member's usable relayed addresses, best first.
     fn usable(&self, peer: PeerId, addresses: &[Multiaddr]) -> Vec<Multiaddr> {
-        // Through this node itself there is no way to it that this node lacks.
+        // A circuit through this node offers no new path.
         let leads_there =
             |address: &Multiaddr| relay_of(address).is_some_and(|relay| relay != self.me && relay != peer);
         let usable = addresses.iter().filter(|address| relays(address) == 1 && leads_there(address));
@@ -206,7 +214,8 @@ impl Paths {
         self.circuits.get(peer).is_some_and(|circuits| !circuits.is_empty())
     }
 
-    /// Whether nobody can connect to a member, as far as is known here: who refuses a connection at its address is somebody else.
+    /// Whether the member is only known to be reachable through relays. A refusal at its address then comes from
+    /// another device.
     pub fn is_hidden(&self, peer: &PeerId) -> bool {
         self.has_circuit(peer) && !self.open.contains(peer)
     }
@@ -223,7 +232,7 @@ impl Paths {
         }
         self.connections.entry(peer).or_default().push(connection);
         if end.is_relayed() {
-            // Both ends are busy with the hole now. If they fail, the one with the lower id begins again.
+            // A hole punch is in progress. If it fails, the lower id retries first.
             let (pause, _) = PAUSE_WHILE_RELAYED;
             let pause = pause * if self.me < peer { 1 } else { 4 };
             let attempts = self.calling.entry(peer).or_insert(Attempts::after(pause, now));
@@ -244,7 +253,7 @@ impl Paths {
         }
     }
 
-    /// The connections of a peer that are known to have an end at the IP address of `address`.
+    /// The peer's connections that are known to have an end at the IP of `address`.
     pub fn ending_at(&self, peer: &PeerId, address: &Multiaddr) -> Vec<ConnectionId> {
         let ends_there = |connection: &&Connection| {
             connection.seen.iter().chain([connection.end.get_remote_address()]).any(|end| ip(end) == ip(address))
@@ -252,7 +261,7 @@ impl Paths {
         self.connections.get(peer).into_iter().flatten().filter(ends_there).map(|connection| connection.id).collect()
     }
 
-    /// A new process of a member does not know who has reached the former one.
+    /// Resets the dial-back state, because a new process does not know that it is reachable.
     pub fn restarted(&mut self, peer: &PeerId) {
         self.assured.remove(peer);
         self.trying.remove(peer);
@@ -263,7 +272,8 @@ impl Paths {
         connections.filter(|connection| connection.id == id).for_each(|connection| connection.answered = Some(now));
     }
 
-    /// A peer says where it sees this node, and where itself it listens.
+    /// Handles an identify message: `seen` is the observed address of this node, and `listens` are the peer's
+    /// addresses.
     pub fn identified(&mut self, peer: PeerId, id: ConnectionId, seen: &Multiaddr, listens: &[Multiaddr]) -> Seen {
         let circuits = self.usable(peer, listens);
         if let Some(known) = self.circuits.get_mut(&peer).filter(|_| !circuits.is_empty()) {
@@ -276,7 +286,7 @@ impl Paths {
         let (seen, _) = split_peer(seen);
         connection.seen = Some(seen.clone());
         if connection.end.is_listener() && !connection.end.is_relayed() && self.own.contains(&seen) {
-            // By its word alone no other address counts.
+            // Only own listen addresses count, so a peer cannot inject others.
             return if self.reached.insert(seen.clone()) { Seen::Reached(seen) } else { Seen::Nothing };
         }
         match connection.is_mapped() && !self.is_own(&seen) {
@@ -289,25 +299,25 @@ impl Paths {
         self.own.iter().any(|own| ip(own) == ip(seen))
     }
 
-    /// Whether it is another address of a kind on which this node listens: where it listens on IPv4 alone, its IPv6 address means no NAT.
+    /// Whether `seen` indicates a NAT: it is not a listen IP, but belongs to an IP family that this node listens on. An
+    /// IPv6 address of an IPv4-only listener does not count.
     fn is_foreign(&self, seen: &Multiaddr) -> bool {
         let is_v4 = |address: &Multiaddr| matches!(ip(address), Some(std::net::IpAddr::V4(_)));
         !self.is_own(seen) && self.own.iter().any(|own| is_v4(own) == is_v4(seen))
     }
 
-    /// A relay was asked for a place.
+    /// Records a pending reservation.
     pub fn reserving(&mut self, relay: PeerId, place: ListenerId) {
         self.places.insert(relay, place);
     }
 
-    /// A listener closed. Whether it was a place at a relay.
+    /// Handles a closed listener. Returns whether it was a reservation.
     pub fn released(&mut self, listener: ListenerId) -> bool {
         let places = self.places.len();
         self.places.retain(|_, place| *place != listener);
         self.places.len() < places
     }
 
-    /// How a connected member is reached.
     pub fn path(&self, peer: &PeerId) -> Path {
         let Some(connections) = self.connections.get(peer) else { return Path::Direct };
         if connections.iter().any(|connection| !connection.end.is_relayed()) {
@@ -320,7 +330,7 @@ impl Paths {
         Path::Relayed(address.and_then(relay_of))
     }
 
-    /// What is to be done now. A connection is wanted to those of the members that are `neighbours`.
+    /// Returns the actions that are due. Connections are wanted only to `neighbours`, a subset of `members`.
     pub fn steps(&mut self, members: &BTreeSet<PeerId>, neighbours: &BTreeSet<PeerId>, now: Instant) -> Vec<Step> {
         let mut steps = if self.announced { Vec::new() } else { self.at_relays(members, now) };
         steps.extend(members.iter().filter_map(|peer| self.back(*peer, neighbours.contains(peer), now)));
@@ -329,12 +339,13 @@ impl Paths {
         steps
     }
 
-    /// Places where this node needs them.
+    /// Makes and releases reservations.
     fn at_relays(&mut self, members: &BTreeSet<PeerId>, now: Instant) -> Vec<Step> {
         let mut steps = Vec::new();
         for (relay, place) in self.places.iter().filter(|(relay, _)| self.is_reached_by(relay)) {
             steps.push(Step::Release(*place));
-            // Streams would go on using what was there for the mapping alone, and weights travel faster over TCP.
+            // Close the connections made for NAT mapping. Streams would keep using them, and weights transfer faster
+            // over TCP.
             let (mapped, others): (Vec<_>, Vec<_>) = self.connections[relay].iter().partition(|one| one.is_mapped());
             steps.extend(mapped.iter().filter(|_| !others.is_empty()).map(|connection| Step::Close(connection.id)));
         }
@@ -349,7 +360,7 @@ impl Paths {
             if self.places.contains_key(relay) {
                 let has_mapping = self.connections[relay].iter().any(Connection::is_mapped);
                 let mapping = self.mapping.entry(*relay).or_insert(Attempts::after(Duration::ZERO, now));
-                // A NAT forgets. Before another hole is punched, it is asked again.
+                // NAT mappings expire, so refresh this one before the next hole punch.
                 if !has_mapping && (mapping.made == 0 || is_relayed) && mapping.take(PAUSE_WHILE_RELAYED, now) {
                     steps.push(Step::Map(*relay));
                 }
@@ -366,24 +377,24 @@ impl Paths {
         steps
     }
 
-    /// Whether this node has connected to a peer at an address that counts everywhere.
+    /// Whether this node has dialled the peer at a globally routable address.
     fn is_global(&self, peer: &PeerId) -> bool {
         let connections = self.connections.get(peer).into_iter().flatten();
         connections.filter(|connection| connection.reaches()).any(|direct| is_global(direct.end.get_remote_address()))
     }
 
-    /// Whether a peer has reached this node, which no NAT hides from it.
+    /// Whether the peer has dialled this node directly and sees no NAT in front of it.
     fn is_reached_by(&self, peer: &PeerId) -> bool {
         let is_own = |connection: &Connection| connection.seen.as_ref().is_some_and(|seen| self.is_own(seen));
         self.reached_by.contains(peer)
             && self.connections.get(peer).is_some_and(|all| all.iter().filter(|one| one.end.is_dialer()).all(is_own))
     }
 
-    /// Where to listen at a member that sees this node at an address that does not lead here: as this node has connected to it.
+    /// The circuit address to listen on, if `relay` sees this node behind a NAT or cannot connect to it.
     fn needed_at(&self, relay: &PeerId, now: Instant) -> Option<Multiaddr> {
         let is_closed = |connection: &&Connection| {
             let Some(seen) = &connection.seen else { return false };
-            // Others may have reached it from within its firewall.
+            // Checked per relay, because other peers may have connected from inside the firewall.
             self.is_foreign(seen) || (now >= connection.since + UNREACHED && !self.reached_by.contains(relay))
         };
         let connection =
@@ -392,8 +403,10 @@ impl Paths {
         Some(address.with(Protocol::P2p(*relay)).with(Protocol::P2pCircuit))
     }
 
-    /// Whether it is time to connect to a member that has connected to this node, and to which this node has not. A neighbour that has lost
-    /// such a connection may have forgotten it. Connections to others end when idle, and the two must not renew them in turn.
+    /// Dials back a member that has only inbound connections, when due.
+    ///
+    /// Neighbours are dialled back repeatedly, since they may forget an earlier dial-back once its connection closes.
+    /// Other members are not, or the two nodes would keep reopening each other's idle connections.
     fn back(&mut self, peer: PeerId, is_neighbour: bool, now: Instant) -> Option<Step> {
         let connections = self.connections.get(&peer)?;
         let direct = connections.iter().find(|connection| !connection.end.is_relayed())?;
@@ -403,7 +416,7 @@ impl Paths {
         (is_one_way && is_wanted && trying.take(PAUSE_BETWEEN_TRIES, now)).then_some(Step::Try { peer, attempt })
     }
 
-    /// What is to be done to get to a member.
+    /// Dials a member through relays if there is no direct connection and an attempt is due.
     fn towards(&mut self, peer: PeerId, now: Instant) -> Option<Step> {
         let connections = self.connections.get(&peer).map_or(&[][..], Vec::as_slice);
         if connections.iter().any(|connection| !connection.end.is_relayed()) {
@@ -417,7 +430,7 @@ impl Paths {
         attempts.take(pause, now).then(|| Step::Call { peer, through: self.shortest(circuits) })
     }
 
-    /// One address for each relay that this node is connected to, or else all.
+    /// One circuit per directly connected relay, or all circuits if there is no such relay.
     fn shortest(&self, circuits: &[Multiaddr]) -> Vec<Multiaddr> {
         let mut relays = BTreeSet::new();
         let is_connected = |relay: &PeerId| self.path(relay) == Path::Direct && self.connections.contains_key(relay);
@@ -428,11 +441,11 @@ impl Paths {
     }
 }
 
-/// The connections to a member that are not needed any more.
+/// Relayed connections that a direct or a newer relayed connection has superseded.
 fn surplus(connections: &[Connection]) -> Vec<ConnectionId> {
     let is_relayed = |connection: &&Connection| connection.end.is_relayed();
     let direct = connections.iter().filter(|connection| !is_relayed(connection));
-    // A direct one that has said nothing since may be why the relayed one was begun.
+    // A direct connection counts only if it answered later: its silence may be the reason for the relayed one.
     let proven = direct.filter_map(|connection| connection.answered).max();
     let answering = connections.iter().filter(|connection| connection.answered.is_some());
     let latest = answering.filter(is_relayed).map(|connection| connection.since).max();
@@ -473,12 +486,12 @@ mod tests {
         at(RELAY).with(Protocol::P2p(relay)).with(Protocol::P2pCircuit)
     }
 
-    /// What is to be done where these are all members.
+    /// The due steps, with every member a neighbour.
     fn steps<const N: usize>(paths: &mut Paths, members: [PeerId; N], now: Instant) -> Vec<Step> {
         paths.steps(&members.into(), &members.into(), now)
     }
 
-    /// A node that listens at home, and has connected to a relay, which sees it at this address.
+    /// A node on a private address, connected to a relay that observes it at `address`.
     fn seen_at(address: &str, now: Instant) -> (Paths, PeerId) {
         let relay = PeerId::random();
         let mut paths = Paths::new(PeerId::random(), false);

@@ -1,10 +1,11 @@
-//! The one task that owns the swarm: feeds the pure half with what happens, and carries out what it returns.
+//! The task that owns the swarm, runs the membership state machines and publishes the peer view.
 //!
-//! Owns: the swarm, the tables of connections and dials, the pure state, the published view of the members.
-//! Invariants: the pure half makes every decision about load, liveness and addresses; the link of a peer exists exactly
-//! while it has a connection that is not given up; there is one neighbour task per connected neighbour, which is a member that the state
-//! wants watched.
-//! Deliberately does not know: frames (streams run in tasks of their own).
+//! Invariants:
+//! - The `membership` module makes every decision about load, liveness and addresses.
+//! - A peer has a link exactly while it has a connection that has not been given up.
+//! - Each connected neighbour (a member that the state wants monitored) has one writer task.
+//!
+//! Frames never pass through this task: streams run in their own.
 
 mod dialling;
 mod ending;
@@ -47,19 +48,19 @@ use crate::transport::probe::Answered;
 use crate::transport::swarm::{Behaviour, BehaviourEvent, Listening, connection_limits};
 use crate::transport::traversal::is_relayed;
 
-/// The resolution of everything the pure half decides by time. While nothing is due, ticks follow the [`beat`] instead.
+/// Timer resolution of the state machines. While nothing is due, ticks follow the [`beat`] instead.
 const TICK: Duration = Duration::from_millis(100);
-/// What takes longer is no round trip.
+/// Longer RTT samples are discarded.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
-/// How long a former member keeps its connection.
+/// Time a removed member keeps its connections.
 const FAREWELL: Duration = Duration::from_secs(5);
 
-/// What the node wants to be true; only the latest value counts.
+/// State set through the handle. Only the latest value counts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DesiredState {
     pub members: Arc<BTreeMap<PeerId, Vec<Multiaddr>>>,
     pub status: Option<Status>,
-    /// And whether they are urgent.
+    /// The facts, and whether they are urgent.
     pub facts: Option<(Bytes, bool)>,
     pub suspects_copy: bool,
 }
@@ -81,44 +82,44 @@ pub(crate) struct Driver {
     rng: StdRng,
     /// Members as last applied, this node excluded.
     members: BTreeSet<PeerId>,
-    /// The members that a connection is kept to: those that are watched.
+    /// Members that this node monitors and keeps connected.
     neighbours: BTreeSet<PeerId>,
     /// As last applied.
     desired: DesiredState,
     connections: Connections,
-    /// Connections of others that are no members.
+    /// Inbound connections from non-members.
     strangers: Places<(PeerId, ConnectionId)>,
     /// One per connected neighbour.
     writers: HashMap<PeerId, NeighbourWriter>,
     writers_made: u64,
-    /// Leads against the streams that a member has opened: one for each of its processes.
+    /// Senders that write back on a member's inbound streams, one for each of its processes.
     reflections: HashMap<PeerId, Vec<mpsc::Sender<Message>>>,
     events: mpsc::Sender<neighbours::Event>,
     dials: Dials,
     paths: Paths,
-    /// Whether members may be reached through this node.
+    /// Whether this node may act as a relay.
     relay: bool,
     /// Former members and when to disconnect them.
     farewells: HashMap<PeerId, Instant>,
     /// With the time of the last sample.
     rtt: HashMap<PeerId, (RttFilter, Instant)>,
     heard: HashMap<PeerId, Instant>,
-    /// When a busy member was asked last, for the round trip.
+    /// Time of the last RTT request to each busy member.
     asked: HashMap<PeerId, Instant>,
     seeds: Vec<Multiaddr>,
     seeds_at: Instant,
-    /// When peers with several connections are asked next which of them still lead anywhere.
+    /// Next time to probe peers that have several connections.
     questions_at: Instant,
-    /// When the round trip to another member that is not watched may be measured.
+    /// Next time to measure the RTT to an unmonitored member.
     visit_at: Instant,
     strangers_max: u32,
-    /// The view is out of date; published at the next tick, or at once if `urgent`.
+    /// The view is out of date. It is published at the next tick, or at once if `urgent`.
     dirty: bool,
     urgent: bool,
     ticked: Instant,
-    /// There is a tick every [`TICK`] until then.
+    /// Until this time, ticks occur every [`TICK`].
     unsettled_until: Instant,
-    /// When a member's news may next be published without waiting for a tick.
+    /// Earliest time at which an update may be published without waiting for a tick.
     news_at: Instant,
 }
 
@@ -195,7 +196,7 @@ impl Driver {
         mut neighbours: mpsc::Receiver<neighbours::Event>,
         mut wanted: mpsc::Receiver<PeerId>,
     ) {
-        // Also when this future is dropped with its runtime: nothing may wait on a driver that is gone.
+        // Also fires if the runtime drops this future, so nothing waits on a dead driver.
         let _stopped = self.endpoint.stopped.clone().drop_guard();
         let mut beats = beat::subscribe();
         listening.early.into_iter().for_each(|event| self.on_swarm(event));
@@ -232,7 +233,7 @@ impl Driver {
                 break None;
             }
         };
-        // A duplicate just goes: the node is still here, in another process.
+        // A duplicate sends no goodbye, because the node lives on in the other process.
         if self.endpoint.duplicate().is_none() {
             let facts = desired.borrow().facts.clone();
             if let Some((facts, urgent)) = facts {
@@ -251,11 +252,11 @@ impl Driver {
     }
 
     fn on_doubt(&mut self, peer: PeerId) {
-        // What came in before must not end the doubt.
+        // Consume earlier frames first, so that they do not clear the doubt.
         self.take_heard(peer);
-        // Only who is watched can be doubted.
+        // The detector handles only monitored members.
         self.feed_state(state::Input::Used(peer));
-        // Each doubt of a member that is merely slow adds a connection, until the limit closes one that is in use.
+        // Each doubt about a slow member would add a connection, until the limit closed one that is in use.
         if self.connections.direct_tcp(&peer) < 2 {
             self.feed_detector(liveness::Input::Doubted(peer));
         } else {
@@ -309,7 +310,7 @@ impl Driver {
         self.urgent = true;
     }
 
-    /// What follows may change the neighbours again, so each step looks at those of the moment.
+    /// Feeding the state machines can re-enter this function, so each step rechecks `self.neighbours`.
     fn set_neighbours(&mut self, neighbours: BTreeSet<PeerId>) {
         let before = std::mem::replace(&mut self.neighbours, neighbours.clone());
         let connected = neighbours.iter().map(|peer| (*peer, self.connections.has(peer))).collect();
@@ -322,7 +323,7 @@ impl Driver {
             self.pool.forget(&peer);
             self.unlink(peer);
             if self.reflections.get(&peer).is_some_and(|streams| streams.iter().any(|stream| !stream.is_closed())) {
-                // This node is still a neighbour of its.
+                // The peer still has this node as a neighbour.
                 self.feed_state(state::Input::Linked(peer));
             }
         }
@@ -333,7 +334,7 @@ impl Driver {
         }
     }
 
-    /// A neighbour with a connection.
+    /// Starts gossiping with a connected neighbour.
     fn greet(&mut self, peer: PeerId) {
         self.feed_detector(liveness::Input::Connected(peer));
         if !self.writers.contains_key(&peer) {
@@ -405,7 +406,7 @@ impl Driver {
         self.endpoint.ensure_link(peer);
         self.dials.connected(id, peer);
         if !self.neighbours.contains(&peer) && self.state.liveness(&peer) == Liveness::Down {
-            // It is back, or this node is. Neither may have the other beside it.
+            // One of the two nodes has returned, and neither may be the other's overlay neighbour.
             self.feed_state(state::Input::Used(peer));
         }
         if self.members.contains(&peer) {
@@ -414,7 +415,7 @@ impl Driver {
         if self.neighbours.contains(&peer) {
             self.greet(peer);
         }
-        // It may have moved, and left the others behind.
+        // If the peer's address changed, its older connections are dead.
         self.ask_connections(peer);
         self.urgent = true;
     }
@@ -423,16 +424,17 @@ impl Driver {
         self.unsettle();
         self.strangers.retain(|(_, stranger)| *stranger != id);
         if is_broken && let Some(remote) = self.connections.remote(&peer, id) {
-            // A dial may hang on another of its addresses. A process that ends may close its listener last.
+            // Probe the port directly, since a dial may hang on another address. Repeat, because an exiting process may
+            // close its listener last.
             [TICK, 2 * TICK, 4 * TICK].into_iter().for_each(|pause| self.knock(peer, remote, pause));
         }
         self.paths.closed(&peer, id);
         let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
         if !self.connections.remove(&peer, id) {
             if is_broken && was_tcp && !self.connections.has_tcp(&peer) {
-                // What came in before must not end the doubt at the next tick.
+                // Consume earlier frames first, so that they do not clear the doubt at the next tick.
                 self.take_heard(peer);
-                // When a process dies, TCP says so at once, and QUIC says nothing.
+                // TCP reports a dead process at once, but the remaining QUIC connection does not.
                 self.feed_detector(liveness::Input::Doubted(peer));
             }
             return;
@@ -491,7 +493,7 @@ impl Driver {
         let protocols = info.protocols.iter().map(AsRef::<str>::as_ref);
         lock(&self.endpoint.identified).received(peer, &info.agent_version, protocols, Instant::now());
         self.urgent |= self.members.contains(&peer);
-        // Through a relay one sees where the relay is.
+        // A relayed connection's remote address is that of the relay.
         let remote = if is_relayed(remote) { &Multiaddr::empty() } else { remote };
         if self.book.identified(peer, &info.listen_addrs, remote) {
             self.feed_detector(liveness::Input::AddressLearned(peer));
@@ -502,13 +504,13 @@ impl Driver {
         self.on_seen(peer, id, info);
     }
 
-    /// Ends everything that waits on a stream of `peer`, and drops its idle streams.
+    /// Fails all pending stream operations with `peer` and drops its idle streams.
     fn cut_link(&self, peer: &PeerId) {
         self.endpoint.cut_link(peer);
         self.pool.forget(peer);
     }
 
-    /// Gives up every connection to `peer`; what waits on it fails now, not when the transport notices.
+    /// Disconnects `peer`. Pending operations fail now instead of when the transport notices.
     fn cut(&mut self, peer: PeerId) {
         self.cut_link(&peer);
         self.unlink(peer);
@@ -535,9 +537,9 @@ impl Driver {
             neighbours::Event::Unlinked { peer, writer } if is_current(self, &peer, writer) => {
                 self.feed_state(state::Input::Unlinked(peer));
             }
-            // Of a writer that was replaced meanwhile.
+            // From a writer that has since been replaced.
             neighbours::Event::Linked { .. } | neighbours::Event::Unlinked { .. } => {}
-            // Of a member that was removed meanwhile.
+            // From a member that has since been removed.
             neighbours::Event::Opened { peer, .. } if !self.endpoint.is_member(&peer) => {}
             neighbours::Event::Opened { peer, reflections } => {
                 let streams = self.reflections.entry(peer).or_default();
@@ -547,19 +549,19 @@ impl Driver {
                     self.feed_state(state::Input::Linked(peer));
                 }
             }
-            // It was stopped meanwhile, or this process was: that is no way to it.
+            // One of the processes was paused, so this is not a valid RTT sample.
             neighbours::Event::Answered { peer, took } if took > ROUND_TRIP_MAX => self.on_heard(peer),
             neighbours::Event::Answered { peer, took } => self.on_round_trip(peer, took),
             neighbours::Event::Message { peer, message } => self.feed_state(state::Input::Received(peer, message)),
         }
     }
 
-    /// Sends against every stream that a member has opened. Returns whether there is one.
+    /// Writes `message` back on each of the member's inbound streams. Returns whether there are any.
     fn reflect(&mut self, to: &PeerId, message: &Message) -> bool {
         let Some(streams) = self.reflections.get_mut(to) else { return false };
         streams.retain(|stream| !stream.is_closed());
         for stream in &*streams {
-            // One that is full needs no more.
+            // Dropped if the queue is full.
             let _ = stream.try_send(message.clone());
         }
         !streams.is_empty()
@@ -583,7 +585,7 @@ impl Driver {
                     self.paths.restarted(&peer);
                     self.detector.restarted(peer, Instant::now());
                     self.ask_connections(peer);
-                    // It can be reached again, so that nothing waits for the next attempt.
+                    // The peer is reachable again, so redial without waiting for the backoff.
                     self.feed_detector(liveness::Input::AddressLearned(peer));
                 }
                 state::Output::Alternates(peer) => {
@@ -609,7 +611,7 @@ impl Driver {
     }
 
     fn feed_detector_at(&mut self, input: liveness::Input, at: Instant) {
-        // A dial may fail on the spot, which is news for the detector again.
+        // A dial can fail immediately, which is another input for the detector.
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             for output in self.detector.handle(input, at, &mut self.rng) {
@@ -620,7 +622,7 @@ impl Driver {
                             writer.send(Message::Ask);
                         }
                         self.ask_connections(peer);
-                        // Over TCP the end of a process would have been reported.
+                        // A TCP connection would already have reported a dead process.
                         if let Some(remote) =
                             self.connections.latest(&peer).filter(|_| !self.connections.has_tcp(&peer))
                         {
@@ -642,7 +644,7 @@ impl Driver {
         }
     }
 
-    /// Replaces the view. Heartbeats alone wake its watchers only if `must_notify`.
+    /// Publishes a new peer view. If only `last_heard` changed, watchers are woken only with `must_notify`.
     fn publish(&mut self, must_notify: bool) {
         self.dirty = false;
         self.urgent = false;

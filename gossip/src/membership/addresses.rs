@@ -1,13 +1,11 @@
-//! The addresses at which members may be found.
+//! The address book: each peer's registered addresses, and those learned from identify, mDNS and dials.
 //!
-//! Owns: per peer, the addresses that the mesh gave and those learned from identify, mDNS and connections.
-//! Invariants: everything is bounded; no address carries a `/p2p` part; an address that leads back to this machine is
-//! learned only of a peer that runs on this machine.
-//! Deliberately does not know: which peers are connected, or when to dial.
+//! Learned addresses are bounded, and no address has a `/p2p` part. The book does not know which peers are connected or
+//! when to dial.
 //!
-//! The last invariant matters because every machine has 127.0.0.1, and all machines with containers share the same bridge
-//! addresses: learned of a peer elsewhere, such an address leads back to this node or to a neighbour. A mesh on one
-//! machine, on the other hand, has nothing but loopback.
+//! An address of this machine is learned only for a peer that runs on this machine. Every host has 127.0.0.1, and
+//! container hosts share the same bridge addresses, so for a remote peer such an address would reach the wrong node. A
+//! single-machine mesh, however, may have nothing but loopback.
 
 mod ranking;
 
@@ -20,20 +18,21 @@ use libp2p::{Multiaddr, PeerId};
 pub use ranking::rank_addresses;
 pub(crate) use ranking::rank_circuits;
 
-/// Most learned addresses of one peer; the one that was confirmed longest ago makes room.
+/// Maximum number of learned addresses per peer. The least recently confirmed is evicted.
 pub(crate) const LEARNED_MAX: usize = 16;
-/// Most strangers whose addresses are remembered, in case they become members.
+/// Maximum number of non-members whose addresses are kept, in case they join.
 const STRANGERS_MAX: usize = 256;
-/// Tries in a row for which TCP is dialled alone: two refusals are a verdict, and a process that is just ending may break one off instead.
+/// Number of consecutive TCP-only dials. Two refusals mark a peer down, and an exiting process may reset one attempt
+/// instead of refusing it.
 const TCP_ALONE: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
     members: BTreeMap<PeerId, Entry>,
     strangers: BTreeMap<PeerId, Entry>,
-    /// Strangers by age, oldest first.
+    /// Non-members, oldest first.
     order: VecDeque<PeerId>,
-    /// IP addresses of this machine that it listens on.
+    /// Local IP addresses that this node listens on.
     own: BTreeSet<IpAddr>,
 }
 
@@ -44,9 +43,9 @@ struct Entry {
     learned: VecDeque<Multiaddr>,
     /// The last address that a dial succeeded at. Addresses that the peer merely claims do not evict it.
     proven: Option<Multiaddr>,
-    /// Where it said last that it listens.
+    /// The listen addresses that the peer reported last.
     listens: Vec<Multiaddr>,
-    /// Where this node has reached it last over TCP.
+    /// The last TCP address that a dial succeeded at.
     reached: Option<SocketAddr>,
 }
 
@@ -73,7 +72,7 @@ impl Entry {
     }
 }
 
-/// The IP address at the head of a multiaddress, if it is written as one.
+/// The leading IP address of a multiaddress. `None` for a host name.
 pub(crate) fn ip(address: &Multiaddr) -> Option<IpAddr> {
     match address.iter().next()? {
         Protocol::Ip4(ip) => Some(ip.into()),
@@ -82,16 +81,16 @@ pub(crate) fn ip(address: &Multiaddr) -> Option<IpAddr> {
     }
 }
 
-/// Whether an address counts on one network alone, without saying on which: nobody can connect to it.
+/// Whether the address is IPv6 link-local. It cannot be dialled, because it has no scope id.
 pub fn is_of_one_link(address: &Multiaddr) -> bool {
     matches!(ip(address), Some(IpAddr::V6(ip)) if ip.is_unicast_link_local())
 }
 
-/// Whether an address counts everywhere, as far as it shows.
+/// Whether the address looks globally routable. Host names are assumed to be.
 pub fn is_global(address: &Multiaddr) -> bool {
     match ip(address) {
         Some(IpAddr::V4(ip)) => {
-            // Providers put many homes behind one address by 100.64.0.0/10.
+            // 100.64.0.0/10 is carrier-grade NAT.
             let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
             !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared)
         }
@@ -115,17 +114,17 @@ pub(crate) fn split_peer(address: &Multiaddr) -> (Multiaddr, Option<PeerId>) {
 }
 
 impl AddressBook {
-    /// An address this node listens on. Returns whether its IP address is new.
+    /// Adds a listen address of this node. Returns whether its IP is new.
     pub fn add_own(&mut self, address: &Multiaddr) -> bool {
         ip(address).is_some_and(|ip| self.own.insert(ip))
     }
 
-    /// This machine has lost an address, which a member may get next.
+    /// Removes a local IP address, which may be reassigned to a member.
     pub fn remove_own(&mut self, address: &Multiaddr) {
         self.own.retain(|own| Some(*own) != ip(address));
     }
 
-    /// Replaces the members and the addresses that the mesh gives for them. Returns the members with a new address.
+    /// Replaces the members and their registered addresses. Returns the members that have a new address.
     pub fn set_members(&mut self, members: &BTreeMap<PeerId, Vec<Multiaddr>>) -> Vec<PeerId> {
         let mut before = std::mem::take(&mut self.members);
         let mut news = Vec::new();
@@ -145,7 +144,7 @@ impl AddressBook {
         news
     }
 
-    /// An address that was proven by an outgoing connection. Returns whether it was unknown.
+    /// Records an address at which a dial succeeded. Returns whether it was unknown.
     pub fn confirm(&mut self, peer: PeerId, address: &Multiaddr) -> bool {
         let Some(address) = stripped(peer, address) else { return false };
         let entry = self.entry(peer);
@@ -156,14 +155,14 @@ impl AddressBook {
         entry.learn(address)
     }
 
-    /// The addresses that a connected peer says it listens on; `remote` is the far end of its connection. Returns whether
-    /// any was unknown.
+    /// Learns the listen addresses that a peer reported over a connection from `remote`. Returns whether any was
+    /// unknown.
     pub fn identified(&mut self, peer: PeerId, listens: &[Multiaddr], remote: &Multiaddr) -> bool {
         let neighbour = ip(remote).is_some_and(|ip| self.is_here(ip));
         self.learn_all(peer, listens, neighbour, ip(remote))
     }
 
-    /// Forgets the addresses that a peer named before and does not name any more. Returns them: it has moved.
+    /// Forgets and returns the addresses that the peer used to report but no longer does.
     pub fn retract(&mut self, peer: PeerId, listens: &[Multiaddr]) -> Vec<Multiaddr> {
         let direct = listens.iter().filter(|address| !is_of_one_link(address));
         let direct: Vec<_> = direct.filter_map(|address| stripped(peer, address)).collect();
@@ -179,10 +178,9 @@ impl AddressBook {
         gone
     }
 
-    /// The addresses that a peer announces on the local network. Returns whether any was unknown.
+    /// Learns the addresses in an mDNS announcement. Returns whether any was unknown.
     pub fn announced(&mut self, peer: PeerId, addresses: &[Multiaddr]) -> bool {
-        // An announcement does not say where it comes from. The peer is on this machine if every address that could lead
-        // elsewhere leads here.
+        // An announcement has no source address. Treat the peer as local if all its non-loopback addresses are ours.
         let mut elsewhere = addresses.iter().filter_map(ip).filter(|ip| !ip.is_loopback()).peekable();
         let neighbour = elsewhere.peek().is_some() && elsewhere.all(|ip| self.own.contains(&ip));
         self.learn_all(peer, addresses, neighbour, None)
@@ -213,20 +211,21 @@ impl AddressBook {
         }
     }
 
-    /// Every address of `peer`, the most recently proven first.
+    /// Every address of `peer`, the most recently confirmed first.
     pub fn of(&self, peer: &PeerId) -> Vec<Multiaddr> {
         self.members.get(peer).or_else(|| self.strangers.get(peer)).map(Entry::addresses).unwrap_or_default()
     }
 
-    /// The TCP port of a member at the far end of one of its connections, if this node has found it open. A firewall may refuse any
-    /// other while the member lives.
+    /// The member's TCP address at the IP of `remote`, if a dial has succeeded there. A refusal at any other port may
+    /// come from a firewall.
     pub fn open_port(&self, peer: &PeerId, remote: &Multiaddr) -> Option<SocketAddr> {
         self.members.get(peer)?.reached.filter(|port| Some(port.ip()) == ip(remote))
     }
 
-    /// The addresses worth dialling at the `attempt`-th try since the last connection. Most tries go to TCP alone where there is any:
-    /// over TCP the kernel of the other machine reports at once that a process is gone, whereas a transport over UDP waits for
-    /// a timeout. And weights travel faster over TCP, so a peer that was away for a while is not to come back without it.
+    /// The addresses to dial at the given attempt since the last connection.
+    ///
+    /// Most attempts use only TCP, if available. TCP reports a dead process at once, whereas QUIC has to time out.
+    /// Weights also transfer faster over TCP, so a returning peer should not end up with QUIC alone.
     pub fn to_dial(&self, peer: &PeerId, attempt: u32) -> Vec<Multiaddr> {
         let mut addresses = self.of(peer);
         if attempt % (TCP_ALONE + 1) < TCP_ALONE && addresses.iter().any(is_tcp) {

@@ -1,7 +1,8 @@
-//! What peers report about their software in identify messages.
+//! Stores the software version and protocols that peers report in identify messages.
 //!
-//! Identify works across releases, so this is known even for a member whose gossip protocol differs. Entries are bounded in size. A
-//! member's entry outlives its connections; a stranger's is kept only while it is connected, in case it becomes a member.
+//! Identify works across releases, so this is known even for a member whose gossip protocol differs. Entries are
+//! bounded in size. A member's entry outlives its connections; a non-member's is kept only while it is connected, in
+//! case it joins.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};

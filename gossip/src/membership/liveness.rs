@@ -1,16 +1,21 @@
-//! A failure detector that is quick about dead members and patient with slow ones.
+//! The failure detector: tracks the [`Liveness`] of monitored members and schedules redials.
 //!
-//! Owns: per watched member its [`Liveness`], when it was last heard, and when to dial it next.
-//! Invariants: anything heard from a connected member makes it up; nothing waits on a connection of a member that is down
-//! (`Close` comes with the verdict); two dials are never closer together than the backoff, less one beat.
-//! Deliberately does not know: addresses, sockets, gossip. `now` and the generator are arguments.
+//! It weighs two kinds of evidence:
+//! - A refused connection is strong, since no process is listening. A lost connection followed by two refusals marks a
+//!   member down within 250 ms. QUIC does not report a killed process, so TCP refusals count as soon as a heartbeat is
+//!   late.
+//! - Silence is weak, since a node on shared cores can stall. It takes seconds to make a member suspect and then down,
+//!   and time during which this process was paused does not count.
 //!
-//! Two kinds of evidence weigh differently. A refused connection is decisive: no process listens on that machine, so a lost
-//! connection followed by two refusals is death, within a quarter of a second. Silence is weak, because a node that
-//! computes on shared cores can be mute for a while: it takes seconds to become suspicion and then the verdict, and time in
-//! which this process itself did not run does not count. A member whose pulse is late is asked, again and again, so that lost messages
-//! do not make it suspect. A member that is suspect, or that somebody doubts, is dialled anew
-//! beside its old connection. A transport over UDP does not report a killed process, so refusals over TCP count as soon as a pulse is late.
+//! A member whose heartbeat is late is probed repeatedly, so that message loss does not make it suspect. A suspect or
+//! doubted member is redialled while its old connection stays open.
+//!
+//! Invariants:
+//! - Any traffic from a connected member marks it up, unless it has just left or keeps rejecting this node.
+//! - Marking a connected member down also emits `Close`, so nothing waits on its connections.
+//! - Scheduled redials are at least the backoff apart, less one beat.
+//!
+//! The detector knows nothing about addresses, sockets or gossip.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,46 +23,46 @@ use std::time::{Duration, Instant};
 use libp2p::PeerId;
 use rand::Rng;
 
-/// What the mesh may expect of a member.
-///
-/// The graver one is the greater.
+/// A member's state in the failure detector, ordered by severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
-    /// Heard a moment ago.
+    /// Heard from recently.
     #[default]
     Up,
-    /// Silent, or without a connection: may be slow, may be gone.
+    /// Silent or disconnected. It may be slow or dead.
     Suspect,
-    /// Gone, or in another mesh. Requests to it fail at once until it is heard again.
+    /// Dead, or in another mesh. Requests to it fail at once until it is heard from again.
     Down,
 }
 
 impl Liveness {
-    /// From its number in messages.
+    /// Decodes the wire representation.
     pub(crate) fn from_bits(bits: u8) -> Option<Liveness> {
         [Liveness::Up, Liveness::Suspect, Liveness::Down].into_iter().find(|liveness| *liveness as u8 == bits)
     }
 }
 
-/// When silence and refusals become verdicts.
+/// Timeouts and limits of the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// Silence after which a member is asked for a word; above the time between two pulses. Default 1.15 s.
+    /// Silence after which a member is probed; above the heartbeat interval. Default 1.15 s.
     pub ask_after: Duration,
     /// Silence after which a member is suspect; above `ask_after`. Default 1.9 s.
     pub suspect_after: Duration,
-    /// Silence after which a member is down; above `suspect_after`. So is one that takes this node for a stranger for half as long again: a new
-    /// member needs a moment to be known. Default 4 s: a process that was stopped for 2 s may seem silent for 3.
+    /// Silence after which a member is down; above `suspect_after`. Default 4 s, because a process paused for 2 s may
+    /// appear silent for 3 s.
+    ///
+    /// A member that rejects this node as a non-member is down after 1.5 times as long, since a new member takes a
+    /// moment to become known.
     pub down_after: Duration,
-    /// Refused connections in a row after which a suspect member is down. Default 2: one could fall between
-    /// the two listens of a restart.
+    /// Consecutive refused connections after which a suspect member is down. Default 2, because a single one could hit
+    /// the gap during a restart.
     pub refusals_down: u32,
-    /// Pause before the second dial; doubled with each further one. Default 100 ms.
+    /// Initial redial backoff, doubled with each attempt. Default 100 ms.
     pub redial_first: Duration,
-    /// Longest pause between dials. Default 5 s.
+    /// Maximum redial backoff. Default 5 s.
     pub redial_max: Duration,
-    /// When two ticks are further apart than this, this process was not running, and the time between is not
-    /// counted as silence. Default 1 s.
+    /// A longer gap between two ticks means that this process was paused, and does not count as silence. Default 1 s.
     pub unwatched_after: Duration,
 }
 
@@ -77,30 +82,29 @@ impl Default for Thresholds {
 
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The members to watch, and no others: the neighbours, and whether each has a connection.
+    /// Replaces the set of monitored members. The value is whether each is connected.
     Neighbours(BTreeMap<PeerId, bool>),
-    /// Any byte that only this member can have sent.
+    /// Authenticated traffic arrived from the member.
     Heard(PeerId),
     /// A connection was established, by either side.
     Connected(PeerId),
     /// The last connection closed.
     ConnectionLost(PeerId),
-    /// A dial failed. `refused`: a machine answered that no process, or another peer, listens there.
+    /// A dial failed. `refused` means that the port is closed or another peer listens there.
     DialFailed {
         peer: PeerId,
         refused: bool,
     },
-    /// The machine to which a connection led says that its ports are closed.
+    /// The host at the remote end of a connection refused a port probe.
     Refused(PeerId),
-    /// It answers, but takes this node for a stranger.
+    /// The member responds but rejects this node as a non-member.
     Excluded(PeerId),
-    /// It takes this node for a member.
+    /// The member accepts this node as a member.
     Admitted(PeerId),
-    /// Somebody misses a word of it sooner than this detector does.
+    /// Another component suspects the member before this detector does.
     Doubted(PeerId),
-    /// A new address of it is known.
     AddressLearned(PeerId),
-    /// It said that it is ending.
+    /// The member announced its shutdown.
     Left(PeerId),
     Tick,
 }
@@ -112,15 +116,15 @@ pub enum Output {
         peer: PeerId,
         attempt: u32,
     },
-    /// Ask it for a word.
+    /// Probe the member for a reply.
     Ask(PeerId),
     /// Close every connection to it.
     Close(PeerId),
     Changed(PeerId, Liveness),
 }
 
-/// A process outlives its farewell by up to a second, and a dial that was under way may still reach it. For this long, only
-/// a new process counts as the member's return.
+/// Time after a goodbye during which only a new process counts as the member's return. A process outlives its goodbye
+/// by up to a second, and a pending dial may still reach it.
 const ENDING_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
@@ -128,11 +132,11 @@ struct Watched {
     liveness: Liveness,
     connected: bool,
     heard: Instant,
-    /// Doubted since it was heard last.
+    /// Doubted since it was last heard from.
     doubted: bool,
-    /// Since when it has taken this node for a stranger.
+    /// When it began rejecting this node as a non-member.
     excluded: Option<Instant>,
-    /// When it said farewell, unless it has been up since.
+    /// Time of its goodbye, unless it has been up since.
     left: Option<Instant>,
     refusals: u32,
     attempt: u32,
@@ -153,7 +157,7 @@ impl Detector {
         Detector { thresholds, watched: BTreeMap::new(), ticked: now, out: Vec::new() }
     }
 
-    /// `None` for a peer that is not watched.
+    /// `None` for a peer that is not monitored.
     pub fn liveness(&self, peer: &PeerId) -> Option<Liveness> {
         self.watched.get(peer).map(|watched| watched.liveness)
     }
@@ -208,7 +212,7 @@ impl Detector {
         }
     }
 
-    /// Notes that a new process of `peer` was heard of. The next call of [`Self::handle`] returns what follows from that.
+    /// Records that `peer` has restarted. The next call of [`Self::handle`] returns the resulting outputs.
     pub(crate) fn restarted(&mut self, peer: PeerId, now: Instant) {
         if self.watched.get_mut(&peer).and_then(|watched| watched.left.take()).is_some() {
             self.heard(peer, now);
@@ -221,7 +225,7 @@ impl Detector {
             if self.watched.contains_key(&peer) {
                 continue;
             }
-            // Suspect, not down: it was not dialled yet, and its silence counts from here.
+            // Starts as suspect, not down: it has not been dialled yet, and its silence counts from now.
             let watched = Watched {
                 liveness: Liveness::Suspect,
                 connected: false,
@@ -267,7 +271,7 @@ impl Detector {
         }
     }
 
-    /// Whether the member has taken this node for a stranger for so long that it must be in another mesh.
+    /// Whether the member has rejected this node for so long that it must be in another mesh.
     fn is_excluded(&self, peer: PeerId, now: Instant) -> bool {
         let since = self.watched.get(&peer).and_then(|watched| watched.excluded);
         since.is_some_and(|since| now.saturating_duration_since(since) >= self.thresholds.down_after * 3 / 2)
@@ -313,7 +317,7 @@ impl Detector {
             return;
         };
         if !watched.connected || watched.liveness == Liveness::Suspect {
-            // A dial of the old addresses may be under way and may take long to fail. This one does not wait for it.
+            // Do not wait for a pending dial of the old addresses, which may take long to fail.
             watched.dialing = false;
             self.dial_afresh(peer);
         }
@@ -394,7 +398,7 @@ impl Detector {
         self.out.push(Output::Changed(peer, liveness));
     }
 
-    /// Looks for the peer at once, with a clean record of attempts.
+    /// Resets the backoff and dials at once.
     fn dial_afresh(&mut self, peer: PeerId) {
         let Some(watched) = self.watched.get_mut(&peer) else {
             return;
@@ -423,8 +427,7 @@ impl Detector {
         }
     }
 
-    /// The pause doubles with each attempt up to the cap. It varies by a quarter, so that nodes that lost the same peer do
-    /// not dial it in step.
+    /// Capped exponential backoff with ±25 % jitter, so that nodes that lost the same peer do not redial in lockstep.
     fn backoff(&self, peer: PeerId, rng: &mut impl Rng) -> Duration {
         let attempt = self.watched[&peer].attempt.saturating_sub(1).min(16);
         let pause = self.thresholds.redial_first.saturating_mul(1 << attempt);

@@ -1,4 +1,4 @@
-//! The detector, input by input, with explicit time.
+//! Tests of the failure detector in virtual time.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -16,7 +16,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Watches one member which nobody has looked for yet.
+    /// Monitors one member that has not connected yet.
     fn new() -> Bench {
         let now = Instant::now();
         let peer = PeerId::random();
@@ -37,7 +37,7 @@ impl Bench {
         self.detector.handle(input, self.now, &mut self.rng)
     }
 
-    /// Ticks every 100 ms for `time`, and returns what came of it, questions aside.
+    /// Ticks every 100 ms for `time`, and returns the outputs other than probes.
     fn pass(&mut self, time: Duration) -> Vec<Output> {
         self.pass_asking(time).into_iter().filter(|output| !matches!(output, Output::Ask(_))).collect()
     }
@@ -113,12 +113,12 @@ fn a_failed_dial_that_nobody_refused_is_no_verdict() {
 fn a_slow_node_is_not_a_dead_one() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
-    // A word every 3 s is slow: suspicion comes and goes, death never does.
+    // With a message every 3 s, the member becomes suspect but never down.
     for _ in 0..5 {
         let outputs = bench.pass(3000 * MS);
         assert_eq!(outputs, [Output::Changed(peer, Suspect), bench.dial(0)]);
         assert_eq!(bench.feed(Input::Heard(peer)), [Output::Changed(peer, Up)]);
-        // The dial beside the living connection comes to nothing, and means nothing.
+        // A failed redial is ignored once the member has been heard from.
         assert_eq!(bench.refused(), []);
     }
 }
@@ -145,7 +145,7 @@ fn a_late_member_is_asked_before_it_is_suspected() {
 
 #[test]
 fn refusals_beside_a_silent_connection_are_death_too() {
-    // A killed process behind a UDP transport: the connection looks alive, its listener is gone.
+    // A killed process over QUIC: the connection looks alive, but the listener is gone.
     let mut bench = Bench::connected();
     let peer = bench.peer;
     bench.pass(1900 * MS);
@@ -163,7 +163,7 @@ fn a_member_that_somebody_doubts_is_looked_for_at_once() {
     assert_eq!(bench.refused(), []);
     assert_eq!(bench.pass(200 * MS), [bench.dial(1)]);
     assert_eq!(bench.refused(), [Output::Close(peer), Output::Changed(peer, Down)]);
-    // It was only slow.
+    // The member was only slow.
     let mut bench = Bench::connected();
     bench.feed(Input::Doubted(bench.peer));
     bench.refused();

@@ -1,8 +1,6 @@
-//! Round-trip time and throughput of a link, from its real traffic.
+//! Estimates a link's round-trip time and throughput from its traffic.
 //!
-//! Owns: the running figures for round-trip time and throughput of one neighbour.
-//! Invariant: figures are finite and positive, and recent samples outweigh old ones.
-//! Deliberately does not know: clocks and streams; durations are arguments.
+//! Estimates are finite and positive, and recent samples outweigh old ones. Callers do the timing.
 
 use std::time::Duration;
 
@@ -12,23 +10,22 @@ const RTT_WEIGHT: f64 = 0.2;
 const OUTLIER: u32 = 2;
 /// A smaller difference is scheduling noise, and not worth waking both nodes for another sample.
 const NOISE: Duration = Duration::from_micros(500);
-/// How much of the past remains with each new transfer.
+/// Decay factor applied to earlier transfers with each new one.
 const TRANSFER_KEPT: f64 = 0.8;
-/// Smallest payload whose transfer tells throughput; the time of a smaller one is mostly latency.
+/// Smallest payload that counts as a throughput sample. Smaller ones are dominated by latency.
 pub(crate) const TRANSFER_BYTES_MIN: usize = 64 * 1024;
 
-/// Round-trip times of one neighbour. The smoothed figure rises while bulk data shares the connection and the least one does
-/// not, so both are kept.
+/// Round-trip times to one peer. Bulk traffic on the connection raises the mean but not the minimum, so both are kept.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rtt {
     /// Exponentially weighted mean.
     pub smoothed: Duration,
-    /// Least ever measured.
+    /// Minimum of all samples.
     pub least: Duration,
 }
 
 impl Rtt {
-    /// The figures after one more `sample`.
+    /// Adds `sample` to the estimate.
     pub(crate) fn after(before: Option<Rtt>, sample: Duration) -> Rtt {
         let Some(before) = before else {
             return Rtt { smoothed: sample, least: sample };
@@ -68,14 +65,14 @@ impl RttFilter {
 
     /// Whether another sample should be taken soon.
     pub fn is_unconfirmed(&self) -> bool {
-        // A sample that equals the mean is all that the mean rests on.
+        // A sample equal to the mean is the mean's only evidence.
         let mean = self.rtt.smoothed;
         self.unconfirmed.is_some_and(|sample| sample == mean || sample.abs_diff(mean) > NOISE)
     }
 }
 
-/// Bytes over seconds of recent transfers, decayed alike. A burst that had waited in a buffer seems to take no time at all:
-/// it counts for its bytes, but cannot inflate the rate for long.
+/// The ratio of exponentially decayed bytes and seconds. A buffered burst appears to take no time, but cannot inflate
+/// the rate for long.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Throughput {
     bytes: f64,

@@ -1,9 +1,7 @@
-//! What nodes say to one another on the gossip protocol, and its bytes.
+//! Gossip messages and their little-endian wire encoding.
 //!
-//! Owns: [`Advert`], [`Stamp`], [`Part`], [`Message`] and their fixed little-endian encoding.
-//! Invariant: decoding is total (any bytes give a message or an error, never a panic), allocates no more than
-//! the input justifies, and accepts exactly what encoding produces.
-//! Deliberately does not know: which adverts are worth keeping or sending (`state` decides).
+//! Decoding never panics, allocates only in proportion to its input, and accepts exactly what encoding produces. The
+//! `state` module decides which adverts to keep or send.
 //!
 //! ```text
 //! message := kind u8, body                     1 delta, 2 digest, 3 wanted, 4 bye, 5 pulse, 6 news, 7 ask, 8 answer
@@ -27,13 +25,12 @@ use super::news::{NEWS_BYTES, News};
 use super::process::{Incarnation, Process, SIGNATURE_BYTES, Sighting};
 use super::status::Status;
 
-/// Largest opaque facts of one node, in bytes. All nodes must agree on it, so it is not configurable.
+/// Maximum size of a node's facts (opaque metadata). All nodes must agree on it, so it is not configurable.
 pub const FACTS_BYTES_MAX: usize = 64 * 1024;
-/// Most entries of one digest.
 pub const DIGEST_ENTRIES_MAX: usize = 2048;
-/// Adverts are packed into one delta until it has grown past this.
+/// A delta is split once it exceeds this size.
 pub const DELTA_BYTES_SOFT_MAX: usize = 96 * 1024;
-/// Bytes of a digest entry with an ed25519 peer id.
+/// Size of a digest entry with an ed25519 peer id.
 pub const DIGEST_ENTRY_BYTES: usize = 1 + 38 + 5 * 8 + 1;
 /// Upper bound of every message this module encodes.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
@@ -46,30 +43,31 @@ const HAS_FACTS: u8 = 2;
 const HAS_SIGHTING: u8 = 4;
 const LIVENESS_SHIFT: u8 = 3;
 
-/// A value with the count of its changes within one incarnation; counts start at 1.
+/// A value and its version within one incarnation. Versions start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Versioned<T> {
     pub version: u64,
-    /// How long ago its origin said it.
+    /// Time since the origin published the value.
     pub age_ms: u32,
     pub value: T,
 }
 
-/// What a node says about itself, or the part of it that the receiver lacks.
+/// A node's record, or the part of it that the receiver lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advert {
     pub origin: PeerId,
-    /// A restart outranks what went before.
+    /// A higher incarnation supersedes the whole record.
     pub incarnation: Incarnation,
-    /// The word of the origin's process about another one that it had to outrank.
+    /// The origin's signed statement that it superseded another process with its identity.
     pub sighting: Option<Sighting>,
-    /// What those that watch it say; belongs to the status that comes with it, or to version 0 where none does.
+    /// The verdict of the origin's monitors. It applies to the accompanying status version, or to version 0 if there is
+    /// none.
     pub liveness: Liveness,
     pub status: Option<Versioned<Status>>,
     pub facts: Option<Versioned<Bytes>>,
 }
 
-/// How much a node knows of one origin; version 0 is "nothing".
+/// The versions of one record. Version 0 means absent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     pub incarnation: Incarnation,
@@ -79,13 +77,13 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// What orders the words about a member's load and liveness.
+    /// The key that orders status and liveness updates.
     pub fn load(&self) -> (u64, Liveness) {
         (self.status, self.liveness)
     }
 }
 
-/// A share of the members: those whose tag ends in the lowest `depth` bits of `index`. Depth 0 is all of them.
+/// A hash bucket of members: those whose tag matches `index` in the lowest `depth` bits. Depth 0 covers all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     /// At most 8.
@@ -103,30 +101,29 @@ impl Part {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// News, to be merged.
+    /// Records to merge.
     Delta(Vec<Advert>),
-    /// Everything the sender knows of a part of the members, by stamp. The receiver answers with what is newer and asks for what it
-    /// lacks.
+    /// The sender's stamps for a bucket. The receiver replies with newer records and requests those it lacks.
     Digest(Part, Vec<(PeerId, Stamp)>),
-    /// What the sender knows of just these origins. The receiver answers with what is newer.
+    /// The sender's stamps for specific members. The receiver replies with newer records.
     Wanted(Vec<(PeerId, Stamp)>),
-    /// The sender's process is ending.
+    /// The sender's process is shutting down.
     Bye {
         incarnation: Incarnation,
     },
-    /// The sender lives, and what it knows of a part of the members adds up to this number.
+    /// A heartbeat, with a checksum of the sender's records in one bucket.
     Pulse {
         part: Part,
         summary: u32,
     },
-    /// Loads of members that the receiver knows.
+    /// Compact status updates for members that the receiver already knows.
     News(Vec<News>),
-    /// To be answered at once.
+    /// A probe, to be answered at once.
     Ask,
     Answer,
 }
 
-/// Why bytes are not a message.
+/// Why a message could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("gossip message ends {missing} bytes early")]
@@ -192,7 +189,7 @@ impl Message {
         let message = match get(&mut bytes, 1, Buf::get_u8)? {
             1 => {
                 let count = get(&mut bytes, 2, Buf::get_u16_le)?;
-                // The vector grows with the adverts that are there: a count alone must not reserve memory.
+                // Not preallocated: an untrusted count must not reserve memory.
                 let mut adverts = Vec::new();
                 for _ in 0..count {
                     adverts.push(get_advert(&mut bytes)?);
@@ -224,7 +221,7 @@ impl Message {
     }
 }
 
-/// Bytes `advert` takes in a delta.
+/// Encoded size of `advert` within a delta.
 pub fn advert_bytes(advert: &Advert) -> usize {
     let facts = advert.facts.as_ref().map_or(0, |facts| 16 + facts.value.len());
     let status = if advert.status.is_some() { 14 } else { 0 };
@@ -287,7 +284,7 @@ fn put_entries(out: &mut BytesMut, entries: &[(PeerId, Stamp)]) {
     }
 }
 
-/// Reads `size` bytes with `read`, or says how many are missing.
+/// Reads `size` bytes with `read`, or fails with the number missing.
 fn get<T>(bytes: &mut Bytes, size: usize, read: impl FnOnce(&mut Bytes) -> T) -> Result<T, DecodeError> {
     match size.checked_sub(bytes.remaining()) {
         None | Some(0) => Ok(read(bytes)),
@@ -299,7 +296,7 @@ fn get_peer(bytes: &mut Bytes) -> Result<PeerId, DecodeError> {
     let length = usize::from(get(bytes, 1, Buf::get_u8)?);
     let raw = get(bytes, length, |bytes| bytes.split_to(length))?;
     let peer = PeerId::from_bytes(&raw).map_err(|_| DecodeError::Peer)?;
-    // A multihash can spell the same id in more than one way; only the canonical one is accepted.
+    // A multihash has several encodings of the same id. Only the canonical one is accepted.
     if peer.to_bytes() == raw[..] { Ok(peer) } else { Err(DecodeError::Peer) }
 }
 

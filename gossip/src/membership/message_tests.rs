@@ -1,4 +1,4 @@
-//! Every message survives its encoding, and no bytes do harm.
+//! Round-trip and malformed-input tests of the message encoding.
 
 use proptest::prelude::*;
 
@@ -106,7 +106,7 @@ proptest! {
         bytes[at] = to;
         let _ = Message::decode(bytes.clone().into());
         bytes.truncate(at);
-        // News ends where the message does.
+        // `News` has no count, so a truncated one can still be valid.
         let shorter = Message::decode(bytes.into());
         prop_assert!(matches!(shorter, Err(_) | Ok(Message::News(_))));
     }

@@ -1,23 +1,23 @@
-//! The pure half: what is known of the members, and what follows from it.
+//! Membership state machines: gossip, failure detection and the address book.
 //!
-//! | module | idea |
+//! | module | contents |
 //! |---|---|
-//! | [`state`] | what this node says, hears, passes on and repairs |
-//! | [`overlay`] | which members are neighbours |
-//! | [`liveness`] | the failure detector, for the neighbours |
-//! | [`record`] | what is known of one member, and how it is merged |
-//! | [`addresses`] | where members may be found |
-//! | [`process`] | the processes of one node, and the proof that two of them live |
-//! | [`status`] | 16 bits of load, and when they are worth a message |
-//! | [`message`] | what nodes say to one another, and its bytes |
-//! | [`news`] | the load of one member in eleven bytes |
-//! | [`hash`] | short marks for what both sides know |
+//! | [`state`] | the gossip protocol: publishing, forwarding and anti-entropy |
+//! | [`overlay`] | neighbour selection |
+//! | [`liveness`] | the failure detector |
+//! | [`record`] | one member's record and its merge rules |
+//! | [`addresses`] | the address book |
+//! | [`process`] | incarnations, and proof that two processes share an identity |
+//! | [`status`] | the 16-bit load status and when to send it |
+//! | [`message`] | messages and their encoding |
+//! | [`news`] | the compact 11-byte status update |
+//! | [`hash`] | short hashes used in messages |
 //! | [`measure`] | round-trip time and throughput |
-//! | `identified` | what peers report about their software |
-//! | [`view`] | a member as the rest of the node sees it |
+//! | `identified` | software versions that peers report |
+//! | [`view`] | the peer view published to the rest of the node |
 //!
-//! Invariant: nothing here does I/O, reads a clock or draws a random number. `now` and the generator are arguments, effects
-//! are returned as values.
+//! Nothing here does I/O, reads a clock or owns an RNG. `now` and the RNG are arguments, and effects are returned as
+//! values.
 
 pub mod addresses;
 pub mod hash;

@@ -1,7 +1,7 @@
-//! The load of one member in eleven bytes: what most messages between members consist of.
+//! The compact 11-byte status update that makes up most gossip traffic.
 //!
-//! Owns [`News`] and its encoding. It names the member and its process by short marks, which only those understand who know both already;
-//! everybody else learns of them by anti-entropy. All numbers are little-endian.
+//! It identifies the member and its process by short hashes, so only nodes that already know both can apply it. The
+//! others catch up through anti-entropy. All numbers are little-endian.
 //!
 //! ```text
 //!  byte 0   1   2   3 │  4   5  │  6   7  │   8    │   9     │ 10
@@ -9,9 +9,9 @@
 //! ```
 //!
 //! - The *tag* is the last four bytes of the member's peer id.
-//! - *Process* is the low half of a hash of the incarnation, *version* that of the version of the status.
-//! - *Compute* and *memory* are the headroom, 255 for all of it.
-//! - *Liveness* is 0 for up, 1 for suspect, 2 for down. *Age* counts eighths of a second; 63 stands for all that is older.
+//! - *Process* is the low 16 bits of the incarnation's hash, and *version* the low 16 bits of the status version.
+//! - *Compute* and *memory* are the headroom; 255 means entirely free.
+//! - *Liveness* is 0 for up, 1 for suspect, 2 for down. *Age* is in eighths of a second and saturates at 63.
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ use bytes::{Buf, BufMut};
 use super::liveness::Liveness;
 use super::status::Status;
 
-/// Bytes of one.
+/// Encoded size of one [`News`].
 pub const NEWS_BYTES: usize = 11;
 const AGE_STEP_MS: u128 = 125;
 const AGE_MAX: u8 = 63;
 
-/// What a member says of its load, or what those that watch it say of it.
+/// A member's status, together with its liveness as reported by its monitors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct News {
     pub member: u32,
@@ -47,7 +47,7 @@ impl News {
         u32::from(self.age) * AGE_STEP_MS as u32
     }
 
-    /// The version that is meant by someone who knows this one: the nearest whose low half is the same.
+    /// Reconstructs the full version: the one nearest to `known` with the same low 16 bits.
     pub fn version_after(&self, known: u64) -> u64 {
         let ahead = self.version.wrapping_sub(known as u16).cast_signed();
         known.saturating_add_signed(ahead.into())
@@ -61,7 +61,7 @@ impl News {
         out.put_u8(self.liveness as u8 | self.age << 2);
     }
 
-    /// Reads [`NEWS_BYTES`]; `None` if they name no liveness.
+    /// Reads [`NEWS_BYTES`] bytes. `None` if the liveness bits are invalid.
     pub fn get(bytes: &mut impl Buf) -> Option<News> {
         let (member, process, version) = (bytes.get_u32_le(), bytes.get_u16_le(), bytes.get_u16_le());
         let (status, last) = (Status::from_bits(bytes.get_u16_le()), bytes.get_u8());

@@ -1,12 +1,12 @@
-//! Which members are this node's neighbours: those that it keeps a connection to, watches, and exchanges news with.
+//! Selects this node's neighbours: the members that it stays connected to, monitors and gossips with.
 //!
-//! Owns [`Overlay`]. In a small mesh everybody is everybody's neighbour. In a larger one the members stand in two rings, each in an order of its
-//! own that follows from their ids alone, and a node's neighbours are those beside it. Two such rings together are an expander: news reaches
-//! 512 members in at most twelve steps, and most members would have to fail at once to cut off one of the others (Law and Siu, "Distributed
-//! construction of random expander networks"; Rapid watches its members in the same way).
+//! A small mesh is fully connected. In a larger one the members form two rings, each ordered by a different hash of
+//! their ids, and a node's neighbours are adjacent to it in a ring. Two such rings form an expander: an update reaches
+//! 512 members in at most twelve hops, and most members would have to fail at once to isolate another (Law and Siu,
+//! "Distributed construction of random expander networks"; Rapid monitors its members in the same way).
 //!
-//! Invariants: who knows the same members and takes the same ones for gone finds the same edges, so nobody negotiates them; a node has
-//! four living neighbours, however large the mesh is. Deliberately does not know: connections, or how a death is noticed.
+//! Nodes that agree on the members and on which are down compute the same edges, so no negotiation is needed. A node
+//! has about four live neighbours at any mesh size. Connections and failure detection are handled elsewhere.
 
 use std::collections::BTreeSet;
 
@@ -14,18 +14,18 @@ use libp2p::PeerId;
 
 use super::hash::{mix, tag};
 
-/// Members up to which each is a neighbour of all others. Then every pair has a connection, whose round trip is known before experts are
-/// placed, and each sees with its own eyes who is there.
+/// Largest mesh that is fully connected. Up to this size, every pair's RTT is known before experts are placed, and
+/// every node monitors all others directly.
 pub const FULL_MAX: usize = 16;
-/// Rings of a larger mesh.
+/// Number of rings in a larger mesh.
 const RINGS: u64 = 2;
 
-/// What a node takes another one for when it looks for neighbours.
+/// A member's presumed state, for neighbour selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stance {
-    /// It is there, or nothing speaks against it.
+    /// Alive, or not known to be otherwise.
     There,
-    /// Others say that it is there, but this node could not reach it.
+    /// Reported alive by others, but unreachable from this node.
     Doubtful,
     Gone,
 }
@@ -34,12 +34,12 @@ pub enum Stance {
 #[derive(Debug, Default)]
 pub struct Overlay {
     members: BTreeSet<PeerId>,
-    /// The others in the order in which they follow this node; empty in a small mesh.
+    /// Per ring, the other members in order, starting after this node. Empty in a small mesh.
     rings: Vec<Vec<PeerId>>,
 }
 
 impl Overlay {
-    /// The overlay of `me` and these others.
+    /// `members` must not include `me`.
     pub fn new(me: PeerId, members: BTreeSet<PeerId>) -> Overlay {
         let place = |ring: u64, peer: &PeerId| mix(mix(u64::from(tag(peer))) ^ ring);
         let ring = |ring: u64| {
@@ -52,13 +52,15 @@ impl Overlay {
         Overlay { members, rings }
     }
 
-    /// Whether each member is a neighbour of all others.
+    /// Whether the mesh is fully connected.
     pub fn is_full(&self) -> bool {
         self.rings.is_empty()
     }
 
-    /// The neighbours: on each side in each ring the next one that is there. Where the next one is not, it is a neighbour too, so that
-    /// somebody finds it when it comes back, or when a cut link is mended. So is the first doubtful one on the way.
+    /// The nearest live member in each direction of each ring.
+    ///
+    /// The adjacent member is included even if it is down, so that its return or a healed partition is noticed. So is
+    /// the first doubtful member on the way.
     pub fn neighbours(&self, stance: impl Fn(&PeerId) -> Stance) -> BTreeSet<PeerId> {
         if self.is_full() {
             return self.members.clone();
@@ -108,7 +110,7 @@ mod tests {
         all.difference(dead).map(|me| (*me, of(me))).collect()
     }
 
-    /// How many steps the farthest members are from the first one; nothing if some cannot be reached.
+    /// Maximum number of hops from the first member. `None` if the graph is disconnected.
     fn depth(edges: &BTreeMap<PeerId, BTreeSet<PeerId>>) -> Option<usize> {
         let mut reached: BTreeSet<PeerId> = edges.keys().take(1).copied().collect();
         for steps in 0..edges.len() {

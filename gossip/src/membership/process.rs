@@ -1,11 +1,11 @@
-//! The processes of one node, and the word of one that it has heard of another.
+//! Orders the processes that share a node's identity, and proves that two of them are alive.
 //!
-//! A data folder that was copied or restored while the original runs gives two live processes one identity. Owns the order of
-//! such processes ([`Process`]), the order of what they say ([`Incarnation`]), and the proof that two of them live
-//! ([`Sighting`]). Invariants: every start has a nonce of its own, so no two processes are equal, whatever their clocks say;
-//! only who holds the node's key can sign a sighting, and only a process that was alive after another had started can name
-//! that one's nonce.
-//! Deliberately does not know: who has to be told (`state` does), or how a process ends.
+//! Copying or restoring a data folder while the original runs gives two live processes one identity. [`Process`] orders
+//! the processes, [`Incarnation`] orders their records, and [`Sighting`] is the proof.
+//!
+//! Every start draws a nonce, so no two processes are equal whatever their clocks say. Only a holder of the node's key
+//! can sign a sighting, and it can name another process's nonce only if it was alive after that process started. The
+//! `state` module distributes sightings and acts on them.
 
 use libp2p::identity::PublicKey;
 
@@ -14,20 +14,19 @@ use crate::identity::Identity;
 
 pub const SIGNATURE_BYTES: usize = 64;
 
-/// One process of a node. The earlier one by the clock is the lesser, and of two of the same millisecond that with the lesser
-/// nonce.
+/// One run of a node, ordered by start time and then by nonce.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process {
-    /// When it started, in milliseconds since the Unix epoch, by its own clock.
+    /// Start time in Unix milliseconds, by its own clock.
     pub started_ms: u64,
-    /// Drawn at its start.
+    /// Random, drawn at start.
     pub nonce: u64,
 }
 
-/// Which of two records of one node is the newer: the greater.
+/// Orders the records of one node: the greater one is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
-    /// The start of its process, or one more than a record that it had to outrank.
+    /// The process's start time, or one more than the rank of a record that it had to supersede.
     pub rank: u64,
     /// The process that wrote the record.
     pub process: Process,
@@ -38,18 +37,18 @@ impl Incarnation {
         Incarnation { rank: process.started_ms, process }
     }
 
-    /// A number that is another for another incarnation.
+    /// A hash of the incarnation.
     pub fn mark(self) -> u64 {
         digest(&[self.rank, self.process.started_ms, self.process.nonce])
     }
 
-    /// The first incarnation of `process` that is newer than this one. Nothing is newer than the end of the range.
+    /// The lowest-ranked incarnation of `process` that outranks this one. `None` if the rank would overflow.
     pub fn outranked_by(self, process: Process) -> Option<Incarnation> {
         Some(Incarnation { rank: self.rank.checked_add(1)?, process })
     }
 }
 
-/// The word of a process that it has heard of another one of its node, signed with the node's key.
+/// A process's signed statement that it has seen another process with the same identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sighting {
     pub of: Process,
@@ -57,19 +56,19 @@ pub struct Sighting {
 }
 
 impl Sighting {
-    /// The word of process `by` about process `of`.
+    /// Signs that process `by` has seen process `of`.
     pub fn sign(identity: &Identity, by: Process, of: Process) -> Sighting {
         let signature = identity.keypair().sign(&signed(by, of)).expect("ed25519 signs anything");
         Sighting { of, signature: signature.try_into().expect("an ed25519 signature has 64 bytes") }
     }
 
-    /// Whether process `by` of the node with this key gave it.
+    /// Verifies that process `by` of the node with this key signed the sighting.
     pub fn is_of(&self, key: &PublicKey, by: Process) -> bool {
         key.verify(&signed(by, self.of), &self.signature)
     }
 }
 
-/// The bytes that are signed. Transports sign with the same key, under prefixes of their own.
+/// The signed bytes. The prefix separates them from transport signatures, which use the same key.
 fn signed(by: Process, of: Process) -> Vec<u8> {
     let numbers = [by.started_ms, by.nonce, of.started_ms, of.nonce];
     let mut bytes = b"coel: this process has heard of that one\0".to_vec();

@@ -1,4 +1,4 @@
-//! Histories of several processes of one node: its neighbours between them, messages late, lost, doubled and in any order.
+//! Simulates several processes with one identity, with delayed, lost, duplicated and reordered messages.
 
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
 use rand::SeedableRng;
@@ -14,7 +14,6 @@ const TICK: Duration = Duration::from_millis(100);
 /// The node whose data folder was copied.
 const NODE: u8 = 1;
 
-/// A process with its state.
 struct Actor {
     peer: PeerId,
     process: Process,
@@ -25,7 +24,7 @@ struct Actor {
     duplicate_of: Option<Process>,
 }
 
-/// The neighbours come first, all linked with one another, and then the processes of [`NODE`].
+/// `actors` holds the fully linked neighbours first, then the processes of [`NODE`].
 struct World {
     actors: Vec<Actor>,
     node: PeerId,
@@ -33,7 +32,7 @@ struct World {
     under_way: Vec<(usize, PeerId, Message)>,
     rng: StdRng,
     now: Instant,
-    /// Of messages, the share that is lost, and of the others the shares that wait for the next tick and that come twice.
+    /// Probability that a message is lost. `late` is that of a delay until the next tick, and also that of a duplicate.
     lost: f64,
     late: f64,
     alternated: usize,
@@ -61,7 +60,7 @@ impl World {
         world
     }
 
-    /// Starts a process that reaches these members.
+    /// Starts a process that is linked to these members.
     fn start(&mut self, seed: u8, process: Process, linked: BTreeSet<PeerId>) -> usize {
         let state = State::new(identity(seed), process, Policy::default(), self.now);
         let peer = peer(seed);
@@ -84,7 +83,7 @@ impl World {
         let from = self.actors[at].peer;
         for output in self.actors[at].state.handle(input, self.now, &mut self.rng) {
             let (to, message, reached) = match output {
-                // A member takes its processes for one, and reaches any of them.
+                // The sender cannot tell the processes apart, so a random one receives the message.
                 Output::Send { to, message } => {
                     let reached = self.processes(from, to).into_iter().choose(&mut self.rng);
                     (to, message, reached.into_iter().collect::<Vec<_>>())
@@ -109,7 +108,7 @@ impl World {
         }
     }
 
-    /// Carries messages in any order, and what follows from them, until those that are left wait for the next tick.
+    /// Delivers messages in random order until only delayed ones are left.
     fn carry(&mut self) {
         let mut waiting = Vec::new();
         while !self.under_way.is_empty() {
@@ -146,7 +145,7 @@ impl World {
         self.carry();
     }
 
-    /// The neighbours remember this process of the node, which has ended.
+    /// Gives the neighbours a record from a dead process of the node.
     fn remember(&mut self, dead: Process) {
         let neighbours = (0..self.actors.len()).filter(|&at| self.actors[at].peer != self.node).collect::<Vec<_>>();
         for at in neighbours {
@@ -164,7 +163,7 @@ impl World {
     }
 }
 
-/// A start within a few milliseconds of others, the neighbours that it reaches (a bit each), and the pause before the next.
+/// Process starts as (start time in ms, nonce, bitmask of linked neighbours, ms until the next start).
 fn starts() -> impl Strategy<Value = Vec<(u64, u64, u8, u64)>> {
     proptest::collection::vec((10..14_u64, any::<u64>(), 1..8_u8, 0..3000_u64), 1..4)
 }
@@ -198,7 +197,7 @@ proptest! {
             prop_assert_eq!(actor.duplicate_of.is_none(), actor.process == earliest, "{:?}", actor.process);
             prop_assert!(actor.duplicate_of.is_none_or(|by| started.contains(&by) && by < actor.process));
         }
-        // And the one that goes on is the one that the mesh knows.
+        // The mesh's record is that of the surviving process.
         let known = world.first_neighbour().record(&peer(NODE)).expect("known").incarnation.process;
         prop_assert_eq!(known, earliest);
     }
@@ -218,7 +217,7 @@ fn a_copy_hears_of_the_original_from_the_first_neighbour_and_before_it_is_confir
         assert_eq!((ended(original), ended(copy)), (copy_ms < 10, copy_ms >= 10), "by the clocks, then by the nonces");
         assert!(!world.actors[copy].confirmed);
         assert_eq!(world.alternated, usize::from(copy_ms >= 10), "the neighbour hears the original again");
-        // Another one right after it, so that the original has just outranked one.
+        // Start another copy right after the original has outranked the first.
         let everyone = world.members.clone();
         let another = world.start(NODE, process(30), everyone);
         world.run(GRACE + TICK);

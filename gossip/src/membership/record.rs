@@ -1,8 +1,9 @@
-//! What is known of one member, and which of two such words is the newer.
+//! One member's gossip record and its merge rules.
 //!
-//! Owns [`Record`]. Its parts are merged each for itself: the greater incarnation wins, then the greater version. The word of those that watch a
-//! member ([`Record::liveness`]) belongs to a version of its status, or to version 0 before there is one. At one version the graver word wins, so
-//! only the member itself can prove that it lives, by a new version. Invariant: a record never goes back to an older stamp, in whatever order news comes.
+//! The higher incarnation wins, and within it status and facts are merged separately by version. [`Record::liveness`]
+//! applies to a status version, or to version 0 before there is one. At equal versions the more severe liveness wins,
+//! so only the member itself can refute a suspicion, by publishing a new version. A record's stamp never decreases, in
+//! whatever order updates arrive.
 
 use std::time::{Duration, Instant};
 
@@ -15,34 +16,34 @@ use super::message::{Advert, Stamp, Versioned};
 use super::process::{Incarnation, Sighting};
 use super::status::Status;
 
-/// A value that a member has said of itself.
+/// A value published by a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Said<T> {
-    /// Counts its changes within one incarnation, from 1.
+    /// Starts at 1 in each incarnation.
     pub version: u64,
-    /// When the member said it, by this node's clock.
+    /// Publication time, by this node's clock.
     pub at: Instant,
     pub value: T,
 }
 
-/// What is known of one member.
+/// The gossiped state of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub incarnation: Incarnation,
     pub sighting: Option<Sighting>,
     pub status: Option<Said<Status>>,
-    /// What those that watch it say. They say it only in a mesh where not everybody does.
+    /// The verdict of its monitors. Gossiped only in a mesh that is not fully connected.
     pub liveness: Liveness,
     pub facts: Option<Said<Bytes>>,
 }
 
-/// What a merge has changed.
+/// The effect of a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     Nothing,
-    /// Its load, or whether it is there.
+    /// Only the status or liveness changed.
     Load,
-    /// More than that.
+    /// The incarnation or the facts changed.
     More,
 }
 
@@ -68,7 +69,7 @@ impl Record {
         }
     }
 
-    /// All that is known, as it is told to others.
+    /// The whole record as an advert.
     pub fn advert(&self, origin: PeerId, now: Instant) -> Advert {
         Advert {
             origin,
@@ -80,7 +81,7 @@ impl Record {
         }
     }
 
-    /// The part of this record that a node lacks whose stamp of it is `known`.
+    /// The part of this record that is newer than `known`.
     pub fn newer_than(&self, origin: PeerId, known: Stamp, now: Instant) -> Option<Advert> {
         let (own, restarted) = (self.stamp(), self.incarnation > known.incarnation);
         let known = if restarted { Stamp::default() } else { known };
@@ -98,7 +99,7 @@ impl Record {
         })
     }
 
-    /// Takes over what is newer in `advert`.
+    /// Merges the newer parts of `advert`.
     pub fn merge(&mut self, advert: Advert, now: Instant) -> Change {
         let mut change = Change::Nothing;
         if advert.incarnation < self.incarnation {
@@ -123,7 +124,7 @@ impl Record {
         change
     }
 
-    /// A number that is another for another stamp.
+    /// A hash of the origin and the stamp.
     pub fn mark(&self, origin: &PeerId) -> u32 {
         let Stamp { incarnation, status, liveness, facts } = self.stamp();
         digest(&[tag(origin).into(), incarnation.mark(), status, liveness as u64, facts]) as u32

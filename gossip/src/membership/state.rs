@@ -1,17 +1,19 @@
-//! The gossip protocol as a state machine: what this node says, what it knows of the others, and what it sends.
+//! The gossip protocol as a state machine over this node's record and one record per member.
 //!
-//! Owns: one record per member, merged by (incarnation, version), and this node's own record.
-//! Invariants: only records of members are kept; a record never goes back to an older stamp; only this node raises the
-//! versions of its own record; of several live processes of this node that hear of one another, all but the earliest end.
-//! Deliberately does not know: connections, how a neighbour's death is noticed, time sources or randomness. `now` is an argument, effects are
-//! returned.
+//! - **Updates** are pushed at once to every linked neighbour. In a small mesh that is every member; in a larger one,
+//!   nodes forward updates that are new to them.
+//! - **Heartbeats** ([`Message::Pulse`]) are sent every second, with a checksum of one bucket of records. A receiver
+//!   whose checksum differs replies with a digest, at a bounded rate, and the two exchange what either lacks. This
+//!   repairs missed pushes, and an idle mesh of any size costs a few bytes a second per link.
+//! - **Liveness** is observed directly in a small mesh. In a larger one, a member's neighbours monitor it and gossip
+//!   their verdict (see `watching`). A member refutes a suspicion by publishing a new status version.
 //!
-//! - **News** goes to every linked member at once. In a small mesh that is everybody; in a larger one those who did not know it pass it on.
-//! - **Pulses** say every second that this node lives, and sum up what it knows of a part of the members. Who knows something else about
-//!   them answers with a digest, at a bounded rate, and the two exchange what either lacks. So a mesh in which nothing happens carries a
-//!   few bytes a second on each link, however many members it has, and what a push has missed is found.
-//! - **Who is there** each node sees for itself in a small mesh. In a larger one the neighbours of a member watch it, and their word is news like
-//!   its load (`watching`). A member that hears of its own suspicion refutes it by a new version of its status.
+//! Invariants:
+//! - Only members' records are kept, and their stamps never decrease.
+//! - Only this node raises the versions of its own record.
+//! - If several live processes with this identity learn of each other, all but the earliest stop.
+//!
+//! Connections and failure detection are handled elsewhere.
 
 mod copies;
 mod repair;
@@ -39,21 +41,22 @@ use super::record::{Change, Record, Said};
 use super::status::{self, Policy, Publisher, Status};
 use crate::identity::Identity;
 
-/// In a large mesh all hear of everybody's facts, so each changes its own less often, unless they are urgent: by this for each member.
+/// In a large mesh, facts reach every member, so the minimum interval between non-urgent changes is this times the
+/// number of members.
 const FACTS_GAP_PER_MEMBER: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 pub enum Input {
     SetStatus(Status),
-    /// And whether they are urgent: those of few members may be.
+    /// The facts, and whether they are urgent. Only a few members should send urgent facts.
     SetFacts(Bytes, bool),
     SetMembers(BTreeSet<PeerId>),
-    /// Messages to this peer are carried from now on.
+    /// Messages to this peer can now be delivered.
     Linked(PeerId),
     Unlinked(PeerId),
-    /// This node has something to do with a member, apart from gossip.
+    /// This node has non-gossip traffic with the member.
     Used(PeerId),
-    /// What this node itself sees of a member that it watches.
+    /// The local failure detector's verdict on a monitored member.
     Noticed(PeerId, Liveness),
     Received(PeerId, Message),
     Tick,
@@ -65,24 +68,24 @@ pub enum Output {
         to: PeerId,
         message: Message,
     },
-    /// Whom to keep a connection to, and to watch.
+    /// The members to monitor and keep connected.
     Neighbours(BTreeSet<PeerId>),
     /// The record of this member changed.
     Changed(PeerId),
-    /// This member runs in another process than before: connections to the former one are dead.
+    /// The member has a new process, so connections to the old one are dead.
     Restarted(PeerId),
-    /// This member itself said that it is leaving.
+    /// The member announced its shutdown.
     Left(PeerId),
-    /// To be carried by every stream that this member has opened: each of its processes has one of its own.
+    /// Write back on every stream that the member has opened, which reaches each of its processes.
     Reflect {
         to: PeerId,
         message: Message,
     },
-    /// Two processes of this member were heard in turn.
+    /// The member's record alternates between two processes.
     Alternates(PeerId),
-    /// Members were asked, and no earlier process of this node was heard of.
+    /// The duplicate check found no earlier process with this identity.
     Confirmed,
-    /// An earlier process of this node is alive: this one has to end.
+    /// An earlier process with this identity is alive, so this one must stop.
     Duplicate(Process),
 }
 
@@ -94,13 +97,13 @@ pub struct State {
     inquiry: Inquiry,
     /// The data folder of this process is probably a copy.
     is_suspect: bool,
-    /// When a record of this node's was last outranked.
+    /// When this process last outranked a record of its node.
     outranked: Option<Instant>,
-    /// A record of this node's that is to be outranked once that may be done again.
+    /// A record to outrank once the rate limit allows.
     to_outrank: Option<Incarnation>,
     publisher: Publisher,
     policy: Policy,
-    /// Facts that wait for the gap, and when they were set.
+    /// Facts held back by the rate limit, and when they were set.
     next_facts: Option<(Bytes, Instant)>,
     has_urgent_facts: bool,
     facts_sent: Option<Instant>,
@@ -109,27 +112,27 @@ pub struct State {
     tags: BTreeMap<u32, Vec<PeerId>>,
     overlay: Overlay,
     watch: Watch,
-    /// Members that messages are carried to.
+    /// Members that messages can be delivered to.
     linked: BTreeSet<PeerId>,
     records: BTreeMap<PeerId, Record>,
-    /// Of members that have restarted since this process started.
+    /// Process history of the members that have restarted since this process started.
     processes: BTreeMap<PeerId, Processes>,
     pulse_at: Instant,
-    /// Counts the pulses, so that one part after the other is summed up.
+    /// Heartbeat counter, used to cycle through the buckets.
     pulses: u8,
-    /// When this node may send a digest of a part again, and one of everything.
+    /// Earliest times for the next digest of one bucket, and of all members.
     compare_at: [Instant; 2],
     out: Vec<Output>,
 }
 
-/// Whether `theirs` tells of anything that `ours` does not.
+/// Whether any part of `theirs` is newer than `ours`.
 fn is_ahead(theirs: Stamp, ours: Stamp) -> bool {
     theirs.incarnation > ours.incarnation
         || theirs.incarnation == ours.incarnation && (theirs.load() > ours.load() || theirs.facts > ours.facts)
 }
 
 impl State {
-    /// The state of `process`, whose nonce no other process has.
+    /// `process` must have a unique nonce.
     pub fn new(identity: Identity, process: Process, policy: Policy, now: Instant) -> State {
         State {
             me: identity.peer_id(),
@@ -162,12 +165,12 @@ impl State {
         self.records.get(peer)
     }
 
-    /// What this process says when it ends.
+    /// The goodbye message to send at shutdown.
     pub fn farewell(&self) -> Message {
         Message::Bye { incarnation: self.own.incarnation }
     }
 
-    /// Its final advert, with the facts that were still waiting for their gap, and then its farewell.
+    /// The final advert, including facts held back by the rate limit, followed by the goodbye.
     pub(crate) fn last_messages(&mut self, now: Instant) -> [Message; 2] {
         self.facts_sent = None;
         self.publish_facts(now);
@@ -207,7 +210,7 @@ impl State {
         std::mem::take(&mut self.out)
     }
 
-    /// When an [`Input::Tick`] is needed next for anything that others wait for.
+    /// When the next time-critical [`Input::Tick`] is due.
     pub(crate) fn due(&self, now: Instant) -> Instant {
         let is_waiting = self.next_facts.is_some()
             || self.publisher.is_waiting(now)
@@ -216,7 +219,7 @@ impl State {
         if is_waiting { now } else { self.watch.due(now).map_or(self.pulse_at, |at| at.min(self.pulse_at)) }
     }
 
-    /// Makes the next pulse due now if it would be due `within` this time.
+    /// Makes the next heartbeat due now if it would be due `within` this time.
     pub(crate) fn advance_pulse(&mut self, within: Duration, now: Instant) {
         if self.pulse_at <= now + within {
             self.pulse_at = now;
@@ -229,7 +232,7 @@ impl State {
         }
     }
 
-    /// A new version of this node's status, for everybody.
+    /// Publishes a new version of this node's status.
     fn say(&mut self, value: Status, now: Instant) {
         let version = self.own.stamp().status + 1;
         self.own.status = Some(Said { version, at: now, value });
@@ -244,7 +247,8 @@ impl State {
         }
     }
 
-    /// Facts are bulky, so they keep a gap too. Those that are replaced within it are never said.
+    /// Publishes pending facts, subject to a rate limit because they are large. Facts replaced in the meantime are
+    /// never sent.
     fn publish_facts(&mut self, now: Instant) {
         let crowd = if self.overlay.is_full() || self.has_urgent_facts { 0 } else { self.members.len() as u32 };
         let gap = self.policy.gap.max(FACTS_GAP_PER_MEMBER * crowd);
@@ -276,7 +280,7 @@ impl State {
         }
         let overlay = Overlay::new(self.me, members.clone());
         if self.overlay.is_full() && !overlay.is_full() {
-            // So far each member has seen for itself who is gone. From now on records say it.
+            // The mesh is no longer fully connected, so move the local verdicts into the gossiped records.
             for peer in self.watch.down() {
                 self.records.entry(*peer).or_default().liveness = Liveness::Down;
             }
@@ -331,17 +335,18 @@ impl State {
                 self.send_delta(from, news);
             }
             Message::Bye { incarnation } => {
-                // A late farewell of an earlier process must not take down the present one.
+                // A delayed goodbye from an earlier process must not take down the current one.
                 if self.records.get(&from).is_none_or(|record| record.incarnation <= incarnation) {
                     self.out.push(Output::Left(from));
                 }
             }
-            // Whoever carries messages answers it.
+            // Handled by the stream tasks.
             Message::Ask | Message::Answer => {}
         }
     }
 
-    /// News of a member that this node knows is as good as an advert. Other news means nothing here; a pulse will show what is missing.
+    /// Merges a compact update like an advert. Updates for an unknown member or process are ignored, and anti-entropy
+    /// repairs them.
     fn hear(&mut self, news: News, from: PeerId, now: Instant) -> Option<Word> {
         let record = |peer: &PeerId| if *peer == self.me { Some(&self.own) } else { self.records.get(peer) };
         let named = self.tags.get(&news.member).into_iter().flatten();
@@ -349,7 +354,7 @@ impl State {
         let (origin, record) = named.find(|(_, record)| record.incarnation.mark() as u16 == news.process)?;
         let version = news.version_after(record.stamp().status);
         if version == 0 {
-            return None; // of a status that this node does not know
+            return None; // not a valid status version
         }
         let status = Versioned { version, age_ms: news.age_ms(), value: news.status };
         let (incarnation, liveness) = (record.incarnation, news.liveness);
@@ -357,7 +362,7 @@ impl State {
         self.merge(advert, from, now)
     }
 
-    /// Returns what is to be passed on.
+    /// Merges an advert and returns the update to forward, if any.
     fn merge(&mut self, advert: Advert, from: PeerId, now: Instant) -> Option<Word> {
         let origin = advert.origin;
         if origin == self.me {

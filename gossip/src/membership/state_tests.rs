@@ -1,4 +1,4 @@
-//! Merge rules by example, and anti-entropy in a simulated mesh with explicit time and a seeded generator.
+//! Tests of the merge rules, and of anti-entropy in a simulated mesh.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -17,12 +17,11 @@ pub(super) fn peer(seed: u8) -> PeerId {
     identity(seed).peer_id()
 }
 
-/// The process that started then; its nonce is 1.
+/// A process with nonce 1.
 pub(super) fn process(started_ms: u64) -> Process {
     Process { started_ms, nonce: 1 }
 }
 
-/// The first incarnation of the process that started then.
 pub(super) fn started(started_ms: u64) -> Incarnation {
     Incarnation::first(process(started_ms))
 }
@@ -39,7 +38,7 @@ pub(super) fn advert(origin: PeerId, started_ms: u64, status: Option<Versioned<S
     Advert { origin, incarnation: started(started_ms), sighting: None, liveness: Liveness::Up, status, facts: None }
 }
 
-/// A node `me` whose members are `others`, all of them linked, its greetings thrown away.
+/// A node that is linked to all other members, with its initial outputs discarded.
 struct Node {
     state: State,
     rng: StdRng,
@@ -100,7 +99,7 @@ fn facts_travel_when_they_change_and_keep_the_gap() {
     assert_eq!(node.handle(Input::SetFacts("one".into(), false)), []);
     assert_eq!(node.handle(Input::SetFacts("two".into(), false)), []);
     assert_eq!(node.handle(Input::SetFacts("three".into(), false)), []);
-    // What was replaced within the gap is never said, to nobody.
+    // Facts that were replaced while rate-limited are never sent.
     let known = vec![(me, Stamp { incarnation: started(10), facts: 1, ..Stamp::default() })];
     assert_eq!(node.handle(Input::Received(a, Message::Digest(Part::default(), known))), []);
     node.now += Policy::default().gap;
@@ -126,7 +125,7 @@ fn newer_wins_and_older_is_ignored() {
     assert_eq!(node.hears(a, vec![advert(a, 4, versioned(9, status(90)))]), []);
     let known = node.state.record(&a).and_then(|record| record.status.clone()).expect("heard");
     assert_eq!((known.version, known.value), (2, status(20)));
-    // A restart begins counting at 1 again, and forgets what the process before had said.
+    // A restart resets the versions and discards the previous process's values.
     let restarted = [Output::Changed(a), reflection(a, advert(a, 6, None)), Output::Restarted(a)];
     assert_eq!(node.hears(a, vec![advert(a, 6, None)]), restarted);
     assert_eq!(node.state.record(&a), Some(&Record { incarnation: started(6), ..Record::default() }));
@@ -151,7 +150,7 @@ fn a_digest_is_answered_with_the_newer_and_asks_for_the_missing() {
     node.hears(b, vec![advert(b, 5, versioned(3, status(30)))]);
     node.hears(c, vec![advert(c, 5, versioned(1, status(40)))]);
     let stamp = |started_ms, status| Stamp { incarnation: started(started_ms), status, ..Stamp::default() };
-    // `a` knows us, lacks news of b, and is ahead on c.
+    // `a` is current on us, behind on `b`, and ahead on `c`.
     let digest = vec![(me, stamp(10, 1)), (b, stamp(5, 2)), (c, stamp(5, 2))];
     assert_eq!(
         node.handle(Input::Received(a, Message::Digest(Part::default(), digest))),
@@ -193,7 +192,7 @@ fn a_node_whose_clock_went_back_jumps_ahead_of_what_the_mesh_remembers() {
     let sighting = Some(Sighting::sign(&identity(1), process(10), process(50)));
     let ahead = Advert { incarnation, sighting, ..advert(me, 10, None) };
     assert_eq!(sent, [delta(a, vec![ahead.clone()])]);
-    // An echo of what it says now changes nothing, and neither does a stamp that cannot be outranked.
+    // An echo of the current record changes nothing, nor does a stamp that cannot be outranked.
     node.now += OUTRANK_GAP;
     assert_eq!(node.hears(a, vec![ahead]), []);
     assert_eq!(node.hears(a, vec![advert(me, u64::MAX, None)]), []);
@@ -213,7 +212,7 @@ struct Mesh {
     nodes: BTreeMap<PeerId, State>,
     rng: StdRng,
     now: Instant,
-    /// Carried so far, by kind: deltas, digests, wanted.
+    /// Messages delivered so far: deltas, digests, wanted.
     carried: [usize; 3],
 }
 
@@ -235,7 +234,7 @@ impl Mesh {
         mesh
     }
 
-    /// Feeds one input and carries everything that follows from it.
+    /// Feeds one input and delivers all resulting messages.
     fn act(&mut self, at: PeerId, input: Input) {
         let mut pending = vec![(at, input)];
         while let Some((at, input)) = pending.pop() {
@@ -277,7 +276,7 @@ fn a_third_node_learns_by_anti_entropy_what_no_one_told_it() {
     mesh.step(Duration::from_millis(1200));
     mesh.step(Duration::from_millis(1200));
     assert_eq!(mesh.knows(c, a), Some(status(123)));
-    // At most one digest a node and period, each answered by at most one delta and one request.
+    // At most one digest per node and period, each answered by at most one delta and one request.
     assert!(mesh.carried[1] <= 6, "{:?}", mesh.carried);
     assert!(mesh.carried[2] <= mesh.carried[1], "{:?}", mesh.carried);
 }

@@ -1,23 +1,22 @@
-//! The 16-bit status that a node gossips about its load, and when it is worth sending.
+//! The 16-bit load status that a node gossips, and the policy for sending it.
 //!
-//! Owns: the two headroom bytes of the paper's Hello message and the threshold policy over them.
-//! Invariant: two sends are never closer together than [`Policy::gap`]. A status that does not change is sent once: that its node still
-//! lives, pulses say.
-//! Deliberately does not know: the receivers, or how the node measured its headroom.
+//! The status is the two headroom bytes of the paper's Hello message. Sends are at least [`Policy::gap`] apart. An
+//! unchanged status is not resent, because heartbeats already show that the node is alive. The caller measures the
+//! headroom and delivers the messages.
 
 use std::time::{Duration, Instant};
 
-/// Headroom of one node, each as a share of 255: `0` is exhausted, `255` is idle.
+/// A node's headroom, in 255ths: `0` is exhausted, `255` is idle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
-    /// Free share of the memory budget.
+    /// Free fraction of the memory budget.
     pub memory: u8,
-    /// Free share of compute.
+    /// Free fraction of compute.
     pub compute: u8,
 }
 
 impl Status {
-    /// From shares in `0.0..=1.0`. Values outside are clamped, and not-a-number counts as exhausted.
+    /// Converts fractions in `0.0..=1.0`. Other values are clamped, and NaN counts as exhausted.
     pub fn from_shares(memory: f64, compute: f64) -> Status {
         // `as` saturates and maps NaN to zero, which is the cautious reading of a failed measurement.
         let byte = |share: f64| (share.clamp(0.0, 1.0) * 255.0).round() as u8;
@@ -35,27 +34,29 @@ impl Status {
     }
 }
 
-/// When a changed status is sent. Without the gap a node that fluctuates around a mark would flood the mesh.
+/// Thresholds and rate limit for sending a status. Without the limit, a load that oscillates around a threshold would
+/// flood the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Smallest change of either byte that is worth a message (of 255).
+    /// Smallest change of either byte that is sent.
     pub threshold: u8,
-    /// Memory headroom below this is low; crossing it either way is sent whatever the change.
+    /// Low-memory watermark. Crossing it in either direction is sent, however small the change.
     pub low_memory: u8,
-    /// Shortest time between two sends.
+    /// Minimum interval between sends.
     pub gap: Duration,
-    /// Time between two pulses to each neighbour, whatever else is sent; below [`Thresholds::ask_after`](super::liveness::Thresholds::ask_after).
+    /// Heartbeat interval per neighbour, regardless of other traffic; below
+    /// [`Thresholds::ask_after`](super::liveness::Thresholds::ask_after).
     pub pulse: Duration,
 }
 
 impl Default for Policy {
-    /// 8/255 (about 3 %), low memory at 26/255 (about 10 %), gap 250 ms, a pulse each second.
+    /// Threshold 8/255 (about 3 %), low memory at 26/255 (about 10 %), gap 250 ms, heartbeat every second.
     fn default() -> Policy {
         Policy { threshold: 8, low_memory: 26, gap: Duration::from_millis(250), pulse: Duration::from_secs(1) }
     }
 }
 
-/// What can happen to a [`Publisher`].
+/// An input to [`Publisher`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The node measured its load.

@@ -1,4 +1,4 @@
-//! A member as the rest of the node sees it: one plain value per peer, published as a whole.
+//! The snapshot of peer state that is published to the rest of the node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use super::liveness::Liveness;
 use super::measure::Rtt;
 use super::status::Status;
 
-/// All members but this node, at one moment.
+/// A snapshot of all members except this node.
 pub type Peers = Arc<BTreeMap<PeerId, PeerView>>;
 
-/// How a member is reached.
+/// The route of a member's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
     Direct,
-    /// Through a member, which its connection names as a rule.
+    /// Through a relay, whose id is usually known.
     Relayed(Option<PeerId>),
 }
 
@@ -30,28 +30,28 @@ pub struct PeerView {
     pub path: Path,
     /// Last status it published; kept when it goes down.
     pub status: Option<Status>,
-    /// When it published that, and its facts, by this node's clock.
+    /// Publication times of its status and its facts, by this node's clock.
     pub status_said: Option<Instant>,
     pub facts_said: Option<Instant>,
     /// Last facts it published, as it encoded them; kept when it goes down.
     pub facts: Option<Bytes>,
     /// When its process started, in milliseconds since the Unix epoch; 0 until it is known.
     pub started_ms: u64,
-    /// Two processes with its identity were heard in turn a short while ago: its data folder was copied.
+    /// Two processes with its identity were seen recently, which means that its data folder was copied.
     pub alternates: bool,
-    /// Counts of its status and its facts within its process; 0 until there are any.
+    /// Versions of its status and its facts within the current process; 0 if unpublished.
     pub status_version: u64,
     pub facts_version: u64,
     /// Round-trip time of pings.
     pub rtt: Option<Rtt>,
     /// Rate at which large frames (64 KiB and more) arrive from it.
     pub throughput_bytes_s: Option<f64>,
-    /// When each of the two was sampled last.
+    /// Times of the latest RTT and throughput samples.
     pub rtt_measured: Option<Instant>,
     pub throughput_measured: Option<Instant>,
-    /// The addresses at which it may be found, the most recently proven first.
+    /// Its known addresses, the most recently confirmed first.
     pub addresses: Vec<Multiaddr>,
-    /// When anything came from it directly.
+    /// Time of the last direct traffic from it.
     pub last_heard: Option<Instant>,
 }
 

@@ -1,4 +1,4 @@
-//! Whose word counts on whether a member is there, in a mesh in which not everybody watches everybody.
+//! Tests of gossiped liveness in a mesh that is not fully connected.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -10,13 +10,13 @@ use crate::membership::message::Part;
 
 const STATUS: Status = Status { memory: 30, compute: 0 };
 
-/// One of forty members, linked to those beside it.
+/// One of forty members, linked to its overlay neighbours.
 struct Node {
     state: State,
     rng: StdRng,
     now: Instant,
     beside: Vec<PeerId>,
-    /// Members that are not.
+    /// Members that are not overlay neighbours.
     far: Vec<PeerId>,
 }
 
@@ -38,13 +38,13 @@ impl Node {
         self.state.handle(input, self.now, &mut self.rng)
     }
 
-    /// Hears from a neighbour that this member has said something.
+    /// Receives a status of `origin` through a neighbour.
     fn hears_of(&mut self, origin: PeerId, version: u64) {
         let status = Some(Versioned { version, age_ms: 0, value: STATUS });
         self.handle(Input::Received(self.beside[0], Message::Delta(vec![advert(origin, 5, status)])));
     }
 
-    /// Whom these outputs send something to.
+    /// The sent messages and their recipients.
     fn told(outputs: &[Output]) -> Vec<(PeerId, &Message)> {
         let sent = outputs.iter().filter_map(|output| match output {
             Output::Send { to, message } => Some((*to, message)),
@@ -72,14 +72,14 @@ fn what_is_said_of_a_member_by_those_that_watch_it_is_passed_on_and_refuted_by_i
     assert_eq!(node.state.liveness(&far), Liveness::Suspect);
     node.handle(Input::Received(from, said(far, 5, 4, Liveness::Up)));
     assert_eq!(node.state.liveness(&far), Liveness::Up);
-    // This node is said to be down itself.
+    // This node is itself reported down.
     node.handle(Input::SetStatus(STATUS));
     let down = said(peer(1), 10, 1, Liveness::Down);
     let outputs = node.handle(Input::Received(from, down.clone()));
     let refuted = said(peer(1), 10, 2, Liveness::Up);
     assert_eq!(Node::told(&outputs), node.beside.iter().map(|to| (*to, &refuted)).collect::<Vec<_>>());
     assert_eq!(node.handle(Input::Received(from, down)), [], "once is enough");
-    // Who says it again at once has to wait.
+    // A second refutation is rate-limited.
     let again = said(peer(1), 10, 2, Liveness::Down);
     assert_eq!(node.handle(Input::Received(from, again)), []);
     node.now += Policy::default().gap;
@@ -110,7 +110,7 @@ fn a_member_that_never_said_anything_can_be_down_to_all() {
     let outputs = node.handle(Input::Noticed(absent, Liveness::Down));
     assert_eq!(node.state.liveness(&absent), Liveness::Down);
     let (_, word) = Node::told(&outputs)[0];
-    // Another member, which has nothing to do with it.
+    // A node that does not monitor the member accepts the report.
     let mut other = Node::new();
     let far = other.far[0];
     let Message::Delta(adverts) = word else { panic!("{word:?}") };
@@ -134,11 +134,11 @@ fn who_is_heard_is_up_whatever_others_say_and_who_cannot_be_reached_is_down() {
     node.handle(Input::Noticed(far, Liveness::Up));
     node.handle(Input::Received(node.beside[0], said(far, 5, 1, Liveness::Down)));
     assert_eq!(node.state.liveness(&far), Liveness::Up);
-    // Others reach it, and need not hear that this node does not.
+    // The verdict on a contact is not gossiped.
     node.hears_of(far, 2);
     let outputs = node.handle(Input::Noticed(far, Liveness::Down));
     assert_eq!((Node::told(&outputs), node.state.liveness(&far)), (vec![], Liveness::Down));
-    // Who is not used any more is watched no more.
+    // An unused contact expires.
     node.now += CONTACT;
     let outputs = node.handle(Input::Tick);
     assert!(outputs.contains(&Output::Neighbours(node.beside.iter().copied().collect())), "{outputs:?}");
@@ -157,7 +157,7 @@ fn who_cannot_be_reached_is_passed_over_for_a_while_and_named_once() {
         chosen.len() > node.beside.len() && chosen.contains(&lost),
         "another one instead, and it is still looked for"
     );
-    // It lives, others say.
+    // Others report it alive.
     node.hears_of(lost, 2);
     node.now += PASSED_OVER / 2;
     node.handle(Input::Tick);

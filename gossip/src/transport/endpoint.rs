@@ -1,8 +1,7 @@
-//! What the driver, the handles and the tasks of streams share of one node.
+//! State shared by the driver, the handles and the stream tasks of one node.
 //!
-//! Owns [`Endpoint`]. Each value in it has one writer: the driver writes links, listening addresses, the view of the
-//! peers and this process's standing, a handle writes the members. Everyone else reads, or waits for a change. Invariant: no value is borrowed across
-//! an await.
+//! Each value has one writer. Handles write the members; the driver writes the links, listen addresses, peer view and
+//! duplicate status. No value is borrowed across an await.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -18,22 +17,22 @@ use crate::error::Duplicate;
 use crate::membership::identified::IdentifiedPeers;
 use crate::membership::view::Peers;
 
-/// After so long a pending request makes its peer's connections doubtful.
+/// Time after which a pending request triggers a probe of its peer's connections.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// What the members know of other processes of this node.
+/// Result of the check for other processes with this identity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// They have not been asked yet.
+    /// The check has not finished.
     #[default]
     Unknown,
-    /// None has heard of an earlier one.
+    /// No earlier process was found.
     Confirmed,
-    /// An earlier one is alive.
+    /// An earlier process is alive.
     Duplicate(Duplicate),
 }
 
-/// Names the peer of an exchange that is dropped before its end.
+/// Reports the peer to the driver if an exchange is cancelled.
 struct Pending<'a> {
     wanted: &'a mpsc::Sender<PeerId>,
     peer: Option<PeerId>,
@@ -42,7 +41,7 @@ struct Pending<'a> {
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         if let Some(peer) = self.peer {
-            // Where the queue is full, the next exchange tells.
+            // If the queue is full, a later exchange reports it.
             let _ = self.wanted.try_send(peer);
         }
     }
@@ -51,7 +50,7 @@ impl Drop for Pending<'_> {
 pub(crate) struct Endpoint {
     pub me: PeerId,
     pub streams: Substreams,
-    /// Who may use protocols for members; this node excluded.
+    /// Peers allowed on members-only protocols, excluding this node.
     pub members: watch::Sender<Arc<BTreeSet<PeerId>>>,
     links: watch::Sender<HashMap<PeerId, Arc<Link>>>,
     /// Addresses this node listens on.
@@ -60,9 +59,9 @@ pub(crate) struct Endpoint {
     pub peers: watch::Sender<Peers>,
     /// The latest identify message of each peer; written by the driver.
     pub identified: Mutex<IdentifiedPeers>,
-    /// Members that somebody waits for: the driver connects to them, or sees whether their connections still lead anywhere.
+    /// Members that a caller is waiting for. The driver connects to them or probes their connections.
     pub wanted: mpsc::Sender<PeerId>,
-    /// Strangers that asked for a protocol of the members.
+    /// Non-members that tried a members-only protocol.
     pub unauthorized: broadcast::Sender<PeerId>,
     /// Whether this process may act as the node.
     pub standing: watch::Sender<Standing>,
@@ -72,8 +71,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// An endpoint without links, on the current runtime. `unauthorized_max` attempts of strangers wait to be
-    /// looked at.
+    /// Creates an endpoint on the current runtime. `unauthorized_max` is the capacity of the `unauthorized` channel.
     pub fn new(
         me: PeerId,
         streams: Substreams,
@@ -106,7 +104,7 @@ impl Endpoint {
         self.links.borrow().get(peer).cloned()
     }
 
-    /// Members were asked, and none has heard of an earlier process of this node.
+    /// Records that the duplicate check found no earlier process.
     pub fn confirm(&self) {
         self.standing.send_if_modified(|standing| {
             let is_news = *standing == Standing::Unknown;
@@ -117,12 +115,11 @@ impl Endpoint {
         });
     }
 
-    /// An earlier process of this node is alive. That is final.
+    /// Records that an earlier process is alive. This is final.
     pub fn set_duplicate(&self, earlier_ms: u64) {
         self.standing.send_replace(Standing::Duplicate(Duplicate { peer: self.me, earlier_ms }));
     }
 
-    /// The earlier process of this node that is alive, if one is.
     pub fn duplicate(&self) -> Option<Duplicate> {
         match *self.standing.borrow() {
             Standing::Duplicate(duplicate) => Some(duplicate),
@@ -130,7 +127,7 @@ impl Endpoint {
         }
     }
 
-    /// Has the driver look after the connections of a peer while something that was asked of it takes long, and when its caller gives it up.
+    /// Runs `exchange`, and has the driver probe the peer's connections if it is slow or cancelled.
     pub async fn watching<T>(&self, peer: PeerId, exchange: impl Future<Output = T>) -> T {
         let mut exchange = std::pin::pin!(exchange);
         let mut pending = Pending { wanted: &self.wanted, peer: Some(peer) };
@@ -142,14 +139,14 @@ impl Endpoint {
                     return done;
                 }
                 () = tokio::time::sleep(SLOW) => {
-                    // Where the queue is full, the next second is soon.
+                    // If the queue is full, the next iteration retries.
                     let _ = self.wanted.try_send(peer);
                 }
             }
         }
     }
 
-    /// The link of a peer, as soon as the driver has heard of its connection.
+    /// Waits until the driver has registered a connection to `peer`.
     pub async fn linked(&self, peer: &PeerId) -> Option<Arc<Link>> {
         let mut links = self.links.subscribe();
         // An error would mean that this endpoint is gone.
@@ -157,7 +154,7 @@ impl Endpoint {
         links.get(peer).cloned()
     }
 
-    /// The link of a peer that has just connected.
+    /// Creates the peer's link if it has none.
     pub fn ensure_link(&self, peer: PeerId) {
         self.links.send_if_modified(|links| {
             let is_new = !links.contains_key(&peer);
@@ -166,7 +163,7 @@ impl Endpoint {
         });
     }
 
-    /// Ends everything that waits on a stream of this peer.
+    /// Removes the peer's link, which fails all pending operations on its streams.
     pub fn cut_link(&self, peer: &PeerId) {
         let mut link = None;
         self.links.send_if_modified(|links| {

@@ -1,10 +1,7 @@
-//! Frames: a small header and a raw payload, length first.
+//! Length-prefixed frames of an opaque header and payload, over any byte stream.
 //!
-//! Owns: [`Frame`], [`Protocol`] and the codec over any byte stream.
-//! Invariants: a length is checked against the protocol's limit before memory is set aside for it; memory grows
-//! with the bytes that arrive, not with the bytes that were promised; [`Framed::recv`] may be dropped at any
-//! await point without losing a byte.
-//! Deliberately does not know: what headers and payloads mean, or which peer the stream belongs to.
+//! A length is checked against the protocol's limit before allocation, and large buffers grow with the bytes received,
+//! not with the declared length. [`Framed::recv`] is cancel-safe.
 //!
 //! ```text
 //! frame := length u32 LE (of all that follows), header length u16 LE, header, payload
@@ -16,12 +13,13 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// A frame up to this size is read into one allocation of its promised length; a larger one must deliver this much first. A payload of
-/// 1 MiB fits with its header: growing for the last few bytes would copy all of it.
+/// Largest buffer allocated up front; beyond it, the buffer grows as data arrives. A 1 MiB payload fits with its
+/// header, which avoids copying it all to make room for the last few bytes.
 const TRUSTED_BYTES: usize = (1 << 20) + (64 << 10);
-/// The payload is copied behind its header up to this size in all, so that no header leaves in a packet of its own.
+/// The start of the payload is copied after the header, up to this total, so that the header is not sent in its own
+/// packet.
 const JOINED_BYTES: usize = 16 * 1024;
-/// The memory of a received frame up to this size serves the next one, if the frame has been dropped by then.
+/// A receive buffer up to this size is reused if its frame has been dropped.
 const REUSED_BYTES: usize = 128 << 10;
 const HEADER_LENGTH_BYTES: usize = 2;
 
@@ -30,9 +28,9 @@ const HEADER_LENGTH_BYTES: usize = 2;
 pub struct Protocol {
     /// Name on the wire, with a leading slash and a version: `/coel/expert/1`.
     pub name: &'static str,
-    /// Largest frame, header and payload and the two bytes between length and header.
+    /// Maximum frame size: header, payload and the two-byte header length.
     pub frame_bytes_max: u32,
-    /// Whether a peer that speaks it is in use. Gossip alone makes nobody needed.
+    /// Whether traffic on this protocol marks the peer as in use. Gossip does not.
     pub(crate) is_use: bool,
 }
 
@@ -42,7 +40,7 @@ impl Protocol {
         Protocol { name, frame_bytes_max, is_use: true }
     }
 
-    /// The same for what nodes say without anybody having asked.
+    /// Marks the protocol as background traffic, which does not keep a peer in use.
     pub(crate) const fn in_background(self) -> Protocol {
         Protocol { is_use: false, ..self }
     }
@@ -90,7 +88,7 @@ pub(crate) struct Received {
     pub took: Duration,
 }
 
-/// The codec. It keeps what was read of an unfinished frame, so that the future which reads it may be dropped.
+/// The frame codec. It holds any partially read frame, which makes reads cancel-safe.
 #[derive(Debug)]
 pub(crate) struct Framed<S> {
     io: S,
@@ -99,16 +97,16 @@ pub(crate) struct Framed<S> {
     length_read: usize,
     body: Option<Body>,
     sending: bool,
-    /// The memory of the last frame each way.
+    /// Reusable buffers for each direction.
     sent: BytesMut,
     received: BytesMut,
 }
 
 #[derive(Debug)]
 struct Body {
-    /// Promised length.
+    /// Declared length.
     length: usize,
-    /// Bytes read; the buffer is longer.
+    /// Bytes read so far. The buffer may be longer.
     read: usize,
     buffer: BytesMut,
     since: Instant,
@@ -137,7 +135,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         self.length_read > 0 || self.body.is_some()
     }
 
-    /// Sends and flushes. If dropped half way, the stream is torn and every later send says so.
+    /// Sends and flushes. If cancelled partway, every later send fails with [`FrameError::Torn`].
     pub async fn send(&mut self, frame: &Frame) -> Result<(), FrameError> {
         if self.sending {
             return Err(FrameError::Torn);
@@ -166,7 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         Ok(())
     }
 
-    /// The next frame, or nothing if the peer closed its side between two frames.
+    /// The next frame, or `None` if the peer closed the stream between frames.
     pub async fn recv(&mut self) -> Result<Option<Received>, FrameError> {
         if self.body.is_none() && !self.begin().await? {
             return Ok(None);
@@ -196,7 +194,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         Ok(Some(Received { frame: Frame { header, payload: rest }, took: since.elapsed() }))
     }
 
-    /// Reads and judges the length. Returns false at the end of the stream.
+    /// Reads and validates the length prefix. Returns false at the end of the stream.
     async fn begin(&mut self) -> Result<bool, FrameError> {
         while self.length_read < self.length.len() {
             match self.io.read(&mut self.length[self.length_read..]).await? {
@@ -348,7 +346,7 @@ mod tests {
         }
         framed.io().set_position(0);
         let first = framed.recv().await.unwrap().unwrap().frame.payload.as_ptr();
-        // Had the memory been freed, this would take it.
+        // If the buffer had been freed, this allocation would take its address.
         let _other = std::hint::black_box(vec![1u8; frames[0].wire_bytes()]);
         let second = framed.recv().await.unwrap().unwrap().frame;
         assert_eq!(second.payload.as_ptr(), first);

@@ -1,8 +1,8 @@
-//! Asks one machine whether anything still listens at a member's TCP port.
+//! Checks whether a TCP port is closed, to detect a dead process quickly.
 //!
-//! A dial is too slow for that: it waits for the last of a member's addresses. UDP is no use either: QUIC ignores the refusals (ICMP) of a
-//! closed port, and its retransmissions use up the few that a machine sends. Invariant: silence is never a refusal.
-//! Deliberately does not know: whose port it is, and what follows.
+//! A libp2p dial is too slow, because it waits for all of a member's addresses. UDP does not work either: QUIC ignores
+//! ICMP port-unreachable messages, and its retransmissions exhaust the host's ICMP rate limit. A timeout never counts
+//! as a refusal.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
-//! What the streams of one peer share.
+//! Per-peer state shared by all streams: cancellation, traffic statistics and stream limits.
 //!
-//! Owns [`Link`], one per peer from its first connection to its last. Invariants: when a peer goes down or loses its last
-//! connection its link is cut, and everything that waits on a stream of it ends at once, whatever the transport believes;
-//! of each protocol a peer has at most [`STREAMS_PER_PEER_MAX`] streams open to us.
+//! A [`Link`] lives from a peer's first connection to its last. It is cut when the peer goes down or disconnects, which
+//! fails all pending stream operations at once, whatever the transport's state. A peer has at most
+//! [`STREAMS_PER_PEER_MAX`] inbound streams per protocol.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,36 +15,35 @@ use tokio_util::sync::CancellationToken;
 use crate::membership::measure::{TRANSFER_BYTES_MIN, Throughput};
 use crate::sync::lock;
 
-/// Streams of one protocol that a peer may have open to us; each costs its server a task. Twice what the pool of an honest
-/// peer keeps on the wire, because a caller whose deadline has passed opens another stream while the old one is being
-/// served.
+/// Maximum inbound streams per peer and protocol; each costs the server a task. This is twice the pool's concurrency,
+/// because a caller that has timed out opens a new stream while the old one is still being served.
 pub(crate) const STREAMS_PER_PEER_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     /// Cancelled when the link is cut.
     pub cut: CancellationToken,
-    /// Frames that came in since the driver looked, and when the last one did.
+    /// Number of frames received since the driver last checked, and the time of the latest.
     heard: Mutex<Option<(u32, Instant)>>,
-    /// Whether anything but gossip was sent or came in since then.
+    /// Whether there has been non-gossip traffic since the driver last checked.
     used: AtomicBool,
     /// With the time of the last sample.
     inbound: Mutex<(Throughput, Option<Instant>)>,
     /// When a large frame was last sent.
     sent_large: Mutex<Option<Instant>>,
-    /// Places for the peer's streams, by protocol.
+    /// Limits on the peer's inbound streams, by protocol.
     places: Mutex<HashMap<&'static str, Arc<Semaphore>>>,
     has_refused: AtomicBool,
 }
 
-/// A peer's right to one stream, until it is dropped.
+/// A permit for one inbound stream, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place {
     _permit: OwnedSemaphorePermit,
 }
 
 impl Link {
-    /// A frame with this payload came in, and its body took this long.
+    /// Records a received frame and the time its body took to arrive.
     pub fn received(&self, payload_bytes: usize, took: Duration) {
         let mut heard = lock(&self.heard);
         *heard = Some((heard.map_or(1, |(frames, _)| frames.saturating_add(1)), Instant::now()));
@@ -56,46 +55,46 @@ impl Link {
         }
     }
 
-    /// A frame with this payload is being sent.
+    /// Records an outbound frame.
     pub fn sends(&self, payload_bytes: usize) {
         if payload_bytes >= TRANSFER_BYTES_MIN {
             *lock(&self.sent_large) = Some(Instant::now());
         }
     }
 
-    /// When a large frame last went either way.
+    /// When a large frame was last sent or received.
     pub fn last_transfer(&self) -> Option<Instant> {
         let received = lock(&self.inbound).1;
         received.max(*lock(&self.sent_large))
     }
 
-    /// The peer is in use.
+    /// Marks the peer as in use.
     pub fn uses(&self) {
         self.used.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it was since the last call.
+    /// Whether the peer was used since the last call.
     pub fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)
     }
 
-    /// How many frames came in since the last call, and when the last one did.
+    /// The number of frames received since the last call, and the time of the latest.
     pub fn take_heard(&self) -> Option<(u32, Instant)> {
         lock(&self.heard).take()
     }
 
-    /// Bytes a second of large frames, and when the last one came in.
+    /// Inbound throughput in bytes per second, and the time of the latest sample.
     pub fn throughput(&self) -> Option<(f64, Instant)> {
         let (throughput, measured) = *lock(&self.inbound);
         throughput.bytes_per_s().zip(measured)
     }
 
-    /// Whether the peer has had no stream refused before.
+    /// Returns true only on the first call, so that refused streams are logged once.
     pub fn is_first_refusal(&self) -> bool {
         !self.has_refused.swap(true, Ordering::Relaxed)
     }
 
-    /// A place for one more stream that the peer opens, unless it has too many.
+    /// A permit for another inbound stream, or `None` at the limit.
     pub fn admit(&self, protocol: &'static str) -> Option<Place> {
         let places = lock(&self.places)
             .entry(protocol)

@@ -1,23 +1,23 @@
-//! Connections and streams: the half of the crate that knows libp2p.
+//! Connections and streams, built on libp2p.
 //!
-//! | module | idea |
+//! | module | contents |
 //! |---|---|
-//! | [`coalesce`] | joining the writes of a bulk transfer |
-//! | [`tls`] | how TCP connections are encrypted |
-//! | [`probe`] | whether one connection of several still leads anywhere |
-//! | [`knock`] | whether anything still listens at an address |
-//! | [`places`] | which strangers have a place, and who loses its own |
-//! | [`newcomers`] | connections that others begin, until it is known who they are |
+//! | [`coalesce`] | write coalescing for bulk transfers |
+//! | [`tls`] | encryption of TCP connections |
+//! | [`probe`] | liveness probes of individual connections |
+//! | [`knock`] | the check for a closed TCP port |
+//! | [`places`] | bounded slots with fair eviction by source address |
+//! | [`newcomers`] | the limit on inbound handshakes |
 //! | [`traversal`] | relays and hole punching, for members only |
 //! | [`advertiser`] | identify, with a bounded and ranked set of addresses |
 //! | [`substreams`] | raw streams, opened concurrently |
 //! | [`swarm`] | the libp2p swarm: transports, behaviours, listening |
-//! | [`original`] | whether another process with this node's identity listens |
+//! | [`original`] | the start-up check for another process with this identity |
 //! | [`frame`] | frames over any byte stream |
-//! | [`link`] | what the streams of one peer share |
-//! | [`endpoint`] | what this node's streams share: members, links, the way into the swarm |
-//! | [`stream`] | streams of frames: opened, accepted, used |
-//! | [`pool`] | idle streams, kept for the next request |
+//! | [`link`] | state shared by one peer's streams |
+//! | [`endpoint`] | state shared by all streams: members, links, access to the swarm |
+//! | [`stream`] | opening, accepting and using framed streams |
+//! | [`pool`] | reuse of idle streams |
 //!
 //! Each module imports only those above it.
 

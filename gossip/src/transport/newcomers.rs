@@ -1,8 +1,8 @@
-//! Connections that others begin, until their handshake has told who they are.
+//! Limits the number and duration of inbound handshakes.
 //!
-//! Invariant: so many are under way at once and no more, each for a few seconds at most. Where there are too many, an old one ends, as
-//! `places` decides: libp2p's own limits refuse the new ones, and whoever filled them would keep everybody out.
-//! Deliberately does not know: members. Who has not finished the handshake is nobody yet.
+//! At the limit, a new handshake evicts an old one. libp2p's own limit rejects the new one instead, which lets a client
+//! that fills it lock everyone out. Members get no preference, because a peer's identity is unknown until its handshake
+//! completes.
 
 use std::io;
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::places::Places;
 
-/// Longest that a newcomer may take for the handshake, which is four round trips.
+/// The handshake takes four round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A transport with places for newcomers.
+/// A transport wrapper that limits inbound handshakes.
 pub(crate) struct Newcomers<O> {
     inner: Boxed<O>,
     under_way: Places<CancellationToken>,
@@ -31,7 +31,7 @@ impl<O> Newcomers<O> {
         Newcomers { inner, under_way: Places::new(max) }
     }
 
-    /// A place that is given back when its token is cancelled, by either side.
+    /// Takes a slot. The token is cancelled when the handshake ends or is evicted, which frees the slot.
     fn admit(&mut self, remote: &Multiaddr) -> CancellationToken {
         let place = CancellationToken::new();
         self.under_way.retain(|other| !other.is_cancelled());

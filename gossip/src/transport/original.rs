@@ -1,7 +1,6 @@
-//! Looks for another process with this node's identity, where the node listened when it ran last.
+//! Checks this node's previous listen addresses for another process with the same identity.
 //!
-//! Invariant: this process does not listen yet, so whoever answers with its identity is another one. Deliberately does not know: where the
-//! addresses are kept.
+//! The check runs before this process listens, so any peer that answers with its identity is another process.
 
 use std::time::Duration;
 
@@ -13,10 +12,10 @@ use super::tls::Tls;
 use crate::error::StartError;
 use crate::identity::Identity;
 
-/// How long an address may take that does not refuse.
+/// Time to wait for addresses that neither answer nor refuse.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The first of these addresses at which a process with this `identity` listens, if there is one. To be asked before this process listens.
+/// Returns the first of `addresses` at which a process with `identity` answers. Call it before this process listens.
 ///
 /// # Errors
 /// [`StartError::Transport`].

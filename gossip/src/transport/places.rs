@@ -1,8 +1,7 @@
-//! Places for strangers: a table without I/O.
+//! A bounded slot table with fair eviction by source address.
 //!
-//! Invariants: no more places are taken than there are. Who comes when all are taken gets the oldest place of the address that
-//! holds most, so a stranger that fills the table loses places of its own, and nobody is kept out. It does not know what a
-//! place is for.
+//! When the table is full, a new entry evicts the oldest entry of the source that holds the most. A client that floods
+//! the table therefore evicts only itself and cannot lock others out.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
-/// Who has a place, the oldest first.
+/// Occupied slots, oldest first.
 pub(crate) struct Places<T> {
     max: usize,
     taken: VecDeque<(Option<IpAddr>, T)>,
@@ -21,7 +20,7 @@ impl<T> Places<T> {
         Places { max: max.max(1), taken: VecDeque::new() }
     }
 
-    /// Takes a place for one that comes from `remote`. Returns the one that loses its own.
+    /// Takes a slot for a client at `remote`. Returns the evicted entry, if any.
     pub fn take(&mut self, remote: &Multiaddr, newcomer: T) -> Option<T> {
         let lost = (self.taken.len() >= self.max).then(|| self.surplus()).flatten();
         let lost = lost.and_then(|index| self.taken.remove(index));
@@ -29,12 +28,11 @@ impl<T> Places<T> {
         lost.map(|(_, holder)| holder)
     }
 
-    /// Frees the places of all others.
     pub fn retain(&mut self, mut keeps: impl FnMut(&T) -> bool) {
         self.taken.retain(|(_, holder)| keeps(holder));
     }
 
-    /// The oldest place of the address that holds most; among equals, the oldest of all.
+    /// Index of the oldest entry of the source that holds the most slots. Ties go to the oldest entry.
     fn surplus(&self) -> Option<usize> {
         let mut held: HashMap<_, usize> = HashMap::new();
         self.taken.iter().for_each(|(from, _)| *held.entry(from).or_default() += 1);
@@ -43,7 +41,7 @@ impl<T> Places<T> {
     }
 }
 
-/// What one stranger has one of: an IPv4 address, or a network of IPv6 addresses.
+/// The source that slots are counted by: an IPv4 address or an IPv6 /64.
 fn origin(remote: &Multiaddr) -> Option<IpAddr> {
     match remote.iter().next()? {
         Protocol::Ip4(ip) => Some(ip.into()),

@@ -1,9 +1,8 @@
-//! Idle streams, kept for the next request.
+//! A pool of request streams per member and protocol.
 //!
-//! Owns: per (member, protocol) the streams no request is using, and how many requests may run at once.
-//! Invariants: a stream in the pool is between two frames; no more than [`CONCURRENT_MAX`] requests to one
-//! member and protocol are on the wire, the rest wait their turn within their deadline.
-//! Deliberately does not know: deadlines, and retries beyond the one for a stream that died while idle.
+//! A pooled stream is always at a frame boundary. At most [`CONCURRENT_MAX`] requests per member and protocol are in
+//! flight, and the rest queue. Callers enforce deadlines. The pool retries only if a stream died while idle or a
+//! connection closed while one was being opened.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,11 +18,11 @@ use super::substreams::NEGOTIATING_MAX;
 use crate::error::{OpenError, RequestError, StreamError};
 use crate::sync::lock;
 
-/// Requests on the wire to one (member, protocol): enough for every layer of a few sequences, and far below the
-/// streams one connection may have.
+/// Maximum requests in flight per member and protocol: enough for every layer of a few sequences, and far below a
+/// connection's stream limit.
 const CONCURRENT_MAX: usize = 32;
 const _: () = assert!(2 * CONCURRENT_MAX <= STREAMS_PER_PEER_MAX && CONCURRENT_MAX <= NEGOTIATING_MAX);
-/// Idle streams kept of one (member, protocol).
+/// Maximum idle streams per member and protocol.
 const IDLE_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -71,12 +70,12 @@ impl StreamPool {
             }
         }
         let mut stream = match stream::open(endpoint, peer, protocol).await {
-            // The connection closed while the stream was opened, and another one may be there. Nothing was sent yet.
+            // The connection closed during the open, but there may be another. Nothing has been sent yet.
             Err(OpenError::Io { .. }) => stream::open(endpoint, peer, protocol).await?,
             opened => opened?,
         };
         let reply = stream.exchange(frame).await?;
-        // An idle stream keeps its connection alive, which a stranger has no claim to.
+        // Not pooled for non-members, since an idle stream would keep their connection alive.
         if endpoint.is_member(&peer) {
             slot.give_back(stream);
         }
@@ -100,7 +99,7 @@ impl Slot {
     }
 }
 
-/// Whether a stream fails like this when its far side went away while it was idle.
+/// Whether the error is consistent with the peer having closed the stream while it was idle.
 fn died_idle(error: &StreamError) -> bool {
     matches!(error, StreamError::Closed { .. } | StreamError::Io { .. })
 }

@@ -1,8 +1,8 @@
-//! Whether one connection of a peer still leads anywhere.
+//! Probes individual connections for liveness, and keeps selected idle connections open.
 //!
-//! A peer may have several connections, and streams take any of them. After a change of address one of them is dead while the others answer,
-//! and the system notices that only after minutes. So the driver asks: the handler of just that connection opens a stream for a protocol
-//! that nobody serves, and the refusal is the answer. Owns the questions, and which idle connections stay open; what follows is the driver's business.
+//! Streams may use any of a peer's connections. After an address change one of them can be dead while the others work,
+//! and the OS takes minutes to notice. To probe a connection, its handler opens a stream for a protocol that no node
+//! serves; the rejection proves that the connection works. The driver acts on the results.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -20,14 +20,14 @@ use libp2p::{Multiaddr, PeerId};
 
 const NOBODY_SERVES: StreamProtocol = StreamProtocol::new("/coel/there");
 
-/// A connection has answered.
+/// A connection has answered a probe.
 #[derive(Debug)]
 pub(crate) struct Answered {
     pub peer: PeerId,
     pub connection: ConnectionId,
 }
 
-/// What the handler of a connection is told.
+/// A command to a connection's handler.
 #[derive(Debug)]
 pub(crate) enum Order {
     Ask,
@@ -41,12 +41,13 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    /// Asks on this connection. Whoever owns the swarm polls it next.
+    /// Queues a probe of this connection. It wakes nothing: the swarm's owner must poll next.
     pub fn ask(&mut self, peer: PeerId, connection: ConnectionId) {
         self.orders.push_back((peer, connection, Order::Ask));
     }
 
-    /// Says whether this connection stays open without streams. One over TCP is worth it: it reports the end of its peer's process.
+    /// Sets whether the connection stays open without streams. An idle TCP connection is useful because it reports the
+    /// peer's exit.
     pub fn keep(&mut self, peer: PeerId, connection: ConnectionId, is_kept: bool) {
         self.orders.push_back((peer, connection, Order::Keep(is_kept)));
     }

@@ -1,14 +1,11 @@
-//! Streams of frames between two nodes: how they are opened, accepted and used.
+//! Opens, accepts and operates framed streams between two nodes.
 //!
-//! Owns: [`FrameStream`], the handshake of a stream, and [`Incoming`].
-//! Invariants: a stream counts as open only after the far side has accepted it with one byte; only members get that byte
-//! on a protocol for members, and each of them holds a bounded number of streams; an operation on a stream ends when its
-//! peer's link is cut.
-//! Deliberately does not know: what frames mean, and which streams are reused (`pool` does).
+//! A stream is open only after the server has accepted it by sending one byte. The queue between the swarm and a server
+//! silently drops streams on overflow, and the byte lets the opener tell a dropped stream from a slow server and retry.
+//! On a members-only protocol, non-members get no byte and no reason.
 //!
-//! The byte has two reasons. The queue between the swarm and a protocol's server is bounded, and drops further streams in
-//! silence: without an answer the opener could not tell a dropped stream from a slow server; with one, a few quick tries
-//! make up for the drop. And a stranger gets nothing at all, not even a reason.
+//! Each peer holds a bounded number of streams, and operations fail when the peer's link is cut. Stream reuse is
+//! handled by `pool`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,23 +22,24 @@ use crate::error::{OpenError, ServeError, StreamError};
 use crate::membership::liveness::Liveness;
 
 const ACCEPTED: u8 = 0x06;
-/// Longest wait for a connection and for the far side to accept.
+/// Timeout for connecting and being accepted.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Tries before a stream that is closed without being accepted counts as refused.
+/// Number of attempts before a stream that is closed without being accepted counts as refused.
 const OPEN_TRIES: u32 = 6;
-/// Longest wait for the accepting byte to leave.
+/// Timeout for writing the accept byte.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for the link of a stream that came before the driver heard of its connection.
+/// Time an inbound stream waits for the driver to register its connection.
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Accepted streams that wait for their server; more are dropped, and their openers try again. Enough for a full burst from each of eight peers.
+/// Maximum accepted streams queued for a server: a full burst from each of eight peers. Overflow is dropped, and the
+/// openers retry.
 const BACKLOG: usize = 256;
 
-/// Who may open streams of a protocol.
+/// Access control for a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Members only: to others the stream closes without a byte.
+    /// Members only. Other peers' streams are closed without a reply.
     Members,
-    /// Any peer that connects; the server bounds what it does for strangers.
+    /// Any peer that connects. The server must bound its work for non-members.
     Anyone,
 }
 
@@ -51,7 +49,7 @@ pub struct FrameStream {
     link: Arc<Link>,
     peer: PeerId,
     protocol: Protocol,
-    /// Of a stream that the peer opened.
+    /// Held by inbound streams.
     _place: Option<Place>,
 }
 
@@ -71,7 +69,7 @@ impl FrameStream {
 
     /// Sends one frame and flushes it.
     ///
-    /// Not to be abandoned half way: if the future is dropped, later sends fail with [`StreamError::Torn`].
+    /// Not cancel-safe: if the future is dropped partway, later sends fail with [`StreamError::Torn`].
     ///
     /// # Errors
     /// [`StreamError`]; a frame over the limit is refused before a byte is sent, and the stream stays usable.
@@ -86,11 +84,10 @@ impl FrameStream {
         sent.map_err(|error| self.error(error))
     }
 
-    /// The next frame, or nothing if the peer closed the stream between two frames. The future may be dropped
-    /// and called again without losing anything.
+    /// The next frame, or `None` if the peer closed the stream between frames. Cancel-safe.
     ///
     /// # Errors
-    /// [`StreamError`]; the stream is of no use afterwards.
+    /// [`StreamError`]; the stream is unusable afterwards.
     pub async fn recv(&mut self) -> Result<Option<Frame>, StreamError> {
         let received = tokio::select! {
             biased;
@@ -112,7 +109,7 @@ impl FrameStream {
         self.recv().await?.ok_or(closed)
     }
 
-    /// Closes the stream once what was sent has left; the peer sees its end. Failing to say goodbye is no error.
+    /// Flushes and closes the stream, ignoring errors.
     pub async fn close(mut self) {
         tokio::select! {
             () = self.link.cut.cancelled() => {}
@@ -120,7 +117,7 @@ impl FrameStream {
         }
     }
 
-    /// Whether its peer is still there, as far as is known.
+    /// Whether the peer's link has not been cut.
     pub(crate) fn is_live(&self) -> bool {
         !self.link.cut.is_cancelled()
     }
@@ -193,11 +190,11 @@ async fn open_once(
     }
 }
 
-/// Waits until `peer` has a connection, unless there is no hope of one.
+/// Waits until `peer` is connected. Fails if it is down or not a member, or if the driver has stopped.
 async fn connected_link(endpoint: &Endpoint, peer: PeerId) -> Result<Arc<Link>, OpenError> {
     let mut peers = endpoint.peers.subscribe();
     loop {
-        // Before the links: a change after this look wakes the wait below.
+        // Read before the link, so that any later change wakes the wait below.
         let is_down = peers.borrow_and_update().get(&peer).is_some_and(|view| view.liveness == Liveness::Down);
         if let Some(link) = endpoint.link(&peer) {
             return Ok(link);
@@ -208,7 +205,7 @@ async fn connected_link(endpoint: &Endpoint, peer: PeerId) -> Result<Arc<Link>, 
         if is_down || endpoint.stopped.is_cancelled() {
             return Err(OpenError::Unreachable { peer });
         }
-        // Where the queue is full, the next change of the members comes soon.
+        // If the queue is full, the next view update causes a retry.
         let _ = endpoint.wanted.try_send(peer);
         tokio::select! {
             () = endpoint.stopped.cancelled() => {}
@@ -217,8 +214,8 @@ async fn connected_link(endpoint: &Endpoint, peer: PeerId) -> Result<Arc<Link>, 
     }
 }
 
-/// Streams that others open for one protocol. A peer holds a bounded number of them at once, so a server may give each a
-/// task of its own. Dropping the value stops serving the protocol.
+/// Inbound streams of one protocol. Streams per peer are bounded, so a server may spawn a task for each. Dropping this
+/// stops serving the protocol.
 #[derive(Debug)]
 pub struct Incoming {
     streams: mpsc::Receiver<(PeerId, FrameStream)>,
@@ -244,7 +241,7 @@ pub(crate) fn serve(endpoint: &Arc<Endpoint>, protocol: Protocol, access: Access
     Ok(Incoming { streams })
 }
 
-/// Takes streams off the swarm's queue as fast as they come; everything that waits happens in other tasks.
+/// Drains the swarm's queue without blocking. Anything that waits runs in a spawned task.
 async fn accept(
     endpoint: Arc<Endpoint>,
     mut opened: mpsc::Receiver<(PeerId, Stream)>,
@@ -267,16 +264,17 @@ async fn accept(
             continue;
         }
         let Ok(backlog) = accepted.clone().try_reserve_owned() else {
-            // Once: whoever opens too many must not fill the disk with this.
+            // Logged once, so that a flood of streams cannot fill the disk.
             if !std::mem::replace(&mut is_told, true) {
                 tracing::warn!(%peer, protocol = protocol.name, "too many streams wait to be served; closing more");
             }
             continue;
         };
         let endpoint = endpoint.clone();
-        // At most as many of these tasks run as the backlog has room.
+        // The reserved backlog entry bounds the number of these tasks.
         tokio::spawn(async move {
-            // The connection runs in a task of its own, so its stream can be here a moment before the driver has heard of it.
+            // The connection runs in its own task, so a stream can arrive before the driver has registered the
+            // connection.
             let Ok(Some(link)) = tokio::time::timeout(LINK_TIMEOUT, endpoint.linked(&peer)).await else {
                 return;
             };

@@ -1,8 +1,7 @@
-//! The libp2p swarm: transports, behaviours, and what its errors mean.
+//! Builds the libp2p swarm, starts its listeners and classifies its errors.
 //!
-//! Owns: how the swarm is put together and made to listen. Invariant: only a failing transport or listen address is fatal;
-//! without QUIC, multicast or a resolver the node runs on with a warning.
-//! Deliberately does not know: members and gossip.
+//! Only a failing transport or listen address is fatal. Without QUIC, multicast or a DNS resolver, the node continues
+//! with a warning.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -32,17 +31,16 @@ use crate::error::StartError;
 /// The agent version of a node that was not given one.
 pub(crate) const DEFAULT_AGENT: &str = concat!("coel/", env!("CARGO_PKG_VERSION"));
 const IDENTIFY_PROTOCOL: &str = "/coel/1";
-/// Above the silence that is death, so that a late answer still counts as a word.
+/// Longer than the failure detector's timeout, so that a late reply still counts as a sign of life.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a listener may take to find its addresses.
+/// Time for a listener to report its first address.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections one stranger may have.
 const CONNECTIONS_PER_STRANGER_MAX: u32 = 4;
-/// EAFNOSUPPORT of Linux. Others number it differently, and give this number no kind either.
+/// Linux's `EAFNOSUPPORT`. Other systems number it differently, but map 97 to the same uncategorized `ErrorKind`.
 const NO_FAMILY: i32 = 97;
-/// Connections that the limits leave room for per member: one dialled by each side, each being replaced.
+/// Allowance per member in the total connection limit: one per direction, plus a replacement for each.
 const CONNECTIONS_PER_MEMBER: u32 = 4;
-/// How long the other side may take nothing of what is sent to it. A connection that nobody reads would never close.
+/// Time a peer may leave sent data unread. Without it, a connection that is never read would never close.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(NetworkBehaviour)]
@@ -90,8 +88,11 @@ impl Behaviour {
     }
 }
 
-/// Limits for strangers. Members pass them but are counted in the total, so it grows with their number. It is no more than a backstop,
-/// for connections that take long to close: a limit refuses those who come last, and among strangers the oldest have to go.
+/// Connection limits for non-members. Members bypass them but count towards the total, which therefore grows with the
+/// mesh.
+///
+/// The total is only a backstop for connections that close slowly. It rejects the newest connection, whereas the driver
+/// evicts old ones.
 pub(crate) fn connection_limits(strangers_max: u32, members: usize) -> ConnectionLimits {
     let members = u32::try_from(members).unwrap_or(u32::MAX);
     let total = strangers_max.saturating_mul(2).saturating_add(CONNECTIONS_PER_MEMBER.saturating_mul(members));
@@ -101,7 +102,7 @@ pub(crate) fn connection_limits(strangers_max: u32, members: usize) -> Connectio
         .with_max_established_per_peer(Some(CONNECTIONS_PER_STRANGER_MAX))
 }
 
-/// TCP and QUIC, with places for those who connect.
+/// TCP and QUIC, with a limit on inbound handshakes.
 fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<Newcomers<(PeerId, StreamMuxerBox)>> {
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
         .map(|stream, _| {
@@ -128,7 +129,7 @@ pub(crate) fn build(config: &Config, agent: &str, members: &Members) -> Result<S
         builder.with_other_transport(|keypair| Ok(transport(keypair, config.strangers_max)?))
     };
     let behaviour = |keypair: &Keypair, relayed| Behaviour::new(keypair, relayed, config, agent, members);
-    // The default of 10 s would close connections between two words of a quiet mesh.
+    // The default of 10 s would close connections between messages in a quiet mesh.
     let idle = |swarm: libp2p::swarm::Config| swarm.with_idle_connection_timeout(config.idle_timeout);
     match transports().map_err(|error| failed(&error))?.with_dns() {
         Ok(builder) => {
@@ -148,18 +149,19 @@ pub(crate) fn build(config: &Config, agent: &str, members: &Members) -> Result<S
     }
 }
 
-/// A swarm that listens.
+/// The listeners of a started swarm.
 pub(crate) struct Listening {
     /// Concrete addresses, at least one.
     pub addresses: Vec<Multiaddr>,
     pub listeners: Vec<ListenerId>,
-    /// What happened meanwhile: peers may connect before the last listener is ready.
+    /// Events received during start-up: peers may connect before the last listener is ready.
     pub early: Vec<SwarmEvent<BehaviourEvent>>,
 }
 
-/// Makes `swarm` listen on every address of the configuration, and waits until each has led to a concrete one.
+/// Listens on every configured address, and waits until each has produced a concrete address.
 ///
-/// Beside TCP, a QUIC listener may fail. A port in use is still an error, so that the caller can wait for it.
+/// If there is a TCP address, a QUIC listener may fail. A port in use is still an error, so that the caller can wait
+/// for it.
 pub(crate) async fn listen(swarm: &mut Swarm<Behaviour>, config: &Config) -> Result<Listening, StartError> {
     if config.listen.is_empty() {
         return Err(StartError::NoListenAddress);
@@ -170,7 +172,7 @@ pub(crate) async fn listen(swarm: &mut Swarm<Behaviour>, config: &Config) -> Res
             && address.iter().any(|part| part == Protocol::QuicV1)
             && !matches!(error, StartError::PortInUse { .. } | StartError::Unsupported { .. })
     };
-    // All before the first listener: a wildcard of one family may cover the other.
+    // Check all ports before the first listener starts: a wildcard of one IP family may cover the other.
     for address in &config.listen {
         probe(address).or_else(|error| if may_fail(address, &error) { Ok(()) } else { Err(error) })?;
     }
@@ -212,9 +214,8 @@ impl Listening {
     }
 }
 
-/// Finds out whether a port is taken, by binding it for a moment. The TCP transport shares its port with any other
-/// process of the same user that shares it too, so two nodes on one port would each get some of the connections;
-/// binding it without sharing finds that out.
+/// Checks that a port is free by binding it briefly. The TCP transport sets `SO_REUSEPORT`, so two nodes of one user
+/// could otherwise share a port and split its connections.
 fn probe(address: &Multiaddr) -> Result<(), StartError> {
     let mut parts = address.iter();
     let ip = match parts.next() {
@@ -239,9 +240,8 @@ fn listen_error(address: &Multiaddr, cause: io::Error) -> StartError {
     }
 }
 
-/// Whether a failed dial means that no process of that peer listens at the addresses that were dialled: the machine behind
-/// each of them answered, and none with a connection. Addresses to which this machine has no way, such as those of IPv6 where there is
-/// only IPv4, say nothing.
+/// Whether a failed dial shows that the peer is not listening: every address refused, or another peer answered.
+/// Unroutable addresses, such as IPv6 on an IPv4-only host, are ignored.
 pub(crate) fn is_refusal(error: &DialError) -> bool {
     match error {
         DialError::WrongPeerId { .. } | DialError::LocalPeerId { .. } => true,
@@ -257,8 +257,8 @@ pub(crate) fn is_refusal(error: &DialError) -> bool {
     }
 }
 
-/// Whether each machine that was dialled refused at one address at least: whoever listened there listened at all of them, and QUIC has no
-/// word for a refusal. Addresses to which this machine has no way say nothing.
+/// Like [`is_refusal`], but one refusal per host is enough: a node listens on all its addresses, and QUIC cannot report
+/// a refusal.
 pub(crate) fn nobody_listens(error: &DialError) -> bool {
     let attempts = match error {
         DialError::Transport(attempts) => attempts,
@@ -274,15 +274,15 @@ pub(crate) fn nobody_listens(error: &DialError) -> bool {
     !heard.is_empty() && heard.iter().all(|(machine, _)| refuses(machine.clone()))
 }
 
-/// Whether a machine reports this where it has no way to an address.
+/// Whether the error means that this host has no route to the address.
 fn is_no_way(kind: io::ErrorKind) -> bool {
-    // "Address family not supported" has no kind with a name.
+    // `EAFNOSUPPORT` has no named `ErrorKind`.
     let unsupported = io::Error::from_raw_os_error(NO_FAMILY).kind();
     matches!(kind, io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable) || kind == unsupported
 }
 
-/// The kind of the error of the operating system behind `error`. The transports wrap it in types without a name,
-/// some of which leave it out of their chain of sources, but all of them show its number.
+/// The kind of the underlying OS error. Some transports wrap it in opaque types that omit it from `source()`, so this
+/// parses the error number from the message.
 fn io_kind(error: &io::Error) -> Option<io::ErrorKind> {
     if error.kind() != io::ErrorKind::Other {
         return Some(error.kind());
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
     use crate::identity::Identity;
 
-    /// Dials `address` with a swarm as nodes have it, and returns how that fails.
+    /// Dials `address` with a node's swarm and returns the error.
     async fn failure(address: &str) -> DialError {
         let mut swarm = build(
             &Config { mdns: false, ..Config::new(Identity::generate()) },

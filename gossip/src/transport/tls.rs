@@ -1,10 +1,10 @@
-//! How TCP connections are encrypted: TLS 1.3 with libp2p's certificates.
+//! TLS 1.3 for TCP connections, with libp2p's certificates and a preference for AES-GCM.
 //!
-//! It is libp2p's own protocol, and `libp2p-tls` makes and checks the certificates. What differs is the order of ciphers, which that crate
-//! does not let anyone choose: it always takes ChaCha20. AES-GCM costs a small part of that where both processors have instructions
-//! for it, and encryption bounds a fast transfer (docs/design/membership.md). QUIC keeps libp2p's order.
+//! This is libp2p's TLS protocol, and `libp2p-tls` creates and checks the certificates. That crate always picks
+//! ChaCha20 and has no setting for it. With hardware support on both ends, AES-GCM costs a fraction as much, and
+//! encryption is the bottleneck of fast transfers (docs/design/membership.md). QUIC keeps libp2p's cipher order.
 //!
-//! Invariant: each side has proved its peer id before a byte of it counts. Deliberately does not know: who may connect.
+//! Both sides prove their peer ids before any data is accepted. Authorization happens elsewhere.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -35,7 +35,7 @@ use super::coalesce::{Coalesced, JOINED_BYTES};
 const PROTOCOL: &str = "/tls/1.0.0";
 const ALPN: &[u8] = b"libp2p";
 
-/// Encrypts connections.
+/// The TLS connection upgrade.
 #[derive(Clone)]
 pub(crate) struct Tls {
     client: Arc<ClientConfig>,
@@ -43,12 +43,11 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// For a node with this key.
     pub fn new(keypair: &Keypair) -> io::Result<Tls> {
         Tls::with_aes(keypair, has_aes())
     }
 
-    /// Takes AES where both sides have instructions for it.
+    /// AES is negotiated only if both sides have hardware support.
     fn with_aes(keypair: &Keypair, has_aes: bool) -> io::Result<Tls> {
         let (certificate, key) = certificate::generate(keypair).map_err(io::Error::other)?;
         let certified = certified(certificate, &key)?;
@@ -61,13 +60,13 @@ impl Tls {
         let mut server = server.with_cert_resolver(certified);
         client.alpn_protocols = vec![ALPN.to_vec()];
         server.alpn_protocols = vec![ALPN.to_vec()];
-        // The order is the client's. A server without the instructions insists on its own.
+        // The client's order applies, unless the server lacks AES hardware.
         server.ignore_client_order = !has_aes;
         Ok(Tls { client: client.into(), server: server.into() })
     }
 }
 
-/// Shows this certificate to everybody.
+/// A resolver that always presents this certificate.
 fn certified(certificate: CertificateDer<'static>, key: &PrivateKeyDer<'_>) -> io::Result<Arc<SingleCertAndKey>> {
     let key = aws_lc_rs::sign::any_ecdsa_type(key).map_err(io::Error::other)?;
     Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key))))
@@ -91,7 +90,7 @@ fn has_aes() -> bool {
     false
 }
 
-/// Checks certificates as libp2p wants them: exactly one, which names a peer and is signed with its key.
+/// Verifies per the libp2p TLS spec: exactly one certificate, which names a peer and is signed with that peer's key.
 #[derive(Debug)]
 struct Verifier;
 
@@ -195,20 +194,21 @@ impl ClientCertVerifier for Verifier {
     }
 }
 
-/// Who is on the other side of a connection that has been made.
+/// The authenticated peer of an established connection.
 fn peer_of(connection: &CommonState) -> io::Result<PeerId> {
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
     Ok(certificate::parse(certificate).map_err(io::Error::other)?.peer_id())
 }
 
-/// A name that is never sent: peers have none.
+/// A placeholder server name. Peers have none, and an IP address is not sent as SNI.
 fn no_name() -> ServerName<'static> {
     ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// The multiplexer writes a frame's header and its body apart: joined, they take one system call, and a short message one record and one
-/// packet. rustls reads 4 KiB at a time: from a buffer, that takes no system call.
+/// A TLS stream buffered in both directions. Yamux writes a frame's header and body separately; coalesced, they take
+/// one system call, and a short message one record and one packet. rustls reads 4 KiB at a time, and the read buffer
+/// avoids a system call for each.
 type Encrypted<C> = Coalesced<TlsStream<BufReader<C>>>;
 const READ_BYTES: usize = 64 << 10;
 
@@ -265,7 +265,7 @@ mod tests {
 
     use super::*;
 
-    /// Carries a handshake, and returns the cipher and whom each side met: the client's peer first.
+    /// Runs a handshake in memory. Returns the cipher and the peers seen by the client and by the server.
     fn shake_hands(client: &Tls, server: &Tls) -> Result<(CipherSuite, PeerId, PeerId), Error> {
         let mut client = ClientConnection::new(client.client.clone(), no_name())?;
         let mut server = ServerConnection::new(server.server.clone())?;
@@ -301,7 +301,7 @@ mod tests {
         let [honest, victim] = [Keypair::generate_ed25519(), Keypair::generate_ed25519()];
         let honest = Tls::new(&honest).expect("a certificate");
         let liar = Tls::new(&victim).expect("a certificate");
-        // The liar shows the victim's certificate, and has another key.
+        // The attacker presents the victim's certificate without having its key.
         let (certificate, _) = certificate::generate(&victim).expect("a certificate");
         let (_, key) = certificate::generate(&victim).expect("a certificate");
         let shown = certified(certificate, &key).expect("a key");

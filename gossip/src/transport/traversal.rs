@@ -1,7 +1,7 @@
-//! What libp2p has for nodes that others cannot connect to: relays (circuit relay v2) and hole punching (DCUtR).
+//! libp2p's NAT traversal behaviours: circuit relay v2 and hole punching (DCUtR).
 //!
-//! Invariant: this node relays for members only; a stranger gets neither a reservation nor a circuit. Deliberately does not know: when
-//! any of this is wanted.
+//! This node relays only for members: others get neither a reservation nor a circuit. The driver decides when traversal
+//! is needed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,17 +12,17 @@ use libp2p::swarm::{FromSwarm, NetworkBehaviour, NewExternalAddrCandidate};
 use libp2p::{Multiaddr, PeerId, dcutr, relay};
 use tokio::sync::watch;
 
-/// Who may use this node as a relay.
+/// The peers allowed to use this node as a relay.
 pub(crate) type Members = watch::Receiver<Arc<BTreeSet<PeerId>>>;
 
-/// Circuits of one member, and its reservations: one for each member that it reaches this way, and some that are being replaced.
+/// Limit on one member's circuits, and on its reservations: one per member that it reaches this way, plus replacements.
 const CIRCUITS_PER_MEMBER_MAX: usize = 64;
-/// All of them. Each costs two streams and their buffers.
+/// Limit across all members. Each circuit costs two streams and their buffers.
 const CIRCUITS_MAX: usize = 1024;
-/// How long a circuit lasts; its ends open another one then.
+/// Lifetime of a circuit, after which its ends open a new one.
 const CIRCUIT_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a reservation lasts. It ends with its connection anyway; but the client compares its end, by the clock of the relay, with its own
-/// clock, so this is the difference between the two that does no harm.
+/// Lifetime of a reservation, which also ends with its connection. The client compares the relay's expiry time with its
+/// own clock, so this is also the tolerated clock skew.
 const RESERVATION_DURATION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(NetworkBehaviour)]
@@ -33,7 +33,7 @@ pub(crate) struct Traversal {
 }
 
 impl Traversal {
-    /// Relays nothing yet.
+    /// Relaying starts disabled.
     pub fn new(local: PeerId, client: relay::client::Behaviour, members: &Members) -> Traversal {
         let for_members = || {
             let members = members.clone();
@@ -50,7 +50,7 @@ impl Traversal {
                 max_circuits: CIRCUITS_MAX,
                 max_circuits_per_peer: CIRCUITS_PER_MEMBER_MAX,
                 max_circuit_duration: CIRCUIT_DURATION,
-                // No bound: answers and weights go this way as long as there is no better one.
+                // Unlimited: inference traffic and weights use the circuit until there is a direct path.
                 max_circuit_bytes: 0,
                 circuit_src_rate_limiters: for_members(),
             },
@@ -59,20 +59,19 @@ impl Traversal {
         Traversal { relay, client, punching: dcutr::Behaviour::new(local) }
     }
 
-    /// Members may be reached through this node from now on.
     pub fn begin_to_relay(&mut self) {
         self.relay.set_status(Some(relay::Status::Enable));
     }
 
-    /// A NAT leads from this address to the port that this node listens on, for those to whom it has sent something from there. Identify
-    /// reports it too, but with the node's own port, which not every NAT keeps.
+    /// Offers the NAT's external address for the listen port as a hole-punching candidate. Identify reports it too, but
+    /// with the local port, which not every NAT preserves.
     pub fn set_mapping(&mut self, address: &Multiaddr) {
         let candidate = NewExternalAddrCandidate { addr: address };
         self.punching.on_swarm_event(FromSwarm::NewExternalAddrCandidate(candidate));
     }
 }
 
-/// The relay that an address leads through. The address of a connection that somebody else has begun may not name it.
+/// The relay in a circuit address. The address of an inbound connection may not include it.
 pub fn relay_of(address: &Multiaddr) -> Option<PeerId> {
     let mut before = None;
     for part in address {
@@ -89,7 +88,7 @@ pub(crate) fn is_relayed(address: &Multiaddr) -> bool {
     relays(address) > 0
 }
 
-/// How many relays an address leads through. Nobody can connect through more than one.
+/// Number of relay hops in an address. More than one cannot be dialled.
 pub(crate) fn relays(address: &Multiaddr) -> usize {
     address.iter().filter(|part| *part == Protocol::P2pCircuit).count()
 }

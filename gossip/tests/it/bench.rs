@@ -1,4 +1,4 @@
-//! Shared by the tests: nodes on loopback, an echo server, and waits with a guard against hangs.
+//! Test helpers: loopback nodes, an echo server, and waits with timeouts.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use coel_gossip::{Access, Config, Frame, Handle, Identity, Incoming, Liveness, Multiaddr, PeerId, Peers, Protocol};
 use tokio::runtime::Runtime;
 
-/// No test comes near this limit; it only ends one that hangs.
+/// Timeout that only a hanging test reaches.
 pub const GUARD: Duration = Duration::from_secs(60);
 pub const TCP: &str = "/ip4/127.0.0.1/tcp/0";
 pub const QUIC: &str = "/ip4/127.0.0.1/udp/0/quic-v1";
@@ -21,7 +21,7 @@ pub async fn node(listen: &str) -> Handle {
     coel_gossip::start(config(&Identity::generate(), listen)).await.expect("starts")
 }
 
-/// A node on a runtime of its own, which can be killed like a process: without a farewell.
+/// A node on its own runtime, which can be killed like a process, without a goodbye.
 pub struct Process {
     pub handle: Handle,
     runtime: Runtime,

@@ -1,4 +1,4 @@
-//! Two processes with one identity, as a copied data folder gives.
+//! Two processes with one identity, as after copying a data folder.
 
 use std::time::Duration;
 

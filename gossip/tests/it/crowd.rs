@@ -1,4 +1,4 @@
-//! A mesh in which not everybody is everybody's neighbour.
+//! A mesh that is too large to be fully connected.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use coel_gossip::{Access, Config, Handle, Identity, Liveness, Status};
 
 use crate::bench::{GUARD, TCP, ask, config, guarded, join, serve_echo, until, until_liveness};
 
-/// Twenty members that know one another.
+/// Starts a mesh of twenty members.
 async fn crowd(idle_timeout: Duration) -> Vec<Handle> {
     let mut nodes = Vec::new();
     for _ in 0..20 {
@@ -22,7 +22,7 @@ async fn crowd(idle_timeout: Duration) -> Vec<Handle> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_nobody_uses_end_though_there_are_two() {
-    // Longer than the time between two looks at doubled connections.
+    // Longer than the probe interval for peers with several connections.
     let nodes = crowd(Duration::from_secs(4)).await;
     let (a, peers) = (&nodes[0], nodes[0].peers());
     let is_far = |node: &&Handle| peers.borrow().get(&node.local_peer_id()).is_some_and(|peer| !peer.connected);
@@ -38,7 +38,7 @@ async fn a_crowd_knows_itself_over_few_connections_and_each_reaches_all() {
     let mut nodes = crowd(Duration::from_secs(60)).await;
     let connected = |node: &Handle| node.peers().borrow().values().filter(|peer| peer.connected).count();
     assert!(nodes.iter().all(|node| connected(node) <= 8), "{:?}", nodes.iter().map(connected).collect::<Vec<_>>());
-    // The load of one, and its departure, reach those that have no connection to it.
+    // A member's load and its shutdown also reach nodes that are not connected to it.
     let gone = nodes.pop().expect("there are twenty");
     let peer = gone.local_peer_id();
     gone.set_status(Status { memory: 10, compute: 100 });

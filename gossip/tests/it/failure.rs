@@ -1,4 +1,4 @@
-//! Death, farewell and return.
+//! Crashes, graceful shutdowns and restarts.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ async fn a_killed_peer_goes_down_and_what_was_pending_fails_retryably() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_port_is_evidence_beside_an_address_that_says_nothing() {
     let mut patient = config(&Identity::generate(), TCP);
-    // So patient that silence cannot bring the peer down.
+    // Long enough that silence cannot mark the peer down.
     patient.liveness.suspect_after = GUARD * 2;
     patient.liveness.down_after = GUARD * 3;
     let a = coel_gossip::start(patient).await.expect("starts");
@@ -53,7 +53,7 @@ async fn a_closed_port_is_evidence_beside_an_address_that_says_nothing() {
     let peer = victim.handle.local_peer_id();
     a.dial(victim.handle.listen_addresses(), Some(peer), GUARD).await.expect("its port is open");
     join(&[&a, &victim.handle]).await;
-    // A port on another interface that swallows everything.
+    // A second address that accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.2:0").expect("a port");
     let silent_at = format!("/ip4/127.0.0.2/tcp/{}", silent.local_addr().expect("bound").port());
     a.set_members([(peer, vec![silent_at.parse().expect("an address")])].into());
@@ -66,14 +66,14 @@ async fn a_closed_port_is_evidence_beside_an_address_that_says_nothing() {
 async fn a_farewell_is_seen_at_once() {
     for listen in [TCP, QUIC] {
         let mut patient = config(&Identity::generate(), listen);
-        // So patient that only the farewell can bring the peer down.
+        // Only the goodbye can mark the peer down.
         patient.liveness.suspect_after = GUARD * 2;
         patient.liveness.down_after = GUARD * 3;
         patient.liveness.refusals_down = u32::MAX;
         let a = coel_gossip::start(patient).await.expect("starts");
         let b = node(listen).await;
         join(&[&a, &b]).await;
-        // Once b's status has arrived, its gossip stream, which carries the farewell, is up.
+        // Once b's status has arrived, the gossip stream that carries the goodbye is open.
         b.set_status(coel_gossip::Status { memory: 1, compute: 1 });
         crate::bench::until(&a, |peers| peers[&b.local_peer_id()].status.is_some()).await;
         let peer = b.local_peer_id();
@@ -147,7 +147,7 @@ async fn a_node_that_is_busy_for_a_while_is_suspect_but_not_dead() {
         // The node's only worker is busy until the node is suspected, so the node is silent meanwhile.
         let (release, released) = std::sync::mpsc::channel::<()>();
         busy.spawn(async move {
-            let _ = released.recv_timeout(GUARD); // an error is a release too
+            let _ = released.recv_timeout(GUARD); // a timeout also releases it
         });
         until_liveness(&a, peer, Liveness::Suspect).await;
         let asking = a.clone();
@@ -160,7 +160,7 @@ async fn a_node_that_is_busy_for_a_while_is_suspect_but_not_dead() {
     }
 }
 
-/// Asks until there is an answer, like a caller with no other node to ask.
+/// Retries until the request succeeds, like a caller with no other replica.
 async fn answered_again(a: &coel_gossip::Handle, peer: coel_gossip::PeerId) {
     let mut peers = a.peers();
     guarded("an answer after the restart", async {
@@ -169,7 +169,7 @@ async fn answered_again(a: &coel_gossip::Handle, peer: coel_gossip::PeerId) {
                 Ok(reply) => break assert_eq!(reply.payload[..], [2]),
                 Err(error) => tracing::debug!(%error, "not yet"),
             }
-            // Another attempt makes sense only once something about the members has changed.
+            // Retry only after the peer view has changed.
             peers.changed().await.expect("the node runs");
         }
     })

@@ -1,4 +1,4 @@
-//! What members learn about one another's software.
+//! Exchange of software versions through identify.
 
 use std::time::Duration;
 

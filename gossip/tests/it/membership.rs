@@ -1,4 +1,4 @@
-//! Access for members and strangers, and the state that members share.
+//! Access control for members and non-members, and the state that members share.
 
 use bytes::Bytes;
 use coel_gossip::{
@@ -70,14 +70,14 @@ async fn a_former_member_is_refused_and_forgotten() {
     let error = ask(&b, a.local_peer_id(), vec![1]).await.expect_err("no member any more");
     assert!(matches!(error, RequestError::Open(OpenError::Refused { .. })), "{error}");
     until(&a, |peers| peers.is_empty()).await;
-    // To b it is gone, though its process lives and answers pings.
+    // b marks a as down, although a is alive and answers pings.
     until(&b, |peers| peers[&a.local_peer_id()].liveness == Liveness::Down).await;
-    // Once b has learned of the removal too, it no longer dials, and after the farewell no connection is left.
+    // Once b has learned of the removal too, it stops dialling, and the connection closes after the grace period.
     b.set_members(members(&[&b]));
     let opened = guarded("opening", async {
         loop {
             match a.open(b.local_peer_id(), ECHO).await {
-                // Until the farewell is over, there is still a connection; it may close while the stream is being opened.
+                // The connection lasts through the grace period, and may close while the stream is being opened.
                 Err(OpenError::Unsupported { .. } | OpenError::Io { .. }) => {
                     tokio::time::sleep(std::time::Duration::from_millis(50)).await
                 }

@@ -1,4 +1,4 @@
-//! A member whose old connection leads nowhere any more, as after a change of its address.
+//! A member whose old connection is black-holed, as after an address change.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::bench::{TCP, ask, config, guarded, join, node, serve_echo, until};
 
-/// Carries bytes between a node that dials it and this port until `lost` becomes true. From then on it swallows them, and says so when the
-/// node has closed its side.
+/// Proxies one connection to `port` until `lost` becomes true. Then discards its data, and signals `closed` when the
+/// dialer closes it.
 async fn carry(listener: TcpListener, port: u16, mut lost: watch::Receiver<bool>, closed: oneshot::Sender<()>) {
     let (near, _) = listener.accept().await.expect("a connection");
     let far = TcpStream::connect(("127.0.0.1", port)).await.expect("the member listens");
@@ -28,7 +28,7 @@ async fn carry(listener: TcpListener, port: u16, mut lost: watch::Receiver<bool>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_leads_nowhere_is_closed_beside_one_that_answers() {
     let mut patient = config(&Identity::generate(), TCP);
-    // So that no ping tells.
+    // Keep pings from detecting the dead connection.
     patient.ping_interval = Duration::from_secs(3600);
     let (a, b) = (coel_gossip::start(patient).await.expect("starts"), node(TCP).await);
     serve_echo(&b, Access::Members);

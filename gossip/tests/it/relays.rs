@@ -1,6 +1,6 @@
-//! Nodes that others cannot connect to, and the member that relays for them.
+//! Relaying for nodes that cannot accept connections.
 //!
-//! A node that listens at another loopback address than the one that it connects from looks as if it were behind a NAT.
+//! A node that listens on one loopback address and dials from another appears to be behind a NAT.
 
 use coel_gossip::{Config, Handle, Identity, Multiaddr, relay_of};
 
@@ -8,7 +8,7 @@ use crate::bench::{GUARD, Members, QUIC, TCP, config, guarded, join, members, no
 
 const BEHIND_NAT: &str = "/ip4/127.0.0.2/tcp/0";
 
-/// A member that relays, and one that it relays for, with the address that leads to it.
+/// Returns a relay, a member behind it, and that member's circuit address.
 async fn relayed(relay: Config) -> (Handle, Handle, Multiaddr) {
     let (relay, hidden) = (coel_gossip::start(relay).await.expect("starts"), node(BEHIND_NAT).await);
     join(&[&relay, &hidden]).await;
@@ -44,7 +44,7 @@ async fn a_node_that_is_told_not_to_relay_does_not() {
     let quiet = coel_gossip::start(Config { relay: false, ..config(&Identity::generate(), TCP) }).await;
     let (quiet, hidden) = (quiet.expect("starts"), node(BEHIND_NAT).await);
     join(&[&quiet, &hidden]).await;
-    // Another member relays. By then the first one was asked, too.
+    // By the time this member relays, the first one has been asked too.
     let willing = node(QUIC).await;
     let everyone = members(&[&quiet, &hidden, &willing]);
     [&quiet, &hidden, &willing].into_iter().for_each(|node| node.set_members(everyone.clone()));

@@ -46,7 +46,7 @@ async fn one_stream_serves_many_requests_and_a_dead_idle_one_is_replaced() {
         while let Some((_, mut stream)) = incoming.next().await {
             counted.fetch_add(1, Ordering::SeqCst);
             tokio::spawn(async move {
-                // Ten answers a stream; the eleventh request finds it closed.
+                // Ten replies per stream; the eleventh request finds it closed.
                 for _ in 0..10 {
                     let Ok(Some(frame)) = stream.recv().await else {
                         return;

@@ -1,4 +1,4 @@
-//! Listening, and its failures.
+//! Starting listeners, and the errors when that fails.
 
 use coel_gossip::{Config, Identity, StartError};
 

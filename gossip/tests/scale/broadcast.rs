@@ -1,6 +1,6 @@
-//! What the figures are compared with: every member tells every other one its load, again and again.
+//! The baseline: every member periodically broadcasts its load to all others.
 //!
-//! As cheap as that can be: a message has the kind, a count and 16 bits of load; who sends it, the connection says.
+//! Messages are minimal: a kind, a counter and 16 bits of load. The connection identifies the sender.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::measures::{Measures, p99};
 
 const MESSAGE_BYTES: usize = 6 + 1 + 2 + 2;
 
-/// Staleness, p99, of a mesh in which each tells all others after every `period`, and the bytes a member sends in a second.
+/// Returns the p99 staleness and the bytes per second per member, for a broadcast every `period`.
 pub fn broadcast(size: usize, period: Duration, loss: f64, delay: &std::ops::Range<Duration>) -> (Duration, f64) {
     let mut rng = SmallRng::seed_from_u64(9);
-    // What few members see of few others is enough: all are alike.
+    // All members behave alike, so simulating a few is enough.
     let seen = size.min(24);
     let mut measures = Measures::new(seen, seen);
     let steps = 60_000;
@@ -40,7 +40,7 @@ pub fn broadcast(size: usize, period: Duration, loss: f64, delay: &std::ops::Ran
             for (at, seer, status) in under_way.drain(..due) {
                 measures.hears(seer, of, status, at);
             }
-            // Until it was heard once, nothing is stale.
+            // Skip the warm-up, before every member has been heard.
             measures.counts = now > period * 3;
         }
         measures.counts = false;

@@ -1,4 +1,4 @@
-//! What must hold whatever happens to some of the members: who is there is known, and who is not, to all that can know it.
+//! Checks that liveness views converge after crashes, restarts and partitions.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn who_never_came_is_down_to_all_and_so_is_who_never_came_back() {
     world.admit(false);
     settle(&mut world);
     world.strike(7, Health::Killed);
-    // Nobody is left who has ever heard it.
+    // Restart all others, so that no process has ever heard from it.
     (0..30).filter(|nth| *nth != 7).for_each(|nth| world.restart(nth));
     settle(&mut world);
     world.run(MINUTE * 2);

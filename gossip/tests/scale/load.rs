@@ -1,4 +1,4 @@
-//! How loaded the members are: a request now and then, noise, and memory that is given away and comes back.
+//! A synthetic load model: occasional requests, memory changes and measurement noise.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use coel_gossip::Status;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// How often the load is looked at.
+/// Sampling interval.
 pub const STEP: Duration = Duration::from_millis(250);
-/// Mean time between two requests to a member, and how long one takes.
+/// Mean time between requests to a member, and mean request duration.
 const IDLE_S: f64 = 60.0;
 const BUSY_S: f64 = 15.0;
-/// Mean time between two changes of what a member holds.
+/// Mean time between changes of a member's memory use.
 const MEMORY_S: f64 = 300.0;
-/// Most that a sample of the load is wrong by, either way, of 255.
+/// Maximum measurement error in either direction, in 255ths.
 const NOISE: i16 = 2;
 
 /// The true load of one member.
@@ -28,7 +28,7 @@ impl Load {
         Load { memory: rng.random(), compute: 250 }
     }
 
-    /// The load after one more step.
+    /// Advances by one step and returns a noisy sample.
     pub fn step(&mut self, rng: &mut SmallRng) -> Status {
         let happens = |every_s: f64, rng: &mut SmallRng| rng.random_bool(STEP.as_secs_f64() / every_s);
         if happens(MEMORY_S, rng) {

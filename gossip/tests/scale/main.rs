@@ -1,17 +1,17 @@
-//! What it costs to know one another, by the number of members: the pure halves of gossip in virtual time.
+//! Measures gossip's cost by mesh size, by running its state machines in virtual time.
 //!
-//! | module | |
+//! | module | contents |
 //! |---|---|
-//! | [`member`] | one member: gossip's state machines, wired as its driver wires them |
-//! | [`world`] | many of them, their links, and what happens to them |
-//! | [`load`] | how loaded they are |
-//! | [`measures`] | what they know, against the truth |
-//! | [`broadcast`] | the same by telling everybody everything again and again |
-//! | [`plot`] | a picture of the figures |
-//! | [`faults`] | what must hold whatever happens to some of them |
+//! | [`member`] | one member's state machines, wired as in the driver |
+//! | [`world`] | the simulated network and fault injection |
+//! | [`load`] | the load model |
+//! | [`measures`] | the members' views compared with the truth |
+//! | [`broadcast`] | the periodic-broadcast baseline |
+//! | [`plot`] | the SVG plot |
+//! | [`faults`] | convergence tests |
 //!
-//! `COEL_SIZES=512` says which meshes, and `COEL_PLOT` where the picture goes (a path from `gossip/`). A lost message stays lost here, where a
-//! stream would deliver it late; so the figures err on the safe side.
+//! `COEL_SIZES=512` selects the mesh sizes, and `COEL_PLOT` the plot's path, relative to `gossip/`. Lost messages are
+//! not retransmitted as they would be on a real stream, so the results are conservative.
 
 mod broadcast;
 mod faults;
@@ -31,28 +31,28 @@ use world::{Health, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What was measured on a mesh of one size. Bytes are those that a member hands to the transport in a second.
+/// Results for one mesh size. Traffic is in bytes per second that one member hands to the transport.
 #[derive(Debug, Default)]
 struct Figures {
     size: usize,
     idle: f64,
     loaded: f64,
-    /// While the log gets one entry a minute, which changes what each member says of itself.
+    /// Traffic with one log entry a minute, which changes the members' facts.
     logging: f64,
-    /// What it takes to tell everybody again and again, each time after as long as `stale`, and how stale that is.
+    /// Traffic and staleness of the baseline, with `stale` as its period.
     broadcast: f64,
     broadcast_stale: Duration,
     stale: Duration,
-    /// Mean distance of what is believed of the load from the truth.
+    /// Mean error of the members' views of the load.
     error: f64,
-    /// Until the others know that a member is gone, which is silent, and one whose process was killed.
+    /// p99 time to detect a silent member. `evidence` is the same for a killed process.
     silence: Duration,
     evidence: Duration,
-    /// How often a member is suspected in an hour, although all are there and none was stopped.
+    /// False suspicions per member and hour.
     suspicions: f64,
-    /// Of members that are stopped for two seconds: how often another one suspected them, and took them for dead.
+    /// Number of suspect and down verdicts on members that are paused for two seconds.
     stopped: (usize, usize),
-    /// Until everybody knows everything, after a start and after a partition.
+    /// Convergence time after start-up. `healed` is the same after a partition.
     formed: Duration,
     healed: Duration,
 }
@@ -85,7 +85,7 @@ members   idle  loaded  logging  broadcast     own broadcast  error   silent p99
 
     fn check(&self) {
         let row = self.row();
-        // Few members tell one another all news directly, as a broadcast does.
+        // A small mesh pushes every update directly, as the baseline does.
         let saved = if self.size > FULL_MAX { 5.0 } else { 0.0 };
         assert!(self.idle <= 200.0 && self.loaded * saved <= self.broadcast, "{row}");
         assert!(self.stale <= SECOND * 2 && self.silence <= SECOND * 5 && self.evidence <= SECOND * 3 / 2, "{row}");
@@ -93,7 +93,7 @@ members   idle  loaded  logging  broadcast     own broadcast  error   silent p99
     }
 }
 
-/// Runs until everything that members believe is true.
+/// Runs until all views are correct, and returns the time taken.
 pub fn settle(world: &mut World) -> Duration {
     let since = world.now;
     loop {
@@ -112,7 +112,7 @@ pub fn settle(world: &mut World) -> Duration {
     world.now - since
 }
 
-/// Has the members work for so long, and each of them start anew once an hour. Returns the mean error of what is believed of their load.
+/// Runs the load model for `time`, with one restart per member and hour. Returns the mean error of the load views.
 fn work(world: &mut World, loads: &mut [Load], time: Duration) -> f64 {
     let (end, mut errors, mut samples) = (world.now + time, 0.0, 0);
     while world.now < end {
@@ -134,7 +134,7 @@ fn work(world: &mut World, loads: &mut [Load], time: Duration) -> f64 {
     errors / f64::from((samples + 7) / 8)
 }
 
-/// Strikes members one after another, each alone, and says how long it takes until all others know.
+/// Fails some members one after another, and returns the p99 detection time.
 fn detect(world: &mut World, health: Health) -> Duration {
     world.measures.begin();
     let struck: Vec<usize> = (0..8.min(world.size().div_ceil(4))).map(|nth| nth * world.size() / 8).collect();
@@ -168,7 +168,7 @@ fn measure(size: usize) -> Figures {
     world.network.loss = 0.01;
     work(&mut world, &mut loads, SECOND * 5);
     world.measures.begin();
-    // Where there are few members, little happens in half a minute.
+    // A small mesh needs longer to produce enough events.
     let time = SECOND * 30 * (64 / size as u32).max(1);
     figures.error = work(&mut world, &mut loads, time);
     figures.loaded = world.measures.bytes_per_s(time);
@@ -196,7 +196,7 @@ fn measure(size: usize) -> Figures {
     world.measures.begin();
     let stopped = 0..4.min(size.div_ceil(4));
     stopped.clone().for_each(|nth| world.strike(nth * 2, Health::Silent));
-    // It is there, so who takes it for dead is wrong.
+    // Paused members count as alive, so a down verdict is a false positive.
     stopped.clone().for_each(|nth| world.measures.lives(nth * 2));
     world.run(SECOND * 2);
     stopped.for_each(|nth| world.resume(nth * 2));
@@ -207,7 +207,7 @@ fn measure(size: usize) -> Figures {
     figures
 }
 
-/// Cuts the mesh in two halves for a while, and says how long it takes until all know the truth again.
+/// Partitions the mesh in half for a while, and returns the convergence time after healing.
 fn heal(world: &mut World) -> Duration {
     world.network.cut_at = Some(world.size() / 2);
     world.run(SECOND * 15);

@@ -1,7 +1,7 @@
-//! What every member knows of every other, against the truth; and the bytes that it took.
+//! Compares each member's view of the others with the truth, and counts traffic.
 //!
-//! A view is *off* while it differs from the truth by what is worth a message: the threshold, or the other side of the low-memory mark. How
-//! long a view is off at a time is its staleness.
+//! A view is *off* while it differs from the truth by the send threshold or lies across the low-memory watermark.
+//! Staleness is the duration of one such interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use coel_gossip::status::Policy;
 use coel_gossip::{Liveness, Status};
 
-/// What one member knows of another.
+/// One member's view of another.
 #[derive(Clone, Copy)]
 struct View {
     status: Option<Status>,
@@ -21,23 +21,23 @@ const NOTHING: View = View { status: None, off_since: None, liveness: Liveness::
 
 pub struct Measures {
     size: usize,
-    /// The first so many are members.
+    /// Number of machines, from the first, that are members.
     pub members: usize,
     policy: Policy,
     truth: Vec<Option<Status>>,
-    /// By who sees, then by who is seen.
+    /// `[observer, observed]`, row-major.
     views: Vec<View>,
-    /// Since when a member is gone.
+    /// When each member failed.
     gone: Vec<Option<Duration>>,
-    /// Pairs that never hear each other, the lesser first. What they believe of each other is their business.
+    /// Pairs that cannot connect, lower index first. Their views of each other are not checked.
     pub apart: BTreeSet<(usize, usize)>,
-    /// Whether what follows counts.
+    /// Whether measurements are being recorded.
     pub counts: bool,
     pub bytes: Vec<u64>,
     pub staleness: Vec<Duration>,
-    /// How long after a member was gone another one knew, by who knew and who was gone.
+    /// Detection time by (observer, failed member).
     pub detected: BTreeMap<(usize, usize), Duration>,
-    /// How often a member was suspected, or said to be down, that was there.
+    /// False suspect verdicts. `dropped` counts false down verdicts.
     pub suspected: usize,
     pub dropped: usize,
 }
@@ -61,7 +61,7 @@ impl Measures {
         }
     }
 
-    /// Forgets what was counted, and counts from here.
+    /// Resets the counters and starts recording.
     pub fn begin(&mut self) {
         self.counts = true;
         self.bytes.fill(0);
@@ -146,7 +146,7 @@ impl Measures {
         self.gone[of] = None;
     }
 
-    /// A new process knows nothing.
+    /// Clears the views of a restarted member.
     pub fn forgets(&mut self, seer: usize) {
         self.views[seer * self.size..][..self.size].fill(NOTHING);
     }
@@ -160,7 +160,7 @@ impl Measures {
         })
     }
 
-    /// What members believe of others that is not true, of who is there and how loaded those are.
+    /// Describes every view whose liveness or load is wrong.
     pub fn untrue(&self) -> Vec<String> {
         let mut untrue = Vec::new();
         for (seer, seen, view) in self.pairs() {
@@ -176,7 +176,7 @@ impl Measures {
         untrue
     }
 
-    /// How far views are from the truth, as a mean share of the whole range.
+    /// Mean absolute error of the load views, as a fraction of the full range.
     pub fn error(&self) -> f64 {
         let (mut sum, mut count) = (0.0, 0);
         for (_, seen, view) in self.pairs() {
@@ -190,7 +190,6 @@ impl Measures {
     }
 }
 
-/// The value that 99 of 100 do not exceed.
 pub fn p99(samples: &[Duration]) -> Option<Duration> {
     let mut sorted = samples.to_vec();
     sorted.sort_unstable();

@@ -1,4 +1,4 @@
-//! One member: the pure halves of gossip, wired as gossip's driver wires them.
+//! One simulated member: the gossip state machines, wired as in the driver.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,14 +12,12 @@ use coel_gossip::status::Policy;
 use coel_gossip::{Identity, Liveness, PeerId, Status};
 use rand::rngs::SmallRng;
 
-/// What a frame adds to a message (gossip's `frame` module).
+/// Framing overhead per message (see gossip's `frame` module).
 const FRAME_BYTES: usize = 6;
-/// What a ping, and the answer to it, carry.
+/// Payload of a ping or pong.
 const PING_BYTES: usize = 32;
-/// How often each connection is pinged.
 const PING_PERIOD: Duration = Duration::from_secs(15);
 
-/// What one member sends to another.
 #[derive(Clone, Debug)]
 pub enum Packet {
     Gossip(Message),
@@ -28,7 +26,7 @@ pub enum Packet {
 }
 
 impl Packet {
-    /// What the transport is given.
+    /// Size handed to the transport.
     pub fn bytes(&self) -> usize {
         match self {
             Packet::Gossip(message) => message.encode().len() + FRAME_BYTES,
@@ -37,7 +35,7 @@ impl Packet {
     }
 }
 
-/// What happens to a member.
+/// An input to a member.
 #[derive(Clone, Debug)]
 pub enum Event {
     Members(BTreeSet<PeerId>),
@@ -50,15 +48,15 @@ pub enum Event {
     Tick,
 }
 
-/// What a member does, and what it finds out.
+/// An action or observation of a member.
 #[derive(Debug)]
 pub enum Effect {
     Send(PeerId, Packet),
     Dial(PeerId),
     Close(PeerId),
-    /// This one is a neighbour no more.
+    /// The peer is no longer a neighbour.
     Drop(PeerId),
-    /// What is known of this one has changed.
+    /// The view of the peer has changed.
     Knows(PeerId, Option<Status>, Liveness),
 }
 

@@ -1,7 +1,8 @@
-//! Many members in virtual time, and the network between them.
+//! A discrete-event simulation of the members and their network.
 //!
-//! Owns the order of events: by time, then by when they were caused. A message is late by a time in [`Network::delay`], or lost; what is sent
-//! over one connection arrives in order. A killed process resets its connections and refuses new ones; a silent one does neither.
+//! Events are ordered by time, then by creation. A message is delayed by a time in [`Network::delay`] or lost, and each
+//! connection delivers in order. A killed process resets its connections and refuses new ones; a silent one does
+//! neither.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
@@ -17,49 +18,44 @@ use rand::{Rng, SeedableRng};
 use crate::measures::Measures;
 use crate::member::{Effect, Event, Member, Packet};
 
-/// How often a member looks at its clocks.
 const TICK: Duration = Duration::from_millis(100);
-/// What a member says of itself apart from its load.
 const FACTS_BYTES: usize = 320;
-/// Most members that vote.
+/// Maximum number of Raft voters.
 const VOTERS: usize = 5;
-/// How long a dial takes that nobody answers.
 const DIAL_PATIENCE: Duration = Duration::from_secs(5);
 
-/// What the links are like.
 #[derive(Clone, Debug)]
 pub struct Network {
     pub delay: Range<Duration>,
-    /// Share of the messages that never arrive.
+    /// Fraction of messages that are lost.
     pub loss: f64,
-    /// Members before this one and the others do not hear each other.
+    /// Partitions the members below this index from the rest.
     pub cut_at: Option<usize>,
 }
 
-/// What a machine does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
     Runs,
-    /// Its process is stopped, or the machine has no power: it says nothing, and nobody says so.
+    /// The process is paused or the machine is off: no replies and no refusals.
     Silent,
-    /// Its process has ended, and the machine says so.
+    /// The process has exited, and the host refuses connections.
     Killed,
 }
 
 enum Happening {
-    /// To this life of the member.
+    /// An event for one life of a member.
     Member(usize, u64, Event),
-    /// A dial ends.
+    /// A dial completes.
     Dialled(usize, u64, usize),
 }
 
 struct Machine {
     member: Member,
     health: Health,
-    /// Counts its processes.
+    /// Incremented at each restart.
     life: u64,
     connected: BTreeSet<usize>,
-    /// When the last message to each will have arrived.
+    /// Arrival time of the last message sent to each peer.
     arrives: HashMap<usize, Duration>,
 }
 
@@ -76,17 +72,17 @@ pub struct World {
     happenings: Vec<Option<Happening>>,
     free: Vec<usize>,
     caused: u64,
-    /// Entries of the log.
+    /// Number of log entries.
     entries: u64,
 }
 
 impl World {
-    /// So many members that know of one another and have just started.
+    /// A mesh of `size` members that have just started.
     pub fn new(size: usize, seed: u64) -> World {
         World::with_guests(size, 0, seed)
     }
 
-    /// The same, and machines that are to become members later.
+    /// Like `new`, with extra machines that can be admitted later.
     pub fn with_guests(members: usize, guests: usize, seed: u64) -> World {
         let size = members + guests;
         let offset = std::env::var("COEL_SEED").map_or(0, |seed| seed.parse::<u64>().expect("COEL_SEED is a number"));
@@ -127,7 +123,7 @@ impl World {
         world
     }
 
-    /// Admits the next machine. It starts, or never comes.
+    /// Admits the next machine, which starts only if `comes`.
     pub fn admit(&mut self, comes: bool) {
         let guest = self.measures.members;
         self.measures.members += 1;
@@ -154,13 +150,13 @@ impl World {
         self.machines[nth].health == Health::Runs
     }
 
-    /// Those that stand beside a member while all are there.
+    /// A member's overlay neighbours when all members are up.
     pub fn beside(&self, nth: usize) -> Vec<usize> {
         let overlay = Overlay::new(self.identities[nth].peer_id(), self.others(nth));
         overlay.neighbours(|_| Stance::There).iter().map(|peer| self.index[peer]).collect()
     }
 
-    /// Lets the present process of a member hear who the members are, and its clock tick.
+    /// Gives a new process its member list and schedules its first tick.
     fn begin(&mut self, nth: usize) {
         let life = self.machines[nth].life;
         self.act(nth, Event::Members(self.others(nth)));
@@ -178,7 +174,6 @@ impl World {
         self.queue.push(Reverse((self.now + after, self.caused, slot)));
     }
 
-    /// Runs for so long.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(&Reverse((at, _, slot))) = self.queue.peek()
@@ -194,7 +189,7 @@ impl World {
                         continue;
                     }
                     if machine.health == Health::Silent {
-                        // A stopped process finds all that waits for it when it goes on.
+                        // A paused process receives its queued events when it resumes.
                         self.later(TICK, Happening::Member(nth, life, event));
                         continue;
                     }
@@ -214,7 +209,7 @@ impl World {
         self.now = end;
     }
 
-    /// The load of a member is another.
+    /// Sets a member's true load.
     pub fn load(&mut self, nth: usize, status: Status) {
         self.measures.truth(nth, status, self.now);
         if self.runs(nth) {
@@ -222,7 +217,7 @@ impl World {
         }
     }
 
-    /// All have applied one more entry of the log. In a large mesh only the facts of those that vote tell so at once.
+    /// Simulates a new log entry. In a large mesh, only the voters update their facts at once.
     pub fn log(&mut self) {
         self.entries += 1;
         let facts = self.entries.to_le_bytes().repeat(FACTS_BYTES / 8);
@@ -306,7 +301,7 @@ impl World {
         self.act(to, Event::Connected(own));
     }
 
-    /// Ends the connections of two members. The other one hears of it if it can.
+    /// Disconnects two members and notifies `to`.
     fn disconnect(&mut self, from: usize, to: usize) {
         self.machines[from].connected.remove(&to);
         if self.machines[to].connected.remove(&from) {
@@ -316,7 +311,7 @@ impl World {
         }
     }
 
-    /// Ends the process of a member, or stops it.
+    /// Kills or pauses a member's process.
     pub fn strike(&mut self, nth: usize, health: Health) {
         self.machines[nth].health = health;
         self.measures.struck(nth, self.now);
@@ -327,13 +322,11 @@ impl World {
         }
     }
 
-    /// Lets a stopped process go on.
     pub fn resume(&mut self, nth: usize) {
         self.machines[nth].health = Health::Runs;
         self.measures.lives(nth);
     }
 
-    /// Starts a new process of a member.
     pub fn restart(&mut self, nth: usize) {
         for other in self.machines[nth].connected.clone() {
             self.disconnect(nth, other);

@@ -1,5 +1,7 @@
-//! Carries out dials, and says what came of them. The detector decides when members are dialled; configured addresses are while one of those
-//! that it watches is missing.
+//! Executes dials and reports their results.
+//!
+//! The failure detector decides when to dial members. Bootstrap addresses are dialled while a neighbour is
+//! disconnected.
 
 use std::time::{Duration, Instant};
 
@@ -18,27 +20,28 @@ use crate::transport::knock::is_closed;
 use crate::transport::swarm::{is_refusal, nobody_listens};
 use crate::transport::traversal::is_relayed;
 
-/// Pause between dials of configured addresses while a member is missing.
+/// Redial interval for bootstrap addresses.
 const SEED_PERIOD: Duration = Duration::from_secs(10);
 
-/// Pause between two visits.
+/// Interval between dials that measure the RTT to an unmonitored member.
 const VISIT_PERIOD: Duration = Duration::from_secs(30);
 
 impl Driver {
-    /// Somebody waits for a member.
+    /// Connects to a member that a caller is waiting for, or probes its existing connections.
     pub(super) fn reach(&mut self, peer: PeerId) {
         self.feed_state(state::Input::Used(peer));
         self.ask_connections(peer);
     }
 
-    /// Asks the connections of a peer which of them still lead anywhere.
+    /// Probes the peer's connections to find dead ones.
     pub(super) fn ask_connections(&mut self, peer: PeerId) {
         for connection in self.connections.question(&peer, Instant::now()) {
             self.swarm.behaviour_mut().probe.ask(peer, connection);
         }
     }
 
-    /// This node or a peer has lost an address, and with it perhaps their connections. The system would notice that only after minutes.
+    /// Probes the peer's connections after either end has lost an address. The OS would take minutes to notice that
+    /// they are dead.
     pub(super) fn on_moved(&mut self, peer: PeerId, lost: &Multiaddr) {
         self.unsettle();
         for connection in self.connections.moved(&peer, &self.paths.ending_at(&peer, lost), Instant::now()) {
@@ -46,7 +49,8 @@ impl Driver {
         }
     }
 
-    /// Has the detector told if, after a pause, a neighbour listens no more at the far end of a connection.
+    /// After `pause`, probes a neighbour's TCP port at the IP of `remote`, and reports a refusal to the failure
+    /// detector.
     pub(super) fn knock(&self, peer: PeerId, remote: &Multiaddr, pause: Duration) {
         if !self.neighbours.contains(&peer) || is_relayed(remote) || self.paths.is_hidden(&peer) {
             return;
@@ -56,13 +60,12 @@ impl Driver {
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             if is_closed(port).await {
-                let _ = events.send(Event::Refused { peer }).await; // the driver may be ending
+                let _ = events.send(Event::Refused { peer }).await; // the driver may be shutting down
             }
         });
     }
 
-    /// Connects for a moment to a member that this node does not watch, if it has never measured the round trip to it: where experts are best
-    /// placed hangs on that.
+    /// Briefly connects to a random unmonitored member whose RTT is unknown, because expert placement depends on RTTs.
     pub(super) fn visit(&mut self, now: Instant) {
         if now < self.visit_at {
             return;
@@ -77,7 +80,7 @@ impl Driver {
         }
     }
 
-    /// Returns the failure, if the dial failed on the spot.
+    /// Returns an input for the failure detector if the dial fails immediately.
     pub(super) fn dial_member(&mut self, peer: PeerId, attempt: u32) -> Option<liveness::Input> {
         let options = dials::to_peer(peer, self.book.to_dial(&peer, attempt));
         let connection = options.connection_id();
@@ -123,7 +126,7 @@ impl Driver {
                 tracing::debug!(%peer, %error, refused, "cannot reach a member");
                 if let swarm::DialError::WrongPeerId { address, .. } | swarm::DialError::LocalPeerId { address } = error
                 {
-                    // One wrong address hides the right ones, because the dial ends with the first that answers.
+                    // A dial ends at the first address that answers, so one wrong address would mask the right ones.
                     self.book.forget(&peer, address);
                     refused = self.book.of(&peer).is_empty() && !self.paths.is_hidden(&peer);
                 }
@@ -135,7 +138,7 @@ impl Driver {
         }
     }
 
-    /// Dials configured addresses that name no peer, while a member has no connection that should have one.
+    /// Dials the bootstrap addresses that have no peer id, while any neighbour is disconnected.
     pub(super) fn dial_seeds(&mut self, now: Instant) {
         let missing = self.neighbours.iter().any(|peer| !self.connections.has(peer));
         if now < self.seeds_at || !missing {

@@ -1,4 +1,4 @@
-//! How a node parts from the others: it says goodbye, and closes what is left.
+//! Graceful shutdown: sends a goodbye and closes the remaining connections.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,16 +12,15 @@ use tokio::sync::mpsc;
 use super::Driver;
 use crate::driver::neighbours;
 
-/// How long goodbyes may take at shutdown, and then closing what is left.
+/// Timeout for sending goodbyes, and again for closing connections.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
-    /// Tells every neighbour that this node is ending and lets them close, which is how they say that they have
-    /// heard. Not for long.
+    /// Sends a goodbye to every neighbour and waits, up to a timeout, for each to acknowledge it by disconnecting.
     pub(super) async fn say_goodbye(&mut self, neighbours: &mut mpsc::Receiver<neighbours::Event>) {
         neighbours.close();
         let last = self.state.last_messages(Instant::now());
-        // An open stream is the quickest way, but a writer may have none at this moment, or a full queue.
+        // The open stream is fastest, but a writer may have no stream or a full queue, so new streams are used too.
         for writer in self.writers.values() {
             last.iter().for_each(|message| writer.send(message.clone()));
         }
@@ -40,11 +39,12 @@ impl Driver {
                 () = closed => {}
             }
         };
-        // A peer that does not answer hears nothing, as if this process had been killed.
+        // To an unresponsive peer, this looks like a crash.
         let _ = tokio::time::timeout(GOODBYE_TIMEOUT, parting).await;
     }
 
-    /// Closes every connection, so that others see it at once. Whoever knocks meanwhile would keep a port taken for seconds.
+    /// Closes every connection, so that peers notice at once. Listeners go first, because an inbound attempt during
+    /// shutdown would keep the port bound for seconds.
     pub(super) async fn close(&mut self, listeners: Vec<ListenerId>) {
         for listener in listeners {
             self.swarm.remove_listener(listener);

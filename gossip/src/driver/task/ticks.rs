@@ -1,4 +1,4 @@
-//! The driver's periodic work, and when it is due.
+//! The driver's periodic work and its scheduling.
 
 use std::time::{Duration, Instant};
 
@@ -13,17 +13,17 @@ use crate::sync::lock;
 
 /// How long ticks stay frequent after a connection or an address has changed.
 const UNSETTLED_FOR: Duration = Duration::from_secs(2);
-/// Frames of one member in a tick that make it busy: pulses and the log's heartbeats are fewer.
+/// Frames per tick at which a member counts as busy. Gossip and Raft heartbeats stay below this.
 const BUSY_FRAMES: u32 = 3;
-/// How often the round trip to a busy member is measured.
+/// RTT sampling interval for a busy member.
 const BUSY_PERIOD: Duration = Duration::from_millis(500);
-/// A round trip that is so much longer than twice the least is measured as if the member were busy.
+/// If the smoothed RTT exceeds twice the minimum by this much, it is sampled as for a busy member.
 const RAISED_BY: Duration = Duration::from_millis(2);
-/// That applies for this long after a transfer. At other times the link is simply slower than it can be.
+/// Time after a transfer during which [`RAISED_BY`] applies. At other times a high RTT just means a slow link.
 const RAISED_FOR: Duration = Duration::from_secs(20);
 /// With fewer members than this, publishing the view costs less than a timer.
 const FEW_MEMBERS: usize = 16;
-/// Time between two looks at peers with several connections.
+/// Interval between checks of peers with several connections.
 const QUESTION_PERIOD: Duration = Duration::from_secs(3);
 /// How long a disconnected member with another gossip protocol is redialled although it is not a ring neighbour.
 const OTHER_RELEASE_REDIAL: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ impl Driver {
         self.unsettled_until = Instant::now() + UNSETTLED_FOR;
     }
 
-    /// Has a member's news published: at once, or at the next tick if it is part of a burst.
+    /// Schedules publication of a member's update: at once, or at the next tick during a burst.
     pub(super) fn on_news(&mut self) {
         let now = Instant::now();
         self.dirty = true;
@@ -60,7 +60,7 @@ impl Driver {
             if link.take_used() {
                 self.feed_state(state::Input::Used(peer));
             }
-            // After a transfer has filled a link, what was measured meanwhile must not stay.
+            // Replace RTT samples that were inflated while a transfer saturated the link.
             let was_filled = link.last_transfer().is_some_and(|at| now < at + RAISED_FOR);
             let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
                 it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RAISED_BY
@@ -79,13 +79,13 @@ impl Driver {
         let are_questions_due = now >= self.questions_at;
         if are_questions_due {
             self.questions_at = now + QUESTION_PERIOD;
-            // Gossip carries no news of a member on another release, so a large mesh has to stay connected to it.
+            // Gossip carries no updates from a member on another release, so a large mesh has to stay connected to it.
             let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
             others.into_iter().for_each(|peer| self.feed_state(state::Input::Used(peer)));
             for (peer, connection) in self.connections.all() {
                 self.swarm.behaviour_mut().probe.keep(peer, connection, self.neighbours.contains(&peer));
             }
-            // A question keeps a connection open, and those to others are to end.
+            // Only neighbours are probed: a probe would keep the idle connections of other peers open.
             let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
             due.collect::<Vec<_>>().into_iter().for_each(|peer| self.ask_connections(peer));
         }
@@ -101,12 +101,12 @@ impl Driver {
         }
     }
 
-    /// Has the round trip to a busy member measured, if that was not done a moment ago.
+    /// Requests an RTT sample from a busy member, at most once per [`BUSY_PERIOD`].
     fn measure(&mut self, peer: PeerId, now: Instant, is_beat: bool) {
         let is_due = self.asked.get(&peer).is_none_or(|at| now.saturating_duration_since(*at) >= BUSY_PERIOD);
         if is_due && let Some(writer) = self.writers.get(&peer) {
             if is_beat {
-                // Both ends are doing their periodic work, which would count as distance. The next tick asks.
+                // Periodic work at both ends would inflate the sample, so defer it to the next tick.
                 self.unsettled_until = self.unsettled_until.max(now + TICK);
                 return;
             }

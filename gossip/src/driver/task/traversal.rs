@@ -1,4 +1,4 @@
-//! The driver's part in finding paths around NATs and firewalls: carries out what [`Paths`](super::Paths) wants.
+//! Executes the NAT traversal steps chosen by [`Paths`](super::Paths).
 
 use std::io;
 use std::time::Instant;
@@ -16,9 +16,9 @@ use crate::membership::liveness;
 use crate::transport::traversal::{is_relayed, relay_of, relays};
 
 impl Driver {
-    /// A new address of this node, or a relayed one that was renewed.
+    /// Handles a new listen address or a renewed relay reservation.
     pub(super) fn listens_on(&mut self, address: Multiaddr) {
-        // A relay that has a relay itself names that way, too.
+        // A relay that is itself relayed also reports two-hop addresses, which are unusable.
         if relays(&address) > 1 || self.endpoint.listening.borrow().contains(&address) {
             return;
         }
@@ -27,7 +27,7 @@ impl Driver {
         } else {
             self.paths.add_own(&address);
             if self.book.add_own(&address) && !is_of_one_link(&address) {
-                // Members that are missed may be reached from there.
+                // The new interface may reach members that are currently unreachable.
                 for peer in self.neighbours.clone() {
                     self.feed_detector(liveness::Input::AddressLearned(peer));
                 }
@@ -36,7 +36,6 @@ impl Driver {
         self.endpoint.listening.send_modify(|listening| listening.push(address));
     }
 
-    /// This node does not listen there any more.
     pub(super) fn on_expired(&mut self, addresses: &[Multiaddr]) {
         for address in addresses {
             self.swarm.remove_external_address(address);
@@ -69,7 +68,7 @@ impl Driver {
         self.on_expired(addresses);
     }
 
-    /// Others reach this node at this address, so it can relay.
+    /// Enables relaying, now that this node is known to be reachable at `address`.
     pub(super) fn on_reached(&mut self, address: Multiaddr) {
         if self.relay {
             self.swarm.add_external_address(address);
@@ -77,7 +76,7 @@ impl Driver {
         }
     }
 
-    /// A peer says where it sees this node.
+    /// Handles the address at which a peer observes this node.
     pub(super) fn on_seen(&mut self, peer: PeerId, id: ConnectionId, info: &identify::Info) {
         if self.members.contains(&peer) {
             self.swarm.behaviour_mut().identify.observed_at(&info.observed_addr);
@@ -104,7 +103,7 @@ impl Driver {
                 Step::Call { peer, through } => {
                     tracing::debug!(%peer, relay = ?through.first().and_then(relay_of), "calling a member through a relay");
                     if self.connections.has(&peer) {
-                        // The detector is content with the relayed connection.
+                        // The failure detector does not redial while the relayed connection works.
                         self.dial_path(peer, self.book.of(&peer), dials::to_peer);
                     }
                     self.dial_path(peer, through, dials::to_peer);

@@ -1,26 +1,30 @@
-//! What happens where a node has several processes, or had another one before.
+//! Detects duplicate processes that share a node's identity, and tells them apart from restarts.
 //!
-//! A process that hears of a newer record of its own node outranks it: the clock may have been set back between two starts, and
-//! its news would be taken for old. Since the newer record may also be that of a live process (a copied data folder), the
-//! one that outranks it signs whom it has seen. A process that meets a sighting of itself by an *earlier* process of its
-//! node knows that this one is alive, because nobody else can sign, and nobody could name its nonce before it had started.
-//! It then says nothing more, and the driver ends. The earliest process never meets such a sighting, so one goes on.
+//! A process that sees a newer record of its own node outranks it. Otherwise its updates would be ignored if the clock
+//! was set back between two starts. The newer record may instead belong to a live process on a copied data folder, so
+//! the outranking process also signs a sighting of the other one.
 //!
-//! Both must be told, though the others take them for one peer: what is sent to a member reaches one of its processes, whichever
-//! has the stream. But every process opens a stream of its own to each member. Against all of them goes what is known of the
-//! member itself: in answer to a digest of it, and when its record passes to another process. A process that so hears of an older record
-//! than its own answers with its own.
+//! A sighting of this process by an *earlier* one proves that the earlier one is alive: nobody else can sign it, and
+//! the nonce was unknown before this process started. This process then stops sending, and the driver exits. The
+//! earliest process never receives such a sighting, so one always survives.
 //!
-//! A process has been heard once a member repeats it. It is *confirmed* when no sighting followed within [`GRACE`], or when no
-//! member was found within [`PATIENCE`]. Sightings count after that too.
+//! Other members see both processes as one peer, and a message to that peer reaches only one of them. However, each
+//! process opens its own stream to each member. Members therefore write the peer's own record back on all of its
+//! streams, in reply to a digest and whenever the record changes process. A process that receives a record older than
+//! its own replies with the current one.
 //!
-//! No alarm: a restart draws another nonce, so what was said of the process before does not concern it; neither does
-//! news that is late or comes twice, nor a process that was stopped and goes on.
+//! A process is *confirmed* if no sighting arrives within [`GRACE`] after a member has echoed its record, or if no
+//! member echoes it within [`PATIENCE`]. Later sightings still count.
 //!
-//! A hostile member can forge newer records of any node, as it always could: the node outranks them, and others may believe for a
-//! moment what was forged, or that the node has two processes. It can keep a sighting back from those that only it can reach.
-//! It cannot end a process, because it cannot sign. Not noticed: two processes without a common neighbour, and a machine that
-//! was cloned with its memory, nonce included.
+//! Restarts cause no false alarm, because they draw a new nonce. Nor do delayed or duplicated messages, or a paused
+//! process that resumes.
+//!
+//! A malicious member can forge newer records of any node. The node outranks them, but others may briefly believe the
+//! forgery or report a duplicate. Such a member can also withhold a sighting from nodes that only it can reach. It
+//! cannot stop a process, because it cannot sign.
+//!
+//! Two cases are not detected: processes without a common neighbour, and a machine cloned together with its memory,
+//! including the nonce.
 
 use std::time::{Duration, Instant};
 
@@ -32,29 +36,28 @@ use crate::membership::message::{Advert, Message, Stamp};
 use crate::membership::process::{Incarnation, Process, Sighting};
 use crate::membership::record::Record;
 
-/// How long an earlier process of this node has for its sighting, once a member has heard of this one: two round trips on a
-/// busy machine.
+/// Time to wait for a sighting after a member has echoed this process's record: two round trips on a busy machine.
 pub(super) const GRACE: Duration = Duration::from_millis(250);
-/// How long this process waits for a member that has heard of it.
+/// Time to wait for a member to echo this process's record.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
-/// Replaces both for a process that is probably a copy. A busy machine can miss the short ones, and the copy of a sole voter would
-/// then depose the original.
+/// Replaces both timeouts for a suspected copy. A busy machine can miss the short ones, and the copy of a sole voter
+/// would then depose the original.
 pub(super) const SUSPECT_WAIT: Duration = Duration::from_secs(3);
-/// Time between two records that this node outranks, or two processes would do so as fast as messages travel. With a tick it is
-/// well below [`GRACE`].
+/// Minimum interval between outrankings, which keeps two processes from doing so at network speed. Even with a tick
+/// added, it is well below [`GRACE`].
 pub(super) const OUTRANK_GAP: Duration = Duration::from_millis(50);
-/// How long after the last sign of it a member counts as having two processes.
+/// Time a member stays flagged as duplicated after the last evidence.
 const ALTERNATION_SHOWN: Duration = Duration::from_secs(60);
 
-/// Whether members know of other processes of this node.
+/// Progress of the check for other processes with this identity.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Inquiry {
-    /// There are no members that could be asked.
+    /// The members have not been set yet.
     Unasked,
     Asked {
         since: Instant,
     },
-    /// A member has heard of this process.
+    /// A member has echoed this process's record.
     Heard {
         since: Instant,
     },
@@ -62,17 +65,17 @@ pub(super) enum Inquiry {
     Duplicate,
 }
 
-/// The processes that a member's records came from.
+/// The process history of a member's record.
 #[derive(Debug)]
 pub(super) struct Processes {
-    /// The one before the present one.
+    /// The process before the current one.
     former: Process,
-    /// When a former one was last heard again.
+    /// When the record last switched back to the former process.
     alternated: Option<Instant>,
 }
 
 impl State {
-    /// Whether two processes of this member were heard in turn, a short while ago.
+    /// Whether the member's record recently alternated between two processes.
     pub fn alternates(&self, peer: &PeerId, now: Instant) -> bool {
         let last = self.processes.get(peer).and_then(|processes| processes.alternated);
         last.is_some_and(|last| now.saturating_duration_since(last) < ALTERNATION_SHOWN)
@@ -83,7 +86,7 @@ impl State {
         self.is_suspect = true;
     }
 
-    /// Tells every process of a member what is known of it.
+    /// Sends a member's incarnation and sighting back to each of its processes.
     pub(super) fn reflect(&mut self, to: PeerId) {
         if let Some(record) = self.records.get(&to) {
             let (incarnation, sighting) = (record.incarnation, record.sighting);
@@ -93,7 +96,7 @@ impl State {
         }
     }
 
-    /// A member's record passed from one process to another. Once is a restart; there and back is two live processes.
+    /// Handles a member's record changing process. One change is a restart; a change back means two live processes.
     pub(super) fn passed_on(&mut self, member: PeerId, before: Process, process: Process, now: Instant) {
         let is_known = self.alternates(&member, now);
         let processes = self.processes.entry(member).or_insert(Processes { former: before, alternated: None });
@@ -107,8 +110,8 @@ impl State {
         }
     }
 
-    /// A member tells what it knows of this node. If that is an older record, it lacks the present one. It is told at once, because what it
-    /// asks may reach another process.
+    /// Handles a member's advert of this node. If it is outdated, the current record is sent at once, because the
+    /// member's own request might reach another process.
     pub(super) fn told_of_own(&mut self, from: PeerId, advert: Advert, now: Instant) {
         let (lacks_present, sighting) = (advert.incarnation < self.own.incarnation, advert.sighting);
         let mut heard = Record::default();
@@ -119,7 +122,7 @@ impl State {
         }
     }
 
-    /// A record of this node, as others have it.
+    /// Handles another node's stamp of this node's record.
     pub(super) fn heard_of_own(&mut self, heard: Stamp, sighting: Option<Sighting>, now: Instant) {
         let (by, own) = (heard.incarnation.process, self.own.incarnation.process);
         if by == own && matches!(self.inquiry, Inquiry::Asked { .. }) {
@@ -130,21 +133,21 @@ impl State {
             self.inquiry = Inquiry::Duplicate;
             self.out.push(Output::Duplicate(by));
         } else if is_ahead(Stamp { liveness: Liveness::Up, ..heard }, self.own.stamp()) {
-            // Of this very process: somebody has forged it, and no later version would count.
+            // The record is from another process or forged. Either way, later versions would be ignored.
             self.outrank(heard.incarnation, now);
         } else if heard.liveness > Liveness::Up {
             self.refute(heard, now);
         }
     }
 
-    /// A member remembers a newer record of this node. Its news would be taken for old, so the incarnation jumps ahead.
+    /// Raises this node's incarnation above `remembered`, so that its updates are not ignored as stale.
     pub(super) fn outrank(&mut self, remembered: Incarnation, now: Instant) {
         if self.outranked.is_some_and(|at| now.saturating_duration_since(at) < OUTRANK_GAP) {
             self.to_outrank = self.to_outrank.max(Some(remembered));
             return;
         }
         let (other, own) = (remembered.process, self.own.incarnation.process);
-        // Nothing outranks the end of the range. Such a record is forged, and ignored.
+        // The maximum rank cannot be outranked. Such a record is forged, so ignore it.
         let Some(incarnation) = remembered.outranked_by(own) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! Pulses and digests: how members find out that one of them has missed something, and mend it.
+//! Anti-entropy: heartbeats detect diverged records, and digests repair them.
 
 use std::time::{Duration, Instant};
 
@@ -11,22 +11,22 @@ use crate::membership::message::{
 };
 use crate::membership::record::Record;
 
-/// Bytes per second one node spends on digests, at most, with the answers to them.
+/// Bandwidth budget of one node for digests and their replies.
 const DIGEST_BYTES_PER_S: f64 = 1024.0;
-/// Bytes of a whole round per byte of its digest: one digest, and records about as large.
+/// Size of a whole exchange relative to its digest. The returned records are about as large as the digest.
 const DIGEST_ROUND_FACTOR: f64 = 2.0;
 const COMPARE_PERIOD: std::ops::Range<Duration> = Duration::from_millis(500)..Duration::from_secs(5);
-/// Members in the part that a pulse sums up, about so many.
+/// Approximate number of members per bucket.
 const PART_MEMBERS: usize = 16;
 
-/// Time between two digests with so many entries.
+/// Minimum interval after a digest with this many entries.
 fn compare_period(entries: usize) -> Duration {
     let bytes = DIGEST_ROUND_FACTOR * entries as f64 * DIGEST_ENTRY_BYTES as f64;
     Duration::from_secs_f64(bytes / DIGEST_BYTES_PER_S).clamp(COMPARE_PERIOD.start, COMPARE_PERIOD.end)
 }
 
 impl State {
-    /// Messages to this peer are carried.
+    /// Marks the peer as linked, and syncs with it if it is an overlay neighbour.
     pub(super) fn link(&mut self, peer: PeerId, now: Instant) {
         if self.members.contains(&peer) {
             self.linked.insert(peer);
@@ -36,8 +36,7 @@ impl State {
         }
     }
 
-    /// Greets a member that is beside this node from now on: this node's own record, and what tells whether either knows something that the
-    /// other does not.
+    /// Starts syncing with a new overlay neighbour: sends this node's record, then a digest or checksum of all records.
     pub(super) fn greet(&mut self, peer: PeerId, now: Instant) {
         self.send(peer, Message::Delta(vec![self.own_advert(now)]));
         let all = Part::default();
@@ -50,18 +49,18 @@ impl State {
         }
     }
 
-    /// Tells each member beside this node that it lives, and what it knows of a part of the members: of the next one each time, and of another on
-    /// each link.
+    /// Sends a heartbeat to each linked overlay neighbour, if due. The checksummed bucket rotates with each heartbeat
+    /// and each link.
     pub(super) fn pulse(&mut self, now: Instant, rng: &mut impl Rng) {
         if now < self.pulse_at {
             return;
         }
-        // Jitter keeps nodes that started together from falling into step.
+        // Jitter keeps nodes that started together out of lockstep.
         self.pulse_at = now + self.policy.pulse.mul_f64(rng.random_range(0.9..1.0));
         let parts = (self.members.len() + 1) / PART_MEMBERS;
         let depth = (parts.max(1).ilog2() as u8).min(Part::DEPTH_MAX);
         let beside: Vec<PeerId> = self.linked.intersection(&self.watch.beside).copied().collect();
-        // Else some links would never see some of the parts, whose number is a power of two.
+        // Advance by an odd number per round. The bucket count is a power of two, so every link then sees every bucket.
         self.pulses = self.pulses.wrapping_add(u8::from(beside.len().is_multiple_of(2)));
         for to in beside {
             self.pulses = self.pulses.wrapping_add(1);
@@ -72,7 +71,7 @@ impl State {
         }
     }
 
-    /// Every member of a part of which anything is known, this node included.
+    /// The known records in a bucket, including this node's.
     pub(super) fn known(&self, part: Part) -> impl Iterator<Item = (&PeerId, &Record)> {
         [(&self.me, &self.own)].into_iter().chain(&self.records).filter(move |(peer, _)| part.contains(peer))
     }
@@ -85,13 +84,13 @@ impl State {
         self.known(part).map(|(peer, record)| (*peer, record.stamp())).take(DIGEST_ENTRIES_MAX).collect()
     }
 
-    /// A member knows something else of a part of the members.
+    /// Handles a checksum mismatch by sending a digest, subject to the rate limit.
     pub(super) fn compare(&mut self, with: PeerId, part: Part, now: Instant) {
         let entries = self.members.iter().filter(|peer| part.contains(peer)).count();
         let has_copies = self.records.get(&with).is_some_and(|record| record.sighting.is_some());
         let scope = usize::from(part.depth == 0);
         let is_early = now < self.compare_at[scope];
-        // The digest reaches one process of the member. It may have another one, which hears only this.
+        // The digest reaches only one of the member's processes. The reflection reaches all of them.
         if has_copies || !is_early {
             self.reflect(with);
         }

@@ -1,7 +1,7 @@
-//! How news gets to the members beside this node.
+//! Pushes updates to overlay neighbours.
 //!
-//! Invariant: what one message has brought goes on to each of them as one message, or a few large ones, however many members it is of. Their
-//! queues are short.
+//! The updates from one message are forwarded as one message, or a few large ones, because the neighbours' queues are
+//! short.
 
 use std::time::Instant;
 
@@ -13,10 +13,10 @@ use crate::membership::liveness::Liveness;
 use crate::membership::message::{Advert, Message};
 use crate::membership::news::{self, News};
 
-/// What others are to hear of one member.
+/// An update about one member, ready to send.
 pub(super) struct Word {
     what: What,
-    /// The member itself, if it knows that.
+    /// A recipient to skip: the member itself, unless the update suspects it.
     unaware: Option<PeerId>,
 }
 
@@ -26,7 +26,7 @@ enum What {
 }
 
 impl State {
-    /// Tells all members that get the news from this node, but not the one that it was heard from.
+    /// Sends the updates to all linked neighbours and followers except `from`.
     pub(super) fn tell(&mut self, words: &[Word], from: Option<PeerId>) {
         let told = self.linked.iter().copied().filter(|to| self.watch.is_told(to) && from != Some(*to));
         for to in told.collect::<Vec<_>>() {
@@ -53,7 +53,7 @@ impl State {
         self.tell(word.as_slice(), None);
     }
 
-    /// The load of a member. It hears itself only that it is missed.
+    /// A member's status update. The member itself receives it only if it is reported suspect or down.
     pub(super) fn load(&self, origin: PeerId, now: Instant) -> Option<Word> {
         let record = if origin == self.me { &self.own } else { self.records.get(&origin)? };
         let what = match &record.status {
@@ -72,7 +72,7 @@ impl State {
 }
 
 impl Word {
-    /// What a member has said of itself.
+    /// An update that carries a member's advert.
     pub fn record(advert: Advert) -> Word {
         Word { unaware: Some(advert.origin), what: What::Record(advert.into()) }
     }

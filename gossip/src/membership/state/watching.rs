@@ -1,9 +1,11 @@
-//! Who is watched, and whose word counts on whether a member is there.
+//! Chooses the members to monitor, and combines local and gossiped liveness.
 //!
-//! In a small mesh each member watches all others and believes only its own eyes. In a larger one a node watches the members beside it in the
-//! rings, and its word about them is news for all; and it watches its *contacts*, those that it has something to do with, for itself
-//! alone. Of what a node sees itself it believes no other: a wrong word from elsewhere cuts nobody off who is being heard, and a member that
-//! only this node cannot reach is down to this node.
+//! In a small mesh each node monitors all others and uses only its own observations. In a larger one it monitors its
+//! overlay neighbours and gossips those verdicts. It also monitors its *contacts*, the members that it has other
+//! traffic with, but keeps those verdicts to itself.
+//!
+//! Local observations take precedence: a false report cannot cut off a member that this node hears from, and a member
+//! that only this node cannot reach is down for this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,43 +19,42 @@ use crate::membership::liveness::Liveness;
 use crate::membership::message::Stamp;
 use crate::membership::overlay::Stance;
 
-/// How long a member stays a contact after it was used last.
+/// Time a member stays a contact after its last use.
 pub(super) const CONTACT: Duration = Duration::from_secs(60);
-/// How long a member that this node could not reach is passed over, although others say that it lives.
+/// Time an unreachable member is skipped in neighbour selection, even if others report it alive.
 pub(super) const PASSED_OVER: Duration = Duration::from_secs(60);
-/// How long the word that a member is gone, or back, has to stand before others are chosen. Most false ones are refuted by then.
+/// Delay between a gossiped liveness change and reselecting neighbours. Most false reports are refuted by then.
 pub(super) const SETTLED_AFTER: Duration = Duration::from_millis(500);
-/// Time between two looks for a member that is said to be gone.
+/// Interval between attempts to reach a member that is reported down.
 const SEARCH_PERIOD: Duration = Duration::from_secs(10);
-/// How long a member that sends pulses gets the news, although it is not beside this node.
+/// Time a member that is not an overlay neighbour keeps receiving updates after its last heartbeat.
 const FOLLOWS: Duration = Duration::from_secs(3);
 
-/// Whom this node watches, and what it sees.
+/// The monitored members and the local verdicts on them.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// The members beside this node: all others in a small mesh.
+    /// The overlay neighbours: all other members in a small mesh.
     pub beside: BTreeSet<PeerId>,
-    /// Other members, and when they were used last.
+    /// Members in use, with the time of last use.
     contacts: BTreeMap<PeerId, Instant>,
-    /// Members that have this node beside them, as they see the rings, and when they said so last.
+    /// Members that have this node as an overlay neighbour but not vice versa, with the time of their last heartbeat.
     followers: BTreeMap<PeerId, Instant>,
-    /// All that are watched.
+    /// The union of overlay neighbours and contacts.
     watched: BTreeSet<PeerId>,
-    /// What was seen of these since they are watched.
+    /// The local failure detector's verdicts on them.
     seen: BTreeMap<PeerId, Liveness>,
-    /// Members that this node has found down and not heard since: when it last tried, and whether it has told others.
+    /// Members found down and not heard from since: the time of the last verdict, and whether it was gossiped.
     missed: BTreeMap<PeerId, (Instant, bool)>,
-    /// When the members beside this node are to be chosen anew.
+    /// When to reselect the overlay neighbours.
     choose_at: Option<Instant>,
-    /// When this node looks next for a member that is said to be gone.
+    /// When to next try a member that is reported down.
     search_at: Option<Instant>,
-    /// When this node last proved that it lives, and whether it has to do so again.
+    /// Time of the last refutation. `to_refute` holds a suspicion deferred by the rate limit.
     refuted: Option<Instant>,
     to_refute: Option<Stamp>,
 }
 
 impl Watch {
-    /// Keeps only what concerns these members.
     pub fn retain(&mut self, members: &BTreeSet<PeerId>) {
         self.contacts.retain(|peer, _| members.contains(peer));
         self.followers.retain(|peer, _| members.contains(peer));
@@ -66,29 +67,29 @@ impl Watch {
         self.seen.iter().filter(|(_, seen)| **seen == Liveness::Down).map(|(peer, _)| peer)
     }
 
-    /// A new process of a member is heard of: that the former one could not be reached means nothing any more.
+    /// Forgets that the member's previous process was unreachable.
     pub fn restarted(&mut self, peer: &PeerId) {
         self.missed.remove(peer);
     }
 
-    /// Has the members beside this node chosen anew at that time, or before.
+    /// Schedules neighbour selection for `at` or earlier.
     pub fn choose_by(&mut self, at: Instant) {
         self.choose_at = Some(self.choose_at.map_or(at, |planned| planned.min(at)));
     }
 
-    /// When neighbours are to be chosen again, or a rumour refuted.
+    /// When neighbour selection or a refutation is next due.
     pub fn due(&self, now: Instant) -> Option<Instant> {
         if self.to_refute.is_some() { Some(now) } else { self.choose_at }
     }
 
-    /// Whether this member gets the news.
+    /// Whether updates are pushed to this member.
     pub fn is_told(&self, peer: &PeerId) -> bool {
         self.beside.contains(peer) || self.followers.contains_key(peer)
     }
 }
 
 impl State {
-    /// Whether a member is there.
+    /// The member's liveness, from local and gossiped verdicts.
     pub fn liveness(&self, peer: &PeerId) -> Liveness {
         let seen = self.watch.seen.get(peer).copied();
         if self.overlay.is_full() {
@@ -103,7 +104,7 @@ impl State {
         }
     }
 
-    /// This node has something to do with a member, which therefore gets a connection and is watched for a while.
+    /// Makes the member a contact, so that it is connected and monitored for a while.
     pub(super) fn used(&mut self, peer: PeerId, now: Instant) {
         if !self.overlay.is_full() && self.members.contains(&peer) {
             self.watch.contacts.insert(peer, now);
@@ -113,7 +114,7 @@ impl State {
         }
     }
 
-    /// A member has pulsed, so it lives and has this node beside it.
+    /// Handles a heartbeat, which shows that the sender is alive and has this node as an overlay neighbour.
     pub(super) fn followed(&mut self, by: PeerId, now: Instant) {
         if !self.watch.beside.contains(&by) {
             self.watch.followers.insert(by, now);
@@ -123,7 +124,6 @@ impl State {
         }
     }
 
-    /// Chooses the members beside this node.
     pub(super) fn choose_neighbours(&mut self, now: Instant) {
         let watch = &self.watch;
         let stance = |peer: &PeerId| {
@@ -152,7 +152,7 @@ impl State {
         }
     }
 
-    /// Says whom to watch, if that has changed.
+    /// Emits the set of monitored members if it has changed.
     fn watch(&mut self) {
         let watch = &mut self.watch;
         let watched: BTreeSet<PeerId> = watch.contacts.keys().chain(&watch.beside).copied().collect();
@@ -163,7 +163,7 @@ impl State {
         }
     }
 
-    /// This node sees something of a member that it watches. Where others rely on that, they are told.
+    /// Records a local verdict, and gossips it if this node is one of the member's overlay monitors.
     pub(super) fn notice(&mut self, peer: PeerId, liveness: Liveness, now: Instant) {
         let watch = &mut self.watch;
         let is_looked_for = liveness == Liveness::Suspect && !watch.seen.contains_key(&peer);
@@ -179,7 +179,7 @@ impl State {
             }
             Liveness::Suspect => before == Some(Liveness::Up),
             Liveness::Down => {
-                // If others reach the member, they contradict. This node does not repeat it then.
+                // Report it only once. If others can reach the member, it refutes the report.
                 let is_told = watch.missed.get(&peer).is_some_and(|(_, is_told)| *is_told);
                 watch.missed.insert(peer, (now, is_told || is_heeded));
                 !is_told
@@ -198,7 +198,7 @@ impl State {
         }
     }
 
-    /// What follows from time alone.
+    /// Expires followers and contacts, and runs a deferred neighbour selection or refutation.
     pub(super) fn look_after(&mut self, now: Instant) {
         let is_fresh = |at: &Instant, time| now.saturating_duration_since(*at) < time;
         self.watch.followers.retain(|_, at| is_fresh(at, FOLLOWS));
@@ -215,8 +215,8 @@ impl State {
         }
     }
 
-    /// Looks now and then for any member that is said to be gone. Where the mesh has fallen apart, those that would look across may be gone
-    /// themselves.
+    /// Periodically picks a random member and contacts it if it is reported down. This heals a partition even if the
+    /// nodes that monitored across it have died.
     pub(super) fn search(&mut self, now: Instant, rng: &mut impl Rng) {
         if now < *self.watch.search_at.get_or_insert(now + SEARCH_PERIOD) {
             return;
@@ -228,11 +228,12 @@ impl State {
         }
     }
 
-    /// Others say that this process is not there. A new version of its status is the proof that it is; before it has one, a new incarnation.
+    /// Refutes a suspicion of this process with a new status version, or with a new incarnation if there is no status
+    /// yet.
     pub(super) fn refute(&mut self, heard: Stamp, now: Instant) {
         let own = self.own.stamp();
         if heard.incarnation != own.incarnation || heard.status < own.status {
-            return; // that was refuted already
+            return; // already refuted
         }
         if self.watch.refuted.is_some_and(|at| now.saturating_duration_since(at) < self.policy.gap) {
             self.watch.to_refute = Some(heard);
