@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_beat_ends_the_sleeps_that_cannot_wait_for_the_next_one() {
+    async fn beat_ends_sleeps_due_before_the_next_beat() {
         let (source, beats) = watch::channel(true);
         for (duration, ends) in [(Duration::ZERO, true), (PERIOD / 2, true), (1000 * PERIOD, false)] {
             let mut sleep = pin!(sleep_on(source.subscribe(), duration));

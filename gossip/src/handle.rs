@@ -20,7 +20,7 @@ use crate::membership::message::FACTS_BYTES_MAX;
 use crate::membership::status::Status;
 use crate::membership::view::Peers;
 use crate::sync::lock;
-use crate::transport::endpoint::{Endpoint, Standing};
+use crate::transport::endpoint::{DuplicateStatus, Endpoint};
 use crate::transport::frame::{Frame, Protocol};
 use crate::transport::pool::StreamPool;
 use crate::transport::stream::{self, Access, FrameStream, Incoming};
@@ -218,11 +218,11 @@ impl Handle {
     /// # Errors
     /// [`Duplicate`] if an earlier process is alive. This process must then not act as the node.
     pub async fn confirmed(&self) -> Result<(), Duplicate> {
-        let mut standing = self.endpoint.standing.subscribe();
+        let mut duplicate_status = self.endpoint.duplicate_status.subscribe();
         tokio::select! {
             // Gossip has stopped, so the caller's next operation fails anyway.
             () = self.endpoint.stopped.cancelled() => {}
-            _ = standing.wait_for(|standing| *standing != Standing::Unknown) => {}
+            _ = duplicate_status.wait_for(|status| *status != DuplicateStatus::Unknown) => {}
         }
         self.duplicate().map_or(Ok(()), Err)
     }

@@ -18,36 +18,36 @@ use crate::transport::traversal::is_relayed;
 const CONNECTIONS_PER_PEER_MAX: usize = 8;
 
 /// Time a probed QUIC connection may stay silent after another connection to the same peer has answered.
-const PATIENCE: Duration = Duration::from_secs(2);
+const STALE_AFTER_QUIC: Duration = Duration::from_secs(2);
 /// The same for TCP, where a probe queues behind the send buffer: 4 MB take 8 s at 4 Mbit/s.
-const PATIENCE_TCP: Duration = Duration::from_secs(10);
+const STALE_AFTER_TCP: Duration = Duration::from_secs(10);
 /// The same after either end has lost its address.
-const PATIENCE_MOVED: Duration = Duration::from_millis(500);
+const STALE_AFTER_MOVE: Duration = Duration::from_millis(500);
 /// Silence after which a connection has missed a ping.
-const OVERDUE: Duration = Duration::from_secs(16);
+const PING_OVERDUE: Duration = Duration::from_secs(16);
 /// Time after which an unanswered probe may be repeated.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after an answer during which a connection is not probed again.
-const PROVEN: Duration = Duration::from_secs(1);
+const PROBE_COOLDOWN: Duration = Duration::from_secs(1);
 
 struct Connection {
     id: ConnectionId,
     remote: Multiaddr,
     /// Time of the last answer, or of establishment.
-    alive: Instant,
+    last_answer: Instant,
     /// The driver has been told to close it.
     closing: bool,
     /// Send time of the outstanding probe.
-    asked: Option<Instant>,
+    probed: Option<Instant>,
     /// When another connection to the peer first answered while the probe was outstanding.
-    outdone: Option<Instant>,
+    other_answered: Option<Instant>,
     /// One end has lost its address since the last answer.
     moved: bool,
 }
 
 impl Connection {
-    fn is_asked(&self, now: Instant) -> bool {
-        self.asked.is_some_and(|at| now.saturating_duration_since(at) < QUESTION_TIMEOUT)
+    fn is_probed(&self, now: Instant) -> bool {
+        self.probed.is_some_and(|at| now.saturating_duration_since(at) < PROBE_TIMEOUT)
     }
 }
 
@@ -62,10 +62,10 @@ impl Connections {
         connections.push(Connection {
             id,
             remote,
-            alive: now,
+            last_answer: now,
             closing: false,
-            asked: None,
-            outdone: None,
+            probed: None,
+            other_answered: None,
             moved: false,
         });
         let open = connections.iter_mut().filter(|connection| !connection.closing);
@@ -73,7 +73,7 @@ impl Connections {
         if open.len() <= CONNECTIONS_PER_PEER_MAX {
             return None;
         }
-        let silent = open.iter_mut().min_by_key(|connection| connection.alive)?;
+        let silent = open.iter_mut().min_by_key(|connection| connection.last_answer)?;
         silent.closing = true;
         Some(silent.id)
     }
@@ -90,7 +90,7 @@ impl Connections {
     /// Peers with several connections, one of which is due for a probe. Traffic on one connection says nothing about
     /// the others.
     pub fn due(&self, now: Instant) -> Vec<PeerId> {
-        let is_due = |connection: &Connection| now >= connection.alive + OVERDUE;
+        let is_due = |connection: &Connection| now >= connection.last_answer + PING_OVERDUE;
         self.0.iter().filter(|(_, all)| all.len() > 1 && all.iter().any(is_due)).map(|(peer, _)| *peer).collect()
     }
 
@@ -98,7 +98,7 @@ impl Connections {
     /// the peer's, even those that answered recently.
     pub fn moved(&mut self, peer: &PeerId, affected: &[ConnectionId], now: Instant) -> Vec<ConnectionId> {
         let ask = |connection: &mut Connection| {
-            connection.asked = Some(now);
+            connection.probed = Some(now);
             connection.moved |= affected.contains(&connection.id);
             connection.id
         };
@@ -107,25 +107,25 @@ impl Connections {
 
     /// Returns the peer's connections that have neither a recent answer nor an outstanding probe, and marks them as
     /// probed.
-    pub fn question(&mut self, peer: &PeerId, now: Instant) -> Vec<ConnectionId> {
-        let mut to_ask = Vec::new();
+    pub fn start_probes(&mut self, peer: &PeerId, now: Instant) -> Vec<ConnectionId> {
+        let mut to_probe = Vec::new();
         for connection in self.0.get_mut(peer).into_iter().flatten() {
-            if !connection.is_asked(now) && now.saturating_duration_since(connection.alive) >= PROVEN {
-                connection.asked = Some(now);
-                to_ask.push(connection.id);
+            if !connection.is_probed(now) && now.saturating_duration_since(connection.last_answer) >= PROBE_COOLDOWN {
+                connection.probed = Some(now);
+                to_probe.push(connection.id);
             }
         }
-        to_ask
+        to_probe
     }
 
     /// Records an answer to a probe or ping.
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
         for connection in self.0.get_mut(peer).into_iter().flatten() {
             if connection.id == id {
-                (connection.alive, connection.asked, connection.outdone) = (now, None, None);
+                (connection.last_answer, connection.probed, connection.other_answered) = (now, None, None);
                 connection.moved = false;
-            } else if connection.is_asked(now) {
-                connection.outdone.get_or_insert(now);
+            } else if connection.is_probed(now) {
+                connection.other_answered.get_or_insert(now);
             }
         }
     }
@@ -169,14 +169,14 @@ impl Connections {
     /// an address change, or from a restart that the transport did not notice.
     pub fn stale(&self, now: Instant) -> Vec<ConnectionId> {
         let is_stale = |connection: &&Connection| {
-            let patience = if connection.moved {
-                PATIENCE_MOVED
+            let stale_after = if connection.moved {
+                STALE_AFTER_MOVE
             } else if connection.remote.iter().any(|part| part == Protocol::QuicV1) {
-                PATIENCE
+                STALE_AFTER_QUIC
             } else {
-                PATIENCE_TCP
+                STALE_AFTER_TCP
             };
-            connection.outdone.is_some_and(|since| now.saturating_duration_since(since) >= patience)
+            connection.other_answered.is_some_and(|since| now.saturating_duration_since(since) >= stale_after)
         };
         self.0.values().flatten().filter(is_stale).map(|connection| connection.id).collect()
     }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_bound_the_connection_that_was_silent_for_longest_goes() {
+    fn longest_silent_connection_is_closed_at_the_limit() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         for number in 0..CONNECTIONS_PER_PEER_MAX {
@@ -228,16 +228,16 @@ mod tests {
     }
 
     #[test]
-    fn of_several_connections_the_one_that_does_not_answer_is_stale() {
+    fn silent_connection_is_stale_once_another_answers() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         table.add(peer, id(1), remote_quic(), start);
-        assert!(table.question(&peer, start).is_empty() && table.due(start + OVERDUE).is_empty());
+        assert!(table.start_probes(&peer, start).is_empty() && table.due(start + PING_OVERDUE).is_empty());
         // The peer's address has changed.
         let moved = start + 10 * SECOND;
         table.add(peer, id(2), remote(), moved);
-        assert_eq!((table.question(&peer, moved), table.due(start + OVERDUE)), (vec![id(1)], vec![peer]));
-        assert_eq!(table.question(&peer, moved + SECOND / 2), [], "it was asked");
+        assert_eq!((table.start_probes(&peer, moved), table.due(start + PING_OVERDUE)), (vec![id(1)], vec![peer]));
+        assert_eq!(table.start_probes(&peer, moved + SECOND / 2), [], "it was asked");
         assert_eq!(table.stale(moved + 9 * SECOND), [], "a stopped process answers on none");
         table.answered(&peer, id(2), moved + 9 * SECOND);
         assert_eq!(table.stale(moved + 10 * SECOND), []);
@@ -247,42 +247,42 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_carries_much_may_answer_late() {
+    fn tcp_connection_gets_a_longer_probe_timeout() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         (1..=2).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
-        assert_eq!(table.question(&peer, start + SECOND), [id(1), id(2)]);
+        assert_eq!(table.start_probes(&peer, start + SECOND), [id(1), id(2)]);
         table.answered(&peer, id(2), start + SECOND);
         assert_eq!(table.stale(start + 10 * SECOND), []);
         assert_eq!(table.stale(start + 11 * SECOND), [id(1)]);
     }
 
     #[test]
-    fn a_question_that_nobody_answered_is_asked_again() {
+    fn unanswered_probe_is_repeated() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         (1..=2).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
         let stopped = start + SECOND;
-        assert_eq!(table.question(&peer, stopped).len(), 2);
-        let resumed = stopped + QUESTION_TIMEOUT;
+        assert_eq!(table.start_probes(&peer, stopped).len(), 2);
+        let resumed = stopped + PROBE_TIMEOUT;
         table.answered(&peer, id(2), resumed);
-        assert_eq!(table.stale(resumed + PATIENCE_TCP), [], "what was asked of the other one is forgotten");
-        assert_eq!(table.question(&peer, resumed), [id(1)]);
+        assert_eq!(table.stale(resumed + STALE_AFTER_TCP), [], "what was asked of the other one is forgotten");
+        assert_eq!(table.start_probes(&peer, resumed), [id(1)]);
     }
 
     #[test]
-    fn after_a_move_a_silent_connection_goes_soon_but_only_for_one_that_answers() {
+    fn address_change_shortens_the_timeout_of_affected_connections() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         (1..=3).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
         assert_eq!(table.moved(&peer, &[id(1)], start), [id(1), id(2), id(3)]);
         assert_eq!(table.stale(start + SECOND), []);
         table.answered(&peer, id(2), start + SECOND);
-        assert_eq!(table.stale(start + SECOND + PATIENCE_MOVED), [id(1)], "the third may carry a transfer");
+        assert_eq!(table.stale(start + SECOND + STALE_AFTER_MOVE), [id(1)], "the third may carry a transfer");
     }
 
     #[test]
-    fn connections_that_answer_their_pings_are_not_asked() {
+    fn connections_that_answer_pings_are_not_probed() {
         let (peer, start) = (PeerId::random(), Instant::now());
         let mut table = Connections::default();
         (1..=2).for_each(|number| assert_eq!(table.add(peer, id(number), remote(), start), None));
@@ -290,6 +290,6 @@ mod tests {
             assert_eq!(table.due(now), []);
             (1..=2).for_each(|number| table.answered(&peer, id(number), now));
         }
-        assert_eq!(table.due(start + 45 * SECOND + OVERDUE), [peer]);
+        assert_eq!(table.due(start + 45 * SECOND + PING_OVERDUE), [peer]);
     }
 }

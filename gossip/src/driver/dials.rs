@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_callers_that_have_gone_are_forgotten() {
+    fn abandoned_requests_are_pruned() {
         let mut dials = Dials::default();
         let (reply, answer) = oneshot::channel();
         dials.request(reply);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_dialled_by_the_peer_that_has_to_answer() {
+    fn addresses_are_grouped_by_expected_peer() {
         let (named, given) = (PeerId::random(), PeerId::random());
         let address = |text: String| text.parse::<Multiaddr>().expect("a multiaddress");
         let bare = address("/ip4/10.0.0.1/tcp/1".into());

@@ -37,7 +37,7 @@ const REOPEN_FIRST: Duration = Duration::from_millis(200);
 const REOPEN_MAX: Duration = Duration::from_secs(2);
 /// Retry interval for the goodbye message.
 const RESEND_AFTER: Duration = Duration::from_millis(50);
-const SEND_PATIENCE: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An event from a stream task to the driver.
 #[derive(Debug)]
@@ -76,13 +76,13 @@ pub(crate) enum Event {
 }
 
 /// The result of reading one frame.
-enum Word {
+enum Inbound {
     /// A message that was forwarded to the driver.
-    Told,
+    Forwarded,
     Asked,
     Answered,
     /// The stream ended, failed or carried a malformed message.
-    Nothing,
+    Closed,
 }
 
 /// The task that writes to one neighbour. Dropping this aborts it.
@@ -119,7 +119,7 @@ async fn write(
     mut messages: mpsc::Receiver<Message>,
     events: mpsc::Sender<Event>,
 ) {
-    let (mut pause, mut is_told) = (REOPEN_FIRST, false);
+    let (mut pause, mut has_warned) = (REOPEN_FIRST, false);
     loop {
         match stream::open(&endpoint, peer, GOSSIP).await {
             Ok(mut stream) => {
@@ -127,7 +127,7 @@ async fn write(
                 if events.send(Event::Linked { peer, writer: id }).await.is_err() {
                     return;
                 }
-                if carry(&mut stream, &mut messages, &events).await {
+                if run_stream(&mut stream, &mut messages, &events).await {
                     return stream.close().await;
                 }
                 if events.send(Event::Unlinked { peer, writer: id }).await.is_err() {
@@ -137,7 +137,7 @@ async fn write(
             Err(error) => {
                 // A peer that is still starting registers the protocol soon, so warn only after the full backoff.
                 let is_other = matches!(error, OpenError::Unsupported { .. }) && pause == REOPEN_MAX;
-                if is_other && !std::mem::replace(&mut is_told, true) {
+                if is_other && !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%peer, "a member runs another version of coel: update the older of the two");
                 }
                 tracing::debug!(%peer, %error, "no gossip stream yet");
@@ -157,10 +157,14 @@ async fn write(
 }
 
 /// Returns true when the queue was closed, false when the stream failed.
-async fn carry(stream: &mut FrameStream, messages: &mut mpsc::Receiver<Message>, events: &mpsc::Sender<Event>) -> bool {
+async fn run_stream(
+    stream: &mut FrameStream,
+    messages: &mut mpsc::Receiver<Message>,
+    events: &mpsc::Sender<Event>,
+) -> bool {
     let mut asked: Option<Instant> = None;
     loop {
-        let goes_on = tokio::select! {
+        let is_open = tokio::select! {
             message = messages.recv() => {
                 let Some(message) = message else { return true };
                 if matches!(message, Message::Ask) {
@@ -169,19 +173,19 @@ async fn carry(stream: &mut FrameStream, messages: &mut mpsc::Receiver<Message>,
                 send(stream, message).await
             }
             received = stream.recv() => match receive(stream.peer(), received, events).await {
-                Word::Told => true,
-                Word::Asked => send(stream, Message::Answer).await,
-                Word::Answered => {
+                Inbound::Forwarded => true,
+                Inbound::Asked => send(stream, Message::Answer).await,
+                Inbound::Answered => {
                     if let Some(asked) = asked.take() {
                         // Fails only if the driver is shutting down.
                         let _ = events.send(Event::Answered { peer: stream.peer(), took: asked.elapsed() }).await;
                     }
                     true
                 }
-                Word::Nothing => false,
+                Inbound::Closed => false,
             },
         };
-        if !goes_on {
+        if !is_open {
             return false;
         }
     }
@@ -222,11 +226,11 @@ async fn read(peer: PeerId, mut stream: FrameStream, events: mpsc::Sender<Event>
                 send(&mut stream, message).await;
             }
             received = stream.recv() => match receive(peer, received, &events).await {
-                Word::Told | Word::Answered => {}
-                Word::Asked => {
+                Inbound::Forwarded | Inbound::Answered => {}
+                Inbound::Asked => {
                     send(&mut stream, Message::Answer).await;
                 }
-                Word::Nothing => return,
+                Inbound::Closed => return,
             },
         }
     }
@@ -235,32 +239,32 @@ async fn read(peer: PeerId, mut stream: FrameStream, events: mpsc::Sender<Event>
 /// Returns whether the stream is still usable.
 async fn send(stream: &mut FrameStream, message: Message) -> bool {
     // Without a timeout, two peers that are both blocked on writing would deadlock.
-    let sent = timeout(SEND_PATIENCE, stream.send(&Frame::new(Bytes::new(), message.encode()))).await;
+    let sent = timeout(SEND_TIMEOUT, stream.send(&Frame::new(Bytes::new(), message.encode()))).await;
     let Ok(sent) = sent else { return false };
     sent.inspect_err(|error| tracing::debug!(peer = %stream.peer(), %error, "a gossip stream failed")).is_ok()
 }
 
 /// Decodes a frame and forwards it to the driver, except for `Ask` and `Answer`.
-async fn receive(peer: PeerId, received: Result<Option<Frame>, StreamError>, events: &mpsc::Sender<Event>) -> Word {
+async fn receive(peer: PeerId, received: Result<Option<Frame>, StreamError>, events: &mpsc::Sender<Event>) -> Inbound {
     let frame = match received {
         Ok(Some(frame)) => frame,
-        Ok(None) => return Word::Nothing,
+        Ok(None) => return Inbound::Closed,
         Err(error) => {
             tracing::debug!(%peer, %error, "a gossip stream ended");
-            return Word::Nothing;
+            return Inbound::Closed;
         }
     };
     match Message::decode(frame.payload) {
-        Ok(Message::Ask) => Word::Asked,
-        Ok(Message::Answer) => Word::Answered,
+        Ok(Message::Ask) => Inbound::Asked,
+        Ok(Message::Answer) => Inbound::Answered,
         Ok(message) => {
             // Keep going if the driver is shutting down, so that this stream's queue is still sent.
             let _ = events.send(Event::Message { peer, message }).await;
-            Word::Told
+            Inbound::Forwarded
         }
         Err(error) => {
             tracing::warn!(%peer, %error, "closed a gossip stream");
-            Word::Nothing
+            Inbound::Closed
         }
     }
 }

@@ -33,21 +33,21 @@ const RELAYS: usize = 2;
 const CIRCUITS_MAX: usize = 8;
 /// Time a node without a NAT waits for an inbound connection from a member before assuming a firewall. The member has
 /// dialled three times by then.
-const UNREACHED: Duration = Duration::from_secs(10);
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before dialling back a member that has connected to this node.
-const UNTRIED: Duration = Duration::from_secs(1);
+const DIAL_BACK_DELAY: Duration = Duration::from_secs(1);
 /// Head start of a direct dial over a relayed one, for the lower and the higher peer id. If both nodes are behind NATs,
 /// the lower id dials first.
 const HEAD_STARTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(1500)];
 /// Initial and maximum backoff for reservations. The next two are for dial-backs and relayed dials.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-const PAUSE_BETWEEN_TRIES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
-const PAUSE_BETWEEN_CALLS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+const RESERVE_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const DIAL_BACK_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+const RELAYED_DIAL_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 /// Backoff for upgrading a relayed path to a direct one. Each attempt forces in-flight calls to retry.
-const PAUSE_WHILE_RELAYED: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(60 * 60));
+const UPGRADE_BACKOFF: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(60 * 60));
 /// Two relayed connections established within this window count as a simultaneous dial. Both are kept, since the ends
 /// could disagree on which to close.
-const AT_ONCE: Duration = Duration::from_secs(5);
+const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(5);
 
 /// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
@@ -60,14 +60,14 @@ pub(super) enum Step {
     /// Release a reservation.
     Release(ListenerId),
     /// Dial a relay from the listen port, so that it observes the NAT's mapping for that port.
-    Map(PeerId),
+    DiscoverMapping(PeerId),
     /// Dial a member through relays. If the path is already relayed, this retries the hole punch.
-    Call {
+    DialRelayed {
         peer: PeerId,
         through: Vec<Multiaddr>,
     },
     /// Dial a member back, which tells it whether it is reachable.
-    Try {
+    DialBack {
         peer: PeerId,
         attempt: u32,
     },
@@ -98,7 +98,7 @@ struct Connection {
 impl Connection {
     /// Whether this is a plain direct dial, which shows that the peer is reachable. Hole punches reuse the listen port
     /// and do not count.
-    fn reaches(&self) -> bool {
+    fn is_plain_dial(&self) -> bool {
         matches!(self.end, ConnectedPoint::Dialer { port_use: PortUse::New, .. }) && !self.end.is_relayed()
     }
 
@@ -111,14 +111,14 @@ impl Connection {
 
 /// Exponential backoff state.
 #[derive(Debug, Clone, Copy)]
-struct Attempts {
+struct Backoff {
     next: Instant,
     made: u32,
 }
 
-impl Attempts {
-    fn after(wait: Duration, now: Instant) -> Attempts {
-        Attempts { next: now + wait, made: 0 }
+impl Backoff {
+    fn after(wait: Duration, now: Instant) -> Backoff {
+        Backoff { next: now + wait, made: 0 }
     }
 
     /// Returns whether an attempt is due, and if so counts it and schedules the next.
@@ -143,17 +143,17 @@ pub(super) struct Paths {
     /// Connected peers that have dialled this node directly.
     reached_by: BTreeSet<PeerId>,
     /// Connected peers whose current process this node has dialled, so they know that they are reachable.
-    assured: BTreeSet<PeerId>,
+    dialled_back: BTreeSet<PeerId>,
     connections: HashMap<PeerId, Vec<Connection>>,
     /// Relayed addresses of each member.
     circuits: BTreeMap<PeerId, Vec<Multiaddr>>,
     /// This node's reservations, pending or granted.
-    places: BTreeMap<PeerId, ListenerId>,
+    reservations: BTreeMap<PeerId, ListenerId>,
     /// Backoffs for reservations, NAT mapping discovery, relayed dials and dial-backs.
-    asking: BTreeMap<PeerId, Attempts>,
-    mapping: BTreeMap<PeerId, Attempts>,
-    calling: BTreeMap<PeerId, Attempts>,
-    trying: BTreeMap<PeerId, Attempts>,
+    reserve_backoff: BTreeMap<PeerId, Backoff>,
+    mapping: BTreeMap<PeerId, Backoff>,
+    relayed_dial_backoff: BTreeMap<PeerId, Backoff>,
+    dial_back_backoff: BTreeMap<PeerId, Backoff>,
     /// Members that this node has reached with a plain direct dial at some point.
     open: BTreeSet<PeerId>,
 }
@@ -166,14 +166,14 @@ impl Paths {
             own: BTreeSet::new(),
             reached: BTreeSet::new(),
             reached_by: BTreeSet::new(),
-            assured: BTreeSet::new(),
+            dialled_back: BTreeSet::new(),
             connections: HashMap::new(),
             circuits: BTreeMap::new(),
-            places: BTreeMap::new(),
-            asking: BTreeMap::new(),
+            reservations: BTreeMap::new(),
+            reserve_backoff: BTreeMap::new(),
             mapping: BTreeMap::new(),
-            calling: BTreeMap::new(),
-            trying: BTreeMap::new(),
+            relayed_dial_backoff: BTreeMap::new(),
+            dial_back_backoff: BTreeMap::new(),
             open: BTreeSet::new(),
         }
     }
@@ -195,7 +195,7 @@ impl Paths {
     /// Replaces the members and their registered addresses.
     pub fn set_members(&mut self, members: &BTreeMap<PeerId, Vec<Multiaddr>>) {
         self.circuits = members.iter().map(|(peer, addresses)| (*peer, self.usable(*peer, addresses))).collect();
-        for attempts in [&mut self.asking, &mut self.mapping, &mut self.calling] {
+        for attempts in [&mut self.reserve_backoff, &mut self.mapping, &mut self.relayed_dial_backoff] {
             attempts.retain(|peer, _| members.contains_key(peer));
         }
         self.open.retain(|peer| members.contains_key(peer));
@@ -216,16 +216,16 @@ impl Paths {
 
     /// Whether the member is only known to be reachable through relays. A refusal at its address then comes from
     /// another device.
-    pub fn is_hidden(&self, peer: &PeerId) -> bool {
+    pub fn is_relay_only(&self, peer: &PeerId) -> bool {
         self.has_circuit(peer) && !self.open.contains(peer)
     }
 
     pub fn established(&mut self, peer: PeerId, id: ConnectionId, end: &ConnectedPoint, now: Instant) {
         let connection = Connection { id, end: end.clone(), since: now, answered: None, seen: None };
-        if connection.reaches() {
+        if connection.is_plain_dial() {
             self.open.insert(peer);
-            self.assured.insert(peer);
-            self.trying.insert(peer, Attempts::after(PAUSE_BETWEEN_TRIES.0, now));
+            self.dialled_back.insert(peer);
+            self.dial_back_backoff.insert(peer, Backoff::after(DIAL_BACK_BACKOFF.0, now));
         }
         if end.is_listener() && !end.is_relayed() {
             self.reached_by.insert(peer);
@@ -233,9 +233,9 @@ impl Paths {
         self.connections.entry(peer).or_default().push(connection);
         if end.is_relayed() {
             // A hole punch is in progress. If it fails, the lower id retries first.
-            let (pause, _) = PAUSE_WHILE_RELAYED;
+            let (pause, _) = UPGRADE_BACKOFF;
             let pause = pause * if self.me < peer { 1 } else { 4 };
-            let attempts = self.calling.entry(peer).or_insert(Attempts::after(pause, now));
+            let attempts = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(pause, now));
             attempts.next = attempts.next.max(now + pause);
         }
     }
@@ -245,10 +245,10 @@ impl Paths {
             connections.retain(|connection| connection.id != id);
             if connections.is_empty() {
                 self.connections.remove(peer);
-                self.calling.remove(peer);
-                self.trying.remove(peer);
+                self.relayed_dial_backoff.remove(peer);
+                self.dial_back_backoff.remove(peer);
                 self.reached_by.remove(peer);
-                self.assured.remove(peer);
+                self.dialled_back.remove(peer);
             }
         }
     }
@@ -263,8 +263,8 @@ impl Paths {
 
     /// Resets the dial-back state, because a new process does not know that it is reachable.
     pub fn restarted(&mut self, peer: &PeerId) {
-        self.assured.remove(peer);
-        self.trying.remove(peer);
+        self.dialled_back.remove(peer);
+        self.dial_back_backoff.remove(peer);
     }
 
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
@@ -301,21 +301,21 @@ impl Paths {
 
     /// Whether `seen` indicates a NAT: it is not a listen IP, but belongs to an IP family that this node listens on. An
     /// IPv6 address of an IPv4-only listener does not count.
-    fn is_foreign(&self, seen: &Multiaddr) -> bool {
+    fn is_behind_nat(&self, seen: &Multiaddr) -> bool {
         let is_v4 = |address: &Multiaddr| matches!(ip(address), Some(std::net::IpAddr::V4(_)));
         !self.is_own(seen) && self.own.iter().any(|own| is_v4(own) == is_v4(seen))
     }
 
     /// Records a pending reservation.
-    pub fn reserving(&mut self, relay: PeerId, place: ListenerId) {
-        self.places.insert(relay, place);
+    pub fn reserving(&mut self, relay: PeerId, reservation: ListenerId) {
+        self.reservations.insert(relay, reservation);
     }
 
     /// Handles a closed listener. Returns whether it was a reservation.
     pub fn released(&mut self, listener: ListenerId) -> bool {
-        let places = self.places.len();
-        self.places.retain(|_, place| *place != listener);
-        self.places.len() < places
+        let reservations = self.reservations.len();
+        self.reservations.retain(|_, reservation| *reservation != listener);
+        self.reservations.len() < reservations
     }
 
     pub fn path(&self, peer: &PeerId) -> Path {
@@ -332,44 +332,44 @@ impl Paths {
 
     /// Returns the actions that are due. Connections are wanted only to `neighbours`, a subset of `members`.
     pub fn steps(&mut self, members: &BTreeSet<PeerId>, neighbours: &BTreeSet<PeerId>, now: Instant) -> Vec<Step> {
-        let mut steps = if self.announced { Vec::new() } else { self.at_relays(members, now) };
-        steps.extend(members.iter().filter_map(|peer| self.back(*peer, neighbours.contains(peer), now)));
-        steps.extend(neighbours.iter().filter_map(|peer| self.towards(*peer, now)));
+        let mut steps = if self.announced { Vec::new() } else { self.reservation_steps(members, now) };
+        steps.extend(members.iter().filter_map(|peer| self.dial_back(*peer, neighbours.contains(peer), now)));
+        steps.extend(neighbours.iter().filter_map(|peer| self.dial_relayed(*peer, now)));
         steps.extend(self.connections.values().flat_map(|connections| surplus(connections)).map(Step::Close));
         steps
     }
 
     /// Makes and releases reservations.
-    fn at_relays(&mut self, members: &BTreeSet<PeerId>, now: Instant) -> Vec<Step> {
+    fn reservation_steps(&mut self, members: &BTreeSet<PeerId>, now: Instant) -> Vec<Step> {
         let mut steps = Vec::new();
-        for (relay, place) in self.places.iter().filter(|(relay, _)| self.is_reached_by(relay)) {
-            steps.push(Step::Release(*place));
+        for (relay, reservation) in self.reservations.iter().filter(|(relay, _)| self.is_reached_by(relay)) {
+            steps.push(Step::Release(*reservation));
             // Close the connections made for NAT mapping. Streams would keep using them, and weights transfer faster
             // over TCP.
             let (mapped, others): (Vec<_>, Vec<_>) = self.connections[relay].iter().partition(|one| one.is_mapped());
             steps.extend(mapped.iter().filter(|_| !others.is_empty()).map(|connection| Step::Close(connection.id)));
         }
         let is_relayed = members.iter().any(|peer| self.path(peer) != Path::Direct);
-        let mut taken: Vec<bool> = self.places.keys().map(|relay| self.is_global(relay)).collect();
+        let mut taken: Vec<bool> = self.reservations.keys().map(|relay| self.is_global(relay)).collect();
         let mut relays: Vec<&PeerId> = members.iter().filter(|peer| self.connections.contains_key(peer)).collect();
         relays.sort_by_key(|relay| !self.is_global(relay));
         for relay in relays {
-            let Some(listen) = self.needed_at(relay, now) else {
+            let Some(listen) = self.reservation_address(relay, now) else {
                 continue;
             };
-            if self.places.contains_key(relay) {
+            if self.reservations.contains_key(relay) {
                 let has_mapping = self.connections[relay].iter().any(Connection::is_mapped);
-                let mapping = self.mapping.entry(*relay).or_insert(Attempts::after(Duration::ZERO, now));
+                let mapping = self.mapping.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
                 // NAT mappings expire, so refresh this one before the next hole punch.
-                if !has_mapping && (mapping.made == 0 || is_relayed) && mapping.take(PAUSE_WHILE_RELAYED, now) {
-                    steps.push(Step::Map(*relay));
+                if !has_mapping && (mapping.made == 0 || is_relayed) && mapping.take(UPGRADE_BACKOFF, now) {
+                    steps.push(Step::DiscoverMapping(*relay));
                 }
                 continue;
             }
             let is_global = self.is_global(relay);
             let rivals = taken.iter().filter(|other| **other || !is_global).count();
-            let asking = self.asking.entry(*relay).or_insert(Attempts::after(Duration::ZERO, now));
-            if rivals < RELAYS && asking.take(PAUSE, now) {
+            let reserve_backoff = self.reserve_backoff.entry(*relay).or_insert(Backoff::after(Duration::ZERO, now));
+            if rivals < RELAYS && reserve_backoff.take(RESERVE_BACKOFF, now) {
                 taken.push(is_global);
                 steps.push(Step::Reserve { relay: *relay, listen });
             }
@@ -380,7 +380,9 @@ impl Paths {
     /// Whether this node has dialled the peer at a globally routable address.
     fn is_global(&self, peer: &PeerId) -> bool {
         let connections = self.connections.get(peer).into_iter().flatten();
-        connections.filter(|connection| connection.reaches()).any(|direct| is_global(direct.end.get_remote_address()))
+        connections
+            .filter(|connection| connection.is_plain_dial())
+            .any(|direct| is_global(direct.end.get_remote_address()))
     }
 
     /// Whether the peer has dialled this node directly and sees no NAT in front of it.
@@ -391,14 +393,14 @@ impl Paths {
     }
 
     /// The circuit address to listen on, if `relay` sees this node behind a NAT or cannot connect to it.
-    fn needed_at(&self, relay: &PeerId, now: Instant) -> Option<Multiaddr> {
+    fn reservation_address(&self, relay: &PeerId, now: Instant) -> Option<Multiaddr> {
         let is_closed = |connection: &&Connection| {
             let Some(seen) = &connection.seen else { return false };
             // Checked per relay, because other peers may have connected from inside the firewall.
-            self.is_foreign(seen) || (now >= connection.since + UNREACHED && !self.reached_by.contains(relay))
+            self.is_behind_nat(seen) || (now >= connection.since + FIREWALL_TIMEOUT && !self.reached_by.contains(relay))
         };
         let connection =
-            self.connections.get(relay)?.iter().filter(|connection| connection.reaches()).find(is_closed)?;
+            self.connections.get(relay)?.iter().filter(|connection| connection.is_plain_dial()).find(is_closed)?;
         let (address, _) = split_peer(connection.end.get_remote_address());
         Some(address.with(Protocol::P2p(*relay)).with(Protocol::P2pCircuit))
     }
@@ -407,31 +409,33 @@ impl Paths {
     ///
     /// Neighbours are dialled back repeatedly, since they may forget an earlier dial-back once its connection closes.
     /// Other members are not, or the two nodes would keep reopening each other's idle connections.
-    fn back(&mut self, peer: PeerId, is_neighbour: bool, now: Instant) -> Option<Step> {
+    fn dial_back(&mut self, peer: PeerId, is_neighbour: bool, now: Instant) -> Option<Step> {
         let connections = self.connections.get(&peer)?;
         let direct = connections.iter().find(|connection| !connection.end.is_relayed())?;
-        let trying = self.trying.entry(peer).or_insert(Attempts::after(UNTRIED, direct.since));
+        let dial_back_backoff =
+            self.dial_back_backoff.entry(peer).or_insert(Backoff::after(DIAL_BACK_DELAY, direct.since));
         let is_one_way = connections.iter().all(|connection| connection.end.is_listener());
-        let (is_wanted, attempt) = (is_neighbour || !self.assured.contains(&peer), trying.made);
-        (is_one_way && is_wanted && trying.take(PAUSE_BETWEEN_TRIES, now)).then_some(Step::Try { peer, attempt })
+        let (is_wanted, attempt) = (is_neighbour || !self.dialled_back.contains(&peer), dial_back_backoff.made);
+        (is_one_way && is_wanted && dial_back_backoff.take(DIAL_BACK_BACKOFF, now))
+            .then_some(Step::DialBack { peer, attempt })
     }
 
     /// Dials a member through relays if there is no direct connection and an attempt is due.
-    fn towards(&mut self, peer: PeerId, now: Instant) -> Option<Step> {
+    fn dial_relayed(&mut self, peer: PeerId, now: Instant) -> Option<Step> {
         let connections = self.connections.get(&peer).map_or(&[][..], Vec::as_slice);
         if connections.iter().any(|connection| !connection.end.is_relayed()) {
-            self.calling.remove(&peer);
+            self.relayed_dial_backoff.remove(&peer);
             return None;
         }
         let circuits = self.circuits.get(&peer).filter(|circuits| !circuits.is_empty())?;
         let head_start = HEAD_STARTS[usize::from(peer < self.me)];
-        let attempts = self.calling.entry(peer).or_insert(Attempts::after(head_start, now));
-        let pause = if connections.is_empty() { PAUSE_BETWEEN_CALLS } else { PAUSE_WHILE_RELAYED };
-        attempts.take(pause, now).then(|| Step::Call { peer, through: self.shortest(circuits) })
+        let attempts = self.relayed_dial_backoff.entry(peer).or_insert(Backoff::after(head_start, now));
+        let pause = if connections.is_empty() { RELAYED_DIAL_BACKOFF } else { UPGRADE_BACKOFF };
+        attempts.take(pause, now).then(|| Step::DialRelayed { peer, through: self.preferred_circuits(circuits) })
     }
 
     /// One circuit per directly connected relay, or all circuits if there is no such relay.
-    fn shortest(&self, circuits: &[Multiaddr]) -> Vec<Multiaddr> {
+    fn preferred_circuits(&self, circuits: &[Multiaddr]) -> Vec<Multiaddr> {
         let mut relays = BTreeSet::new();
         let is_connected = |relay: &PeerId| self.path(relay) == Path::Direct && self.connections.contains_key(relay);
         let near =
@@ -451,7 +455,7 @@ fn surplus(connections: &[Connection]) -> Vec<ConnectionId> {
     let latest = answering.filter(is_relayed).map(|connection| connection.since).max();
     let is_surplus = |connection: &&Connection| {
         proven.is_some_and(|proven| connection.since < proven)
-            || latest.is_some_and(|latest| connection.since + AT_ONCE < latest)
+            || latest.is_some_and(|latest| connection.since + SIMULTANEOUS_DIAL_WINDOW < latest)
     };
     connections.iter().filter(is_relayed).filter(is_surplus).map(|connection| connection.id).collect()
 }
@@ -503,28 +507,28 @@ mod tests {
     }
 
     #[test]
-    fn who_is_seen_behind_a_nat_reserves_a_place_and_learns_its_mapping() {
+    fn node_behind_nat_reserves_and_learns_its_mapping() {
         let now = Instant::now();
         let (mut paths, relay) = seen_at("/ip4/198.51.100.7/tcp/40000", now);
         let reserve = Step::Reserve { relay, listen: circuit(relay) };
         assert_eq!(steps(&mut paths, [], now), [], "strangers do not relay");
         assert_eq!(steps(&mut paths, [relay], now), [reserve]);
-        let place = ListenerId::next();
-        paths.reserving(relay, place);
-        assert_eq!(steps(&mut paths, [relay], now), [Step::Map(relay)]);
+        let reservation = ListenerId::next();
+        paths.reserving(relay, reservation);
+        assert_eq!(steps(&mut paths, [relay], now), [Step::DiscoverMapping(relay)]);
         let mapping = "/ip4/198.51.100.7/udp/51234/quic-v1";
         paths.established(relay, id(2), &dialled("/ip4/203.0.113.1/udp/4600/quic-v1", PortUse::Reuse), now);
         assert_eq!(paths.identified(relay, id(2), &at(mapping), &[]), Seen::Mapped(at(mapping)));
         assert_eq!(steps(&mut paths, [relay], now + 60_000 * MS), []);
-        assert!(paths.released(place) && !paths.released(ListenerId::next()));
+        assert!(paths.released(reservation) && !paths.released(ListenerId::next()));
         assert!(!steps(&mut paths, [relay], now + 60_000 * MS).is_empty(), "it asks again");
     }
 
     #[test]
-    fn who_is_not_reached_for_a_while_needs_a_relay_and_who_is_does_not() {
+    fn firewalled_node_holds_a_reservation_until_it_is_reached() {
         let now = Instant::now();
         let (mut paths, relay) = seen_at("/ip4/192.168.7.2/tcp/40000", now);
-        let late = now + UNREACHED;
+        let late = now + FIREWALL_TIMEOUT;
         assert_eq!(steps(&mut paths, [relay], now), [], "others may be about to reach it");
         assert!(steps(&mut paths, [relay], late).contains(&Step::Reserve { relay, listen: circuit(relay) }));
         paths.established(relay, id(2), &accepted(), late);
@@ -533,26 +537,29 @@ mod tests {
             Seen::Nothing,
             "it listens elsewhere"
         );
-        let place = ListenerId::next();
-        paths.reserving(relay, place);
+        let reservation = ListenerId::next();
+        paths.reserving(relay, reservation);
         assert_eq!(paths.identified(relay, id(2), &at(HERE), &[]), Seen::Reached(at(HERE)));
-        assert_eq!(steps(&mut paths, [relay], late), [Step::Release(place)]);
-        assert!(paths.released(place));
+        assert_eq!(steps(&mut paths, [relay], late), [Step::Release(reservation)]);
+        assert!(paths.released(reservation));
         assert_eq!(steps(&mut paths, [relay], late + 60_000 * MS), []);
     }
 
     #[test]
-    fn who_is_reached_from_within_its_firewall_needs_a_relay_outside() {
+    fn connection_from_inside_the_firewall_does_not_prevent_a_reservation() {
         let now = Instant::now();
         let (mut paths, relay) = seen_at("/ip4/192.168.7.2/tcp/40000", now);
         let neighbour = PeerId::random();
         paths.established(neighbour, id(2), &accepted(), now);
         assert_eq!(paths.identified(neighbour, id(2), &at(HERE), &[]), Seen::Reached(at(HERE)));
-        assert!(steps(&mut paths, [relay], now + UNREACHED).contains(&Step::Reserve { relay, listen: circuit(relay) }));
+        assert!(
+            steps(&mut paths, [relay], now + FIREWALL_TIMEOUT)
+                .contains(&Step::Reserve { relay, listen: circuit(relay) })
+        );
     }
 
     #[test]
-    fn relays_at_private_addresses_take_no_place_from_public_ones() {
+    fn private_relays_do_not_count_against_public_ones() {
         let now = Instant::now();
         let (mut paths, public) = seen_at("/ip4/198.51.100.7/tcp/40000", now);
         let private = [2, 3, 4].map(|number| {
@@ -573,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn of_strangers_and_of_paths_through_two_relays_nothing_is_remembered() {
+    fn non_member_and_two_hop_circuits_are_ignored() {
         let (now, peer) = (Instant::now(), PeerId::random());
         let (mut paths, relay) = seen_at(HERE, now);
         let one = circuit(relay).with(Protocol::P2p(peer));
@@ -588,15 +595,15 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_a_connection_is_called_through_a_relay() {
+    fn disconnected_member_is_dialled_through_a_relay() {
         let now = Instant::now();
         let (mut paths, relay) = seen_at("/ip4/192.168.7.2/tcp/40000", now);
         let peer = PeerId::random();
         let through = circuit(relay).with(Protocol::P2p(peer));
         paths.set_members(&[(peer, vec![at(RELAY), through.clone(), through.clone()])].into());
-        assert!(paths.is_hidden(&peer) && !paths.is_hidden(&relay));
+        assert!(paths.is_relay_only(&peer) && !paths.is_relay_only(&relay));
         assert_eq!(steps(&mut paths, [peer], now), [], "a direct connection has a head start");
-        let call = Step::Call { peer, through: vec![through.clone()] };
+        let call = Step::DialRelayed { peer, through: vec![through.clone()] };
         assert_eq!(steps(&mut paths, [peer], now + HEAD_STARTS[1]), [call]);
         assert_eq!(steps(&mut paths, [peer], now + HEAD_STARTS[1]), [], "one at a time");
 
@@ -618,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_relayed_connections_the_later_one_stays_unless_both_ends_began_one() {
+    fn older_relayed_connection_is_closed_unless_dials_were_simultaneous() {
         let now = Instant::now();
         let connection = |number: usize, after: Duration| Connection {
             id: id(number),
@@ -627,33 +634,33 @@ mod tests {
             answered: Some(now + after),
             seen: None,
         };
-        assert_eq!(surplus(&[connection(1, Duration::ZERO), connection(2, AT_ONCE)]), []);
-        assert_eq!(surplus(&[connection(1, Duration::ZERO), connection(2, AT_ONCE + MS)]), [id(1)]);
+        assert_eq!(surplus(&[connection(1, Duration::ZERO), connection(2, SIMULTANEOUS_DIAL_WINDOW)]), []);
+        assert_eq!(surplus(&[connection(1, Duration::ZERO), connection(2, SIMULTANEOUS_DIAL_WINDOW + MS)]), [id(1)]);
     }
 
     #[test]
-    fn a_member_that_has_connected_is_tried_until_it_was_reached_so_that_it_knows_whether_it_can_be() {
+    fn inbound_member_is_dialled_back_until_reached() {
         let (now, peer) = (Instant::now(), PeerId::random());
         let mut paths = Paths::new(PeerId::random(), false);
         paths.established(peer, id(1), &accepted(), now);
         assert_eq!(steps(&mut paths, [peer], now), []);
-        assert_eq!(steps(&mut paths, [peer], now + UNTRIED), [Step::Try { peer, attempt: 0 }]);
-        assert_eq!(steps(&mut paths, [peer], now + UNTRIED), []);
-        let again = now + UNTRIED + PAUSE_BETWEEN_TRIES.0;
-        assert_eq!(steps(&mut paths, [peer], again), [Step::Try { peer, attempt: 1 }]);
+        assert_eq!(steps(&mut paths, [peer], now + DIAL_BACK_DELAY), [Step::DialBack { peer, attempt: 0 }]);
+        assert_eq!(steps(&mut paths, [peer], now + DIAL_BACK_DELAY), []);
+        let again = now + DIAL_BACK_DELAY + DIAL_BACK_BACKOFF.0;
+        assert_eq!(steps(&mut paths, [peer], again), [Step::DialBack { peer, attempt: 1 }]);
         paths.established(peer, id(2), &dialled(RELAY, PortUse::New), again);
         let later = again + 60_000 * MS;
         assert_eq!(steps(&mut paths, [peer], later), []);
         paths.closed(&peer, id(2));
         let as_no_neighbour = |paths: &mut Paths| paths.steps(&[peer].into(), &BTreeSet::new(), later);
         assert_eq!(as_no_neighbour(&mut paths), [], "the connection was idle");
-        assert_eq!(steps(&mut paths, [peer], later), [Step::Try { peer, attempt: 0 }], "or it would take a relay");
+        assert_eq!(steps(&mut paths, [peer], later), [Step::DialBack { peer, attempt: 0 }], "or it would take a relay");
         paths.restarted(&peer);
-        assert_eq!(as_no_neighbour(&mut paths), [Step::Try { peer, attempt: 0 }]);
+        assert_eq!(as_no_neighbour(&mut paths), [Step::DialBack { peer, attempt: 0 }]);
     }
 
     #[test]
-    fn a_change_of_address_is_no_nat() {
+    fn address_change_is_not_mistaken_for_a_nat() {
         let now = Instant::now();
         let (mut paths, relay) = seen_at(HERE, now);
         paths.remove_own(&at(HERE));

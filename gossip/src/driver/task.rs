@@ -8,7 +8,7 @@
 //! Frames never pass through this task: streams run in their own.
 
 mod dialling;
-mod ending;
+mod shutdown;
 mod ticks;
 mod traversal;
 
@@ -42,9 +42,9 @@ use crate::membership::status::Status;
 use crate::membership::view::{PeerView, Peers, is_uneventful};
 use crate::sync::lock;
 use crate::transport::endpoint::Endpoint;
-use crate::transport::places::Places;
 use crate::transport::pool::StreamPool;
 use crate::transport::probe::Answered;
+use crate::transport::slots::Slots;
 use crate::transport::swarm::{Behaviour, BehaviourEvent, Listening, connection_limits};
 use crate::transport::traversal::is_relayed;
 
@@ -53,7 +53,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// Longer RTT samples are discarded.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Time a removed member keeps its connections.
-const FAREWELL: Duration = Duration::from_secs(5);
+const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 
 /// State set through the handle. Only the latest value counts.
 #[derive(Clone, Debug, Default)]
@@ -88,7 +88,7 @@ pub(crate) struct Driver {
     desired: DesiredState,
     connections: Connections,
     /// Inbound connections from non-members.
-    strangers: Places<(PeerId, ConnectionId)>,
+    strangers: Slots<(PeerId, ConnectionId)>,
     /// One per connected neighbour.
     writers: HashMap<PeerId, NeighbourWriter>,
     writers_made: u64,
@@ -100,7 +100,7 @@ pub(crate) struct Driver {
     /// Whether this node may act as a relay.
     relay: bool,
     /// Former members and when to disconnect them.
-    farewells: HashMap<PeerId, Instant>,
+    pending_disconnects: HashMap<PeerId, Instant>,
     /// With the time of the last sample.
     rtt: HashMap<PeerId, (RttFilter, Instant)>,
     heard: HashMap<PeerId, Instant>,
@@ -109,9 +109,9 @@ pub(crate) struct Driver {
     seeds: Vec<Multiaddr>,
     seeds_at: Instant,
     /// Next time to probe peers that have several connections.
-    questions_at: Instant,
+    probes_at: Instant,
     /// Next time to measure the RTT to an unmonitored member.
-    visit_at: Instant,
+    rtt_dial_at: Instant,
     strangers_max: u32,
     /// The view is out of date. It is published at the next tick, or at once if `urgent`.
     dirty: bool,
@@ -157,7 +157,7 @@ impl Driver {
             neighbours: BTreeSet::new(),
             desired: DesiredState::default(),
             connections: Connections::default(),
-            strangers: Places::new(config.strangers_max as usize),
+            strangers: Slots::new(config.strangers_max as usize),
             writers: HashMap::new(),
             writers_made: 0,
             reflections: HashMap::new(),
@@ -165,14 +165,14 @@ impl Driver {
             dials: Dials::default(),
             paths,
             relay: config.relay,
-            farewells: HashMap::new(),
+            pending_disconnects: HashMap::new(),
             rtt: HashMap::new(),
             heard: HashMap::new(),
             asked: HashMap::new(),
             seeds: config.peers.into_iter().filter(|address| split_peer(address).1.is_none()).collect(),
             seeds_at: now,
-            questions_at: now,
-            visit_at: now,
+            probes_at: now,
+            rtt_dial_at: now,
             strangers_max: config.strangers_max,
             dirty: false,
             urgent: false,
@@ -260,7 +260,7 @@ impl Driver {
         if self.connections.direct_tcp(&peer) < 2 {
             self.feed_detector(liveness::Input::Doubted(peer));
         } else {
-            self.ask_connections(peer);
+            self.probe_connections(peer);
         }
     }
 
@@ -295,12 +295,12 @@ impl Driver {
             self.heard.remove(peer);
             self.asked.remove(peer);
             self.rtt.remove(peer);
-            self.farewells.insert(*peer, Instant::now() + FAREWELL);
+            self.pending_disconnects.insert(*peer, Instant::now() + REMOVAL_GRACE);
         }
         self.strangers.retain(|(peer, _)| !members.contains(peer));
         lock(&self.endpoint.identified).set_members(&members);
         let moved = self.book.set_members(&given);
-        self.farewells.retain(|peer, _| !members.contains(peer));
+        self.pending_disconnects.retain(|peer, _| !members.contains(peer));
         self.paths.set_members(&given);
         self.feed_state(state::Input::SetMembers(members));
         // New members are being dialled already.
@@ -416,7 +416,7 @@ impl Driver {
             self.greet(peer);
         }
         // If the peer's address changed, its older connections are dead.
-        self.ask_connections(peer);
+        self.probe_connections(peer);
         self.urgent = true;
     }
 
@@ -426,7 +426,7 @@ impl Driver {
         if is_broken && let Some(remote) = self.connections.remote(&peer, id) {
             // Probe the port directly, since a dial may hang on another address. Repeat, because an exiting process may
             // close its listener last.
-            [TICK, 2 * TICK, 4 * TICK].into_iter().for_each(|pause| self.knock(peer, remote, pause));
+            [TICK, 2 * TICK, 4 * TICK].into_iter().for_each(|pause| self.check_port(peer, remote, pause));
         }
         self.paths.closed(&peer, id);
         let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
@@ -584,7 +584,7 @@ impl Driver {
                 state::Output::Restarted(peer) => {
                     self.paths.restarted(&peer);
                     self.detector.restarted(peer, Instant::now());
-                    self.ask_connections(peer);
+                    self.probe_connections(peer);
                     // The peer is reachable again, so redial without waiting for the backoff.
                     self.feed_detector(liveness::Input::AddressLearned(peer));
                 }
@@ -599,7 +599,7 @@ impl Driver {
                 state::Output::Duplicate(earlier) => self.endpoint.set_duplicate(earlier.started_ms),
                 state::Output::Changed(_) => self.on_news(),
                 state::Output::Left(peer) => {
-                    tracing::info!(%peer, "a member said goodbye");
+                    tracing::info!(%peer, "a member announced its shutdown");
                     self.feed_detector(liveness::Input::Left(peer));
                 }
             }
@@ -621,12 +621,12 @@ impl Driver {
                         if let Some(writer) = self.writers.get(&peer) {
                             writer.send(Message::Ask);
                         }
-                        self.ask_connections(peer);
+                        self.probe_connections(peer);
                         // A TCP connection would already have reported a dead process.
                         if let Some(remote) =
                             self.connections.latest(&peer).filter(|_| !self.connections.has_tcp(&peer))
                         {
-                            self.knock(peer, remote, Duration::ZERO);
+                            self.check_port(peer, remote, Duration::ZERO);
                         }
                     }
                     liveness::Output::Close(peer) => self.cut(peer),

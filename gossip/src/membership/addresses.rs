@@ -24,7 +24,7 @@ pub(crate) const LEARNED_MAX: usize = 16;
 const STRANGERS_MAX: usize = 256;
 /// Number of consecutive TCP-only dials. Two refusals mark a peer down, and an exiting process may reset one attempt
 /// instead of refusing it.
-const TCP_ALONE: u32 = 3;
+const TCP_ONLY_ATTEMPTS: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
@@ -158,7 +158,7 @@ impl AddressBook {
     /// Learns the listen addresses that a peer reported over a connection from `remote`. Returns whether any was
     /// unknown.
     pub fn identified(&mut self, peer: PeerId, listens: &[Multiaddr], remote: &Multiaddr) -> bool {
-        let neighbour = ip(remote).is_some_and(|ip| self.is_here(ip));
+        let neighbour = ip(remote).is_some_and(|ip| self.is_local(ip));
         self.learn_all(peer, listens, neighbour, ip(remote))
     }
 
@@ -188,7 +188,7 @@ impl AddressBook {
 
     /// Learns the best of `addresses`, preferring those at `remote`, the IP address that the peer is connected from.
     fn learn_all(&mut self, peer: PeerId, addresses: &[Multiaddr], neighbour: bool, remote: Option<IpAddr>) -> bool {
-        let leads_there = |address: &Multiaddr| neighbour || !ip(address).is_some_and(|ip| self.is_here(ip));
+        let leads_there = |address: &Multiaddr| neighbour || !ip(address).is_some_and(|ip| self.is_local(ip));
         let mut best =
             rank_addresses(addresses.iter().filter_map(|address| stripped(peer, address)).filter(leads_there));
         best.sort_by_key(|address| remote.is_none() || ip(address) != remote);
@@ -228,13 +228,13 @@ impl AddressBook {
     /// Weights also transfer faster over TCP, so a returning peer should not end up with QUIC alone.
     pub fn to_dial(&self, peer: &PeerId, attempt: u32) -> Vec<Multiaddr> {
         let mut addresses = self.of(peer);
-        if attempt % (TCP_ALONE + 1) < TCP_ALONE && addresses.iter().any(is_tcp) {
+        if attempt % (TCP_ONLY_ATTEMPTS + 1) < TCP_ONLY_ATTEMPTS && addresses.iter().any(is_tcp) {
             addresses.retain(is_tcp);
         }
         addresses
     }
 
-    fn is_here(&self, ip: IpAddr) -> bool {
+    fn is_local(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || self.own.contains(&ip)
     }
 
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_lead_nowhere_or_to_somebody_else_are_not_learned() {
+    fn undialable_and_other_peers_addresses_are_not_learned() {
         let (peer, other) = (PeerId::random(), PeerId::random());
         let mut book = AddressBook::default();
         let named = |peer: PeerId| format!("/ip4/10.0.0.1/tcp/1/p2p/{peer}");
@@ -312,20 +312,20 @@ mod tests {
     }
 
     #[test]
-    fn tcp_is_dialled_first_and_everything_now_and_then() {
+    fn every_fourth_dial_uses_all_transports() {
         let peer = PeerId::random();
         let mut book = AddressBook::default();
         let both = addresses(&["/ip4/10.0.0.1/udp/1/quic-v1", "/ip4/10.0.0.1/tcp/1"]);
         book.set_members(&BTreeMap::from([(peer, both.clone())]));
         assert_eq!(book.to_dial(&peer, 0), both[1..]);
-        assert_eq!(book.to_dial(&peer, TCP_ALONE), both);
-        assert_eq!(book.to_dial(&peer, TCP_ALONE + 1), both[1..]);
+        assert_eq!(book.to_dial(&peer, TCP_ONLY_ATTEMPTS), both);
+        assert_eq!(book.to_dial(&peer, TCP_ONLY_ATTEMPTS + 1), both[1..]);
         book.set_members(&BTreeMap::from([(peer, both[..1].to_vec())]));
         assert_eq!(book.to_dial(&peer, 0), both[..1]);
     }
 
     #[test]
-    fn given_addresses_are_replaced_and_news_is_told() {
+    fn registered_addresses_are_replaced_and_new_ones_reported() {
         let peer = PeerId::random();
         let mut book = AddressBook::default();
         let [old, new] = ["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.1/tcp/2"].map(|text| addresses(&[text]));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_that_becomes_a_member_is_not_forgotten_but_a_crowd_of_strangers_is() {
+    fn only_non_members_are_evicted() {
         let peer = PeerId::random();
         let mut book = AddressBook::default();
         let address = &addresses(&["/ip4/10.0.0.1/tcp/1"])[0];
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_a_peer_names_no_more_is_forgotten() {
+    fn retracted_address_is_forgotten() {
         let (peer, mut book) = (PeerId::random(), AddressBook::default());
         let all = addresses(&["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.2/tcp/1", "/ip4/203.0.113.1/tcp/1"]);
         all.iter().rev().for_each(|address| assert!(book.confirm(peer, address)));

@@ -125,7 +125,7 @@ pub enum Output {
 
 /// Time after a goodbye during which only a new process counts as the member's return. A process outlives its goodbye
 /// by up to a second, and a pending dial may still reach it.
-const ENDING_FOR: Duration = Duration::from_secs(2);
+const SHUTDOWN_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 struct Watched {
@@ -256,7 +256,7 @@ impl Detector {
         if !watched.connected {
             return;
         }
-        if let Some(ended) = watched.left.map(|at| at + ENDING_FOR).filter(|ended| now < *ended) {
+        if let Some(ended) = watched.left.map(|at| at + SHUTDOWN_WINDOW).filter(|ended| now < *ended) {
             watched.dial_at = Some(ended);
             return;
         }

@@ -61,7 +61,7 @@ impl Bench {
 }
 
 #[test]
-fn skipping_ticks_that_are_not_due_delays_no_question_verdict_or_dial() {
+fn skipping_idle_ticks_delays_no_output() {
     let run = |skips: bool| {
         let mut bench = Bench::connected();
         let (mut outputs, mut ticks) = (Vec::new(), 0);
@@ -87,7 +87,7 @@ fn skipping_ticks_that_are_not_due_delays_no_question_verdict_or_dial() {
 }
 
 #[test]
-fn a_lost_connection_and_two_refusals_are_death_within_a_quarter_of_a_second() {
+fn lost_connection_and_two_refusals_mark_down_within_250_ms() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     let started = bench.now;
@@ -99,7 +99,7 @@ fn a_lost_connection_and_two_refusals_are_death_within_a_quarter_of_a_second() {
 }
 
 #[test]
-fn a_failed_dial_that_nobody_refused_is_no_verdict() {
+fn dial_failures_without_refusal_do_not_mark_down() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     bench.feed(Input::ConnectionLost(peer));
@@ -110,7 +110,7 @@ fn a_failed_dial_that_nobody_refused_is_no_verdict() {
 }
 
 #[test]
-fn a_slow_node_is_not_a_dead_one() {
+fn slow_member_is_never_marked_down() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     // With a message every 3 s, the member becomes suspect but never down.
@@ -124,7 +124,7 @@ fn a_slow_node_is_not_a_dead_one() {
 }
 
 #[test]
-fn silence_becomes_suspicion_and_then_death_which_closes_the_connection() {
+fn silence_marks_suspect_then_down_and_closes() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     assert_eq!(bench.pass(1800 * MS), []);
@@ -134,7 +134,7 @@ fn silence_becomes_suspicion_and_then_death_which_closes_the_connection() {
 }
 
 #[test]
-fn a_late_member_is_asked_before_it_is_suspected() {
+fn late_member_is_probed_before_it_is_suspected() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     assert_eq!(bench.pass_asking(1100 * MS), []);
@@ -144,7 +144,7 @@ fn a_late_member_is_asked_before_it_is_suspected() {
 }
 
 #[test]
-fn refusals_beside_a_silent_connection_are_death_too() {
+fn refusals_mark_down_despite_a_silent_connection() {
     // A killed process over QUIC: the connection looks alive, but the listener is gone.
     let mut bench = Bench::connected();
     let peer = bench.peer;
@@ -155,7 +155,7 @@ fn refusals_beside_a_silent_connection_are_death_too() {
 }
 
 #[test]
-fn a_member_that_somebody_doubts_is_looked_for_at_once() {
+fn doubted_member_is_redialled_at_once() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     assert_eq!(bench.feed(Input::Doubted(peer)), [bench.dial(0)]);
@@ -191,7 +191,7 @@ fn a_member_that_never_answered_goes_down_in_the_end() {
 }
 
 #[test]
-fn the_dead_are_redialled_with_a_bounded_backoff() {
+fn down_member_is_redialled_with_bounded_backoff() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     bench.feed(Input::ConnectionLost(peer));
@@ -209,7 +209,7 @@ fn the_dead_are_redialled_with_a_bounded_backoff() {
 }
 
 #[test]
-fn the_dead_rise_when_they_connect_and_only_then() {
+fn down_member_recovers_only_by_reconnecting() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     bench.pass(6000 * MS);
@@ -234,7 +234,7 @@ fn a_new_address_is_tried_at_once() {
 }
 
 #[test]
-fn a_farewell_is_believed_at_once() {
+fn goodbye_marks_down_at_once() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     assert_eq!(bench.feed(Input::Left(peer)), [Output::Close(peer), Output::Changed(peer, Down)]);
@@ -244,7 +244,7 @@ fn a_farewell_is_believed_at_once() {
 }
 
 #[test]
-fn who_takes_this_node_for_a_stranger_is_gone_until_it_admits_it() {
+fn member_that_rejects_this_node_is_down_until_it_accepts() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     let alive = |bench: &mut Bench, seconds: u64| {
@@ -263,7 +263,7 @@ fn who_takes_this_node_for_a_stranger_is_gone_until_it_admits_it() {
 }
 
 #[test]
-fn those_who_are_no_longer_members_are_forgotten() {
+fn removed_members_are_forgotten() {
     let mut bench = Bench::connected();
     bench.feed(Input::Neighbours(BTreeMap::new()));
     assert_eq!(bench.detector.liveness(&bench.peer), None);
@@ -280,7 +280,7 @@ fn a_new_neighbour_that_is_connected_is_not_dialled() {
 }
 
 #[test]
-fn a_closed_port_is_death_unless_the_member_is_heard() {
+fn closed_port_marks_down_only_after_a_late_heartbeat() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     (0..3).for_each(|_| assert_eq!(bench.feed(Input::Refused(peer)), [], "it may listen elsewhere now"));
@@ -291,14 +291,14 @@ fn a_closed_port_is_death_unless_the_member_is_heard() {
 }
 
 #[test]
-fn a_new_address_is_tried_beside_a_silent_connection() {
+fn new_address_is_dialled_despite_a_silent_connection() {
     let mut bench = Bench::connected();
     bench.pass(1900 * MS);
     assert_eq!(bench.feed(Input::AddressLearned(bench.peer)), [bench.dial(0)]);
 }
 
 #[test]
-fn a_late_connection_does_not_undo_a_farewell() {
+fn late_connection_does_not_undo_a_goodbye() {
     for is_restart_known in [true, false] {
         let mut bench = Bench::connected();
         let peer = bench.peer;
@@ -308,14 +308,14 @@ fn a_late_connection_does_not_undo_a_farewell() {
         }
         match is_restart_known {
             true => bench.detector.restarted(peer, bench.now),
-            false => assert_eq!(bench.pass(ENDING_FOR), [bench.dial(0)]),
+            false => assert_eq!(bench.pass(SHUTDOWN_WINDOW), [bench.dial(0)]),
         }
         assert_eq!(bench.feed(Input::Heard(peer)), [Output::Changed(peer, Up)]);
     }
 }
 
 #[test]
-fn a_member_that_is_off_is_dialled_at_the_last_beat_of_the_pause() {
+fn down_member_is_redialled_at_the_last_beat_of_its_backoff() {
     let mut bench = Bench::connected();
     bench.feed(Input::Left(bench.peer));
     for beat in 1..=13 {

@@ -11,7 +11,7 @@ const OUTLIER: u32 = 2;
 /// A smaller difference is scheduling noise, and not worth waking both nodes for another sample.
 const NOISE: Duration = Duration::from_micros(500);
 /// Decay factor applied to earlier transfers with each new one.
-const TRANSFER_KEPT: f64 = 0.8;
+const TRANSFER_DECAY: f64 = 0.8;
 /// Smallest payload that counts as a throughput sample. Smaller ones are dominated by latency.
 pub(crate) const TRANSFER_BYTES_MIN: usize = 64 * 1024;
 
@@ -81,8 +81,8 @@ pub(crate) struct Throughput {
 
 impl Throughput {
     pub fn add(&mut self, bytes: usize, took: Duration) {
-        self.bytes = self.bytes * TRANSFER_KEPT + bytes as f64;
-        self.seconds = self.seconds * TRANSFER_KEPT + took.as_secs_f64();
+        self.bytes = self.bytes * TRANSFER_DECAY + bytes as f64;
+        self.seconds = self.seconds * TRANSFER_DECAY + took.as_secs_f64();
     }
 
     pub fn bytes_per_s(&self) -> Option<f64> {
@@ -97,7 +97,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_round_trip_is_smoothed_and_its_least_kept() {
+    fn rtt_tracks_mean_and_minimum() {
         let first = Rtt::after(None, 10 * MS);
         assert_eq!(first, Rtt { smoothed: 10 * MS, least: 10 * MS });
         let second = Rtt::after(Some(first), 20 * MS);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn throughput_follows_what_is_seen() {
+    fn throughput_converges_to_recent_samples() {
         let mut throughput = Throughput::default();
         assert_eq!(throughput.bytes_per_s(), None);
         throughput.add(1_000_000, 1000 * MS);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_out_of_a_buffer_does_not_make_the_link_infinite() {
+    fn buffered_burst_keeps_throughput_bounded() {
         let mut throughput = Throughput::default();
         throughput.add(1_000_000, Duration::ZERO);
         assert_eq!(throughput.bytes_per_s(), None);

@@ -135,7 +135,7 @@ fn oversized_counts_are_refused_before_anything_is_read() {
 }
 
 #[test]
-fn a_digest_entry_has_the_size_the_anti_entropy_period_counts_with() {
+fn digest_entry_size_matches_its_constant() {
     let peer = libp2p::identity::Keypair::generate_ed25519().public().to_peer_id();
     let one = Message::Digest(Part::default(), vec![(peer, Stamp::default())]).encode();
     assert_eq!(one.len(), 5 + DIGEST_ENTRY_BYTES);

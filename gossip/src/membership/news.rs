@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_found_again_from_its_low_half() {
+    fn version_is_reconstructed_from_its_low_bits() {
         let of = |version: u64, known| News { version: version as u16, ..NEWS }.version_after(known);
         for known in [1_u64, 70_000, 1 << 40] {
             for version in [known.saturating_sub(5), known, known + 1, known + 30_000] {

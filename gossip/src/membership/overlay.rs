@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_living_stay_connected_whoever_dies() {
+    fn live_members_stay_connected_after_failures() {
         let all = peers(200);
         for dead in [1, 50, 100, 190] {
             let dead: BTreeSet<PeerId> = all.iter().copied().take(dead).collect();

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sighting_is_of_one_node_and_two_processes() {
+    fn sighting_is_bound_to_key_and_both_processes() {
         let (identity, other) = (Identity::generate(), Identity::generate());
         let [a, b] = [5, 6].map(|started_ms| Process { started_ms, nonce: 9 });
         let sighting = Sighting::sign(&identity, a, b);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_outranked_is_older_whatever_the_clocks_say() {
+    fn outranking_overrides_start_time() {
         let [early, late] = [5, 60].map(|started_ms| Process { started_ms, nonce: 1 });
         let remembered = Incarnation::first(late);
         let jumped = remembered.outranked_by(early).expect("not the end of the range");

@@ -5,7 +5,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
-use super::copies::{GRACE, PATIENCE, SUSPECT_WAIT};
+use super::copies::{ECHO_TIMEOUT, SIGHTING_TIMEOUT, SUSPECTED_COPY_TIMEOUT};
 use super::tests::{advert, identity, peer, process, started};
 use super::*;
 use crate::membership::process::Sighting;
@@ -172,7 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn of_several_processes_the_earliest_by_the_clock_goes_on_and_the_others_end(
+    fn only_the_earliest_process_survives(
         starts in starts(), neighbours in 1..4_u8, seed: u64, dead in proptest::option::of((5..20_u64, any::<u64>())),
         lost in 0.0..0.3_f64, late in 0.0..0.5_f64,
     ) {
@@ -204,7 +204,7 @@ proptest! {
 }
 
 #[test]
-fn a_copy_hears_of_the_original_from_the_first_neighbour_and_before_it_is_confirmed() {
+fn copy_detects_the_original_before_it_is_confirmed() {
     for copy_ms in [20, 10, 5] {
         let mut world = World::new(1, 3, (0.0, 0.0));
         let everyone = world.members.clone();
@@ -220,13 +220,13 @@ fn a_copy_hears_of_the_original_from_the_first_neighbour_and_before_it_is_confir
         // Start another copy right after the original has outranked the first.
         let everyone = world.members.clone();
         let another = world.start(NODE, process(30), everyone);
-        world.run(GRACE + TICK);
+        world.run(SIGHTING_TIMEOUT + TICK);
         assert!(world.actors[another].duplicate_of.is_some() && !world.actors[another].confirmed);
     }
 }
 
 #[test]
-fn a_restart_is_no_alarm_and_is_confirmed_once_a_member_has_heard_of_it() {
+fn restart_is_confirmed_without_a_duplicate_alarm() {
     let mut world = World::new(2, 5, (0.0, 0.0));
     let everyone = world.members.clone();
     // Started in this order; the clock was set back before the last two.
@@ -234,7 +234,7 @@ fn a_restart_is_no_alarm_and_is_confirmed_once_a_member_has_heard_of_it() {
         let running = world.start(NODE, Process { started_ms, nonce }, everyone.clone());
         world.carry();
         assert!(!world.actors[running].confirmed);
-        world.run(GRACE + TICK);
+        world.run(SIGHTING_TIMEOUT + TICK);
         assert!(world.actors[running].confirmed && world.actors[running].duplicate_of.is_none());
         world.run(Duration::from_secs(3));
         // kill -9
@@ -244,13 +244,13 @@ fn a_restart_is_no_alarm_and_is_confirmed_once_a_member_has_heard_of_it() {
 }
 
 #[test]
-fn where_nobody_can_be_asked_a_process_is_confirmed_at_once_or_after_a_while() {
+fn lone_process_is_confirmed_at_once_and_isolated_one_after_timeout() {
     let mut alone = World::new(0, 1, (0.0, 0.0));
     let first = alone.start(NODE, process(10), BTreeSet::new());
     assert!(alone.actors[first].confirmed);
     let mut cut_off = World::new(1, 1, (0.0, 0.0));
     let first = cut_off.start(NODE, process(10), BTreeSet::new());
-    cut_off.run(PATIENCE - TICK);
+    cut_off.run(ECHO_TIMEOUT - TICK);
     assert!(!cut_off.actors[first].confirmed);
     cut_off.run(TICK * 2);
     assert!(cut_off.actors[first].confirmed);
@@ -266,13 +266,13 @@ fn a_suspected_copy_waits_longer_even_if_it_knows_no_members_yet() {
             state.handle(input, start + after, &mut rng).iter().any(|output| matches!(output, Output::Confirmed))
         };
         assert!(!confirms(Input::SetMembers(members), Duration::ZERO));
-        assert!(!confirms(Input::Tick, SUSPECT_WAIT - TICK));
-        assert!(confirms(Input::Tick, SUSPECT_WAIT));
+        assert!(!confirms(Input::Tick, SUSPECTED_COPY_TIMEOUT - TICK));
+        assert!(confirms(Input::Tick, SUSPECTED_COPY_TIMEOUT));
     }
 }
 
 #[test]
-fn a_member_that_knows_an_older_record_is_told_the_present_one() {
+fn outdated_member_is_sent_the_current_record() {
     let (a, now, mut rng) = (peer(2), Instant::now(), StdRng::seed_from_u64(7));
     let mut state = State::new(identity(NODE), process(10), Policy::default(), now);
     state.handle(Input::SetMembers([a].into()), now, &mut rng);
@@ -287,7 +287,7 @@ fn a_member_that_knows_an_older_record_is_told_the_present_one() {
 }
 
 #[test]
-fn nobody_else_can_end_a_process_and_what_was_said_of_its_predecessor_does_not() {
+fn forged_or_outdated_sightings_do_not_stop_a_process() {
     let (me, a) = (peer(NODE), peer(2));
     let [earlier, own] = [process(5), process(10)];
     let tells = |sighting: Sighting, now: Instant| {

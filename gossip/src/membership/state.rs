@@ -16,8 +16,8 @@
 //! Connections and failure detection are handled elsewhere.
 
 mod copies;
+mod push;
 mod repair;
-mod telling;
 mod watching;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,9 +27,9 @@ use bytes::Bytes;
 use libp2p::PeerId;
 use rand::Rng;
 
-use copies::{Inquiry, Processes};
-use telling::Word;
-use watching::{SETTLED_AFTER, Watch};
+use copies::{DuplicateCheck, Processes};
+use push::Update;
+use watching::{RESELECT_DELAY, Watch};
 
 use super::hash::tag;
 use super::liveness::Liveness;
@@ -94,7 +94,7 @@ pub struct State {
     identity: Identity,
     me: PeerId,
     own: Record,
-    inquiry: Inquiry,
+    duplicate_check: DuplicateCheck,
     /// The data folder of this process is probably a copy.
     is_suspect: bool,
     /// When this process last outranked a record of its node.
@@ -138,7 +138,7 @@ impl State {
             me: identity.peer_id(),
             identity,
             own: Record { incarnation: Incarnation::first(process), ..Record::default() },
-            inquiry: Inquiry::Unasked,
+            duplicate_check: DuplicateCheck::NotStarted,
             is_suspect: false,
             outranked: None,
             to_outrank: None,
@@ -178,7 +178,7 @@ impl State {
     }
 
     pub fn handle(&mut self, input: Input, now: Instant, rng: &mut impl Rng) -> Vec<Output> {
-        if matches!(self.inquiry, Inquiry::Duplicate) {
+        if matches!(self.duplicate_check, DuplicateCheck::Duplicate) {
             return Vec::new();
         }
         match input {
@@ -199,7 +199,7 @@ impl State {
                 self.publish_status(status::Input::Tick, now);
                 self.publish_facts(now);
                 self.pulse(now, rng);
-                self.look_after(now);
+                self.run_timers(now);
                 self.search(now, rng);
                 if let Some(remembered) = self.to_outrank.take_if(|remembered| *remembered > self.own.incarnation) {
                     self.outrank(remembered, now);
@@ -215,7 +215,7 @@ impl State {
         let is_waiting = self.next_facts.is_some()
             || self.publisher.is_waiting(now)
             || self.to_outrank.is_some_and(|remembered| remembered > self.own.incarnation)
-            || !matches!(self.inquiry, Inquiry::Confirmed);
+            || !matches!(self.duplicate_check, DuplicateCheck::Confirmed);
         if is_waiting { now } else { self.watch.due(now).map_or(self.pulse_at, |at| at.min(self.pulse_at)) }
     }
 
@@ -228,12 +228,12 @@ impl State {
 
     fn publish_status(&mut self, input: status::Input, now: Instant) {
         if let Some(value) = self.publisher.handle(input, now) {
-            self.say(value, now);
+            self.publish_version(value, now);
         }
     }
 
     /// Publishes a new version of this node's status.
-    fn say(&mut self, value: Status, now: Instant) {
+    fn publish_version(&mut self, value: Status, now: Instant) {
         let version = self.own.stamp().status + 1;
         self.own.status = Some(Said { version, at: now, value });
         self.push_load(self.me, now);
@@ -261,13 +261,13 @@ impl State {
 
     fn set_members(&mut self, mut members: BTreeSet<PeerId>, now: Instant) {
         members.remove(&self.me);
-        match self.inquiry {
+        match self.duplicate_check {
             // A copy may learn of other members only when it has replayed its log.
-            Inquiry::Unasked if members.is_empty() && !self.is_suspect => {
-                self.inquiry = Inquiry::Confirmed;
+            DuplicateCheck::NotStarted if members.is_empty() && !self.is_suspect => {
+                self.duplicate_check = DuplicateCheck::Confirmed;
                 self.out.push(Output::Confirmed);
             }
-            Inquiry::Unasked => self.inquiry = Inquiry::Asked { since: now },
+            DuplicateCheck::NotStarted => self.duplicate_check = DuplicateCheck::Asked { since: now },
             _ => {}
         }
         self.records.retain(|peer, _| members.contains(peer));
@@ -304,15 +304,16 @@ impl State {
         }
         match message {
             Message::Delta(adverts) => {
-                let news: Vec<Word> = adverts.into_iter().filter_map(|advert| self.merge(advert, from, now)).collect();
-                self.tell(&news, Some(from));
+                let news: Vec<Update> =
+                    adverts.into_iter().filter_map(|advert| self.merge(advert, from, now)).collect();
+                self.send_updates(&news, Some(from));
             }
             Message::News(items) => {
-                let news: Vec<Word> = items.into_iter().filter_map(|news| self.hear(news, from, now)).collect();
-                self.tell(&news, Some(from));
+                let news: Vec<Update> = items.into_iter().filter_map(|news| self.merge_news(news, from, now)).collect();
+                self.send_updates(&news, Some(from));
             }
             Message::Pulse { part, summary } => {
-                self.followed(from, now);
+                self.on_heartbeat(from, now);
                 if summary != self.summary(part) {
                     self.compare(from, part, now);
                 }
@@ -347,7 +348,7 @@ impl State {
 
     /// Merges a compact update like an advert. Updates for an unknown member or process are ignored, and anti-entropy
     /// repairs them.
-    fn hear(&mut self, news: News, from: PeerId, now: Instant) -> Option<Word> {
+    fn merge_news(&mut self, news: News, from: PeerId, now: Instant) -> Option<Update> {
         let record = |peer: &PeerId| if *peer == self.me { Some(&self.own) } else { self.records.get(peer) };
         let named = self.tags.get(&news.member).into_iter().flatten();
         let mut named = named.filter_map(|peer| Some((*peer, record(peer)?)));
@@ -363,10 +364,10 @@ impl State {
     }
 
     /// Merges an advert and returns the update to forward, if any.
-    fn merge(&mut self, advert: Advert, from: PeerId, now: Instant) -> Option<Word> {
+    fn merge(&mut self, advert: Advert, from: PeerId, now: Instant) -> Option<Update> {
         let origin = advert.origin;
         if origin == self.me {
-            self.told_of_own(from, advert, now);
+            self.on_own_advert(from, advert, now);
             return None;
         }
         if !self.members.contains(&origin) {
@@ -386,13 +387,13 @@ impl State {
             self.watch.restarted(&origin);
         }
         if is_other || before != process {
-            self.watch.choose_by(now + SETTLED_AFTER);
+            self.watch.choose_by(now + RESELECT_DELAY);
         }
         if before != Process::default() && before != process {
             self.reflect(origin);
-            self.passed_on(origin, before, process, now);
+            self.on_process_change(origin, before, process, now);
         }
-        if change == Change::Load { told.and_then(|_| self.load(origin, now)) } else { told.map(Word::record) }
+        if change == Change::Load { told.and_then(|_| self.load(origin, now)) } else { told.map(Update::record) }
     }
 }
 

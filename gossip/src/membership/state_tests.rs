@@ -88,7 +88,7 @@ fn a_status_is_pushed_to_every_linked_member_and_to_nobody_else() {
 }
 
 #[test]
-fn facts_travel_when_they_change_and_keep_the_gap() {
+fn facts_are_sent_on_change_and_rate_limited() {
     let (me, a) = (peer(1), peer(2));
     let mut node = Node::new(1, 10, &[a]);
     let facts = |version, age_ms, text: &'static str| Advert {
@@ -108,7 +108,7 @@ fn facts_travel_when_they_change_and_keep_the_gap() {
 }
 
 #[test]
-fn a_fresh_link_gets_an_introduction_and_a_digest() {
+fn new_link_gets_own_record_and_digest() {
     let (me, a) = (peer(1), peer(2));
     let mut node = Node::new(1, 10, &[a]);
     let own = Stamp { incarnation: started(10), ..Stamp::default() };
@@ -132,7 +132,7 @@ fn newer_wins_and_older_is_ignored() {
 }
 
 #[test]
-fn strangers_are_neither_heard_nor_kept() {
+fn non_members_are_ignored() {
     let (a, stranger) = (peer(2), peer(9));
     let mut node = Node::new(1, 10, &[a]);
     assert_eq!(node.hears(stranger, vec![advert(a, 5, versioned(1, status(1)))]), []);
@@ -143,7 +143,7 @@ fn strangers_are_neither_heard_nor_kept() {
 }
 
 #[test]
-fn a_digest_is_answered_with_the_newer_and_asks_for_the_missing() {
+fn digest_reply_sends_newer_and_requests_missing_records() {
     let (me, a, b, c) = (peer(1), peer(2), peer(3), peer(4));
     let mut node = Node::new(1, 10, &[a, b, c]);
     node.handle(Input::SetStatus(status(77)));
@@ -184,7 +184,7 @@ fn large_answers_are_cut_into_bounded_messages() {
 }
 
 #[test]
-fn a_node_whose_clock_went_back_jumps_ahead_of_what_the_mesh_remembers() {
+fn node_outranks_its_old_record_after_clock_rollback() {
     let (me, a) = (peer(1), peer(2));
     let mut node = Node::new(1, 10, &[a]);
     let sent = node.hears(a, vec![advert(me, 50, versioned(4, status(1)))]);
@@ -199,7 +199,7 @@ fn a_node_whose_clock_went_back_jumps_ahead_of_what_the_mesh_remembers() {
 }
 
 #[test]
-fn a_farewell_counts_unless_it_is_of_the_process_before() {
+fn goodbye_from_previous_process_is_ignored() {
     let a = peer(2);
     let mut node = Node::new(1, 10, &[a]);
     node.hears(a, vec![advert(a, 5, None)]);
@@ -265,7 +265,7 @@ impl Mesh {
 }
 
 #[test]
-fn a_third_node_learns_by_anti_entropy_what_no_one_told_it() {
+fn anti_entropy_reaches_an_unlinked_node() {
     // a - b - c: a and c cannot reach each other, and pushes go one hop.
     let (a, b, c) = (peer(1), peer(2), peer(3));
     let mut mesh = Mesh::new(3, &[(a, b), (b, c)]);
@@ -282,7 +282,7 @@ fn a_third_node_learns_by_anti_entropy_what_no_one_told_it() {
 }
 
 #[test]
-fn thirty_members_converge_and_then_carries_only_pulses() {
+fn thirty_members_converge_then_send_only_heartbeats() {
     let peers: Vec<PeerId> = (1..=30).map(peer).collect();
     let mut mesh = Mesh::new(30, &[]);
     for &at in &peers {

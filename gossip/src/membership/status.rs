@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gap_holds_back_even_a_crossing_and_the_tick_after_it_sends_the_latest() {
+    fn rate_limit_defers_watermark_crossing_then_sends_latest() {
         let now = Instant::now();
         let mut publisher = published(status(200, 200), now);
         let gap = Policy::default().gap;

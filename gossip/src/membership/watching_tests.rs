@@ -4,7 +4,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::tests::{advert, identity, peer, process, started};
-use super::watching::{CONTACT, PASSED_OVER};
+use super::watching::{CONTACT_TTL, UNREACHABLE_TTL};
 use super::*;
 use crate::membership::message::Part;
 
@@ -60,7 +60,7 @@ fn said(of: PeerId, started_ms: u64, version: u16, liveness: Liveness) -> Messag
 }
 
 #[test]
-fn what_is_said_of_a_member_by_those_that_watch_it_is_passed_on_and_refuted_by_itself() {
+fn suspicion_is_forwarded_and_refuted_by_its_subject() {
     let mut node = Node::new();
     let (from, others, far) = (node.beside[0], node.beside[1..].to_vec(), node.far[0]);
     node.hears_of(far, 3);
@@ -102,7 +102,7 @@ fn a_forged_version_is_outranked_because_no_later_one_would_count() {
 }
 
 #[test]
-fn a_member_that_never_said_anything_can_be_down_to_all() {
+fn member_without_status_can_be_reported_down() {
     let mut node = Node::new();
     let absent = node.beside[1];
     node.handle(Input::Noticed(absent, Liveness::Suspect));
@@ -122,7 +122,7 @@ fn a_member_that_never_said_anything_can_be_down_to_all() {
 }
 
 #[test]
-fn who_is_heard_is_up_whatever_others_say_and_who_cannot_be_reached_is_down() {
+fn local_verdict_overrides_gossip() {
     let mut node = Node::new();
     let far = node.far[0];
     node.hears_of(far, 1);
@@ -139,13 +139,13 @@ fn who_is_heard_is_up_whatever_others_say_and_who_cannot_be_reached_is_down() {
     let outputs = node.handle(Input::Noticed(far, Liveness::Down));
     assert_eq!((Node::told(&outputs), node.state.liveness(&far)), (vec![], Liveness::Down));
     // An unused contact expires.
-    node.now += CONTACT;
+    node.now += CONTACT_TTL;
     let outputs = node.handle(Input::Tick);
     assert!(outputs.contains(&Output::Neighbours(node.beside.iter().copied().collect())), "{outputs:?}");
 }
 
 #[test]
-fn who_cannot_be_reached_is_passed_over_for_a_while_and_named_once() {
+fn unreachable_neighbour_is_replaced_and_reported_once() {
     let mut node = Node::new();
     let lost = node.beside[0];
     node.hears_of(lost, 1);
@@ -159,7 +159,7 @@ fn who_cannot_be_reached_is_passed_over_for_a_while_and_named_once() {
     );
     // Others report it alive.
     node.hears_of(lost, 2);
-    node.now += PASSED_OVER / 2;
+    node.now += UNREACHABLE_TTL / 2;
     node.handle(Input::Tick);
     assert_eq!(node.state.watch.beside, chosen);
     let outputs = node.handle(Input::Noticed(lost, Liveness::Down));
@@ -167,7 +167,7 @@ fn who_cannot_be_reached_is_passed_over_for_a_while_and_named_once() {
 }
 
 #[test]
-fn news_of_a_status_that_was_never_heard_says_nothing() {
+fn update_with_version_zero_is_ignored() {
     let mut node = Node::new();
     let (from, far) = (node.beside[0], node.far[0]);
     node.handle(Input::Received(from, Message::Delta(vec![advert(far, 5, None)])));
@@ -176,7 +176,7 @@ fn news_of_a_status_that_was_never_heard_says_nothing() {
 }
 
 #[test]
-fn each_link_compares_each_part_in_turn() {
+fn every_link_cycles_through_all_buckets() {
     let mut node = Node::new();
     let mut parts = BTreeMap::<PeerId, BTreeSet<u8>>::new();
     let mut all = 0;
@@ -194,7 +194,7 @@ fn each_link_compares_each_part_in_turn() {
 }
 
 #[test]
-fn what_one_message_has_brought_goes_on_as_one() {
+fn batched_updates_are_forwarded_as_one_message() {
     let mut node = Node::new();
     let (from, far) = (node.beside[0], node.far.clone());
     let status = |version| Some(Versioned { version, age_ms: 0, value: STATUS });
@@ -213,7 +213,7 @@ fn what_one_message_has_brought_goes_on_as_one() {
 }
 
 #[test]
-fn only_urgent_facts_are_told_soon_in_a_large_mesh() {
+fn only_urgent_facts_skip_the_large_mesh_delay() {
     let mut node = Node::new();
     let mut is_told = |facts: &'static str, urgent| {
         node.now += Policy::default().gap;

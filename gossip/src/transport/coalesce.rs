@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn full_frames_leave_together_and_a_short_one_at_once() {
+    async fn full_frames_are_coalesced_and_short_ones_flushed() {
         let mut stream = Coalesced::new(Vec::new());
         let sent = [FULL_FRAME_BYTES, FULL_FRAME_BYTES, 5, 7].map(|bytes| {
             stream.write_all(&vec![1; bytes]).now_or_never().unwrap().unwrap();

@@ -22,7 +22,7 @@ const SLOW: Duration = Duration::from_secs(1);
 
 /// Result of the check for other processes with this identity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum DuplicateStatus {
     /// The check has not finished.
     #[default]
     Unknown,
@@ -64,7 +64,7 @@ pub(crate) struct Endpoint {
     /// Non-members that tried a members-only protocol.
     pub unauthorized: broadcast::Sender<PeerId>,
     /// Whether this process may act as the node.
-    pub standing: watch::Sender<Standing>,
+    pub duplicate_status: watch::Sender<DuplicateStatus>,
     /// Cancelled when the driver ends.
     pub stopped: CancellationToken,
     pub runtime: tokio::runtime::Handle,
@@ -90,7 +90,7 @@ impl Endpoint {
             identified: Mutex::default(),
             wanted,
             unauthorized: broadcast::Sender::new(unauthorized_max),
-            standing: watch::Sender::default(),
+            duplicate_status: watch::Sender::default(),
             stopped: CancellationToken::new(),
             runtime: tokio::runtime::Handle::current(),
         }
@@ -106,10 +106,10 @@ impl Endpoint {
 
     /// Records that the duplicate check found no earlier process.
     pub fn confirm(&self) {
-        self.standing.send_if_modified(|standing| {
-            let is_news = *standing == Standing::Unknown;
+        self.duplicate_status.send_if_modified(|status| {
+            let is_news = *status == DuplicateStatus::Unknown;
             if is_news {
-                *standing = Standing::Confirmed;
+                *status = DuplicateStatus::Confirmed;
             }
             is_news
         });
@@ -117,13 +117,13 @@ impl Endpoint {
 
     /// Records that an earlier process is alive. This is final.
     pub fn set_duplicate(&self, earlier_ms: u64) {
-        self.standing.send_replace(Standing::Duplicate(Duplicate { peer: self.me, earlier_ms }));
+        self.duplicate_status.send_replace(DuplicateStatus::Duplicate(Duplicate { peer: self.me, earlier_ms }));
     }
 
     pub fn duplicate(&self) -> Option<Duplicate> {
-        match *self.standing.borrow() {
-            Standing::Duplicate(duplicate) => Some(duplicate),
-            Standing::Unknown | Standing::Confirmed => None,
+        match *self.duplicate_status.borrow() {
+            DuplicateStatus::Duplicate(duplicate) => Some(duplicate),
+            DuplicateStatus::Unknown | DuplicateStatus::Confirmed => None,
         }
     }
 

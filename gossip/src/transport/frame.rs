@@ -15,7 +15,7 @@ use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Largest buffer allocated up front; beyond it, the buffer grows as data arrives. A 1 MiB payload fits with its
 /// header, which avoids copying it all to make room for the last few bytes.
-const TRUSTED_BYTES: usize = (1 << 20) + (64 << 10);
+const PREALLOCATED_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 /// The start of the payload is copied after the header, up to this total, so that the header is not sent in its own
 /// packet.
 const JOINED_BYTES: usize = 16 * 1024;
@@ -172,7 +172,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         let body = self.body.as_mut().expect("begun above");
         while body.read < body.length {
             if body.read == body.buffer.len() {
-                let grown = body.length.min(TRUSTED_BYTES.max(2 * body.read));
+                let grown = body.length.min(PREALLOCATED_BYTES_MAX.max(2 * body.read));
                 body.buffer.resize(grown, 0);
             }
             match self.io.read(&mut body.buffer[body.read..]).await? {
@@ -229,14 +229,14 @@ mod tests {
     fn written(frames: &[Frame]) -> Vec<u8> {
         let mut framed = Framed::new(Cursor::new(Vec::new()), u32::MAX);
         for frame in frames {
-            framed.send(frame).now_or_never().expect("memory does not wait").expect("fits");
+            framed.send(frame).now_or_never().expect("in-memory I/O is ready").expect("fits");
         }
         framed.io.into_inner()
     }
 
     fn read(bytes: Vec<u8>, max: u32) -> Result<Option<Frame>, FrameError> {
         let mut framed = Framed::new(Cursor::new(bytes), max);
-        let received = framed.recv().now_or_never().expect("memory does not wait")?;
+        let received = framed.recv().now_or_never().expect("in-memory I/O is ready")?;
         Ok(received.map(|received| received.frame))
     }
 
@@ -250,10 +250,10 @@ mod tests {
         fn frames_survive_the_round_trip(frames in proptest::collection::vec(frame(), 0..4)) {
             let mut framed = Framed::new(Cursor::new(written(&frames)), u32::MAX);
             for frame in frames {
-                let received = framed.recv().now_or_never().expect("memory does not wait");
+                let received = framed.recv().now_or_never().expect("in-memory I/O is ready");
                 prop_assert_eq!(received.expect("well formed").map(|received| received.frame), Some(frame));
             }
-            let end = framed.recv().now_or_never().expect("memory does not wait");
+            let end = framed.recv().now_or_never().expect("in-memory I/O is ready");
             prop_assert!(end.expect("a clean end").is_none());
         }
 
@@ -263,7 +263,7 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_cut_short_is_an_error_that_says_so(frame in frame(), cut in any::<prop::sample::Index>()) {
+        fn truncated_frame_is_an_error(frame in frame(), cut in any::<prop::sample::Index>()) {
             let bytes = written(&[frame]);
             let cut = 1 + cut.index(bytes.len() - 1);
             prop_assert!(matches!(read(bytes[..cut].to_vec(), u32::MAX), Err(FrameError::Truncated)));
@@ -271,27 +271,27 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_is_as_documented() {
+    fn wire_format_is_as_documented() {
         let bytes = written(&[Frame::new("ab", "xyz")]);
         assert_eq!(bytes, [7, 0, 0, 0, 2, 0, b'a', b'b', b'x', b'y', b'z']);
     }
 
     #[test]
-    fn a_promise_beyond_the_limit_is_refused_before_memory_is_set_aside() {
+    fn oversized_length_is_rejected_before_allocation() {
         let mut framed = Framed::new(Cursor::new(u32::MAX.to_le_bytes().to_vec()), 1000);
-        let refused = framed.recv().now_or_never().expect("memory does not wait");
+        let refused = framed.recv().now_or_never().expect("in-memory I/O is ready");
         assert!(matches!(refused, Err(FrameError::TooLarge { bytes: 0xffff_ffff, max: 1000 })));
         assert!(framed.body.is_none());
     }
 
     #[test]
-    fn a_promise_within_the_limit_costs_little_until_it_is_kept() {
+    fn declared_length_allocates_a_bounded_buffer() {
         let mut bytes = u32::MAX.to_le_bytes().to_vec();
         bytes.extend([0; 10]);
         let mut framed = Framed::new(Cursor::new(bytes), u32::MAX);
-        let cut = framed.recv().now_or_never().expect("memory does not wait");
+        let cut = framed.recv().now_or_never().expect("in-memory I/O is ready");
         assert!(matches!(cut, Err(FrameError::Truncated)));
-        assert_eq!(framed.body.expect("begun").buffer.len(), TRUSTED_BYTES);
+        assert_eq!(framed.body.expect("begun").buffer.len(), PREALLOCATED_BYTES_MAX);
     }
 
     #[test]
@@ -304,18 +304,18 @@ mod tests {
     fn too_large_a_frame_is_not_sent_and_leaves_the_stream_intact() {
         let mut framed = Framed::new(Cursor::new(Vec::new()), 100);
         let large = Frame::new("", vec![0; 99]);
-        let refused = framed.send(&large).now_or_never().expect("memory does not wait");
+        let refused = framed.send(&large).now_or_never().expect("in-memory I/O is ready");
         assert!(matches!(refused, Err(FrameError::TooLarge { bytes: 101, max: 100 })));
-        let fits = framed.send(&Frame::new("", vec![0; 98])).now_or_never().expect("memory does not wait");
+        let fits = framed.send(&Frame::new("", vec![0; 98])).now_or_never().expect("in-memory I/O is ready");
         assert!(fits.is_ok());
         let long = Frame::new(vec![0; 65_536], "");
         let mut framed = Framed::new(Cursor::new(Vec::new()), u32::MAX);
-        let refused = framed.send(&long).now_or_never().expect("memory does not wait");
+        let refused = framed.send(&long).now_or_never().expect("in-memory I/O is ready");
         assert!(matches!(refused, Err(FrameError::HeaderTooLarge { bytes: 65_536 })));
     }
 
     #[tokio::test]
-    async fn a_dropped_receive_loses_nothing() {
+    async fn recv_is_cancel_safe() {
         use tokio_util::compat::TokioAsyncReadCompatExt;
         let (near, far) = tokio::io::duplex(64);
         let (mut near, mut far) = (Framed::new(near.compat(), 1000), far.compat());
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_send_abandoned_half_way_tears_the_stream() {
+    async fn cancelled_send_fails_later_sends() {
         use tokio_util::compat::TokioAsyncReadCompatExt;
         let (near, _far) = tokio::io::duplex(8);
         let mut near = Framed::new(near.compat(), 1000);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_memory_of_a_dropped_frame_serves_the_next_and_that_of_a_held_one_does_not() {
+    async fn buffer_is_reused_only_after_its_frame_is_dropped() {
         let frames = [1, 2, 3].map(|byte| Frame::new(vec![byte], vec![byte; 5000]));
         let mut framed = Framed::new(Cursor::new(Vec::new()), 1 << 20);
         for frame in &frames {

@@ -32,13 +32,13 @@ pub(crate) struct Link {
     /// When a large frame was last sent.
     sent_large: Mutex<Option<Instant>>,
     /// Limits on the peer's inbound streams, by protocol.
-    places: Mutex<HashMap<&'static str, Arc<Semaphore>>>,
+    permits: Mutex<HashMap<&'static str, Arc<Semaphore>>>,
     has_refused: AtomicBool,
 }
 
 /// A permit for one inbound stream, released on drop.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct StreamPermit {
     _permit: OwnedSemaphorePermit,
 }
 
@@ -95,12 +95,12 @@ impl Link {
     }
 
     /// A permit for another inbound stream, or `None` at the limit.
-    pub fn admit(&self, protocol: &'static str) -> Option<Place> {
-        let places = lock(&self.places)
+    pub fn admit(&self, protocol: &'static str) -> Option<StreamPermit> {
+        let permits = lock(&self.permits)
             .entry(protocol)
             .or_insert_with(|| Arc::new(Semaphore::new(STREAMS_PER_PEER_MAX)))
             .clone();
-        places.try_acquire_owned().ok().map(|permit| Place { _permit: permit })
+        permits.try_acquire_owned().ok().map(|permit| StreamPermit { _permit: permit })
     }
 }
 
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_has_so_many_streams_of_a_protocol_and_no_more() {
+    fn streams_are_limited_per_protocol() {
         let link = Link::default();
         let mut held: Vec<_> = (0..STREAMS_PER_PEER_MAX).map(|_| link.admit("/one").expect("a place")).collect();
         assert!(link.admit("/one").is_none());

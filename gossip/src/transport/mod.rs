@@ -5,9 +5,9 @@
 //! | [`coalesce`] | write coalescing for bulk transfers |
 //! | [`tls`] | encryption of TCP connections |
 //! | [`probe`] | liveness probes of individual connections |
-//! | [`knock`] | the check for a closed TCP port |
-//! | [`places`] | bounded slots with fair eviction by source address |
-//! | [`newcomers`] | the limit on inbound handshakes |
+//! | [`port_check`] | the check for a closed TCP port |
+//! | [`slots`] | bounded slots with fair eviction by source address |
+//! | [`handshakes`] | the limit on inbound handshakes |
 //! | [`traversal`] | relays and hole punching, for members only |
 //! | [`advertiser`] | identify, with a bounded and ranked set of addresses |
 //! | [`substreams`] | raw streams, opened concurrently |
@@ -25,13 +25,13 @@ pub(crate) mod advertiser;
 pub(crate) mod coalesce;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
-pub(crate) mod knock;
+pub(crate) mod handshakes;
 pub(crate) mod link;
-pub(crate) mod newcomers;
 pub(crate) mod original;
-pub(crate) mod places;
 pub(crate) mod pool;
+pub(crate) mod port_check;
 pub(crate) mod probe;
+pub(crate) mod slots;
 pub(crate) mod stream;
 pub(crate) mod substreams;
 pub(crate) mod swarm;

@@ -13,7 +13,7 @@ use crate::error::StartError;
 use crate::identity::Identity;
 
 /// Time to wait for addresses that neither answer nor refuse.
-const PATIENCE: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the first of `addresses` at which a process with `identity` answers. Call it before this process listens.
 ///
@@ -38,5 +38,5 @@ pub async fn original_at(identity: &Identity, addresses: &[Multiaddr]) -> Result
         }
         None
     };
-    Ok(tokio::time::timeout(PATIENCE, ask).await.unwrap_or(None))
+    Ok(tokio::time::timeout(CONNECT_TIMEOUT, ask).await.unwrap_or(None))
 }

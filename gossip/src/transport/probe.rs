@@ -18,7 +18,7 @@ use libp2p::swarm::{
 };
 use libp2p::{Multiaddr, PeerId};
 
-const NOBODY_SERVES: StreamProtocol = StreamProtocol::new("/coel/there");
+const UNSERVED_PROTOCOL: StreamProtocol = StreamProtocol::new("/coel/there");
 
 /// A connection has answered a probe.
 #[derive(Debug)]
@@ -132,7 +132,7 @@ impl ConnectionHandler for Handler {
             return Poll::Ready(ConnectionHandlerEvent::NotifyBehaviour(()));
         }
         if std::mem::take(&mut self.is_asked) {
-            let protocol = SubstreamProtocol::new(ReadyUpgrade::new(NOBODY_SERVES), ());
+            let protocol = SubstreamProtocol::new(ReadyUpgrade::new(UNSERVED_PROTOCOL), ());
             return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
         }
         Poll::Pending

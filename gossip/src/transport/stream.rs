@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameError, Framed, Protocol};
-use super::link::{Link, Place};
+use super::link::{Link, StreamPermit};
 use crate::error::{OpenError, ServeError, StreamError};
 use crate::membership::liveness::Liveness;
 
@@ -50,13 +50,19 @@ pub struct FrameStream {
     peer: PeerId,
     protocol: Protocol,
     /// Held by inbound streams.
-    _place: Option<Place>,
+    _permit: Option<StreamPermit>,
 }
 
 impl FrameStream {
-    fn new(stream: Stream, link: Arc<Link>, peer: PeerId, protocol: Protocol, place: Option<Place>) -> FrameStream {
+    fn new(
+        stream: Stream,
+        link: Arc<Link>,
+        peer: PeerId,
+        protocol: Protocol,
+        permit: Option<StreamPermit>,
+    ) -> FrameStream {
         let framed = Framed::new(stream, protocol.frame_bytes_max);
-        FrameStream { framed, link, peer, protocol, _place: place }
+        FrameStream { framed, link, peer, protocol, _permit: permit }
     }
 
     pub fn peer(&self) -> PeerId {
@@ -152,11 +158,11 @@ impl FrameStream {
 
 /// Opens a stream to a connected peer, or to a member that is about to be.
 pub(crate) async fn open(endpoint: &Endpoint, peer: PeerId, protocol: Protocol) -> Result<FrameStream, OpenError> {
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, open_patiently(endpoint, peer, protocol)).await;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, open_with_retries(endpoint, peer, protocol)).await;
     opened.unwrap_or(Err(OpenError::TimedOut { peer, protocol: protocol.name, after: OPEN_TIMEOUT }))
 }
 
-async fn open_patiently(endpoint: &Endpoint, peer: PeerId, protocol: Protocol) -> Result<FrameStream, OpenError> {
+async fn open_with_retries(endpoint: &Endpoint, peer: PeerId, protocol: Protocol) -> Result<FrameStream, OpenError> {
     let link = connected_link(endpoint, peer).await?;
     let opening = async {
         for attempt in 1..=OPEN_TRIES {
@@ -249,7 +255,7 @@ async fn accept(
     access: Access,
     accepted: mpsc::Sender<(PeerId, FrameStream)>,
 ) {
-    let mut is_told = false;
+    let mut has_warned = false;
     loop {
         let next = tokio::select! {
             () = accepted.closed() => break,
@@ -258,15 +264,15 @@ async fn accept(
         };
         let Some((peer, mut stream)) = next else { break };
         if access == Access::Members && !endpoint.is_member(&peer) {
-            tracing::debug!(%peer, protocol = protocol.name, "closed a stream of a stranger");
+            tracing::debug!(%peer, protocol = protocol.name, "closed a stream from a non-member");
             // An error means that there is no receiver.
             let _ = endpoint.unauthorized.send(peer);
             continue;
         }
         let Ok(backlog) = accepted.clone().try_reserve_owned() else {
             // Logged once, so that a flood of streams cannot fill the disk.
-            if !std::mem::replace(&mut is_told, true) {
-                tracing::warn!(%peer, protocol = protocol.name, "too many streams wait to be served; closing more");
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(%peer, protocol = protocol.name, "the stream backlog is full; closing new streams");
             }
             continue;
         };
@@ -278,9 +284,9 @@ async fn accept(
             let Ok(Some(link)) = tokio::time::timeout(LINK_TIMEOUT, endpoint.linked(&peer)).await else {
                 return;
             };
-            let Some(place) = link.admit(protocol.name) else {
+            let Some(permit) = link.admit(protocol.name) else {
                 if link.is_first_refusal() {
-                    tracing::warn!(%peer, protocol = protocol.name, "a peer has too many streams open; closing more");
+                    tracing::warn!(%peer, protocol = protocol.name, "a peer has too many streams open; closing new ones");
                 }
                 return;
             };
@@ -289,7 +295,7 @@ async fn accept(
                 stream.flush().await
             };
             if let Ok(Ok(())) = tokio::time::timeout(ACCEPT_TIMEOUT, greeting).await {
-                backlog.send((peer, FrameStream::new(stream, link, peer, protocol, Some(place))));
+                backlog.send((peer, FrameStream::new(stream, link, peer, protocol, Some(permit))));
             }
         });
     }

@@ -20,7 +20,7 @@ use libp2p::swarm::{DialError, NetworkBehaviour, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Swarm, SwarmBuilder, TransportError, identify, mdns, ping, quic, relay, tcp, yamux};
 
 use super::advertiser::Advertiser;
-use super::newcomers::Newcomers;
+use super::handshakes::HandshakeLimit;
 use super::probe;
 use super::substreams::Substreams;
 use super::tls::Tls;
@@ -37,7 +37,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_PER_STRANGER_MAX: u32 = 4;
 /// Linux's `EAFNOSUPPORT`. Other systems number it differently, but map 97 to the same uncategorized `ErrorKind`.
-const NO_FAMILY: i32 = 97;
+const EAFNOSUPPORT: i32 = 97;
 /// Allowance per member in the total connection limit: one per direction, plus a replacement for each.
 const CONNECTIONS_PER_MEMBER: u32 = 4;
 /// Time a peer may leave sent data unread. Without it, a connection that is never read would never close.
@@ -103,11 +103,11 @@ pub(crate) fn connection_limits(strangers_max: u32, members: usize) -> Connectio
 }
 
 /// TCP and QUIC, with a limit on inbound handshakes.
-fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<Newcomers<(PeerId, StreamMuxerBox)>> {
+fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<HandshakeLimit<(PeerId, StreamMuxerBox)>> {
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
         .map(|stream, _| {
             if let Err(error) = coel_os::net::limit_unread(&stream.0, UNREAD_TIMEOUT) {
-                tracing::debug!(%error, "a connection keeps its options");
+                tracing::debug!(%error, "cannot set a connection's send timeout");
             }
             stream
         })
@@ -118,7 +118,7 @@ fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<Newcomers<(Pee
     let quic = quic::tokio::Transport::new(quic::Config::new(keypair));
     let quic = quic.map(|(peer, connection), _| (peer, StreamMuxerBox::new(connection)));
     let either = tcp.or_transport(quic).map(|either, _| either.into_inner()).boxed();
-    Ok(Newcomers::new(either, strangers_max as usize))
+    Ok(HandshakeLimit::new(either, strangers_max as usize))
 }
 
 /// A swarm with all transports, not listening yet. It identifies itself as `agent` and relays for `members`.
@@ -250,7 +250,7 @@ pub(crate) fn is_refusal(error: &DialError) -> bool {
                 TransportError::Other(cause) => io_kind(cause),
                 TransportError::MultiaddrNotSupported(_) => None,
             });
-            let mut heard = kinds.filter(|kind| !kind.is_some_and(is_no_way)).peekable();
+            let mut heard = kinds.filter(|kind| !kind.is_some_and(is_unroutable)).peekable();
             heard.peek().is_some() && heard.all(|kind| kind == Some(io::ErrorKind::ConnectionRefused))
         }
         _ => false,
@@ -269,15 +269,15 @@ pub(crate) fn nobody_listens(error: &DialError) -> bool {
         TransportError::Other(cause) => (address.iter().next(), io_kind(cause)),
         TransportError::MultiaddrNotSupported(_) => (address.iter().next(), None),
     });
-    let heard: Vec<_> = kinds.filter(|(_, kind)| !kind.is_some_and(is_no_way)).collect();
+    let heard: Vec<_> = kinds.filter(|(_, kind)| !kind.is_some_and(is_unroutable)).collect();
     let refuses = |machine| heard.contains(&(machine, Some(io::ErrorKind::ConnectionRefused)));
     !heard.is_empty() && heard.iter().all(|(machine, _)| refuses(machine.clone()))
 }
 
 /// Whether the error means that this host has no route to the address.
-fn is_no_way(kind: io::ErrorKind) -> bool {
+fn is_unroutable(kind: io::ErrorKind) -> bool {
     // `EAFNOSUPPORT` has no named `ErrorKind`.
-    let unsupported = io::Error::from_raw_os_error(NO_FAMILY).kind();
+    let unsupported = io::Error::from_raw_os_error(EAFNOSUPPORT).kind();
     matches!(kind, io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable) || kind == unsupported
 }
 
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_recognised_behind_every_wrapping() {
+    async fn refusal_is_recognised_in_wrapped_errors() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
         let port = listener.local_addr().expect("bound").port();
         drop(listener);
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_to_which_there_is_no_way_say_nothing_for_or_against_a_peer() {
+    fn unroutable_addresses_are_ignored_for_refusals() {
         let failed = |errors: &[io::Error]| {
             let attempt = |error: &io::Error| {
                 let error = error.raw_os_error().map_or(error.kind().into(), io::Error::from_raw_os_error);
@@ -334,14 +334,14 @@ mod tests {
         };
         let refused = || io::ErrorKind::ConnectionRefused.into();
         let no_address = || io::ErrorKind::AddrNotAvailable.into();
-        let no_family = || io::Error::from_raw_os_error(NO_FAMILY);
+        let no_family = || io::Error::from_raw_os_error(EAFNOSUPPORT);
         assert!(failed(&[refused(), no_address(), no_family()]));
         assert!(!failed(&[no_address(), no_family()]));
         assert!(!failed(&[refused(), io::ErrorKind::TimedOut.into()]));
     }
 
     #[tokio::test]
-    async fn a_listener_that_speaks_something_else_is_no_refusal() {
+    async fn failed_handshake_is_not_a_refusal() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
         let port = listener.local_addr().expect("bound").port();
         let closing = std::thread::spawn(move || listener.accept().map(drop));

@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     /// Runs a handshake in memory. Returns the cipher and the peers seen by the client and by the server.
-    fn shake_hands(client: &Tls, server: &Tls) -> Result<(CipherSuite, PeerId, PeerId), Error> {
+    fn handshake(client: &Tls, server: &Tls) -> Result<(CipherSuite, PeerId, PeerId), Error> {
         let mut client = ClientConnection::new(client.client.clone(), no_name())?;
         let mut server = ServerConnection::new(server.server.clone())?;
         while client.is_handshaking() || server.is_handshaking() {
@@ -284,12 +284,12 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_know_each_other_and_take_aes_where_both_are_fast_at_it() {
+    fn handshake_authenticates_and_uses_aes_only_if_both_accelerate_it() {
         let [a, b] = [Keypair::generate_ed25519(), Keypair::generate_ed25519()];
         for (of_client, of_server) in [(true, true), (true, false), (false, true), (false, false)] {
             let client = Tls::with_aes(&a, of_client).expect("a certificate");
             let server = Tls::with_aes(&b, of_server).expect("a certificate");
-            let (cipher, met_by_client, met_by_server) = shake_hands(&client, &server).expect("they agree");
+            let (cipher, met_by_client, met_by_server) = handshake(&client, &server).expect("they agree");
             assert_eq!((met_by_client, met_by_server), (b.public().into(), a.public().into()));
             let is_aes = cipher == CipherSuite::TLS13_AES_128_GCM_SHA256;
             assert_eq!(is_aes, of_client && of_server, "{cipher:?}");
@@ -310,7 +310,7 @@ mod tests {
         let mut client = ClientConfig::clone(&liar.client);
         client.client_auth_cert_resolver = shown;
         let liar = Tls { client: client.into(), server: server.into() };
-        assert!(shake_hands(&honest, &liar).is_err());
-        assert!(shake_hands(&liar, &honest).is_err());
+        assert!(handshake(&honest, &liar).is_err());
+        assert!(handshake(&liar, &honest).is_err());
     }
 }

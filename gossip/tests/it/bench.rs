@@ -8,7 +8,7 @@ use coel_gossip::{Access, Config, Frame, Handle, Identity, Incoming, Liveness, M
 use tokio::runtime::Runtime;
 
 /// Timeout that only a hanging test reaches.
-pub const GUARD: Duration = Duration::from_secs(60);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 pub const TCP: &str = "/ip4/127.0.0.1/tcp/0";
 pub const QUIC: &str = "/ip4/127.0.0.1/udp/0/quic-v1";
 pub const ECHO: Protocol = Protocol::new("/coel/test/echo/1", 1024 * 1024);
@@ -63,13 +63,13 @@ pub async fn join(handles: &[&Handle]) {
 }
 
 pub async fn guarded<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(GUARD, future).await.unwrap_or_else(|_| panic!("hangs: {what}"))
+    tokio::time::timeout(HANG_TIMEOUT, future).await.unwrap_or_else(|_| panic!("hangs: {what}"))
 }
 
 /// Waits until the members, as `handle` sees them, satisfy `condition`.
 pub async fn until(handle: &Handle, condition: impl Fn(&Peers) -> bool) {
     let mut peers = handle.peers();
-    let waited = tokio::time::timeout(GUARD, peers.wait_for(|peers| condition(peers))).await;
+    let waited = tokio::time::timeout(HANG_TIMEOUT, peers.wait_for(|peers| condition(peers))).await;
     let waited = waited.map(|seen| seen.is_ok());
     assert!(waited.unwrap_or(false), "never came true; the last view: {:#?}", handle.peers().borrow());
 }
@@ -104,5 +104,5 @@ pub fn serve_echo(handle: &Handle, access: Access) {
 }
 
 pub async fn ask(handle: &Handle, peer: PeerId, payload: Vec<u8>) -> Result<Frame, coel_gossip::RequestError> {
-    guarded("a request", handle.request(peer, ECHO, Frame::new("header", payload), GUARD)).await
+    guarded("a request", handle.request(peer, ECHO, Frame::new("header", payload), HANG_TIMEOUT)).await
 }

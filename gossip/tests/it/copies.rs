@@ -7,7 +7,7 @@ use coel_gossip::{Access, Identity};
 use crate::bench::{QUIC, TCP, ask, config, guarded, join, members, node, serve_echo, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_later_of_two_processes_of_one_identity_stops_and_the_earlier_goes_on() {
+async fn later_duplicate_process_stops_and_original_continues() {
     for listen in [TCP, QUIC] {
         let (neighbour, identity) = (node(listen).await, Identity::generate());
         let original = coel_gossip::start(config(&identity, listen)).await.expect("starts");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coel_gossip::{Access, Config, Handle, Identity, Liveness, Status};
 
-use crate::bench::{GUARD, TCP, ask, config, guarded, join, serve_echo, until, until_liveness};
+use crate::bench::{HANG_TIMEOUT, TCP, ask, config, guarded, join, serve_echo, until, until_liveness};
 
 /// Starts a mesh of twenty members.
 async fn crowd(idle_timeout: Duration) -> Vec<Handle> {
@@ -21,20 +21,20 @@ async fn crowd(idle_timeout: Duration) -> Vec<Handle> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_nobody_uses_end_though_there_are_two() {
+async fn duplicate_idle_connections_are_closed() {
     // Longer than the probe interval for peers with several connections.
     let nodes = crowd(Duration::from_secs(4)).await;
     let (a, peers) = (&nodes[0], nodes[0].peers());
     let is_far = |node: &&Handle| peers.borrow().get(&node.local_peer_id()).is_some_and(|peer| !peer.connected);
     let b = nodes.iter().find(is_far).expect("not all are neighbours");
     let twice = [b.listen_addresses(), b.listen_addresses()].concat();
-    let peer = guarded("dialling", a.dial(twice, None, GUARD)).await.expect("connects");
+    let peer = guarded("dialling", a.dial(twice, None, HANG_TIMEOUT)).await.expect("connects");
     until(a, |peers| peers[&peer].connected).await;
     until(a, |peers| !peers[&peer].connected).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_knows_itself_over_few_connections_and_each_reaches_all() {
+async fn large_mesh_converges_over_few_connections() {
     let mut nodes = crowd(Duration::from_secs(60)).await;
     let connected = |node: &Handle| node.peers().borrow().values().filter(|peer| peer.connected).count();
     assert!(nodes.iter().all(|node| connected(node) <= 8), "{:?}", nodes.iter().map(connected).collect::<Vec<_>>());

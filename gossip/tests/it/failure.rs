@@ -5,17 +5,18 @@ use std::time::Duration;
 use coel_gossip::{Access, Frame, Identity, Liveness, OpenError, RequestError};
 
 use crate::bench::{
-    ECHO, GUARD, Process, QUIC, TCP, ask, config, echo, guarded, join, members, mute, node, serve_echo, until_liveness,
+    ECHO, HANG_TIMEOUT, Process, QUIC, TCP, ask, config, echo, guarded, join, members, mute, node, serve_echo,
+    until_liveness,
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_peer_goes_down_and_what_was_pending_fails_retryably() {
+async fn killed_peer_goes_down_and_pending_requests_fail_retryably() {
     for listen in [TCP, QUIC] {
         let mut watching = config(&Identity::generate(), listen);
         if listen == TCP {
             // The limits are so long that only the lost connection and the refusals after it can bring the peer down.
-            watching.liveness.suspect_after = GUARD * 2;
-            watching.liveness.down_after = GUARD * 3;
+            watching.liveness.suspect_after = HANG_TIMEOUT * 2;
+            watching.liveness.down_after = HANG_TIMEOUT * 3;
         } else {
             // Over QUIC only silence reveals a death; here a short one is enough.
             watching.liveness.ask_after = Duration::from_millis(500);
@@ -28,7 +29,7 @@ async fn a_killed_peer_goes_down_and_what_was_pending_fails_retryably() {
         let peer = victim.handle.local_peer_id();
         victim.spawn(mute(victim.handle.serve(ECHO, Access::Members).expect("not served yet")));
         let asking = a.clone();
-        let pending = tokio::spawn(async move { asking.request(peer, ECHO, Frame::default(), GUARD * 2).await });
+        let pending = tokio::spawn(async move { asking.request(peer, ECHO, Frame::default(), HANG_TIMEOUT * 2).await });
         // The peer is killed only once the request has a stream: this next stream shows that the server is registered.
         guarded("opening", a.open(peer, ECHO)).await.expect("opens");
         victim.kill();
@@ -43,15 +44,15 @@ async fn a_killed_peer_goes_down_and_what_was_pending_fails_retryably() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_port_is_evidence_beside_an_address_that_says_nothing() {
+async fn closed_port_is_detected_despite_a_silent_address() {
     let mut patient = config(&Identity::generate(), TCP);
     // Long enough that silence cannot mark the peer down.
-    patient.liveness.suspect_after = GUARD * 2;
-    patient.liveness.down_after = GUARD * 3;
+    patient.liveness.suspect_after = HANG_TIMEOUT * 2;
+    patient.liveness.down_after = HANG_TIMEOUT * 3;
     let a = coel_gossip::start(patient).await.expect("starts");
     let victim = Process::start(config(&Identity::generate(), TCP)).await;
     let peer = victim.handle.local_peer_id();
-    a.dial(victim.handle.listen_addresses(), Some(peer), GUARD).await.expect("its port is open");
+    a.dial(victim.handle.listen_addresses(), Some(peer), HANG_TIMEOUT).await.expect("its port is open");
     join(&[&a, &victim.handle]).await;
     // A second address that accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.2:0").expect("a port");
@@ -63,12 +64,12 @@ async fn a_closed_port_is_evidence_beside_an_address_that_says_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_farewell_is_seen_at_once() {
+async fn goodbye_is_seen_at_once() {
     for listen in [TCP, QUIC] {
         let mut patient = config(&Identity::generate(), listen);
         // Only the goodbye can mark the peer down.
-        patient.liveness.suspect_after = GUARD * 2;
-        patient.liveness.down_after = GUARD * 3;
+        patient.liveness.suspect_after = HANG_TIMEOUT * 2;
+        patient.liveness.down_after = HANG_TIMEOUT * 3;
         patient.liveness.refusals_down = u32::MAX;
         let a = coel_gossip::start(patient).await.expect("starts");
         let b = node(listen).await;
@@ -83,7 +84,7 @@ async fn a_farewell_is_seen_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_peer_is_reached_again_where_the_mesh_says_it_is() {
+async fn restarted_peer_is_reached_at_its_registered_address() {
     for listen in [TCP, QUIC] {
         let identity = Identity::generate();
         let a = node(listen).await;
@@ -120,7 +121,7 @@ async fn a_restarted_peer_is_reached_again_when_it_dials() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_never_there_is_down_in_the_end() {
+async fn member_that_never_connects_goes_down() {
     let (a, gone) = (node(TCP).await, node(TCP).await);
     let nobody = members(&[&gone]);
     let peer = gone.local_peer_id();
@@ -137,7 +138,7 @@ async fn a_node_that_is_busy_for_a_while_is_suspect_but_not_dead() {
         let mut watching = config(&Identity::generate(), listen);
         watching.liveness.ask_after = Duration::from_millis(300);
         watching.liveness.suspect_after = Duration::from_millis(700);
-        watching.liveness.down_after = GUARD * 2;
+        watching.liveness.down_after = HANG_TIMEOUT * 2;
         let a = coel_gossip::start(watching).await.expect("starts");
         let busy = Process::start(config(&Identity::generate(), listen)).await;
         join(&[&a, &busy.handle]).await;
@@ -147,7 +148,7 @@ async fn a_node_that_is_busy_for_a_while_is_suspect_but_not_dead() {
         // The node's only worker is busy until the node is suspected, so the node is silent meanwhile.
         let (release, released) = std::sync::mpsc::channel::<()>();
         busy.spawn(async move {
-            let _ = released.recv_timeout(GUARD); // a timeout also releases it
+            let _ = released.recv_timeout(HANG_TIMEOUT); // a timeout also releases it
         });
         until_liveness(&a, peer, Liveness::Suspect).await;
         let asking = a.clone();
@@ -177,7 +178,7 @@ async fn answered_again(a: &coel_gossip::Handle, peer: coel_gossip::PeerId) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_facts_arrive_with_the_farewell_even_before_a_gossip_stream_is_open() {
+async fn last_facts_arrive_with_the_goodbye_even_before_a_gossip_stream_is_open() {
     for listen in [TCP, QUIC] {
         let (a, b) = (node(listen).await, node(listen).await);
         let peer = b.local_peer_id();

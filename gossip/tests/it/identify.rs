@@ -7,13 +7,13 @@ use futures::StreamExt;
 use libp2p::swarm::SwarmEvent;
 use libp2p::{SwarmBuilder, identify};
 
-use crate::bench::{GUARD, QUIC, TCP, config, guarded, join, members, node, until};
+use crate::bench::{HANG_TIMEOUT, QUIC, TCP, config, guarded, join, members, node, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_is_identified_until_it_is_removed() {
     let a = node(TCP).await;
     let b = coel_gossip::start_as(config(&Identity::generate(), TCP), "coel/9 log=7".into()).await.expect("starts");
-    let peer = a.dial(b.listen_addresses(), None, GUARD).await.expect("connects");
+    let peer = a.dial(b.listen_addresses(), None, HANG_TIMEOUT).await.expect("connects");
     assert_eq!(a.identified(peer), None, "not a member yet");
 
     join(&[&a, &b]).await;

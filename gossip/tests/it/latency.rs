@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::bench::{GUARD, QUIC, TCP, ask, echo, node, serve_echo};
+use crate::bench::{HANG_TIMEOUT, QUIC, TCP, ask, echo, node, serve_echo};
 
 /// Starts a proxy in front of a TCP or QUIC address on loopback, and returns the address to dial instead.
 async fn delayed(target: &Multiaddr, round_trip: Duration) -> Multiaddr {
@@ -88,10 +88,10 @@ async fn burst(listen: &str, round_trip_ms: u64) {
     serve_echo(&server, Access::Anyone);
     tokio::spawn(echo(server.serve(LOG, Access::Anyone).expect("not served yet")));
     let proxy = delayed(&server.listen_addresses()[0], Duration::from_millis(round_trip_ms)).await;
-    let peer = client.dial(vec![proxy], Some(server.local_peer_id()), GUARD).await.expect("connects");
+    let peer = client.dial(vec![proxy], Some(server.local_peer_id()), HANG_TIMEOUT).await.expect("connects");
 
     let requests = join_all((0..32).map(|nth| ask(&client, peer, vec![nth])));
-    let heartbeat = client.request(peer, LOG, Frame::new("", "heartbeat"), GUARD);
+    let heartbeat = client.request(peer, LOG, Frame::new("", "heartbeat"), HANG_TIMEOUT);
     let (replies, heartbeat) = futures::join!(requests, heartbeat);
 
     let errors: Vec<_> = replies.iter().chain([&heartbeat]).filter_map(|reply| reply.as_ref().err()).collect();

@@ -5,23 +5,23 @@ use coel_gossip::{
     Access, DialError, FACTS_BYTES_MAX, Frame, Identity, Liveness, OpenError, Protocol, RequestError, Status,
 };
 
-use crate::bench::{ECHO, GUARD, QUIC, TCP, ask, config, echo, guarded, join, members, node, serve_echo, until};
+use crate::bench::{ECHO, HANG_TIMEOUT, QUIC, TCP, ask, config, echo, guarded, join, members, node, serve_echo, until};
 
 const HANDSHAKE: Protocol = Protocol::new("/coel/test/handshake/1", 1000);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_gets_nothing_on_a_protocol_for_members_but_may_use_one_for_anyone() {
+async fn non_member_may_use_only_open_protocols() {
     let (a, b, stranger) = (node(TCP).await, node(TCP).await, node(TCP).await);
     join(&[&a, &b]).await;
     serve_echo(&a, Access::Members);
     tokio::spawn(echo(a.serve(HANDSHAKE, Access::Anyone).expect("not served yet")));
-    let dialed = guarded("dialling", stranger.dial(a.listen_addresses(), None, GUARD)).await;
+    let dialed = guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await;
     assert_eq!(dialed.expect("strangers may connect"), a.local_peer_id());
     let error = ask(&stranger, a.local_peer_id(), vec![1]).await.expect_err("no member");
     assert!(matches!(error, RequestError::Open(OpenError::Refused { .. })), "{error}");
     assert!(!error.is_retryable());
     let hello = Frame::new("hello", "");
-    let answer = stranger.request(a.local_peer_id(), HANDSHAKE, hello.clone(), GUARD).await;
+    let answer = stranger.request(a.local_peer_id(), HANDSHAKE, hello.clone(), HANG_TIMEOUT).await;
     assert_eq!(answer.expect("answered"), hello);
     // Admission takes effect without a new connection.
     let everyone = members(&[&a, &b, &stranger]);
@@ -31,7 +31,7 @@ async fn a_stranger_gets_nothing_on_a_protocol_for_members_but_may_use_one_for_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_few_and_the_oldest_makes_room() {
+async fn oldest_non_member_connection_is_evicted_at_the_limit() {
     let mut narrow = config(&Identity::generate(), TCP);
     narrow.strangers_max = 2;
     let a = coel_gossip::start(narrow).await.expect("starts");
@@ -40,23 +40,23 @@ async fn strangers_are_few_and_the_oldest_makes_room() {
     let mut strangers = Vec::new();
     for _ in 0..4 {
         let stranger = node(TCP).await;
-        guarded("dialling", stranger.dial(a.listen_addresses(), None, GUARD)).await.expect("there is a place");
-        stranger.request(a.local_peer_id(), HANDSHAKE, hello(), GUARD).await.expect("answered");
+        guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("there is a place");
+        stranger.request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT).await.expect("answered");
         strangers.push(stranger);
     }
-    let first = guarded("asking", strangers[0].request(a.local_peer_id(), HANDSHAKE, hello(), GUARD)).await;
+    let first = guarded("asking", strangers[0].request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT)).await;
     assert!(first.is_err(), "{first:?}");
-    strangers[3].request(a.local_peer_id(), HANDSHAKE, hello(), GUARD).await.expect("the last one has a place");
+    strangers[3].request(a.local_peer_id(), HANDSHAKE, hello(), HANG_TIMEOUT).await.expect("the last one has a place");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_connects_and_says_nothing_keeps_nobody_out() {
+async fn stalled_handshakes_do_not_block_new_peers() {
     let (a, stranger, member) = (node(TCP).await, node(TCP).await, node(TCP).await);
     let address = a.listen_addresses()[0].to_string();
     let port: u16 = address.rsplit('/').next().and_then(|port| port.parse().ok()).expect("a port");
     let silent: Vec<_> =
         (0..200).map(|_| std::net::TcpStream::connect(("127.0.0.1", port)).expect("accepted")).collect();
-    guarded("dialling", stranger.dial(a.listen_addresses(), None, GUARD)).await.expect("there is a place");
+    guarded("dialling", stranger.dial(a.listen_addresses(), None, HANG_TIMEOUT)).await.expect("there is a place");
     join(&[&a, &member]).await;
     drop(silent);
 }
@@ -120,7 +120,7 @@ async fn load_and_facts_reach_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn facts_arrive_also_from_whom_we_admit_later_than_it_admits_us() {
+async fn facts_arrive_despite_delayed_admission() {
     let (early, late) = (node(TCP).await, node(TCP).await);
     early.set_facts(Bytes::from_static(b"48 GiB"), false).expect("small");
     let mut attempts = late.unauthorized_attempts();
@@ -151,22 +151,22 @@ async fn dialling_names_every_failure() {
     let gone = node(TCP).await;
     let nobody = gone.listen_addresses()[0].clone();
     gone.shutdown().await;
-    let error = guarded("dialling", a.dial(vec![nobody.clone()], None, GUARD)).await.expect_err("nobody there");
+    let error = guarded("dialling", a.dial(vec![nobody.clone()], None, HANG_TIMEOUT)).await.expect_err("nobody there");
     assert!(matches!(error, DialError::Failed { .. }), "{error}");
     assert!(error.to_string().contains(&nobody.to_string()), "{error}");
     // One good address among bad ones is enough. An address with the wrong identity is not a good one.
     let mut addresses = b.listen_addresses();
     addresses.push(nobody);
     let wanted = Some(Identity::generate().peer_id());
-    let error = guarded("dialling", a.dial(addresses.clone(), wanted, GUARD)).await.expect_err("somebody else");
+    let error = guarded("dialling", a.dial(addresses.clone(), wanted, HANG_TIMEOUT)).await.expect_err("somebody else");
     assert!(error.to_string().contains(&b.local_peer_id().to_string()), "{error}");
-    let reached = guarded("dialling", a.dial(addresses, None, GUARD)).await.expect("b is there");
+    let reached = guarded("dialling", a.dial(addresses, None, HANG_TIMEOUT)).await.expect("b is there");
     assert_eq!(reached, b.local_peer_id());
-    assert!(matches!(a.dial(vec![], None, GUARD).await, Err(DialError::NoAddress)));
+    assert!(matches!(a.dial(vec![], None, HANG_TIMEOUT).await, Err(DialError::NoAddress)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_given_peer_is_found_although_the_mesh_does_not_know_where_it_is() {
+async fn member_is_found_through_a_bootstrap_address() {
     let b = node(TCP).await;
     let mut config = config(&Identity::generate(), TCP);
     config.peers = b.listen_addresses();

@@ -26,7 +26,7 @@ async fn carry(listener: TcpListener, port: u16, mut lost: watch::Receiver<bool>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_leads_nowhere_is_closed_beside_one_that_answers() {
+async fn black_holed_connection_is_closed_when_another_answers() {
     let mut patient = config(&Identity::generate(), TCP);
     // Keep pings from detecting the dead connection.
     patient.ping_interval = Duration::from_secs(3600);

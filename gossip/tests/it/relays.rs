@@ -4,7 +4,7 @@
 
 use coel_gossip::{Config, Handle, Identity, Multiaddr, relay_of};
 
-use crate::bench::{GUARD, Members, QUIC, TCP, config, guarded, join, members, node, serve_echo, until};
+use crate::bench::{HANG_TIMEOUT, Members, QUIC, TCP, config, guarded, join, members, node, serve_echo, until};
 
 const BEHIND_NAT: &str = "/ip4/127.0.0.2/tcp/0";
 
@@ -21,10 +21,10 @@ async fn relayed(relay: Config) -> (Handle, Handle, Multiaddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_are_reached_through_a_relay_and_strangers_get_nowhere() {
+async fn relay_serves_only_members() {
     let (relay, hidden, address) = relayed(config(&Identity::generate(), TCP)).await;
     let (member, stranger) = (node(TCP).await, node(TCP).await);
-    let error = guarded("dialling", stranger.dial(vec![address.clone()], None, GUARD)).await;
+    let error = guarded("dialling", stranger.dial(vec![address.clone()], None, HANG_TIMEOUT)).await;
     assert!(error.is_err(), "{error:?}");
 
     // The two know nothing of each other but the relayed address.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coel_gossip::{Access, Frame, OpenError, Protocol, RequestError, StreamError};
 
-use crate::bench::{ECHO, GUARD, QUIC, TCP, ask, echo, guarded, join, members, mute, node, serve_echo, until};
+use crate::bench::{ECHO, HANG_TIMEOUT, QUIC, TCP, ask, echo, guarded, join, members, mute, node, serve_echo, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_exchange_frames_over_tcp_and_over_quic() {
@@ -69,7 +69,7 @@ async fn one_stream_serves_many_requests_and_a_dead_idle_one_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_of_streams_at_once_is_served() {
+async fn concurrent_requests_are_served() {
     let (a, b, c) = (node(TCP).await, node(TCP).await, node(TCP).await);
     join(&[&a, &b, &c]).await;
     serve_echo(&c, Access::Members);
@@ -152,7 +152,7 @@ async fn a_request_that_nobody_answers_ends_at_its_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_protocol_is_told_apart() {
+async fn unknown_protocol_is_reported_as_unsupported() {
     let (a, b) = (node(TCP).await, node(TCP).await);
     join(&[&a, &b]).await;
     let opened = guarded("opening", a.open(b.local_peer_id(), Protocol::new("/coel/nobody/1", 10))).await;
@@ -176,5 +176,5 @@ async fn a_protocol_is_served_once_and_may_be_taken_over() {
     });
     let served = tokio::spawn(echo(second.await));
     a.shutdown().await;
-    tokio::time::timeout(GUARD, served).await.expect("incoming ends with the node").expect("no panic");
+    tokio::time::timeout(HANG_TIMEOUT, served).await.expect("incoming ends with the node").expect("no panic");
 }

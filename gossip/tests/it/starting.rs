@@ -19,7 +19,7 @@ async fn a_port_in_use_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_is_not_ours_or_not_spoken_is_named() {
+async fn listen_error_names_the_unusable_address() {
     for address in ["/ip4/192.0.2.1/tcp/0", "/ip4/127.0.0.1/udp/0", "/unix/nowhere"] {
         let error = coel_gossip::start(config(&Identity::generate(), address)).await.err().expect("not listenable");
         assert!(error.to_string().contains(address), "{error}");

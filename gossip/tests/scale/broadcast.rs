@@ -28,17 +28,17 @@ pub fn broadcast(size: usize, period: Duration, loss: f64, delay: &std::ops::Ran
             let status = load.step(&mut rng);
             measures.truth(of, status, now);
             while next < now + STEP {
-                for seer in (0..seen).filter(|seer| *seer != of) {
+                for observer in (0..seen).filter(|observer| *observer != of) {
                     if !rng.random_bool(loss) {
-                        under_way.push((next + rng.random_range(delay.clone()), seer, status));
+                        under_way.push((next + rng.random_range(delay.clone()), observer, status));
                     }
                 }
                 next += period;
             }
             under_way.sort_by_key(|(at, ..)| *at);
             let due = under_way.partition_point(|(at, ..)| *at < now + STEP);
-            for (at, seer, status) in under_way.drain(..due) {
-                measures.hears(seer, of, status, at);
+            for (at, observer, status) in under_way.drain(..due) {
+                measures.hears(observer, of, status, at);
             }
             // Skip the warm-up, before every member has been heard.
             measures.counts = now > period * 3;

@@ -10,10 +10,10 @@ use crate::{SECOND, settle};
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
-fn who_is_dead_stays_dead_when_the_mesh_outgrows_its_small_form() {
+fn down_member_stays_down_when_the_mesh_switches_to_rings() {
     let mut world = World::with_guests(FULL_MAX, 3, 1);
     settle(&mut world);
-    world.strike(3, Health::Killed);
+    world.fail(3, Health::Killed);
     settle(&mut world);
     for _ in 0..3 {
         world.admit(true);
@@ -24,13 +24,13 @@ fn who_is_dead_stays_dead_when_the_mesh_outgrows_its_small_form() {
 }
 
 #[test]
-fn who_never_came_is_down_to_all_and_so_is_who_never_came_back() {
+fn members_never_heard_from_are_down_for_all() {
     let mut world = World::with_guests(30, 2, 2);
     settle(&mut world);
     world.admit(false);
     world.admit(false);
     settle(&mut world);
-    world.strike(7, Health::Killed);
+    world.fail(7, Health::Killed);
     // Restart all others, so that no process has ever heard from it.
     (0..30).filter(|nth| *nth != 7).for_each(|nth| world.restart(nth));
     settle(&mut world);
@@ -39,10 +39,10 @@ fn who_never_came_is_down_to_all_and_so_is_who_never_came_back() {
 }
 
 #[test]
-fn a_mesh_that_has_lost_most_members_and_falls_apart_finds_itself_again() {
+fn partition_heals_after_most_members_failed() {
     let mut world = World::new(60, 3);
     settle(&mut world);
-    (0..60).filter(|nth| nth % 3 != 0).for_each(|nth| world.strike(nth, Health::Silent));
+    (0..60).filter(|nth| nth % 3 != 0).for_each(|nth| world.fail(nth, Health::Silent));
     settle(&mut world);
     world.network.cut_at = Some(30);
     world.run(MINUTE * 3);
@@ -51,7 +51,7 @@ fn a_mesh_that_has_lost_most_members_and_falls_apart_finds_itself_again() {
 }
 
 #[test]
-fn two_members_that_cannot_connect_are_no_news_for_the_others() {
+fn pairwise_link_failures_cause_no_false_verdicts() {
     let mut world = World::new(40, 4);
     // Each of the first ten reaches only every other of the rest.
     world.measures.apart =
@@ -64,12 +64,12 @@ fn two_members_that_cannot_connect_are_no_news_for_the_others() {
 }
 
 #[test]
-fn a_member_that_was_away_finds_the_others_though_those_beside_it_are_gone() {
+fn isolated_member_rejoins_after_its_neighbours_died() {
     let mut world = World::new(30, 5);
     settle(&mut world);
     world.network.cut_at = Some(1);
     world.run(MINUTE * 3);
-    world.beside(0).into_iter().for_each(|nth| world.strike(nth, Health::Killed));
+    world.beside(0).into_iter().for_each(|nth| world.fail(nth, Health::Killed));
     world.network.cut_at = None;
     settle(&mut world);
 }

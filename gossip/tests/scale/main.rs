@@ -139,14 +139,14 @@ fn detect(world: &mut World, health: Health) -> Duration {
     world.measures.begin();
     let struck: Vec<usize> = (0..8.min(world.size().div_ceil(4))).map(|nth| nth * world.size() / 8).collect();
     for &nth in &struck {
-        world.strike(nth, health);
+        world.fail(nth, health);
         let pause = world.rng.random_range(500..1500);
         world.run(Duration::from_millis(pause));
     }
     world.run(SECOND * 12);
     let detected = std::mem::take(&mut world.measures.detected).into_iter();
     let detected: Vec<Duration> =
-        detected.filter(|((seer, _), _)| !struck.contains(seer)).map(|(_, time)| time).collect();
+        detected.filter(|((observer, _), _)| !struck.contains(observer)).map(|(_, time)| time).collect();
     let expected = struck.len() * (world.size() - struck.len());
     assert_eq!(detected.len(), expected, "not all have noticed");
     struck.iter().for_each(|&nth| world.restart(nth));
@@ -195,7 +195,7 @@ fn measure(size: usize) -> Figures {
     settle(&mut world);
     world.measures.begin();
     let stopped = 0..4.min(size.div_ceil(4));
-    stopped.clone().for_each(|nth| world.strike(nth * 2, Health::Silent));
+    stopped.clone().for_each(|nth| world.fail(nth * 2, Health::Silent));
     // Paused members count as alive, so a down verdict is a false positive.
     stopped.clone().for_each(|nth| world.measures.lives(nth * 2));
     world.run(SECOND * 2);

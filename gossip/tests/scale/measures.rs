@@ -87,10 +87,10 @@ impl Measures {
             || view.compute.abs_diff(truth.compute) >= self.policy.threshold
     }
 
-    fn compare(&mut self, seer: usize, seen: usize, now: Duration) {
-        let view = self.views[seer * self.size + seen];
+    fn compare(&mut self, observer: usize, seen: usize, now: Duration) {
+        let view = self.views[observer * self.size + seen];
         let is_off = self.truth[seen].is_some_and(|truth| self.is_off(view.status, truth));
-        let lives = self.gone[seer].is_none() && self.gone[seen].is_none();
+        let lives = self.gone[observer].is_none() && self.gone[seen].is_none();
         let off_since = match view.off_since {
             Some(since) if !is_off => {
                 if self.counts && lives {
@@ -101,12 +101,12 @@ impl Measures {
             None if is_off => Some(now),
             unchanged => unchanged,
         };
-        self.views[seer * self.size + seen].off_since = off_since;
+        self.views[observer * self.size + seen].off_since = off_since;
     }
 
     pub fn truth(&mut self, of: usize, status: Status, now: Duration) {
         self.truth[of] = Some(status);
-        (0..self.size).filter(|seer| *seer != of).for_each(|seer| self.compare(seer, of, now));
+        (0..self.size).filter(|observer| *observer != of).for_each(|observer| self.compare(observer, of, now));
     }
 
     pub fn are_apart(&self, a: usize, b: usize) -> bool {
@@ -117,19 +117,19 @@ impl Measures {
         self.truth[of]
     }
 
-    pub fn hears(&mut self, seer: usize, of: usize, status: Status, now: Duration) {
-        self.views[seer * self.size + of].status = Some(status);
-        self.compare(seer, of, now);
+    pub fn hears(&mut self, observer: usize, of: usize, status: Status, now: Duration) {
+        self.views[observer * self.size + of].status = Some(status);
+        self.compare(observer, of, now);
     }
 
-    pub fn notices(&mut self, seer: usize, of: usize, liveness: Liveness, now: Duration) {
-        let before = std::mem::replace(&mut self.views[seer * self.size + of].liveness, liveness);
-        if !self.counts || before == liveness || self.are_apart(seer, of) {
+    pub fn notices(&mut self, observer: usize, of: usize, liveness: Liveness, now: Duration) {
+        let before = std::mem::replace(&mut self.views[observer * self.size + of].liveness, liveness);
+        if !self.counts || before == liveness || self.are_apart(observer, of) {
             return;
         }
         match self.gone[of] {
             Some(since) if liveness == Liveness::Down => {
-                self.detected.entry((seer, of)).or_insert(now - since);
+                self.detected.entry((observer, of)).or_insert(now - since);
             }
             Some(_) => {}
             None if liveness == Liveness::Down => self.dropped += 1,
@@ -147,30 +147,32 @@ impl Measures {
     }
 
     /// Clears the views of a restarted member.
-    pub fn forgets(&mut self, seer: usize) {
-        self.views[seer * self.size..][..self.size].fill(NOTHING);
+    pub fn forgets(&mut self, observer: usize) {
+        self.views[observer * self.size..][..self.size].fill(NOTHING);
     }
 
     fn pairs(&self) -> impl Iterator<Item = (usize, usize, View)> {
         let there = |nth: &usize| self.gone[*nth].is_none();
-        let seers = (0..self.members).filter(there);
-        seers.flat_map(move |seer| {
-            let seen = (0..self.members).filter(move |seen| *seen != seer && !self.are_apart(seer, *seen));
-            seen.map(move |seen| (seer, seen, self.views[seer * self.size + seen]))
+        let observers = (0..self.members).filter(there);
+        observers.flat_map(move |observer| {
+            let seen = (0..self.members).filter(move |seen| *seen != observer && !self.are_apart(observer, *seen));
+            seen.map(move |seen| (observer, seen, self.views[observer * self.size + seen]))
         })
     }
 
     /// Describes every view whose liveness or load is wrong.
     pub fn untrue(&self) -> Vec<String> {
         let mut untrue = Vec::new();
-        for (seer, seen, view) in self.pairs() {
+        for (observer, seen, view) in self.pairs() {
             let (is_there, truth) = (self.gone[seen].is_none(), self.truth[seen]);
             let knows_load = || truth.is_none_or(|truth| !self.is_off(view.status, truth));
             let is_right =
                 if is_there { view.liveness == Liveness::Up && knows_load() } else { view.liveness == Liveness::Down };
             if !is_right {
                 let belief = (view.liveness, view.status);
-                untrue.push(format!("{seer} believes of {seen} {belief:?} where {truth:?} is true, there: {is_there}"));
+                untrue.push(format!(
+                    "{observer} believes of {seen} {belief:?} where {truth:?} is true, there: {is_there}"
+                ));
             }
         }
         untrue

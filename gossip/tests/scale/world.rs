@@ -22,7 +22,7 @@ const TICK: Duration = Duration::from_millis(100);
 const FACTS_BYTES: usize = 320;
 /// Maximum number of Raft voters.
 const VOTERS: usize = 5;
-const DIAL_PATIENCE: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct Network {
@@ -42,7 +42,7 @@ pub enum Health {
     Killed,
 }
 
-enum Happening {
+enum Scheduled {
     /// An event for one life of a member.
     Member(usize, u64, Event),
     /// A dial completes.
@@ -69,7 +69,7 @@ pub struct World {
     index: HashMap<PeerId, usize>,
     machines: Vec<Machine>,
     queue: BinaryHeap<Reverse<(Duration, u64, usize)>>,
-    happenings: Vec<Option<Happening>>,
+    events: Vec<Option<Scheduled>>,
     free: Vec<usize>,
     caused: u64,
     /// Number of log entries.
@@ -101,7 +101,7 @@ impl World {
         let network = Network { delay: Duration::from_millis(1)..Duration::from_millis(20), loss: 0.0, cut_at: None };
         let measures = Measures::new(size, members);
         let (now, queue) = (Duration::ZERO, BinaryHeap::new());
-        let (happenings, free, caused) = (Vec::new(), Vec::new(), 0);
+        let (events, free, caused) = (Vec::new(), Vec::new(), 0);
         let mut world = World {
             now,
             network,
@@ -112,7 +112,7 @@ impl World {
             index,
             machines,
             queue,
-            happenings,
+            events,
             free,
             caused,
             entries: 0,
@@ -133,7 +133,7 @@ impl World {
         if comes {
             self.begin(guest);
         } else {
-            self.strike(guest, Health::Killed);
+            self.fail(guest, Health::Killed);
         }
     }
 
@@ -161,16 +161,16 @@ impl World {
         let life = self.machines[nth].life;
         self.act(nth, Event::Members(self.others(nth)));
         let first = TICK.mul_f64(self.rng.random());
-        self.later(first, Happening::Member(nth, life, Event::Tick));
+        self.later(first, Scheduled::Member(nth, life, Event::Tick));
     }
 
-    fn later(&mut self, after: Duration, happening: Happening) {
+    fn later(&mut self, after: Duration, scheduled: Scheduled) {
         self.caused += 1;
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.happenings.push(None);
-            self.happenings.len() - 1
+            self.events.push(None);
+            self.events.len() - 1
         });
-        self.happenings[slot] = Some(happening);
+        self.events[slot] = Some(scheduled);
         self.queue.push(Reverse((self.now + after, self.caused, slot)));
     }
 
@@ -182,19 +182,19 @@ impl World {
             self.queue.pop();
             self.now = at;
             self.free.push(slot);
-            match self.happenings[slot].take().expect("each happens once") {
-                Happening::Member(nth, life, event) => {
+            match self.events[slot].take().expect("each happens once") {
+                Scheduled::Member(nth, life, event) => {
                     let machine = &self.machines[nth];
                     if machine.life != life || machine.health == Health::Killed {
                         continue;
                     }
                     if machine.health == Health::Silent {
                         // A paused process receives its queued events when it resumes.
-                        self.later(TICK, Happening::Member(nth, life, event));
+                        self.later(TICK, Scheduled::Member(nth, life, event));
                         continue;
                     }
                     if matches!(event, Event::Tick) {
-                        self.later(TICK, Happening::Member(nth, life, Event::Tick));
+                        self.later(TICK, Scheduled::Member(nth, life, Event::Tick));
                     }
                     if let Event::Received(from, _) = &event
                         && !self.machines[nth].connected.contains(&self.index[from])
@@ -203,7 +203,7 @@ impl World {
                     }
                     self.act(nth, event);
                 }
-                Happening::Dialled(from, life, to) => self.dialled(from, life, to),
+                Scheduled::Dialled(from, life, to) => self.dialled(from, life, to),
             }
         }
         self.now = end;
@@ -240,7 +240,7 @@ impl World {
                     let other = self.index[&peer];
                     if !self.machines[other].member.wants(&self.identities[nth].peer_id()) {
                         self.disconnect(nth, other);
-                        self.later(Duration::ZERO, Happening::Member(nth, self.machines[nth].life, Event::Lost(peer)));
+                        self.later(Duration::ZERO, Scheduled::Member(nth, self.machines[nth].life, Event::Lost(peer)));
                     }
                 }
                 Effect::Knows(peer, status, liveness) => {
@@ -275,13 +275,13 @@ impl World {
         let arrives = before.max(self.now + after);
         self.machines[from].arrives.insert(to, arrives);
         let (life, peer) = (self.machines[to].life, self.identities[from].peer_id());
-        self.later(arrives - self.now, Happening::Member(to, life, Event::Received(peer, packet)));
+        self.later(arrives - self.now, Scheduled::Member(to, life, Event::Received(peer, packet)));
     }
 
     fn dial(&mut self, from: usize, to: usize) {
         let answers = self.machines[to].health != Health::Silent && !self.is_cut(from, to);
-        let after = if answers { self.latency() + self.latency() } else { DIAL_PATIENCE };
-        self.later(after, Happening::Dialled(from, self.machines[from].life, to));
+        let after = if answers { self.latency() + self.latency() } else { DIAL_TIMEOUT };
+        self.later(after, Scheduled::Dialled(from, self.machines[from].life, to));
     }
 
     fn dialled(&mut self, from: usize, life: u64, to: usize) {
@@ -307,12 +307,12 @@ impl World {
         if self.machines[to].connected.remove(&from) {
             let (life, peer) = (self.machines[to].life, self.identities[from].peer_id());
             let after = self.latency();
-            self.later(after, Happening::Member(to, life, Event::Lost(peer)));
+            self.later(after, Scheduled::Member(to, life, Event::Lost(peer)));
         }
     }
 
     /// Kills or pauses a member's process.
-    pub fn strike(&mut self, nth: usize, health: Health) {
+    pub fn fail(&mut self, nth: usize, health: Health) {
         self.machines[nth].health = health;
         self.measures.struck(nth, self.now);
         if health == Health::Killed {

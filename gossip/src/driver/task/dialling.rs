@@ -16,7 +16,7 @@ use crate::driver::neighbours::Event;
 use crate::error::DialError;
 use crate::membership::liveness::{self, Liveness};
 use crate::membership::state;
-use crate::transport::knock::is_closed;
+use crate::transport::port_check::is_closed;
 use crate::transport::swarm::{is_refusal, nobody_listens};
 use crate::transport::traversal::is_relayed;
 
@@ -24,18 +24,18 @@ use crate::transport::traversal::is_relayed;
 const SEED_PERIOD: Duration = Duration::from_secs(10);
 
 /// Interval between dials that measure the RTT to an unmonitored member.
-const VISIT_PERIOD: Duration = Duration::from_secs(30);
+const RTT_DIAL_PERIOD: Duration = Duration::from_secs(30);
 
 impl Driver {
     /// Connects to a member that a caller is waiting for, or probes its existing connections.
     pub(super) fn reach(&mut self, peer: PeerId) {
         self.feed_state(state::Input::Used(peer));
-        self.ask_connections(peer);
+        self.probe_connections(peer);
     }
 
     /// Probes the peer's connections to find dead ones.
-    pub(super) fn ask_connections(&mut self, peer: PeerId) {
-        for connection in self.connections.question(&peer, Instant::now()) {
+    pub(super) fn probe_connections(&mut self, peer: PeerId) {
+        for connection in self.connections.start_probes(&peer, Instant::now()) {
             self.swarm.behaviour_mut().probe.ask(peer, connection);
         }
     }
@@ -51,8 +51,8 @@ impl Driver {
 
     /// After `pause`, probes a neighbour's TCP port at the IP of `remote`, and reports a refusal to the failure
     /// detector.
-    pub(super) fn knock(&self, peer: PeerId, remote: &Multiaddr, pause: Duration) {
-        if !self.neighbours.contains(&peer) || is_relayed(remote) || self.paths.is_hidden(&peer) {
+    pub(super) fn check_port(&self, peer: PeerId, remote: &Multiaddr, pause: Duration) {
+        if !self.neighbours.contains(&peer) || is_relayed(remote) || self.paths.is_relay_only(&peer) {
             return;
         }
         let Some(port) = self.book.open_port(&peer, remote) else { return };
@@ -66,11 +66,11 @@ impl Driver {
     }
 
     /// Briefly connects to a random unmonitored member whose RTT is unknown, because expert placement depends on RTTs.
-    pub(super) fn visit(&mut self, now: Instant) {
-        if now < self.visit_at {
+    pub(super) fn dial_for_rtt(&mut self, now: Instant) {
+        if now < self.rtt_dial_at {
             return;
         }
-        self.visit_at = now + VISIT_PERIOD;
+        self.rtt_dial_at = now + RTT_DIAL_PERIOD;
         let is_unmeasured = |peer: &&PeerId| {
             let is_known = self.neighbours.contains(peer) || self.rtt.contains_key(peer);
             !is_known && self.state.liveness(peer) == Liveness::Up
@@ -122,17 +122,17 @@ impl Driver {
     pub(super) fn on_dial_failed(&mut self, connection: ConnectionId, error: &swarm::DialError) {
         match self.dials.failed(connection, error, nobody_listens(error)) {
             Some(DialPurpose::Member(peer)) => {
-                let mut refused = is_refusal(error) && !self.paths.is_hidden(&peer);
+                let mut refused = is_refusal(error) && !self.paths.is_relay_only(&peer);
                 tracing::debug!(%peer, %error, refused, "cannot reach a member");
                 if let swarm::DialError::WrongPeerId { address, .. } | swarm::DialError::LocalPeerId { address } = error
                 {
                     // A dial ends at the first address that answers, so one wrong address would mask the right ones.
                     self.book.forget(&peer, address);
-                    refused = self.book.of(&peer).is_empty() && !self.paths.is_hidden(&peer);
+                    refused = self.book.of(&peer).is_empty() && !self.paths.is_relay_only(&peer);
                 }
                 self.feed_detector(liveness::Input::DialFailed { peer, refused });
             }
-            Some(DialPurpose::Path(peer)) => tracing::debug!(%peer, %error, "no better path to a member"),
+            Some(DialPurpose::Path(peer)) => tracing::debug!(%peer, %error, "cannot open another path to a member"),
             Some(DialPurpose::Seed) => tracing::debug!(%error, "no peer at a configured address"),
             Some(DialPurpose::Requested(_)) | None => {}
         }

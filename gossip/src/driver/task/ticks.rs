@@ -18,13 +18,13 @@ const BUSY_FRAMES: u32 = 3;
 /// RTT sampling interval for a busy member.
 const BUSY_PERIOD: Duration = Duration::from_millis(500);
 /// If the smoothed RTT exceeds twice the minimum by this much, it is sampled as for a busy member.
-const RAISED_BY: Duration = Duration::from_millis(2);
-/// Time after a transfer during which [`RAISED_BY`] applies. At other times a high RTT just means a slow link.
-const RAISED_FOR: Duration = Duration::from_secs(20);
+const RTT_INFLATION_MIN: Duration = Duration::from_millis(2);
+/// Time after a transfer during which [`RTT_INFLATION_MIN`] applies. At other times a high RTT just means a slow link.
+const RTT_INFLATION_WINDOW: Duration = Duration::from_secs(20);
 /// With fewer members than this, publishing the view costs less than a timer.
 const FEW_MEMBERS: usize = 16;
 /// Interval between checks of peers with several connections.
-const QUESTION_PERIOD: Duration = Duration::from_secs(3);
+const PROBE_PERIOD: Duration = Duration::from_secs(3);
 /// How long a disconnected member with another gossip protocol is redialled although it is not a ring neighbour.
 const OTHER_RELEASE_REDIAL: Duration = Duration::from_secs(60);
 
@@ -61,9 +61,9 @@ impl Driver {
                 self.feed_state(state::Input::Used(peer));
             }
             // Replace RTT samples that were inflated while a transfer saturated the link.
-            let was_filled = link.last_transfer().is_some_and(|at| now < at + RAISED_FOR);
+            let was_filled = link.last_transfer().is_some_and(|at| now < at + RTT_INFLATION_WINDOW);
             let is_doubtful = self.rtt.get(&peer).is_some_and(|(it, _)| {
-                it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RAISED_BY
+                it.is_unconfirmed() || was_filled && it.rtt.smoothed > 2 * it.rtt.least + RTT_INFLATION_MIN
             });
             if frames >= BUSY_FRAMES || is_doubtful {
                 self.measure(peer, now, is_beat);
@@ -71,14 +71,15 @@ impl Driver {
         }
         self.feed_detector(liveness::Input::Tick);
         self.feed_state(state::Input::Tick);
-        let parting: Vec<PeerId> = self.farewells.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
+        let parting: Vec<PeerId> =
+            self.pending_disconnects.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
         for peer in parting {
-            self.farewells.remove(&peer);
+            self.pending_disconnects.remove(&peer);
             self.cut(peer);
         }
-        let are_questions_due = now >= self.questions_at;
-        if are_questions_due {
-            self.questions_at = now + QUESTION_PERIOD;
+        let are_probes_due = now >= self.probes_at;
+        if are_probes_due {
+            self.probes_at = now + PROBE_PERIOD;
             // Gossip carries no updates from a member on another release, so a large mesh has to stay connected to it.
             let others = lock(&self.endpoint.identified).lacking(neighbours::GOSSIP.name, OTHER_RELEASE_REDIAL, now);
             others.into_iter().for_each(|peer| self.feed_state(state::Input::Used(peer)));
@@ -87,17 +88,17 @@ impl Driver {
             }
             // Only neighbours are probed: a probe would keep the idle connections of other peers open.
             let due = self.connections.due(now).into_iter().filter(|peer| self.neighbours.contains(peer));
-            due.collect::<Vec<_>>().into_iter().for_each(|peer| self.ask_connections(peer));
+            due.collect::<Vec<_>>().into_iter().for_each(|peer| self.probe_connections(peer));
         }
         for connection in self.connections.stale(now) {
             self.swarm.close_connection(connection);
         }
         self.dial_seeds(now);
-        self.visit(now);
-        self.follow_paths(now);
+        self.dial_for_rtt(now);
+        self.run_path_steps(now);
         self.dials.prune();
-        if self.dirty || (are_questions_due && !self.heard.is_empty()) {
-            self.publish(self.urgent || are_questions_due || !is_beat);
+        if self.dirty || (are_probes_due && !self.heard.is_empty()) {
+            self.publish(self.urgent || are_probes_due || !is_beat);
         }
     }
 

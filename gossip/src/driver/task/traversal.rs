@@ -23,7 +23,7 @@ impl Driver {
             return;
         }
         if is_relayed(&address) {
-            tracing::info!(%address, "others reach this node through a relay");
+            tracing::info!(%address, "this node is reachable through a relay");
         } else {
             self.paths.add_own(&address);
             if self.book.add_own(&address) && !is_of_one_link(&address) {
@@ -61,7 +61,7 @@ impl Driver {
         reason: Result<(), io::Error>,
     ) {
         if self.paths.released(listener) {
-            tracing::debug!(?reason, "no place at a relay any more");
+            tracing::debug!(?reason, "a relay reservation ended");
         } else {
             tracing::warn!(?addresses, ?reason, "a listener closed");
         }
@@ -88,29 +88,31 @@ impl Driver {
         }
     }
 
-    pub(super) fn follow_paths(&mut self, now: Instant) {
+    pub(super) fn run_path_steps(&mut self, now: Instant) {
         for step in self.paths.steps(&self.members, &self.neighbours, now) {
             match step {
                 Step::Reserve { relay, listen } => match self.swarm.listen_on(listen) {
-                    Ok(place) => self.paths.reserving(relay, place),
-                    Err(error) => tracing::debug!(%relay, %error, "cannot ask a relay for a place"),
+                    Ok(reservation) => self.paths.reserving(relay, reservation),
+                    Err(error) => tracing::debug!(%relay, %error, "cannot request a relay reservation"),
                 },
-                Step::Map(relay) => {
+                Step::DiscoverMapping(relay) => {
                     let mut addresses = self.book.of(&relay);
                     addresses.retain(|address| !is_tcp(address));
                     self.dial_path(relay, addresses, dials::from_own_port);
                 }
-                Step::Call { peer, through } => {
-                    tracing::debug!(%peer, relay = ?through.first().and_then(relay_of), "calling a member through a relay");
+                Step::DialRelayed { peer, through } => {
+                    tracing::debug!(%peer, relay = ?through.first().and_then(relay_of), "dialling a member through a relay");
                     if self.connections.has(&peer) {
                         // The failure detector does not redial while the relayed connection works.
                         self.dial_path(peer, self.book.of(&peer), dials::to_peer);
                     }
                     self.dial_path(peer, through, dials::to_peer);
                 }
-                Step::Try { peer, attempt } => self.dial_path(peer, self.book.to_dial(&peer, attempt), dials::to_peer),
-                Step::Release(place) => {
-                    self.swarm.remove_listener(place);
+                Step::DialBack { peer, attempt } => {
+                    self.dial_path(peer, self.book.to_dial(&peer, attempt), dials::to_peer)
+                }
+                Step::Release(reservation) => {
+                    self.swarm.remove_listener(reservation);
                 }
                 Step::Close(connection) => {
                     self.swarm.close_connection(connection);

@@ -13,8 +13,8 @@
 //! streams, in reply to a digest and whenever the record changes process. A process that receives a record older than
 //! its own replies with the current one.
 //!
-//! A process is *confirmed* if no sighting arrives within [`GRACE`] after a member has echoed its record, or if no
-//! member echoes it within [`PATIENCE`]. Later sightings still count.
+//! A process is *confirmed* if no sighting arrives within [`SIGHTING_TIMEOUT`] after a member has echoed its record, or if no
+//! member echoes it within [`ECHO_TIMEOUT`]. Later sightings still count.
 //!
 //! Restarts cause no false alarm, because they draw a new nonce. Nor do delayed or duplicated messages, or a paused
 //! process that resumes.
@@ -37,23 +37,23 @@ use crate::membership::process::{Incarnation, Process, Sighting};
 use crate::membership::record::Record;
 
 /// Time to wait for a sighting after a member has echoed this process's record: two round trips on a busy machine.
-pub(super) const GRACE: Duration = Duration::from_millis(250);
+pub(super) const SIGHTING_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time to wait for a member to echo this process's record.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replaces both timeouts for a suspected copy. A busy machine can miss the short ones, and the copy of a sole voter
 /// would then depose the original.
-pub(super) const SUSPECT_WAIT: Duration = Duration::from_secs(3);
+pub(super) const SUSPECTED_COPY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum interval between outrankings, which keeps two processes from doing so at network speed. Even with a tick
-/// added, it is well below [`GRACE`].
+/// added, it is well below [`SIGHTING_TIMEOUT`].
 pub(super) const OUTRANK_GAP: Duration = Duration::from_millis(50);
 /// Time a member stays flagged as duplicated after the last evidence.
-const ALTERNATION_SHOWN: Duration = Duration::from_secs(60);
+const DUPLICATE_FLAG_TTL: Duration = Duration::from_secs(60);
 
 /// Progress of the check for other processes with this identity.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Inquiry {
+pub(super) enum DuplicateCheck {
     /// The members have not been set yet.
-    Unasked,
+    NotStarted,
     Asked {
         since: Instant,
     },
@@ -78,7 +78,7 @@ impl State {
     /// Whether the member's record recently alternated between two processes.
     pub fn alternates(&self, peer: &PeerId, now: Instant) -> bool {
         let last = self.processes.get(peer).and_then(|processes| processes.alternated);
-        last.is_some_and(|last| now.saturating_duration_since(last) < ALTERNATION_SHOWN)
+        last.is_some_and(|last| now.saturating_duration_since(last) < DUPLICATE_FLAG_TTL)
     }
 
     /// Makes this process wait longer for an earlier one. Call it before the members are set.
@@ -97,7 +97,7 @@ impl State {
     }
 
     /// Handles a member's record changing process. One change is a restart; a change back means two live processes.
-    pub(super) fn passed_on(&mut self, member: PeerId, before: Process, process: Process, now: Instant) {
+    pub(super) fn on_process_change(&mut self, member: PeerId, before: Process, process: Process, now: Instant) {
         let is_known = self.alternates(&member, now);
         let processes = self.processes.entry(member).or_insert(Processes { former: before, alternated: None });
         if std::mem::replace(&mut processes.former, before) == process {
@@ -112,25 +112,25 @@ impl State {
 
     /// Handles a member's advert of this node. If it is outdated, the current record is sent at once, because the
     /// member's own request might reach another process.
-    pub(super) fn told_of_own(&mut self, from: PeerId, advert: Advert, now: Instant) {
+    pub(super) fn on_own_advert(&mut self, from: PeerId, advert: Advert, now: Instant) {
         let (lacks_present, sighting) = (advert.incarnation < self.own.incarnation, advert.sighting);
         let mut heard = Record::default();
         heard.merge(advert, now);
-        self.heard_of_own(heard.stamp(), sighting, now);
-        if lacks_present && self.linked.contains(&from) && !matches!(self.inquiry, Inquiry::Duplicate) {
+        self.on_own_stamp(heard.stamp(), sighting, now);
+        if lacks_present && self.linked.contains(&from) && !matches!(self.duplicate_check, DuplicateCheck::Duplicate) {
             self.send(from, Message::Delta(vec![self.own_advert(now)]));
         }
     }
 
     /// Handles another node's stamp of this node's record.
-    pub(super) fn heard_of_own(&mut self, heard: Stamp, sighting: Option<Sighting>, now: Instant) {
+    pub(super) fn on_own_stamp(&mut self, heard: Stamp, sighting: Option<Sighting>, now: Instant) {
         let (by, own) = (heard.incarnation.process, self.own.incarnation.process);
-        if by == own && matches!(self.inquiry, Inquiry::Asked { .. }) {
-            self.inquiry = Inquiry::Heard { since: now };
+        if by == own && matches!(self.duplicate_check, DuplicateCheck::Asked { .. }) {
+            self.duplicate_check = DuplicateCheck::Heard { since: now };
         }
         let seen = sighting.filter(|sighting| sighting.of == own && by < own);
         if seen.is_some_and(|sighting| sighting.is_of(&self.identity.keypair().public(), by)) {
-            self.inquiry = Inquiry::Duplicate;
+            self.duplicate_check = DuplicateCheck::Duplicate;
             self.out.push(Output::Duplicate(by));
         } else if is_ahead(Stamp { liveness: Liveness::Up, ..heard }, self.own.stamp()) {
             // The record is from another process or forged. Either way, later versions would be ignored.
@@ -165,15 +165,15 @@ impl State {
     }
 
     pub(super) fn confirm(&mut self, now: Instant) {
-        let wait = |usual| if self.is_suspect { SUSPECT_WAIT } else { usual };
+        let wait = |usual| if self.is_suspect { SUSPECTED_COPY_TIMEOUT } else { usual };
         let is_due = |since: Instant, usual| now.saturating_duration_since(since) >= wait(usual);
-        let confirmed = match self.inquiry {
-            Inquiry::Asked { since } => is_due(since, PATIENCE),
-            Inquiry::Heard { since } => is_due(since, GRACE),
-            Inquiry::Unasked | Inquiry::Confirmed | Inquiry::Duplicate => false,
+        let confirmed = match self.duplicate_check {
+            DuplicateCheck::Asked { since } => is_due(since, ECHO_TIMEOUT),
+            DuplicateCheck::Heard { since } => is_due(since, SIGHTING_TIMEOUT),
+            DuplicateCheck::NotStarted | DuplicateCheck::Confirmed | DuplicateCheck::Duplicate => false,
         };
         if confirmed {
-            self.inquiry = Inquiry::Confirmed;
+            self.duplicate_check = DuplicateCheck::Confirmed;
             self.out.push(Output::Confirmed);
         }
     }

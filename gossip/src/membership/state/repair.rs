@@ -31,13 +31,13 @@ impl State {
         if self.members.contains(&peer) {
             self.linked.insert(peer);
             if self.watch.beside.contains(&peer) {
-                self.greet(peer, now);
+                self.start_sync(peer, now);
             }
         }
     }
 
     /// Starts syncing with a new overlay neighbour: sends this node's record, then a digest or checksum of all records.
-    pub(super) fn greet(&mut self, peer: PeerId, now: Instant) {
+    pub(super) fn start_sync(&mut self, peer: PeerId, now: Instant) {
         self.send(peer, Message::Delta(vec![self.own_advert(now)]));
         let all = Part::default();
         if self.overlay.is_full() {
@@ -106,7 +106,7 @@ impl State {
         let mut wanted = Vec::new();
         for (peer, theirs) in entries {
             if *peer == self.me {
-                self.heard_of_own(*theirs, None, now);
+                self.on_own_stamp(*theirs, None, now);
             } else if self.members.contains(peer) {
                 let ours = self.records.get(peer).map(Record::stamp).unwrap_or_default();
                 if is_ahead(*theirs, ours) {

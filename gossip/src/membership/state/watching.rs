@@ -20,15 +20,15 @@ use crate::membership::message::Stamp;
 use crate::membership::overlay::Stance;
 
 /// Time a member stays a contact after its last use.
-pub(super) const CONTACT: Duration = Duration::from_secs(60);
+pub(super) const CONTACT_TTL: Duration = Duration::from_secs(60);
 /// Time an unreachable member is skipped in neighbour selection, even if others report it alive.
-pub(super) const PASSED_OVER: Duration = Duration::from_secs(60);
+pub(super) const UNREACHABLE_TTL: Duration = Duration::from_secs(60);
 /// Delay between a gossiped liveness change and reselecting neighbours. Most false reports are refuted by then.
-pub(super) const SETTLED_AFTER: Duration = Duration::from_millis(500);
+pub(super) const RESELECT_DELAY: Duration = Duration::from_millis(500);
 /// Interval between attempts to reach a member that is reported down.
 const SEARCH_PERIOD: Duration = Duration::from_secs(10);
 /// Time a member that is not an overlay neighbour keeps receiving updates after its last heartbeat.
-const FOLLOWS: Duration = Duration::from_secs(3);
+const FOLLOWER_TTL: Duration = Duration::from_secs(3);
 
 /// The monitored members and the local verdicts on them.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl Watch {
     }
 
     /// Whether updates are pushed to this member.
-    pub fn is_told(&self, peer: &PeerId) -> bool {
+    pub fn is_subscribed(&self, peer: &PeerId) -> bool {
         self.beside.contains(peer) || self.followers.contains_key(peer)
     }
 }
@@ -115,7 +115,7 @@ impl State {
     }
 
     /// Handles a heartbeat, which shows that the sender is alive and has this node as an overlay neighbour.
-    pub(super) fn followed(&mut self, by: PeerId, now: Instant) {
+    pub(super) fn on_heartbeat(&mut self, by: PeerId, now: Instant) {
         if !self.watch.beside.contains(&by) {
             self.watch.followers.insert(by, now);
             if self.watch.missed.remove(&by).is_some() {
@@ -127,7 +127,7 @@ impl State {
     pub(super) fn choose_neighbours(&mut self, now: Instant) {
         let watch = &self.watch;
         let stance = |peer: &PeerId| {
-            let missed = watch.missed.get(peer).map(|(at, _)| now.saturating_duration_since(*at) < PASSED_OVER);
+            let missed = watch.missed.get(peer).map(|(at, _)| now.saturating_duration_since(*at) < UNREACHABLE_TTL);
             if watch.seen.get(peer) == Some(&Liveness::Up) {
                 Stance::There
             } else if missed == Some(true) || self.records.get(peer).is_some_and(|said| said.liveness == Liveness::Down)
@@ -142,12 +142,13 @@ impl State {
         let beside = self.overlay.neighbours(stance);
         let new: Vec<PeerId> = beside.difference(&self.watch.beside).copied().collect();
         self.watch.beside = beside;
-        self.watch.choose_at = self.watch.missed.values().map(|(at, _)| *at + PASSED_OVER).filter(|at| *at > now).min();
+        self.watch.choose_at =
+            self.watch.missed.values().map(|(at, _)| *at + UNREACHABLE_TTL).filter(|at| *at > now).min();
         self.watch();
         for peer in new {
             self.watch.followers.remove(&peer);
             if self.linked.contains(&peer) {
-                self.greet(peer, now);
+                self.start_sync(peer, now);
             }
         }
     }
@@ -166,12 +167,12 @@ impl State {
     /// Records a local verdict, and gossips it if this node is one of the member's overlay monitors.
     pub(super) fn notice(&mut self, peer: PeerId, liveness: Liveness, now: Instant) {
         let watch = &mut self.watch;
-        let is_looked_for = liveness == Liveness::Suspect && !watch.seen.contains_key(&peer);
-        if !watch.watched.contains(&peer) || is_looked_for {
+        let is_initial = liveness == Liveness::Suspect && !watch.seen.contains_key(&peer);
+        if !watch.watched.contains(&peer) || is_initial {
             return;
         }
         let before = watch.seen.insert(peer, liveness);
-        let is_heeded = !self.overlay.is_full() && watch.beside.contains(&peer);
+        let is_monitor = !self.overlay.is_full() && watch.beside.contains(&peer);
         let is_news = match liveness {
             Liveness::Up => {
                 watch.missed.remove(&peer);
@@ -180,12 +181,12 @@ impl State {
             Liveness::Suspect => before == Some(Liveness::Up),
             Liveness::Down => {
                 // Report it only once. If others can reach the member, it refutes the report.
-                let is_told = watch.missed.get(&peer).is_some_and(|(_, is_told)| *is_told);
-                watch.missed.insert(peer, (now, is_told || is_heeded));
-                !is_told
+                let is_reported = watch.missed.get(&peer).is_some_and(|(_, is_reported)| *is_reported);
+                watch.missed.insert(peer, (now, is_reported || is_monitor));
+                !is_reported
             }
         };
-        if is_news && is_heeded {
+        if is_news && is_monitor {
             let record = self.records.entry(peer).or_default();
             if liveness > record.liveness {
                 record.liveness = liveness;
@@ -199,11 +200,11 @@ impl State {
     }
 
     /// Expires followers and contacts, and runs a deferred neighbour selection or refutation.
-    pub(super) fn look_after(&mut self, now: Instant) {
+    pub(super) fn run_timers(&mut self, now: Instant) {
         let is_fresh = |at: &Instant, time| now.saturating_duration_since(*at) < time;
-        self.watch.followers.retain(|_, at| is_fresh(at, FOLLOWS));
+        self.watch.followers.retain(|_, at| is_fresh(at, FOLLOWER_TTL));
         let contacts = self.watch.contacts.len();
-        self.watch.contacts.retain(|_, at| is_fresh(at, CONTACT));
+        self.watch.contacts.retain(|_, at| is_fresh(at, CONTACT_TTL));
         if self.watch.contacts.len() < contacts {
             self.watch();
         }
@@ -241,7 +242,7 @@ impl State {
         }
         self.watch.refuted = Some(now);
         match self.own.status.as_ref().map(|status| status.value) {
-            Some(value) => self.say(value, now),
+            Some(value) => self.publish_version(value, now),
             None => self.outrank(own.incarnation, now),
         }
     }

@@ -10,19 +10,19 @@ use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
 /// Occupied slots, oldest first.
-pub(crate) struct Places<T> {
+pub(crate) struct Slots<T> {
     max: usize,
     taken: VecDeque<(Option<IpAddr>, T)>,
 }
 
-impl<T> Places<T> {
-    pub fn new(max: usize) -> Places<T> {
-        Places { max: max.max(1), taken: VecDeque::new() }
+impl<T> Slots<T> {
+    pub fn new(max: usize) -> Slots<T> {
+        Slots { max: max.max(1), taken: VecDeque::new() }
     }
 
     /// Takes a slot for a client at `remote`. Returns the evicted entry, if any.
     pub fn take(&mut self, remote: &Multiaddr, newcomer: T) -> Option<T> {
-        let lost = (self.taken.len() >= self.max).then(|| self.surplus()).flatten();
+        let lost = (self.taken.len() >= self.max).then(|| self.eviction_index()).flatten();
         let lost = lost.and_then(|index| self.taken.remove(index));
         self.taken.push_back((origin(remote), newcomer));
         lost.map(|(_, holder)| holder)
@@ -33,7 +33,7 @@ impl<T> Places<T> {
     }
 
     /// Index of the oldest entry of the source that holds the most slots. Ties go to the oldest entry.
-    fn surplus(&self) -> Option<usize> {
+    fn eviction_index(&self) -> Option<usize> {
         let mut held: HashMap<_, usize> = HashMap::new();
         self.taken.iter().for_each(|(from, _)| *held.entry(from).or_default() += 1);
         let most = held.values().max()?;
@@ -60,25 +60,25 @@ mod tests {
     }
 
     #[test]
-    fn who_fills_the_table_loses_places_of_its_own() {
-        let mut places = Places::new(4);
-        assert_eq!(places.take(&from("10.0.0.9"), 0), None);
+    fn source_with_most_slots_is_evicted_first() {
+        let mut slots = Slots::new(4);
+        assert_eq!(slots.take(&from("10.0.0.9"), 0), None);
         for number in 1..4 {
-            assert_eq!(places.take(&from("10.0.0.1"), number), None);
+            assert_eq!(slots.take(&from("10.0.0.1"), number), None);
         }
-        assert_eq!(places.take(&from("10.0.0.2"), 4), Some(1), "not the oldest of all");
-        assert_eq!(places.take(&from("10.0.0.1"), 5), Some(2));
-        places.retain(|number| *number != 5);
-        assert_eq!(places.take(&from("10.0.0.3"), 6), None, "one place was free");
-        assert_eq!(places.take(&from("10.0.0.4"), 7), Some(0), "each has one, so the oldest goes");
+        assert_eq!(slots.take(&from("10.0.0.2"), 4), Some(1), "not the oldest of all");
+        assert_eq!(slots.take(&from("10.0.0.1"), 5), Some(2));
+        slots.retain(|number| *number != 5);
+        assert_eq!(slots.take(&from("10.0.0.3"), 6), None, "one place was free");
+        assert_eq!(slots.take(&from("10.0.0.4"), 7), Some(0), "each has one, so the oldest goes");
     }
 
     #[test]
-    fn a_network_of_ipv6_addresses_is_one_stranger() {
-        let mut places = Places::new(3);
+    fn ipv6_prefix_counts_as_one_source() {
+        let mut slots = Slots::new(3);
         for (number, ip) in ["2001:db8::1", "2001:db8:0:1::1", "2001:db8:0:1::2"].into_iter().enumerate() {
-            places.take(&from(ip), number);
+            slots.take(&from(ip), number);
         }
-        assert_eq!(places.take(&from("2001:db8:0:2::1"), 3), Some(1));
+        assert_eq!(slots.take(&from("2001:db8:0:2::1"), 3), Some(1));
     }
 }

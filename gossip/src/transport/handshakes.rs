@@ -15,44 +15,44 @@ use libp2p::Multiaddr;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportError, TransportEvent};
 use tokio_util::sync::CancellationToken;
 
-use super::places::Places;
+use super::slots::Slots;
 
 /// The handshake takes four round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A transport wrapper that limits inbound handshakes.
-pub(crate) struct Newcomers<O> {
+pub(crate) struct HandshakeLimit<O> {
     inner: Boxed<O>,
-    under_way: Places<CancellationToken>,
+    under_way: Slots<CancellationToken>,
 }
 
-impl<O> Newcomers<O> {
-    pub fn new(inner: Boxed<O>, max: usize) -> Newcomers<O> {
-        Newcomers { inner, under_way: Places::new(max) }
+impl<O> HandshakeLimit<O> {
+    pub fn new(inner: Boxed<O>, max: usize) -> HandshakeLimit<O> {
+        HandshakeLimit { inner, under_way: Slots::new(max) }
     }
 
     /// Takes a slot. The token is cancelled when the handshake ends or is evicted, which frees the slot.
     fn admit(&mut self, remote: &Multiaddr) -> CancellationToken {
-        let place = CancellationToken::new();
+        let slot = CancellationToken::new();
         self.under_way.retain(|other| !other.is_cancelled());
-        if let Some(oldest) = self.under_way.take(remote, place.clone()) {
+        if let Some(oldest) = self.under_way.take(remote, slot.clone()) {
             oldest.cancel();
         }
-        place
+        slot
     }
 }
 
-async fn shake_hands<O>(upgrade: impl Future<Output = io::Result<O>>, place: CancellationToken) -> io::Result<O> {
-    let _done = place.clone().drop_guard();
+async fn handshake<O>(upgrade: impl Future<Output = io::Result<O>>, slot: CancellationToken) -> io::Result<O> {
+    let _done = slot.clone().drop_guard();
     let in_time = tokio::time::timeout(HANDSHAKE_TIMEOUT, upgrade);
-    match place.run_until_cancelled(in_time).await {
+    match slot.run_until_cancelled(in_time).await {
         Some(Ok(upgraded)) => upgraded,
         Some(Err(_)) => Err(io::ErrorKind::TimedOut.into()),
-        None => Err(io::Error::other("others needed the place")),
+        None => Err(io::Error::other("evicted by a newer handshake")),
     }
 }
 
-impl<O: Send + 'static> Transport for Newcomers<O> {
+impl<O: Send + 'static> Transport for HandshakeLimit<O> {
     type Output = O;
     type Error = io::Error;
     type ListenerUpgrade = BoxFuture<'static, io::Result<O>>;
@@ -72,11 +72,11 @@ impl<O: Send + 'static> Transport for Newcomers<O> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
         Pin::new(&mut self.inner).poll(cx).map(|event| {
-            let place = match &event {
+            let slot = match &event {
                 TransportEvent::Incoming { send_back_addr, .. } => self.admit(send_back_addr),
                 _ => CancellationToken::new(),
             };
-            event.map_upgrade(|upgrade| shake_hands(upgrade, place).boxed())
+            event.map_upgrade(|upgrade| handshake(upgrade, slot).boxed())
         })
     }
 }

@@ -14,27 +14,27 @@ use crate::membership::message::{Advert, Message};
 use crate::membership::news::{self, News};
 
 /// An update about one member, ready to send.
-pub(super) struct Word {
-    what: What,
+pub(super) struct Update {
+    payload: Payload,
     /// A recipient to skip: the member itself, unless the update suspects it.
-    unaware: Option<PeerId>,
+    skip: Option<PeerId>,
 }
 
-enum What {
+enum Payload {
     Load(News),
     Record(Box<Advert>),
 }
 
 impl State {
     /// Sends the updates to all linked neighbours and followers except `from`.
-    pub(super) fn tell(&mut self, words: &[Word], from: Option<PeerId>) {
-        let told = self.linked.iter().copied().filter(|to| self.watch.is_told(to) && from != Some(*to));
+    pub(super) fn send_updates(&mut self, updates: &[Update], from: Option<PeerId>) {
+        let told = self.linked.iter().copied().filter(|to| self.watch.is_subscribed(to) && from != Some(*to));
         for to in told.collect::<Vec<_>>() {
             let (mut loads, mut adverts) = (Vec::new(), Vec::new());
-            for word in words.iter().filter(|word| word.unaware != Some(to)) {
-                match &word.what {
-                    What::Load(news) => loads.push(*news),
-                    What::Record(advert) => adverts.push(Advert::clone(advert)),
+            for update in updates.iter().filter(|update| update.skip != Some(to)) {
+                match &update.payload {
+                    Payload::Load(news) => loads.push(*news),
+                    Payload::Record(advert) => adverts.push(Advert::clone(advert)),
                 }
             }
             self.send_delta(to, adverts);
@@ -45,19 +45,19 @@ impl State {
     }
 
     pub(super) fn push(&mut self, advert: Advert) {
-        self.tell(&[Word::record(advert)], None);
+        self.send_updates(&[Update::record(advert)], None);
     }
 
     pub(super) fn push_load(&mut self, origin: PeerId, now: Instant) {
-        let word = self.load(origin, now);
-        self.tell(word.as_slice(), None);
+        let update = self.load(origin, now);
+        self.send_updates(update.as_slice(), None);
     }
 
     /// A member's status update. The member itself receives it only if it is reported suspect or down.
-    pub(super) fn load(&self, origin: PeerId, now: Instant) -> Option<Word> {
+    pub(super) fn load(&self, origin: PeerId, now: Instant) -> Option<Update> {
         let record = if origin == self.me { &self.own } else { self.records.get(&origin)? };
-        let what = match &record.status {
-            Some(status) => What::Load(News {
+        let payload = match &record.status {
+            Some(status) => Payload::Load(News {
                 member: tag(&origin),
                 process: record.incarnation.mark() as u16,
                 version: status.version as u16,
@@ -65,15 +65,15 @@ impl State {
                 liveness: record.liveness,
                 age: news::steps(now.saturating_duration_since(status.at)),
             }),
-            None => What::Record(Box::new(Advert { facts: None, ..record.advert(origin, now) })),
+            None => Payload::Record(Box::new(Advert { facts: None, ..record.advert(origin, now) })),
         };
-        Some(Word { what, unaware: (record.liveness == Liveness::Up).then_some(origin) })
+        Some(Update { payload, skip: (record.liveness == Liveness::Up).then_some(origin) })
     }
 }
 
-impl Word {
+impl Update {
     /// An update that carries a member's advert.
-    pub fn record(advert: Advert) -> Word {
-        Word { unaware: Some(advert.origin), what: What::Record(advert.into()) }
+    pub fn record(advert: Advert) -> Update {
+        Update { skip: Some(advert.origin), payload: Payload::Record(advert.into()) }
     }
 }

@@ -12,10 +12,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Longer than a round trip.
-const PATIENCE: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether the port refuses a connection.
 pub(crate) async fn is_closed(port: SocketAddr) -> bool {
-    let outcome = timeout(PATIENCE, TcpStream::connect(port)).await;
+    let outcome = timeout(CONNECT_TIMEOUT, TcpStream::connect(port)).await;
     matches!(outcome, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
