@@ -1,11 +1,10 @@
-//! Rows and sums of rows as bytes.
+//! Wire encodings of the rows and partial sums in expert calls.
 //!
-//! Owns the formats of rows, [`RowFormat`], and of sums, [`SumFormat`]. The invariant: but for BF16, what comes out computes to the bits of
-//! what went in. Sliced experts quantize their input, group by group; so [`RowFormat::Quantized`] carries what they make of it,
-//! a quarter of the bytes. Sums are whole numbers far below 2^53, and travel with the bits that they need. So do the values of rows that
-//! were [rounded](super::rounding).
+//! Except for BF16, every format gives bit-identical results. Sliced experts quantize their input per group anyway, so
+//! [`RowFormat::Quantized`] sends the quantized input, at about a quarter of the size. Sums are integers far below 2^53
+//! and use a variable-length code, as do [rounded](super::rounding) rows.
 //!
-//! Bytes may be a stranger's: they are decoded or refused, and what is allocated was checked by the caller.
+//! Input is untrusted: it is either decoded or rejected. The caller checks the sizes that are allocated.
 
 mod blocks;
 
@@ -17,25 +16,25 @@ use coel_kernels::cpu::{
 use coel_weights::slices::GROUP;
 use serde::{Deserialize, Serialize};
 
-/// Largest of a quantized group's values.
+/// Largest magnitude of a quantized value.
 const QUANTIZED_MAX: f32 = 127.0;
-/// Up to here sums are whole and have no order.
+/// Below this, f64 adds integers exactly, so the order of addition does not matter.
 const SUM_MAX: f64 = (1u64 << 53) as f64;
-/// Bytes that a value of a sum takes, as a rule.
+/// Typical encoded size of one value of a sum.
 pub const SUM_BYTES: usize = 3;
 
-/// How the rows of a call travel.
+/// Encoding of the input rows of an expert call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RowFormat {
-    /// Four bytes a value.
+    /// Four bytes per value.
     F32,
-    /// For each group of 32 values its largest magnitude as f32, and each value as eight bits. Sliced experts compute the same
-    /// from it; exact ones would not.
+    /// Per group of 32 values: the largest magnitude as f32, then each value as i8. Lossless for sliced experts, but
+    /// not for exact ones.
     Quantized,
-    /// For each row a power of two, and its values as whole multiples of that, in the format of sums.
+    /// Per row: a power-of-two step, then the values as integer multiples of it, encoded like sums.
     Rounded,
-    /// Two bytes a value, rounded to nearest.
+    /// Two bytes per value, rounded to nearest.
     Bf16,
 }
 
@@ -57,18 +56,18 @@ impl TryFrom<u8> for RowFormat {
 }
 
 impl RowFormat {
-    /// The shortest format in which sliced experts get these rows `[n, width]` whole.
+    /// The smallest format for `rows [n, width]` that is lossless for sliced experts.
     pub fn for_sliced(rows: &[f32], width: usize) -> Self {
         let is_quantizable = width.is_multiple_of(GROUP) && largest(rows).is_finite();
         if is_quantizable { Self::Quantized } else { Self::F32 }
     }
 
-    /// The shortest format in which rounded rows travel whole.
+    /// The smallest lossless format for rounded rows.
     pub fn for_rounded(rows: &[f32]) -> Self {
         if largest(rows).is_finite() { Self::Rounded } else { Self::F32 }
     }
 
-    /// Bytes of what is encoded together, and how many values that are, where that is the same for all.
+    /// Bytes and values per encoding unit. `None` for a variable-length format.
     fn unit(self) -> Option<(usize, usize)> {
         match self {
             Self::F32 => Some((4, 1)),
@@ -78,7 +77,7 @@ impl RowFormat {
         }
     }
 
-    /// Bytes of a row of so many values. One that was rounded takes about a byte for each.
+    /// Encoded size of one row. For `Rounded` it is an estimate of one byte per value.
     pub fn bytes(self, width: usize) -> usize {
         let (bytes, values) = self.unit().unwrap_or((1, 1));
         width.div_ceil(values) * bytes
@@ -109,7 +108,7 @@ impl RowFormat {
         );
     }
 
-    /// The width of so many rows, if `bytes` may hold such rows.
+    /// The row width implied by `bytes`, or `None` if they cannot hold `rows` rows.
     pub fn width(self, bytes: &[u8], rows: usize) -> Option<usize> {
         let Some((unit, values)) = self.unit() else {
             return Some(u16::from_le_bytes(*bytes.first_chunk()?).into()).filter(|width| *width > 0);
@@ -119,7 +118,7 @@ impl RowFormat {
         is_whole.then_some(row / unit * values)
     }
 
-    /// So many rows of a [`width`](Self::width), or `None` if the bytes hold something else.
+    /// Decodes `[rows, width]`, with `width` from [`width`](Self::width). `None` if the bytes are malformed.
     pub fn decode(self, bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f32>> {
         let mut values = vec![0.0; rows * width];
         vectorized(
@@ -142,13 +141,13 @@ impl RowFormat {
     }
 }
 
-/// How the sums of a reply travel.
+/// Encoding of the partial sums in a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum SumFormat {
-    /// As they are, in as many bits as they need.
+    /// Lossless, with a variable-length code.
     Whole,
-    /// Two bytes a value, rounded to nearest. They stay whole numbers.
+    /// Two bytes per value, rounded to nearest. The values remain integers.
     Bf16,
 }
 
@@ -167,7 +166,7 @@ impl TryFrom<u8> for SumFormat {
 }
 
 impl SumFormat {
-    /// Appends sums `[n, width]`, which are whole numbers or NaN.
+    /// Appends sums `[n, width]`, which are integers or NaN.
     pub fn encode(self, sums: &[f64], width: usize, to: &mut BytesMut) {
         vectorized(
             #[inline(always)]
@@ -182,7 +181,7 @@ impl SumFormat {
         );
     }
 
-    /// The sums of so many rows, or `None` if the bytes hold something else.
+    /// Decodes `[rows, width]`. `None` if the bytes are malformed.
     pub fn decode(self, mut bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f64>> {
         let mut sums = vec![0.0; rows * width];
         vectorized(
@@ -204,7 +203,7 @@ impl SumFormat {
     }
 }
 
-/// Runs `work` with AVX2 where the machine has it. That reaches only what is inlined into it, and changes no bit.
+/// Runs `work` with AVX2 enabled if the CPU has it. Only inlined code is affected, and results are bit-identical.
 #[doc(hidden)]
 #[inline(always)]
 pub fn vectorized<T>(work: impl FnOnce() -> T) -> T {
@@ -230,7 +229,7 @@ fn put_each<T, const N: usize>(values: &[T], bytes: impl Fn(&T) -> [u8; N], to: 
     }
 }
 
-/// Fills `values` from `N` bytes each; `None` if there are more or fewer.
+/// Fills `values` from `N` bytes each. `None` if the length does not match.
 #[inline(always)]
 fn take_each<T, const N: usize>(bytes: &[u8], value: impl Fn(&[u8; N]) -> T, values: &mut [T]) -> Option<()> {
     for (to, bytes) in values.iter_mut().zip(bytes.as_chunks().0) {
@@ -249,7 +248,7 @@ fn from_bf16(bytes: &[u8; 2]) -> f32 {
     f32::from_bits(u32::from(u16::from_le_bytes(*bytes)) << 16)
 }
 
-/// Whether outputs can add up to this.
+/// Whether `sum` is valid: NaN, or an integer below [`SUM_MAX`] in magnitude.
 #[inline(always)]
 fn is_sum(sum: f64) -> bool {
     sum.is_nan() | ((sum.trunc() == sum) & (sum.abs() < SUM_MAX))
@@ -261,22 +260,22 @@ fn largest(values: &[f32]) -> f32 {
     f32::from_bits(values.iter().fold(0, |most, value| most.max(value.abs().to_bits() as i32)) as u32)
 }
 
-/// Of the largest power of two that divides all of these finite values.
+/// The exponent of the largest power of two that divides all values, which must be finite.
 #[doc(hidden)]
 #[inline(always)]
 pub fn common_exponent(row: &[f32]) -> i8 {
-    // Less one, so that zeros count as the largest.
+    // Subtracting one makes zeros wrap to the maximum, so they are ignored.
     let mut least = u32::MAX;
     for value in row {
         let bits = value.abs().to_bits();
         let without_lowest_bit = if bits << 9 == 0 { 0 } else { bits & (bits - 1) };
         least = least.min((value.abs() - f32::from_bits(without_lowest_bit)).to_bits().wrapping_sub(1));
     }
-    // No row was rounded to subnormal steps.
+    // Rows are never rounded to subnormal steps.
     ((least.wrapping_add(1) >> 23) as i32 - 127) as i8
 }
 
-/// A group as sliced experts quantize it, but with its largest magnitude instead of the scale.
+/// Quantizes a group as sliced experts do, but stores its largest magnitude instead of the scale.
 #[inline(always)]
 fn quantize(group: &[f32; GROUP]) -> [u8; 4 + GROUP] {
     let (mut values, mut bytes) = (Values::default(), [0; 4 + GROUP]);
@@ -288,7 +287,8 @@ fn quantize(group: &[f32; GROUP]) -> [u8; 4 + GROUP] {
     bytes
 }
 
-/// Values that the kernels quantize to those of the bytes. The largest magnitude is there as it was, so the scale is too.
+/// Dequantizes to values that the kernels quantize back to the same integers. The largest magnitude is restored
+/// exactly, so the scale is too.
 #[inline(always)]
 fn restore(bytes: &[u8; 4 + GROUP]) -> [f32; GROUP] {
     let (most, values) = bytes.split_first_chunk().expect("more than four bytes");

@@ -1,7 +1,7 @@
-//! How much memory a model, or a range of its layers, takes: what a node's ledger counts before anything is loaded.
+//! Estimates the memory of a model or a range of its layers before anything is loaded.
 //!
-//! Pure arithmetic over the layer specs; the invariant is that it never counts less than the engine allocates for
-//! the same thing. It does not know what else a process needs.
+//! The estimate comes from the layer specs alone and is never below what the engine allocates. It excludes the rest of
+//! the process.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -28,12 +28,12 @@ struct Rows {
     width: usize,
     window: Option<Window>,
     side: Option<SideShape>,
-    /// The most positions whose rows one token reads.
+    /// Maximum number of positions that one token reads.
     read_max: usize,
 }
 
 impl Rows {
-    /// The kinds that `layer` stores, and how many of each.
+    /// The kinds of rows that `layer` caches, with the count of each.
     fn of_layer(layer: &LayerSpec) -> impl Iterator<Item = (Self, u64)> {
         let chosen = layer.indexer().map_or(usize::MAX, |indexer| indexer.top_k.saturating_mul(indexer.keys.block));
         let (width, count) = match &layer.mixer {
@@ -62,14 +62,14 @@ impl Rows {
     }
 }
 
-/// Byte counts of one model at one element type.
+/// Memory requirements of one model at one element type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Footprint {
     /// All weights but the routed experts and n-gram tables. Both sizes are upper bounds for a quantized checkpoint.
     pub trunk_bytes: u64,
     /// One routed expert; 0 for a dense model.
     pub expert_bytes: u64,
-    /// How many of each kind all layers have together.
+    /// The count of each kind of row, summed over the layers.
     cached: BTreeMap<Rows, u64>,
     /// The state of one sequence in all recurrent layers.
     slot_bytes: u64,
@@ -91,8 +91,8 @@ impl Footprint {
         Self::of_range(spec, 0..spec.layers().len())
     }
 
-    /// What an engine that runs only these layers takes. With an empty range it has no trunk and no KV cache, only the buffers
-    /// for serving expert calls of any layer.
+    /// The footprint of an engine that runs only these layers. An empty range has no trunk and no KV cache, only the
+    /// buffers for serving expert calls of any layer.
     ///
     /// # Panics
     /// If the range reaches beyond the model's layers.
@@ -118,7 +118,7 @@ impl Footprint {
         let top_k = routed().map(|experts| experts.router.top_k).max().unwrap_or(0) as u64;
         let expert_width = routed().map(|experts| experts.width).max().unwrap_or(0) as u64;
         let widest = expert_width.max(most(&|layer| layer.experts()?.shared_width)).max(most(&dense_width));
-        // Outputs of a row's experts; then their sums, in f64, begun here and elsewhere, or else rows under way.
+        // The outputs of a row's experts, and the local and remote f64 sums or the rows in flight.
         let outputs = (4 + top_k + top_k.max(4)) * d;
         let feed_forward = outputs + 3 * widest + most(&|layer| Some(layer.experts()?.count));
         let recurrent = layers.iter().filter_map(LayerSpec::delta_net);
@@ -156,7 +156,7 @@ impl Footprint {
         self.slot_bytes
     }
 
-    /// All slots of recurrent state that go with a KV cache of `tokens`.
+    /// Total size of the recurrent state slots for a KV cache of `tokens`.
     pub fn state_bytes(&self, tokens: usize) -> u64 {
         let slots = StateSlots::for_tokens(tokens.div_ceil(PAGE_TOKENS).saturating_mul(PAGE_TOKENS));
         self.slot_bytes.saturating_mul(slots.total() as u64)
@@ -217,7 +217,7 @@ pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
     TokenExperts { layers, per_layer, hidden_size: config.hidden_size, intermediate_size, dtype }
 }
 
-/// The widest input of a matrix in a layer's mixer, besides the hidden row.
+/// The widest matmul input in a layer's mixer, other than the hidden row.
 fn mixer_width(layer: &LayerSpec) -> usize {
     match &layer.mixer {
         Mixer::Attention(attention) => attention.q_width(),
@@ -228,7 +228,7 @@ fn mixer_width(layer: &LayerSpec) -> usize {
     }
 }
 
-/// f32 values that a row has in a layer's mixer: its projections, their intermediate forms, and the heads' output.
+/// f32 scratch values per row in a layer's mixer: projections, intermediates and the heads' output.
 fn mixer_values(layer: &LayerSpec) -> usize {
     match &layer.mixer {
         Mixer::Attention(attention) => {
@@ -247,15 +247,15 @@ fn mixer_values(layer: &LayerSpec) -> usize {
     }
 }
 
-/// f32 values that a row has in a layer's pools and indexer.
+/// f32 scratch values per row in a layer's pools and indexer.
 #[doc(hidden)]
 pub fn pooling_values(layer: &LayerSpec) -> usize {
     let indexer = layer.indexer().map_or(0, |indexer| 2 * indexer.heads * (indexer.keys.width + 1) + indexer.top_k);
     indexer + layer.pools().map(|pool| pool.input_width() + 2 * pool.width).sum::<usize>()
 }
 
-/// The buffers of whole residual rows that a layer with several streams holds at once: the old and new streams, their norm and
-/// gates, and a copy on the host. N-grams add keys, gated values and their norms.
+/// Number of residual-width buffers that a multi-stream layer holds at once: the old and new streams, their norm and
+/// gates, and a host copy. N-grams add keys, gated values and their norms.
 #[doc(hidden)]
 pub fn stream_buffers(layer: &LayerSpec) -> usize {
     5 * usize::from(layer.streams.is_some()) + 3 * usize::from(layer.ngrams.is_some())

@@ -1,7 +1,6 @@
-//! What a model folder holds, in bytes per slice, and what of it fits a budget.
+//! Sizes a model folder's weights at each precision, and computes how many experts fit a budget.
 //!
-//! Owns [`Inventory`]. Pure arithmetic over the lengths of parts, the invariant being that it counts what an engine would
-//! account for. It reads no weights.
+//! It uses only the lengths of parts and reads no weights. The totals match an engine's accounting.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -23,7 +22,8 @@ use coel_weights::{
     },
 };
 
-/// Bytes of some weights in each form; slices are absent where the weights cannot be sliced.
+/// Size of some weights as base slice, refine slice and exact tensors. Slices are `None` if the weights cannot be
+/// sliced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FormBytes {
     pub base: Option<u64>,
@@ -32,7 +32,7 @@ pub struct FormBytes {
 }
 
 impl FormBytes {
-    /// What holding them at `precision` takes.
+    /// Size at `precision`, if it is available.
     pub fn at(&self, precision: Precision) -> Option<u64> {
         match precision {
             Precision::Q4 => self.base,
@@ -50,7 +50,7 @@ impl FormBytes {
     const NOTHING: Self = Self { base: Some(0), refine: Some(0), exact: 0 };
 }
 
-/// A model by its bytes.
+/// The sizes of a model's components.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Inventory {
     /// Whether the exact weights are in the folder.
@@ -62,21 +62,21 @@ pub struct Inventory {
     pub experts_total: usize,
     /// The largest routed expert.
     pub expert: FormBytes,
-    /// Keys and values of a token, as they are stored by default, and its saved output row if the range needs one.
+    /// KV cache per token at the default precision, including the saved output row if the range needs one.
     pub kv_bytes_per_token: u64,
     /// Scratch memory of an engine.
     pub buffer_bytes: u64,
 }
 
-/// What fits a budget with the trunk at one precision.
+/// The result of fitting a budget with the trunk at one precision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Fit {
     #[serde(serialize_with = "by_name")]
     pub trunk: Precision,
     /// Trunk, KV cache and buffers.
     pub fixed_bytes: u64,
-    /// Experts that fit beside them at Q4, Q8 and exact; none where that form does not exist or is not here, nor anything
-    /// if the trunk alone is too much.
+    /// Number of experts that also fit, at Q4, Q8 and exact. `None` if that precision is unavailable, or if
+    /// `fixed_bytes` exceeds the budget.
     pub experts: [Option<usize>; 3],
 }
 
@@ -130,8 +130,9 @@ impl Inventory {
         inventory
     }
 
-    /// What fits `budget_bytes` beside a KV cache of `kv_tokens`, for each precision the trunk may have. Layers with a
-    /// sliding window count as if they kept every token. For recurrent layers, take [`Footprint::state_bytes`] off the budget first.
+    /// Fits `budget_bytes` with a KV cache of `kv_tokens`, for each available trunk precision. Sliding-window layers
+    /// count as if they kept every token. For recurrent layers, subtract [`Footprint::state_bytes`] from the budget
+    /// first.
     pub fn fits(&self, budget_bytes: u64, kv_tokens: usize) -> Vec<Fit> {
         let here = |precision: &Precision| self.has_exact || *precision != Precision::Exact;
         let fit = |trunk| {
@@ -164,7 +165,7 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
     }
 }
 
-/// Weights that are quantized already have Q4 only if that has fewer bits, and never Q8.
+/// The sizes of a checkpoint's parts. Already quantized weights have Q4 only if it has fewer bits, and never Q8.
 fn of_parts(spec: &ModelSpec, parts: &[Part]) -> Vec<(PartKind, FormBytes)> {
     let exact_only = ExactOnly::of(spec, parts);
     let has_q4 = SourceType::of(spec).is_some_and(|source| source.exceeds(Precision::Q4));
@@ -180,7 +181,7 @@ fn of_parts(spec: &ModelSpec, parts: &[Part]) -> Vec<(PartKind, FormBytes)> {
     parts.iter().zip(widened_parts(parts.to_vec(), 0)).map(of_part).collect()
 }
 
-/// What each part takes exact, in the type the configuration names.
+/// Each part's exact size, at the config's dtype.
 fn exact_bytes(spec: &ModelSpec) -> BTreeMap<PartKind, u64> {
     let config = spec.config();
     let bytes = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>() * config.dtype.size() as u64;

@@ -1,26 +1,26 @@
-//! What an engine's weights, caches and buffers take.
+//! Memory accounting for an engine's weights, caches and buffers.
 //!
-//! Owns [`Ledger`], plain numbers. The invariant: a byte is counted once, in whichever memory it is.
+//! Each byte is counted once, whether it is in GPU or host memory.
 
-/// Bytes an engine accounts for.
+/// An engine's memory use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Ledger {
     pub trunk_bytes: u64,
-    /// Of the experts that are in memory for good, each of them once, on a GPU or in host memory.
+    /// Permanently resident experts, on a GPU or in host memory, each counted once.
     pub expert_bytes: u64,
-    /// All memory that experts on disk take by turns; 0 while none is on disk.
+    /// The cache for experts on disk; 0 if there are none.
     pub disk_cache_bytes_reserved: u64,
-    /// Of experts on disk, the copies that are on a GPU.
+    /// GPU copies of experts on disk.
     pub disk_cache_bytes_promoted: u64,
     /// The KV pools of the engine's layers, in use or not, and the output rows that an engine without the last layer saves.
     pub kv_bytes_reserved: u64,
     pub buffer_bytes: u64,
-    /// Of all these, what is in host memory while the device is a GPU; 0 where everything is in one memory.
+    /// The part of the above that is in host memory when the device is a GPU; 0 if there is only one memory.
     pub cpu_offload_bytes: u64,
 }
 
 impl Ledger {
-    /// In both memories, where there are two.
+    /// Total across GPU and host memory.
     pub fn total(&self) -> u64 {
         self.trunk_bytes
             + self.expert_bytes

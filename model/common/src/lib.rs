@@ -20,9 +20,8 @@ pub mod sums;
 pub mod trace;
 pub mod window;
 
-/// Most rows computed at once; a longer input is split, which bounds buffers and frames.
+/// Maximum rows per forward pass. Longer input is split, which bounds buffers and frames.
 pub const CHUNK_ROWS: usize = 256;
 
-/// Tokens of a page unless another size is asked for: a table stays short, and a session wastes at most one page less
-/// a token.
+/// Default tokens per KV page. It keeps page tables short, and a session wastes less than one page.
 pub const PAGE_TOKENS: usize = 32;

@@ -1,11 +1,12 @@
-//! What rows and sums may lose on their way between machines, so that they take fewer bytes.
+//! Lossy wire precisions that reduce the size of remote expert calls.
 //!
-//! Owns [`WirePrecision`] and [`WireMode`]. A home rounds the rows that it sends and names a coarser step for the outputs that come back; all else is as for
-//! exact calls. So the invariant holds for both: whoever computes a row's experts, and however they are shared out, the sum has the same bits.
-//! BF16, which rounds each host's sum, and `auto`, which follows the links, give that up.
+//! A home rounds the rows that it sends and requests a coarser step for the outputs. Everything else works as for exact
+//! calls, so the sum has the same bits however a row's remote experts are divided among hosts. Two modes give that up:
+//! BF16, which rounds each host's sum, and `auto`, which adapts to the links.
 //!
-//! What a rounding costs the answer hangs on what it is added to, not on the value that is rounded. So the step of outputs follows the
-//! residual, and that of a row is the finer the more its experts count (docs/design/expert-calls.md).
+//! The effect of a rounding error depends on the value that it is added to, not on the rounded value. The output step
+//! therefore follows the residual, and a row's step gets finer as its experts' gate weights grow
+//! (docs/design/expert-calls.md).
 
 use std::{fmt, str::FromStr};
 
@@ -18,15 +19,15 @@ use super::{
     sums::{FINER_BITS, SumStep},
 };
 
-/// How exactly rows and sums travel between machines.
+/// Precision of rows and sums on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WirePrecision {
-    /// As they are.
+    /// Lossless.
     #[default]
     Exact,
-    /// As BF16.
+    /// Rounded to BF16.
     Bf16,
-    /// As whole numbers of about so many bits.
+    /// Fixed-point, with about this many bits per value.
     Bits(u8),
 }
 
@@ -39,12 +40,12 @@ pub enum WirePrecision {
 pub enum WireMode {
     /// The same on every link.
     Fixed(WirePrecision),
-    /// For each call by the time that it would take on its link: this precision, or a finer one.
+    /// Chosen per call from its estimated transfer time: this precision or a finer one.
     Auto(WirePrecision),
 }
 
-/// Every precision, the finest first, with about twice the bundled model's KL divergence where all experts are remote, in nats.
-/// `coel-model`'s `WireCosts` has those of the model that is served.
+/// Every precision, finest first, with about twice the bundled model's KL divergence in nats when all experts are
+/// remote. `coel-model`'s `WireCosts` has the values for the served model.
 pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
     (WirePrecision::Exact, 0.0),
     (WirePrecision::Bf16, 5e-5),
@@ -57,18 +58,19 @@ pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
 /// The budget of plain `auto`, in nats.
 pub const AUTO_BUDGET: f64 = 1e-3;
 
-/// Outputs are rounded to so many bits fewer below the residual's magnitude than they are said to take, ...
+/// At `Bits(n)`, the output step is `n - SUM_BITS` bits below the residual's magnitude.
 const SUM_BITS: i32 = 1;
-/// ... and rows below their own. Sums take a bit more than rows then, which costs least for both together.
+/// At `Bits(n)`, a row's step is `n - ROW_BITS` bits below its own magnitude, before adjusting for gate weights. Sums
+/// then take one bit more than rows, which minimizes their combined cost.
 const ROW_BITS: i32 = 3;
 
 impl WirePrecision {
-    /// Moves the bundled model's predictions by less than 1e-4 nats.
+    /// KL divergence below 1e-4 nats on the bundled model.
     pub const HIGH: Self = Self::Bits(8);
-    /// Moves them by less than 1e-3.
+    /// KL divergence below 1e-3 nats on the bundled model.
     pub const BALANCED: Self = Self::Bits(6);
 
-    /// The coarsest precision within a budget of KL divergence; `None` where that is negative or NaN.
+    /// The coarsest precision within a KL divergence budget. `None` if the budget is negative or NaN.
     fn within(budget: f64) -> Option<Self> {
         DIVERGENCES.into_iter().rfind(|(_, nats)| *nats <= budget).map(|(precision, _)| precision)
     }
@@ -78,18 +80,19 @@ impl WirePrecision {
         DIVERGENCES.into_iter().map(|(precision, _)| precision).take_while(move |finer| *finer != self).chain([self])
     }
 
-    /// About how many bytes a value of a row and that of its sum take together, by whether the host has sliced the experts.
+    /// Approximate bytes per value for a row and its sum together. `is_sliced` is whether the host's experts are
+    /// sliced.
     pub fn bytes(self, is_sliced: bool) -> f64 {
         let row = |format| if is_sliced { RowFormat::Quantized } else { format }.bytes(GROUP) as f64 / GROUP as f64;
         match self {
             Self::Exact => row(RowFormat::F32) + SUM_BYTES as f64,
             Self::Bf16 => row(RowFormat::Bf16) + 2.0,
-            // Measured: each takes a bit less than its name says.
+            // Measured: rows and sums each take one bit less than `bits`.
             Self::Bits(bits) => 2.0 * (f64::from(bits) - 1.0) / 8.0,
         }
     }
 
-    /// Rounds a row, and coarsens the step of its outputs. `routes` are all of its remote ones, whichever hosts have them.
+    /// Rounds a row and coarsens its output step. `routes` are all of the row's remote routes, across all hosts.
     pub fn round(self, row: &mut [f32], routes: &[Route], step: &mut SumStep) {
         let Self::Bits(bits) = self else { return };
         *step = step.coarser(FINER_BITS - i32::from(bits) + SUM_BITS);
@@ -105,7 +108,8 @@ impl WirePrecision {
         );
     }
 
-    /// How rows `[n, width]` that were [rounded](Self::round) travel, and their sums, by whether the host has sliced the experts.
+    /// The encodings for [rounded](Self::round) rows `[n, width]` and their sums. `is_sliced` is whether the host's
+    /// experts are sliced.
     pub fn formats(self, rows: &[f32], width: usize, is_sliced: bool) -> (RowFormat, SumFormat) {
         let rows = match self {
             Self::Bits(_) => RowFormat::for_rounded(rows),
@@ -134,7 +138,7 @@ impl Default for WireMode {
     }
 }
 
-/// About how many bits a row's experts count: the exponent of the root of their summed squared weights.
+/// The binary exponent of the L2 norm of a row's gate weights.
 fn weight(routes: &[Route]) -> i32 {
     let squares: f32 = routes.iter().map(|route| route.weight * route.weight).sum();
     ((squares.to_bits() >> 23) as i32 - 127) >> 1
@@ -173,7 +177,7 @@ impl TryFrom<String> for WireMode {
     }
 }
 
-/// Text that names no [`WireMode`].
+/// A string that does not parse as a [`WireMode`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is not known; write exact, high, balanced, bf16, int4 to int8, auto, or auto with a limit: auto:1e-4 (nats), auto:int8"
@@ -243,7 +247,7 @@ mod tests {
             format.encode(&sent, 512, &mut bytes);
             prop_assert_eq!(format.width(&bytes, 1), Some(512));
             prop_assert_eq!(format.decode(&bytes, 1, 512), Some(sent.clone()));
-            // An expert that counts little needs few bits.
+            // Small gate weights need fewer bits.
             prop_assert!(bytes.len() * 8 <= 512 * (usize::from(bits) + 3), "{} bytes", bytes.len());
             let most = 2f32.powi(exponent + 4 - i32::from(bits));
             let error = rows.iter().zip(&sent).map(|(value, rounded)| (value - rounded).abs()).fold(0.0, f32::max);

@@ -1,4 +1,4 @@
-//! How much an engine's sessions have used each expert.
+//! Per-expert routing statistics of an engine's sessions.
 
 use coel_weights::config::ModelConfig;
 
@@ -10,7 +10,7 @@ use crate::router::Route;
 pub struct RoutedRows {
     /// Rows routed to each expert.
     pub rows: Vec<Vec<u32>>,
-    /// The sum of their squared gate weights, which is what an expert's squared output error is multiplied by.
+    /// Sum of squared gate weights, the factor by which an expert's squared output error counts.
     pub gate_energy: Vec<Vec<f32>>,
 }
 

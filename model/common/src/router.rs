@@ -1,7 +1,7 @@
-//! From router logits to routes.
+//! Top-k expert selection from router logits.
 //!
-//! Pure. A [`Selector`] scores the experts, chooses the best `top_k` and weights them. The invariant: ties
-//! go to the lower index and a row's routes come in ascending expert index, so that equal choices are equal values.
+//! A [`Selector`] scores the experts, chooses the best `top_k` and weights them. Ties go to the lower index and routes
+//! are sorted by expert index, so equal choices compare equal.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,48 +23,49 @@ pub struct Route {
     pub weight: f32,
 }
 
-/// Has the router prefer experts that are near, which changes answers.
+/// Biases routing towards nearby experts. This changes the model's output.
 ///
-/// The logits of near experts count for more when a row's experts are chosen, by so many standard deviations of the row's logits. The
-/// likeliest expert is chosen in any case, and outputs are weighted as the router said.
+/// For selection, the logits of nearby experts are raised by a multiple of the standard deviation of the row's logits.
+/// The top expert is always kept, and gate weights come from the unbiased scores.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GateBias {
-    /// In standard deviations, by layer; the last one holds for all others too.
+    /// Bias per layer, in standard deviations. The last entry also applies to all later layers.
     pub strengths: Vec<f32>,
     /// `[layers][experts]`
     pub near: Vec<Vec<bool>>,
 }
 
 impl GateBias {
-    /// The strength in a layer, and its near experts; `None` where nothing is preferred.
+    /// A layer's bias and nearby experts. `None` if it has no bias.
     pub fn of(&self, layer: usize) -> Option<(f32, &[bool])> {
         let strength = *self.strengths.get(layer).or(self.strengths.last())?;
         self.near.get(layer).filter(|_| strength > 0.0).map(|near| (strength, near.as_slice()))
     }
 }
 
-/// Routes of one row from the logits `[num_experts]` of a softmax router, overwriting them. Exactly `top_k` routes, ascending.
+/// Routes one row from a softmax router's logits `[num_experts]`, which are overwritten. Returns `top_k` routes, sorted
+/// by expert.
 pub fn route(logits: &mut [f32], top_k: usize, norm_topk_prob: bool) -> Vec<Route> {
     Selector::softmax(top_k, norm_topk_prob).route(logits)
 }
 
-/// The same, but the `near` experts are preferred by `strength` standard deviations.
+/// Like [`route`], with a bias of `strength` standard deviations for the `near` experts.
 pub fn route_near(logits: &mut [f32], top_k: usize, norm_topk_prob: bool, strength: f32, near: &[bool]) -> Vec<Route> {
     Selector::softmax(top_k, norm_topk_prob).route_near(logits, strength, near)
 }
 
-/// What a layer's [router](coel_weights::config::Router) does after its matrix and that matrix's bias.
+/// The steps of a layer's [router](coel_weights::config::Router) after its linear projection and bias.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Selector {
     top_k: usize,
     normalize: bool,
     scoring: Scoring,
     selection_bias: Option<Vec<f32>>,
-    /// How many groups there are, and how many are kept.
+    /// Number of groups, and number of groups kept.
     groups: Option<(usize, usize)>,
     scale: f32,
     expert_scales: Option<Vec<f32>>,
-    /// `[vocab, top_k]`, if the token decides which experts are chosen.
+    /// `[vocab, top_k]`, for a layer that selects experts by token id.
     token_experts: Option<Arc<[u16]>>,
     repeats_experts: bool,
 }
@@ -113,7 +114,7 @@ impl Selector {
         }))
     }
 
-    /// The experts of `tokens`, `[tokens, top_k]`, if the layer chooses by token. Its routes then come from
+    /// The experts of `tokens`, `[tokens, top_k]`, if the layer selects by token id. Its routes then come from
     /// [`route_to`](Self::route_to).
     ///
     /// # Panics
@@ -124,7 +125,8 @@ impl Selector {
         Some(tokens.into_iter().flat_map(|token| &table[token as usize * top_k..][..top_k]).copied().collect())
     }
 
-    /// Whether the layer chooses by token, and some token has an expert twice. Devices cannot route such a layer.
+    /// Whether the layer selects by token id and some token lists an expert twice. Such a layer cannot be routed on a
+    /// device.
     #[doc(hidden)]
     pub fn repeats_experts(&self) -> bool {
         self.repeats_experts
@@ -154,8 +156,8 @@ impl Selector {
         self.weighted(best(&ranks, 0..ranks.len(), self.top_k), logits)
     }
 
-    /// The same, but the `near` experts are preferred by `strength` standard deviations of the row's
-    /// [preferences](Self::preferences). The router's first choice stays.
+    /// Like [`route`](Self::route), with a bias for the `near` experts of `strength` standard deviations of the row's
+    /// [preferences](Self::preferences). The top expert is always kept.
     pub fn route_near(&self, logits: &mut [f32], strength: f32, near: &[bool]) -> Vec<Route> {
         let (mut ranks, count) = (logits.to_vec(), logits.len() as f32);
         self.preferences(&mut ranks);
@@ -168,8 +170,8 @@ impl Selector {
         self.weighted(best(&ranks, 0..ranks.len(), self.top_k), logits)
     }
 
-    /// The routes of a row if only the `allowed` experts can be chosen. `scores` are what [`route`](Self::route) left. Experts of the
-    /// groups that the router keeps come first.
+    /// Routes a row among the `allowed` experts only, preferring those in the kept groups. `scores` are the logits as
+    /// overwritten by [`route`](Self::route).
     pub fn route_among(&self, scores: &[f32], allowed: impl Fn(usize) -> bool) -> Vec<Route> {
         let ranks = self.biased(scores);
         let (kept, allowed) = (self.kept(&ranks), (0..ranks.len()).filter(|expert| allowed(*expert)));
@@ -177,12 +179,13 @@ impl Selector {
             allowed.partition(|expert| kept.as_ref().is_none_or(|of| of[*expert]));
         let mut chosen = best(&ranks, inside, self.top_k);
         chosen.extend(best(&ranks, outside, self.top_k - chosen.len()));
-        // The order in which weights are summed.
+        // Fixes the order in which weights are summed.
         chosen.sort_unstable();
         self.weighted(chosen, scores)
     }
 
-    /// Replaces a row's logits by values whose top k are the router's choice, for predictors. A softmax router's logits are that already.
+    /// Replaces a row's logits by values whose top k are the router's choice, for predictors. A plain softmax router's
+    /// logits already have that property.
     pub fn preferences(&self, logits: &mut [f32]) {
         if self.scoring != Scoring::Softmax || self.selection_bias.is_some() || self.groups.is_some() {
             self.score(logits);
@@ -215,8 +218,8 @@ impl Selector {
         Some((0..ranks.len()).map(|expert| kept.contains(&(expert / size))).collect())
     }
 
-    /// Lowers the ranks in the groups that are not kept to below the top k of the others. They stay finite and near the rest, so that a
-    /// predictor can learn them.
+    /// Lowers the ranks in dropped groups below the top k of the kept ones. They stay finite and close to the rest, so
+    /// that a predictor can learn them.
     fn demote_other_groups(&self, ranks: &mut [f32]) {
         let Some(kept) = self.kept(ranks) else { return };
         let order = best(ranks, (0..ranks.len()).filter(|expert| kept[*expert]), self.top_k + 1);
@@ -238,9 +241,9 @@ impl Selector {
     }
 }
 
-/// The `count` of `candidates` with the highest `ranks`, the best first.
+/// The `count` candidates with the highest `ranks`, best first.
 fn best(ranks: &[f32], candidates: impl IntoIterator<Item = usize>, count: usize) -> Vec<usize> {
-    // total_cmp: a NaN (a broken weight) still gives some routes, and the NaN shows in the logits.
+    // With `total_cmp`, a NaN from a corrupt weight still yields routes, and then shows up in the logits.
     let by_rank = |a: &usize, b: &usize| ranks[*b].total_cmp(&ranks[*a]).then(a.cmp(b));
     let mut order = Vec::from_iter(candidates);
     if count < order.len() {

@@ -3,15 +3,16 @@
 //! A slot holds one sequence's state at one position. The pool's size follows from the tokens of the KV cache, so one setting
 //! bounds both, and all stages of a model agree on it.
 
-/// A small KV cache serves one more session for this many tokens, up to [`SMALL_SESSIONS_MAX`].
+/// Each this many KV tokens add a session, up to [`SMALL_SESSIONS_MAX`].
 const SMALL_TOKENS: usize = 128;
 const SMALL_SESSIONS_MAX: usize = 4;
-/// Any KV cache serves one more for this many. In Qwen3.5, they take about as much memory as that session's slots.
+/// Each this many KV tokens add a further session. In Qwen3.5, they take about as much memory as that session's slots.
 const LARGE_TOKENS: usize = 8192;
-/// A node runs no more requests at once.
+/// A node's maximum number of concurrent requests.
 const SESSIONS_MAX: usize = 32;
 
-/// The most rows whose inputs a recurrent layer keeps, to replay them after a draft is rejected: one verified token and its drafts.
+/// Maximum rows whose inputs a recurrent layer keeps for replay after a rejected draft: one verified token and its
+/// drafts.
 pub const JOURNAL_ROWS: usize = 33;
 
 /// The state slots of an engine.
@@ -21,13 +22,13 @@ pub struct StateSlots {
 }
 
 impl StateSlots {
-    /// The slots that go with a KV cache of `kv_tokens`, a whole number of pages.
+    /// The slots for a KV cache of `kv_tokens`, a multiple of the page size.
     pub fn for_tokens(kv_tokens: usize) -> Self {
         let small = kv_tokens.div_ceil(SMALL_TOKENS).min(SMALL_SESSIONS_MAX);
         Self { sessions: (small + kv_tokens / LARGE_TOKENS).min(SESSIONS_MAX) }
     }
 
-    /// The smallest KV cache with which `sessions` run at once, or as many as any does.
+    /// A KV cache size, in tokens, that allows `sessions` concurrent sessions, up to the maximum.
     pub fn tokens_for(sessions: usize) -> usize {
         match sessions.min(SESSIONS_MAX).saturating_sub(SMALL_SESSIONS_MAX) {
             0 => sessions * SMALL_TOKENS,
@@ -35,12 +36,12 @@ impl StateSlots {
         }
     }
 
-    /// How many sessions can run at once. Each reads one slot and writes another.
+    /// Maximum number of concurrent sessions. Each reads one slot and writes another.
     pub fn sessions(self) -> usize {
         self.sessions
     }
 
-    /// The slots that running sessions leave to snapshots of the prefix cache. It also uses those of absent sessions.
+    /// Slots reserved for prefix cache snapshots. The cache also uses unoccupied session slots.
     pub fn snapshots(self) -> usize {
         self.sessions
     }

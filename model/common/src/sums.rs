@@ -1,29 +1,32 @@
-//! Sums of weighted expert outputs, whose bits no order changes.
+//! Order-independent fixed-point sums of weighted expert outputs.
 //!
-//! Owns [`ExpertSums`]. A weighted output is rounded to multiples of its row's [`SumStep`], and multiples are added as whole numbers.
-//! So each host of a row's experts returns one partial sum, and the total has the same bits for every placement. The step is
-//! finer than the f32 values that the total is added to (docs/design/kernels.md).
+//! Each weighted output is rounded to a multiple of its row's [`SumStep`], and the multiples are added as integers.
+//! Each host can thus return one partial sum, and the total has the same bits for every placement. The step is finer
+//! than the f32 values that the total is added to (docs/design/kernels.md).
 //!
-//! The invariant: whole numbers stay below 2^53, up to which f64 holds and adds them exactly.
+//! The integers stay below 2^53, where f64 addition is exact.
 
 use coel_kernels::cpu::{isa::Isa, primitives::add_whole};
 
 use super::codec::vectorized;
 
-/// How much finer the step is than the row's values, in bits.
+/// Number of bits by which the step is below the magnitude of the row's values.
 pub const FINER_BITS: i32 = 22;
-/// How many bits a normed sum may be smaller than the mean square of the experts' input, and keep its precision.
+/// Number of bits by which a normalized sum may fall below the mean square of the experts' input without losing
+/// precision.
 pub const NORMED_MARGIN_BITS: i32 = 6;
-/// The exponent's bias in an f32.
+/// The f32 exponent bias.
 const BIAS: i32 = 127;
 
-/// What the outputs for a row are rounded to: a power of two.
+/// The fixed-point unit of a row's outputs: a power of two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SumStep(i8);
 
 impl SumStep {
-    /// The step for outputs that are added to `residual`. It follows the mean exponent of the values, which few large ones
-    /// barely change and zeros do not, and which every device finds alike: exponents are whole numbers.
+    /// The step for outputs that are added to `residual`.
+    ///
+    /// It follows the mean exponent of the nonzero values, which is robust to outliers. Exponents are integers, so
+    /// every device computes the same step.
     pub fn below(residual: &[f32]) -> Self {
         let (mut sum, mut count) = (0u32, 0u32);
         for value in residual {
@@ -31,32 +34,34 @@ impl SumStep {
             sum += exponent;
             count += u32::from(exponent > 0);
         }
-        // Where there is no value, it might as well be one.
+        // An all-zero row is treated as having magnitude one.
         let mean = sum.checked_div(count).map_or(BIAS, |mean| mean as i32);
-        // Within f32's range, and its inverse too.
+        // Keeps the step and its inverse within f32's range.
         Self((mean - BIAS - FINER_BITS).clamp(-120, 120) as i8)
     }
 
-    /// The step for a sum that is normed with `eps` before it is added to the residual, whose size then says nothing about it.
+    /// The step for a sum that is normalized with `eps` before it is added to the residual, so that the residual's
+    /// magnitude is irrelevant.
     ///
-    /// An expert multiplies two projections of its `input`, so its output grows with the input's mean square. The step follows that,
-    /// with a margin for small weights. A sum below `sqrt(eps)` is not scaled up further and needs no finer step.
+    /// An expert multiplies two projections of its `input`, so its output grows with the input's mean square. The step
+    /// follows that, with a margin for small weights. A sum below `sqrt(eps)` is not scaled up further and needs no
+    /// finer step.
     pub fn below_normed(input: &[f32], eps: f32) -> Self {
         let mean_square = input.iter().map(|value| value * value).sum::<f32>() / input.len() as f32;
         Self::below(&[(mean_square / (1 << NORMED_MARGIN_BITS) as f32).max(eps.sqrt())])
     }
 
-    /// So many bits coarser.
+    /// Multiplies the step by `2^bits`.
     pub(crate) fn coarser(self, bits: i32) -> Self {
         Self((i32::from(self.0) + bits).clamp(-120, 120) as i8)
     }
 
-    /// As it travels: the exponent of two.
+    /// The binary exponent, as sent on the wire.
     pub fn exponent(self) -> i8 {
         self.0
     }
 
-    /// `None` where no row has such a step.
+    /// `None` if the exponent is out of range.
     pub fn from_exponent(exponent: i8) -> Option<Self> {
         (-120..=120).contains(&exponent).then_some(Self(exponent))
     }
@@ -66,35 +71,32 @@ impl SumStep {
     }
 }
 
-/// For each row the sum of some of its experts' weighted outputs.
+/// Per-row partial sums of weighted expert outputs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpertSums {
     width: usize,
     steps: Vec<SumStep>,
     /// Multiples of the row's step, `[n, width]`.
     multiples: Vec<f64>,
-    /// Outputs that were added.
     added: usize,
 }
 
 impl ExpertSums {
-    /// Nothing added yet, for a row of each step.
+    /// Zeroed sums, with one row per step.
     pub fn new(steps: Vec<SumStep>, width: usize) -> Self {
         Self { width, multiples: vec![0.0; steps.len() * width], steps, added: 0 }
     }
 
-    /// Sums that were begun elsewhere: `multiples` of the steps, `[n, width]`, of so many outputs. `None` where their number is
-    /// not that of the rows' values.
+    /// Wraps partial sums of `added` outputs, given as `multiples [n, width]` of the steps. `None` if the length does
+    /// not match.
     pub fn from_multiples(steps: Vec<SumStep>, width: usize, multiples: Vec<f64>, added: usize) -> Option<Self> {
         (steps.len().checked_mul(width) == Some(multiples.len())).then_some(Self { width, steps, multiples, added })
     }
 
-    /// Number of rows.
     pub fn rows(&self) -> usize {
         self.steps.len()
     }
 
-    /// Values of a row.
     pub fn width(&self) -> usize {
         self.width
     }
@@ -104,7 +106,7 @@ impl ExpertSums {
         self.added
     }
 
-    /// `[n, width]`, whole numbers.
+    /// `[n, width]`, all integers.
     pub fn multiples(&self) -> &[f64] {
         &self.multiples
     }
@@ -116,7 +118,7 @@ impl ExpertSums {
         self.added += 1;
     }
 
-    /// Adds sums whose rows are these `rows` here. Their steps are the same, or coarser ones.
+    /// Adds `other`, whose rows map to `rows` of this sum. Its steps must be equal or coarser.
     pub fn join(&mut self, rows: impl IntoIterator<Item = usize>, other: &Self) {
         for (row, (step, others)) in
             rows.into_iter().zip(other.steps.iter().zip(other.multiples.chunks_exact(self.width)))
@@ -140,7 +142,7 @@ impl ExpertSums {
     }
 }
 
-/// Not generic, so that it is optimized with this crate whoever joins sums.
+/// Not generic, so that it is compiled with this crate's optimization level, whichever crate calls it.
 #[inline(never)]
 fn add_scaled(sums: &mut [f64], others: &[f64], ratio: f64) {
     vectorized(
@@ -186,7 +188,7 @@ mod tests {
         assert_eq!(sums.multiples()[2], f64::from(WHOLE_MAX) + 2f64.powi(22));
     }
 
-    /// The largest error of a sum of eight outputs of about `size`, relative to what a norm divides it by.
+    /// The largest error in a sum of eight outputs of about `size`, relative to the sum's RMS.
     fn normed_error(step: SumStep, weight: f32, size: f32) -> f64 {
         let output = |expert: usize| (0..64).map(move |at| size * ((expert * 64 + at) as f32).powi(2).sin());
         let (mut sums, mut exact) = (ExpertSums::new(vec![step], 64), [0.0; 64]);
@@ -207,7 +209,7 @@ mod tests {
                 assert!(error < 5e-6, "input {input}, gain {gain}: {error:e}");
             }
         }
-        // A step that follows the residual fails both ways.
+        // A step based on the residual is either too coarse or causes clamping.
         assert!(normed_error(SumStep::below(&[500.0]), 0.125, 1e-2) > 1e-3);
         assert!(normed_error(SumStep::below(&[1e-3]), 0.125, 1e6) > 1e-3);
         for odd in [0.0, f32::NAN, f32::INFINITY, f32::MAX] {
@@ -220,7 +222,7 @@ mod tests {
     fn weights_above_one_keep_sums_exact() {
         let step = SumStep::below(&[1.0]);
         assert!(normed_error(step, 2.5, 1e6) < 2e-7);
-        // A term is clamped after it is weighted, so no weight takes a sum beyond what f64 adds exactly.
+        // Terms are clamped after weighting, so no weight pushes a sum beyond f64's exact range.
         let mut sums = ExpertSums::new(vec![step], 1);
         (0..127).for_each(|_| sums.add(0, 2.5, &[1e30]));
         sums.add(0, 2.5, &[step.value() * 0.4]);
@@ -246,7 +248,7 @@ mod tests {
                 joined.join(0..3, &sums);
             }
             prop_assert_eq!(&joined, &all);
-            // As exact as sums of f32 are, beside values of the row's size.
+            // As accurate as an f32 sum that is added to values of the row's magnitude.
             let exact = |row: usize| outputs.iter().filter(|o| o.0 == row).map(|o| f64::from(o.1 * o.2)).sum::<f64>();
             for (row, value) in [0.02, 1.0, 300.0].into_iter().enumerate() {
                 let (total, exact) = (f64::from(all.total()[row * 2]), exact(row));

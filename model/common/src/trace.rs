@@ -1,8 +1,8 @@
-//! Which experts a text needs, token by token: what placements are planned from and judged by without a mesh.
+//! Per-token routing traces, used to plan and evaluate placements offline.
 //!
-//! Owns [`RouteTrace`] and its file, safetensors that any tool can read: `experts`, U16, and `weights`, F32, both
-//! `[tokens, sparse layers, num_experts_per_tok]`, the experts of a token ascending; the metadata names the layers. The
-//! invariant: every token has its routes in every layer that has experts. It does not know what is planned from it.
+//! A trace file is plain safetensors with two tensors, `experts` (U16) and `weights` (F32), both `[tokens, sparse
+//! layers, num_experts_per_tok]`. A token's experts are in ascending order, and the metadata lists the layers. Every
+//! token has routes in every layer that has experts.
 
 use std::{
     collections::HashMap,
@@ -15,10 +15,10 @@ use std::{
 use coel_weights::input::{fault, target};
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 
-/// Experts that a layer has at most: their indices have 16 bits.
+/// Maximum experts per layer, since indices have 16 bits.
 const EXPERTS_MAX: usize = 1 << 16;
 
-/// Routes of the tokens of a text.
+/// The routes of every token of a text.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RouteTrace {
     /// The layers that have experts, ascending.
@@ -27,7 +27,7 @@ pub struct RouteTrace {
     pub num_experts_per_tok: usize,
     /// `[tokens, layers, num_experts_per_tok]`.
     pub experts: Vec<u16>,
-    /// What each expert's output is multiplied by; as `experts`.
+    /// Gate weights, with the same shape as `experts`.
     pub weights: Vec<f32>,
 }
 
@@ -58,15 +58,14 @@ impl<P: Deref<Target: RouteRecorder>> RouteRecorder for P {
 }
 
 impl RouteTrace {
-    /// Takes `tokens` through an engine that holds every expert.
+    /// Runs `tokens` through an engine that holds every expert.
     ///
     /// # Errors
-    /// The engine's.
+    /// Any error of the engine.
     pub async fn record<E: RouteRecorder>(engine: &E, tokens: &[u32]) -> Result<Self, E::Error> {
         engine.record_routes(tokens).await
     }
 
-    /// How many tokens were traced.
     pub fn tokens(&self) -> usize {
         self.experts.len() / (self.layers.len() * self.num_experts_per_tok).max(1)
     }
@@ -84,7 +83,7 @@ impl RouteTrace {
     /// Writes the trace to a file.
     ///
     /// # Errors
-    /// The file system's.
+    /// If the file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), TraceError> {
         let shape = vec![self.tokens(), self.layers.len(), self.num_experts_per_tok];
         let experts: Vec<u8> = self.experts.iter().flat_map(|expert| expert.to_le_bytes()).collect();
@@ -107,7 +106,7 @@ impl RouteTrace {
     /// Reads a trace that was [written](Self::write).
     ///
     /// # Errors
-    /// [`TraceError`], which names the file; one whose parts do not fit one another.
+    /// [`TraceError`], naming the file, if it is unreadable, malformed or inconsistent.
     pub fn read(path: &Path) -> Result<Self, TraceError> {
         let explained = |error: io::Error| io::Error::new(error.kind(), fault::cause(path, &error));
         let read = || Self::decode(&fs::read(path).map_err(explained)?).map_err(TraceError::Format);

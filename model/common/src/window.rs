@@ -1,6 +1,7 @@
 //! Page arithmetic for layers that attend to a sliding window.
 //!
-//! Such layers keep their keys and values in a pool of their own, and a session gives back the pages that its window has left.
+//! Such layers keep their keys and values in a separate pool, and a session frees the pages that fall out of its
+//! window.
 
 use coel_kernels::internal::SideShape;
 use coel_weights::config::LayerSpec;
@@ -10,14 +11,15 @@ use crate::CHUNK_ROWS;
 /// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages serve
 /// concurrent sessions and the prefix cache.
 const EXTRA_SHARE: usize = 4;
-/// A [costly](Window::is_costly) window gets at most so many extra tokens, and one page for this many of the full pool.
+/// A [costly](Window::is_costly) window's extra space is at most this many tokens, plus one page per `COSTLY_SHARE`
+/// pages of the full pool.
 const COSTLY_TOKENS: usize = 1024;
 pub(crate) const COSTLY_SHARE: usize = 32;
 
 /// A sliding window, measured in pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Window {
-    /// How many pages before its own a row can see.
+    /// Number of pages before its own that a row can attend to.
     behind: usize,
     page_tokens: usize,
     is_costly: bool,
@@ -57,8 +59,8 @@ impl Window {
         self.behind.saturating_add(1 + (CHUNK_ROWS - 1).div_ceil(self.page_tokens))
     }
 
-    /// The size of this window's pool, where layers with full attention have `pages`. It is never larger than theirs, and any
-    /// session that fits theirs fits this one.
+    /// The size of this window's pool when full-attention layers have `pages`. It is never larger than their pool, and
+    /// any session that fits there fits here.
     pub fn pool_pages(self, pages: usize) -> usize {
         let session = self.session_pages().min(pages);
         let rest = pages - session;

@@ -1,28 +1,29 @@
-//! Blocks of whole numbers, in as many bits as they need.
+//! A lossless variable-length code for blocks of integers.
 //!
-//! Owns the format of a block: a tag, then the numbers bit-packed, as Rice codes, or as f64. Rice codes are split: first the low bits of
-//! all numbers, bit-packed, then all quotients in unary. So no number's code waits for the one before it, and vector instructions do most of
-//! the work. The invariant: a block decodes to what was encoded. It does not know what the numbers count.
+//! A block is a tag followed by the numbers, as bit-packed values, Rice codes or f64. Rice codes are split: first the
+//! bit-packed low bits of all numbers, then all quotients in unary. This removes the serial dependency between codes,
+//! so most of the work is vectorized.
 
 use bitpacking::{BitPacker, BitPacker4x};
 use bytes::{BufMut, BytesMut};
 
 use super::is_sum;
 
-/// Numbers of a block. A shorter one is padded with zeros.
+/// Numbers per block. A shorter block is padded with zeros.
 const BLOCK: usize = BitPacker4x::BLOCK_LEN;
-/// Tags up to 32 are the width of bit-packed numbers. This one says that some value is no i32: eight bytes for each follow.
+/// Tag of a block with a value outside i32, stored as f64. Tags 0 to 32 give the width of bit-packed numbers.
 const WIDE: u8 = 64;
-/// This tag, plus the number of low bits, announces Rice codes.
+/// Tag of a Rice-coded block, to which the number of low bits is added.
 const RICE: u8 = 128;
-/// Numbers of up to so many bits get Rice codes, which save half a bit of each.
+/// Numbers of up to this many bits are Rice-coded, which saves about half a bit each.
 const RICE_BITS_MAX: u8 = 16;
-/// More than the length of a block's quotients in unary: see [`rice_parameter`].
+/// Upper bound on the length of a block's unary quotients: see [`rice_parameter`].
 const UNARY_BITS_MAX: usize = 3 * BLOCK;
-/// Adding 1.5 * 2^52 moves a whole number into the low bits of an f64. Unlike a saturating cast, that is one vector instruction.
+/// Adding 1.5 * 2^52 moves an integer into the low bits of an f64. Unlike a saturating cast, that is one vector
+/// instruction.
 const TO_LOW_BITS: f64 = 6_755_399_441_055_744.0;
 
-/// For each byte the positions of its ones, a byte for each, the lowest first.
+/// For each byte value, the positions of its set bits: one per byte, lowest first.
 static ONES: [u64; 256] = {
     let (mut table, mut byte) = ([0; 256], 1usize);
     while byte < 256 {
@@ -32,7 +33,7 @@ static ONES: [u64; 256] = {
     table
 };
 
-/// Appends `values`, of which `whole` makes whole numbers or NaN.
+/// Appends `values`, which `whole` converts to integers or NaN.
 #[inline(always)]
 pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut BytesMut) {
     let (packer, mut block, mut packed) = (BitPacker4x::new(), [0u32; BLOCK], [0; 4 * BLOCK]);
@@ -51,7 +52,7 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
         block[values.len()..].fill(0);
         let mut any = 0;
         for number in &mut block {
-            // Zigzag: small numbers of both signs have few bits.
+            // Zigzag encoding keeps small numbers of either sign short.
             *number = *number << 1 ^ (*number as i32 >> 31) as u32;
             any |= *number;
         }
@@ -72,8 +73,8 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
     }
 }
 
-/// The number of low bits that gives the shortest codes. One more would halve the quotients and save less than a bit a number, so the
-/// quotients add up to less than 256.
+/// The number of low bits that gives the shortest codes. One more bit would halve the quotients but save less than a
+/// bit per number, so the quotients sum to less than 256.
 #[inline(always)]
 fn rice_parameter(block: &[u32; BLOCK]) -> u8 {
     let mut low = (sum_of(block, |number| number) / BLOCK as u32 / 2).max(1).ilog2();
@@ -93,7 +94,7 @@ fn sum_of(block: &[u32; BLOCK], term: impl Fn(u32) -> u32) -> u32 {
     sum
 }
 
-/// Appends each quotient as so many zeros and a one.
+/// Appends each quotient `q` as `q` zeros and a one.
 #[inline(always)]
 fn encode_unary(quotients: &[u8; BLOCK], to: &mut BytesMut) {
     let (mut bits, mut zeros) = ([0u8; UNARY_BITS_MAX], 0u8);
@@ -103,16 +104,16 @@ fn encode_unary(quotients: &[u8; BLOCK], to: &mut BytesMut) {
     }
     let mut bytes = [0; UNARY_BITS_MAX / 8];
     for (byte, bits) in bytes.iter_mut().zip(bits.as_chunks().0) {
-        // The product gathers the lowest bits of eight bytes in its highest byte.
+        // The multiplication gathers the lowest bits of eight bytes in the highest byte.
         *byte = (u64::from_le_bytes(*bits).wrapping_mul(0x0102_0408_1020_4080) >> 56) as u8;
     }
     to.extend_from_slice(&bytes[..(usize::from(zeros) + BLOCK).div_ceil(8)]);
 }
 
-/// Takes a block's quotients off the front of `bytes`, and puts them above the `low` bits of its numbers.
+/// Consumes a block's quotients from `bytes` and inserts them above the `low` bits of its numbers.
 #[inline(always)]
 fn decode_unary(bytes: &mut &[u8], low: u8, block: &mut [u32; BLOCK]) -> Option<()> {
-    // The positions of the ones modulo 256, after one at -1.
+    // Positions of the set bits modulo 256, after a sentinel at -1.
     let mut positions = [u8::MAX; 1 + BLOCK + 8];
     let (mut found, mut read) = (0, 0);
     while found < BLOCK {
@@ -129,7 +130,8 @@ fn decode_unary(bytes: &mut &[u8], low: u8, block: &mut [u32; BLOCK]) -> Option<
     (found == BLOCK && read * 8 <= UNARY_BITS_MAX).then_some(())
 }
 
-/// Fills `values` with what `value` makes of the numbers at the front of `bytes`; `None` if these are no blocks.
+/// Consumes blocks from `bytes` and fills `values`, converting each number with `value`. `None` if the bytes are
+/// malformed.
 #[inline(always)]
 pub(super) fn decode<T>(bytes: &mut &[u8], value: impl Fn(f64) -> T, values: &mut [T]) -> Option<()> {
     let (packer, mut block) = (BitPacker4x::new(), [0u32; BLOCK]);
