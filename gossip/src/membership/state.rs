@@ -94,7 +94,7 @@ pub struct State {
     identity: Identity,
     me: PeerId,
     own: Record,
-    duplicate_check: DuplicateCheck,
+    inquiry: DuplicateCheck,
     /// The data folder of this process is probably a copy.
     is_suspect: bool,
     /// When this process last outranked a record of its node.
@@ -138,7 +138,7 @@ impl State {
             me: identity.peer_id(),
             identity,
             own: Record { incarnation: Incarnation::first(process), ..Record::default() },
-            duplicate_check: DuplicateCheck::NotStarted,
+            inquiry: DuplicateCheck::NotStarted,
             is_suspect: false,
             outranked: None,
             to_outrank: None,
@@ -178,7 +178,7 @@ impl State {
     }
 
     pub fn handle(&mut self, input: Input, now: Instant, rng: &mut impl Rng) -> Vec<Output> {
-        if matches!(self.duplicate_check, DuplicateCheck::Duplicate) {
+        if matches!(self.inquiry, DuplicateCheck::Duplicate) {
             return Vec::new();
         }
         match input {
@@ -215,7 +215,7 @@ impl State {
         let is_waiting = self.next_facts.is_some()
             || self.publisher.is_waiting(now)
             || self.to_outrank.is_some_and(|remembered| remembered > self.own.incarnation)
-            || !matches!(self.duplicate_check, DuplicateCheck::Confirmed);
+            || !matches!(self.inquiry, DuplicateCheck::Confirmed);
         if is_waiting { now } else { self.watch.due(now).map_or(self.pulse_at, |at| at.min(self.pulse_at)) }
     }
 
@@ -261,13 +261,13 @@ impl State {
 
     fn set_members(&mut self, mut members: BTreeSet<PeerId>, now: Instant) {
         members.remove(&self.me);
-        match self.duplicate_check {
+        match self.inquiry {
             // A copy may learn of other members only when it has replayed its log.
             DuplicateCheck::NotStarted if members.is_empty() && !self.is_suspect => {
-                self.duplicate_check = DuplicateCheck::Confirmed;
+                self.inquiry = DuplicateCheck::Confirmed;
                 self.out.push(Output::Confirmed);
             }
-            DuplicateCheck::NotStarted => self.duplicate_check = DuplicateCheck::Asked { since: now },
+            DuplicateCheck::NotStarted => self.inquiry = DuplicateCheck::Asked { since: now },
             _ => {}
         }
         self.records.retain(|peer, _| members.contains(peer));

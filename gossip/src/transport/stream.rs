@@ -50,7 +50,7 @@ pub struct FrameStream {
     peer: PeerId,
     protocol: Protocol,
     /// Held by inbound streams.
-    _permit: Option<StreamPermit>,
+    _place: Option<StreamPermit>,
 }
 
 impl FrameStream {
@@ -62,7 +62,7 @@ impl FrameStream {
         permit: Option<StreamPermit>,
     ) -> FrameStream {
         let framed = Framed::new(stream, protocol.frame_bytes_max);
-        FrameStream { framed, link, peer, protocol, _permit: permit }
+        FrameStream { framed, link, peer, protocol, _place: permit }
     }
 
     pub fn peer(&self) -> PeerId {

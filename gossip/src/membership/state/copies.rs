@@ -117,7 +117,7 @@ impl State {
         let mut heard = Record::default();
         heard.merge(advert, now);
         self.on_own_stamp(heard.stamp(), sighting, now);
-        if lacks_present && self.linked.contains(&from) && !matches!(self.duplicate_check, DuplicateCheck::Duplicate) {
+        if lacks_present && self.linked.contains(&from) && !matches!(self.inquiry, DuplicateCheck::Duplicate) {
             self.send(from, Message::Delta(vec![self.own_advert(now)]));
         }
     }
@@ -125,12 +125,12 @@ impl State {
     /// Handles another node's stamp of this node's record.
     pub(super) fn on_own_stamp(&mut self, heard: Stamp, sighting: Option<Sighting>, now: Instant) {
         let (by, own) = (heard.incarnation.process, self.own.incarnation.process);
-        if by == own && matches!(self.duplicate_check, DuplicateCheck::Asked { .. }) {
-            self.duplicate_check = DuplicateCheck::Heard { since: now };
+        if by == own && matches!(self.inquiry, DuplicateCheck::Asked { .. }) {
+            self.inquiry = DuplicateCheck::Heard { since: now };
         }
         let seen = sighting.filter(|sighting| sighting.of == own && by < own);
         if seen.is_some_and(|sighting| sighting.is_of(&self.identity.keypair().public(), by)) {
-            self.duplicate_check = DuplicateCheck::Duplicate;
+            self.inquiry = DuplicateCheck::Duplicate;
             self.out.push(Output::Duplicate(by));
         } else if is_ahead(Stamp { liveness: Liveness::Up, ..heard }, self.own.stamp()) {
             // The record is from another process or forged. Either way, later versions would be ignored.
@@ -167,13 +167,13 @@ impl State {
     pub(super) fn confirm(&mut self, now: Instant) {
         let wait = |usual| if self.is_suspect { SUSPECTED_COPY_TIMEOUT } else { usual };
         let is_due = |since: Instant, usual| now.saturating_duration_since(since) >= wait(usual);
-        let confirmed = match self.duplicate_check {
+        let confirmed = match self.inquiry {
             DuplicateCheck::Asked { since } => is_due(since, ECHO_TIMEOUT),
             DuplicateCheck::Heard { since } => is_due(since, SIGHTING_TIMEOUT),
             DuplicateCheck::NotStarted | DuplicateCheck::Confirmed | DuplicateCheck::Duplicate => false,
         };
         if confirmed {
-            self.duplicate_check = DuplicateCheck::Confirmed;
+            self.inquiry = DuplicateCheck::Confirmed;
             self.out.push(Output::Confirmed);
         }
     }
