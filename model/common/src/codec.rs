@@ -51,20 +51,20 @@ impl TryFrom<u8> for RowFormat {
         [Self::F32, Self::Quantized, Self::Rounded, Self::Bf16]
             .into_iter()
             .find(|known| *known as u8 == format)
-            .ok_or("no format of rows")
+            .ok_or("unknown row format")
     }
 }
 
 impl RowFormat {
     /// The smallest format for `rows [n, width]` that is lossless for sliced experts.
     pub fn for_sliced(rows: &[f32], width: usize) -> Self {
-        let is_quantizable = width.is_multiple_of(GROUP) && largest(rows).is_finite();
+        let is_quantizable = width.is_multiple_of(GROUP) && max_magnitude(rows).is_finite();
         if is_quantizable { Self::Quantized } else { Self::F32 }
     }
 
     /// The smallest lossless format for rounded rows.
     pub fn for_rounded(rows: &[f32]) -> Self {
-        if largest(rows).is_finite() { Self::Rounded } else { Self::F32 }
+        if max_magnitude(rows).is_finite() { Self::Rounded } else { Self::F32 }
     }
 
     /// Bytes and values per encoding unit. `None` for a variable-length format.
@@ -88,8 +88,8 @@ impl RowFormat {
         vectorized(
             #[inline(always)]
             || match self {
-                Self::F32 => put_each(rows, |value| value.to_le_bytes(), to),
-                Self::Bf16 => put_each(rows, |value| to_bf16(*value), to),
+                Self::F32 => encode_each(rows, |value| value.to_le_bytes(), to),
+                Self::Bf16 => encode_each(rows, |value| to_bf16(*value), to),
                 Self::Quantized => {
                     for group in rows.as_chunks().0 {
                         to.extend_from_slice(&quantize(group));
@@ -124,9 +124,9 @@ impl RowFormat {
         vectorized(
             #[inline(always)]
             || match self {
-                Self::F32 => take_each(bytes, |value| f32::from_le_bytes(*value), &mut values),
-                Self::Bf16 => take_each(bytes, from_bf16, &mut values),
-                Self::Quantized => take_each(bytes, restore, values.as_chunks_mut().0),
+                Self::F32 => decode_each(bytes, |value| f32::from_le_bytes(*value), &mut values),
+                Self::Bf16 => decode_each(bytes, from_bf16, &mut values),
+                Self::Quantized => decode_each(bytes, dequantize, values.as_chunks_mut().0),
                 Self::Rounded => {
                     let mut bytes = bytes.get(2..)?;
                     for row in values.chunks_exact_mut(width) {
@@ -161,7 +161,7 @@ impl TryFrom<u8> for SumFormat {
     type Error = &'static str;
 
     fn try_from(format: u8) -> Result<Self, Self::Error> {
-        [Self::Whole, Self::Bf16].into_iter().find(|known| *known as u8 == format).ok_or("no format of sums")
+        [Self::Whole, Self::Bf16].into_iter().find(|known| *known as u8 == format).ok_or("unknown sum format")
     }
 }
 
@@ -176,7 +176,7 @@ impl SumFormat {
                         blocks::encode(row, |sum| sum, to);
                     }
                 }
-                Self::Bf16 => put_each(sums, |sum| to_bf16(*sum as f32), to),
+                Self::Bf16 => encode_each(sums, |sum| to_bf16(*sum as f32), to),
             },
         );
     }
@@ -194,7 +194,7 @@ impl SumFormat {
                     bytes.is_empty().then_some(())
                 }
                 Self::Bf16 => {
-                    take_each(bytes, |sum| from_bf16(sum).into(), &mut sums)?;
+                    decode_each(bytes, |sum| from_bf16(sum).into(), &mut sums)?;
                     sums.iter().fold(true, |all, sum| all & is_sum(*sum)).then_some(())
                 }
             },
@@ -221,7 +221,7 @@ pub fn vectorized<T>(work: impl FnOnce() -> T) -> T {
 
 /// Appends `N` bytes for each value.
 #[inline(always)]
-fn put_each<T, const N: usize>(values: &[T], bytes: impl Fn(&T) -> [u8; N], to: &mut BytesMut) {
+fn encode_each<T, const N: usize>(values: &[T], bytes: impl Fn(&T) -> [u8; N], to: &mut BytesMut) {
     let start = to.len();
     to.resize(start + values.len() * N, 0);
     for (to, value) in to[start..].as_chunks_mut().0.iter_mut().zip(values) {
@@ -231,7 +231,7 @@ fn put_each<T, const N: usize>(values: &[T], bytes: impl Fn(&T) -> [u8; N], to: 
 
 /// Fills `values` from `N` bytes each. `None` if the length does not match.
 #[inline(always)]
-fn take_each<T, const N: usize>(bytes: &[u8], value: impl Fn(&[u8; N]) -> T, values: &mut [T]) -> Option<()> {
+fn decode_each<T, const N: usize>(bytes: &[u8], value: impl Fn(&[u8; N]) -> T, values: &mut [T]) -> Option<()> {
     for (to, bytes) in values.iter_mut().zip(bytes.as_chunks().0) {
         *to = value(bytes);
     }
@@ -256,7 +256,7 @@ fn is_sum(sum: f64) -> bool {
 
 /// The largest magnitude; not finite if any value is not.
 #[inline(always)]
-fn largest(values: &[f32]) -> f32 {
+fn max_magnitude(values: &[f32]) -> f32 {
     f32::from_bits(values.iter().fold(0, |most, value| most.max(value.abs().to_bits() as i32)) as u32)
 }
 
@@ -280,7 +280,7 @@ pub fn common_exponent(row: &[f32]) -> i8 {
 fn quantize(group: &[f32; GROUP]) -> [u8; 4 + GROUP] {
     let (mut values, mut bytes) = (Values::default(), [0; 4 + GROUP]);
     activations::quantize(Isa::best(), group, &mut values);
-    bytes[..4].copy_from_slice(&largest(group).to_le_bytes());
+    bytes[..4].copy_from_slice(&max_magnitude(group).to_le_bytes());
     for (byte, value) in bytes[4..].iter_mut().zip(&values.0) {
         *byte = *value as u8;
     }
@@ -290,7 +290,7 @@ fn quantize(group: &[f32; GROUP]) -> [u8; 4 + GROUP] {
 /// Dequantizes to values that the kernels quantize back to the same integers. The largest magnitude is restored
 /// exactly, so the scale is too.
 #[inline(always)]
-fn restore(bytes: &[u8; 4 + GROUP]) -> [f32; GROUP] {
+fn dequantize(bytes: &[u8; 4 + GROUP]) -> [f32; GROUP] {
     let (most, values) = bytes.split_first_chunk().expect("more than four bytes");
     let most = f32::from_le_bytes(*most);
     let (step, mut group) = (most / QUANTIZED_MAX, [0.0; GROUP]);
@@ -309,7 +309,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sliced_experts_see_the_same_row(
+        fn quantized_format_is_lossless_for_sliced_experts(
             group in proptest::array::uniform32(prop_oneof![4 => -3f32..3.0, 1 => -1e-3f32..1e-3, 1 => Just(0.0)]),
             exponent in -130..120i32,
         ) {
@@ -329,7 +329,7 @@ mod tests {
         }
 
         #[test]
-        fn sums_arrive_as_they_were(
+        fn sums_round_trip(
             sums in proptest::collection::vec(
                 prop_oneof![8 => -1_000_000i64..1_000_000, 1 => -(1i64 << 32)..1 << 32, 1 => Just(i64::from(i32::MIN))], 1..300),
             coarser in 0..32,
@@ -341,7 +341,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_sums_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..600), width in 1usize..300) {
+        fn arbitrary_bytes_decode_to_valid_sums_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..600), width in 1usize..300) {
             let mut sums = vec![0.5; width];
             if blocks::decode(&mut bytes.as_slice(), |sum| sum, &mut sums).is_some() {
                 prop_assert!(sums.iter().all(|sum| sum.is_nan() || sum.fract() == 0.0));
@@ -359,16 +359,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_arrives_as_none() {
+    fn nan_survives_encoding() {
         for format in [SumFormat::Whole, SumFormat::Bf16] {
-            let back = travelled(format, &[1.0, f64::NAN]).unwrap();
+            let back = round_trip(format, &[1.0, f64::NAN]).unwrap();
             assert!(back[0] == 1.0 && back[1].is_nan());
         }
         assert_eq!(RowFormat::for_sliced(&[f32::NAN; 32], 32), RowFormat::F32);
         assert_eq!(RowFormat::for_sliced(&[1.0; 33], 33), RowFormat::F32);
     }
 
-    fn travelled(format: SumFormat, sums: &[f64]) -> Option<Vec<f64>> {
+    fn round_trip(format: SumFormat, sums: &[f64]) -> Option<Vec<f64>> {
         let mut bytes = BytesMut::new();
         format.encode(sums, sums.len(), &mut bytes);
         assert_eq!(format.decode(&bytes[..bytes.len() - 1], 1, sums.len()), None, "a byte is missing");
@@ -376,26 +376,26 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_quotients_and_the_edges_of_every_width_arrive() {
+    fn longest_quotients_and_bit_width_boundaries_round_trip() {
         let edges = (0..52).flat_map(|bits| (-2..=2).map(move |beside| (1i64 << bits) + beside));
         for number in edges.flat_map(|edge| [edge, -edge]) {
             for count in [1, 2, 127, 128] {
                 let mut sums = vec![0.0; 128];
                 sums[128 - count..].fill(number as f64);
-                assert_eq!(travelled(SumFormat::Whole, &sums), Some(sums));
+                assert_eq!(round_trip(SumFormat::Whole, &sums), Some(sums));
             }
         }
     }
 
     #[test]
-    fn bf16_keeps_eight_bits_and_sums_stay_whole() {
+    fn bf16_keeps_eight_bits_and_sums_stay_integers() {
         let mut bytes = BytesMut::new();
         RowFormat::Bf16.encode(&[1.003, -1.005], 2, &mut bytes);
         assert_eq!(RowFormat::Bf16.width(&bytes, 1), Some(2));
         assert_eq!(RowFormat::Bf16.decode(&bytes, 1, 2), Some(vec![1.0, -1.0 - 1.0 / 128.0]));
-        assert_eq!(travelled(SumFormat::Bf16, &[255.0, -1029.0]), Some(vec![255.0, -1032.0]));
+        assert_eq!(round_trip(SumFormat::Bf16, &[255.0, -1029.0]), Some(vec![255.0, -1032.0]));
         for no_sum in [0.5, 1e30, f64::INFINITY] {
-            assert_eq!(travelled(SumFormat::Bf16, &[no_sum]), None);
+            assert_eq!(round_trip(SumFormat::Bf16, &[no_sum]), None);
         }
     }
 }

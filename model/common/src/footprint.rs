@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_take_and_read_less_than_full_attention() {
+    fn sliding_windows_store_and_read_less_than_full_attention() {
         let [full, mixed] = [4, 1].map(|full| Footprint::of_spec(&spec(full, false)));
         assert_eq!(full.kv_bytes(F16, 4090), 4 * 4096 * LAYER_BYTES, "whole pages");
         let window = (Window::new(64, PAGE_TOKENS).pool_pages(4096 / PAGE_TOKENS) * PAGE_TOKENS) as u64;
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_add_up_to_the_model_but_for_a_tied_head() {
+    fn ranges_add_up_to_the_model_except_for_a_tied_head() {
         for (tied, counted_twice) in [(false, 0), (true, 100 * 64 * 2)] {
             let spec = spec(2, tied);
             let [whole, first, last] = [0..4, 0..1, 1..4].map(|range| Footprint::of_range(&spec, range));

@@ -47,7 +47,7 @@ impl FormBytes {
         self.exact += other.exact;
     }
 
-    const NOTHING: Self = Self { base: Some(0), refine: Some(0), exact: 0 };
+    const ZERO: Self = Self { base: Some(0), refine: Some(0), exact: 0 };
 }
 
 /// The sizes of a model's components.
@@ -107,8 +107,8 @@ impl Inventory {
         let footprint = Footprint::of_range(folder.spec(), layers.clone());
         let mut inventory = Self {
             has_exact,
-            trunk: FormBytes::NOTHING,
-            experts: FormBytes::NOTHING,
+            trunk: FormBytes::ZERO,
+            experts: FormBytes::ZERO,
             experts_total: 0,
             expert: FormBytes::default(),
             kv_bytes_per_token: footprint.kv_bytes_per_token(KvPrecision::default()),

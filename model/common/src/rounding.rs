@@ -96,7 +96,8 @@ impl WirePrecision {
     pub fn round(self, row: &mut [f32], routes: &[Route], step: &mut SumStep) {
         let Self::Bits(bits) = self else { return };
         *step = step.coarser(FINER_BITS - i32::from(bits) + SUM_BITS);
-        let of_row = SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + ROW_BITS - weight(routes)).value();
+        let of_row =
+            SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + ROW_BITS - weight_exponent(routes)).value();
         vectorized(
             #[inline(always)]
             move || {
@@ -139,7 +140,7 @@ impl Default for WireMode {
 }
 
 /// The binary exponent of the L2 norm of a row's gate weights.
-fn weight(routes: &[Route]) -> i32 {
+fn weight_exponent(routes: &[Route]) -> i32 {
     let squares: f32 = routes.iter().map(|route| route.weight * route.weight).sum();
     ((squares.to_bits() >> 23) as i32 - 127) >> 1
 }
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_they_are_written() {
+    fn wire_modes_round_trip_through_strings() {
         for (text, mode) in [
             ("exact", WireMode::EXACT),
             ("bf16", WireMode::Fixed(WirePrecision::Bf16)),
@@ -230,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rounded_rows_travel_whole_and_take_about_as_many_bits_as_they_should(
+        fn rounded_rows_round_trip_within_their_bit_budget(
             seed in proptest::collection::vec(-1f32..1.0, 512),
             exponent in -30..30i32,
             weights in proptest::collection::vec(0.02f32..1.0, 1..8),
@@ -251,7 +252,7 @@ mod tests {
             prop_assert!(bytes.len() * 8 <= 512 * (usize::from(bits) + 3), "{} bytes", bytes.len());
             let most = 2f32.powi(exponent + 4 - i32::from(bits));
             let error = rows.iter().zip(&sent).map(|(value, rounded)| (value - rounded).abs()).fold(0.0, f32::max);
-            prop_assert!(weight(&routes) < -1 || error <= most, "{error} of {most}");
+            prop_assert!(weight_exponent(&routes) < -1 || error <= most, "{error} of {most}");
         }
     }
 }

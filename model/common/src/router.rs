@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_in_ascending_order() {
+    fn top_experts_are_returned_in_index_order() {
         assert_eq!(chosen(&[0.0, 3.0, 1.0, 2.0], 2), [1, 3]);
         assert_eq!(chosen(&[5.0, 1.0, 2.0, 4.0], 3), [0, 2, 3]);
     }
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_probabilities_or_their_shares() {
+    fn weights_are_probabilities_and_optionally_normalized() {
         let plain = route(&mut [1.0, 1.0, 1.0, 1.0], 2, false);
         assert!(plain.iter().all(|route| route.weight == 0.25));
         let normed = route(&mut [1.0, 1.0, 1.0, 1.0], 2, true);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn near_experts_are_preferred_but_to_the_likeliest_and_weighted_as_before() {
+    fn bias_prefers_near_experts_but_keeps_top_choice_and_weights() {
         let logits = [4.0, 3.0, 2.9, 0.0];
         let near = |strength| route_near(&mut logits.to_vec(), 2, false, strength, &[false, false, true, true]);
         assert_eq!(near(0.0), route(&mut logits.to_vec(), 2, false));

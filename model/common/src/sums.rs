@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_far_below_the_values_and_large_ones_barely_move_it() {
+    fn step_is_far_below_the_values_and_robust_to_outliers() {
         let ordinary: Vec<f32> = (0..256).map(|index| 1.0 + index as f32 / 256.0).collect();
         assert_eq!(SumStep::below(&ordinary).value(), 2f32.powi(-22));
         let mut massive = ordinary;
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_stays_none_and_what_is_huge_stays_exact() {
+    fn non_finite_outputs_give_nan_and_huge_ones_are_clamped() {
         let mut sums = ExpertSums::new(vec![SumStep::below(&[1.0])], 3);
         sums.add(0, 1.0, &[f32::NAN, f32::INFINITY, f32::MAX]);
         sums.add(0, 1.0, &[1.0, -f32::MAX, 1.0]);
@@ -231,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_order_and_no_division_changes_a_bit(
+        fn sum_is_independent_of_order_and_partition(
             outputs in proptest::collection::vec((0usize..3, 0f32..1.0, -50f32..50.0, -1e-3f32..1e-3), 1..24),
             order in any::<u64>(),
             parts in 1usize..4,

@@ -114,18 +114,18 @@ impl RouteTrace {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let words = |error: safetensors::SafeTensorError| error.to_string();
-        let (_, header) = SafeTensors::read_metadata(bytes).map_err(words)?;
-        let said = |key: &str| header.metadata().as_ref()?.get(key).cloned();
-        let layers = said("layers").ok_or("its metadata names no layers")?;
+        let to_message = |error: safetensors::SafeTensorError| error.to_string();
+        let (_, header) = SafeTensors::read_metadata(bytes).map_err(to_message)?;
+        let metadata_value = |key: &str| header.metadata().as_ref()?.get(key).cloned();
+        let layers = metadata_value("layers").ok_or("its metadata has no list of layers")?;
         let layers: Result<Vec<u16>, _> = layers.split(',').map(str::parse).collect();
         let layers = layers.map_err(|_| "its layers are not numbers")?;
-        let num_experts = said("num_experts").and_then(|number| number.parse().ok());
+        let num_experts = metadata_value("num_experts").and_then(|number| number.parse().ok());
         let num_experts = num_experts.filter(|count| (1..=EXPERTS_MAX).contains(count));
-        let num_experts = num_experts.ok_or("its metadata names no number of experts")?;
-        let tensors = SafeTensors::deserialize(bytes).map_err(words)?;
+        let num_experts = num_experts.ok_or("its metadata has no valid num_experts")?;
+        let tensors = SafeTensors::deserialize(bytes).map_err(to_message)?;
         let tensor = |name, dtype| {
-            let found = tensors.tensor(name).map_err(words)?;
+            let found = tensors.tensor(name).map_err(to_message)?;
             if found.dtype() == dtype {
                 Ok(found)
             } else {
@@ -134,10 +134,10 @@ impl RouteTrace {
         };
         let (experts, weights) = (tensor("experts", Dtype::U16)?, tensor("weights", Dtype::F32)?);
         let &[_, layers_there, num_experts_per_tok] = experts.shape() else {
-            return Err("experts has no three dimensions".into());
+            return Err("the experts tensor is not three-dimensional".into());
         };
         if weights.shape() != experts.shape() || layers_there != layers.len() || num_experts_per_tok == 0 {
-            return Err("its shapes differ".into());
+            return Err("its tensor shapes are inconsistent".into());
         }
         let trace = Self {
             layers,
