@@ -1,6 +1,6 @@
-//! Where the other members' APIs can be reached, for clients that fail over.
+//! Finds the other members' API addresses, for client failover.
 //!
-//! Clients send their API key to these addresses, so a member is listed only if its address is known to lead to it: it
+//! Clients send their API key to these addresses, so a member is listed only if its address is known to reach it: it
 //! runs on this machine, or its API listens on the IP address at which this node is connected to it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,16 +18,16 @@ static MACHINE: LazyLock<Option<u64>> = LazyLock::new(|| {
     hash.as_bytes().first_chunk().copied().map(u64::from_le_bytes)
 });
 
-/// Where a node's API listens, as it is gossiped.
+/// A node's API address, as gossiped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ApiAddress {
     listens: SocketAddr,
-    /// Absent if the system does not tell.
+    /// Identifies the loopback interface. `None` if the OS provides no id.
     machine: Option<u64>,
 }
 
 impl ApiAddress {
-    /// An API of this process.
+    /// The address of this process's API.
     pub fn own(listens: SocketAddr) -> Self {
         Self { listens, machine: *MACHINE }
     }
@@ -62,7 +62,7 @@ pub(crate) fn of_members(view: &MeshView) -> Vec<(String, SocketAddr)> {
     listed.into_iter().map(|(_, name, address)| (name, address)).collect()
 }
 
-/// The most recently proven address of a peer that is connected without a relay.
+/// The most recently confirmed address of a peer that is connected without a relay.
 fn connected_at(peer: &PeerView) -> Option<IpAddr> {
     direct_ip(peer.addresses.first().filter(|_| peer.connected && peer.path == Path::Direct)?)
 }

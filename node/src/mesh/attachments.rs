@@ -23,7 +23,7 @@ impl MeshView {
             || (details.attached.is_some() && self.registry().get_with(model, details.attached).is_none())
     }
 
-    /// Whether that holds for any model, so that a blob of no known manifest may be one of its slices.
+    /// Whether any model lacks slices, in which case a blob in no known manifest may be one of them.
     pub(crate) fn lacks_any_slices(&self) -> bool {
         let whole = self.unscoped();
         whole.mesh().models.keys().any(|model| whole.lacks_slices(*model))
@@ -73,7 +73,8 @@ impl MeshView {
         Ok(())
     }
 
-    /// Records hashes of the rung with this key, in the log or else until the quorum returns. [`Self::model_meta`] then has them.
+    /// Records hashes for the given rung in the log, or locally until the quorum returns. [`Self::model_meta`] then has
+    /// them.
     pub(crate) async fn record_hashes(
         &self,
         model: ModelId,

@@ -15,8 +15,8 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    /// Serves a protocol until the swarm stops. It starts once this process is known to be the node, so that a copy of the
-    /// node never answers a call.
+    /// Serves a protocol until the swarm stops. It starts only after the duplicate check, so that a copy of the node
+    /// never answers a call.
     pub fn serve<F: Future<Output = ()> + Send>(
         &self,
         protocol: Protocol,

@@ -1,7 +1,7 @@
-//! What every member's disk has, and the [plan](crate::catalog::inventory::replicas) for copies that follows from it.
+//! Tracks the contents of every member's disk, and derives the replication [plan](crate::catalog::inventory::replicas).
 //!
-//! It is read from adverts, so no peer is asked. The last advert of each member is kept in a file, because a machine that is
-//! switched off still has its disk after this node has restarted.
+//! The data comes from adverts, so no peer is queried. Each member's last advert is saved to a file, so that the disk
+//! of a machine that is switched off still counts after this node restarts.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,12 +24,12 @@ use crate::placement::Liveness;
 const FILE: &str = "disks.cbor";
 /// Enough for the longest adverts of a thousand members.
 const FILE_BYTES_MAX: usize = 64 << 20;
-/// How long the disk of an absent member counts: longer than a vacation.
+/// Time for which an absent member's disk still counts: longer than a vacation.
 const ABSENCE_MAX_MS: u64 = 30 * 24 * 3600 * 1000;
-/// The least time between two plans that nobody has asked for.
+/// Minimum interval between background replans.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The disks of the mesh at one moment.
+/// A snapshot of the mesh's disks.
 #[derive(Default)]
 pub(crate) struct Census {
     pub facts: DiskFacts,
@@ -44,18 +44,18 @@ impl Census {
     }
 }
 
-/// What a member last said of its disk.
+/// A member's last advertised disk contents.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Remembered {
     models: BTreeMap<ModelId, Contents>,
     absent_since_ms: Option<u64>,
-    /// The name of each ladder's lowest rung at that time. With another one, the contents describe other blobs.
+    /// The name of each ladder's lowest rung at that time. If it changes, the contents refer to different blobs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     lowest_rungs: BTreeMap<ModelId, String>,
 }
 
 impl Remembered {
-    /// Notes whether the member is up, and returns whether its disk counts.
+    /// Records whether the member is up, and returns whether its disk counts.
     fn observe(&mut self, is_up: bool, now_ms: u64) -> bool {
         self.absent_since_ms = (!is_up).then(|| self.absent_since_ms.unwrap_or(now_ms));
         self.absent_since_ms.is_none_or(|since| now_ms.saturating_sub(since) < ABSENCE_MAX_MS)
@@ -73,7 +73,7 @@ fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
 }
 
 impl MeshView {
-    /// The census of all models as of now. It is planned again only if something has changed.
+    /// The current census of all models. It is replanned only if something has changed.
     pub(crate) fn census(&self) -> Arc<Census> {
         let (latest, news) = self.census_news();
         let Some(news) = news else { return latest };
@@ -89,13 +89,13 @@ impl MeshView {
         if is_published { census } else { self.census() }
     }
 
-    /// The same for the mesh's thread.
+    /// Like [`Self::census`], for the mesh's async thread.
     pub(crate) async fn take_census(&self) -> Arc<Census> {
         let ((latest, news), view) = (self.census_news(), self.unscoped());
         if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
     }
 
-    /// The latest census, and one without a plan if anything has changed since.
+    /// The latest census, and if anything has changed since, a new one without a plan.
     fn census_news(&self) -> (Arc<Census>, Option<Census>) {
         let latest = self.heard().census().borrow().clone();
         let mut remembered = latest.remembered.clone();
@@ -104,7 +104,6 @@ impl MeshView {
         (latest, is_news.then(|| Census { facts, plan: Plan::default(), remembered }))
     }
 
-    /// Tells when the census changes.
     pub(crate) fn watch_census(&self) -> watch::Receiver<Arc<Census>> {
         self.heard().census().subscribe()
     }

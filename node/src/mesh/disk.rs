@@ -1,8 +1,8 @@
-//! Divides this node's `--disk` among the models of the mesh.
+//! Divides this node's `--disk` quota among the models of the mesh.
 //!
-//! The quota is node-wide. A model is offered what the others must keep here does not take, and gets it by evicting their
-//! [spare blobs](crate::catalog::inventory::eviction). Before one goes, its holder reads its own copy and promises to keep it.
-//! Copies that `coel model replicas` asks for go last.
+//! A model is offered the quota minus what the other models must keep here, and obtains the space by evicting their
+//! [spare blobs](crate::catalog::inventory::eviction). Before a blob is evicted, a peer verifies its own copy and
+//! promises to keep it. Copies required by `coel model replicas` are evicted last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,12 +24,13 @@ use crate::catalog::inventory::share::Share;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 
-/// Offers change, and evictions free, in steps of this fraction of the budget. Each change costs a plan or a round of questions.
+/// Offers and evictions move in steps of `budget / STEPS`, because each change costs a replan or a round of peer
+/// queries.
 pub(crate) const STEPS: u64 = 64;
-/// The step of evictions from a full file system.
+/// The eviction step when there is no budget and the file system is full.
 const STEP_BYTES: u64 = 256 << 20;
 
-/// This node's disk, as all models share it. Cloning is cheap.
+/// This node's disk, shared by all models. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Disk {
     view: MeshView,
@@ -38,18 +39,18 @@ pub(crate) struct Disk {
     fetcher: Fetcher,
 }
 
-/// The files of some models on this disk.
+/// The disk usage of a set of models.
 #[derive(Default)]
 struct Occupied {
-    /// Of those that must stay.
+    /// Size of the files that must stay.
     kept_bytes: u64,
-    /// Of those that would have to stay if the models were unloaded.
+    /// Size of the files that would have to stay if the models were unloaded.
     last_bytes: u64,
-    /// The others, the first to go first.
+    /// The remaining files, in eviction order.
     spare: Vec<Evictable>,
 }
 
-/// What another model can get by evicting these.
+/// The space that another model can gain by evicting these.
 fn spare_bytes(spare: &[Evictable]) -> u64 {
     spare.iter().filter(|blob| !blob.is_fallback).map(|blob| blob.bytes).sum()
 }
@@ -59,7 +60,7 @@ impl Disk {
         Self { view: view.unscoped(), registry, blobs, fetcher }
     }
 
-    /// The same with the registry of `view`.
+    /// Like [`Self::new`], with the registry of `view`.
     pub fn of(view: &MeshView, blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
         Self::new(view.clone(), view.registry().clone(), blobs, fetcher)
     }
@@ -75,7 +76,7 @@ impl Disk {
 
     /// The blobs of the models other than `own`. Reads files.
     pub fn used_by_others(&self, own: Option<ModelId>) -> UsedBlobs {
-        // In this order: a model's file goes once the log lists it.
+        // Read in this order, because an unregistered model's file is deleted once the log lists the model.
         let (unregistered, log) = (self.view.unregistered_ids(), self.log());
         let others = log.models.keys().copied().chain(unregistered).filter(|model| Some(*model) != own);
         UsedBlobs::of(others, &log, &self.blobs, Some(&self.registry))
@@ -96,7 +97,7 @@ impl Disk {
         log.resident(model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
     }
 
-    /// Waits until this node knows every model that is registered by now, or for as long as a proposal may take.
+    /// Waits until this node knows every model that is registered by now, up to the proposal timeout.
     pub async fn catch_up(&self) {
         let _ = self.view.update(Update::Sync).await;
     }
@@ -115,7 +116,8 @@ impl Disk {
         Some(left(kept_bytes + awaited_bytes).max(self.floor_bytes(&log, model).min(left(kept_bytes))))
     }
 
-    /// The disk that a loaded model needs here at most for its trunk and its smallest experts.
+    /// Upper bound on the disk space that a loaded model needs here for its trunk and its experts at their lowest
+    /// precision.
     fn floor_bytes(&self, log: &MeshState, model: ModelId) -> u64 {
         let (Some(meta), Some(resident)) = (self.registry.get(model), log.resident(model)) else {
             return 0;
@@ -132,7 +134,7 @@ impl Disk {
         resident.share(self.view.node()).map_or(bytes, |share| bytes.min(share))
     }
 
-    /// The bytes that only `model` takes of the budget: for good, and besides that while it is loaded.
+    /// The quota used only by `model`: permanently, and additionally while it is loaded.
     pub async fn use_of(&self, model: ModelId) -> (u64, u64) {
         let Some(step) = self.blobs.usage().budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
         let Occupied { kept_bytes, last_bytes, .. } = self.occupied(move |other| other == model).await;
@@ -163,7 +165,7 @@ impl Disk {
         self.evict(move |model| Some(model) != own, bytes, |blob| !blob.is_fallback).await;
     }
 
-    /// The same for those spare blobs of the `chosen` models that `may_go`.
+    /// Like [`Self::make_room`], for the spare blobs of the `chosen` models that satisfy `may_go`.
     pub async fn evict(
         &self,
         chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static,
@@ -228,7 +230,7 @@ impl Disk {
         }
     }
 
-    /// What the `chosen` models have here, without the blobs that they share with the rest.
+    /// The usage of the `chosen` models, excluding blobs that they share with other models.
     async fn occupied(&self, chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static) -> Occupied {
         let disk = self.clone();
         let (files, is_known) = run_blocking(move || {
@@ -269,7 +271,7 @@ impl Disk {
         .await
     }
 
-    /// Without `keeps_assigned`, the model as if it were unloaded.
+    /// The model's eviction inputs. Without `keeps_assigned`, it is treated as unloaded.
     fn tenant<'a>(&self, log: &'a MeshState, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
         let manifest = &*meta.manifest;
         let mut needed = Share::files(manifest);
@@ -289,7 +291,7 @@ impl Disk {
 }
 
 impl MeshView {
-    /// What the model's present and pending layouts give to this node, and what it still serves.
+    /// The blobs that the model's current and pending layouts assign to this node, and those that it still serves.
     pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> Share {
         let (node, model, manifest) = (self.node(), meta.id, &*meta.manifest);
         let deployment = log.deployment(model);

@@ -1,9 +1,10 @@
-//! Notices that this node is excluded: that the members of its mesh go on without it.
+//! Detects that this node has been excluded from its mesh.
 //!
-//! A mesh that has removed this node takes it for a stranger, and so does a member that has recovered the mesh. The node may have missed the
-//! entry of the log that says so: nobody sends the log to a stranger. So it asks members that do not let it in.
-//! Invariant: this node ends only by the word of a majority of the other voters that it knows. A member that was removed itself, or whose disk
-//! was put back, ends nobody.
+//! After a removal or a recovery, members treat this node as a non-member and stop replicating to it, so it may never
+//! receive the log entry that says so. It therefore queries the members that reject it.
+//!
+//! The node stops only if a majority of the other voters that it knows confirm the removal. A single member that was
+//! itself removed or restored from a backup cannot stop it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,20 +25,20 @@ use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
 pub use crate::compat::tasks::follow_exclusion as follow;
 
-/// Pause between two rounds, and between the first ones: a node that was removed while it was down should say so soon.
+/// Interval between rounds. The first rounds are faster, so that a node removed while it was down finds out soon.
 const PERIOD: Duration = Duration::from_secs(10);
 const FIRST_PERIOD: Duration = Duration::from_secs(1);
 const FIRST_ROUNDS: u32 = 10;
-/// Members that are looked at in one round.
+/// Number of members sampled per round.
 const ASKED_MAX: usize = 3;
 
-/// Asks now and then, until the node stops. Marks the log in `data` while this node is an [`orphan`].
+/// Checks periodically until the node stops. Marks the log in `data` while this node is an [`orphan`].
 pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
     let data = data.as_deref();
     let mut said_by: Option<NodeId> = None;
     for round in 0_u32.. {
         sleep(if round < FIRST_ROUNDS { FIRST_PERIOD } else { PERIOD }).await;
-        // A node whose log has diverged may still hear a leader, or be let in by members that share its history.
+        // A node whose log has diverged may still hear a leader, or be accepted by members that share its history.
         let is_lost = view.log().standing().borrow().is_lost();
         if is_lost && orphan::check(&view, data).await {
             continue;
@@ -53,7 +54,7 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         let (state, own) = (view.mesh(), view.node());
         let others = state.members.iter().filter(|(node, _)| **node != own && Some(**node) != said_by);
         let mut asked: Vec<(&NodeId, &Member)> = others.choose_multiple(&mut rand::rng(), ASKED_MAX);
-        // The one that said so is asked until it says otherwise.
+        // Keep querying the member that reported the exclusion until it stops doing so.
         asked.extend(said_by.and_then(|node| state.members.get_key_value(&node)));
         let (mut found, mut is_unknown) = (None, false);
         for (&node, member) in asked {
@@ -85,20 +86,20 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
     }
 }
 
-/// Whether another member leads this node, which hears it. Then it does not matter who else lets it in.
+/// Whether this node hears from another member as its leader. Rejections by others then do not matter.
 fn is_led(view: &MeshView) -> bool {
     let is_heard = view.log().missed_leader().borrow().is_none();
     is_heard && view.leader().is_some_and(|leader| leader != view.node())
 }
 
-/// Whether a member is not asked. After the first rounds, a node that `leads` with a sound log skips those that gossip's own dials
-/// do not reach. One that refuses this node is down too, but accepts connections.
+/// Whether to skip a member. After the first rounds, a node that `leads` with an intact log skips members that gossip
+/// cannot dial. A member that rejects this node is also marked down, but accepts connections.
 fn is_skipped(peer: &PeerView, round: u32, leads: bool, now: Instant) -> bool {
     let is_silent = peer.last_heard.is_none_or(|at| now > at + 2 * PERIOD);
     leads && round >= FIRST_ROUNDS && peer.liveness == Liveness::Down && !peer.connected && is_silent
 }
 
-/// Whether a member opens to this node what it opens to members only.
+/// Whether the member accepts a members-only stream from this node.
 async fn lets_in(view: &MeshView, node: NodeId, member: &Member) -> bool {
     let Some(peer) = ids::peer_id(&member.peer) else { return false };
     !view.down().contains(&node) && view.gossip().open(peer, PROTOCOL).await.is_ok()

@@ -1,4 +1,4 @@
-//! Counts the experts that go back and forth, for people.
+//! Maintains the metric of experts whose placement flips back and forth.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,10 +9,10 @@ use super::MeshView;
 use crate::base::metrics::Metrics;
 use crate::placement::Flips;
 
-/// How often those that are long ago are forgotten.
+/// Refresh interval, so that old flips expire.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Looks at every placement until the node stops.
+/// Tracks every placement until the node stops.
 pub async fn follow(view: MeshView, metrics: Arc<Metrics>) {
     let (mut state, mut flips) = (view.watch_mesh(), Flips::default());
     loop {

@@ -1,7 +1,7 @@
-//! This node's identity on disk.
+//! Loads or creates this node's identity file.
 //!
-//! Invariant: the file is absent or whole, and only its owner can read it. A damaged file is never replaced: its owner may have
-//! a backup.
+//! The file is written atomically and is readable only by its owner. A damaged file is never replaced, since the
+//! operator may have a backup.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use coel_gossip::Identity;
 use coel_store::replace_secret_file;
 
-/// Why there is no identity.
+/// Why the identity could not be loaded or created.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The file cannot be read.

@@ -1,7 +1,8 @@
-//! Drives the leader's state machine: gathers facts, hands them to [`Leader`], and carries its effects out.
+//! Drives the [`Leader`] state machine: gathers its inputs and executes its effects.
 //!
-//! No decision is made here. A look at the mesh follows every change, and on the leader also passes at regular intervals, since the
-//! consensus group changes without telling. A node runs one state machine for the members, and one for each loaded model.
+//! No decisions are made here. The state machine steps after every change, and on the leader also periodically, because
+//! changes to the Raft group send no notification. A node runs one instance for membership and one for each loaded
+//! model.
 
 mod rest;
 
@@ -26,9 +27,9 @@ use crate::config::Size;
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 
-/// The longest time between two looks on the leader, unless the mesh is quiet.
+/// Maximum interval between steps on the leader, unless the mesh is idle.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The least time between two looks while requests may be waiting for a load. Changes come in bursts.
+/// Minimum interval between steps while requests may be waiting for a load. Changes come in bursts.
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
 
 /// Which of a [`Leader`]'s duties a driver carries out.
@@ -62,7 +63,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         if duties == Duties::Members {
             decisions.effects = plan_members(&mut leader, &facts, Instant::now());
         } else if rest.is_over(&facts, Instant::now()) && !stays_idle(&mut leader, &facts, Instant::now()) {
-            // A plan for a large model takes longer than a token.
+            // Planning a large model takes longer than decoding a token, so it must not preempt running requests.
             let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
             let shares_cpu = leads
                 && view.expert_count() > FEW_EXPERTS
@@ -106,7 +107,8 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
     }
 }
 
-/// Prepares, withdraws or deploys a layout. One that the log refuses was planned from outdated facts, and is planned again.
+/// Prepares, withdraws or deploys a layout. A refusal means that the inputs were stale, and the layout is planned
+/// again.
 async fn change_stages(view: &MeshView, update: Update, moves: &[Move]) {
     let (what, stages, epoch) = match &update {
         Update::Deploy { expect, layout, .. } => ("deployed", describe(view, &layout.stages), Some(expect.next())),
@@ -170,7 +172,7 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
                 Err(error) => warn!(%error, "the plan could not be proposed; trying again"),
             }
         }
-        // What came before took time, and it may have come meanwhile.
+        // The member may have connected while the earlier effects ran.
         Effect::Forget(node) if !view.is_awaited(node) => {}
         Effect::Forget(node) => {
             let name = view.mesh().members.get(&node).map(|member| member.name.clone()).unwrap_or_default();

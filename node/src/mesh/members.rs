@@ -1,4 +1,4 @@
-//! Who is admitted: the log says it, gossip enforces it. Keeps the two equal, and this node's own entry in the log true.
+//! Keeps gossip's member list in sync with the log, and this node's own log entry up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,33 +19,34 @@ use crate::base::lifecycle::Lifecycle;
 use crate::base::system::outward_addresses;
 pub use crate::compat::in_members::*;
 
-/// How long to wait before a change of this node's entry that failed is proposed again.
+/// Retry delay for a failed update of this node's entry.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a member that was removed stays admitted: it is to hear so from the log, and stop.
+/// Time a removed member stays admitted, so that it receives its removal from the log and stops.
 pub const FAREWELL: Duration = Duration::from_secs(2);
-/// How long the word of other members admits a peer that this node's log does not know. They may not know yet that it was removed.
+/// Lifetime of an admission that other members vouched for. It expires because they may not know yet that the peer was
+/// removed.
 const VOUCHED_FOR: Duration = Duration::from_secs(30);
 
-/// Why a node stops that others have removed.
+/// The error with which a removed node stops.
 pub(super) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
      removed it (`coel kick`, `coel forget`). To use it again, rejoin with `coel join INVITE`, on the same data \
      folder: its weights are kept";
 
-/// Held while this node hands over what it holds and leaves: until then its entry does not say that it is leaving.
+/// Held while this node hands over its data and leaves. Otherwise, a `leaving` flag in its entry is cleared.
 pub type Departure = Arc<tokio::sync::Mutex<()>>;
 
-/// Relayed addresses that this node tells others: of one relay, and of all.
+/// Maximum advertised addresses per relay, and across all relays.
 const ADDRESSES_PER_RELAY: usize = 2;
 const RELAYED_MAX: usize = 6;
 
-/// The addresses that parse. Others were written by a newer coel, or made up.
+/// The addresses that parse. Others are invalid or come from a newer release.
 pub fn parse_addresses(addresses: &[String]) -> Vec<Multiaddr> {
     addresses.iter().filter_map(|address| address.parse().ok()).collect()
 }
 
-/// The addresses this node tells others: those that a person announces, then those that it listens on. A machine with many interfaces has
-/// many: that by which it reaches others comes first, and what leads nowhere else last. Those through relays follow.
+/// The addresses that this node advertises: announced ones, then listen addresses, then relayed ones. Among listen
+/// addresses, the outbound interface comes first and loopback last.
 pub fn own_addresses(gossip: &Handle, announced: &[Multiaddr]) -> Vec<String> {
     let listening = gossip.listen_addresses().to_vec();
     to_tell(announced, listening, &outward_addresses()).iter().map(ToString::to_string).collect()
@@ -66,9 +67,9 @@ fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr
         *known <= ADDRESSES_PER_RELAY
     });
     relayed.truncate(RELAYED_MAX);
-    // Invites name only the first few, and this port passes the most firewalls.
+    // Invites list only the first few, and port 443 passes the most firewalls.
     direct.sort_by_key(|address| (distance(address, outward), !address.to_string().ends_with("/tcp/443")));
-    // Where a machine has no IPv6, this one looks like a fault of its own.
+    // On a peer without IPv6, dialling `::1` would look like a local fault.
     let is_loopback = |address: &Multiaddr| address.to_string().starts_with("/ip6/::1/");
     if !direct.iter().all(is_loopback) {
         direct.retain(|address| !is_loopback(address));
@@ -77,7 +78,8 @@ fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr
     direct.chain(relayed).collect()
 }
 
-/// How little an address is worth to other machines. Bridges of containers are neither of the first nor of the last.
+/// Ranks an address for use by other machines, lowest first: outbound interface, others such as bridges, link-local,
+/// loopback.
 fn distance(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
     match address.to_string().split('/').nth(2).and_then(|ip| ip.parse().ok()) {
         Some(ip) if ip.is_loopback() => 3,
@@ -87,19 +89,19 @@ fn distance(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
     }
 }
 
-/// Gossip's members, and what they were made from: who may call this node.
+/// The state from which gossip's member list is derived.
 #[derive(Default)]
 struct AdmissionCache {
-    /// Members of the log, and nodes that left and still vote, or have left just now.
+    /// Members of the log, and removed nodes that still vote or are in their grace period.
     members: BTreeMap<NodeId, (PeerId, Vec<Multiaddr>)>,
-    /// Until when nodes that were removed stay.
+    /// End of each removed node's grace period.
     farewells: BTreeMap<NodeId, Instant>,
-    /// Peers for which known members vouched, and that this node's own log does not know yet, and until when that counts.
+    /// Peers that other members vouched for but this node's log does not list yet, with their expiry times.
     vouched: BTreeMap<PeerId, Instant>,
 }
 
 impl AdmissionCache {
-    /// Takes over what the log says now, and returns the peers to admit.
+    /// Applies the log's current state, and returns the peers to admit.
     fn update(
         &mut self,
         state: &MeshState,
@@ -124,27 +126,30 @@ impl AdmissionCache {
     }
 }
 
-/// Least time between two looks at gossiped addresses. Each new one is dialled, and a member can name any number.
+/// Minimum interval between checks of gossiped addresses. Each new one is dialled, and a member can keep sending new
+/// ones.
 const WHEREABOUTS_GAP: Duration = Duration::from_millis(500);
 
-/// What [`whereabouts`] depends on, without decoding it.
+/// The inputs of [`whereabouts`], comparable without decoding.
 fn missed_facts(peers: &Peers) -> impl PartialEq + use<> {
     let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
     missed.map(|(peer, view)| (*peer, view.facts.clone())).collect::<Vec<_>>()
 }
 
-/// Where members that this node misses are said to be now.
+/// The gossiped addresses of members that are not up.
 fn whereabouts(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
     let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
     missed.map(|(peer, view)| (*peer, advert::addresses_of(view))).filter(|(_, said)| !said.is_empty()).collect()
 }
 
-/// Keeps gossip's members equal to the log's, until the log stops.
+/// Keeps gossip's member list in sync with the log, until the log stops.
 ///
-/// A newcomer's log is empty at first and then catches up. Until it has reached this node's own admission, the members named in the
-/// welcome stay admitted, or nobody could send the log. A node that left stays admitted until its vote has passed on, or it could
-/// not pass it on. And a node that was down may be called by a leader it has never heard of: after an unauthorized attempt the members
-/// it does know are asked to vouch for the caller.
+/// There are three exceptions:
+/// - A new node's log starts empty. Until it reaches the node's own admission, the members from the welcome stay
+///   admitted, so that they can replicate to it.
+/// - A removed node stays admitted while it is a voter, so that it can take part in the configuration change.
+/// - A node that was down may be called by a leader that it has never heard of. After an unauthorized attempt, it asks
+///   the members that it knows to vouch for the caller.
 pub async fn follow(gossip: Handle, log: Log) {
     let (mut state, mut voters) = (mesh_state(&log), log.voters());
     let (mut unauthorized, mut peers) = (gossip.unauthorized_attempts(), gossip.peers());
@@ -174,7 +179,7 @@ pub async fn follow(gossip: Handle, log: Log) {
             changed = voters.changed() => if changed.is_err() { return },
             changed = moved => if changed.is_err() { return },
             attempt = unauthorized.recv() => match attempt {
-                // Before its own admission this node knows nobody who could vouch.
+                // Before its own admission, this node knows no member that could vouch.
                 Ok(peer) if caught_up && log.admits(&ids::peer_key(peer)).await => {
                     cache.vouched.insert(peer, Instant::now() + VOUCHED_FOR);
                 }
@@ -182,7 +187,7 @@ pub async fn follow(gossip: Handle, log: Log) {
                 Err(RecvError::Closed) => return,
             },
             () = sleep_until(ends.unwrap_or_else(Instant::now)), if ends.is_some() => {
-                // Who is a member still goes on, however long this node's log takes.
+                // Renew peers that are still vouched for, however long this node's log takes to catch up.
                 let now = Instant::now();
                 for (peer, until) in cache.vouched.iter_mut().filter(|(_, until)| **until <= now) {
                     if log.admits(&ids::peer_key(*peer)).await {
@@ -194,11 +199,11 @@ pub async fn follow(gossip: Handle, log: Log) {
     }
 }
 
-/// Stops the node of `peer` once it is no member any more: others have removed it, or it was stopped while it left. Its vote must have passed
-/// on before, or it could take the quorum with it.
+/// Stops the node once `peer` is no longer a member: it was removed, or was stopped while leaving. It first waits until
+/// it is no longer a voter, since stopping earlier could break the quorum.
 pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     let (mut state, node) = (mesh_state(&log), log.node_id());
-    // A peer that is a member under another id was admitted anew.
+    // A peer that is a member under another id has been readmitted.
     let removed = state.wait_for(|state| state.next_node_id > node.0 && state.node_of(&peer).is_none());
     let is_removed = removed.await.is_ok();
     if is_removed && !lifecycle.is_leaving() {
@@ -209,7 +214,8 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
     std::future::pending().await
 }
 
-/// Keeps the log's entry of this node true: a restart may have changed its name and addresses, or interrupted its departure.
+/// Keeps this node's log entry up to date: a restart may have changed its name and addresses, or interrupted its
+/// departure.
 pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiaddr>, departure: Departure) {
     let node = view.node();
     let (mut state, mut listening) = (view.watch_mesh(), view.gossip().listen_address_changes());
@@ -225,7 +231,7 @@ pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiad
             if member.leaving {
                 is_true &= match departure.try_lock() {
                     Ok(_stays) => correct(&view, Command::Leaving { node, leaving: false }).await,
-                    // It is leaving. If it cannot in the end, it stays.
+                    // A departure is in progress. Check again later, in case it fails.
                     Err(_) => false,
                 };
             }
@@ -238,7 +244,7 @@ pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiad
     }
 }
 
-/// Proposes a change of this node's entry; whether the log has it or will never have it.
+/// Proposes a change to this node's entry. Returns false if it should be retried.
 async fn correct(view: &MeshView, command: Command) -> bool {
     match view.propose(command).await {
         Ok(_) => true,
@@ -342,7 +348,7 @@ mod tests {
         assert!(cache.farewells.is_empty());
     }
 
-    /// The way of one member to others in this process.
+    /// An in-process transport from one member to the others.
     struct Lane {
         own: Peer,
         logs: Arc<Mutex<Vec<(Peer, Log)>>>,

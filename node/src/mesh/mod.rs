@@ -1,33 +1,33 @@
-//! This node as a member of the mesh: the log's network, admission, and what the members know of one another.
+//! This node's membership of the mesh: Raft networking, admission, and state shared between members.
 //!
-//! - [`raft_network`]: the placement log's calls over gossip's streams.
-//! - [`admission`]: how a stranger becomes a member.
+//! - [`raft_network`]: Raft RPCs over gossip streams.
+//! - [`admission`]: joining by invite.
 //! - [`identity`]: this node's key on disk.
-//! - [`members`]: keeps gossip's members equal to the log's, and this node's own entry true.
-//! - [`advert`]: a node's offer as gossip carries it, and this node's own.
-//! - `api_address`: where clients can reach the other members.
+//! - [`members`]: syncs gossip's member list with the log, and updates this node's entry.
+//! - [`advert`]: the offers that nodes gossip.
+//! - `api_address`: the other members' API addresses.
 //! - `calls`: starts the tasks that serve other nodes.
 //! - [`view`]: the mesh as this node sees it.
 //! - `pace`: polls the view less often while nothing changes.
-//! - `models`: views of single models, and what the members say of each.
+//! - `models`: per-model views and member state.
 //! - `progress`: the imports, loads and background work of all members.
-//! - `census`: what every member's disk has, including those that are switched off.
-//! - `sources`: which members have which weights, and where this node may get a blob.
+//! - `census`: the contents of every member's disk, including members that are off.
+//! - `sources`: where this node can fetch a blob.
 //! - [`updates`]: proposes updates through the view.
 //! - `attachments`: waits for slices that are made after a model is registered.
 //! - `releases`: members that run another release.
-//! - [`quorum`]: whether the voters can agree on anything; pure.
+//! - [`quorum`]: whether a majority of voters is available (no I/O).
 //! - `local`: loads and imports models without a quorum.
-//! - [`suspicion`]: tells the log when the leader is gone.
-//! - [`welcome`]: the members that let this node in, until the log names them.
-//! - [`exclusion`]: notices that the mesh goes on without this node.
-//! - [`readmission`]: comes back under a new id where the log is not what it was.
-//! - [`standing`]: what has happened to logs that are not what they were, in words.
-//! - [`original`]: whether the data folder is a copy whose original runs.
-//! - [`questions`]: a question to each member, and their answers.
-//! - [`reports`]: what each home has measured, for the planner.
+//! - [`suspicion`]: reports a failed leader to the log.
+//! - [`welcome`]: the member list used until the log has caught up.
+//! - [`exclusion`]: detects that this node was removed or the mesh recovered without it.
+//! - [`readmission`]: rejoins under a new id after the log was rolled back or diverged.
+//! - [`standing`]: error messages for such logs.
+//! - [`original`]: detects a copied data folder whose original is running.
+//! - [`questions`]: request fan-out to all members.
+//! - [`reports`]: the homes' measurements, for the planner.
 //! - `routing`: live routing counts, from each node to the leader and into the log.
-//! - [`leader`]: drives the leader's state machine, which is [`crate::placement`]'s.
+//! - [`leader`]: drives the leader's state machine from [`crate::placement`].
 //! - `residency`: drives the planner that decides which models are loaded.
 //!
 //! Nothing here decides where experts go.
@@ -79,28 +79,28 @@ pub(crate) use models::ModelMember;
 pub use quorum::Quorum;
 pub use view::MeshView;
 
-/// How long a proposal may take, an election included.
+/// Timeout for a proposal, including an election.
 pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Why the log did not take a command.
+/// Why a proposal failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposalError {
-    /// The command is against the rules; repeating it does not help.
+    /// The command is invalid, and retrying does not help.
     #[error("{refusal}; {}", .refusal.remedy())]
     Refused { refusal: Refusal },
-    /// Nothing can be agreed until voters come back. The command was not given to the log.
+    /// There is no quorum. The command was not proposed.
     #[error("{why}")]
     NoQuorum { why: String },
-    /// The voters went down while the command was under way.
+    /// The quorum was lost while the command was pending.
     #[error("{why}. The command may still take effect later; `coel status` shows the committed state")]
     QuorumLost { why: String },
-    /// No answer came in time; the command may still have happened.
+    /// No answer came in time. The command may still have been committed.
     #[error(transparent)]
     Failed(#[from] ProposeError),
 }
 
 impl ProposalError {
-    /// The message, with the nodes that it concerns by name. The log's own errors know only ids.
+    /// The message, with node names in place of the ids that the log's errors use.
     pub(crate) fn describe(&self, view: &MeshView) -> String {
         self.with_names(&view.quorum(), &view.mesh().labels())
     }

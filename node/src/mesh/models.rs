@@ -1,4 +1,4 @@
-//! Views of single models, and what the members say of each model.
+//! Per-model views of the mesh, and each member's state for a model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use crate::base::ids;
 use crate::placement::Liveness;
 use crate::placement::models::{NodeBudget, NodeFacts};
 
-/// What each member has said of one model, if anything, and whether it is reachable.
+/// Each member's liveness, and its advert for one model if it has sent one.
 pub(super) type Adverts = BTreeMap<NodeId, (Liveness, Option<ModelAdvert>)>;
 
-/// One member's state of one model.
+/// One member's state for one model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ModelMember {
     /// Whether it would serve a request now.
     pub is_ready: bool,
-    /// Its requests that wait for the model to be loaded.
+    /// Number of its requests that are waiting for the model to load.
     pub requests_waiting: u32,
     /// A peer's count may be a few seconds old.
     pub requests_running: u32,
     /// Whether it has requests now, or had one in the last few seconds. This is never out of date.
     pub is_in_use: bool,
-    /// The weights that it was assigned, and how many of those bytes it has.
+    /// Size of its assigned weights, and how much of that it has.
     pub bytes_assigned: u64,
     pub bytes_held: u64,
     /// Why it cannot load them.
@@ -44,7 +44,7 @@ impl MeshView {
         self.log().model()
     }
 
-    /// How the model of a scoped view is loaded; `None` if it is not.
+    /// The residency of a scoped view's model; `None` if it is not loaded.
     pub(crate) fn resident(&self) -> Option<Resident> {
         let state = self.mesh();
         state.resident(self.model()?)
@@ -103,7 +103,7 @@ impl MeshView {
         self.model().or_else(|| self.mesh().default)
     }
 
-    /// What a member says of this view's model.
+    /// A member's advert for this view's model.
     pub(crate) fn advert_of(&self, node: NodeId, peer: Option<&PeerView>) -> Option<ModelAdvert> {
         self.advert_for(self.subject(), node, peer)
     }
@@ -152,7 +152,7 @@ impl MeshView {
         })
     }
 
-    /// What this node knows for deciding which models are loaded.
+    /// The inputs for deciding which models are loaded.
     pub(crate) fn model_inputs(&self) -> ResidencyFacts {
         let state = self.unscoped().mesh();
         let mut facts = ResidencyFacts {
@@ -182,7 +182,8 @@ impl MeshView {
         facts
     }
 
-    /// Why the members that are up cannot serve a model beside the pinned ones. `None` also while that is not known.
+    /// Why the live members cannot serve a model alongside the pinned ones. `None` if they can, or if that is not known
+    /// yet.
     pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
         if self.registry().is_unread(id) {
             return None;
@@ -197,7 +198,7 @@ impl MeshView {
         is_unplaced.then(|| self.planning_inputs().lack_of_space())?
     }
 
-    /// The inputs of a model's planner, in which a live member whose offer is for another load or share has made none yet.
+    /// The inputs of a model's planner. A live member's offer for another load or share is treated as not made yet.
     pub(super) fn planning_inputs(&self) -> PlanFacts {
         let state = self.mesh();
         let (mut adverts, resident) = (self.adverts(self.subject()), self.model().and_then(|id| state.resident(id)));
@@ -211,7 +212,7 @@ impl MeshView {
         self.localized(self.for_planning(self.facts_from(state, adverts)))
     }
 
-    /// Adds what only a planner uses.
+    /// Adds the inputs that only a planner uses.
     pub(crate) fn for_planning(&self, facts: PlanFacts) -> PlanFacts {
         PlanFacts { expects_stage_offers: true, round_trips_us: self.round_trips_us(), ..facts }
     }

@@ -1,7 +1,7 @@
-//! Whether the data folder is a copy whose original runs: asked once, before this process listens.
+//! Detects at start-up that the data folder is a copy whose original is still running.
 //!
-//! Owns the folder's note of where its node listens, and the claim to an identity among the processes of one machine. Members that both
-//! processes know tell them apart later; the only node of a mesh has none.
+//! It uses the listen addresses recorded in the folder, and a machine-wide lock on the identity. Gossip also detects
+//! duplicates, but only through a common neighbour, which a single-node mesh lacks.
 
 use std::path::{Path, PathBuf};
 
@@ -47,7 +47,7 @@ fn record_fingerprint(data: &Path) {
     }
 }
 
-/// Notes in the data folder where this node listens, until it stops. Interfaces come and go.
+/// Records this node's listen addresses in the data folder, and updates them as interfaces change.
 pub async fn note(data: PathBuf, gossip: Handle) {
     let confirmed = async {
         if gossip.confirmed().await.is_ok() {
@@ -71,10 +71,10 @@ async fn note_addresses(data: &Path, gossip: &Handle) {
     }
 }
 
-/// Where another process listens that has the identity of this folder, if it does so where the folder's node did when it was copied.
+/// Returns the recorded listen address at which another process with this identity answers, if any.
 ///
 /// # Errors
-/// [`StartError`], where there is no network.
+/// [`StartError`] if the transport cannot be set up.
 pub async fn find(data: &Path, identity: &Identity) -> Result<Option<Multiaddr>, StartError> {
     let noted: Option<Vec<String>> =
         std::fs::read(path(data)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
@@ -84,10 +84,10 @@ pub async fn find(data: &Path, identity: &Identity) -> Result<Option<Multiaddr>,
     }
 }
 
-/// The claim to an identity, until it is dropped.
+/// A machine-wide lock on an identity, released on drop.
 pub struct Claim(#[expect(dead_code, reason = "it only has to be open")] coel_os::claim::Claim);
 
-/// Claims an identity; `None` where another process of this machine has it.
+/// Locks an identity. `None` if another process on this machine holds it.
 pub fn claim(identity: &Identity) -> Option<Claim> {
     coel_os::claim::Claim::new(&identity.peer_id().to_string()).map(Claim)
 }

@@ -42,8 +42,8 @@ pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     true
 }
 
-/// Decides by the replies of the other voters. A single voter may be behind, so it takes a majority of them, or, if the logs are
-/// already known to differ, a majority of those that respond.
+/// Decides from the other voters' replies. A single voter may be behind, so this needs a majority of them. If the logs
+/// are already known to differ, a majority of those that respond is enough.
 fn is_orphan(replies: &[Option<Membership>], has_diverged: bool) -> bool {
     let unknown = replies.iter().filter(|reply| **reply == Some(Membership::Unknown)).count();
     let counted = if has_diverged { replies.iter().flatten().count() } else { replies.len() };

@@ -1,4 +1,4 @@
-//! Lets a task that polls the view skip its turns while every member is up and nothing changes.
+//! Backs off a task that polls the view while every member is up and nothing changes.
 
 use std::time::{Duration, Instant};
 
@@ -66,7 +66,7 @@ impl Quiet {
         Self { since: now, polled: now }
     }
 
-    /// The callers' timers start at a change, and so end at most an eighth late.
+    /// Whether to poll now. The callers' timers start at a change, so they fire at most an eighth late.
     fn is_due(&mut self, has_news: bool, now: Instant) -> bool {
         if has_news {
             *self = Self::new(now);

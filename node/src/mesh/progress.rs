@@ -1,4 +1,4 @@
-//! The imports, loads and background work of all members, as status, the dashboard and refusals show them.
+//! Collects the progress of all members' imports, loads and background work, for status, the dashboard and errors.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use crate::catalog::work::{Purpose, Step, TRANSFERRING, phase_and_unit, time_lef
 use crate::config::Size;
 use crate::placement::Liveness;
 
-/// What a reason for waiting has before the steps that are under way.
+/// Separates a reason for waiting from the steps in progress.
 const UNDER_WAY: &str = "; now ";
-/// The most steps that such a reason lists.
+/// Maximum number of steps listed after a reason.
 const LISTED_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,12 +25,12 @@ pub(crate) enum WorkKind {
     /// The model is not registered yet.
     Import,
     Load,
-    /// No request waits for it.
+    /// Work that no request is waiting for.
     #[serde(other)]
     Background,
 }
 
-/// One member's present phase with one model.
+/// One member's current phase of work on one model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WorkStatus {
     pub node: NodeId,
@@ -45,7 +45,7 @@ pub(crate) struct WorkStatus {
     pub done: u64,
     /// 0 if it is not known.
     pub total: u64,
-    /// Of this phase.
+    /// Estimated time left in this phase.
     pub seconds_left: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ impl WorkStatus {
         all.iter().filter(|work| work.is_for(WorkKind::Load, model_id)).map(|work| work.done).fold(0, u64::wrapping_add)
     }
 
-    /// The wording of a step for a progress bar.
+    /// The label for a progress bar.
     pub fn what(&self) -> String {
         format!("{} on {}, {}", self.phase, self.name, self.unit.as_deref().unwrap_or_default())
     }
@@ -98,13 +98,13 @@ impl fmt::Display for WorkStatus {
     }
 }
 
-/// A reason for waiting, without what [`MeshView::with_progress`] has added.
+/// Strips the progress that [`MeshView::with_progress`] added to a reason.
 pub(crate) fn without_progress(reason: &str) -> &str {
     reason.split(UNDER_WAY).next().unwrap_or(reason)
 }
 
 impl MeshView {
-    /// What the members that are not down are working on, for all models.
+    /// The current work of all members that are not down, for all models.
     pub(crate) fn work(&self) -> Vec<WorkStatus> {
         let each = self.each_member(|node, peer| match peer {
             None => Some(self.offer().work().steps()),
@@ -136,14 +136,15 @@ impl MeshView {
         steps.filter_map(status).collect()
     }
 
-    /// An import that runs on any member, in words. In a mesh that has models, only one that may register the `asked` name.
+    /// Describes an import running on any member. In a mesh that has models, only one that may register the `asked`
+    /// name counts.
     pub(crate) fn import_progress(&self, asked: Option<&str>) -> Option<String> {
         let asked = asked.filter(|_| !self.unscoped().mesh().models.is_empty());
         let is_meant = |work: &WorkStatus| asked.map_or(work.kind == WorkKind::Import, |name| work.may_register(name));
         self.work().into_iter().find(is_meant).map(|work| work.with_model())
     }
 
-    /// Adds to a reason for waiting how far the members are with this view's model, the slowest first.
+    /// Appends the members' load progress for this view's model to a reason for waiting, slowest first.
     pub(crate) fn with_progress(&self, reason: String) -> String {
         let (mut loads, model) = (self.work(), self.subject().map(|id| id.to_string()).unwrap_or_default());
         loads.retain(|work| work.is_for(WorkKind::Load, &model));

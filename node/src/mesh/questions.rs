@@ -1,7 +1,6 @@
-//! A question to each member, and their answers.
+//! Sends an opaque request to every member and collects the replies.
 //!
-//! Owns the way there and back, and knows neither questions nor answers. A member that does not answer in time is left out, and one that
-//! asks gets its answer whoever else does.
+//! Members that do not reply in time are left out, and do not affect the other replies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,12 +16,12 @@ use tokio::time::timeout;
 use super::MeshView;
 use crate::base::ids;
 
-/// Questions answered at once for a protocol.
+/// Maximum concurrent requests served per protocol.
 const ANSWERS_MAX: usize = 8;
-/// How long an answer may take to be read.
+/// Timeout for sending a reply.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-/// Asks every other member that is up. The header of each question names the model of a scoped view.
+/// Queries every other member that is not down. For a scoped view, the frame header carries the model id.
 pub async fn ask(
     view: &MeshView,
     protocol: Protocol,
@@ -39,7 +38,7 @@ pub async fn ask(
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Answers members, until the swarm stops.
+/// Serves requests until the swarm stops.
 pub async fn serve<A: Future<Output = Vec<u8>> + Send>(
     incoming: Incoming,
     answer: impl Fn(Bytes) -> A + Clone + Send + Sync + 'static,
@@ -66,7 +65,7 @@ pub(super) async fn serve_frames<A: Future<Output = Vec<u8>> + Send>(
     while let Some((peer, mut stream)) = incoming.next().await {
         let (places, answer) = (places.clone(), answer.clone());
         tokio::spawn(async move {
-            // A stream stays open between two questions, and takes no place meanwhile.
+            // An idle stream stays open between requests without holding a permit.
             while let Ok(Some(question)) = stream.recv().await {
                 let Ok(_place) = places.acquire().await else { break };
                 let payload = answer(peer, question).await.into();

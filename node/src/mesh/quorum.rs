@@ -1,44 +1,43 @@
-//! Whether the voters of the log can agree on anything. Pure.
+//! Determines whether a majority of the log's voters is available. No I/O.
 //!
-//! Owns [`Quorum`]: the voters, and what gossip takes each of them for. The invariant: [`Quorum::lost`] goes by gossip's
-//! verdict only, so that a change of leader, which takes a moment while the voters are there, is waited through; and a voter of whom
-//! nothing is known yet is neither up nor down.
+//! [`Quorum::lost`] depends on gossip's failure detector and not on leadership, so callers wait out an election. A
+//! voter whose state is not known yet counts as neither up nor down.
 
 use std::collections::BTreeSet;
 
 use coel_store::{NodeId, NodeLabels, majority};
 
-/// The voters of the log, those of them that can be reached, and those that are down.
+/// The log's voters, classified by availability.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Quorum {
-    /// The members whose votes count.
+    /// All voting members.
     pub voters: BTreeSet<NodeId>,
-    /// Of these, the ones that gossip knows and does not take for dead.
+    /// Voters that gossip knows and has not marked down.
     pub up: BTreeSet<NodeId>,
-    /// Of these, the ones that gossip takes for dead.
+    /// Voters that gossip has marked down.
     pub down: BTreeSet<NodeId>,
-    /// Of these, the ones that are there but may not vote, since their logs are not what they were.
+    /// Voters that are reachable but may not vote, because their logs were rolled back or diverged.
     pub disqualified: BTreeSet<NodeId>,
 }
 
 impl Quorum {
-    /// Voters that must be up for anything to be agreed.
+    /// The size of a majority.
     pub fn needed(&self) -> usize {
         majority(self.voters.len())
     }
 
-    /// How many more voters may fail; `None` where too many have already.
+    /// Number of further voter failures that can be tolerated. `None` if there is no majority.
     pub fn spare(&self) -> Option<usize> {
         self.up.len().checked_sub(self.needed())
     }
 
-    /// Why nothing can be agreed at this moment, if so, and what to do.
+    /// If no majority is currently up, the explanation and remedy.
     pub(crate) fn why_missing(&self, labels: &NodeLabels) -> Option<String> {
         self.shortage(&self.up, labels)
     }
 
-    /// Why nothing can be agreed until a voter comes back, if so, and what to do. Then no election can help, and there is nothing to
-    /// wait for.
+    /// If no majority is possible until a voter returns, the explanation and remedy. An election cannot help then, so
+    /// callers should not wait.
     pub(crate) fn why_lost(&self, labels: &NodeLabels) -> Option<String> {
         self.shortage(&(&(&self.voters - &self.down) - &self.disqualified), labels)
     }
@@ -78,7 +77,7 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    /// Whether something is missing at this moment, and whether the quorum is lost.
+    /// Whether the quorum is currently missing, and whether it is lost.
     fn verdict(voters: u64, up: &[u64], down: &[u64]) -> (bool, bool) {
         let voters = (1..=voters).map(NodeId).collect();
         let quorum = Quorum { voters, up: nodes(up), down: nodes(down), disqualified: nodes(&[]) };

@@ -1,7 +1,7 @@
-//! The placement log's remote calls, as requests on gossip's persistent streams.
+//! Carries Raft RPCs over gossip's pooled streams.
 //!
-//! Invariant: none leaves before it is known that no earlier process of this node is alive, nor once one is known to be. Two
-//! processes of one voter would be two logs with one vote.
+//! No RPC is sent before the duplicate check has passed, or after a duplicate is found. Two processes of one voter
+//! would be two logs sharing one vote.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);
 
 /// A call may take this long plus a second per KiB. This is only a backstop: the log has shorter timeouts for every call.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Streams served at once. A member keeps a few; one beyond the bound is dropped, and its member calls again.
+/// Maximum concurrent streams. Each member keeps a few open. Excess streams are dropped, and their members retry.
 const STREAMS_MAX: usize = 256;
 
 /// [`Transport`] on gossip.
@@ -46,10 +46,10 @@ impl Transport for RaftNetwork {
     }
 }
 
-/// Answers the log's calls of other members until the swarm stops.
+/// Serves other members' Raft RPCs until the swarm stops.
 ///
-/// Each stream has a task of its own; gossip bounds the streams that a member holds open. The identity that the stream has
-/// authenticated goes to the log with every call: it becomes the author of what the member proposes.
+/// Each stream has its own task; gossip bounds the streams per member. The stream's authenticated identity is passed
+/// with every call, and becomes the author of the member's proposals.
 pub async fn serve(mut incoming: Incoming, log: Log) {
     let places = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {

@@ -1,8 +1,10 @@
-//! A node whose log is not what it was comes back into the mesh under a new id.
+//! Rejoins the mesh under a new id after this node's log was rolled back or diverged.
 //!
-//! Owns [`follow`], which tells the log how far the others say that theirs have got, and the folder's note of who this node has become.
-//! Invariant: a node whose vote counts goes on until it has passed on; a node that was stopped in between goes on from where it was.
-//! What a log's standing is, [`coel_store`] decides.
+//! [`hear_others`] feeds the peers' advertised progress to the log, and [`coel_store`] decides its standing. [`follow`]
+//! then obtains a new id and records it in the data folder.
+//!
+//! A voter keeps running until it has been removed from the voters. A readmission that is interrupted resumes after a
+//! restart.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,13 +21,13 @@ use super::{MeshView, orphan, standing, welcome};
 use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
 
-/// Pause before the mesh is asked again.
+/// Retry delay for the readmission request.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Which node of which mesh the data folder is to be that of.
+/// The new id that the data folder takes at the next start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readmitted {
-    /// The node.
+    /// The new node id.
     pub node: NodeId,
     /// Its mesh.
     pub mesh: MeshId,
@@ -36,7 +38,7 @@ impl Readmitted {
         data.join("readmitted.json")
     }
 
-    /// The note in a data folder, if there is one.
+    /// Reads the record from a data folder, if there is one.
     pub fn read(data: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(Self::path(data)).ok()?).ok()
     }
@@ -45,29 +47,30 @@ impl Readmitted {
         replace_file(&Self::path(data), &serde_json::to_vec(&self)?)
     }
 
-    /// Takes the note away: the folder is that of this node now.
+    /// Deletes the record once the folder has taken the new id.
     ///
     /// # Errors
-    /// The system's.
+    /// If the file cannot be removed.
     pub fn done(data: &Path) -> std::io::Result<()> {
         remove_note(&Self::path(data))
     }
 }
 
-/// The note in a log that holds decisions which the mesh has lost.
+/// Marker file in a log folder that has committed entries which the mesh has lost.
 const PARTED: &str = "parted";
 
-/// The former logs in a data folder that hold decisions which the mesh has lost, until a person deletes them.
+/// The archived logs in a data folder that have committed entries which the mesh has lost. They stay until the operator
+/// deletes them.
 pub fn lost_decisions(data: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(data).into_iter().flatten().filter_map(Result::ok);
     let kept = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"log-of-"));
     kept.map(|entry| entry.path()).filter(|log| log.join(PARTED).exists()).collect()
 }
 
-/// Removes a note in the data folder, for good, where there is one.
+/// Durably removes a marker file, if it exists.
 ///
 /// # Errors
-/// The system's.
+/// If the file cannot be removed or its folder synced.
 pub fn remove_note(path: &Path) -> std::io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -76,7 +79,7 @@ pub fn remove_note(path: &Path) -> std::io::Result<()> {
     path.parent().map_or(Ok(()), coel_os::durable::sync_folder)
 }
 
-/// Tells the log how far those of the others have got, as they say, until the node stops.
+/// Feeds the peers' advertised log progress to this node's log, until the node stops.
 pub async fn hear_others(view: MeshView) {
     let (mut peers, mut state) = (view.gossip().peers(), view.watch_mesh());
     let mut heard: BTreeMap<_, (u64, u64)> = BTreeMap::new();
@@ -87,7 +90,7 @@ pub async fn hear_others(view: MeshView) {
             if heard.insert(*peer, version) != Some(version)
                 && let Some((mesh, node, progress)) = log_of(member)
                 && mesh == view.log().mesh_id()
-                // A member speaks for itself only.
+                // Accept only a member's report about its own log.
                 && view.mesh().node_of(&ids::peer_key(*peer)) == Some(node)
             {
                 view.log().heard(node, progress);
@@ -108,7 +111,7 @@ pub async fn hear_others(view: MeshView) {
     }
 }
 
-/// Waits until this node's log is not what it was, then has it admitted under a new id, and starts the node anew.
+/// Waits until this node's log is lost, then obtains a new id and restarts the node.
 pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     let mut standing = view.log().standing();
     let lost = loop {
@@ -121,7 +124,7 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
         }
     };
     let node = view.node();
-    // That this node is removed from the members is its own word.
+    // The removal of the old id is intentional, so it must not stop the node.
     lifecycle.set_leaving(true);
     let votes_alone = view.votes_alone();
     let explain = async {
@@ -142,17 +145,17 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
         }
         Err(error) => lifecycle.fail(format!("{}: {error}", data.display())),
     }
-    // A task that ends is a fault of its own.
+    // A task that returns is treated as a failure.
     std::future::pending().await
 }
 
-/// Asks the mesh for a new id until it gives one.
+/// Requests a new id, retrying until it is granted.
 async fn new_id(view: &MeshView) -> NodeId {
     let mut known_as = view.node();
     loop {
         match view.log().propose(Command::Readmit { node: known_as }, super::PROPOSE_DEADLINE).await {
             Ok(Outcome::Joined { node }) => return node,
-            // It was admitted anew before, and the log of that is gone too, or was never begun.
+            // This node was readmitted before, but the log for that id is also lost or was never created.
             Ok(Outcome::Refused(Refusal::SpeaksForAnother { author, .. })) if author != known_as => {
                 known_as = author;
                 continue;

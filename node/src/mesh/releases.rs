@@ -1,7 +1,7 @@
-//! Members that run another release of coel.
+//! Detects members that run another release of coel.
 //!
 //! Such a member can neither vote nor serve with this node, so [`Releases`] lists it as down for everything that routes
-//! work. It is reported separately, so that nothing replaces it and nobody is told to recover the mesh.
+//! work. It is reported separately, so that it is not replaced and the operator is not told to recover the mesh.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -12,7 +12,7 @@ use super::admission::formats;
 use super::advert;
 use crate::base::system;
 
-/// What a member on another release says about itself, safe to print.
+/// The release and versions that such a member reports, safe to print.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OtherRelease {
     pub release: String,
@@ -28,7 +28,7 @@ impl OtherRelease {
         (versions != OWN.as_str()).then(|| Self { release: printable(release), versions: printable(versions) })
     }
 
-    /// From a peer's identify message, which also reaches releases that cannot gossip with each other.
+    /// Parses a peer's identify message, which works even between releases that cannot gossip with each other.
     fn identified(agent: &str, protocols: &[String]) -> Option<Self> {
         let agent = agent.strip_prefix("coel/").unwrap_or(agent);
         if let Some((release, versions)) = agent.split_once("; ") {
@@ -60,7 +60,7 @@ impl OtherRelease {
     }
 }
 
-/// What this node sends in identify messages. Later releases parse it.
+/// The agent version for this node's identify messages. Later releases parse it.
 pub(crate) fn agent() -> String {
     format!("coel/{}; {}", system::release(), formats::spoken())
 }
@@ -74,7 +74,7 @@ pub(crate) struct SplitPeers {
     pub others: Arc<BTreeMap<PeerId, OtherRelease>>,
 }
 
-/// Splits each published set of peers once: dispatch asks for it with every call. Clones share the result.
+/// Caches the split of each published peer view, because dispatch needs it for every call. Clones share the cache.
 #[derive(Clone)]
 pub(crate) struct Releases {
     gossip: Handle,

@@ -1,8 +1,8 @@
-//! What each home has measured that the planner needs, told on request.
+//! Collects each home's traffic and link measurements for the planner.
 //!
-//! Owns [`OwnTraffic`], which generations feed, and the protocol by which members ask for each other's [`HomeReport`]. The leader asks now
-//! and then, and so does whoever a person asks for a plan. It plans nothing, and believes nothing: the planner checks what a peer says
-//! against the model.
+//! Generations feed [`OwnTraffic`], and members request each other's [`HomeReport`]. The leader polls periodically, and
+//! any node does so when a user asks it for a plan. Reports are untrusted: the planner validates them against the
+//! model.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -20,20 +20,20 @@ use crate::base::ids;
 pub use crate::compat::tasks::serve_reports as serve;
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
 
-/// Longest answer: 256 tokens of 8 experts in a thousand layers.
+/// Maximum reply size: 256 tokens of 8 experts in a thousand layers.
 const BYTES_MAX: usize = 8 << 20;
-/// Longest question: the number of what is known.
+/// Maximum request size. A request holds the traffic version that the caller already has.
 const QUESTION_BYTES_MAX: usize = 16;
-/// The protocol of this module.
+/// The protocol for requesting reports.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/report/1", BYTES_MAX as u32 + 64);
-/// Longest wait for a member.
+/// Timeout per member.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// How often the leader asks.
+/// The leader's polling interval.
 const PERIOD: Duration = Duration::from_secs(30);
-/// How often it looks for members that it has not asked yet.
+/// Interval at which the leader checks for new members.
 const NEW_MEMBER_PERIOD: Duration = Duration::from_millis(250);
 
-/// What this home's tokens need. Cloning is cheap; all clones are the same home's.
+/// The expert usage of this home's tokens. Clones are cheap and share their state.
 #[derive(Debug, Clone, Default)]
 pub struct OwnTraffic(Arc<Mutex<Own>>);
 
@@ -44,7 +44,7 @@ struct Own {
     routing: Arc<RoutingWindow>,
     /// The latest window that each peer has sent to this node as its leader.
     received: BTreeMap<PeerId, Arc<RoutingWindow>>,
-    /// Counts the changes of what is known, from a number of this process.
+    /// Incremented when `recent` changes. It starts at a random value in each process.
     version: u64,
 }
 
@@ -61,7 +61,7 @@ impl Default for Own {
 }
 
 impl OwnTraffic {
-    /// Takes note of a token that was written here: the experts that it chose in each layer that has experts.
+    /// Records a decoded token's chosen experts, by layer.
     pub fn note(&self, token: &BTreeMap<u16, Vec<u16>>) {
         let mut own = self.lock();
         own.version = own.version.wrapping_add(u64::from(own.recent.note(token)));
@@ -86,7 +86,7 @@ impl OwnTraffic {
         with(Arc::make_mut(&mut self.lock().routing))
     }
 
-    /// Those counts. Unchanged ones compare equal by pointer.
+    /// The routing counts that are not in the log yet. Unchanged ones compare equal by pointer.
     pub(super) fn routing(&self) -> Arc<RoutingWindow> {
         self.lock().routing.clone()
     }
@@ -102,23 +102,23 @@ impl OwnTraffic {
     }
 }
 
-/// All that this node has measured, and where it is known. Cloning is cheap.
+/// The sources of this node's report. Cloning is cheap.
 #[derive(Clone)]
 pub struct OwnMeasurements {
-    /// Who is there, and how far a ping is.
+    /// Provides liveness and round-trip times.
     pub view: MeshView,
-    /// What this home's tokens need.
+    /// The expert usage of this home's tokens.
     pub traffic: OwnTraffic,
-    /// How exactly its calls travel.
+    /// The wire precision of its expert calls.
     pub wire: WireMode,
-    /// What calls of experts cost besides the computing.
+    /// The network cost of expert calls to each node.
     pub ways: Arc<dyn Fn() -> BTreeMap<NodeId, WayReport> + Send + Sync>,
-    /// How fast this node computes experts at work.
+    /// This node's expert speed, as measured while serving.
     pub speed: Arc<dyn Fn() -> Option<SpeedReport> + Send + Sync>,
 }
 
 impl OwnMeasurements {
-    /// What there is to say to somebody who has this version of what tokens need.
+    /// This node's report. The traffic is omitted if the caller already has version `known`.
     fn report(&self, known: Option<u64>) -> HomeReport {
         let (own, now) = (self.traffic.lock(), Instant::now());
         HomeReport {
@@ -133,7 +133,8 @@ impl OwnMeasurements {
         }
     }
 
-    /// What expert calls have measured of each link. Stages make no such calls, so the rate of large frames stands in for them.
+    /// Per-link measurements from expert calls. Stages make no such calls, so the throughput of large frames is used
+    /// instead.
     fn ways(&self) -> BTreeMap<NodeId, WayReport> {
         let (mut ways, state) = ((self.ways)(), self.view.mesh());
         if self.view.mesh().deployments().any(Deployment::is_staged) {
@@ -148,7 +149,7 @@ impl OwnMeasurements {
     }
 }
 
-/// Tells members this home's measurements of the model that a question names, or of the default one.
+/// Serves this home's report for the model in the request's header, or for the default model.
 pub(crate) async fn serve_models(
     incoming: Incoming,
     find: impl Fn(Option<ModelId>) -> OwnMeasurements + Clone + Send + Sync + 'static,
@@ -161,7 +162,7 @@ pub(crate) async fn serve_models(
     questions::serve_frames(incoming, answer).await;
 }
 
-/// Asks every member that is up. Who does not answer in time is left out. What is known already, and has not changed, is not sent again.
+/// Collects reports from this node and every member that replies in time. Unchanged traffic is not resent.
 pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
     let (view, known) = (&own.view, own.view.reports());
     let question = |node| {
@@ -186,14 +187,14 @@ pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
     said.chain([(view.node(), own.report(None))]).collect()
 }
 
-/// Keeps the leader informed, a new one at once, until the node stops.
+/// Refreshes the reports while this node leads, starting as soon as it is elected. Runs until the node stops.
 pub async fn follow(own: OwnMeasurements) {
     let view = &own.view;
     let mut leader = view.log().leader();
     loop {
         let leads = view.places();
         let pinged = view.round_trips_us();
-        // What was true when it led last may be so no more.
+        // A follower drops its reports, which would be stale by the time it leads again.
         view.set_reports(if leads { gather(&own).await } else { BTreeMap::new() });
         tokio::select! {
             () = sleep(PERIOD) => {}

@@ -19,9 +19,9 @@ use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::placement::models::ModelPlanner;
 
-/// The pause after an update that the log did not take, unless it was planned from an outdated residency.
+/// Delay after a failed update, unless it was planned from an outdated residency.
 const RETRY: Duration = Duration::from_millis(250);
-/// The longest pause of a planner that polls its timers.
+/// Maximum polling interval for the planner's timers.
 const POLL_MAX: Duration = Duration::from_secs(10);
 
 /// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its clocks.
@@ -63,7 +63,8 @@ async fn plan(view: &MeshView) {
             }
             again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
         }
-        // The same wait twice is a poll and no deadline. The timers that it serves start at a change, and end up to an eighth late.
+        // The same wait twice in a row is a poll, not a deadline. Its timers start at a change, and may fire up to an
+        // eighth late.
         let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
         let (wait, stretched) = (again_in.unwrap_or_default(), POLL_MAX.min(changed_at.elapsed() / 8));
         let due = async {
@@ -80,7 +81,7 @@ async fn plan(view: &MeshView) {
     }
 }
 
-/// Waits for changes of what the residency is planned from.
+/// Waits for changes to the residency planner's inputs.
 pub(crate) struct Inputs {
     state: Receiver<Arc<MeshState>>,
     leader: Receiver<Option<NodeId>>,

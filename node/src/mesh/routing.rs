@@ -28,11 +28,11 @@ pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/routing/1", BYTES_MAX
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How often a node checks whether it has anything to send or to decide.
 const PERIOD: Duration = Duration::from_secs(2);
-/// How often the leader judges windows that have not changed, while one of the tracker's timers runs.
+/// Interval at which the leader re-evaluates unchanged windows while one of the tracker's timers is running.
 const RECHECK: Duration = Duration::from_secs(30);
 
-/// Keeps the windows of peers with the model that they name, until the swarm stops. Followers accept them too: the sender may
-/// learn of an election before the winner does.
+/// Stores the peers' windows by model, until the swarm stops. Followers accept them too, because the sender may learn
+/// of an election before the winner does.
 pub(crate) async fn receive(
     incoming: Incoming,
     find: impl Fn(ModelId) -> Option<OwnTraffic> + Clone + Send + Sync + 'static,

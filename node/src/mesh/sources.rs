@@ -1,4 +1,4 @@
-//! Sources of blobs: which members have which weights, and whose turn it is to read them from the cloud.
+//! Finds the sources of a blob: the members that have it, and the cloud if it is this node's turn to download it.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,11 @@ use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::placement::{Liveness, MemberFacts};
 
-/// What nodes take turns to read from the cloud, besides experts.
+/// The key by which nodes take turns to download the trunk. Each expert has its own.
 const TRUNK: &str = "the trunk";
 
 impl MeshView {
-    /// The other members that are there, and whether one of them has every blob of the model.
+    /// The other members that are not down, and whether one of them has every blob of the model.
     pub fn others(&self, model: ModelId) -> (BTreeSet<NodeId>, bool) {
         let members = self.members(&self.mesh(), model);
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
@@ -25,8 +25,8 @@ impl MeshView {
         (there.clone().map(|(&node, _)| node).collect(), there.clone().any(|(_, facts)| complete(facts)))
     }
 
-    /// Where this node may get a blob: from other members, and from the cloud if it is its turn to read that. `None` stands for a blob of
-    /// the trunk or a file.
+    /// The sources of a blob: other members, and the cloud if it is this node's turn. `expert` is `None` for a trunk
+    /// blob or a file.
     pub(crate) fn blob_sources(
         &self,
         state: &MeshState,
@@ -82,8 +82,8 @@ impl MeshView {
         sources
     }
 
-    /// The members that may have a blob: nodes that serve this slice of the expert or say that it lies on their disk, nodes that have the
-    /// whole model, those that can make it of exact weights, and the others that are there.
+    /// All other members that are not down, each with its likelihood of having the blob. From most to least likely: it
+    /// serves or stores this slice, has the whole model, or can derive the slice from exact weights.
     pub(crate) fn blob_peers(
         &self,
         state: &MeshState,
@@ -104,7 +104,8 @@ impl MeshView {
             holds.zip(index).is_some_and(|(holds, index)| holds.has(index, slice))
         };
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
-        // Any member may have just downloaded a range of a ladder. At the rank of `Derives`, the cloud waits for its answer.
+        // Any member may have just downloaded a range of a ladder. Ranking it as `Derives` makes the cloud wait for its
+        // answer.
         let is_ladder = nesting(state, model) == Nesting::Separate;
         let labels = state.labels();
         let source = |(node, facts): (&NodeId, &MemberFacts)| {
@@ -132,7 +133,7 @@ impl MeshView {
         let (what, wanting): (_, BTreeSet<NodeId>) = match expert {
             Some((expert, slice)) => {
                 let nodes = placement.and_then(|placement| placement.replicas.get(&expert));
-                // One that serves the expert as it is to has no need of exact weights.
+                // A replica that is already at its target precision needs no exact weights.
                 let wanting = nodes.into_iter().flatten().filter(|(_, replica)| !replica.is_settled());
                 let wanting = wanting.filter(|(_, it)| nesting.derives() || nesting.needs(slice, it.precision));
                 (expert.to_string(), wanting.map(|(&node, _)| node).collect())
@@ -151,7 +152,7 @@ impl MeshView {
         self.cloud_turn(state, model, slice, &what, &wanting - &serving(state, model, expert))
     }
 
-    /// The cloud, if it is this node's turn to read `what` there for those that are `lacking` it.
+    /// The cloud, if it is this node's turn to download `what` on behalf of the nodes `lacking` it.
     fn cloud_turn(
         &self,
         state: &MeshState,
@@ -176,7 +177,7 @@ fn nesting(state: &MeshState, model: ModelId) -> Nesting {
     if state.record(model).details.ladder.is_some() { Nesting::Separate } else { Nesting::Nested }
 }
 
-/// Where the cloud has this slice of the model's parts, or for `None`, the registered checkpoint.
+/// The cloud location of this slice of the model's parts, or of the registered checkpoint for `None`.
 fn cloud_location(state: &MeshState, model: ModelId, slice: Option<Slice>) -> Option<&String> {
     let source = state.registration(model)?.source.as_ref();
     let Some((ladder, slice)) = state.record(model).details.ladder.as_ref().zip(slice) else {

@@ -1,13 +1,13 @@
-//! What has happened to logs that are not what they were, in words, and what a person can do.
+//! User-facing explanations and remedies for logs that were rolled back or diverged.
 
 use coel_store::Standing;
 
-/// What ends a mesh whose only voter has lost what another member has.
+/// The remedy when the only voter has lost entries that another member has.
 pub const A_PERSON_DECIDES: &str = "you choose which log to keep: stop both nodes and run `coel recover` on each, \
      which shows where its log ends; then `coel recover --yes` on the one to keep, and `coel join INVITE` on the \
      other";
 
-/// What has happened to the log of a node that votes alone or not, and what follows, for people.
+/// Explains this node's log standing and its consequences. Empty if the log is intact.
 pub fn explain(standing: Standing, votes_alone: bool) -> String {
     let what = match standing {
         Standing::WentBack { remembered, found } => format!(
@@ -39,7 +39,7 @@ pub fn explain(standing: Standing, votes_alone: bool) -> String {
     )
 }
 
-/// What it means that the log of the only voter, which is called so, has parted from this node's.
+/// Explains that the log of the only voter, `name`, has diverged from this node's.
 pub fn parted_from_voter(name: &str) -> String {
     format!(
         "the log of {name}, the only voter, has diverged from this node's: a backup was restored on one of them. \

@@ -1,5 +1,7 @@
-//! Has gossip look for a leader that the log misses, and tells the log when gossip takes it for dead: so another one is elected without
-//! waiting for a long silence. The log also learns from here which members are off.
+//! Connects gossip's failure detector to Raft, so that a dead leader is replaced before the election timeout.
+//!
+//! When the log misses the leader's heartbeat, gossip checks the leader. The log is told when the leader is down, and
+//! which other members are.
 
 use coel_store::internal::set_down;
 

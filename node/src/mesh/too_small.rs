@@ -1,4 +1,4 @@
-//! Which members cannot hold the whole trunk.
+//! Finds the members that cannot hold the whole trunk.
 
 use std::collections::BTreeSet;
 

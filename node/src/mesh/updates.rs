@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::advert::log_of;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 
-/// How long a command waits for other members to apply its update. One that lags further catches up later.
+/// Time a command waits for other members to apply its update. Slower members catch up later.
 const SPREAD_MAX: Duration = Duration::from_secs(2);
 /// The same for this node, which applies nothing while its disk is full.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
-//! The mesh as this node sees it: what was agreed, who is there, what each member offers.
+//! The mesh as this node sees it: the agreed state, liveness and each member's offer.
 //!
-//! Owns [`MeshView`], a bundle of handles. It turns gossip's and the log's words into plain facts, and brings this node's commands to
-//! the log.
+//! [`MeshView`] bundles the handles to gossip and the log. It turns their state into plain values, and proposes this
+//! node's commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,15 +31,15 @@ use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::placement::{HomeReport, Liveness, MemberFacts, ModelFacts};
 
-/// A command is agreed on in less, unless the leader is lost or too few voters are there.
+/// A commit normally takes less than this, unless the leader or the quorum is lost.
 const COMMIT_USUAL: Duration = Duration::from_millis(250);
-/// How long a voter may take to answer a person's command, besides two round trips, before it counts as silent.
+/// Time, on top of two round trips, after which a voter counts as unresponsive for an interactive command.
 const ANSWER_PATIENCE: Duration = Duration::from_millis(500);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
 
-/// Handles on what this node knows of the mesh. Cloning is cheap.
+/// Handles to this node's knowledge of the mesh. Cloning is cheap.
 ///
 /// A view may be scoped to one model, and then shows a mesh that has no other. An unscoped view shows all models, with the
 /// placement and the offers of the default one.
@@ -63,7 +63,7 @@ pub struct MeshView {
 }
 
 impl MeshView {
-    /// The view through these handles.
+    /// Creates an unscoped view.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
         registry.follow(shown_state(&log));
         let (exclusion, heard, reports, is_placement_held) = Default::default();
@@ -114,7 +114,7 @@ impl MeshView {
         Self { log: self.log.unscoped(), offer: self.offer.whole(), ..self.clone() }
     }
 
-    /// What this node offers the view's model, or its whole offer if the view is unscoped.
+    /// This node's offer to the view's model, or its node-wide offer if the view is unscoped.
     pub(crate) fn offer(&self) -> &OwnOffer {
         &self.offer
     }
@@ -151,7 +151,7 @@ impl MeshView {
         shown_state(&self.log)
     }
 
-    /// Whether a member was admitted, has said nothing since, and is down.
+    /// Whether a member was admitted, has never reported in, and is down.
     pub fn is_awaited(&self, node: NodeId) -> bool {
         self.down().contains(&node) && self.mesh().members.get(&node).is_some_and(|member| member.awaited)
     }
@@ -162,7 +162,7 @@ impl MeshView {
         leader.filter(|leader| !self.down().contains(leader))
     }
 
-    /// The voters, and what gossip takes each of them for.
+    /// The voters, classified by gossip's liveness.
     pub fn quorum(&self) -> Quorum {
         let voters = self.log.voters().borrow().clone();
         self.quorum_of(voters)
@@ -192,7 +192,7 @@ impl MeshView {
         Quorum { voters, up, down, disqualified }
     }
 
-    /// Whether the log of a member is not what it was, by its own word.
+    /// Whether a member reports that its log was rolled back or diverged.
     fn has_lost_log(&self, node: NodeId) -> bool {
         if node == self.node() {
             return self.log.standing().borrow().is_lost();
@@ -201,7 +201,7 @@ impl MeshView {
         peer.and_then(|peer| self.peers().get(&peer).map(advert::has_lost_log)).unwrap_or(false)
     }
 
-    /// Why nothing can be agreed until voters come back, if so, and what to do.
+    /// If nothing can be committed until voters return, the explanation and remedy.
     pub fn quorum_lost(&self) -> Option<String> {
         let lost = || {
             let lost = self.quorum().why_lost(&self.mesh().labels());
@@ -210,7 +210,7 @@ impl MeshView {
         self.only_voter_lost().or_else(lost)
     }
 
-    /// Why the only voter agrees to nothing, if its log went back.
+    /// The explanation if the only voter cannot commit because its log was rolled back or diverged.
     fn only_voter_lost(&self) -> Option<String> {
         let standing = *self.log.standing().borrow();
         if standing.is_lost() && self.votes_alone() {
@@ -236,13 +236,13 @@ impl MeshView {
                 changed = voters.changed() => changed,
             };
             if changed.is_err() {
-                // The node is ending, and the log says so.
+                // The node is shutting down, which the log reports to the caller.
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Resolves once too few voters answer for anything to be agreed.
+    /// Resolves once too few voters respond to form a majority.
     pub(super) async fn until_too_few_answer(&self) -> String {
         loop {
             tokio::time::sleep(COMMIT_USUAL).await;
@@ -252,15 +252,15 @@ impl MeshView {
             let round_trip = Duration::from_micros(farthest_us.unwrap_or(0).into()).min(ROUND_TRIP_MAX);
             let answering = self.log.answering_voters(ANSWER_PATIENCE + 2 * round_trip).await;
             let absent = quorum.absent(&(&answering - &quorum.disqualified), &self.mesh().labels());
-            // Others may vote by now.
+            // The voters may have changed during the check.
             if let Some(why) = absent.filter(|_| *self.log.voters().borrow() == quorum.voters) {
                 return why;
             }
         }
     }
 
-    /// [Proposes](Self::propose) a command that a person waits for, and can give again: it ends as soon as too few voters answer. Gossip
-    /// takes longer for its verdict, since that has consequences.
+    /// [Proposes](Self::propose) an interactive command, and fails as soon as too few voters respond. The user can
+    /// simply retry, so this does not wait for gossip's slower, more consequential verdict.
     ///
     /// # Errors
     /// [`ProposalError`].
@@ -271,10 +271,10 @@ impl MeshView {
         }
     }
 
-    /// Puts a command of this node's into the log, through changes of leader.
+    /// Proposes a command, retrying across leader changes.
     ///
     /// # Errors
-    /// [`ProposalError`]; at once where the quorum is lost, or as soon as it is.
+    /// [`ProposalError`]; at once if the quorum is lost, or as soon as it is.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposalError> {
         if let Some(why) = self.quorum_lost() {
             return Err(ProposalError::NoQuorum { why });
@@ -289,25 +289,24 @@ impl MeshView {
         }
     }
 
-    /// Whether this node agrees on everything by itself.
+    /// Whether this node is the only voter.
     pub fn votes_alone(&self) -> bool {
         let voters = self.log.voters();
         let voters = voters.borrow();
         voters.len() == 1 && voters.contains(&self.node())
     }
 
-    /// Why a member does not let this node in, and what to do: it has recovered the mesh without this node, or knows it no more.
-    /// `None` where none is known to.
+    /// The explanation and remedy if a member rejects this node, because it recovered the mesh without this node or no
+    /// longer knows it.
     pub fn exclusion(&self) -> Option<String> {
         self.exclusion.borrow().clone()
     }
 
-    /// Notes why a member does not let this node in, if one does not.
     pub(super) fn set_exclusion(&self, exclusion: Option<String>) {
         self.exclusion.send_replace(exclusion);
     }
 
-    /// What gossip says of the peers. Those that run another release are listed as down.
+    /// Gossip's view of the peers. Those that run another release are listed as down.
     pub fn peers(&self) -> Arc<BTreeMap<PeerId, PeerView>> {
         let peers = self.gossip.peers().borrow().clone();
         self.releases.split(peers).usable
@@ -336,7 +335,8 @@ impl MeshView {
         waiting > 0 && quorum.up.len() + waiting >= quorum.needed()
     }
 
-    /// Why too few voters are up, if that is because some run another release. Recovery is no remedy for that.
+    /// The explanation if the quorum is missing only because some voters run another release. Recovery would not help
+    /// with that.
     pub(crate) fn upgrade_blocks_quorum(&self) -> Option<String> {
         let (state, others) = (self.mesh(), self.other_releases());
         if others.is_empty() {
@@ -352,7 +352,7 @@ impl MeshView {
         })
     }
 
-    /// What this node knows of the mesh now, for the planner.
+    /// The planner's current inputs.
     pub(crate) fn plan_facts(&self) -> PlanFacts {
         self.facts_from(self.mesh(), self.adverts(self.subject()))
     }
@@ -398,13 +398,13 @@ impl MeshView {
         self.registry.refresh(id).await;
     }
 
-    /// What each wire precision costs the model that is served, if it was calibrated.
+    /// The served model's KL divergence at each wire precision, if it was calibrated.
     pub(crate) fn wire_costs(&self) -> Option<WireCosts> {
         let id = self.mesh().default?;
         WireCosts::from_map(&self.mesh().record(id).details.wire_kl)
     }
 
-    /// `mode`, or the one that this node's KL budget allows the model that is served.
+    /// `mode`, or with a KL budget, the mode that the budget allows for the served model.
     pub(crate) fn resolve_wire(&self, mode: WireMode) -> WireMode {
         self.kl_budget.map_or(mode, |budget| self.wire_costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
     }
@@ -420,13 +420,13 @@ impl MeshView {
         [self.lossy.fixed(), self.lossy.resolve(wire, costs.as_ref().map(|(wire, lossy)| (wire, lossy)))]
     }
 
-    /// What each home has measured, as far as this node has asked for it.
+    /// The homes' reports that this node has collected for the view's model.
     pub fn reports(&self) -> Arc<BTreeMap<NodeId, HomeReport>> {
         let model = self.subject();
         self.reports_by_model().get(&model).cloned().unwrap_or_default()
     }
 
-    /// Notes what each home has measured.
+    /// Stores the homes' reports for the view's model.
     pub fn set_reports(&self, reports: BTreeMap<NodeId, HomeReport>) {
         let (model, all) = (self.subject(), self.unscoped().mesh());
         let mut by_model = self.reports_by_model();
@@ -438,7 +438,7 @@ impl MeshView {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Microseconds of a round trip to the other members that are there, where measured.
+    /// Measured round-trip times to the other members that are not down, in microseconds.
     pub fn round_trips_us(&self) -> BTreeMap<NodeId, u32> {
         let (state, peers) = (self.mesh(), self.peers());
         let each = state.members.iter().filter_map(|(&node, member)| {
@@ -449,12 +449,11 @@ impl MeshView {
         each.collect()
     }
 
-    /// Has this node propose no placement of its own, or do so again.
+    /// Suspends or resumes this node's automatic placement proposals.
     pub fn hold_placement(&self, is_held: bool) {
         self.is_placement_held.store(is_held, Ordering::Relaxed);
     }
 
-    /// Whether it proposes none.
     pub(super) fn is_placement_held(&self) -> bool {
         self.is_placement_held.load(Ordering::Relaxed)
     }
@@ -464,7 +463,7 @@ impl MeshView {
         member_facts(state, &self.adverts(Some(model)))
     }
 
-    /// What a member offers this view's model, as far as this node knows.
+    /// A member's offer to this view's model, as far as this node knows.
     pub fn offer_of(&self, node: NodeId, view: Option<&PeerView>) -> Option<Arc<Offer>> {
         if node == self.node() {
             return Some(self.own_offer_to(self.subject()).get());
@@ -472,14 +471,14 @@ impl MeshView {
         self.advert_of(node, view).map(|advert| advert.offer)
     }
 
-    /// What a member says for people to read.
+    /// A member's informational details.
     pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<advert::About> {
         let release = if node == self.node() { self.offer.about().release } else { advert::release_of(view?)? };
         let advert = self.advert_of(node, view)?;
         Some(advert::About { vram_bytes: advert.vram_bytes, speed_age_s: advert.speed_age_s, release })
     }
 
-    /// Members that gossip takes for dead.
+    /// Members that gossip has marked down or does not know.
     pub fn down(&self) -> BTreeSet<NodeId> {
         let (state, peers) = (self.mesh(), self.peers());
         let own = self.node();
@@ -490,7 +489,7 @@ impl MeshView {
         down.map(|(&node, _)| node).collect()
     }
 
-    /// Members of which two processes were heard a short while ago: their data folder was copied.
+    /// Members recently seen with two processes, which means that their data folder was copied.
     pub fn copied(&self) -> BTreeSet<NodeId> {
         let (state, peers) = (self.mesh(), self.peers());
         let alternates = |peer: &PeerId| peers.get(peer).is_some_and(|view| view.alternates);
@@ -499,7 +498,7 @@ impl MeshView {
         copied.map(|(&node, _)| node).collect()
     }
 
-    /// The other members that are there, with their labels.
+    /// The other members that are up, with their labels.
     pub fn members_there(&self) -> Vec<(PeerId, String)> {
         let (state, peers) = (self.mesh(), self.peers());
         let others = state.members.iter().filter(|(node, _)| **node != self.node());
@@ -508,8 +507,8 @@ impl MeshView {
         known.filter(|(peer, _)| peers.get(peer).is_some_and(|view| liveness(view) == Liveness::Up)).collect()
     }
 
-    /// For each expert the number of nodes that could compute it now: this node if it has it among `held`, and live nodes with a ready
-    /// replica.
+    /// For each expert, the number of nodes that could compute it now: this node if it is in `held`, and live nodes
+    /// with a ready replica.
     pub fn live_replicas(
         &self,
         placement: &Placement,
@@ -526,7 +525,7 @@ impl MeshView {
         each.collect()
     }
 
-    /// Members of whom nothing is known yet: this process has just started, and they may have gone long ago.
+    /// Members that this process has not heard from since it started. They may have been down for a long time.
     pub(crate) fn unheard(&self) -> BTreeSet<NodeId> {
         let (state, peers) = (self.mesh(), self.peers());
         let is_unheard = |view: &PeerView| view.last_heard.is_none() && liveness(view) == Liveness::Suspect;
@@ -536,12 +535,12 @@ impl MeshView {
         unheard.map(|(&node, _)| node).collect()
     }
 
-    /// Whether this node's log has come as far as its own admission.
+    /// Whether this node's log has caught up to its own admission.
     pub(crate) fn is_member(&self, state: &MeshState) -> bool {
         state.members.contains_key(&self.node())
     }
 
-    /// Tells when any of this may have changed.
+    /// Subscribes to changes of the view.
     pub fn changes(&self) -> Changes {
         Changes {
             state: shown_state(&self.log),
@@ -565,7 +564,7 @@ pub struct Changes {
     direct: watch::Receiver<()>,
     models: watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
     releases: Releases,
-    /// Each peer's liveness, run and advert, and whether it has been heard, as last reported.
+    /// Each peer's liveness, start time and advert version, and whether it has been heard from, as last reported.
     seen: Vec<(PeerId, Liveness, u64, u64, bool)>,
 }
 
@@ -575,7 +574,7 @@ impl Changes {
         self.next(true).await
     }
 
-    /// The same without round trips and outside load, which also change in an idle mesh.
+    /// Like [`Self::changed`], but ignores round trips and outside load, which change even in an idle mesh.
     pub(crate) async fn changed_ignoring_measurements(&mut self) -> bool {
         self.next(false).await
     }

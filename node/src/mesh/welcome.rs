@@ -1,7 +1,6 @@
-//! The members that let this node in: all that it knows of the mesh until its log names them.
+//! Stores the member list from the admission handshake, which the node uses until its log has caught up.
 //!
-//! Owns the data folder's note of them. It is written before the log is begun, so that a node which was stopped in between finds its
-//! way.
+//! The file is written before the log is created, so that a node stopped in between can still find the mesh.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,28 +16,28 @@ fn path(data: &Path) -> PathBuf {
     data.join("welcome.json")
 }
 
-/// Notes them in the data folder.
+/// Saves the members in the data folder.
 ///
 /// # Errors
-/// The system's.
+/// If the file cannot be written.
 pub fn write(data: &Path, members: &[Greeted]) -> std::io::Result<()> {
     replace_file(&path(data), &serde_json::to_vec(members)?)
 }
 
-/// Those that the data folder names.
+/// The saved members; empty if the file is missing or damaged.
 pub fn read(data: &Path) -> Vec<Greeted> {
     let read = std::fs::read(path(data)).ok();
     read.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
 
-/// Lets them call this node, until the log says who may.
+/// Admits the members to gossip, until the log's member list takes over.
 pub fn admit(gossip: &Handle, members: &[Greeted]) {
     let known =
         members.iter().filter_map(|member| Some((ids::peer_id(&member.peer)?, parse_addresses(&member.addresses))));
     gossip.set_members(known.collect());
 }
 
-/// How the log calls them.
+/// The members' identities by node id, for the log.
 pub fn peers(members: &[Greeted]) -> BTreeMap<NodeId, Peer> {
     members.iter().map(|member| (member.node, member.peer.clone())).collect()
 }

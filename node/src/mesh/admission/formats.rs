@@ -1,6 +1,6 @@
-//! What two nodes must have in common to be of one mesh: the versions of all that one tells the other, or keeps for it.
+//! The protocol and storage format versions that all nodes of a mesh must share.
 //!
-//! Invariant: nodes whose lines are equal serve each other in full, and give the same bits. Others do not get into one mesh.
+//! Nodes with the same version string interoperate fully and give bit-identical results. Others are not admitted.
 
 use coel_gossip::GOSSIP_PROTOCOL;
 use coel_model::weights::slices::FORMAT;
@@ -8,17 +8,17 @@ use coel_store::{RPC_VERSION, manifest};
 
 use coel_transfer::wire;
 
-/// The protocol by which nodes compute experts for one another. Like the log's version, it changes with any version in
-/// [`spoken`], so that different releases exchange no expert calls.
+/// The protocol for remote expert calls. Like the log's version, it changes with any version in [`spoken`], so that
+/// different releases exchange no expert calls.
 pub const EXPERT_PROTOCOL: &str = "/coel/expert/10";
 
-/// The protocol by which a request passes through the stages of a model.
+/// The protocol that carries a request through a model's stages.
 pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/4";
 
-/// The protocol by which a node trains some layers for another.
+/// The protocol for training layers on another node.
 pub(crate) const TRAINING_PROTOCOL: &str = "/coel/training/1";
 
-/// The versions that this release speaks.
+/// This release's version string.
 pub fn spoken() -> String {
     let number = |protocol: &'static str| protocol.rsplit('/').next().unwrap_or_default();
     format!(
@@ -32,16 +32,16 @@ pub fn spoken() -> String {
     )
 }
 
-/// Whether another node speaks what this one speaks. For a person, `they` and `we` are the two.
+/// Checks that another node's version string equals this one's. `they` and `we` name the two in the error.
 ///
 /// # Errors
-/// What both speak.
+/// A message with both version strings.
 pub fn check(theirs: &str, they: &str, we: &str) -> Result<(), String> {
     let ours = spoken();
     if theirs == ours {
         return Ok(());
     }
-    // It may be anything, and goes into a log.
+    // Untrusted text that will be logged.
     let theirs: String = theirs.chars().filter(|c| c.is_ascii_graphic() || *c == ' ').take(200).collect();
     Err(format!("{they} uses {theirs}; {we} uses {ours}: run the same release of coel on all nodes"))
 }

@@ -1,4 +1,4 @@
-//! The words of the handshake, and the proof in it. Pure: the nonce is an argument, the log's answer is an argument.
+//! The admission handshake's messages and challenge-response proof, without I/O.
 //!
 //! ```text
 //! joiner                                  host (any member)
@@ -8,7 +8,8 @@
 //!                                    ◄─   Welcome { node, members }  or  Refused { reason }
 //! ```
 //!
-//! A node that members do not let in any more asks on the same protocol why: `Missed { mesh, node }`, answered by `Excluded { why }`.
+//! A node that members reject uses the same protocol to ask why: `Missed { mesh, node }`, answered by `Excluded { why
+//! }`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -24,35 +25,35 @@ use crate::base::ids;
 pub use crate::compat::views::check_hello;
 use crate::config::NAME_BYTES_MAX;
 
-/// Nodes of version 1 do not say what they speak.
+/// The handshake version. Version 1 did not carry a version string.
 pub const VERSION: u32 = 2;
-/// A message of the handshake is small: a hash, a name, some addresses, or the members of a mesh.
+/// Maximum message size. The largest message is the member list.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// Most addresses a joining node may leave with the log.
+/// Maximum number of addresses that a joining node may register.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// The refusal of a node that asks for a mesh which was recovered.
+/// The refusal for a node that asks for a mesh which has since been recovered.
 const SUCCEEDED: &str = "the mesh was recovered without its other members; ask for an invite to the recovered mesh \
      (coel invite), and use it here (coel join INVITE)";
 
 const CONTEXT: &[u8] = b"coel admission 1";
 
-/// What is said, both ways.
+/// A handshake message, in either direction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Joiner: which mesh it wants, and the versions that it speaks.
+    /// Joiner: the mesh to join, and its version string.
     Hello {
         version: u32,
         mesh: MeshId,
         #[serde(default)]
         speaks: String,
     },
-    /// Host: prove it for this nonce.
+    /// Host: the nonce that the proof must cover.
     Challenge {
         #[serde(with = "serde_bytes")]
         nonce: [u8; 32],
     },
-    /// Joiner: the proof, and what the log shall know of it.
+    /// Joiner: the proof, and the details for its member entry.
     Proof {
         #[serde(with = "serde_bytes")]
         proof: [u8; 32],
@@ -61,39 +62,41 @@ pub enum Message {
         /// The mesh that the joiner's data folder belongs to.
         #[serde(default)]
         former: Option<MeshId>,
-        /// The joiner has no log of this mesh: if it is a member, it has lost it.
+        /// The joiner has no log of this mesh. If it is already a member, it has lost its log.
         #[serde(default)]
         anew: bool,
     },
-    /// Host: you are a member; these are the others.
+    /// Host: the joiner's node id and the member list.
     Welcome { node: NodeId, members: Vec<Greeted> },
-    /// Host: no, and why.
+    /// Host: the joiner is not admitted.
     Refused {
         reason: String,
-        /// Another member may say otherwise, or this one later.
+        /// The refusal is temporary: a retry, here or at another member, may succeed.
         #[serde(default)]
         for_now: bool,
     },
-    /// Former member: why does nobody let me in, who was this member of this mesh?
+    /// Former member: asks why it is rejected, giving the mesh and node id that it had.
     Missed { mesh: MeshId, node: NodeId },
-    /// Host: for this reason, if its log knows one.
+    /// Host: the reason, if its log has one.
     Excluded { why: Option<Exclusion> },
 }
 
-/// Why a mesh goes on without one of its members.
+/// Why a former member is no longer part of the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Exclusion {
-    /// A person has recovered the mesh on another node.
+    /// An operator recovered the mesh on another node.
     #[error("{SUCCEEDED}")]
     Succeeded,
-    /// It was removed, and its vote counts no more.
+    /// The node was removed and is no longer a voter.
     #[error("this node was removed from the mesh; `coel join INVITE` on its data folder readmits it")]
     Removed,
 }
 
 impl Exclusion {
-    /// Host: what this log says of a peer that was the member `node` of `mesh`. Once a log says that a member was removed, it does so for good:
-    /// no id is used twice. One that was put back, or is behind, may not know the member yet, and gives no reason.
+    /// Host: why `peer`, formerly `node` of `mesh`, is excluded according to this log.
+    ///
+    /// A removal is final, because ids are never reused. A restored or lagging log that does not know the member yet
+    /// gives no reason.
     pub(crate) fn of(
         state: &MeshState,
         voters: &BTreeSet<NodeId>,
@@ -108,38 +111,38 @@ impl Exclusion {
 }
 
 impl Message {
-    /// Joiner: the first word to a member of this mesh.
+    /// Joiner: the opening message.
     pub fn hello(mesh: MeshId) -> Self {
         Self::Hello { version: VERSION, mesh, speaks: formats::spoken() }
     }
 }
 
-/// What a joining node says of itself.
+/// The details that a joining node provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Newcomer {
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
-    /// Where it can be reached.
+    /// Its network addresses.
     pub addresses: Vec<String>,
-    /// The mesh that its data folder belongs to, if any. The mesh that it joins must go on from that one.
+    /// The mesh that its data folder belongs to, if any. The mesh to join must have been recovered from that one.
     pub former: Option<MeshId>,
     /// It has no log of the mesh that it joins.
     pub anew: bool,
 }
 
-/// A member, as told to a newcomer.
+/// A member, as listed in the welcome message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeted {
     /// Its id in the log.
     pub node: NodeId,
-    /// Its identity on the network.
+    /// Its network identity.
     pub peer: Peer,
-    /// Where it was last reachable.
+    /// Its last known addresses.
     pub addresses: Vec<String>,
 }
 
 impl Greeted {
-    /// All members that a log knows, and those that have left and whose votes still count: it may be one of them that leads.
+    /// All members in the log, and removed nodes that are still voters, since one of those may be the leader.
     pub fn all(log: &Log) -> Vec<Self> {
         let state = mesh_state(log).borrow().clone();
         let mut known = log.peers();
@@ -149,17 +152,17 @@ impl Greeted {
     }
 }
 
-/// Host: whether a stranger that begins like this may prove that it was invited.
+/// Host: validates the opening message.
 ///
 /// # Errors
-/// Why not, for the stranger.
+/// The refusal to send back.
 pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> Result<(), String> {
     match hello {
         Message::Hello { version: VERSION, mesh: asked, speaks } if *asked == mesh => {
             formats::check(speaks, "this node", "the mesh")
         }
         Message::Hello { version: VERSION, mesh: asked, .. } if state.follows(*asked) => Err(SUCCEEDED.into()),
-        // Which mesh this is, a stranger is not told.
+        // Do not reveal the mesh id to an unauthenticated peer.
         Message::Hello { version: VERSION, .. } => Err("the invite is for another mesh".into()),
         Message::Hello { version, .. } => Err(format!(
             "admission version {version}; this node uses version {VERSION}: run the same release of coel on all nodes"
@@ -168,7 +171,7 @@ pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> 
     }
 }
 
-/// One handshake: which mesh, which two peers, and the nonce that the host has drawn for it.
+/// The parameters of one handshake: the mesh, both peers and the host's nonce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Handshake {
     pub mesh: MeshId,
@@ -178,8 +181,8 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// The proof of knowing the token behind `hash`. It is worth nothing in another handshake: to another host, by another joiner, or
-    /// a second time.
+    /// A MAC that proves knowledge of the invite's token. It is bound to this host, joiner and nonce, so it cannot be
+    /// replayed.
     pub(crate) fn proof(&self, hash: &TokenHash) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&hash.0);
         hasher.update(CONTEXT);
@@ -210,15 +213,16 @@ impl Handshake {
         known.into_iter().find(|hash| self.proof(hash) == given).copied()
     }
 
-    /// Host: whether its log has the invite that an answer was made with. Another member may have issued it a moment ago.
+    /// Host: whether the log has the invite that `answer` proves. One just issued by another member may not have
+    /// replicated yet.
     pub(crate) fn has_invite(&self, answer: &Message, state: &MeshState) -> bool {
         matches!(answer, Message::Proof { proof, .. } if self.find_invite(state.invites.keys(), *proof).is_some())
     }
 
-    /// Host: what the log is told to admit the joiner, by its answer to the challenge.
+    /// Host: checks the joiner's answer and returns the log command that admits it.
     ///
     /// # Errors
-    /// Why it is not admitted, for the joiner.
+    /// The refusal to send back.
     pub(crate) fn admission(&self, answer: Message, state: &MeshState, now_ms: u64) -> Result<Command, String> {
         let Message::Proof { proof, name, addresses, former, anew } = answer else {
             return Err("expected Proof".into());
@@ -238,7 +242,7 @@ impl Handshake {
             ));
         }
         let peer = ids::peer_key(self.joiner);
-        // Who is no member writes nothing into the log with an invite that has ended.
+        // Checked before proposing, so that a non-member cannot append to the log with a spent invite.
         if state.node_of(&peer).is_none() {
             check_invite(&state.invites[&token], now_ms)?;
         }
@@ -251,7 +255,7 @@ fn check_invite(invite: &Invite, now_ms: u64) -> Result<(), String> {
     let why = if invite.revoked {
         Refusal::RevokedInvite.to_string()
     } else if now_ms >= invite.expires_at_ms {
-        // Clocks differ, and people can tell whose is wrong.
+        // Show both times, so that the user can spot clock skew.
         format!(
             "the invite expired at {}, and by this member's clock it is {}",
             time(invite.expires_at_ms),

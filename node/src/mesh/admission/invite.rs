@@ -1,5 +1,7 @@
-//! An invite is one line: `coel1` and, in base64url, the mesh, a random token, and where its issuer and some other members were last
-//! reachable. The checksum marks its end, so it is found again in whatever a mail or a chat has made of it.
+//! Encodes and parses invites.
+//!
+//! An invite is one line: `coel1`, then in base64url the mesh id, a random token, and addresses of the issuer and some
+//! other members. A checksum marks its end, so it can be recovered from text that email or chat has reformatted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,17 +12,17 @@ use data_encoding::BASE64URL_NOPAD;
 
 /// First characters of every invite of this format.
 const PREFIX: &str = "coel1";
-/// Enough for every interface of a multi-homed host, and some members more; a longer list is cut.
+/// Enough for every interface of a multi-homed host and a few other members. Longer lists are truncated.
 const ADDRESSES_MAX: usize = 24;
 const CHECKSUM_BYTES: usize = 4;
-/// More characters than the longest invite has.
+/// Upper bound on an invite's length.
 const CHARS_MAX: usize = 9000;
-/// How many occurrences of the prefix in a text are tried.
+/// Maximum number of occurrences of the prefix that are tried.
 const STARTS_MAX: usize = 8;
 const TRUNCATED: BadInvite = BadInvite::Damaged("it is truncated: the end is missing");
 const CHANGED: BadInvite = BadInvite::Damaged("the checksum does not match: characters are changed or missing");
 
-/// What a person passes from one machine to another. Whoever has it can join, so it is a secret.
+/// An invite to a mesh. It is a secret: anyone who has it can join.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invite {
     /// The mesh to join.
@@ -29,14 +31,14 @@ pub struct Invite {
     pub token: [u8; 16],
     /// The member that issued it.
     pub peer: PeerId,
-    /// Where members listen: the issuer, and others, whose addresses end in `/p2p/ID`, in case it is gone.
+    /// Addresses of the issuer, and of fallback members. The latter end in `/p2p/ID`.
     pub addresses: Vec<Multiaddr>,
 }
 
-/// A line that is not an invite.
+/// Why an invite could not be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadInvite {
-    /// Another kind of text.
+    /// The text does not contain an invite.
     #[error("an invite starts with '{PREFIX}'; ask a member for one with `coel invite`")]
     NotAnInvite,
     /// Characters are missing, added or changed.
@@ -44,7 +46,7 @@ pub enum BadInvite {
     Damaged(&'static str),
 }
 
-/// What the log keeps of a token.
+/// The hash under which the log stores a token.
 pub fn token_hash(token: &[u8; 16]) -> TokenHash {
     TokenHash(*blake3::hash(token).as_bytes())
 }
@@ -70,7 +72,7 @@ impl fmt::Display for Invite {
     }
 }
 
-/// Peer ids and addresses are shorter than 256 bytes; one that is not is left out rather than cut.
+/// Appends `bytes` with a one-byte length. A value over 255 bytes is omitted instead of truncated.
 fn put(body: &mut Vec<u8>, bytes: &[u8]) {
     if let Ok(len) = u8::try_from(bytes.len()) {
         body.push(len);
@@ -81,11 +83,11 @@ fn put(body: &mut Vec<u8>, bytes: &[u8]) {
 impl FromStr for Invite {
     type Err = BadInvite;
 
-    /// Finds the invite in a text that may wrap it, quote it and have other words around it.
+    /// Finds the invite in text that may be wrapped, quoted or surrounded by other words.
     fn from_str(text: &str) -> Result<Self, BadInvite> {
         let mut error = BadInvite::NotAnInvite;
         let unescaped = without_escapes(text);
-        // Autocorrection makes an en dash of one hyphen or of two.
+        // Autocorrect may have turned one or two hyphens into an en dash.
         for (text, en_dash) in [(unescaped.as_str(), "--"), (&unescaped, "-"), (text, "-")] {
             let text = text.replace('–', en_dash).replace('—', "--").replace(['‐', '‑', '−'], "-");
             let letters: String = text.chars().filter(is_letter).collect();
@@ -108,13 +110,13 @@ fn is_letter(c: &char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_')
 }
 
-/// Whether a text has the start of an invite, and so must not be shown.
+/// Whether `text` contains the start of an invite, and so must not be displayed.
 pub(crate) fn is_in(text: &str) -> bool {
     let is_random = |rest: &str| rest.chars().take_while(is_letter).take(24).any(|c| c.is_ascii_uppercase());
     text.split(PREFIX).skip(1).any(is_random)
 }
 
-/// Removes the escapes of quoted-printable, HTML and JSON, whose own characters would pass for the invite's.
+/// Removes quoted-printable, HTML and JSON escapes, whose characters would be mistaken for base64.
 fn without_escapes(text: &str) -> String {
     let mut pieces = text.split('=');
     let is_hex = |pair: &str| pair.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
@@ -141,7 +143,7 @@ fn decode(letters: &str) -> Result<Invite, BadInvite> {
         let length = bytes.len() - rest.len();
         let checksum = rest.get(..CHECKSUM_BYTES).ok_or(TRUNCATED)?;
         if checksum == &blake3::hash(&bytes[..length]).as_bytes()[..CHECKSUM_BYTES] {
-            // The last letter may have bits to spare, which must be zero.
+            // Unused bits of the last character must be zero.
             let is_exact = letters.starts_with(&BASE64URL_NOPAD.encode(&bytes[..length + CHECKSUM_BYTES]));
             return if is_exact { Ok(Invite { mesh, token, peer, addresses }) } else { Err(CHANGED) };
         }

@@ -1,10 +1,17 @@
-//! How a stranger becomes a member: an invite, and a proof of having it.
+//! Admits new members by invite.
 //!
-//! [`invite`] is the line that a person passes on. [`handshake`] is what two nodes say to each other about it (pure): the host sends
-//! a nonce, the joiner proves that it knows the token, and the log takes one use off the invite. [`protocol`] is both ends of that
-//! conversation; [`formats`] says which releases go together; [`places`] keeps strangers from keeping others out of it. The token itself never travels, and a proof is good for one pair of peers and one nonce only.
+//! The host sends a nonce, the joiner proves that it knows the invite's token, and the log consumes one use of the
+//! invite. The token is never sent, and a proof is valid for only one pair of peers and one nonce.
 //!
-//! Invariant: before the handshake has ended well, a stranger's bytes reach nothing but this module.
+//! | module | contents |
+//! |---|---|
+//! | [`invite`] | the invite string |
+//! | [`handshake`] | the messages and the proof (no I/O) |
+//! | [`protocol`] | the client and the server |
+//! | [`formats`] | the check for compatible releases |
+//! | `places` | the limit on concurrent handshakes |
+//!
+//! Until the handshake succeeds, an unauthenticated peer's data reaches only this module.
 
 pub mod formats;
 pub mod handshake;

@@ -1,22 +1,22 @@
-//! Places for strangers that have not proven yet that they were invited.
+//! Limits concurrent admission handshakes.
 //!
-//! Invariants: there are [`PLACES`], and each stranger has one at most; who comes when all are taken gets the place of the one that has had its own
-//! longest. So strangers that say nothing keep nobody out. It does not know what is said.
+//! There are [`PLACES`] slots, at most one per peer. When all are taken, a new peer evicts the oldest, so idle peers
+//! cannot lock others out.
 
 use std::collections::VecDeque;
 
 use coel_gossip::PeerId;
 use tokio_util::sync::CancellationToken;
 
-/// Strangers cost little, but not nothing.
+/// Bounds the resources that unauthenticated peers can hold.
 const PLACES: usize = 16;
 
-/// Who has a place, the longest first.
+/// Occupied slots, oldest first.
 #[derive(Debug, Default)]
 pub struct Places(VecDeque<(PeerId, CancellationToken)>);
 
 impl Places {
-    /// A place for this stranger, until the token is cancelled.
+    /// Takes a slot. The returned token is cancelled if the peer is evicted.
     pub fn take(&mut self, stranger: PeerId) -> CancellationToken {
         let own = self.0.iter().position(|(other, _)| *other == stranger);
         let longest = (self.0.len() >= PLACES).then_some(0);
@@ -28,7 +28,7 @@ impl Places {
         place
     }
 
-    /// The stranger has proven that it was invited, or is gone; unless it has lost this place before.
+    /// Frees the peer's slot, unless it has already been evicted from it.
     pub fn give_back(&mut self, stranger: PeerId, place: &CancellationToken) {
         if !place.is_cancelled() {
             self.0.retain(|(other, _)| *other != stranger);

@@ -1,4 +1,4 @@
-//! Both ends of the admission handshake: the member that checks the proof, and the node that wants in.
+//! The client and server of the admission handshake.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,29 +19,30 @@ use super::places::Places;
 use crate::base::ids;
 use crate::mesh::{MeshView, ProposalError, members, now_ms};
 
-/// The only protocol that answers a stranger.
+/// The only protocol that is open to non-members.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/join/1", MESSAGE_BYTES_MAX as u32 + 64);
-/// Longest a stranger may take for a message.
+/// Timeout for one message.
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(10);
-/// Longest a member waits for its log to have an invite that another one has issued.
+/// Time a host waits for an invite issued by another member to reach its log.
 const INVITE_DEADLINE: Duration = Duration::from_secs(2);
-/// Longest a newcomer waits for a member's answer, which includes a proposal to the log.
+/// Timeout for the host's verdict, which includes a Raft proposal.
 const WELCOME_DEADLINE: Duration = Duration::from_secs(20);
-/// Longest a member that does not let this node in is waited for, at each step.
+/// Timeout for each step of a membership query.
 const REASON_DEADLINE: Duration = Duration::from_secs(3);
-/// How long a newcomer tries to be heard by a member that has no time for it, and how long it waits between two tries, on average.
+/// Time a joiner keeps retrying busy or silent members. The next constant is the mean delay between attempts.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
-/// Members keep the connection of their admission. Over TCP it reports a killed process at once, and its acknowledgements wake nobody.
+/// TCP is dialled first because members keep this connection. It reports a killed process at once, and its ACKs do not
+/// wake the process.
 const TCP_HEAD_START: Duration = Duration::from_millis(500);
 
-/// Of strangers that are refused, one is told of in so long: whoever knocks all day must not fill the disk.
+/// Minimum interval between warnings about refused peers, so that repeated attempts cannot fill the disk.
 const WARNS_EVERY: Duration = Duration::from_secs(1);
 
 /// The refusal that means [`Membership::Unknown`]. It is part of the protocol.
 const NO_RECORD: &str = "the mesh's log has no record of this node";
 
-/// Members that an invite names besides its issuer, and how many addresses of each.
+/// Number of members that an invite lists besides its issuer, and of addresses for each.
 const OTHERS: usize = 3;
 const ADDRESSES_OF_OTHERS: usize = 2;
 
@@ -54,19 +55,19 @@ pub enum JoinError {
          reachable?"
     )]
     Unreachable { tried: String, why: String },
-    /// Members are there, and could not admit anybody.
+    /// Members answered, but could not admit any node.
     #[error("members respond at the invite's addresses, but could not admit this node for {} \
              s: {why}", tried_for.as_secs())]
     Busy { tried_for: Duration, why: String },
-    /// The mesh said no.
+    /// The mesh refused the node.
     #[error("the mesh refused: {0}")]
     Refused(String),
-    /// The other side speaks something else.
+    /// The peer violated the protocol.
     #[error("the handshake failed: {0}")]
     Broken(String),
 }
 
-/// A newcomer's place in the mesh.
+/// The result of a successful join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
     /// Its id in the log.
@@ -84,14 +85,14 @@ pub async fn serve(mut incoming: Incoming, view: MeshView) {
         let (view, places, warned) = (view.clone(), places.clone(), warned.clone());
         tokio::spawn(async move {
             let Some(proven) = place.run_until_cancelled(hear_proof(&mut stream, stranger, &view)).await else {
-                // Without a word, the stranger tries again.
+                // Evicted. Closing without a reply makes the peer retry.
                 return;
             };
             lock(&places).give_back(stranger, &place);
             let outcome = match proven {
                 Ok(Some(join)) => admit(&mut stream, &view, join).await,
                 Ok(None) => return,
-                // Without a leader this node's log may lack what others have agreed, the invite too.
+                // Without a leader, this node's log may be missing the invite.
                 Err(reason) => Err(Refused { reason, for_now: view.leader().is_none() }),
             };
             match outcome {
@@ -121,7 +122,8 @@ fn lock(places: &Mutex<Places>) -> MutexGuard<'_, Places> {
     places.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the log is told to admit a stranger that proves that it was invited. Nothing for a former member that only asks what has happened.
+/// Runs the handshake up to the proof, and returns the command that admits the peer. `None` if the peer only sent a
+/// membership query.
 async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView) -> Result<Option<Command>, String> {
     let mesh = view.log().mesh_id();
     let hello = hear(stream, MESSAGE_DEADLINE).await?;
@@ -138,7 +140,7 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
             Message::Excluded { why }
         };
         say(stream, &reply).await?;
-        // It closes the stream once it has the answer.
+        // Wait for the peer to read the reply and close the stream.
         let _ = hear(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
     }
@@ -151,7 +153,7 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
     handshake.admission(answer, &view.mesh(), now_ms()).map(Some)
 }
 
-/// Why a stranger is not admitted, and whether that may pass.
+/// Why a peer is not admitted, and whether that is temporary.
 struct Refused {
     reason: String,
     for_now: bool,
@@ -171,26 +173,26 @@ async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Resu
     }
 }
 
-/// The members, once this node has applied the newcomer's admission itself.
+/// The member list, after waiting for this node to apply the admission.
 async fn greet(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
     let mut state = mesh_state(log);
     let applied = state.wait_for(|state| state.members.contains_key(&newcomer));
-    // A follower applies a moment after the leader; what is missing then, the newcomer learns from the log itself.
+    // A follower applies shortly after the leader. On timeout, the joiner learns the rest from the log.
     let _ = timeout(MESSAGE_DEADLINE, applied).await;
     Greeted::all(log)
 }
 
-/// What came of a conversation with a member, or of looking for one.
+/// The result of one join attempt.
 enum Heard {
     Admitted(Admitted),
-    /// It may go otherwise with another member, or later.
+    /// A retry, here or at another member, may succeed.
     NotNow(String),
     /// No member answered.
     Nobody(DialError),
 }
 
-/// Asks the mesh of `invite` to admit this node. Where no member can at the moment, or none answers, it tries for half a minute. It does not
-/// wait where no node listens.
+/// Asks the mesh of `invite` to admit this node. Retries for 30 s if members are busy or silent, but fails at once if
+/// every address refuses the connection.
 ///
 /// # Errors
 /// [`JoinError`]; nothing was written on this side.
@@ -224,7 +226,8 @@ pub async fn join(gossip: &Handle, invite: &Invite, me: Newcomer) -> Result<Admi
     }
 }
 
-/// One conversation with a member that `invite` names, each in turn. A newcomer that did not hear that it was admitted gets the same id again.
+/// Makes one join attempt, rotating through the invite's members. A joiner that missed its welcome gets the same id
+/// again.
 async fn ask_member(
     gossip: &Handle,
     invite: &Invite,
@@ -287,7 +290,7 @@ async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Message, S
     cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(|error| error.to_string())
 }
 
-/// Asks a member that does not let this node in for the reason; `None` if it knows none, or does not answer.
+/// Asks a member why it rejects this node. `None` if it knows no reason or does not answer.
 pub async fn why_excluded(view: &MeshView, member: &Member) -> Option<Exclusion> {
     match ask_membership(view, member).await? {
         Membership::Excluded(why) => Some(why),
@@ -295,7 +298,7 @@ pub async fn why_excluded(view: &MeshView, member: &Member) -> Option<Exclusion>
     }
 }
 
-/// What another member's log says about this node.
+/// This node's membership according to another member's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Membership {
     Excluded(Exclusion),
@@ -309,7 +312,7 @@ impl Membership {
     fn from_reply(reply: &Message) -> Option<Self> {
         match reply {
             Message::Excluded { why } => Some(why.map_or(Self::Undisputed, Self::Excluded)),
-            // Other refusals say nothing: an older release refuses the question itself.
+            // Other refusals are inconclusive: an older release refuses the query itself.
             Message::Refused { reason, .. } if reason == NO_RECORD => Some(Self::Unknown),
             _ => None,
         }
@@ -326,12 +329,12 @@ pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<M
     Membership::from_reply(&hear(&mut stream, REASON_DEADLINE).await.ok()?)
 }
 
-/// The addresses that lead through a relay, and the others.
+/// Splits addresses into relayed and direct ones.
 fn by_path(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
     members::parse_addresses(addresses).into_iter().partition(|address| relay_of(address).is_some())
 }
 
-/// A new invite of this node, which names some other members that are up, too. The log must have it before anyone gets the line.
+/// Creates an invite that lists this node and some other live members. Commit it to the log before handing it out.
 pub fn new_invite(view: &MeshView) -> Invite {
     let (state, own, down) = (view.mesh(), view.node(), view.down());
     let listening = members::own_addresses(view.gossip(), &[]);
@@ -345,8 +348,8 @@ pub fn new_invite(view: &MeshView) -> Invite {
     let others = state.members.iter().filter(|(node, member)| **node != own && !down.contains(node) && !member.awaited);
     let others = others.filter_map(|(_, member)| Some((ids::peer_id(&member.peer)?, by_path(&member.addresses))));
     let mut others: Vec<_> = others.collect();
-    // Nobody relays for strangers, and nobody has to: every member lets newcomers in, and where others cannot connect to this node, its
-    // relays are members to whom they can.
+    // Relays do not serve non-members, but any member can admit a joiner. This node's relays go first, since they are
+    // reachable even if it is not.
     others.sort_by_key(|(peer, (relayed, _))| (!relays.contains(peer), !relayed.is_empty()));
     for (peer, (_, direct)) in others.into_iter().take(OTHERS) {
         let best = direct.into_iter().take(ADDRESSES_OF_OTHERS);

@@ -1,4 +1,4 @@
-//! What a node is doing with one model, and how soon a change of that is worth an advert. Pure.
+//! Tracks a node's activity for one model, and decides when a change must be advertised. No I/O.
 
 use std::time::{Duration, Instant};
 
@@ -6,23 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::placement::models::Demand;
 
-/// How long a model is idle before that is said, which ends its turn. Its client may be about to send the next request.
+/// Delay before idleness is advertised, which ends the model's turn. The client may be about to send another request.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
-/// The least time between adverts that only tell the progress of a download.
+/// Minimum interval between adverts that only update download progress.
 pub(super) const PROGRESS_GAP: Duration = Duration::from_secs(1);
 /// The same for request counts.
 const COUNTS_GAP: Duration = Duration::from_secs(5);
-/// A request after a pause of this length is told at once, so that background work gives way to it.
+/// A request after an idle period this long is advertised at once, so that background work yields to it.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The time constant of the request count, which makes it a rate per minute.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Whether the node of this [aged](Demand::aged) demand has requests, or may have some that it has not told of yet.
+/// Whether the node with this [aged](Demand::aged) demand has requests, or may have some that it has not advertised
+/// yet.
 pub(crate) fn is_in_use(demand: &Demand) -> bool {
     demand.idle_ms.is_some_and(|idle_ms| Duration::from_millis(idle_ms) <= PAUSE + COUNTS_GAP)
 }
 
-/// How far a node is with the weights that it was assigned.
+/// A node's progress in loading its assigned weights.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Progress {
@@ -35,20 +36,20 @@ pub(crate) struct Progress {
     pub stall: Option<String>,
 }
 
-/// What this node's [`Demand`] for a model follows from. It changes with events only, never with time.
+/// The inputs to this node's [`Demand`] for a model. They change only on events, never with time alone.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Activity {
     pub progress: Progress,
-    /// The training runs that hold the model.
+    /// Number of training runs that hold the model.
     pub keepers: u32,
     pub scratch_bytes: u64,
-    /// The bytes of the disk quota that the model keeps, and those that it uses while it is loaded.
+    /// Disk quota that the model always keeps, and the additional quota that it uses while loaded.
     pub disk_bytes: (u64, u64),
     waiting: u32,
     running: u32,
     is_ready: bool,
     waiting_since: Option<Instant>,
-    /// When the number of running requests last changed, and the requests per minute then.
+    /// When the number of running requests last changed, and the requests per minute at that time.
     used: Option<(Instant, f64)>,
 }
 
@@ -81,14 +82,16 @@ impl Activity {
         demand
     }
 
-    /// Whether a load or an eviction may be waiting for the difference from what was `said`.
+    /// Whether a load or an eviction may be waiting for a change since the advertised state `said`.
     pub fn is_urgent_after(&self, said: &Self) -> bool {
         let key = |it: &Self| (it.waiting_since, it.is_ready, it.keepers > 0, it.scratch_bytes);
         key(self) != key(said)
     }
 
-    /// When the next advert is due, after the one that `said` something else at `said_at`. `None` if there is no news.
-    /// Without a pause, the start and end of use are told promptly only if the model `may_be_evicted` for another, which waits for its turn.
+    /// When the next advert is due, given that `said` was advertised at `said_at`. `None` if nothing has changed.
+    ///
+    /// Except after an idle period, the start and end of use are advertised promptly only if the model `may_be_evicted`
+    /// for another that is waiting for its turn.
     pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
         let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + PAUSE);
         let at_once =

@@ -1,4 +1,4 @@
-//! The released form of an advert, and its readers, which name no model.
+//! The released advert type and its accessors, which take no model id.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{About, Advert, ModelAdvert, decode, release_of};
 use crate::budget::Offer;
 use crate::placement::Allowance;
 
-/// What a member says about itself. It is encoded as the advert that it wraps.
+/// A member's advert. It is encoded exactly like the advert that it wraps.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Facts {
@@ -19,7 +19,7 @@ pub struct Facts {
 }
 
 impl Advert {
-    /// The part of the only model, or else [the whole](Self::whole).
+    /// The advert for the only model, or else the [node-wide one](Self::whole).
     fn sole(&self) -> ModelAdvert {
         let only = self.models.each.values().next().filter(|_| self.models.each.len() == 1);
         only.map_or_else(|| self.whole(), Clone::clone)
@@ -32,7 +32,7 @@ pub fn offer_of(view: &PeerView) -> Option<Offer> {
     decode(view).map(|facts| Arc::unwrap_or_clone(facts.sole().offer))
 }
 
-/// What outside load leaves of a peer's offer; the default if it reports no load.
+/// The part of a peer's offer that outside load leaves available; the default if it reports no load.
 pub fn allowance_of(view: &PeerView) -> Allowance {
     decode(view).map(|facts| facts.sole().allowance).unwrap_or_default()
 }
@@ -42,7 +42,7 @@ pub fn trunk_accepts_of(view: &PeerView) -> Option<Bounds> {
     decode(view)?.sole().trunk_accepts
 }
 
-/// What a peer has said for people, as of now.
+/// A peer's informational details, with ages as of now.
 pub fn about(view: &PeerView) -> Option<About> {
     let (facts, since) = (decode(view)?, view.facts_said?.elapsed());
     let ModelAdvert { vram_bytes, speed_age_s, .. } = facts.sole().aged(since);

@@ -1,7 +1,7 @@
-//! Sends news of models straight to the nodes that wait for it.
+//! Sends model adverts directly to the nodes that are waiting for them, bypassing gossip's delay.
 //!
-//! A load takes three adverts in a row: the demand, the hosts' offers, and their readiness. Gossip delays each by up to a third
-//! of a second. It still carries them all, so a direct advert that is lost is not sent again.
+//! A load takes three adverts in sequence: the demand, the hosts' offers, and their readiness. Gossip delays each by up
+//! to a third of a second. It still carries them all, so a lost direct advert is not resent.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::mesh::{MeshView, questions};
 
 /// The request is a node's adverts for all models in CBOR, and the reply is empty.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/advert/1", FACTS_BYTES_MAX as u32 + 64);
-/// By then gossip has delivered it.
+/// By this time, gossip has delivered the advert anyway.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// In a mesh of at most this many nodes, offers go to all of them, since each routes requests by them.
 const ALL_NODES_MAX: usize = 16;

@@ -15,14 +15,14 @@ use crate::catalog::work::Step;
 use crate::mesh::census::Census;
 use crate::placement::models::NodeBudget;
 
-/// What the other members have said. Cloning is cheap.
+/// The adverts received from other members. Cloning is cheap.
 #[derive(Clone, Default)]
 pub(in crate::mesh) struct Heard(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     members: Mutex<BTreeMap<NodeId, Member>>,
-    /// Notified of every direct advert, and of those that change an offer.
+    /// Notified of every direct advert. `offers` is notified only of those that change an offer.
     any: watch::Sender<()>,
     offers: watch::Sender<()>,
     census: watch::Sender<Arc<Census>>,
@@ -30,15 +30,16 @@ struct Inner {
 
 #[derive(Default)]
 struct Member {
-    /// The bytes from gossip, and what they decode to.
+    /// The gossiped bytes, followed by their decoded form.
     encoded: Option<Bytes>,
     gossiped: Option<Advert>,
-    /// The latest [direct](super::direct) advert, and when it came.
+    /// The latest [direct](super::direct) advert and its arrival time.
     direct: Option<(ModelAdverts, Instant)>,
 }
 
 impl Member {
-    /// The later of what came by gossip, `gossip_age` ago, and what came directly. Gossip decides which run of the node counts.
+    /// The newer of the gossiped advert, which is `gossip_age` old, and the direct one. Gossip determines the node's
+    /// current run.
     fn advert(&self, model: Option<ModelId>, gossip_age: Duration) -> Option<ModelAdvert> {
         let facts = self.gossiped.as_ref()?;
         let direct = self.direct.as_ref().filter(|(direct, _)| direct.is_newer_than(&facts.models));
@@ -65,7 +66,7 @@ impl Heard {
         read(member)
     }
 
-    /// What `node` says of `model`, as of now. Without a model or a part for it, that is its whole offer.
+    /// `node`'s advert for `model`, with ages as of now. Falls back to its node-wide offer.
     pub fn advert(&self, node: NodeId, view: &PeerView, model: Option<ModelId>) -> Option<ModelAdvert> {
         self.read(node, view, |member| member.advert(model, view.facts_said.map(|at| at.elapsed()).unwrap_or_default()))
     }
@@ -74,7 +75,7 @@ impl Heard {
         self.read(node, view, |member| member.gossiped.as_ref()?.budget)
     }
 
-    /// The long steps that `node` is taking, as of now.
+    /// `node`'s long-running steps, with ages as of now.
     pub fn steps(&self, node: NodeId, view: &PeerView) -> Vec<Step> {
         let said = self.read(node, view, |member| Some(member.gossiped.as_ref()?.work.clone()));
         let age = view.facts_said.map(|at| at.elapsed()).unwrap_or_default();
@@ -86,7 +87,7 @@ impl Heard {
         self.read(node, view, |member| member.gossiped.as_ref().is_some_and(|facts| facts.is_last))
     }
 
-    /// Takes a direct advert, unless a later one has overtaken it.
+    /// Stores a direct advert, unless a newer one has already arrived.
     pub(super) fn receive(&self, node: NodeId, adverts: ModelAdverts) {
         let mut members = self.members();
         let direct = &mut members.entry(node).or_default().direct;
@@ -99,7 +100,7 @@ impl Heard {
         self.0.any.send_replace(());
     }
 
-    /// What the members have said of their disks, as last gathered.
+    /// The latest census of the members' disks.
     pub fn census(&self) -> &watch::Sender<Arc<Census>> {
         &self.0.census
     }
@@ -109,12 +110,12 @@ impl Heard {
         self.members().retain(|node, _| is_member(node));
     }
 
-    /// Tells when a direct advert arrives.
+    /// Subscribes to all direct adverts.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.0.any.subscribe()
     }
 
-    /// Tells when a direct advert changes an offer.
+    /// Subscribes to direct adverts that change an offer.
     pub fn offer_changes(&self) -> watch::Receiver<()> {
         self.0.offers.subscribe()
     }

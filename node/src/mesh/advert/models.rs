@@ -1,4 +1,4 @@
-//! The part of an advert that describes each registered model. Pure.
+//! The per-model part of an advert.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::budget::{Offer, StageOffer};
 use crate::placement::Allowance;
 use crate::placement::models::Demand;
 
-/// The load of a model, and the node's share in it, for which an offer was made.
+/// The load number and memory share for which an offer was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Basis {
     pub load: u64,
@@ -21,18 +21,18 @@ pub(crate) struct Basis {
     pub share_bytes: Option<u64>,
 }
 
-/// What a member says of its disk, once it has taken a model's inventory.
+/// A member's disk state, advertised once it has taken a model's inventory.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct DiskAdvert {
-    /// What further copies of any models may take.
+    /// Space available for further replicas of any model.
     pub room_bytes: u64,
-    /// The blobs that its offer lists although their files are gone.
+    /// Blobs that its offer lists but whose files are missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<Holdings>,
 }
 
-/// What a member offers one model, and what it does with it.
+/// A member's offer to one model, and its activity for it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ModelAdvert {
@@ -70,13 +70,13 @@ mod shared {
 }
 
 impl ModelAdvert {
-    /// The same advert when it is `age` old.
+    /// The advert with its time-dependent fields advanced by `age`.
     pub(super) fn aged(self, age: Duration) -> Self {
         let speed_age_s = self.speed_age_s.map(|said| said.saturating_add(age.as_secs()));
         Self { demand: self.demand.aged(age), speed_age_s, ..self }
     }
 
-    /// Whether it was made for `wanted`. One that names no basis is for the whole budget.
+    /// Whether it was made for `wanted`. An advert without a basis is for the whole budget.
     pub fn is_for(&self, wanted: Basis) -> bool {
         self.offer.store_only || self.basis.map_or(wanted.share_bytes.is_none(), |basis| basis == wanted)
     }
@@ -93,7 +93,7 @@ impl ModelAdvert {
 pub(crate) struct ModelAdverts {
     /// Random for each run of the node.
     pub run: u32,
-    /// Counts the changes within a run.
+    /// Incremented with each change within a run.
     pub serial: u64,
     pub each: BTreeMap<ModelId, ModelAdvert>,
 }
@@ -108,8 +108,8 @@ impl ModelAdverts {
         self.run == other.run && self.serial > other.serial
     }
 
-    /// Leaves out one list of holdings, the least useful first, and returns whether there was one. A model without that list
-    /// is asked for at every member.
+    /// Drops the least useful list of holdings, and returns whether there was one. Without a list, that model's blobs
+    /// are requested from every member.
     pub(super) fn shrink(&mut self) -> bool {
         let listed = self.each.iter_mut().filter(|(_, advert)| advert.offer.holds.is_some());
         let least = listed.min_by_key(|(id, advert)| (!advert.offer.has_all_of(**id), advert.basis.is_some()));

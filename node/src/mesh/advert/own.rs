@@ -1,4 +1,6 @@
-//! What this node offers, as a whole and to each model. Hosting and import set what changes; gossip and the planner read it.
+//! This node's offers, node-wide and per model.
+//!
+//! Hosting and import update them; gossip and the planner read them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,11 +23,11 @@ use crate::placement::{Allowance, SpeedReport};
 
 pub(super) const PROBLEM_CHARS_MAX: usize = 400;
 
-/// What this node offers. Cloning is cheap; all clones are the same offer.
+/// A handle to this node's offer. Clones are cheap and share their state.
 #[derive(Debug, Clone)]
 pub struct OwnOffer {
     node: Arc<Node>,
-    /// The node's whole offer, or that of one model.
+    /// The node-wide offer, or that of one model.
     part: Arc<Part>,
 }
 
@@ -40,7 +42,7 @@ struct Node {
     offers: watch::Sender<()>,
     /// Notified when any part's activity changes.
     activity: watch::Sender<()>,
-    /// The latest adverts that said anything new of a model.
+    /// The last published adverts that changed anything about a model.
     said: watch::Sender<Arc<ModelAdverts>>,
     work: Work,
 }
@@ -69,7 +71,7 @@ struct Part {
     rest: Mutex<Rest>,
 }
 
-/// What nobody subscribes to by itself.
+/// The fields that have no watch channel of their own.
 #[derive(Debug, Default)]
 struct Rest {
     vram_bytes: Option<u64>,
@@ -114,7 +116,7 @@ impl OwnOffer {
         Self { node: Arc::new(node), part }
     }
 
-    /// The offer to one model, which begins as a copy of the node's whole offer.
+    /// The offer to one model, created on first use as a copy of the node-wide offer.
     pub(crate) fn for_model(&self, id: ModelId) -> Self {
         let (mut models, whole) = (lock(&self.node.models), &self.node.whole);
         let Models { parts, holds } = &mut *models;
@@ -132,7 +134,7 @@ impl OwnOffer {
         lock(&self.node.models).parts.get(&id).map(|part| self.with(part.clone()))
     }
 
-    /// The node's whole offer.
+    /// The node-wide offer.
     pub(crate) fn whole(&self) -> Self {
         self.with(self.node.whole.clone())
     }
@@ -145,39 +147,39 @@ impl OwnOffer {
         lock(&self.part.rest)
     }
 
-    /// The long steps that this node is taking, which its adverts tell.
+    /// This node's long-running steps, which its adverts report.
     pub(crate) fn work(&self) -> &Work {
         &self.node.work
     }
 
-    /// What this node says for people.
+    /// This node's informational details.
     pub fn about(&self) -> About {
         let rest = self.rest();
         let speed_age_s = rest.measured.map(|at| at.elapsed().as_secs());
         About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: rest.vram_bytes, speed_age_s }
     }
 
-    /// The offer now.
+    /// The current offer.
     pub fn get(&self) -> Arc<Offer> {
         self.part.offer.borrow().clone()
     }
 
-    /// Tells when the offer changes.
+    /// Subscribes to changes of the offer.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Offer>> {
         self.part.offer.subscribe()
     }
 
-    /// Tells when the offer, allowance or stage load of any model changes.
+    /// Subscribes to changes of any model's offer, allowance or stage load.
     pub(in crate::mesh) fn any_changes(&self) -> watch::Receiver<()> {
         self.node.offers.subscribe()
     }
 
-    /// Tells when the requests or the progress of any model change.
+    /// Subscribes to changes of any model's requests or progress.
     pub(super) fn activity_changes(&self) -> watch::Receiver<()> {
         self.node.activity.subscribe()
     }
 
-    /// The latest adverts that said anything new of a model.
+    /// The last published adverts that changed anything about a model.
     pub(in crate::mesh) fn said(&self) -> &watch::Sender<Arc<ModelAdverts>> {
         &self.node.said
     }
@@ -199,7 +201,7 @@ impl OwnOffer {
         budget
     }
 
-    /// What outside load leaves of the offer, now and as it changes.
+    /// Subscribes to the part of the offer that outside load leaves available.
     pub fn allowance(&self) -> watch::Receiver<Allowance> {
         self.part.allowance.subscribe()
     }
@@ -214,12 +216,10 @@ impl OwnOffer {
         (!self.part.is_trunk_fixed.load(Ordering::Acquire)).then_some(self.node.limits.trunk)
     }
 
-    /// What this node offers for stages.
     pub(crate) fn stage_offer(&self) -> Option<Arc<StageOffer>> {
         self.rest().stage_offer.clone()
     }
 
-    /// Publishes what this node offers for stages.
     pub(crate) fn set_stage_offer(&self, offer: StageOffer) {
         if self.stage_offer().as_deref() != Some(&offer) {
             self.rest().stage_offer = Some(Arc::new(offer));
@@ -237,12 +237,12 @@ impl OwnOffer {
         self.tell(true);
     }
 
-    /// What the offer was made for.
+    /// The load and memory share that the offer was made for.
     pub(crate) fn basis(&self) -> Option<Basis> {
         self.rest().basis
     }
 
-    /// Says that the offer and the stage offer are now those for this load of the model and this share of the node's memory.
+    /// Marks the offer and the stage offer as made for this load of the model and this share of the node's memory.
     pub(crate) fn set_basis(&self, load: u64, share_bytes: Option<u64>) {
         let basis = Some(Basis { load, share_bytes });
         if std::mem::replace(&mut self.rest().basis, basis) != basis {
@@ -250,7 +250,7 @@ impl OwnOffer {
         }
     }
 
-    /// Takes back what was offered for a load that has ended. The speed and the inventory remain.
+    /// Withdraws the offer for a load that has ended. The speed and the inventory remain.
     pub(crate) fn withdraw(&self) {
         let whole = self.whole().get();
         self.change_and_notify(|offer| {
@@ -267,7 +267,7 @@ impl OwnOffer {
         self.node.activity.send_if_modified(|()| is_news);
     }
 
-    /// Sets how far this node is with the weights that it was assigned.
+    /// Sets this node's progress in loading its assigned weights.
     pub(crate) fn set_progress(&self, bytes_assigned: u64, bytes_held: u64, problem: Option<&str>) {
         let problem = problem.map(|problem| abridged(problem, PROBLEM_CHARS_MAX).into_owned());
         self.change_activity(|it| {
@@ -289,7 +289,7 @@ impl OwnOffer {
         self.change_activity(|activity| activity.scratch_bytes = bytes);
     }
 
-    /// Sets the disk that the model's last copies take, and what it takes besides while it is loaded.
+    /// Sets the disk space used by the model's last copies, and the additional space that it uses while loaded.
     pub(crate) fn set_disk_use(&self, kept_bytes: u64, used_bytes: u64) {
         self.change_activity(|activity| activity.disk_bytes = (kept_bytes, used_bytes));
     }
@@ -309,13 +309,14 @@ impl OwnOffer {
         self.rest().activity.clone()
     }
 
-    /// All of it, as peers would read it now.
+    /// The current advert, as peers would see it.
     pub(in crate::mesh) fn advert(&self) -> ModelAdvert {
         self.advert_with(self.activity())
     }
 
     pub(super) fn advert_with(&self, activity: Activity) -> ModelAdvert {
-        // In the reverse of the order in which hosting sets them, so that none is older than the basis or the stage offer says.
+        // Read in the reverse of the order in which hosting writes, so that no field is older than the basis or the
+        // stage offer implies.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
         let disk = self.rest().disk.clone();
         ModelAdvert {
@@ -342,28 +343,28 @@ impl OwnOffer {
         self.node.api.get().copied()
     }
 
-    /// At which precision this node holds the trunk, once it has decided.
+    /// The precision at which this node holds the trunk, once it has decided.
     pub fn trunk(&self) -> Option<Precision> {
         self.part.offer.borrow().trunk
     }
 
-    /// Sets how fast the device computes experts.
+    /// Sets the device's measured expert speed.
     pub fn set_speed(&self, speed: SpeedReport) {
         self.rest().measured.get_or_insert_with(Instant::now);
         self.change(|offer| offer.speed = Some(speed));
     }
 
-    /// Sets that precision.
+    /// Sets the trunk's precision.
     pub fn set_trunk(&self, trunk: Precision) {
         self.change(|offer| offer.trunk = Some(trunk));
     }
 
-    /// Says that the whole trunk does not fit this node.
+    /// Records that the whole trunk does not fit this node.
     pub(crate) fn clear_trunk(&self) {
         self.change(|offer| offer.trunk = None);
     }
 
-    /// Sets that precision until the offer is [withdrawn](Self::withdraw).
+    /// Fixes the trunk's precision until the offer is [withdrawn](Self::withdraw).
     pub(crate) fn fix_trunk(&self, trunk: Precision) {
         self.change_and_notify(|offer| {
             offer.trunk = Some(trunk);
@@ -371,12 +372,12 @@ impl OwnOffer {
         });
     }
 
-    /// Says that this node computes nothing.
+    /// Marks this node as storing weights without computing.
     pub fn set_store_only(&self) {
         self.change(|offer| offer.store_only = true);
     }
 
-    /// Sets what the ledger may reach, in bytes.
+    /// Sets the ledger's limit, in bytes.
     pub fn set_memory(&self, memory_bytes: u64) {
         self.change(|offer| offer.memory_bytes = memory_bytes);
     }
@@ -386,9 +387,9 @@ impl OwnOffer {
         self.change(|offer| offer.disk_bytes = disk_bytes);
     }
 
-    /// Sets the room for further copies, and which of the model's listed blobs have lost their files.
+    /// Sets the space for further replicas, and the model's listed blobs whose files are missing.
     pub(crate) fn set_disk_state(&self, room_bytes: u64, lost: Option<Holdings>) {
-        // Rounded down by less than 1 %, so that other programs' writes are rarely news.
+        // Rounded down by less than 1 %, so that other programs' writes rarely trigger an advert.
         let shift = room_bytes.max(1).ilog2().saturating_sub(7);
         let disk = Some(DiskAdvert { room_bytes: room_bytes >> shift << shift, lost });
         if std::mem::replace(&mut self.rest().disk, disk.clone()) != disk {
@@ -396,13 +397,13 @@ impl OwnOffer {
         }
     }
 
-    /// Sets the budgets that the node has settled on for its device. `memory_bytes` is what the ledger may reach.
+    /// Sets the budgets chosen for the node's device. `memory_bytes` is the ledger's limit.
     pub(crate) fn set_limits(&self, limits: &Limits, memory_bytes: u64) {
         self.rest().vram_bytes = limits.vram_bytes;
         self.change_and_notify(|offer| (offer.memory_bytes, offer.kv_tokens) = (memory_bytes, limits.kv_tokens as u64));
     }
 
-    /// Sets what of a model lies here, and whether that is all of it.
+    /// Sets which of a model's blobs are stored here, and whether that is all of them.
     pub fn set_inventory(&self, model: ModelId, complete: bool, holds: Option<Holdings>) {
         // Locked throughout, so that a part that is being created cannot miss it.
         let mut models = lock(&self.node.models);
@@ -410,7 +411,8 @@ impl OwnOffer {
             Some(holds) => models.holds.insert(model, holds.clone()),
             None => models.holds.remove(&model),
         };
-        // The whole offer has room for one list, and several models that replaced it in turn would each be news.
+        // The node-wide offer holds only one list. Models that took turns overwriting it would trigger an advert each
+        // time.
         if models.parts.contains_key(&model) && before == holds && self.whole().get().has_all_of(model) == complete {
             return;
         }

@@ -1,4 +1,4 @@
-//! Tells gossip what this node says, whenever that has changed enough.
+//! Publishes this node's advert to gossip when it changes significantly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,25 +20,27 @@ use crate::mesh::admission::formats;
 use crate::mesh::members::own_addresses;
 use crate::placement::Allowance;
 
-/// How long adverts are urgent after a change that the leader waits for. Gossip keeps only the latest advert and its urgency, so
-/// one that follows at once must not delay the change.
+/// Time for which adverts stay urgent after a change that the leader is waiting for. Gossip keeps only the latest
+/// advert and its urgency, so an immediate successor must not delay the change.
 const URGENT_FOR: Duration = Duration::from_secs(2);
 
-/// Whether the others need to hear at once how far this node's log has got. By that they notice a disk that was put back, which does harm where the
-/// node votes. In a large mesh few do, and everybody hears of everybody: there the others say it along with their next offer.
+/// Whether this node's log progress must be advertised at once.
+///
+/// Peers use it to detect a restored disk, which is dangerous only on a voter. In a large mesh every advert reaches
+/// every member, so non-voters send their progress with their next offer instead.
 fn tells_progress(log: &Log) -> bool {
     log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
 }
 
-/// This node's addresses, where the log cannot be relied on to spread them: it does not have them, or this node leads it. Who does not find the
-/// leader neither hears of an entry nor can propose one.
+/// The addresses to gossip because the log cannot spread them: it does not have them yet, or this node is the leader. A
+/// member that cannot reach the leader can neither receive nor propose entries.
 fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
     let own = log.node_id();
     let is_logged = mesh_state(log).borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
     if is_logged && *log.leader().borrow() != Some(own) { Vec::new() } else { addresses }
 }
 
-/// What was last said of the models.
+/// The last advertised state of the models.
 struct Said {
     adverts: ModelAdverts,
     activities: BTreeMap<ModelId, Activity>,
@@ -57,8 +59,8 @@ fn may_evict(log: &Log) -> bool {
     now.models.values().any(|record| record.resident.is_none())
 }
 
-/// The latest advert. Publishing ends only when the node stops, so dropping it announces the shutdown. Gossip sends that
-/// ahead of its farewell.
+/// The latest advert. Publishing ends only when the node stops, so dropping this announces the shutdown. Gossip sends
+/// that ahead of its goodbye.
 struct Latest<'a>(&'a Handle, Advert);
 
 impl Latest<'_> {
@@ -93,7 +95,7 @@ impl Said {
         Self { adverts, activities: BTreeMap::new(), allowances, at: now, urgent_until: now }
     }
 
-    /// Takes the present state of `models`. Returns whether it says anything new, apart from ages and stage loads.
+    /// Captures the current state of `models`. Returns whether anything other than ages and stage loads changed.
     fn update(&mut self, own: &OwnOffer, models: &[ModelId]) -> bool {
         let parts = parts(own, models);
         let each = parts.iter().map(|(id, offer, activity)| (*id, offer.advert_with(activity.clone()))).collect();
@@ -116,7 +118,7 @@ impl Said {
         is_news
     }
 
-    /// Resolves when a change of activity is due to be said.
+    /// Resolves when a change of activity is due to be advertised.
     async fn until_due(&self, own: &OwnOffer, models: &[ModelId], may_evict: bool) {
         let mut changes = own.activity_changes();
         loop {
@@ -132,7 +134,7 @@ impl Said {
     }
 }
 
-/// Encodes `facts`, without as many lists of holdings as it takes to fit.
+/// Encodes `facts`, dropping lists of holdings until it fits.
 fn encode_within_limit(facts: &mut Advert) -> Bytes {
     loop {
         let encoded = encode(facts);
@@ -142,10 +144,10 @@ fn encode_within_limit(facts: &mut Advert) -> Bytes {
     }
 }
 
-/// The node's whole offer and its models, without what comes from the log.
+/// The advert without the fields that come from the log.
 fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
     let mut offer = Offer::clone(&own.get());
-    // What remains is of an import whose model is about to be registered.
+    // Any holdings that remain belong to an import whose model is about to be registered.
     offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
     offer.complete_models.retain(|id| !models.each.contains_key(id));
     Advert {
@@ -164,7 +166,7 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
     }
 }
 
-/// Tells gossip this node's offers whenever they change, its demand for each model, and how far its log has got.
+/// Publishes this node's offers, its demand for each model and its log progress whenever they change.
 pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) {
     let (own, log) = (own.whole(), log.unscoped());
     let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
@@ -192,7 +194,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
             addresses: unlogged(&log, own_addresses(&gossip, &announced)),
             ..facts(&own, said.adverts.clone())
         };
-        // Rollbacks are noticed by the last progress that the others have heard of a voter.
+        // Peers detect a voter's rollback by comparing with its last advertised progress.
         let is_urgent =
             voters.borrow().contains(&log.node_id()) || !latest.1.addresses.is_empty() || said.at < said.urgent_until;
         latest.gossip(is_urgent);

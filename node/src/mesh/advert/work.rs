@@ -1,4 +1,4 @@
-//! Which of a node's steps its advert carries, and how soon a change of them is worth one.
+//! Selects the progress steps that an advert carries, and rate-limits their updates.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,11 @@ use crate::catalog::work::{Purpose, Step, Tasks, Work};
 /// An import, and two tasks for each of eight models.
 const STEPS_MAX: usize = 17;
 const TEXT_CHARS_MAX: usize = 200;
-/// The least time between adverts that only tell the progress of background work, which may last for hours.
+/// Minimum interval between adverts that only update background work, which may last for hours.
 const BACKGROUND_GAP: Duration = Duration::from_secs(5);
 
-/// The steps that the mesh shows, bounded in number and size. A helper's share is counted by the member that it helps.
+/// The steps to display, bounded in number and size. A helper's steps are omitted, since the member that it helps
+/// counts them.
 pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     let shorten = |text: &mut String| {
         if text.chars().count() > 2 * TEXT_CHARS_MAX {
@@ -33,7 +34,7 @@ pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     steps
 }
 
-/// Resolves when it is time to tell the `changes` since the advert that `said` these steps. Without one it sets no timer.
+/// Resolves when the `changes` since the advert that carried `said` are due. Sets no timer until there is a change.
 pub(super) async fn until_due(work: &Work, mut changes: watch::Receiver<Tasks>, said: &[Step], said_at: Instant) {
     let _ = changes.changed().await;
     let mut due = said_at;

@@ -1,6 +1,7 @@
-//! Spaces out the runs of a planner whose facts do not change, since each run wakes another thread. Pure.
+//! Backs off a planner whose inputs are unchanged, since each run wakes another thread. No I/O.
 //!
-//! The planner's timers start at a change, so a pause in proportion to the time since then delays each by a bounded fraction.
+//! The planner's timers start at a change, so a pause proportional to the time since then delays each by a bounded
+//! fraction.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What a node without a quorum shows instead of the agreed state. Pure.
+//! The local fork of the mesh state that a node uses without a quorum. No I/O.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,16 +9,16 @@ use coel_store::{ModelId, NodeId, Origin, Outcome, Update, UpdateRefusal};
 
 use crate::catalog::unregistered::Unregistered;
 
-/// A fork numbers its loads and drains from here, so that none is taken for one of the log's.
+/// A fork numbers its loads and drains from here, so that they cannot collide with the log's.
 pub(crate) const LOCAL_NUMBERS: u64 = 1 << 62;
 
 #[derive(Default)]
 pub(crate) struct Fork {
-    /// Since when there has been no quorum.
+    /// When the quorum was lost.
     pub lost_at: Option<Instant>,
     /// Empty while there is a quorum.
     pub prospects: Prospects,
-    /// The oldest first.
+    /// Models imported without a quorum, oldest first.
     pub unregistered: Vec<Unregistered>,
     /// Warnings about models that were unregistered.
     pub notices: Vec<String>,
@@ -39,7 +39,7 @@ impl Fork {
         self.is_alone && self.prospects.get(model).is_servable
     }
 
-    /// Whether a request for `model` is served by this node alone, for want of a quorum.
+    /// Whether this node serves requests for `model` alone because there is no quorum.
     pub fn is_local(&self, model: ModelId) -> bool {
         let prospect = self.prospects.get(model);
         prospect.is_servable && (self.is_alone || prospect.cover != Cover::Peers)
@@ -82,7 +82,7 @@ impl Fork {
         (self.state, self.is_alone, self.prospects) = (is_forked.then_some(state), is_alone, prospects);
     }
 
-    /// What the view shows, unless that is the agreed state.
+    /// The state that the view shows, or `None` for the agreed state.
     pub fn shown(&self) -> Option<MeshState> {
         let mut state = self.state.clone()?;
         self.prospects.show_borrowed(&mut state, LOCAL_NUMBERS);
@@ -96,7 +96,7 @@ impl Fork {
     }
 }
 
-/// Applies an update as if `node` led. The removals stay as agreed, because they delete files.
+/// Applies an update as if `node` were the leader. Removals stay as agreed, because they delete files.
 pub(super) fn apply(state: &mut MeshState, node: NodeId, update: &Update) -> Result<Outcome, UpdateRefusal> {
     let removed = state.removed.clone();
     let outcome = state.apply_update(update, Some(Origin { author: node, leader: node }));

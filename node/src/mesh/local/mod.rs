@@ -20,7 +20,7 @@ use super::updates::UpdateError;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 use crate::base::system::run_blocking;
 
-/// What all views of a node share.
+/// The local-mode state, shared by all views of a node.
 #[derive(Default)]
 pub(super) struct Local {
     fork: watch::Sender<Fork>,
@@ -28,7 +28,7 @@ pub(super) struct Local {
     turn: Mutex<()>,
 }
 
-/// Whether an update is a plan or a report, which mean nothing outside the state that they were made for.
+/// Whether an update is a plan or a report, which is valid only for the state that it was made from.
 fn is_planning(update: &Update) -> bool {
     use Update::{Considered, Deploy, Drained, Fetched, ModelMoves, Prepare, Reside, Running};
     match update {
@@ -51,7 +51,7 @@ impl MeshView {
         read(&self.local.fork.borrow())
     }
 
-    /// Whether the view shows a fork. No last copy of a blob may be deleted on its word.
+    /// Whether the view shows a fork. A blob's last copy must never be deleted on the basis of a fork.
     pub(crate) fn is_forked(&self) -> bool {
         self.fork(|fork| fork.state.is_some())
     }
@@ -96,7 +96,7 @@ impl MeshView {
         self.model().is_some_and(|model| self.fork(|fork| fork.places(model)))
     }
 
-    /// The facts by which the view's model is placed and hosted.
+    /// Adapts the planning inputs of the view's model to local mode.
     pub(crate) fn localized(&self, facts: PlanFacts) -> PlanFacts {
         match self.model().filter(|_| self.is_forked()) {
             Some(_) if self.places_alone() => facts.alone(),
@@ -105,7 +105,7 @@ impl MeshView {
         }
     }
 
-    /// The facts by which models are loaded.
+    /// The residency planner's inputs, adapted to local mode.
     pub(crate) fn residency_inputs(&self) -> ResidencyFacts {
         let facts = self.model_inputs();
         self.fork(|fork| match &fork.state {
@@ -117,7 +117,8 @@ impl MeshView {
         })
     }
 
-    /// The facts without the offers of members that have lost the files of some part, such as a checkpoint that was moved.
+    /// The inputs without the offers of members that are missing a part's files, for example after a checkpoint was
+    /// moved.
     fn intact_inputs(&self) -> ResidencyFacts {
         let mut facts = self.model_inputs();
         for (id, manifest) in &facts.manifests {
@@ -143,7 +144,7 @@ impl MeshView {
         facts
     }
 
-    /// The facts by which a request for `model` would be served.
+    /// The inputs that determine how a request for `model` would be served.
     pub(crate) fn inputs_for(&self, model: ModelId) -> ResidencyFacts {
         let mut facts = self.model_inputs();
         self.fork(|fork| {
@@ -185,7 +186,7 @@ impl MeshView {
         self.quorum_lost().map_or(leaderless, |why| ProposalError::NoQuorum { why }).into()
     }
 
-    /// Enters local mode, or decides anew whether to plan alone. Returns whether that decision may change with time.
+    /// Enters local mode, or reconsiders whether to plan alone. Returns whether that decision may change with time.
     pub(crate) async fn review_local(&self) -> bool {
         let _turn = self.local.turn.lock().await;
         self.review(|_| false).await
@@ -255,7 +256,7 @@ impl MeshView {
         }
     }
 
-    /// A node that has just started does not know yet what its disk has.
+    /// Waits until this node has taken the model's disk inventory, which it lacks right after starting.
     pub(crate) async fn until_inventoried(&self, model: ModelId) {
         let mut offer = self.offer().for_model(model).subscribe();
         let _ =

@@ -75,7 +75,7 @@ impl MeshView {
             fork.unregistered.retain(|other| other.id != pending.id);
             fork.unregistered.push(pending);
             fork.unregistered.sort_by_key(|model| model.imported_ms);
-            // Only a node that plans alone takes it. Otherwise the state is built anew.
+            // This succeeds only on a node that plans alone. Otherwise the state is rebuilt below.
             let _ = self.apply_to(fork, &update);
             self.show_unregistered(fork);
         });
@@ -90,7 +90,7 @@ impl MeshView {
         Ok(())
     }
 
-    /// Proposes the unregistered models. One that the mesh has no room for stays until it has.
+    /// Proposes the unregistered models. One that the mesh has no room for stays pending.
     pub(super) async fn register_pending(&self) -> Result<(), UpdateError> {
         for pending in self.fork(|fork| fork.unregistered.clone()) {
             let agreed = self.agreed();
@@ -121,7 +121,7 @@ impl MeshView {
         Ok(())
     }
 
-    /// What status, the dashboard and `coel doctor` say of local mode.
+    /// The local-mode warnings for status, the dashboard and `coel doctor`.
     pub(crate) fn local_warnings(&self) -> Vec<String> {
         let agreed = self.unscoped().agreed();
         let waiting = |model: &Unregistered| {
