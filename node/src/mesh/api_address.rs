@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_listed_only_where_it_leads_to_the_node() {
+    fn address_is_listed_only_if_it_reaches_the_node() {
         let seen = |listens: &str, machines: [Option<u64>; 2], connected: &str| {
             let api = ApiAddress { listens: listens.parse().unwrap(), machine: machines[0] };
             api.seen_from(machines[1], direct_ip(&connected.parse().unwrap())).map(|address| address.to_string())

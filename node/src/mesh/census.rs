@@ -27,7 +27,7 @@ const FILE_BYTES_MAX: usize = 64 << 20;
 /// Time for which an absent member's disk still counts: longer than a vacation.
 const ABSENCE_MAX_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Minimum interval between background replans.
-const PAUSE: Duration = Duration::from_secs(1);
+const REPLAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A snapshot of the mesh's disks.
 #[derive(Default)]
@@ -75,7 +75,7 @@ fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
 impl MeshView {
     /// The current census of all models. It is replanned only if something has changed.
     pub(crate) fn census(&self) -> Arc<Census> {
-        let (latest, news) = self.census_news();
+        let (latest, news) = self.census_changes();
         let Some(news) = news else { return latest };
         let census = Arc::new(Census { plan: plan(&news.facts, self.node()), ..news });
         // Readers must not wait for the plan, so it is made outside the lock.
@@ -91,12 +91,12 @@ impl MeshView {
 
     /// Like [`Self::census`], for the mesh's async thread.
     pub(crate) async fn take_census(&self) -> Arc<Census> {
-        let ((latest, news), view) = (self.census_news(), self.unscoped());
+        let ((latest, news), view) = (self.census_changes(), self.unscoped());
         if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
     }
 
     /// The latest census, and if anything has changed since, a new one without a plan.
-    fn census_news(&self) -> (Arc<Census>, Option<Census>) {
+    fn census_changes(&self) -> (Arc<Census>, Option<Census>) {
         let latest = self.heard().census().borrow().clone();
         let mut remembered = latest.remembered.clone();
         let facts = self.unscoped().disk_facts(&mut remembered);
@@ -167,14 +167,14 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
                 let (file, bytes) = (path.clone(), cbor::to_vec(&(mesh, &others)).expect("it is plain data"));
                 match run_blocking(move || replace_file(&file, &bytes)).await {
                     Ok(()) => saved = others,
-                    Err(error) => debug!(%error, "cannot save what the other members have on disk"),
+                    Err(error) => debug!(%error, "cannot save the other members' disk inventories"),
                 }
             }
             drop(before);
             if view.expert_count() > scale::FEW_EXPERTS {
                 run_blocking(trim_heap).await;
             }
-            sleep(scale::period(PAUSE, view.expert_count())).await;
+            sleep(scale::period(REPLAN_INTERVAL, view.expert_count())).await;
         }
         if !changes.changed_ignoring_measurements().await {
             return std::future::pending().await;

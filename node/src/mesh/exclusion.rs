@@ -30,12 +30,12 @@ const PERIOD: Duration = Duration::from_secs(10);
 const FIRST_PERIOD: Duration = Duration::from_secs(1);
 const FIRST_ROUNDS: u32 = 10;
 /// Number of members sampled per round.
-const ASKED_MAX: usize = 3;
+const QUERIES_PER_ROUND: usize = 3;
 
 /// Checks periodically until the node stops. Marks the log in `data` while this node is an [`orphan`].
 pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
     let data = data.as_deref();
-    let mut said_by: Option<NodeId> = None;
+    let mut reported_by: Option<NodeId> = None;
     for round in 0_u32.. {
         sleep(if round < FIRST_ROUNDS { FIRST_PERIOD } else { PERIOD }).await;
         // A node whose log has diverged may still hear a leader, or be accepted by members that share its history.
@@ -43,25 +43,25 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         if is_lost && orphan::check(&view, data).await {
             continue;
         }
-        if is_led(&view) {
+        if has_remote_leader(&view) {
             if let Some(data) = data.filter(|_| !is_lost) {
                 orphan::unmark(data);
             }
-            said_by = None;
+            reported_by = None;
             view.set_exclusion(None);
             continue;
         }
         let (state, own) = (view.mesh(), view.node());
-        let others = state.members.iter().filter(|(node, _)| **node != own && Some(**node) != said_by);
-        let mut asked: Vec<(&NodeId, &Member)> = others.choose_multiple(&mut rand::rng(), ASKED_MAX);
+        let others = state.members.iter().filter(|(node, _)| **node != own && Some(**node) != reported_by);
+        let mut asked: Vec<(&NodeId, &Member)> = others.choose_multiple(&mut rand::rng(), QUERIES_PER_ROUND);
         // Keep querying the member that reported the exclusion until it stops doing so.
-        asked.extend(said_by.and_then(|node| state.members.get_key_value(&node)));
+        asked.extend(reported_by.and_then(|node| state.members.get_key_value(&node)));
         let (mut found, mut is_unknown) = (None, false);
         for (&node, member) in asked {
             let (leads, peers) = (!is_lost && view.leader() == Some(own), view.gossip().peers().borrow().clone());
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
             if peer.is_some_and(|peer| is_skipped(peer, round, leads, Instant::now()))
-                || lets_in(&view, node, member).await
+                || accepts_this_node(&view, node, member).await
             {
                 continue;
             }
@@ -78,16 +78,16 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         if found.is_none() && is_unknown && orphan::check(&view, data).await {
             continue;
         }
-        if let Some((node, why)) = found.as_ref().filter(|(node, _)| said_by != Some(*node)) {
+        if let Some((node, why)) = found.as_ref().filter(|(node, _)| reported_by != Some(*node)) {
             warn!(%node, why, "a member refuses to admit this node");
         }
-        said_by = found.as_ref().map(|(node, _)| *node);
+        reported_by = found.as_ref().map(|(node, _)| *node);
         view.set_exclusion(found.map(|(_, why)| why));
     }
 }
 
 /// Whether this node hears from another member as its leader. Rejections by others then do not matter.
-fn is_led(view: &MeshView) -> bool {
+fn has_remote_leader(view: &MeshView) -> bool {
     let is_heard = view.log().missed_leader().borrow().is_none();
     is_heard && view.leader().is_some_and(|leader| leader != view.node())
 }
@@ -100,7 +100,7 @@ fn is_skipped(peer: &PeerView, round: u32, leads: bool, now: Instant) -> bool {
 }
 
 /// Whether the member accepts a members-only stream from this node.
-async fn lets_in(view: &MeshView, node: NodeId, member: &Member) -> bool {
+async fn accepts_this_node(view: &MeshView, node: NodeId, member: &Member) -> bool {
     let Some(peer) = ids::peer_id(&member.peer) else { return false };
     !view.down().contains(&node) && view.gossip().open(peer, PROTOCOL).await.is_ok()
 }

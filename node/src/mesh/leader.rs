@@ -4,7 +4,7 @@
 //! changes to the Raft group send no notification. A node runs one instance for membership and one for each loaded
 //! model.
 
-mod rest;
+mod backoff;
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep_until;
 use tracing::{info, warn};
 
-use self::rest::Rest;
+use self::backoff::Backoff;
 use super::pace::Pace;
 use super::{MeshView, PROPOSE_DEADLINE, now_ms};
 use crate::base::scale::FEW_EXPERTS;
@@ -52,7 +52,7 @@ pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderRepo
 async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
     let (mut leader, mut changes) = (Leader::default(), view.changes());
     let (mut state, mut own, mut direct) = (view.watch_mesh(), view.offer().subscribe(), view.heard().offer_changes());
-    let (mut rest, mut pace) = (Rest::default(), Pace::new(view));
+    let (mut backoff, mut pace) = (Backoff::default(), Pace::new(view));
     loop {
         state.mark_unchanged();
         own.mark_unchanged();
@@ -62,7 +62,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
         let mut decisions = Decisions::default();
         if duties == Duties::Members {
             decisions.effects = plan_members(&mut leader, &facts, Instant::now());
-        } else if rest.is_over(&facts, Instant::now()) && !stays_idle(&mut leader, &facts, Instant::now()) {
+        } else if backoff.is_due(&facts, Instant::now()) && !stays_idle(&mut leader, &facts, Instant::now()) {
             // Planning a large model takes longer than decoding a token, so it must not preempt running requests.
             let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
             let shares_cpu = leads
@@ -76,7 +76,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
             .await;
             decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
             if decisions != Decisions::default() {
-                rest = Rest::default();
+                backoff = Backoff::default();
             }
         }
         let has_work = !leads || (duties == Duties::Placement && decisions != Decisions::default());
@@ -84,7 +84,7 @@ async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderRep
             change_stages(view, update, &decisions.moves).await;
         }
         for effect in decisions.effects {
-            carry_out(view, effect, &decisions.moves, report).await;
+            execute(view, effect, &decisions.moves, report).await;
         }
         if !decisions.moves.is_empty() && view.expert_count() > FEW_EXPERTS {
             run_blocking(trim_heap).await;
@@ -149,11 +149,11 @@ async fn record(view: &MeshView, moves: &[Move], epoch: Epoch) {
     }
 }
 
-async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &watch::Sender<LeaderReport>) {
+async fn execute(view: &MeshView, effect: Effect, moves: &[Move], report: &watch::Sender<LeaderReport>) {
     match effect {
         Effect::ReconcileVoters(presence) => {
             if let Err(error) = view.log().reconcile(presence).await {
-                warn!(%error, "the voters could not be brought up to date; trying again");
+                warn!(%error, "cannot update the voters; retrying");
             }
         }
         Effect::Propose { .. } if view.is_placement_held() => {}
@@ -169,7 +169,7 @@ async fn carry_out(view: &MeshView, effect: Effect, moves: &[Move], report: &wat
                 Ok(Outcome::Epoch(epoch)) if paged.is_empty() => info!(%epoch, nodes, "placed"),
                 Ok(Outcome::Epoch(epoch)) => info!(%epoch, nodes, paged, "placed, with experts on disk"),
                 Ok(outcome) => info!(?outcome, "the placement changed before the plan arrived; planning again"),
-                Err(error) => warn!(%error, "the plan could not be proposed; trying again"),
+                Err(error) => warn!(%error, "cannot propose the plan; retrying"),
             }
         }
         // The member may have connected while the earlier effects ran.

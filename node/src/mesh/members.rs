@@ -20,13 +20,13 @@ use crate::base::system::outward_addresses;
 pub use crate::compat::in_members::*;
 
 /// Retry delay for a failed update of this node's entry.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Time a removed member stays admitted, so that it receives its removal from the log and stops.
 pub const FAREWELL: Duration = Duration::from_secs(2);
 /// Lifetime of an admission that other members vouched for. It expires because they may not know yet that the peer was
 /// removed.
-const VOUCHED_FOR: Duration = Duration::from_secs(30);
+const VOUCH_TTL: Duration = Duration::from_secs(30);
 
 /// The error with which a removed node stops.
 pub(super) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
@@ -49,14 +49,14 @@ pub fn parse_addresses(addresses: &[String]) -> Vec<Multiaddr> {
 /// addresses, the outbound interface comes first and loopback last.
 pub fn own_addresses(gossip: &Handle, announced: &[Multiaddr]) -> Vec<String> {
     let listening = gossip.listen_addresses().to_vec();
-    to_tell(announced, listening, &outward_addresses()).iter().map(ToString::to_string).collect()
+    select_addresses(announced, listening, &outward_addresses()).iter().map(ToString::to_string).collect()
 }
 
-fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr]) -> Vec<Multiaddr> {
+fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr]) -> Vec<Multiaddr> {
     let news = listening.into_iter().filter(|address| !announced.contains(address) && !is_of_one_link(address));
     let (mut relayed, direct): (Vec<_>, Vec<_>) = news.partition(|address| relay_of(address).is_some());
     let (mut direct, others): (Vec<_>, Vec<_>) =
-        direct.into_iter().partition(|address| distance(address, outward) == 0);
+        direct.into_iter().partition(|address| address_rank(address, outward) == 0);
     // A second network card or a VPN must not be displaced by container bridges.
     direct.extend(rank_addresses(others));
     relayed.sort_by_key(|address| !is_global(address));
@@ -68,7 +68,7 @@ fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr
     });
     relayed.truncate(RELAYED_MAX);
     // Invites list only the first few, and port 443 passes the most firewalls.
-    direct.sort_by_key(|address| (distance(address, outward), !address.to_string().ends_with("/tcp/443")));
+    direct.sort_by_key(|address| (address_rank(address, outward), !address.to_string().ends_with("/tcp/443")));
     // On a peer without IPv6, dialling `::1` would look like a local fault.
     let is_loopback = |address: &Multiaddr| address.to_string().starts_with("/ip6/::1/");
     if !direct.iter().all(is_loopback) {
@@ -80,7 +80,7 @@ fn to_tell(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr
 
 /// Ranks an address for use by other machines, lowest first: outbound interface, others such as bridges, link-local,
 /// loopback.
-fn distance(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
+fn address_rank(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
     match address.to_string().split('/').nth(2).and_then(|ip| ip.parse().ok()) {
         Some(ip) if ip.is_loopback() => 3,
         Some(IpAddr::V4(ip)) if ip.is_link_local() => 2,
@@ -95,7 +95,7 @@ struct AdmissionCache {
     /// Members of the log, and removed nodes that still vote or are in their grace period.
     members: BTreeMap<NodeId, (PeerId, Vec<Multiaddr>)>,
     /// End of each removed node's grace period.
-    farewells: BTreeMap<NodeId, Instant>,
+    grace_deadlines: BTreeMap<NodeId, Instant>,
     /// Peers that other members vouched for but this node's log does not list yet, with their expiry times.
     vouched: BTreeMap<PeerId, Instant>,
 }
@@ -108,13 +108,13 @@ impl AdmissionCache {
         voters: &BTreeSet<NodeId>,
         now: Instant,
     ) -> BTreeMap<PeerId, Vec<Multiaddr>> {
-        let Self { members, farewells, .. } = self;
+        let Self { members, grace_deadlines, .. } = self;
         members.retain(|node, _| {
             let stays = state.members.contains_key(node) || voters.contains(node);
-            stays || now < *farewells.entry(*node).or_insert(now + FAREWELL)
+            stays || now < *grace_deadlines.entry(*node).or_insert(now + FAREWELL)
         });
         let is_leaving = |node: &NodeId| !state.members.contains_key(node) && !voters.contains(node);
-        farewells.retain(|node, _| members.contains_key(node) && is_leaving(node));
+        grace_deadlines.retain(|node, _| members.contains_key(node) && is_leaving(node));
         let members = state.members.iter();
         self.members.extend(members.filter_map(|(&node, member)| {
             Some((node, (ids::peer_id(&member.peer)?, parse_addresses(&member.addresses))))
@@ -128,16 +128,16 @@ impl AdmissionCache {
 
 /// Minimum interval between checks of gossiped addresses. Each new one is dialled, and a member can keep sending new
 /// ones.
-const WHEREABOUTS_GAP: Duration = Duration::from_millis(500);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The inputs of [`whereabouts`], comparable without decoding.
-fn missed_facts(peers: &Peers) -> impl PartialEq + use<> {
+/// The inputs of [`gossiped_addresses`], comparable without decoding.
+fn facts_of_missing_members(peers: &Peers) -> impl PartialEq + use<> {
     let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
     missed.map(|(peer, view)| (*peer, view.facts.clone())).collect::<Vec<_>>()
 }
 
 /// The gossiped addresses of members that are not up.
-fn whereabouts(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
+fn gossiped_addresses(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
     let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
     missed.map(|(peer, view)| (*peer, advert::addresses_of(view))).filter(|(_, said)| !said.is_empty()).collect()
 }
@@ -158,17 +158,17 @@ pub async fn follow(gossip: Handle, log: Log) {
     loop {
         let now = state.borrow_and_update().clone();
         let mut admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
-        let missed = missed_facts(&peers.borrow());
-        let said = whereabouts(&peers.borrow());
+        let missed = facts_of_missing_members(&peers.borrow());
+        let said = gossiped_addresses(&peers.borrow());
         for (peer, addresses) in &mut admitted {
             let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
             *addresses = news.chain(&*addresses).cloned().collect();
         }
         let moved = async {
-            sleep_until(Instant::now() + WHEREABOUTS_GAP).await;
-            peers.wait_for(|peers| missed_facts(peers) != missed).await.map(drop)
+            sleep_until(Instant::now() + ADDRESS_CHECK_INTERVAL).await;
+            peers.wait_for(|peers| facts_of_missing_members(peers) != missed).await.map(drop)
         };
-        let ends = cache.farewells.values().chain(cache.vouched.values()).min().copied();
+        let ends = cache.grace_deadlines.values().chain(cache.vouched.values()).min().copied();
         let caught_up = now.next_node_id > log.node_id().0 || !told.is_empty();
         if caught_up && told != admitted {
             gossip.set_members(admitted.clone());
@@ -181,7 +181,7 @@ pub async fn follow(gossip: Handle, log: Log) {
             attempt = unauthorized.recv() => match attempt {
                 // Before its own admission, this node knows no member that could vouch.
                 Ok(peer) if caught_up && log.admits(&ids::peer_key(peer)).await => {
-                    cache.vouched.insert(peer, Instant::now() + VOUCHED_FOR);
+                    cache.vouched.insert(peer, Instant::now() + VOUCH_TTL);
                 }
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
@@ -191,7 +191,7 @@ pub async fn follow(gossip: Handle, log: Log) {
                 let now = Instant::now();
                 for (peer, until) in cache.vouched.iter_mut().filter(|(_, until)| **until <= now) {
                     if log.admits(&ids::peer_key(*peer)).await {
-                        *until = Instant::now() + VOUCHED_FOR;
+                        *until = Instant::now() + VOUCH_TTL;
                     }
                 }
             }
@@ -223,14 +223,15 @@ pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiad
         listening.mark_unchanged();
         let addresses = own_addresses(view.gossip(), &announced);
         let known = state.borrow_and_update().members.get(&node).cloned();
-        let mut is_true = true;
+        let mut is_current = true;
         if let Some(member) = known {
             if member.awaited || member.name != name || member.addresses != addresses {
-                is_true &= correct(&view, Command::Readdress { node, name: name.clone(), addresses }).await;
+                is_current &=
+                    propose_entry_change(&view, Command::Readdress { node, name: name.clone(), addresses }).await;
             }
             if member.leaving {
-                is_true &= match departure.try_lock() {
-                    Ok(_stays) => correct(&view, Command::Leaving { node, leaving: false }).await,
+                is_current &= match departure.try_lock() {
+                    Ok(_stays) => propose_entry_change(&view, Command::Leaving { node, leaving: false }).await,
                     // A departure is in progress. Check again later, in case it fails.
                     Err(_) => false,
                 };
@@ -239,13 +240,13 @@ pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiad
         tokio::select! {
             changed = state.changed() => if changed.is_err() { return std::future::pending().await },
             changed = listening.changed() => if changed.is_err() { return std::future::pending().await },
-            () = tokio::time::sleep(AGAIN_AFTER), if !is_true => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !is_current => {}
         }
     }
 }
 
 /// Proposes a change to this node's entry. Returns false if it should be retried.
-async fn correct(view: &MeshView, command: Command) -> bool {
+async fn propose_entry_change(view: &MeshView, command: Command) -> bool {
     match view.propose(command).await {
         Ok(_) => true,
         Err(ProposalError::Refused { refusal }) => {
@@ -272,14 +273,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_that_others_reach_comes_first_and_those_of_this_machine_alone_last() {
+    fn outbound_address_ranks_first_and_loopback_last() {
         let outward = ["192.168.1.20".parse().unwrap()];
         let mut addresses = ["127.0.0.1", "169.254.7.7", "172.17.0.1", "192.168.1.20"]
             .map(|ip| format!("/ip4/{ip}/tcp/4600").parse::<Multiaddr>().unwrap());
         let wanted: Vec<_> = addresses.iter().rev().cloned().collect();
-        addresses.sort_by_key(|address| distance(address, &outward));
+        addresses.sort_by_key(|address| address_rank(address, &outward));
         assert_eq!(addresses, wanted[..]);
-        assert_eq!(distance(&"/dns4/attic.example/tcp/1".parse().unwrap(), &outward), 0);
+        assert_eq!(address_rank(&"/dns4/attic.example/tcp/1".parse().unwrap(), &outward), 0);
     }
 
     #[test]
@@ -287,31 +288,31 @@ mod tests {
         let at = |ip: &str| format!("/ip4/{ip}/tcp/4600").parse::<Multiaddr>().unwrap();
         let bridges = (0..40).map(|nth| at(&format!("10.{nth}.0.1")));
         let listening = bridges.chain([at("100.64.3.7"), at("192.168.1.20")]).collect();
-        let told = to_tell(&[], listening, &["192.168.1.20".parse().unwrap()]);
+        let told = select_addresses(&[], listening, &["192.168.1.20".parse().unwrap()]);
         assert_eq!(told[..2], [at("192.168.1.20"), at("100.64.3.7")]);
         assert_eq!(told.len(), ADDRESSES_MAX);
     }
 
     #[test]
-    fn port_443_is_told_first() {
+    fn port_443_is_listed_first() {
         let [usual, https] =
             [4600, 443].map(|port| format!("/ip4/203.0.113.1/tcp/{port}").parse::<Multiaddr>().unwrap());
-        assert_eq!(to_tell(&[], vec![usual.clone(), https.clone()], &[]), [https, usual]);
+        assert_eq!(select_addresses(&[], vec![usual.clone(), https.clone()], &[]), [https, usual]);
     }
 
     #[test]
-    fn relayed_addresses_are_few_and_leave_the_direct_ones_their_place() {
+    fn relayed_addresses_are_limited_and_listed_after_direct_ones() {
         let [near, far] = [PeerId::random(), PeerId::random()];
         let at = |text: String| text.parse::<Multiaddr>().unwrap();
         let through = |ip: &str, relay| at(format!("/ip4/{ip}/tcp/1/p2p/{relay}/p2p-circuit"));
         let direct: Vec<_> = (0..ADDRESSES_MAX).map(|port| at(format!("/ip4/192.168.1.20/tcp/{port}"))).collect();
         let relayed = [("10.0.0.1", near), ("10.0.0.2", near), ("203.0.113.1", near), ("203.0.113.2", far)];
         let relayed = relayed.map(|(ip, relay)| through(ip, relay));
-        let told = to_tell(&[], [&relayed[..], &[at("/ip6/::1/tcp/1".into())], &direct].concat(), &[]);
+        let told = select_addresses(&[], [&relayed[..], &[at("/ip6/::1/tcp/1".into())], &direct].concat(), &[]);
         let wanted = [&direct[..ADDRESSES_MAX - 3], &relayed[2..], &relayed[..1]].concat();
         assert_eq!(told, wanted);
         let loopback = vec![at("/ip6/::1/tcp/1".into())];
-        assert_eq!(to_tell(&[], loopback.clone(), &[]), loopback, "there is no other");
+        assert_eq!(select_addresses(&[], loopback.clone(), &[]), loopback, "there is no other");
     }
 
     #[test]
@@ -324,7 +325,7 @@ mod tests {
         let mut cache = AdmissionCache::default();
         let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
         let now = Instant::now();
-        cache.vouched.insert(stranger, now + VOUCHED_FOR);
+        cache.vouched.insert(stranger, now + VOUCH_TTL);
         let admitted = |cache: &mut AdmissionCache, state: &MeshState, voters: &BTreeSet<NodeId>, now| {
             cache.update(state, voters, now).into_keys().collect::<BTreeSet<_>>()
         };
@@ -345,16 +346,16 @@ mod tests {
             "it is to hear so"
         );
         assert_eq!(admitted(&mut cache, &state, &rest, later + FAREWELL), BTreeSet::from([one, stranger]));
-        assert!(cache.farewells.is_empty());
+        assert!(cache.grace_deadlines.is_empty());
     }
 
     /// An in-process transport from one member to the others.
-    struct Lane {
+    struct LocalTransport {
         own: Peer,
         logs: Arc<Mutex<Vec<(Peer, Log)>>>,
     }
 
-    impl Transport for Lane {
+    impl Transport for LocalTransport {
         fn call(&self, to: Peer, _: NodeId, rpc: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
             let logs = self.logs.lock().unwrap();
             let there = logs.iter().find(|(peer, _)| *peer == to).map(|(_, log)| log.clone());
@@ -368,13 +369,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_others_have_removed_stops_and_says_what_to_do() {
+    async fn removed_node_stops_with_a_remedy() {
         let folder = tempfile::tempdir().unwrap();
         let (one, two) = (Peer(vec![1]), Peer(vec![2]));
         let logs = Arc::default();
-        let lane = |own: &Peer| Arc::new(Lane { own: own.clone(), logs: Arc::clone(&logs) });
+        let transport = |own: &Peer| Arc::new(LocalTransport { own: own.clone(), logs: Arc::clone(&logs) });
         let me = MemberInfo { peer: one.clone(), name: "attic".into(), addresses: vec![] };
-        let first = Log::create(folder.path().join("1"), me, lane(&one), Timing::default()).await.unwrap();
+        let first = Log::create(folder.path().join("1"), me, transport(&one), Timing::default()).await.unwrap();
         logs.lock().unwrap().push((one.clone(), first.clone()));
         let token = TokenHash::of(b"cellar");
         let joins = Command::Join {
@@ -386,12 +387,13 @@ mod tests {
             anew: false,
             speaks: true,
         };
-        let patience = Duration::from_secs(60);
+        let deadline = Duration::from_secs(60);
         for command in [Command::Invite { token, uses: 1, expires_at_ms: 2 }, joins] {
-            assert!(!matches!(first.propose(command, patience).await.unwrap(), Outcome::Refused(_)));
+            assert!(!matches!(first.propose(command, deadline).await.unwrap(), Outcome::Refused(_)));
         }
         let (node, welcome) = (NodeId(2), [(NodeId(1), one)].into());
-        let joined = Log::join(folder.path().join("2"), node, first.mesh_id(), welcome, lane(&two), Timing::default());
+        let joined =
+            Log::join(folder.path().join("2"), node, first.mesh_id(), welcome, transport(&two), Timing::default());
         let second = joined.await.unwrap();
         logs.lock().unwrap().push((two.clone(), second.clone()));
         first.reconcile(Presence::default()).await.unwrap();
@@ -401,7 +403,7 @@ mod tests {
         let lifecycle = Lifecycle::default();
         let stopping = stop_if_removed(second.clone(), two, lifecycle.clone());
         let removed = async {
-            first.propose(Command::Forget { node }, patience).await.unwrap();
+            first.propose(Command::Forget { node }, deadline).await.unwrap();
             lifecycle.stopping().cancelled().await;
         };
         tokio::select! {

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polls_thin_out_until_there_is_news() {
+    fn polling_backs_off_until_a_change() {
         let start = Instant::now();
         let mut quiet = Quiet::new(start);
         let due: Vec<u32> = (1..=205).filter(|&turn| quiet.is_due(turn == 200, start + beat::PERIOD * turn)).collect();

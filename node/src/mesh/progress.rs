@@ -15,7 +15,7 @@ use crate::config::Size;
 use crate::placement::Liveness;
 
 /// Separates a reason for waiting from the steps in progress.
-const UNDER_WAY: &str = "; now ";
+const PROGRESS_SEPARATOR: &str = "; now ";
 /// Maximum number of steps listed after a reason.
 const LISTED_MAX: usize = 3;
 
@@ -100,7 +100,7 @@ impl fmt::Display for WorkStatus {
 
 /// Strips the progress that [`MeshView::with_progress`] added to a reason.
 pub(crate) fn without_progress(reason: &str) -> &str {
-    reason.split(UNDER_WAY).next().unwrap_or(reason)
+    reason.split(PROGRESS_SEPARATOR).next().unwrap_or(reason)
 }
 
 impl MeshView {
@@ -150,6 +150,6 @@ impl MeshView {
         loads.retain(|work| work.is_for(WorkKind::Load, &model));
         loads.sort_by_key(|work| std::cmp::Reverse(work.seconds_left));
         let listed: Vec<_> = loads.iter().take(LISTED_MAX).map(ToString::to_string).collect();
-        if listed.is_empty() { reason } else { format!("{reason}{UNDER_WAY}{}", listed.join("; ")) }
+        if listed.is_empty() { reason } else { format!("{reason}{PROGRESS_SEPARATOR}{}", listed.join("; ")) }
     }
 }

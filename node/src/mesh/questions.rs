@@ -17,9 +17,9 @@ use super::MeshView;
 use crate::base::ids;
 
 /// Maximum concurrent requests served per protocol.
-const ANSWERS_MAX: usize = 8;
+const CONCURRENT_MAX: usize = 8;
 /// Timeout for sending a reply.
-const READ_WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries every other member that is not down. For a scoped view, the frame header carries the model id.
 pub async fn ask(
@@ -61,16 +61,16 @@ pub(super) async fn serve_frames<A: Future<Output = Vec<u8>> + Send>(
     mut incoming: Incoming,
     answer: impl Fn(PeerId, Frame) -> A + Clone + Send + Sync + 'static,
 ) {
-    let places = Arc::new(Semaphore::new(ANSWERS_MAX));
+    let permits = Arc::new(Semaphore::new(CONCURRENT_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {
-        let (places, answer) = (places.clone(), answer.clone());
+        let (permits, answer) = (permits.clone(), answer.clone());
         tokio::spawn(async move {
             // An idle stream stays open between requests without holding a permit.
             while let Ok(Some(question)) = stream.recv().await {
-                let Ok(_place) = places.acquire().await else { break };
+                let Ok(_permit) = permits.acquire().await else { break };
                 let payload = answer(peer, question).await.into();
                 let reply = Frame { header: Bytes::new(), payload };
-                if !matches!(timeout(READ_WITHIN, stream.send(&reply)).await, Ok(Ok(()))) {
+                if !matches!(timeout(SEND_TIMEOUT, stream.send(&reply)).await, Ok(Ok(()))) {
                     break;
                 }
             }

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_lost_once_a_majority_is_not_up_by_gossips_verdict() {
+    fn quorum_is_lost_once_too_many_voters_are_down() {
         assert_eq!(verdict(1, &[1], &[]), (false, false));
         assert_eq!(verdict(1, &[], &[1]), (true, true));
         assert_eq!(verdict(2, &[1], &[2]), (true, true));
@@ -94,20 +94,20 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_leader_whose_voters_are_there_is_waited_through() {
+    fn minority_failure_keeps_the_quorum() {
         assert_eq!(verdict(3, &[1, 2], &[3]), (false, false));
         assert_eq!(verdict(5, &[1, 2, 3], &[4, 5]), (false, false));
     }
 
     #[test]
-    fn what_is_not_known_yet_is_waited_for() {
+    fn unknown_voters_do_not_lose_the_quorum() {
         assert_eq!(verdict(3, &[1], &[]), (true, false), "a node that has just started");
         assert_eq!(verdict(3, &[1], &[2]), (true, false));
         assert_eq!(verdict(0, &[], &[]), (false, false), "a node that has just joined");
     }
 
     #[test]
-    fn a_loss_is_named_with_its_machines_and_its_remedies() {
+    fn lost_quorum_message_names_machines_and_remedies() {
         let quorum =
             Quorum { voters: nodes(&[1, 2, 3]), up: nodes(&[1]), down: nodes(&[2, 3]), disqualified: nodes(&[]) };
         let why = quorum.why_lost(&NodeLabels::new([(NodeId(2), "desk"), (NodeId(3), "attic")])).unwrap();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_that_have_lost_their_logs_are_no_quorum() {
+    fn voters_with_lost_logs_do_not_count() {
         let quorum = |up: &[u64], disqualified: &[u64]| Quorum {
             voters: nodes(&[1, 2, 3]),
             up: nodes(up),

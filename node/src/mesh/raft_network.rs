@@ -51,12 +51,12 @@ impl Transport for RaftNetwork {
 /// Each stream has its own task; gossip bounds the streams per member. The stream's authenticated identity is passed
 /// with every call, and becomes the author of the member's proposals.
 pub async fn serve(mut incoming: Incoming, log: Log) {
-    let places = Arc::new(Semaphore::new(STREAMS_MAX));
+    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let log = log.clone();
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             while let Ok(Some(frame)) = stream.recv().await {
                 let answer = log.handle(ids::peer_key(peer), frame.payload.to_vec()).await;
                 if *log.leader().borrow() != Some(log.node_id()) {

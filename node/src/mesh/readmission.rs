@@ -22,7 +22,7 @@ use crate::base::ids;
 use crate::base::lifecycle::Lifecycle;
 
 /// Retry delay for the readmission request.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The new id that the data folder takes at the next start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,14 +57,14 @@ impl Readmitted {
 }
 
 /// Marker file in a log folder that has committed entries which the mesh has lost.
-const PARTED: &str = "parted";
+const DIVERGED_MARKER: &str = "parted";
 
 /// The archived logs in a data folder that have committed entries which the mesh has lost. They stay until the operator
 /// deletes them.
 pub fn lost_decisions(data: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(data).into_iter().flatten().filter_map(Result::ok);
     let kept = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"log-of-"));
-    kept.map(|entry| entry.path()).filter(|log| log.join(PARTED).exists()).collect()
+    kept.map(|entry| entry.path()).filter(|log| log.join(DIVERGED_MARKER).exists()).collect()
 }
 
 /// Durably removes a marker file, if it exists.
@@ -135,8 +135,8 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     let (id, ()) = tokio::join!(new_id(&view), explain);
     view.log().vote_passed_on().await;
     let readmitted = Readmitted { node: id, mesh: view.log().mesh_id() };
-    let has_parted = matches!(lost, Standing::Parted { .. }) || !view.log().parted().borrow().is_empty();
-    let noted = if has_parted { replace_file(&data.join("log").join(PARTED), &[]) } else { Ok(()) };
+    let has_diverged = matches!(lost, Standing::Parted { .. }) || !view.log().parted().borrow().is_empty();
+    let noted = if has_diverged { replace_file(&data.join("log").join(DIVERGED_MARKER), &[]) } else { Ok(()) };
     let noted = noted.and_then(|()| welcome::write(&data, &Greeted::all(view.log())));
     match noted.and_then(|()| readmitted.write(&data)) {
         Ok(()) => {
@@ -163,6 +163,6 @@ async fn new_id(view: &MeshView) -> NodeId {
             Ok(outcome) => debug!(?outcome, "this node is not readmitted yet"),
             Err(error) => debug!(%error, "this node is not readmitted yet"),
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }

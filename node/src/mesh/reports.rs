@@ -23,7 +23,7 @@ use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, Wa
 /// Maximum reply size: 256 tokens of 8 experts in a thousand layers.
 const BYTES_MAX: usize = 8 << 20;
 /// Maximum request size. A request holds the traffic version that the caller already has.
-const QUESTION_BYTES_MAX: usize = 16;
+const REQUEST_BYTES_MAX: usize = 16;
 /// The protocol for requesting reports.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/report/1", BYTES_MAX as u32 + 64);
 /// Timeout per member.
@@ -155,7 +155,7 @@ pub(crate) async fn serve_models(
     find: impl Fn(Option<ModelId>) -> OwnMeasurements + Clone + Send + Sync + 'static,
 ) {
     let answer = move |_, question: Frame| {
-        let known = cbor::from_slice(&question.payload, QUESTION_BYTES_MAX).ok();
+        let known = cbor::from_slice(&question.payload, REQUEST_BYTES_MAX).ok();
         let report = find(questions::model_of(&question)).report(known);
         ready(cbor::to_vec(&report).expect("numbers are plain data"))
     };

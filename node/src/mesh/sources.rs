@@ -98,7 +98,7 @@ impl MeshView {
             let meta = self.registry().get(model)?;
             coel_placement::internal::expert_position(&meta.sizes, expert)
         });
-        let lies_there = |facts: &MemberFacts, slice| {
+        let stores = |facts: &MemberFacts, slice| {
             let holds =
                 facts.offer.as_ref().and_then(|offer| offer.holds.as_ref()).filter(|holds| holds.model() == model);
             holds.zip(index).is_some_and(|(holds, index)| holds.has(index, slice))
@@ -110,11 +110,11 @@ impl MeshView {
         let labels = state.labels();
         let source = |(node, facts): (&NodeId, &MemberFacts)| {
             let member = state.members.get(node)?;
-            let likelihood = if serves.contains(node) || lies_there(facts, wanted) {
+            let likelihood = if serves.contains(node) || stores(facts, wanted) {
                 Likelihood::Serves
             } else if facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model)) {
                 Likelihood::Complete
-            } else if is_ladder || derives.contains(node) || lies_there(facts, Slice::Exact) {
+            } else if is_ladder || derives.contains(node) || stores(facts, Slice::Exact) {
                 Likelihood::Derives
             } else {
                 Likelihood::Unknown

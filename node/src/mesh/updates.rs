@@ -10,7 +10,7 @@ use super::advert::log_of;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 
 /// Time a command waits for other members to apply its update. Slower members catch up later.
-const SPREAD_MAX: Duration = Duration::from_secs(2);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for this node, which applies nothing while its disk is full.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
@@ -105,7 +105,7 @@ impl MeshView {
             let mut logs = peers.values().filter(|peer| peer.liveness == Liveness::Up).filter_map(log_of);
             logs.any(|(of, _, progress)| of == mesh && progress.applied.index < index)
         };
-        let _ = timeout(SPREAD_MAX, async { while any_lags() && changes.changed().await {} }).await;
+        let _ = timeout(PROPAGATION_TIMEOUT, async { while any_lags() && changes.changed().await {} }).await;
     }
 
     /// Like [`Self::propose_for_person`]: fails as soon as too few voters respond.

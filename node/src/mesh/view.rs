@@ -32,9 +32,9 @@ use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::placement::{HomeReport, Liveness, MemberFacts, ModelFacts};
 
 /// A commit normally takes less than this, unless the leader or the quorum is lost.
-const COMMIT_USUAL: Duration = Duration::from_millis(250);
+const TYPICAL_COMMIT_TIME: Duration = Duration::from_millis(250);
 /// Time, on top of two round trips, after which a voter counts as unresponsive for an interactive command.
-const ANSWER_PATIENCE: Duration = Duration::from_millis(500);
+const VOTER_TIMEOUT: Duration = Duration::from_millis(500);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
@@ -218,8 +218,8 @@ impl MeshView {
         }
         let voters = self.log.voters().borrow().clone();
         let only = voters.first().filter(|_| voters.len() == 1)?;
-        let has_parted = self.log.parted().borrow().contains_key(only) || self.has_lost_log(*only);
-        has_parted.then(|| parted_from_voter(self.mesh().labels().get(*only).unwrap_or("it")))
+        let has_diverged = self.log.parted().borrow().contains_key(only) || self.has_lost_log(*only);
+        has_diverged.then(|| parted_from_voter(self.mesh().labels().get(*only).unwrap_or("it")))
     }
 
     /// Resolves with [`Self::quorum_lost`] as soon as there is such a reason.
@@ -245,12 +245,12 @@ impl MeshView {
     /// Resolves once too few voters respond to form a majority.
     pub(super) async fn until_too_few_answer(&self) -> String {
         loop {
-            tokio::time::sleep(COMMIT_USUAL).await;
+            tokio::time::sleep(TYPICAL_COMMIT_TIME).await;
             let quorum = self.quorum();
             let round_trips = self.round_trips_us();
             let farthest_us = quorum.voters.iter().filter_map(|voter| round_trips.get(voter)).max().copied();
             let round_trip = Duration::from_micros(farthest_us.unwrap_or(0).into()).min(ROUND_TRIP_MAX);
-            let answering = self.log.answering_voters(ANSWER_PATIENCE + 2 * round_trip).await;
+            let answering = self.log.answering_voters(VOTER_TIMEOUT + 2 * round_trip).await;
             let absent = quorum.absent(&(&answering - &quorum.disqualified), &self.mesh().labels());
             // The voters may have changed during the check.
             if let Some(why) = absent.filter(|_| *self.log.voters().borrow() == quorum.voters) {

@@ -33,7 +33,7 @@ pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 pub const ADDRESSES_MAX: usize = 16;
 
 /// The refusal for a node that asks for a mesh which has since been recovered.
-const SUCCEEDED: &str = "the mesh was recovered without its other members; ask for an invite to the recovered mesh \
+const MESH_RECOVERED: &str = "the mesh was recovered without its other members; ask for an invite to the recovered mesh \
      (coel invite), and use it here (coel join INVITE)";
 
 const CONTEXT: &[u8] = b"coel admission 1";
@@ -85,7 +85,7 @@ pub enum Message {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Exclusion {
     /// An operator recovered the mesh on another node.
-    #[error("{SUCCEEDED}")]
+    #[error("{MESH_RECOVERED}")]
     Succeeded,
     /// The node was removed and is no longer a voter.
     #[error("this node was removed from the mesh; `coel join INVITE` on its data folder readmits it")]
@@ -161,7 +161,7 @@ pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> 
         Message::Hello { version: VERSION, mesh: asked, speaks } if *asked == mesh => {
             formats::check(speaks, "this node", "the mesh")
         }
-        Message::Hello { version: VERSION, mesh: asked, .. } if state.follows(*asked) => Err(SUCCEEDED.into()),
+        Message::Hello { version: VERSION, mesh: asked, .. } if state.follows(*asked) => Err(MESH_RECOVERED.into()),
         // Do not reveal the mesh id to an unauthenticated peer.
         Message::Hello { version: VERSION, .. } => Err("the invite is for another mesh".into()),
         Message::Hello { version, .. } => Err(format!(
@@ -279,7 +279,7 @@ mod tests {
     use crate::mesh::admission::invite::token_hash;
 
     #[test]
-    fn a_proof_is_good_for_its_own_handshake_only() {
+    fn proof_is_bound_to_its_handshake() {
         let [joiner, host, other] = [PeerId::random(), PeerId::random(), PeerId::random()];
         let handshake = Handshake { mesh: MeshId([1; 16]), joiner, host, nonce: [5; 32] };
         let known = [token_hash(&[1; 16]), token_hash(&[2; 16])];
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_the_token_is_admitted_by_name_and_others_hear_why_not() {
+    fn valid_proof_is_admitted_and_others_get_a_reason() {
         let token = token_hash(&[1; 16]);
         let invites = [(token, Invite { uses_left: 1, expires_at_ms: 9, revoked: false })].into();
         let state = State { mesh: MeshId([1; 16]), invites, ..State::default() };
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_of_another_mesh_or_version_is_sent_away() {
+    fn hello_for_another_mesh_or_version_is_refused() {
         let former = vec![FormerMesh { mesh: MeshId([2; 16]), members: [].into() }];
         let state = State { mesh: MeshId([1; 16]), former, ..State::default() };
         let hello = |version, mesh| {
@@ -335,7 +335,7 @@ mod tests {
             check_hello(&hello, state.mesh, &state)
         };
         assert_eq!(hello(VERSION, 1), Ok(()));
-        assert_eq!(hello(VERSION, 2), Err(SUCCEEDED.into()));
+        assert_eq!(hello(VERSION, 2), Err(MESH_RECOVERED.into()));
         for (refused, why) in [(hello(VERSION, 3), "another mesh"), (hello(99, 1), "version 99")] {
             assert!(refused.unwrap_err().contains(why));
         }
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_removed_hears_so_and_one_that_is_not_known_yet_does_not() {
+    fn exclusion_is_reported_for_removed_but_not_unknown_members() {
         let [stays, other] = [Peer(vec![1]), Peer(vec![2])];
         let member = |peer: &Peer| Member { peer: peer.clone(), ..Member::default() };
         let former = vec![FormerMesh { mesh: MeshId([2; 16]), members: [].into() }];

@@ -90,7 +90,7 @@ impl FromStr for Invite {
         // Autocorrect may have turned one or two hyphens into an en dash.
         for (text, en_dash) in [(unescaped.as_str(), "--"), (&unescaped, "-"), (text, "-")] {
             let text = text.replace('–', en_dash).replace('—', "--").replace(['‐', '‑', '−'], "-");
-            let letters: String = text.chars().filter(is_letter).collect();
+            let letters: String = text.chars().filter(is_base64url).collect();
             let lower = letters.to_ascii_lowercase();
             for (start, _) in lower.match_indices(PREFIX).take(STARTS_MAX) {
                 let body = &letters[start + PREFIX.len()..];
@@ -106,13 +106,13 @@ impl FromStr for Invite {
 }
 
 /// Whether a character is in the alphabet of base64url.
-fn is_letter(c: &char) -> bool {
+fn is_base64url(c: &char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_')
 }
 
 /// Whether `text` contains the start of an invite, and so must not be displayed.
 pub(crate) fn is_in(text: &str) -> bool {
-    let is_random = |rest: &str| rest.chars().take_while(is_letter).take(24).any(|c| c.is_ascii_uppercase());
+    let is_random = |rest: &str| rest.chars().take_while(is_base64url).take(24).any(|c| c.is_ascii_uppercase());
     text.split(PREFIX).skip(1).any(is_random)
 }
 
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_brings_everything_across() {
+    fn invite_round_trips() {
         let invite = invite();
         let line = invite.to_string();
         assert!(line.starts_with("coel1") && !line.contains(char::is_whitespace));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_found_in_what_mails_and_chats_make_of_it() {
+    fn invite_survives_email_and_chat_formatting() {
         // In base64url this token has `----` and `____`.
         let token = *b"..\xfb\xef\xbe\xff\xff\xff\0\0\0\0\0\0\0\0";
         let invite = Invite { token, ..invite() };
@@ -254,7 +254,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in "coel1[A-Za-z0-9_-]{0,400}") {
+        fn parsing_never_panics(text in "coel1[A-Za-z0-9_-]{0,400}") {
             let _ = text.parse::<Invite>();
         }
     }

@@ -9,12 +9,12 @@
 //! | [`handshake`] | the messages and the proof (no I/O) |
 //! | [`protocol`] | the client and the server |
 //! | [`formats`] | the check for compatible releases |
-//! | `places` | the limit on concurrent handshakes |
+//! | `slots` | the limit on concurrent handshakes |
 //!
 //! Until the handshake succeeds, an unauthenticated peer's data reaches only this module.
 
 pub mod formats;
 pub mod handshake;
 pub mod invite;
-mod places;
 pub mod protocol;
+mod slots;

@@ -15,7 +15,7 @@ use super::handshake::{
     ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, accept_hello,
 };
 use super::invite::{Invite, token_hash};
-use super::places::Places;
+use super::slots::Slots;
 use crate::base::ids;
 use crate::mesh::{MeshView, ProposalError, members, now_ms};
 
@@ -28,23 +28,23 @@ const INVITE_DEADLINE: Duration = Duration::from_secs(2);
 /// Timeout for the host's verdict, which includes a Raft proposal.
 const WELCOME_DEADLINE: Duration = Duration::from_secs(20);
 /// Timeout for each step of a membership query.
-const REASON_DEADLINE: Duration = Duration::from_secs(3);
+const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time a joiner keeps retrying busy or silent members. The next constant is the mean delay between attempts.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(500);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// TCP is dialled first because members keep this connection. It reports a killed process at once, and its ACKs do not
 /// wake the process.
 const TCP_HEAD_START: Duration = Duration::from_millis(500);
 
 /// Minimum interval between warnings about refused peers, so that repeated attempts cannot fill the disk.
-const WARNS_EVERY: Duration = Duration::from_secs(1);
+const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The refusal that means [`Membership::Unknown`]. It is part of the protocol.
 const NO_RECORD: &str = "the mesh's log has no record of this node";
 
 /// Number of members that an invite lists besides its issuer, and of addresses for each.
-const OTHERS: usize = 3;
-const ADDRESSES_OF_OTHERS: usize = 2;
+const FALLBACK_MEMBERS: usize = 3;
+const ADDRESSES_PER_FALLBACK: usize = 2;
 
 /// Why a node was not admitted.
 #[derive(Debug, thiserror::Error)]
@@ -78,17 +78,17 @@ pub struct Admitted {
 
 /// Serves the handshake until the swarm stops.
 pub async fn serve(mut incoming: Incoming, view: MeshView) {
-    let places = Arc::new(Mutex::new(Places::default()));
+    let slots = Arc::new(Mutex::new(Slots::default()));
     let warned = Arc::new(Mutex::new(None::<Instant>));
-    while let Some((stranger, mut stream)) = incoming.next().await {
-        let place = lock(&places).take(stranger);
-        let (view, places, warned) = (view.clone(), places.clone(), warned.clone());
+    while let Some((peer_id, mut stream)) = incoming.next().await {
+        let slot = lock(&slots).take(peer_id);
+        let (view, slots, warned) = (view.clone(), slots.clone(), warned.clone());
         tokio::spawn(async move {
-            let Some(proven) = place.run_until_cancelled(hear_proof(&mut stream, stranger, &view)).await else {
+            let Some(proven) = slot.run_until_cancelled(receive_proof(&mut stream, peer_id, &view)).await else {
                 // Evicted. Closing without a reply makes the peer retry.
                 return;
             };
-            lock(&places).give_back(stranger, &place);
+            lock(&slots).release(peer_id, &slot);
             let outcome = match proven {
                 Ok(Some(join)) => admit(&mut stream, &view, join).await,
                 Ok(None) => return,
@@ -96,12 +96,12 @@ pub async fn serve(mut incoming: Incoming, view: MeshView) {
                 Err(reason) => Err(Refused { reason, for_now: view.leader().is_none() }),
             };
             match outcome {
-                Ok(node) => info!(peer = %stranger, %node, "admitted"),
+                Ok(node) => info!(peer = %peer_id, %node, "admitted"),
                 Err(Refused { reason, for_now }) => {
                     if is_due(&warned) {
-                        warn!(peer = %stranger, reason, "not admitted");
+                        warn!(peer = %peer_id, reason, "not admitted");
                     }
-                    let _ = say(&mut stream, &Message::Refused { reason, for_now }).await;
+                    let _ = send_message(&mut stream, &Message::Refused { reason, for_now }).await;
                 }
             }
             let _ = timeout(MESSAGE_DEADLINE, stream.close()).await;
@@ -111,25 +111,25 @@ pub async fn serve(mut incoming: Incoming, view: MeshView) {
 
 fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
     let mut warned = warned.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_due = warned.is_none_or(|at| at.elapsed() >= WARNS_EVERY);
+    let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
     if is_due {
         *warned = Some(Instant::now());
     }
     is_due
 }
 
-fn lock(places: &Mutex<Places>) -> MutexGuard<'_, Places> {
-    places.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(slots: &Mutex<Slots>) -> MutexGuard<'_, Slots> {
+    slots.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the handshake up to the proof, and returns the command that admits the peer. `None` if the peer only sent a
 /// membership query.
-async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView) -> Result<Option<Command>, String> {
+async fn receive_proof(stream: &mut FrameStream, peer_id: PeerId, view: &MeshView) -> Result<Option<Command>, String> {
     let mesh = view.log().mesh_id();
-    let hello = hear(stream, MESSAGE_DEADLINE).await?;
+    let hello = receive_message(stream, MESSAGE_DEADLINE).await?;
     if let Message::Missed { mesh, node } = hello {
         let voters = view.log().voters().borrow().clone();
-        let (state, peer) = (view.mesh(), ids::peer_key(stranger));
+        let (state, peer) = (view.mesh(), ids::peer_key(peer_id));
         let why = Exclusion::of(&state, &voters, mesh, node, &peer);
         // Without a leader, this node's log may simply be behind.
         let is_current = view.is_member(&state) && view.leader().is_some();
@@ -139,15 +139,15 @@ async fn hear_proof(stream: &mut FrameStream, stranger: PeerId, view: &MeshView)
         } else {
             Message::Excluded { why }
         };
-        say(stream, &reply).await?;
+        send_message(stream, &reply).await?;
         // Wait for the peer to read the reply and close the stream.
-        let _ = hear(stream, MESSAGE_DEADLINE).await;
+        let _ = receive_message(stream, MESSAGE_DEADLINE).await;
         return Ok(None);
     }
     accept_hello(&hello, mesh, &view.mesh())?;
-    let handshake = Handshake { mesh, joiner: stranger, host: view.gossip().local_peer_id(), nonce: rand::random() };
-    say(stream, &Message::Challenge { nonce: handshake.nonce }).await?;
-    let answer = hear(stream, MESSAGE_DEADLINE).await?;
+    let handshake = Handshake { mesh, joiner: peer_id, host: view.gossip().local_peer_id(), nonce: rand::random() };
+    send_message(stream, &Message::Challenge { nonce: handshake.nonce }).await?;
+    let answer = receive_message(stream, MESSAGE_DEADLINE).await?;
     let mut state = view.watch_mesh();
     let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.has_invite(&answer, state))).await;
     handshake.admission(answer, &view.mesh(), now_ms()).map(Some)
@@ -160,21 +160,21 @@ struct Refused {
 }
 
 async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Result<NodeId, Refused> {
-    let for_good = |reason| Refused { reason, for_now: false };
+    let permanent = |reason| Refused { reason, for_now: false };
     match view.propose(join).await {
         Ok(Outcome::Joined { node }) => {
-            let members = greet(view.log(), node).await;
-            say(stream, &Message::Welcome { node, members }).await.map_err(for_good)?;
+            let members = welcome_members(view.log(), node).await;
+            send_message(stream, &Message::Welcome { node, members }).await.map_err(permanent)?;
             Ok(node)
         }
-        Ok(other) => Err(for_good(format!("the log answered {other:?}"))),
-        Err(error @ ProposalError::Refused { .. }) => Err(for_good(error.to_string())),
+        Ok(other) => Err(permanent(format!("the log answered {other:?}"))),
+        Err(error @ ProposalError::Refused { .. }) => Err(permanent(error.to_string())),
         Err(error) => Err(Refused { reason: format!("{error}; try again when the mesh has a quorum"), for_now: true }),
     }
 }
 
 /// The member list, after waiting for this node to apply the admission.
-async fn greet(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
+async fn welcome_members(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
     let mut state = mesh_state(log);
     let applied = state.wait_for(|state| state.members.contains_key(&newcomer));
     // A follower applies shortly after the leader. On timeout, the joiner learns the rest from the log.
@@ -183,12 +183,12 @@ async fn greet(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
 }
 
 /// The result of one join attempt.
-enum Heard {
+enum Attempt {
     Admitted(Admitted),
     /// A retry, here or at another member, may succeed.
-    NotNow(String),
+    Retry(String),
     /// No member answered.
-    Nobody(DialError),
+    NoResponse(DialError),
 }
 
 /// Asks the mesh of `invite` to admit this node. Retries for 30 s if members are busy or silent, but fails at once if
@@ -200,40 +200,40 @@ pub async fn join(gossip: &Handle, invite: &Invite, me: Newcomer) -> Result<Admi
     let begun = Instant::now();
     let (mut asked, mut why, mut silence) = (BTreeSet::new(), None, None);
     loop {
-        match ask_member(gossip, invite, me.clone(), &mut asked).await? {
-            Heard::Admitted(admitted) => return Ok(admitted),
-            Heard::NotNow(reason) => {
-                debug!(reason, "no member lets this node in yet");
+        match try_join(gossip, invite, me.clone(), &mut asked).await? {
+            Attempt::Admitted(admitted) => return Ok(admitted),
+            Attempt::Retry(reason) => {
+                debug!(reason, "no member has admitted this node yet");
                 why = Some(reason);
             }
-            Heard::Nobody(error) if why.is_none() && !error.is_retryable() => {
+            Attempt::NoResponse(error) if why.is_none() && !error.is_retryable() => {
                 return Err(unreachable_at(invite, &error));
             }
-            Heard::Nobody(error) => {
+            Attempt::NoResponse(error) => {
                 if why.is_none() && silence.is_none() {
-                    info!(%error, "no member has responded yet; retrying for {} s", PATIENCE.as_secs());
+                    info!(%error, "no member has responded yet; retrying for {} s", JOIN_TIMEOUT.as_secs());
                 }
                 silence = Some(error);
             }
         }
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > JOIN_TIMEOUT {
             return Err(match (why, silence) {
                 (None, Some(error)) => unreachable_at(invite, &error),
-                (why, _) => JoinError::Busy { tried_for: PATIENCE, why: why.unwrap_or_default() },
+                (why, _) => JoinError::Busy { tried_for: JOIN_TIMEOUT, why: why.unwrap_or_default() },
             });
         }
-        sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await;
+        sleep(RETRY_DELAY.mul_f64(rand::random_range(0.5..1.5))).await;
     }
 }
 
 /// Makes one join attempt, rotating through the invite's members. A joiner that missed its welcome gets the same id
 /// again.
-async fn ask_member(
+async fn try_join(
     gossip: &Handle,
     invite: &Invite,
     me: Newcomer,
     asked: &mut BTreeSet<PeerId>,
-) -> Result<Heard, JoinError> {
+) -> Result<Attempt, JoinError> {
     let of_issuer = |address: &Multiaddr| address.clone().with_p2p(invite.peer).unwrap_or_else(|address| address);
     let all: Vec<Multiaddr> = invite.addresses.iter().map(of_issuer).collect();
     let is_open = |address: &&Multiaddr| !asked.iter().any(|peer| address.to_string().ends_with(&peer.to_string()));
@@ -252,22 +252,22 @@ async fn ask_member(
         Ok(host) => host,
         Err(error) => {
             asked.clear();
-            return Ok(Heard::Nobody(error));
+            return Ok(Attempt::NoResponse(error));
         }
     };
     asked.insert(host);
     let conversation = async {
         let mut stream = gossip.open(host, PROTOCOL).await.map_err(|error| error.to_string())?;
-        say(&mut stream, &Message::hello(invite.mesh)).await?;
-        let answer = hear(&mut stream, MESSAGE_DEADLINE).await?;
+        send_message(&mut stream, &Message::hello(invite.mesh)).await?;
+        let answer = receive_message(&mut stream, MESSAGE_DEADLINE).await?;
         let Message::Challenge { nonce } = answer else { return Ok(answer) };
         let handshake = Handshake { mesh: invite.mesh, joiner: gossip.local_peer_id(), host, nonce };
-        say(&mut stream, &handshake.prove(&token_hash(&invite.token), me)).await?;
-        hear(&mut stream, WELCOME_DEADLINE).await
+        send_message(&mut stream, &handshake.prove(&token_hash(&invite.token), me)).await?;
+        receive_message(&mut stream, WELCOME_DEADLINE).await
     };
     match conversation.await {
-        Ok(Message::Welcome { node, members }) => Ok(Heard::Admitted(Admitted { node, members })),
-        Ok(Message::Refused { reason, for_now: true }) | Err(reason) => Ok(Heard::NotNow(reason)),
+        Ok(Message::Welcome { node, members }) => Ok(Attempt::Admitted(Admitted { node, members })),
+        Ok(Message::Refused { reason, for_now: true }) | Err(reason) => Ok(Attempt::Retry(reason)),
         Ok(Message::Refused { reason, .. }) => Err(JoinError::Refused(reason)),
         Ok(_) => Err(JoinError::Broken("expected Welcome".into())),
     }
@@ -278,13 +278,13 @@ fn unreachable_at(invite: &Invite, error: &DialError) -> JoinError {
     JoinError::Unreachable { tried, why: error.to_string() }
 }
 
-async fn say(stream: &mut FrameStream, message: &Message) -> Result<(), String> {
+async fn send_message(stream: &mut FrameStream, message: &Message) -> Result<(), String> {
     let frame = Frame::new(Bytes::new(), cbor::to_vec(message).expect("messages are plain data"));
     let sent = timeout(MESSAGE_DEADLINE, stream.send(&frame)).await;
     sent.map_err(|_| "timed out".to_owned())?.map_err(|error| error.to_string())
 }
 
-async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Message, String> {
+async fn receive_message(stream: &mut FrameStream, deadline: Duration) -> Result<Message, String> {
     let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out".to_owned())?;
     let frame = frame.map_err(|error| error.to_string())?.ok_or("the peer closed the connection")?;
     cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(|error| error.to_string())
@@ -323,14 +323,14 @@ impl Membership {
 pub(crate) async fn ask_membership(view: &MeshView, member: &Member) -> Option<Membership> {
     let (gossip, log) = (view.gossip(), view.log());
     let addresses = members::parse_addresses(&member.addresses);
-    let host = gossip.dial(addresses, Some(ids::peer_id(&member.peer)?), REASON_DEADLINE).await.ok()?;
-    let mut stream = timeout(REASON_DEADLINE, gossip.open(host, PROTOCOL)).await.ok()?.ok()?;
-    say(&mut stream, &Message::Missed { mesh: log.mesh_id(), node: log.node_id() }).await.ok()?;
-    Membership::from_reply(&hear(&mut stream, REASON_DEADLINE).await.ok()?)
+    let host = gossip.dial(addresses, Some(ids::peer_id(&member.peer)?), MEMBERSHIP_QUERY_TIMEOUT).await.ok()?;
+    let mut stream = timeout(MEMBERSHIP_QUERY_TIMEOUT, gossip.open(host, PROTOCOL)).await.ok()?.ok()?;
+    send_message(&mut stream, &Message::Missed { mesh: log.mesh_id(), node: log.node_id() }).await.ok()?;
+    Membership::from_reply(&receive_message(&mut stream, MEMBERSHIP_QUERY_TIMEOUT).await.ok()?)
 }
 
 /// Splits addresses into relayed and direct ones.
-fn by_path(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
+fn split_relayed(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
     members::parse_addresses(addresses).into_iter().partition(|address| relay_of(address).is_some())
 }
 
@@ -342,17 +342,17 @@ pub fn new_invite(view: &MeshView) -> Invite {
     let mut addresses = state.members.get(&own).map(|member| member.addresses.clone()).unwrap_or_default();
     addresses.retain(|address| !listening.contains(address));
     addresses.extend(listening);
-    let (relayed, mut addresses) = by_path(&addresses);
+    let (relayed, mut addresses) = split_relayed(&addresses);
     addresses.truncate(ADDRESSES_MAX);
     let relays: BTreeSet<_> = relayed.iter().filter_map(relay_of).collect();
     let others = state.members.iter().filter(|(node, member)| **node != own && !down.contains(node) && !member.awaited);
-    let others = others.filter_map(|(_, member)| Some((ids::peer_id(&member.peer)?, by_path(&member.addresses))));
+    let others = others.filter_map(|(_, member)| Some((ids::peer_id(&member.peer)?, split_relayed(&member.addresses))));
     let mut others: Vec<_> = others.collect();
     // Relays do not serve non-members, but any member can admit a joiner. This node's relays go first, since they are
     // reachable even if it is not.
     others.sort_by_key(|(peer, (relayed, _))| (!relays.contains(peer), !relayed.is_empty()));
-    for (peer, (_, direct)) in others.into_iter().take(OTHERS) {
-        let best = direct.into_iter().take(ADDRESSES_OF_OTHERS);
+    for (peer, (_, direct)) in others.into_iter().take(FALLBACK_MEMBERS) {
+        let best = direct.into_iter().take(ADDRESSES_PER_FALLBACK);
         addresses.extend(best.filter_map(|address| address.with_p2p(peer).ok()));
     }
     Invite { mesh: view.log().mesh_id(), token: rand::random(), peer: view.gossip().local_peer_id(), addresses }

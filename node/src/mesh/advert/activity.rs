@@ -13,14 +13,14 @@ pub(super) const PROGRESS_GAP: Duration = Duration::from_secs(1);
 /// The same for request counts.
 const COUNTS_GAP: Duration = Duration::from_secs(5);
 /// A request after an idle period this long is advertised at once, so that background work yields to it.
-const PAUSE: Duration = Duration::from_secs(2);
+const IDLE_PERIOD: Duration = Duration::from_secs(2);
 /// The time constant of the request count, which makes it a rate per minute.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Whether the node with this [aged](Demand::aged) demand has requests, or may have some that it has not advertised
 /// yet.
 pub(crate) fn is_in_use(demand: &Demand) -> bool {
-    demand.idle_ms.is_some_and(|idle_ms| Duration::from_millis(idle_ms) <= PAUSE + COUNTS_GAP)
+    demand.idle_ms.is_some_and(|idle_ms| Duration::from_millis(idle_ms) <= IDLE_PERIOD + COUNTS_GAP)
 }
 
 /// A node's progress in loading its assigned weights.
@@ -93,7 +93,7 @@ impl Activity {
     /// Except after an idle period, the start and end of use are advertised promptly only if the model `may_be_evicted`
     /// for another that is waiting for its turn.
     pub fn due(&self, said: &Self, said_at: Instant, may_be_evicted: bool) -> Option<Instant> {
-        let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + PAUSE);
+        let has_paused = self.used.zip(said.used).is_none_or(|((now, _), (then, _))| now >= then + IDLE_PERIOD);
         let at_once =
             self.is_urgent_after(said) || ((may_be_evicted || has_paused) && self.running > 0 && said.running == 0);
         let idle_since = self.used.filter(|_| may_be_evicted && self.running == 0 && self.used != said.used);
@@ -114,7 +114,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn waiters_are_told_at_once_and_counts_slowly() {
+    fn waiting_requests_are_advertised_at_once_and_counts_later() {
         let (mut activity, mut now) = (Activity::default(), Instant::now());
         let mut due = |waiting, running| {
             let (said, said_at) = (activity.clone(), now);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_never_take_a_node_with_a_request_for_idle() {
+    fn node_with_a_request_never_appears_idle() {
         for pause in (0..40).map(|quarters| quarters * SECOND / 4) {
             let (mut activity, ended) = (Activity::default(), Instant::now());
             activity.set_requests(0, 1, true, ended);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_between_two_adverts_is_news() {
+    fn request_between_two_adverts_is_advertised() {
         let (mut activity, now) = (Activity::default(), Instant::now());
         activity.set_requests(0, 1, false, now);
         activity.set_requests(0, 0, false, now + SECOND);

@@ -59,8 +59,8 @@ impl Heard {
     fn read<T>(&self, node: NodeId, view: &PeerView, read: impl FnOnce(&Member) -> T) -> T {
         let mut members = self.members();
         let member = members.entry(node).or_default();
-        let place = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| bytes.as_ptr_range());
-        if place(&member.encoded) != place(&view.facts) {
+        let address = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| bytes.as_ptr_range());
+        if address(&member.encoded) != address(&view.facts) {
             (member.encoded, member.gossiped) = (view.facts.clone(), decode(view));
         }
         read(member)
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_advert_of_the_run_that_gossip_knows_counts() {
+    fn newest_advert_of_the_gossiped_run_wins() {
         let (heard, node) = (Heard::default(), NodeId(2));
         let gossip =
             |models| heard.members().entry(node).or_default().gossiped = Some(Advert { models, ..Advert::default() });

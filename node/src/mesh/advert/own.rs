@@ -68,12 +68,12 @@ struct Part {
     offer: watch::Sender<Arc<Offer>>,
     allowance: watch::Sender<Allowance>,
     is_trunk_fixed: AtomicBool,
-    rest: Mutex<Rest>,
+    details: Mutex<Details>,
 }
 
 /// The fields that have no watch channel of their own.
 #[derive(Debug, Default)]
-struct Rest {
+struct Details {
     vram_bytes: Option<u64>,
     /// When the speed was measured.
     measured: Option<Instant>,
@@ -94,7 +94,7 @@ impl Part {
             offer: watch::Sender::new(Arc::new(offer)),
             allowance: watch::Sender::new(allowance),
             is_trunk_fixed: AtomicBool::new(false),
-            rest: Mutex::new(Rest { vram_bytes, ..Rest::default() }),
+            details: Mutex::new(Details { vram_bytes, ..Details::default() }),
         })
     }
 }
@@ -124,7 +124,7 @@ impl OwnOffer {
             let mut offer = Offer { holds: holds.get(&id).cloned(), ..Offer::clone(&whole.offer.borrow()) };
             offer.complete_models.retain(|complete| *complete == id);
             self.node.offers.send_replace(());
-            Part::new(offer, lock(&whole.rest).vram_bytes, *whole.allowance.borrow())
+            Part::new(offer, lock(&whole.details).vram_bytes, *whole.allowance.borrow())
         });
         self.with(part.clone())
     }
@@ -143,8 +143,8 @@ impl OwnOffer {
         Self { node: self.node.clone(), part }
     }
 
-    fn rest(&self) -> MutexGuard<'_, Rest> {
-        lock(&self.part.rest)
+    fn details(&self) -> MutexGuard<'_, Details> {
+        lock(&self.part.details)
     }
 
     /// This node's long-running steps, which its adverts report.
@@ -154,9 +154,9 @@ impl OwnOffer {
 
     /// This node's informational details.
     pub fn about(&self) -> About {
-        let rest = self.rest();
-        let speed_age_s = rest.measured.map(|at| at.elapsed().as_secs());
-        About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: rest.vram_bytes, speed_age_s }
+        let details = self.details();
+        let speed_age_s = details.measured.map(|at| at.elapsed().as_secs());
+        About { release: env!("CARGO_PKG_VERSION").into(), vram_bytes: details.vram_bytes, speed_age_s }
     }
 
     /// The current offer.
@@ -208,7 +208,7 @@ impl OwnOffer {
 
     /// Publishes the allowance, and returns whether it changed.
     pub(crate) fn set_allowance(&self, allowance: Allowance) -> bool {
-        self.tell(self.part.allowance.send_if_modified(|current| std::mem::replace(current, allowance) != allowance))
+        self.notify(self.part.allowance.send_if_modified(|current| std::mem::replace(current, allowance) != allowance))
     }
 
     /// The precisions that this node's trunk may change to; `None` if it keeps the one that it has.
@@ -217,35 +217,35 @@ impl OwnOffer {
     }
 
     pub(crate) fn stage_offer(&self) -> Option<Arc<StageOffer>> {
-        self.rest().stage_offer.clone()
+        self.details().stage_offer.clone()
     }
 
     pub(crate) fn set_stage_offer(&self, offer: StageOffer) {
         if self.stage_offer().as_deref() != Some(&offer) {
-            self.rest().stage_offer = Some(Arc::new(offer));
+            self.details().stage_offer = Some(Arc::new(offer));
             self.change_and_notify(|_| ());
         }
     }
 
     /// The load of this node's stages, as last published.
     pub(crate) fn stage_loads(&self) -> Vec<StageLoad> {
-        self.rest().stage_loads.clone()
+        self.details().stage_loads.clone()
     }
 
     pub(crate) fn set_stage_loads(&self, loads: Vec<StageLoad>) {
-        self.rest().stage_loads = loads;
-        self.tell(true);
+        self.details().stage_loads = loads;
+        self.notify(true);
     }
 
     /// The load and memory share that the offer was made for.
     pub(crate) fn basis(&self) -> Option<Basis> {
-        self.rest().basis
+        self.details().basis
     }
 
     /// Marks the offer and the stage offer as made for this load of the model and this share of the node's memory.
     pub(crate) fn set_basis(&self, load: u64, share_bytes: Option<u64>) {
         let basis = Some(Basis { load, share_bytes });
-        if std::mem::replace(&mut self.rest().basis, basis) != basis {
+        if std::mem::replace(&mut self.details().basis, basis) != basis {
             self.change_and_notify(|_| ());
         }
     }
@@ -256,14 +256,14 @@ impl OwnOffer {
         self.change_and_notify(|offer| {
             (offer.trunk, offer.memory_bytes, offer.kv_tokens) = (None, whole.memory_bytes, whole.kv_tokens);
             self.part.is_trunk_fixed.store(false, Ordering::Release);
-            let mut rest = self.rest();
-            (rest.stage_offer, rest.stage_loads, rest.basis) = (None, Vec::new(), None);
+            let mut details = self.details();
+            (details.stage_offer, details.stage_loads, details.basis) = (None, Vec::new(), None);
         });
     }
 
     /// Sets this node's requests for the model, and whether it would serve one now.
     pub(crate) fn set_activity(&self, waiting: u32, running: u32, is_ready: bool) {
-        let is_news = self.rest().activity.set_requests(waiting, running, is_ready, Instant::now());
+        let is_news = self.details().activity.set_requests(waiting, running, is_ready, Instant::now());
         self.node.activity.send_if_modified(|()| is_news);
     }
 
@@ -278,7 +278,7 @@ impl OwnOffer {
     /// Sets why this node cannot load the higher rungs of a ladder.
     pub(crate) fn set_stall(&self, why: Option<&str>) {
         let why = why.map(|why| abridged(why, PROBLEM_CHARS_MAX).into_owned());
-        let is_news = self.rest().activity.progress.stall != why;
+        let is_news = self.details().activity.progress.stall != why;
         if is_news {
             self.change_activity(|activity| activity.progress.stall = why);
         }
@@ -301,12 +301,12 @@ impl OwnOffer {
     }
 
     fn change_activity(&self, change: impl FnOnce(&mut Activity)) {
-        change(&mut self.rest().activity);
+        change(&mut self.details().activity);
         self.node.activity.send_replace(());
     }
 
     pub(super) fn activity(&self) -> Activity {
-        self.rest().activity.clone()
+        self.details().activity.clone()
     }
 
     /// The current advert, as peers would see it.
@@ -318,7 +318,7 @@ impl OwnOffer {
         // Read in the reverse of the order in which hosting writes, so that no field is older than the basis or the
         // stage offer implies.
         let (basis, stage_offer, offer, about) = (self.basis(), self.stage_offer(), self.get(), self.about());
-        let disk = self.rest().disk.clone();
+        let disk = self.details().disk.clone();
         ModelAdvert {
             offer,
             disk,
@@ -350,7 +350,7 @@ impl OwnOffer {
 
     /// Sets the device's measured expert speed.
     pub fn set_speed(&self, speed: SpeedReport) {
-        self.rest().measured.get_or_insert_with(Instant::now);
+        self.details().measured.get_or_insert_with(Instant::now);
         self.change(|offer| offer.speed = Some(speed));
     }
 
@@ -392,14 +392,14 @@ impl OwnOffer {
         // Rounded down by less than 1 %, so that other programs' writes rarely trigger an advert.
         let shift = room_bytes.max(1).ilog2().saturating_sub(7);
         let disk = Some(DiskAdvert { room_bytes: room_bytes >> shift << shift, lost });
-        if std::mem::replace(&mut self.rest().disk, disk.clone()) != disk {
+        if std::mem::replace(&mut self.details().disk, disk.clone()) != disk {
             self.whole().change_and_notify(|_| ());
         }
     }
 
     /// Sets the budgets chosen for the node's device. `memory_bytes` is the ledger's limit.
     pub(crate) fn set_limits(&self, limits: &Limits, memory_bytes: u64) {
-        self.rest().vram_bytes = limits.vram_bytes;
+        self.details().vram_bytes = limits.vram_bytes;
         self.change_and_notify(|offer| (offer.memory_bytes, offer.kv_tokens) = (memory_bytes, limits.kv_tokens as u64));
     }
 
@@ -428,7 +428,7 @@ impl OwnOffer {
     }
 
     fn change(&self, change: impl FnOnce(&mut Offer)) {
-        self.tell(self.part.offer.send_if_modified(|offer| {
+        self.notify(self.part.offer.send_if_modified(|offer| {
             let mut changed = Offer::clone(offer);
             change(&mut changed);
             let news = changed != **offer;
@@ -440,10 +440,10 @@ impl OwnOffer {
     /// Notifies subscribers even if the [`Offer`] stays the same, because something that is published with it has changed.
     fn change_and_notify(&self, change: impl FnOnce(&mut Offer)) {
         self.part.offer.send_modify(|offer| change(Arc::make_mut(offer)));
-        self.tell(true);
+        self.notify(true);
     }
 
-    fn tell(&self, is_news: bool) -> bool {
+    fn notify(&self, is_news: bool) -> bool {
         self.node.offers.send_if_modified(|()| is_news)
     }
 }
@@ -466,7 +466,7 @@ pub(super) mod tests {
     };
 
     #[test]
-    fn only_a_change_of_the_offer_is_told() {
+    fn subscribers_are_notified_only_of_changes() {
         let own = OwnOffer::new(&LIMITS);
         let mut changes = own.subscribe();
         own.set_memory(100);

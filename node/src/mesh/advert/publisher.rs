@@ -28,7 +28,7 @@ const URGENT_FOR: Duration = Duration::from_secs(2);
 ///
 /// Peers use it to detect a restored disk, which is dangerous only on a voter. In a large mesh every advert reaches
 /// every member, so non-voters send their progress with their next offer instead.
-fn tells_progress(log: &Log) -> bool {
+fn is_progress_urgent(log: &Log) -> bool {
     log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
 }
 
@@ -41,7 +41,7 @@ fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
 }
 
 /// The last advertised state of the models.
-struct Said {
+struct Published {
     adverts: ModelAdverts,
     activities: BTreeMap<ModelId, Activity>,
     allowances: Vec<Allowance>,
@@ -88,7 +88,7 @@ fn parts(own: &OwnOffer, models: &[ModelId]) -> Vec<(ModelId, OwnOffer, Activity
     models.iter().filter_map(part).collect()
 }
 
-impl Said {
+impl Published {
     fn new() -> Self {
         let (adverts, now) = (ModelAdverts { run: rand::random(), ..ModelAdverts::default() }, Instant::now());
         let allowances = vec![Allowance::default()];
@@ -172,7 +172,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
     let (mut listening, mut leader) = (gossip.listen_address_changes(), log.leader());
     let (mut changes, mut standing) = (own.any_changes(), log.standing());
     let (mut state, mut voters) = (shown_state(&log), log.voters());
-    let (mut said, mut models) = (Said::new(), Vec::new());
+    let (mut said, mut models) = (Published::new(), Vec::new());
     let mut latest = Latest(&gossip, Advert::default());
     loop {
         state.mark_unchanged();
@@ -212,7 +212,7 @@ pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Mul
                 changed = state.changed() => changed,
                 changed = voters.changed() => changed,
             };
-            if changed.is_err() || tells_progress(&log) || registered(&log) != models {
+            if changed.is_err() || is_progress_urgent(&log) || registered(&log) != models {
                 break changed;
             }
         };
@@ -249,7 +249,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_longest_lists_of_held_and_lost_blobs_fit_into_an_advert() {
-        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(1), Said::new());
+        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(1), Published::new());
         let listed = Some(holdings(models[0], 65_536));
         own.for_model(models[0]).set_disk_state(0, listed.clone());
         own.set_inventory(models[0], false, listed.clone());
@@ -263,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn eight_large_models_fit_into_an_advert_and_loaded_ones_keep_their_holdings() {
-        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(8), Said::new());
+        let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(8), Published::new());
         for &id in &models {
             own.for_model(id).set_progress(u64::MAX, u64::MAX, Some(&"\u{1f600}".repeat(100_000)));
             own.set_inventory(id, id == models[7], Some(holdings(id, 21_845)));
@@ -292,9 +292,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_and_offers_are_news() {
+    async fn requests_and_offers_trigger_an_advert() {
         for count in [1, 2] {
-            let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(count), Said::new());
+            let (own, models, mut said) = (OwnOffer::new(&LIMITS), models(count), Published::new());
             let offer = own.for_model(models[0]);
             assert!(said.update(&own, &models) && !said.update(&own, &models));
             let idle = said.adverts.clone();

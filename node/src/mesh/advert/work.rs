@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn only_background_work_that_goes_on_is_told_slowly() {
+    fn only_continuing_background_work_uses_the_long_interval() {
         let background = |what| [step(Purpose::Background(ModelId([1; 32])), what)];
         let (slicing, load) = (background("slicing"), [step(Purpose::Load(ModelId([1; 32])), "loading")]);
         assert_eq!(gap(&slicing, &slicing), BACKGROUND_GAP);

@@ -11,7 +11,7 @@ use coel_placement::internal::PlanFacts;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) struct Rest(Option<Planned>);
+pub(super) struct Backoff(Option<Planned>);
 
 struct Planned {
     facts: PlanFacts,
@@ -19,20 +19,20 @@ struct Planned {
     last: Instant,
 }
 
-impl Rest {
+impl Backoff {
     /// Whether to run the planner now.
-    pub fn is_over(&mut self, facts: &PlanFacts, now: Instant) -> bool {
+    pub fn is_due(&mut self, facts: &PlanFacts, now: Instant) -> bool {
         let Some(Planned { first, last, .. }) = self.0.as_mut().filter(|it| are_alike(&it.facts, facts)) else {
             self.0 = Some(Planned { facts: facts.clone(), first: now, last: now });
             return true;
         };
         // Requests may be waiting for an absent member to be replaced.
         let fraction = if facts.down().is_empty() { 4 } else { 16 };
-        let is_over = now - *last >= PAUSE_MAX.min((*last - *first) / fraction);
-        if is_over {
+        let is_due = now - *last >= PAUSE_MAX.min((*last - *first) / fraction);
+        if is_due {
             *last = now;
         }
-        is_over
+        is_due
     }
 }
 
@@ -52,16 +52,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unchanged_facts_are_planned_ever_more_rarely_and_a_change_at_once() {
-        let (mut rest, mut facts, start) = (Rest::default(), PlanFacts::default(), Instant::now());
+    fn unchanged_inputs_back_off_and_a_change_plans_at_once() {
+        let (mut backoff, mut facts, start) = (Backoff::default(), PlanFacts::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let runs: Vec<u64> = (0..600).filter(|second| rest.is_over(&facts, at(*second))).collect();
+        let runs: Vec<u64> = (0..600).filter(|second| backoff.is_due(&facts, at(*second))).collect();
         assert!(runs.len() < 40, "{runs:?}");
         assert!(runs.windows(2).all(|pair| pair[1] - pair[0] <= (pair[0] / 4 + 1).min(30)), "{runs:?}");
         let last = at(*runs.last().unwrap());
         facts.compute.insert(NodeId(2), 200);
-        assert!(!rest.is_over(&facts, last));
+        assert!(!backoff.is_due(&facts, last));
         facts.stopped.insert(NodeId(2));
-        assert!(rest.is_over(&facts, last));
+        assert!(backoff.is_due(&facts, last));
     }
 }
