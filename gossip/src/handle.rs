@@ -52,7 +52,8 @@ pub async fn start(config: Config) -> Result<Handle, StartError> {
     start_as(config, swarm::DEFAULT_AGENT.to_owned()).await
 }
 
-/// Like [`start`], with the agent version that members read from [`Handle::identified`]. It is truncated to 200 characters.
+/// Like [`start`], with the agent version that members read from [`Handle::identified`]. It is truncated to 200
+/// characters.
 ///
 /// # Errors
 /// As for [`start`].

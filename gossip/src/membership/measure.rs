@@ -35,8 +35,8 @@ impl Rtt {
     }
 }
 
-/// Keeps outliers out of an [`Rtt`]. An idle link is sampled so rarely that one late reply would raise its mean for minutes,
-/// and plans would treat the peer as distant.
+/// Keeps outliers out of an [`Rtt`]. An idle link is sampled so rarely that one late reply would raise its mean for
+/// minutes, and plans would treat the peer as distant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RttFilter {
     pub rtt: Rtt,

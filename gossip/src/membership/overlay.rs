@@ -6,7 +6,7 @@
 //! "Distributed construction of random expander networks"; Rapid monitors its members in the same way).
 //!
 //! Nodes that agree on the members and on which are down compute the same edges, so no negotiation is needed. A node
-//! has about four live neighbours at any mesh size. Connections and failure detection are handled elsewhere.
+//! has up to four live neighbours at any mesh size. Connections and failure detection are handled elsewhere.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! The identify behaviour, limited to a bounded and ranked set of this node's addresses.
 //!
-//! libp2p puts every listen address into an identify message, and receivers drop messages over 4,096 bytes. A node that cannot be
-//! identified cannot serve as a relay. [`Advertiser`] withholds the swarm's address events from identify and sends it events for the
-//! selected addresses instead.
+//! libp2p puts every listen address into an identify message, and receivers drop messages over 4,096 bytes. A node that
+//! cannot be identified cannot serve as a relay. [`Advertiser`] withholds the swarm's address events from identify and
+//! sends it events for the selected addresses instead.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -26,7 +26,8 @@ const BYTES_MAX: usize = 2048;
 /// Upper bound of the protobuf tag and length of one address.
 const FIELD_BYTES: usize = 3;
 
-/// This node's addresses, oldest first, so that a new container does not displace an advertised address of the same rank.
+/// This node's addresses, oldest first, so that a new container does not displace an advertised address of the same
+/// rank.
 #[derive(Debug, Default)]
 struct Candidates {
     listening: Vec<Multiaddr>,
@@ -84,7 +85,8 @@ impl Advertiser {
         }
     }
 
-    /// A member sees this node at `address`. If this node listens on that IP address, it is advertised in preference to others.
+    /// A member sees this node at `address`. If this node listens on that IP address, it is advertised in preference to
+    /// others.
     pub fn observed_at(&mut self, address: &Multiaddr) {
         let Some(seen) = ip(address).filter(|_| relays(address) == 0) else { return };
         if self.candidates.listening.iter().any(|own| ip(own) == Some(seen)) && self.candidates.observed.insert(seen) {

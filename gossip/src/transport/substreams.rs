@@ -1,7 +1,8 @@
 //! Opens and accepts raw streams on the swarm's connections, without going through the driver.
 //!
-//! Each connection's handler registers with [`Substreams`] for as long as it lives. Opens are negotiated concurrently, so a burst takes
-//! one round trip. They are limited per connection and protocol, so one protocol never waits for another. This module never dials.
+//! Each connection's handler registers with [`Substreams`] for as long as it lives. Opens are negotiated concurrently,
+//! so a burst takes one round trip. They are limited per connection and protocol, so one protocol never waits for
+//! another. This module never dials.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -25,8 +26,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use crate::error::{OpenError, ServeError};
 use crate::sync::lock;
 
-/// Maximum number of streams of one protocol being negotiated on one connection. It also bounds the opens that callers have abandoned
-/// on a stalled connection, which would otherwise exhaust the multiplexer's streams.
+/// Maximum number of streams of one protocol being negotiated on one connection. It also bounds the opens that callers
+/// have abandoned on a stalled connection, which would otherwise exhaust the multiplexer's streams.
 pub(crate) const NEGOTIATING_MAX: usize = 32;
 
 /// A request for an outbound stream. It holds its permit until the negotiation ends.
@@ -53,7 +54,8 @@ struct Registry {
 pub(crate) struct Substreams(Arc<Mutex<Registry>>);
 
 impl Substreams {
-    /// Opens a stream on one of the connections to `peer`. The connection is chosen at random, so a retry can avoid a dead one.
+    /// Opens a stream on one of the connections to `peer`. The connection is chosen at random, so a retry can avoid a
+    /// dead one.
     pub async fn open(&self, peer: PeerId, protocol: &'static str) -> Result<Stream, OpenError> {
         let failed = |cause: io::Error| OpenError::Io { peer, protocol, cause };
         let closed = || failed(io::Error::new(io::ErrorKind::NotConnected, "the connection closed"));
@@ -70,7 +72,8 @@ impl Substreams {
         })
     }
 
-    /// Serves `protocol` until the receiver is dropped. Streams that arrive while `backlog` others are queued are reset.
+    /// Serves `protocol` until the receiver is dropped. Streams that arrive while `backlog` others are queued are
+    /// reset.
     pub fn accept(
         &self,
         protocol: &'static str,

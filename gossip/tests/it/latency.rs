@@ -79,8 +79,8 @@ async fn proxy_udp(socket: Arc<UdpSocket>, target: SocketAddr, delay: Duration) 
     }
 }
 
-/// Sends 32 requests at once, then one on another protocol, each on a new stream. If streams were opened one after another, most would
-/// exceed the open timeout.
+/// Sends 32 requests at once, then one on another protocol, each on a new stream. If streams were opened one after
+/// another, most would exceed the open timeout.
 async fn burst(listen: &str, round_trip_ms: u64) {
     const LOG: Protocol = Protocol::new("/coel/test/log/1", 1000);
     // They are not members, so neither dials the other around the proxy.

@@ -138,8 +138,9 @@ impl Footprint {
         }
     }
 
-    /// Keys and values of one token over all layers, and its [saved row](Self::saved_row_bytes). With sliding windows, a pool
-    /// takes less than this per token, and with recurrent or pooling layers more: see [`kv_bytes`](Self::kv_bytes).
+    /// Keys and values of one token over all layers, and its [saved row](Self::saved_row_bytes). With sliding windows,
+    /// a pool takes less than this per token, and with recurrent or pooling layers more: see
+    /// [`kv_bytes`](Self::kv_bytes).
     pub fn kv_bytes_per_token(&self, precision: KvPrecision) -> u64 {
         let share = |rows: Rows| if rows.window.is_some_and(Window::is_costly) { 1 } else { COSTLY_SHARE };
         self.kv_sum(precision, share).div_ceil(COSTLY_SHARE as u64) + self.saved_row_bytes
@@ -203,8 +204,8 @@ impl Footprint {
     }
 }
 
-/// The feed-forward blocks on which a device's speed is measured: a token's routed experts or, in a dense model, the one block
-/// of each layer.
+/// The feed-forward blocks on which a device's speed is measured: a token's routed experts or, in a dense model, the
+/// one block of each layer.
 pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
     let (config, layers) = (spec.config(), spec.layers());
     let experts = || layers.iter().filter_map(LayerSpec::experts);

@@ -149,7 +149,8 @@ impl Inventory {
     }
 }
 
-/// Whether an engine that runs only `layers` needs this part. The last layers need the embedding table if it is their head too.
+/// Whether an engine that runs only `layers` needs this part. The last layers need the embedding table if it is their
+/// head too.
 pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> bool {
     let is_last = layers.end == spec.layers().len();
     match part {

@@ -12,7 +12,8 @@ pub struct Ledger {
     pub disk_cache_bytes_reserved: u64,
     /// GPU copies of experts on disk.
     pub disk_cache_bytes_promoted: u64,
-    /// The KV pools of the engine's layers, in use or not, and the output rows that an engine without the last layer saves.
+    /// The KV pools of the engine's layers, in use or not, and the output rows that an engine without the last layer
+    /// saves.
     pub kv_bytes_reserved: u64,
     pub buffer_bytes: u64,
     /// The part of the above that is in host memory when the device is a GPU; 0 if there is only one memory.

@@ -134,8 +134,8 @@ impl Selector {
 
     /// The routes of one row to the `chosen` experts, ascending. Replaces its `logits` by scores.
     ///
-    /// The weights of a repeated expert add up. Traces and peers expect `top_k` distinct experts, so the first unused ones
-    /// fill the row with weight 0.
+    /// The weights of a repeated expert add up. Traces and peers expect `top_k` distinct experts, so the first unused
+    /// ones fill the row with weight 0.
     #[doc(hidden)]
     pub fn route_to(&self, logits: &mut [f32], chosen: &[u16]) -> Vec<Route> {
         self.score(logits);

@@ -8,8 +8,8 @@ use coel_weights::config::LayerSpec;
 
 use crate::CHUNK_ROWS;
 
-/// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages serve
-/// concurrent sessions and the prefix cache.
+/// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages
+/// serve concurrent sessions and the prefix cache.
 const EXTRA_SHARE: usize = 4;
 /// A [costly](Window::is_costly) window's extra space is at most this many tokens, plus one page per `COSTLY_SHARE`
 /// pages of the full pool.
@@ -43,7 +43,8 @@ impl Window {
         Some(Self { is_costly: true, ..Self::new(side.window?, page_tokens) })
     }
 
-    /// Whether the window is short and a position in it takes more memory than in the full pool. Its pool is then kept small.
+    /// Whether the window is short and a position in it takes more memory than in the full pool. Its pool is then kept
+    /// small.
     #[doc(hidden)]
     pub fn is_costly(self) -> bool {
         self.is_costly
@@ -54,7 +55,8 @@ impl Window {
         (position / self.page_tokens).saturating_sub(self.behind)
     }
 
-    /// The most pages that a session holds at once: its window and one batch of rows, which may start anywhere on a page.
+    /// The most pages that a session holds at once: its window and one batch of rows, which may start anywhere on a
+    /// page.
     pub fn session_pages(self) -> usize {
         self.behind.saturating_add(1 + (CHUNK_ROWS - 1).div_ceil(self.page_tokens))
     }

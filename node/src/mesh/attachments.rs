@@ -29,8 +29,8 @@ impl MeshView {
         whole.mesh().models.keys().any(|model| whole.lacks_slices(*model))
     }
 
-    /// Asks for the model's slices at full priority, and waits until [`Self::model_meta`] lists them. Fails with the reason
-    /// if they cannot be made.
+    /// Asks for the model's slices at full priority, and waits until [`Self::model_meta`] lists them. Fails with the
+    /// reason if they cannot be made.
     pub(crate) async fn until_sliced(&self, model: ModelId) -> Result<(), String> {
         let (mut log, mut known) = (self.watch_mesh(), self.registry().subscribe());
         let mut refusals = 0;

@@ -1,9 +1,9 @@
-//! Detects that this node is an orphan: its admission is in a part of the log that the mesh lost when other members were
-//! restored from a backup.
+//! Detects that this node is an orphan: its admission is in a part of the log that the mesh lost when other members
+//! were restored from a backup.
 //!
-//! An orphan cannot be readmitted automatically, because only members may write to the log. It needs a new invite. The verdict
-//! never stops the node: it produces a warning, and a marker that makes the next `coel join` start with an empty log. Without the
-//! marker, an orphan that is given its old id again would resume its diverged log.
+//! An orphan cannot be readmitted automatically, because only members may write to the log. It needs a new invite. The
+//! verdict never stops the node: it produces a warning, and a marker that makes the next `coel join` start with an
+//! empty log. Without the marker, an orphan that is given its old id again would resume its diverged log.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,8 @@ const EXPLANATION: &str = "the mesh has no record of this node: other members we
      it joined. It cannot return by itself. Stop it, get a new invite from a member (`coel invite`), and run `coel join INVITE` \
      on the same data folder; its weights are kept";
 
-/// Asks the other voters whether this node is an orphan. If so, reports that in the log and the status, and marks `data`.
+/// Asks the other voters whether this node is an orphan. If so, reports that in the log and the status, and marks
+/// `data`.
 pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     let (state, voters) = (view.mesh(), view.log().voters().borrow().clone());
     // The admission of a node that has only just joined may not have reached the voters yet.

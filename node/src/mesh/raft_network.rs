@@ -20,7 +20,8 @@ use crate::base::ids;
 /// Raft's calls carry log entries and snapshots, both bounded by the store.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);
 
-/// A call may take this long plus a second per KiB. This is only a backstop: the log has shorter timeouts for every call.
+/// A call may take this long plus a second per KiB. This is only a backstop: the log has shorter timeouts for every
+/// call.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Maximum concurrent streams. Each member keeps a few open. Excess streams are dropped, and their members retry.
 const STREAMS_MAX: usize = 256;

@@ -204,8 +204,8 @@ pub async fn follow(own: OwnMeasurements) {
     }
 }
 
-/// Resolves once a member answers pings that is not among `pinged`. Whether it should run a stage depends on its round trips
-/// to the others, so the leader asks for those at once.
+/// Resolves once a member answers pings that is not among `pinged`. Whether it should run a stage depends on its round
+/// trips to the others, so the leader asks for those at once.
 async fn until_new_member(view: &MeshView, pinged: &BTreeMap<NodeId, u32>) {
     loop {
         sleep(NEW_MEMBER_PERIOD).await;

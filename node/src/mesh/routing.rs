@@ -1,7 +1,8 @@
 //! Carries live routing counts to the leader, and its decisions to the log.
 //!
-//! A node sends its [`RoutingWindow`] when it has changed or the leader has, so an idle mesh sends nothing. A window replaces the
-//! sender's previous one, which makes retries harmless. The leader gives the windows to a [`RoutingTracker`]. Nothing is decided here.
+//! A node sends its [`RoutingWindow`] when it has changed or the leader has, so an idle mesh sends nothing. A window
+//! replaces the sender's previous one, which makes retries harmless. The leader gives the windows to a
+//! [`RoutingTracker`]. Nothing is decided here.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -52,7 +53,8 @@ pub(crate) async fn follow(own: &OwnMeasurements) {
     tokio::join!(send(own), commit(own));
 }
 
-/// Adds what `engine` has routed to this node's window. Call it when a request ends, since each call's weight is capped.
+/// Adds what `engine` has routed to this node's window. Call it when a request ends, since each call's weight is
+/// capped.
 pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Engine) {
     let routed = engine.take_routed_rows();
     if let Some(base) = base(view) {

@@ -38,8 +38,8 @@ impl MeshView {
         sources
     }
 
-    /// Like [`Self::blob_sources`], for a slice of a part. Where the model is split by layers, a part of the trunk is on the nodes whose
-    /// stages load it, and only those take turns to read it from the cloud.
+    /// Like [`Self::blob_sources`], for a slice of a part. Where the model is split by layers, a part of the trunk is
+    /// on the nodes whose stages load it, and only those take turns to read it from the cloud.
     pub(crate) fn part_sources(
         &self,
         state: &MeshState,

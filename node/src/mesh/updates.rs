@@ -81,7 +81,8 @@ impl MeshView {
         }
     }
 
-    /// Briefly waits until this node has applied its own admission and whatever its peers have applied. Writes nothing to the log.
+    /// Briefly waits until this node has applied its own admission and whatever its peers have applied. Writes nothing
+    /// to the log.
     pub(crate) async fn until_level_with_peers(&self) {
         let (mesh, mut changes) = (self.log().mesh_id(), self.changes());
         let index = self
@@ -96,7 +97,8 @@ impl MeshView {
         let _ = timeout(CATCH_UP_MAX, async { while lags() && changes.changed().await {} }).await;
     }
 
-    /// Catches up, and briefly waits until the members that are up have too. The user's next request may go to any of them.
+    /// Catches up, and briefly waits until the members that are up have too. The user's next request may go to any of
+    /// them.
     pub(crate) async fn until_applied_everywhere(&self) {
         self.catch_up().await;
         let (mesh, index, mut changes) = (self.log().mesh_id(), self.log().progress().applied.index, self.changes());

@@ -41,8 +41,8 @@ type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
 
 /// Handles to this node's knowledge of the mesh. Cloning is cheap.
 ///
-/// A view may be scoped to one model, and then shows a mesh that has no other. An unscoped view shows all models, with the
-/// placement and the offers of the default one.
+/// A view may be scoped to one model, and then shows a mesh that has no other. An unscoped view shows all models, with
+/// the placement and the offers of the default one.
 #[derive(Clone)]
 pub struct MeshView {
     log: Log,

@@ -1,7 +1,7 @@
 //! Ranks addresses by how likely they are to work for another machine, so that truncating a list drops the worst.
 //!
-//! A container host has hundreds of addresses, nearly all of them on bridges and virtual interfaces that no other machine can reach.
-//! Ranking is stable: addresses of equal rank keep their order.
+//! A container host has hundreds of addresses, nearly all of them on bridges and virtual interfaces that no other
+//! machine can reach. Ranking is stable: addresses of equal rank keep their order.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -32,10 +32,11 @@ fn scope(address: &Multiaddr) -> Scope {
     }
 }
 
-/// Orders direct addresses from best to worst: global and private ones, likely container bridges, IPv4 link-local ones, loopback.
-/// Drops those that cannot be dialled (unspecified and IPv6 link-local).
+/// Orders direct addresses from best to worst: global and private ones, likely container bridges, IPv4 link-local ones,
+/// loopback. Drops those that cannot be dialled (unspecified and IPv6 link-local).
 ///
-/// Global and private addresses of both IP families take turns, so many temporary IPv6 addresses do not displace the LAN address.
+/// Global and private addresses of both IP families take turns, so many temporary IPv6 addresses do not displace the
+/// LAN address.
 pub fn rank_addresses(addresses: impl IntoIterator<Item = Multiaddr>) -> Vec<Multiaddr> {
     let is_dialable =
         |address: &Multiaddr| !is_of_one_link(address) && !ip(address).is_some_and(|ip| ip.is_unspecified());
@@ -51,7 +52,8 @@ pub fn rank_addresses(addresses: impl IntoIterator<Item = Multiaddr>) -> Vec<Mul
     ranked.into_iter().map(|(_, address)| address).collect()
 }
 
-/// Orders relayed addresses from best to worst. Relays take turns, so one with many addresses does not displace another.
+/// Orders relayed addresses from best to worst. Relays take turns, so one with many addresses does not displace
+/// another.
 pub(crate) fn rank_circuits(circuits: impl IntoIterator<Item = Multiaddr>) -> Vec<Multiaddr> {
     let mut circuits: Vec<Multiaddr> = circuits.into_iter().collect();
     circuits.sort_by_key(scope);

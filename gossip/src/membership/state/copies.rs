@@ -13,8 +13,8 @@
 //! streams, in reply to a digest and whenever the record changes process. A process that receives a record older than
 //! its own replies with the current one.
 //!
-//! A process is *confirmed* if no sighting arrives within [`SIGHTING_TIMEOUT`] after a member has echoed its record, or if no
-//! member echoes it within [`ECHO_TIMEOUT`]. Later sightings still count.
+//! A process is *confirmed* if no sighting arrives within [`SIGHTING_TIMEOUT`] after a member has echoed its record, or
+//! if no member echoes it within [`ECHO_TIMEOUT`]. Later sightings still count.
 //!
 //! Restarts cause no false alarm, because they draw a new nonce. Nor do delayed or duplicated messages, or a paused
 //! process that resumes.

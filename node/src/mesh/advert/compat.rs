@@ -26,8 +26,8 @@ impl Advert {
     }
 }
 
-/// A peer's offer; `None` until it has made one that this version understands. With several models, this and the next two
-/// describe the node as a whole; [`MeshView::offer_of`](crate::mesh::MeshView::offer_of) has the offer to a model.
+/// A peer's offer; `None` until it has made one that this version understands. With several models, this and the next
+/// two describe the node as a whole; [`MeshView::offer_of`](crate::mesh::MeshView::offer_of) has the offer to a model.
 pub fn offer_of(view: &PeerView) -> Option<Offer> {
     decode(view).map(|facts| Arc::unwrap_or_clone(facts.sole().offer))
 }

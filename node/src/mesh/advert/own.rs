@@ -437,7 +437,8 @@ impl OwnOffer {
         }));
     }
 
-    /// Notifies subscribers even if the [`Offer`] stays the same, because something that is published with it has changed.
+    /// Notifies subscribers even if the [`Offer`] stays the same, because something that is published with it has
+    /// changed.
     fn change_and_notify(&self, change: impl FnOnce(&mut Offer)) {
         self.part.offer.send_modify(|offer| change(Arc::make_mut(offer)));
         self.notify(true);

@@ -218,7 +218,8 @@ impl MeshView {
         })
     }
 
-    /// Catches up with the log, registers what was imported meanwhile, and leaves local mode right after calling `last`.
+    /// Catches up with the log, registers what was imported meanwhile, and leaves local mode right after calling
+    /// `last`.
     pub(crate) async fn rejoin<T>(&self, last: impl FnOnce() -> T) -> Result<T, UpdateError> {
         let _turn = self.local.turn.lock().await;
         if self.is_forked() {
