@@ -1,8 +1,8 @@
-//! One node's decisions about one model: which requests may use it, when its hosting starts and stops, and when the node has
-//! drained it.
+//! Admission control for one model on one node: which requests may run, when hosting starts and stops, and when a drain
+//! is complete.
 //!
-//! The driver passes in what the log says ([`Admission::follow`]) and the requests that [arrive](Admission::arrive),
-//! [start](Admission::start) and [leave](Admission::leave), and carries out the [`Duty`] that results.
+//! The driver passes in the log's state ([`Admission::follow`]) and the requests that [arrive](Admission::arrive),
+//! [start](Admission::start) and [leave](Admission::leave), and carries out the resulting [`Duty`].
 //!
 //! Invariants:
 //! - a drain is reported only when no request runs, and none starts afterwards unless the drain is cancelled;
@@ -13,21 +13,21 @@ use std::collections::BTreeMap;
 
 use coel_store::{NodeId, Resident};
 
-/// What the log says of a model.
+/// A model's load state in the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Residence {
     /// Not loaded, or no longer registered.
     #[default]
     Unloaded,
-    /// Loaded or loading. Each load has a number of its own.
+    /// Loaded or loading. Each load has a unique number.
     Loaded { load: u64 },
     /// To be unloaded once every live node has reported that its requests have ended.
     Draining { load: u64, drain: u64, is_reported: bool },
 }
 
 impl Residence {
-    /// What a model's entry in the residency means for `node`.
+    /// The state for `node`, from the model's entry in the residency.
     pub fn of(resident: Option<&Resident>, node: NodeId) -> Self {
         match resident {
             None => Self::Unloaded,
@@ -51,19 +51,19 @@ impl Residence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
-/// How far a request has come.
+/// The state of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Turn {
-    /// It waits for the next load.
+    /// Waiting for the next load.
     Queued,
-    /// It waits for the current load to finish, and a drain waits for it.
+    /// Waiting for the current load to finish. Blocks a drain.
     Admitted,
-    /// It uses the model.
+    /// Using the model.
     Running,
 }
 
-/// What the driver has to do next.
+/// The driver's next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Duty {
@@ -71,11 +71,11 @@ pub enum Duty {
     Start { load: u64 },
     /// Stop hosting. Call [`Admission::hosting_stopped`] once its memory is free.
     Stop,
-    /// Tell the log that this node has drained the model. It stays due until the log shows the report.
+    /// Report to the log that this node has drained the model. Remains due until the log shows the report.
     ReportDrained { drain: u64 },
 }
 
-/// A node's own requests for a model.
+/// Counters of a node's own requests for a model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
@@ -83,9 +83,9 @@ pub struct Counts {
     pub waiting: u32,
     /// Requests that use the model.
     pub running: u32,
-    /// Requests that have started since the node did.
+    /// Requests started since the node started.
     pub requests_total: u64,
-    /// How often hosting has started since the node did.
+    /// Times that hosting has started since the node started.
     pub loads_total: u64,
 }
 
@@ -93,7 +93,7 @@ pub struct Counts {
 #[derive(Debug, Clone, Default)]
 pub struct Admission {
     residence: Residence,
-    /// The load that hosting runs for.
+    /// The number of the load being hosted.
     hosted: Option<u64>,
     /// Whether hosting has been told to stop.
     is_stopping: bool,
@@ -104,7 +104,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Takes note of what the log says now.
+    /// Records the model's current state in the log.
     pub fn follow(&mut self, residence: Residence) {
         let is_new_load = self.residence.load() != residence.load();
         self.residence = residence;
@@ -117,7 +117,7 @@ impl Admission {
         self.requests.values_mut().filter(|it| **it != Turn::Running).for_each(|it| *it = turn);
     }
 
-    /// What the log said last.
+    /// The state last passed to [`Self::follow`].
     pub fn residence(&self) -> Residence {
         self.residence
     }
@@ -170,7 +170,7 @@ impl Admission {
         self.requests.remove(&ticket);
     }
 
-    /// What the driver has to do now, if anything.
+    /// The driver's next action, if any.
     pub fn duty(&self) -> Option<Duty> {
         let any = |turn| self.requests.values().any(|it| *it == turn);
         match (self.hosted, self.residence) {
@@ -208,22 +208,22 @@ impl Admission {
         Counts { waiting: self.requests.len() as u32 - running, running, requests_total, loads_total }
     }
 
-    /// The waiting and the running requests, as the planner is told. Requests that run on a model which was unloaded under them
-    /// may need its other nodes, so they ask for a load.
+    /// The waiting and running requests to report to the planner. Requests that still run on an unloaded model may need
+    /// its other nodes, so they count as waiting, which triggers a load.
     pub fn activity(&self) -> (u32, u32) {
         let Counts { waiting, running, .. } = self.counts();
         if self.residence == Residence::Unloaded { (waiting + running, 0) } else { (waiting, running) }
     }
 }
 
-/// Lets the hosting that runs continue under the present load, instead of restarting for it.
+/// Lets the running hosting continue under the current load number, instead of restarting.
 pub fn adopt_load(admission: &mut Admission) {
     if admission.hosted.is_some() && !admission.is_stopping {
         admission.hosted = admission.residence.load().or(admission.hosted);
     }
 }
 
-/// Lets a drain go ahead of the requests that wait for a load which cannot finish. They wait for the next one.
+/// Requeues requests that wait for a load which cannot finish, so that the drain can proceed.
 pub fn requeue(admission: &mut Admission) {
     if matches!(admission.residence, Residence::Draining { .. }) {
         admission.requests.values_mut().filter(|turn| **turn == Turn::Admitted).for_each(|turn| *turn = Turn::Queued);
@@ -266,7 +266,7 @@ mod tests {
         assert!(!admission.start(late) && admission.duty().is_none());
         admission.leave(second);
         assert_eq!(admission.duty(), Some(Duty::ReportDrained { drain: 7 }));
-        // The report may be on its way.
+        // The report may be in flight.
         admission.follow(draining(1, 7, false));
         assert!(!admission.start(late));
         admission.follow(draining(1, 7, true));

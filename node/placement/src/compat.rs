@@ -16,7 +16,8 @@ use crate::experts::obtainable::obtainable;
 use crate::facts::since::Since;
 use crate::leader::unavailable::Unavailable;
 
-/// The experts of a model without a ladder, at the precisions that can be obtained from `holders` and from what `serves` them.
+/// The experts of a model without a ladder, at the precisions obtainable from `holders` and from the replicas in
+/// `serves`.
 pub fn had(
     model: ModelId,
     manifest: &Manifest,
@@ -34,8 +35,8 @@ impl ModelSizes {
 }
 
 impl Since {
-    /// Where the condition is being down: which members are waited for and which are given up. Members that have only just vanished
-    /// are in neither set. Only a holder of something in `placed` is worth waiting for.
+    /// Classifies down members as awaited or given up, for a tracker of downtime. Members that have only just gone down
+    /// are in neither set. Only members with replicas in `placed` are awaited.
     pub fn unavailable(&self, placed: Option<&Placement>, now: Instant) -> Unavailable {
         self.unavailable_if(|node| placed.is_some_and(|placed| placed.of(*node).next().is_some()), now)
     }

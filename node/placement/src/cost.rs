@@ -1,4 +1,4 @@
-//! The cost model: measured speeds of nodes and links, and the time that a placement predicts.
+//! The cost model: measured speeds of nodes and links, and the predicted latency of a placement.
 
 pub(crate) mod device;
 pub(crate) mod evidence;

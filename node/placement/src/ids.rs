@@ -1,13 +1,13 @@
-//! Conversions between the ids of experts and precisions that the model has and those that the log has.
+//! Converts expert ids and precisions between the types of `coel_weights` and of `coel_store`.
 
 use coel_weights::{layout, slices};
 
-/// The model's name for an expert of the placement.
+/// Converts the log's expert id to the model's.
 pub fn to_model(expert: coel_store::ExpertId) -> layout::ExpertId {
     layout::ExpertId { layer: expert.layer, index: expert.index }
 }
 
-/// The placement's name for a precision of the model.
+/// Converts the model's precision to the log's.
 pub fn to_store_precision(precision: slices::Precision) -> coel_store::Precision {
     match precision {
         slices::Precision::Q4 => coel_store::Precision::Q4,
@@ -16,12 +16,12 @@ pub fn to_store_precision(precision: slices::Precision) -> coel_store::Precision
     }
 }
 
-/// The placement's name for an expert of the model.
+/// Converts the model's expert id to the log's.
 pub fn to_store(expert: layout::ExpertId) -> coel_store::ExpertId {
     coel_store::ExpertId { layer: expert.layer, index: expert.index }
 }
 
-/// The model's name for a precision of the placement.
+/// Converts the log's precision to the model's.
 pub fn to_model_precision(precision: coel_store::Precision) -> slices::Precision {
     match precision {
         coel_store::Precision::Q4 => slices::Precision::Q4,

@@ -47,7 +47,7 @@ pub fn proposal(
     Proposal::plan(facts, trace, answers, split)
 }
 
-/// The context that comes before precision on a device with these limits.
+/// The context length that takes priority over precision on a device with these limits.
 pub fn context_target(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
     sizes.context_in(limits.fixed_budget().1, limits.kv, floor).max(limits.kv_tokens)
 }

@@ -1,38 +1,42 @@
-//! Where experts go, and how exactly each is held there: the leader's decisions, all pure.
+//! Decides which node holds which layers and experts, and at which precision. All of it is pure.
 //!
-//! Owns two things. The planner ([`plan`]) decides which node holds which expert at which precision. Its input is plain values; its
-//! output is a complete table of replicas, or the reason why there is none. The [`Leader`] decides when to plan, what of a plan to
-//! propose next, and which members to wait for. It takes [`MeshFacts`] and the time, and returns [`Effect`]s.
+//! The planner ([`plan`]) takes plain values and returns a complete table of replicas, or the reason why none exists.
+//! The [`Leader`] decides when to plan, which part of a plan to propose next, and which members to wait for. It takes
+//! [`MeshFacts`] and the time, and returns [`Effect`]s.
 //!
-//! Lossless first: while every expert fits once as in the checkpoint, everything is exact. Only below that are experts held at
-//! fewer bits: each at the fewest accepted, the hot ones twice, and the remaining room goes where it saves the most expected loss per
-//! byte ([`experts::upgrade`]: popularity times measured sensitivity). Disks come last ([`experts::paging`]): only where the memories do not
-//! hold every expert once at the fewest bits accepted.
+//! Lossless plans come first: if every expert fits once at the checkpoint's precision, all are exact. Otherwise every
+//! expert starts at the lowest accepted precision, hot experts get a second replica, and the remaining memory goes
+//! where it saves the most expected loss per byte ([`experts::upgrade`]: popularity times measured sensitivity).
+//! Experts are paged from disk ([`experts::paging`]) only if memory cannot hold each one once at the lowest accepted
+//! precision.
 //!
-//! Where everything is exact, speed is left to gain: [`search::arrange`] moves experts to the homes whose tokens need them. Elsewhere a node that
-//! others would wait for is left out ([`search::region`]).
+//! An exact plan is then optimized for speed: [`search::arrange`] moves experts to the homes whose tokens need them.
+//! Other plans exclude nodes that would slow the rest down ([`search::region`]).
 //!
-//! All of that describes a mesh in which every node runs all layers. [`stages`] decides whether to split the model by layers
-//! instead, and which device then runs which range. A dense model has no experts, so its placement is empty either way.
+//! All of that describes a mesh in which every node runs all layers. [`stages`] decides whether to split the model by
+//! layers instead, and which device then runs which range. A dense model has no experts, so its placement is empty
+//! either way.
 //!
-//! Outside load does not change that plan. Each node's [`Governor`] decides when load has lasted, and [`search::shed`] derives the plan to
-//! follow until it ends.
+//! Outside load does not change that plan. Each node's [`Governor`] detects sustained load, and [`search::shed`]
+//! derives a temporary plan for its duration.
 //!
-//! With several models, [`models`] decides which are loaded and their shares of each node. Each is then planned as above.
+//! With several models, [`models`] decides which are loaded and their shares of each node. Each is then planned as
+//! above.
 //!
 //! Invariants, checked by the tests over random meshes:
-//! - a node never gets more expert bytes than its memory leaves, or its disk if that is more, nor a precision that it does not
-//!   accept; no node gets more than its memory leaves where the mesh can do without;
-//! - a placed replica that still fits is not moved (a move is a download), unless moving makes answers more exact, or faster, by a share
-//!   that is worth it; so the order in which nodes join matters little;
+//! - a node never gets more expert bytes than fit its memory, or its disk if that is larger, nor a precision that it
+//!   does not accept; no node pages if the mesh can avoid it;
+//! - a replica that still fits stays where it is, because a move is a download, unless moving gains enough precision or
+//!   speed; so the order in which nodes join matters little;
 //! - every expert is held once before any is held twice, and hot experts are held twice before cold ones;
 //! - no expert is taken from the only live node that serves it before another replica is ready ([`next_safe_step`]);
 //! - with the same holders, a larger budget never gives a worse plan;
 //! - the same input gives the same plan on every node.
 //!
-//! [`budget`] counts bytes, and [`size`] writes them as people do; [`ids`] converts between the ids of the model and of the log.
+//! [`budget`] computes sizes in bytes, [`size`] formats and parses them, and [`ids`] converts between the ids of the
+//! model and of the log.
 //!
-//! It does not know how replicas get to their nodes, how facts are gathered, or what an expert computes.
+//! The crate does not know how replicas are transferred, how facts are gathered, or what an expert computes.
 
 mod admission;
 pub mod budget;

@@ -1,4 +1,4 @@
-//! The planner's vocabulary: the nodes that may hold experts, the replicas there are, and a plan.
+//! The expert planner's inputs and output: candidate nodes, current replicas and the plan.
 
 use std::collections::BTreeMap;
 
@@ -6,28 +6,28 @@ use coel_store::{Assignment, Bounds, ExpertId, NodeId, Precision, Replica};
 
 use crate::budget::ExpertSizes;
 
-/// The replicas there are, as the log has them.
+/// The current replicas, as recorded in the log.
 pub type Current = BTreeMap<ExpertId, BTreeMap<NodeId, Replica>>;
 
-/// A node that may hold experts, with the bytes its budgets leave for them: trunk, KV cache and buffers are already deducted.
+/// A node that may hold experts, with its budgets net of trunk, KV cache and buffers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     /// The node.
     pub node: NodeId,
     /// Bytes of expert weights it may hold in memory.
     pub expert_bytes_max: u64,
-    /// Bytes of expert weights it may be given if it pages them; 0 where it cannot.
+    /// Bytes of expert weights it may be assigned if it pages them; 0 if it cannot page.
     pub page_bytes_max: u64,
-    /// At which precisions it may hold them.
+    /// The expert precisions that it accepts.
     pub accepts: Bounds,
 }
 
-/// A placement that fits: for each expert the nodes that hold it, and how exactly.
+/// A placement that fits the budgets: the hosts and precisions of each expert.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Every expert of the model; never empty sets.
+    /// Covers every expert of the model with at least one replica.
     pub replicas: Assignment,
-    /// The nodes that are given more than their memory holds, and by how many bytes.
+    /// Bytes assigned beyond memory, for each node that pages.
     pub paged_bytes: BTreeMap<NodeId, u64>,
 }
 
@@ -45,17 +45,17 @@ impl Plan {
     }
 }
 
-/// What is kept: `[homes][layers][experts]`.
+/// Whether each node holds each expert: `[homes][layers][experts]`.
 pub(crate) type Kept = Vec<Vec<Vec<bool>>>;
 
-/// The replicas there are, at their wanted precisions.
+/// The current replicas at their target precisions.
 pub(crate) fn assignment(current: &Current) -> Assignment {
     let precisions =
         |nodes: &BTreeMap<NodeId, Replica>| nodes.iter().map(|(&node, held)| (node, held.precision)).collect();
     current.iter().map(|(&expert, nodes)| (expert, precisions(nodes))).collect()
 }
 
-/// Bytes that a node gets on the way from one assignment to the other.
+/// Bytes that `node` must download to get from `now` to `planned`.
 pub(crate) fn fetch_bytes(experts: &ExpertSizes, node: NodeId, now: &Assignment, planned: &Assignment) -> u64 {
     let each = planned.iter().filter_map(|(expert, nodes)| {
         let (to, from) = (*nodes.get(&node)?, now.get(expert).and_then(|nodes| nodes.get(&node)).copied());

@@ -1,4 +1,4 @@
-//! How the model is used: which experts tokens choose, and how much each node decodes.
+//! Usage statistics: the experts that tokens select, and each node's decode volume.
 
 pub(crate) mod popularity;
 pub(crate) mod traffic;

@@ -1,4 +1,4 @@
-//! Whether a node's limits hold a model at all, and what to do where they do not.
+//! Checks that a model fits a node's limits, with errors that name the remedy.
 
 use coel_store::Precision;
 use coel_store::internal::Rounded;
@@ -9,7 +9,7 @@ use crate::size::Size;
 /// A limit that a model does not fit. `Display` names both numbers and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TooSmall {
-    /// Memory, for what every node holds.
+    /// Memory does not hold the trunk, KV cache and buffers.
     #[error(
         "the memory budget of {} is too small for the trunk of model '{model}': the trunk ({}), a KV cache of \
          {kv_tokens} tokens ({}) and buffers need {}; raise {flag} or lower --kv-tokens",
@@ -24,14 +24,14 @@ pub enum TooSmall {
         kv_tokens: usize,
         kv_bytes: u64,
     },
-    /// Machine memory below a GPU, for experts that are read from disk.
+    /// A GPU's CPU offload memory is too small to page experts from disk.
     #[error(
         "--memory {} below a GPU is too small to read experts from disk, which --disk asks for: that needs \
          {}; raise --memory or leave --disk out",
         Rounded::Down(*.budget_bytes), Rounded::Up(*.needed_bytes)
     )]
     Offload { budget_bytes: u64, needed_bytes: u64 },
-    /// Disk, for what every node keeps.
+    /// The disk budget does not hold the trunk and the model's files.
     #[error(
         "the disk budget of {} is too small for the trunk of model '{model}': its weights at {trunk} and its \
          files need {}; raise --disk, leave it out, or accept a lower precision with --trunk",
@@ -61,7 +61,8 @@ impl ModelSizes {
         error.to_string().replace(&format!("weights at {trunk}"), &format!("weights at {}", self.rungs.name(*trunk)))
     }
 
-    /// Checks that memory holds the fixed part of the model called `model`, with its trunk at the fewest bits accepted.
+    /// Checks that memory holds the trunk at the lowest accepted precision, the KV cache and the buffers. `model` is
+    /// the name for the error.
     ///
     /// # Errors
     /// [`TooSmall::Memory`].
@@ -83,7 +84,7 @@ impl ModelSizes {
         self.of_range(layer..layer + 1).check_memory("", limits).is_ok()
     }
 
-    /// Checks that machine memory below a GPU has room for experts read from disk, where both were asked for.
+    /// Checks that a GPU's CPU offload memory suffices for paging, if both offload and paging are configured.
     ///
     /// # Errors
     /// [`TooSmall::Offload`].
@@ -93,7 +94,8 @@ impl ModelSizes {
         if budget_bytes >= needed_bytes { Ok(()) } else { Err(TooSmall::Offload { budget_bytes, needed_bytes }) }
     }
 
-    /// Checks that `budget_bytes` of disk hold what every node keeps of the model called `model`, with its trunk at this precision.
+    /// Checks that `budget_bytes` of disk hold the model's files and its trunk at this precision. `model` is the name
+    /// for the error.
     ///
     /// # Errors
     /// [`TooSmall::Disk`].

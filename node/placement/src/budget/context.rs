@@ -1,4 +1,4 @@
-//! How much context plans aim at, and what would make it longer.
+//! The context length that plans aim for, and advice on raising it.
 
 use coel_common::CHUNK_ROWS;
 use coel_kernels::kv::KvPrecision;
@@ -8,9 +8,9 @@ use crate::size::Size;
 
 /// The context that coding agents need.
 const AGENT_TOKENS: usize = 32_768;
-/// Unless a floor asks for more, the KV cache gets one of this many parts of the memory before precision does.
+/// The KV cache gets `1 / MEMORY_PARTS` of the memory before precision does, or more if the context floor requires it.
 const MEMORY_PARTS: u64 = 4;
-/// Contexts that follow from memory are multiples of this.
+/// Context lengths derived from memory are multiples of this.
 const ROUNDED_TO: usize = 256;
 
 impl ModelSizes {
@@ -19,24 +19,25 @@ impl ModelSizes {
         self.context_tokens
     }
 
-    /// The context that ample memory reserves.
+    /// The context length to reserve when memory is ample.
     pub(crate) fn context_wanted(&self, floor: usize) -> usize {
         AGENT_TOKENS.max(floor).min(self.context_tokens)
     }
 
-    /// The context that comes before precision in `memory_bytes`.
+    /// The context length that takes priority over precision in `memory_bytes`.
     pub(crate) fn context_in(&self, memory_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
         let tokens = self.footprint.kv_tokens_in(kv, memory_bytes / MEMORY_PARTS) / ROUNDED_TO * ROUNDED_TO;
         tokens.max(floor).min(self.context_wanted(floor))
     }
 
-    /// The same in a memory that holds just that context and `weight_bytes`.
+    /// [`Self::context_in`] for a memory that holds exactly that context and `weight_bytes`.
     pub(crate) fn context_beside(&self, weight_bytes: u64, kv: KvPrecision, floor: usize) -> usize {
         let part = (weight_bytes + self.footprint.buffer_bytes(CHUNK_ROWS)) / (MEMORY_PARTS - 1);
         self.context_in(part.saturating_mul(MEMORY_PARTS), kv, floor)
     }
 
-    /// What would raise a context of `tokens`; `None` at the model's limit. It `is_set` if a node's `--kv-tokens` caps it.
+    /// Advice on raising a context of `tokens`; `None` at the model's limit. `is_set` means that a node's `--kv-tokens`
+    /// caps it.
     pub(crate) fn context_advice(&self, tokens: usize, kv: KvPrecision, floor: usize, is_set: bool) -> Option<String> {
         let goals = [floor, AGENT_TOKENS, tokens.saturating_mul(2)].map(|goal| goal.min(self.context_tokens));
         let goal = goals.into_iter().find(|goal| *goal > tokens)?;

@@ -11,7 +11,7 @@ use super::{ExpertSizes, SizeByPrecision};
 pub(super) struct ExpertTable {
     each: ExpertSizes,
     sorted: Vec<(ExpertId, SizeByPrecision)>,
-    /// Where each layer begins in `sorted`.
+    /// The index in `sorted` of each layer's first expert.
     starts: Vec<usize>,
     pub largest_bytes: [u64; 3],
     pub total_bytes: [u64; 3],

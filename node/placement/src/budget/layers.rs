@@ -11,7 +11,7 @@ use coel_store::Precision;
 
 use super::{EMBEDDINGS, LAYER, ModelSizes};
 
-/// Running totals of a quantity per layer.
+/// Prefix sums of a per-layer quantity.
 #[derive(Debug, Clone)]
 pub(crate) struct LayerSums(Vec<u64>);
 

@@ -1,36 +1,36 @@
-//! What a person lets a node take.
+//! The resource limits that the user sets for a node.
 
 use coel_kernels::kv::KvPrecision;
 use coel_store::Bounds;
 
-/// What a node may take for models, and at which precisions it accepts weights.
+/// A node's memory and disk budgets for models, and the precisions that it accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Memory for models in bytes: of the machine, of a GPU, or of both together.
     pub memory_bytes: u64,
-    /// Of these bytes, those on a GPU, where `--vram` was given.
+    /// The part of `memory_bytes` that is on a GPU, if `--vram` was given.
     pub vram_bytes: Option<u64>,
-    /// Of these bytes, those of the machine that hold what does not fit the GPU, where `--vram` and `--memory` were both given.
+    /// The part of `memory_bytes` that is CPU offload memory, if both `--vram` and `--memory` were given.
     pub offload_bytes: Option<u64>,
     /// Bytes of weights in the data folder; `None` for no bound.
     pub disk_bytes: Option<u64>,
     /// KV cache in tokens.
     pub kv_tokens: usize,
-    /// How exactly it is stored.
+    /// Precision of the KV cache.
     pub kv: KvPrecision,
-    /// At which precisions experts are accepted.
+    /// Accepted precisions of experts.
     pub experts: Bounds,
-    /// At which precisions the trunk is accepted.
+    /// Accepted precisions of the trunk.
     pub trunk: Bounds,
 }
 
 impl Limits {
-    /// Memory of the machine itself in bytes, without a GPU's.
+    /// The budget in system memory, excluding VRAM.
     pub fn host_bytes(&self) -> u64 {
         self.offload_bytes.unwrap_or_else(|| self.memory_bytes.saturating_sub(self.vram_bytes.unwrap_or(0)))
     }
 
-    /// Where trunk, KV cache and buffers must fit: the flag, and its bytes.
+    /// The flag and size of the budget that must hold the trunk, KV cache and buffers.
     pub fn fixed_budget(&self) -> (&'static str, u64) {
         match self.vram_bytes {
             Some(vram) if self.offload_bytes.is_some() || vram == self.memory_bytes => ("--vram", vram),

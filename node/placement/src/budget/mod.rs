@@ -1,10 +1,10 @@
-//! What a model takes on a node, in bytes, and what fits where.
+//! Computes a model's memory and disk requirements, and what fits a node's budgets.
 //!
-//! Owns [`ModelSizes`], the sizes of one model; [`Offer`], what a node tells the others that it can give; and [`Holdings`], which
-//! expert blobs lie on its disk. Planner, hosting, import, `coel model inspect` and the testnet all count with these.
+//! Owns [`ModelSizes`], the sizes of one model; [`Offer`], the resources that a node advertises; and [`Holdings`], the
+//! expert blobs on its disk. The planner, hosting, import, `coel model inspect` and the testnet all use them.
 //!
-//! Pure arithmetic. Invariant: a size is never less than what the engine or the blob store takes for the same thing. It does not
-//! know which node holds what, nor what is free at the moment.
+//! Pure arithmetic. Invariant: a size is never less than the engine's or the blob store's actual use. It does not know
+//! the placement or the current free space.
 
 mod checks;
 mod context;
@@ -51,46 +51,47 @@ pub use offer::Offer;
 pub use quantized::Unmet;
 pub use stage_offer::{DeviceOffer, StageOffer};
 
-/// Generations a node computes at once. A KV pool of more full contexts is never used.
+/// Maximum concurrent generations on a node. A KV pool never needs more full contexts than this.
 pub const RUNNING_MAX: usize = 32;
-/// Experts a node loads at once.
+/// Maximum concurrent expert loads on a node.
 pub const LOADS_MAX: usize = 4;
-/// A KV pool grows to the model's context, within these bounds: a short context still serves several requests, and a very long one
-/// does not take all memory.
+/// A KV pool grows to the model's context length, clamped to this range, so that a short context still serves several
+/// requests and a very long one does not take all memory.
 const KV_TOKENS_GROWN: RangeInclusive<usize> = 32_768..=131_072;
-/// It grows in steps, so that small changes of the placement do not resize it.
+/// The pool grows in steps of this size, so that small placement changes do not resize it.
 pub(crate) const KV_TOKENS_STEP: usize = 4096;
 
-/// Name of the trunk part that is the embedding table (`coel_weights::parts`). It stays in the machine's memory, also with a GPU.
+/// Name of the embedding table's trunk part (`coel_weights::parts`). It stays in system memory, even with a GPU.
 const EMBEDDINGS: &str = "embeddings";
-/// How those of layers begin.
+/// Name prefix of the layers' trunk parts.
 const LAYER: &str = "layer.";
 
 /// The experts of a model and their sizes.
 pub type ExpertSizes = BTreeMap<ExpertId, SizeByPrecision>;
 
-/// Bytes of a part of a model at each precision at which it can be held.
+/// The size in bytes of a model part at each available precision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SizeByPrecision {
     /// In the order of [`Precision::ALL`].
     bytes: [Option<u64>; 3],
-    /// Each precision is a blob of its own.
+    /// Each precision is a separate blob.
     is_separate: bool,
 }
 
 impl SizeByPrecision {
-    /// These bytes, in the order of [`Precision::ALL`].
+    /// From sizes in the order of [`Precision::ALL`].
     pub fn new(bytes: [Option<u64>; 3]) -> Self {
         Self { bytes, is_separate: false }
     }
 
-    /// The bytes of these blobs.
+    /// The sizes of a part with these nested slices.
     pub fn of(slices: &Slices) -> Self {
         Self::in_manifest(slices, Nesting::Nested)
     }
 
-    /// The same in a manifest with this nesting. A higher rung's blob may be the same as a lower one's, or smaller. It counts as a
-    /// byte larger, so that every rung stays [sensible](Self::sensible) and stepping down never needs memory.
+    /// Like [`Self::of`], for a manifest with this nesting. A higher rung whose blob is no larger than a lower one's
+    /// counts as one byte larger, so that every rung stays [sensible](Self::sensible) and stepping down never needs
+    /// memory.
     pub(crate) fn in_manifest(slices: &Slices, nesting: Nesting) -> Self {
         let (is_separate, mut least) = (nesting == Nesting::Separate, 0);
         let bytes = Precision::ALL.map(|precision| {
@@ -101,12 +102,13 @@ impl SizeByPrecision {
         Self { bytes, is_separate }
     }
 
-    /// The most bytes of the smaller form while the precision changes, when both forms are in memory.
+    /// The most extra memory that a precision change needs, since the smaller version is resident alongside the larger.
     pub(crate) fn exchange_bytes(&self) -> Option<u64> {
         self.bytes(Precision::Q8).or(self.bytes(Precision::Q4).filter(|_| self.is_separate))
     }
 
-    /// The bytes to download for a change of precision. Slices are made from what is there, and the lowest rung stays on disk.
+    /// Bytes to download for a precision change. Slices are derived from local weights, and the lowest rung stays on
+    /// disk.
     pub(crate) fn fetch_bytes(&self, from: Option<Precision>, to: Precision) -> u64 {
         let bytes = |precision| self.bytes(precision).unwrap_or(0);
         match from {
@@ -117,24 +119,24 @@ impl SizeByPrecision {
         }
     }
 
-    /// The bytes of a checkpoint's part once it is cut into blobs.
+    /// The blob sizes that slicing a checkpoint's part produces.
     fn of_part(part: &Part, exact_only: ExactOnly) -> Self {
         let exact = part.header().len() as u64 + part.data_bytes();
         let slices = part_bytes(part).ok().filter(|_| !exact_only.includes(part));
         Self::new([slices.map(|s| s.base), slices.map(|s| s.base + s.refine), Some(exact)])
     }
 
-    /// Without the precisions that are not to be `kept`.
+    /// Restricts the sizes to the precisions for which `kept` is true.
     pub fn only(self, kept: impl Fn(Precision) -> bool) -> Self {
         Self { bytes: Precision::ALL.map(|precision| self.bytes(precision).filter(|_| kept(precision))), ..self }
     }
 
-    /// Bytes at this precision; `None` where there is no such form.
+    /// Bytes at this precision; `None` if it is unavailable.
     pub fn bytes(&self, precision: Precision) -> Option<u64> {
         self.bytes[precision as usize]
     }
 
-    /// Bytes at this precision, or of the exact form where there is none.
+    /// Bytes at this precision, or at exact precision if it is unavailable.
     pub fn nearest(&self, precision: Precision) -> u64 {
         self.bytes(precision).or(self.bytes(Precision::Exact)).unwrap_or(0)
     }
@@ -150,15 +152,15 @@ impl SizeByPrecision {
     }
 }
 
-/// What fits a budget with the trunk at one precision.
+/// The experts that fit a budget, for one trunk precision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Fit {
     /// The trunk's precision.
     pub trunk: Precision,
     /// Trunk, KV cache and buffers.
     pub fixed_bytes: u64,
-    /// Experts that fit beside them at Q4, Q8 and exact; `None` where the folder cannot give that form, or where the trunk alone is
-    /// too much.
+    /// The number of experts that fit as well, at Q4, Q8 and exact; `None` if the folder lacks that precision, or the
+    /// fixed part alone exceeds the budget.
     pub experts: [Option<usize>; 3],
 }
 
@@ -166,7 +168,7 @@ pub struct Fit {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ModelSizes {
     spec: ModelSpec,
-    /// Manifest and files: what every node keeps besides weights.
+    /// The manifest and the non-weight files, which every node stores.
     files_bytes: u64,
     /// The trunk's parts, by name.
     trunk: Vec<(String, SizeByPrecision)>,
@@ -183,7 +185,7 @@ pub struct ModelSizes {
     block_width: usize,
     /// The width of the shared expert of each layer that has routed experts; 0 where it has none.
     shared_widths: Vec<usize>,
-    /// Bytes of the layers without their routed experts, as in the checkpoint or nearest to it.
+    /// Bytes of the layers without their routed experts, at exact precision or the nearest available.
     layers_bytes: u64,
     /// Mean bytes of an exact weight of the layers.
     weight_bytes: f64,
@@ -208,7 +210,7 @@ impl ModelSizes {
         sizes.with_weight_bytes().with_exact_only()
     }
 
-    /// The sizes of a model folder, as its parts would be registered; its files do not count.
+    /// The sizes that a model folder's parts would have once registered. Non-weight files are not counted.
     pub fn of_folder(folder: &ModelFolder) -> Self {
         let mut sizes = Self::empty(folder.spec(), 0..folder.spec().layers().len());
         let parts: Vec<(PartKind, SizeByPrecision)> = match folder {
@@ -278,12 +280,12 @@ impl ModelSizes {
         Self { experts: self.experts.clone(), experts_per_token: self.experts_per_token, ..self.of_range(layers) }
     }
 
-    /// Whether the model has no routed experts. Its trunk is then all of it, and there is nothing to place.
+    /// Whether the model has no routed experts, so that it is all trunk and its placement is empty.
     pub fn is_dense(&self) -> bool {
         self.spec.layers().iter().all(|layer| layer.experts().is_none())
     }
 
-    /// The model that these are the sizes of.
+    /// The model's architecture.
     pub fn spec(&self) -> &ModelSpec {
         &self.spec
     }
@@ -332,19 +334,19 @@ impl ModelSizes {
         &self.experts
     }
 
-    /// How many experts a token chooses in a layer.
+    /// Experts that a token selects in each layer (top-k).
     pub fn experts_per_token(&self) -> usize {
         self.experts_per_token
     }
 
-    /// Bytes of a token's row on its way to a host that has experts at this precision, and of its sum on the way back.
+    /// Bytes transferred per token in a call to a host with experts at this precision: the row and the returned sum.
     pub fn row_bytes(&self, precision: Precision) -> u64 {
         let format =
             if precision == Precision::Exact || self.is_ladder() { RowFormat::F32 } else { RowFormat::Quantized };
         (format.bytes(self.hidden_size) + self.hidden_size * SUM_BYTES) as u64
     }
 
-    /// What every row passes in each layer with its routed experts, in experts.
+    /// The mean size of a layer's shared expert, in units of one routed expert.
     pub fn shared_experts(&self) -> f64 {
         let mean_width = self.shared_widths.iter().sum::<usize>() as f64 / self.shared_widths.len().max(1) as f64;
         mean_width / self.block_width.max(1) as f64
@@ -355,8 +357,8 @@ impl ModelSizes {
         3 * self.hidden_size as u64 * self.block_width as u64
     }
 
-    /// What every row of a prompt passes in the layers besides routed and shared experts, in experts; for a dense model, in
-    /// feed-forward blocks.
+    /// The size of all layers without routed and shared experts, in units of one routed expert, or for a dense model of
+    /// one feed-forward block. It measures the trunk's prefill work per row.
     pub fn trunk_experts(&self) -> f64 {
         let block_bytes = match self.largest_expert_bytes(Precision::Exact) {
             // The trunk of a quantized model may have more bits than its experts.
@@ -376,7 +378,7 @@ impl ModelSizes {
         Some(self.experts.find(expert)?.0)
     }
 
-    /// Bytes of the largest expert at this precision, or exact where it has no such form.
+    /// Bytes of the largest expert at this precision. An expert that lacks it counts as exact.
     pub fn largest_expert_bytes(&self, precision: Precision) -> u64 {
         self.experts.largest_bytes[precision as usize]
     }
@@ -408,19 +410,20 @@ impl ModelSizes {
         self.trunk_bytes(precision) + self.table_bytes(precision)
     }
 
-    /// Bytes of the trunk that are read for a token: all but the embedding table, of which it needs a row. Unless that is the output head
-    /// as well.
+    /// Bytes of trunk read per token. The embedding table is excluded, since only one row is read, unless it is tied to
+    /// the output head.
     pub fn trunk_bytes_read(&self, precision: Precision) -> u64 {
         let unread = if self.is_head_tied { 0 } else { self.embeddings.nearest(precision) };
         self.trunk_bytes(precision) - unread
     }
 
-    /// The KV pool of a node that was given `wanted` tokens for it: whole pages.
+    /// The KV pool size in tokens for a request of `wanted`: capped at [`RUNNING_MAX`] contexts and rounded up to whole
+    /// pages.
     pub fn kv_tokens(&self, wanted: usize) -> usize {
         wanted.min(RUNNING_MAX * self.context_tokens).next_multiple_of(PAGE_TOKENS)
     }
 
-    /// Bytes of the KV pool of a node that was given so many tokens for it.
+    /// Bytes of the KV pool for a request of `kv_tokens`.
     pub fn kv_bytes(&self, kv_tokens: usize, kv: KvPrecision) -> u64 {
         self.footprint.kv_bytes(kv, self.kv_tokens(kv_tokens))
     }
@@ -430,12 +433,12 @@ impl ModelSizes {
         self.fixed_bytes_with(kv_tokens, KvPrecision::default(), trunk)
     }
 
-    /// The same where the KV cache is stored at this precision.
+    /// Like [`Self::fixed_bytes`], with the KV cache at precision `kv`.
     pub fn fixed_bytes_with(&self, kv_tokens: usize, kv: KvPrecision, trunk: Precision) -> u64 {
         self.trunk_bytes(trunk) + self.kv_bytes(kv_tokens, kv) + self.footprint.buffer_bytes(CHUNK_ROWS)
     }
 
-    /// What fits `memory_bytes` beside a KV cache of `kv_tokens`, for each precision the trunk may have.
+    /// The experts that fit `memory_bytes` with a KV cache of `kv_tokens`, for each available trunk precision.
     pub fn fits(&self, memory_bytes: u64, kv_tokens: usize) -> Vec<Fit> {
         let trunks = Precision::ALL.into_iter().filter(|trunk| self.has_trunk_at(*trunk));
         let fit = |trunk| {
@@ -465,7 +468,7 @@ impl ModelSizes {
         self.trunk.iter().any(|(_, part)| part.bytes(precision).is_some())
     }
 
-    /// What a node with these limits offers once it holds the trunk at this precision.
+    /// The offer of a node with these limits that holds the trunk at this precision.
     pub(crate) fn offer(&self, limits: &Limits, trunk: Precision) -> Offer {
         Offer {
             memory_bytes: self.memory_bytes(limits, trunk),
@@ -478,8 +481,8 @@ impl ModelSizes {
         }
     }
 
-    /// The KV pool of a node that grows it beyond `limits.kv_tokens` into the memory that `expert_bytes` leave. Room for exchanging
-    /// an expert stays free.
+    /// The KV pool size after growing from `limits.kv_tokens` into the memory that `expert_bytes` leave. Headroom for
+    /// exchanging one expert stays free.
     pub fn grown_kv_tokens(&self, limits: &Limits, trunk: Precision, expert_bytes: u64) -> usize {
         let taken = expert_bytes + self.largest_expert_bytes(Precision::Exact);
         let spare_bytes = self.expert_room(limits, trunk).saturating_sub(taken);
@@ -495,14 +498,14 @@ impl ModelSizes {
         self.context_tokens.clamp(*KV_TOKENS_GROWN.start(), *KV_TOKENS_GROWN.end())
     }
 
-    /// Bytes that machine memory below a GPU holds besides experts that lie there: the embedding table, experts being loaded, and
-    /// two for an exchange.
+    /// Bytes of a GPU's CPU offload memory that are reserved for the embedding table, the experts being loaded, and two
+    /// more experts for an exchange.
     pub fn offload_fixed_bytes(&self, trunk: Precision) -> u64 {
         self.embeddings.nearest(trunk) + (LOADS_MAX as u64 + 2) * self.largest_expert_bytes(Precision::Exact)
     }
 
-    /// Bytes that a node's ledger may reach: its memory, less what of the offload memory [is not for
-    /// experts](Self::offload_fixed_bytes).
+    /// The limit of a node's ledger: its memory minus the [reserved part](Self::offload_fixed_bytes) of its offload
+    /// memory.
     pub fn memory_bytes(&self, limits: &Limits, trunk: Precision) -> u64 {
         let offload = limits.offload_bytes.map_or(0, |bytes| bytes.min(self.offload_fixed_bytes(trunk)));
         limits.memory_bytes - offload
@@ -513,8 +516,8 @@ impl ModelSizes {
         self.memory_bytes(limits, trunk).saturating_sub(self.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk))
     }
 
-    /// Bytes of memory for experts on disk, beside those that are loaded by `ledger` and `more` of them. Where a GPU has offload
-    /// memory below it, that alone is for them.
+    /// Bytes of memory left for caching paged experts, after the resident experts in `ledger` and `more` bytes of
+    /// further ones. A GPU with CPU offload caches them only in the offload memory.
     pub fn paging_room(&self, limits: &Limits, trunk: Precision, ledger: &Ledger, more: u64) -> u64 {
         let rest = self.expert_room(limits, trunk).saturating_sub(ledger.expert_bytes + more);
         let offloaded = ledger.cpu_offload_bytes.saturating_sub(ledger.disk_cache_bytes_reserved);
@@ -524,8 +527,8 @@ impl ModelSizes {
         }
     }
 
-    /// Fewest bytes of memory with which a node pages experts: room for twice those of one row, so that some are read while others
-    /// are computed. Experts are read in whole pages.
+    /// The minimum memory for paging: twice the experts of one row, so that reads overlap with compute. Experts are
+    /// read in whole pages.
     pub fn paging_bytes_min(&self, precision: Precision) -> u64 {
         let largest = self.largest_expert_bytes(precision).next_multiple_of(PAGE as u64) + 2 * PAGE as u64;
         2 * self.experts_per_token as u64 * largest
@@ -536,20 +539,21 @@ impl ModelSizes {
         self.files_bytes
     }
 
-    /// Bytes of the blobs that every node keeps, the manifest among them.
+    /// Bytes of the blobs that every node stores, including the manifest.
     pub fn disk_fixed_bytes(&self, trunk: Precision) -> u64 {
         self.files_bytes + self.stored_trunk_bytes(trunk) + self.fallback_bytes(trunk, Precision::Q4)
     }
 
-    /// Bytes of experts that a node with this offer may hold in memory; `None` until it has said how it holds the trunk.
+    /// Bytes of experts that a node with this offer may hold in memory; `None` until it has reported its trunk's
+    /// precision.
     pub fn offered_memory(&self, offer: &Offer) -> Option<u64> {
         let kv = offer.kv.unwrap_or(KvPrecision::F32);
         Some(offer.memory_bytes.saturating_sub(self.fixed_bytes_with(offer.kv_tokens as usize, kv, offer.trunk?)))
     }
 
-    /// Bytes of expert blobs that a node with this offer may keep on its disk; `None` for a disk without bound, whose node never
-    /// pages. A node that `has_all` blobs needs no more room. Another one keeps some free for an exchange, during which an expert is
-    /// there twice.
+    /// Bytes of expert blobs that a node with this offer may store; `None` without a disk budget, in which case it
+    /// never pages. A node that `has_all` blobs needs no more space. Any other keeps headroom for an exchange, during
+    /// which an expert is stored twice.
     pub fn offered_disk(&self, offer: &Offer, has_all: bool) -> Option<u64> {
         let disk_bytes = offer.disk_bytes?;
         if has_all {
@@ -561,12 +565,12 @@ impl ModelSizes {
         Some(self.assignable_bytes(left, uncounted + self.experts_bytes(Precision::Q4)))
     }
 
-    /// Bytes of experts that a node with this offer may hold in memory, and bytes that it may be given if it pages (0 where it
-    /// cannot), while the mesh wants these precisions. What the mesh wants and the node does not accept, the node has no room for.
+    /// A node's capacity for experts in bytes: in memory, and in total if it pages (0 if it cannot). Both are 0 if it
+    /// accepts none of the precisions that the mesh has `wanted`.
     pub fn offered_room(&self, offer: &Offer, has_all: bool, wanted: Bounds) -> (u64, u64) {
         let Some(accepts) = self.expert_bounds(offer.accepts, wanted) else { return (0, 0) };
         let (memory, disk) = (self.offered_memory(offer).unwrap_or(0), self.offered_disk(offer, has_all));
-        // What is in memory is on the disk too.
+        // Resident experts are also stored on disk.
         let in_memory = disk.map_or(memory, |disk| memory.min(disk));
         let pages = memory >= self.paging_bytes_min(accepts.lowest());
         (in_memory, disk.filter(|_| pages).unwrap_or(0))

@@ -1,4 +1,4 @@
-//! What a node tells the others that it can give.
+//! The resources that a node advertises to the mesh.
 
 use coel_kernels::kv::KvPrecision;
 use coel_store::{Bounds, ModelId, Precision};
@@ -7,32 +7,32 @@ use serde::{Deserialize, Serialize};
 use super::Holdings;
 use super::speed_report::SpeedReport;
 
-/// What one node offers the mesh. It is gossiped as it is here, so fields are only ever added, with a default.
+/// One node's budgets and capabilities. This is the gossip format, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Bytes that its ledger may reach.
+    /// The limit of its memory ledger, in bytes.
     pub memory_bytes: u64,
-    /// Bytes of weights it may keep on disk. A node with such a bound may page experts. Older versions do not say.
+    /// Its disk budget for weights, in bytes. Only a node with one may page experts. Older versions omit it.
     #[serde(default)]
     pub disk_bytes: Option<u64>,
-    /// Tokens of KV cache it keeps.
+    /// Its KV cache size in tokens.
     pub kv_tokens: u64,
-    /// How exactly it stores that. Older versions store it as f32.
+    /// Its KV cache precision. Older versions omit it and use f32.
     #[serde(default)]
     pub kv: Option<KvPrecision>,
-    /// At which precisions it accepts experts.
+    /// The expert precisions that it accepts.
     pub accepts: Bounds,
-    /// How fast its device computes experts, once it was measured. Older versions do not say.
+    /// Its device's expert speed, once measured. Older versions omit it.
     #[serde(default)]
     pub speed: Option<SpeedReport>,
-    /// At which precision it holds the trunk, once it knows a model.
+    /// Its trunk's precision, once it knows a model.
     pub trunk: Option<Precision>,
-    /// Models of which it has every blob: sources for newcomers.
+    /// Models of which it has every blob, making it a source for new members.
     pub complete_models: Vec<ModelId>,
-    /// It keeps weights for the others and computes nothing. Older versions always compute.
+    /// It stores weights for other nodes and computes nothing. Older versions always compute.
     #[serde(default)]
     pub store_only: bool,
-    /// Which expert blobs lie on its disk. Older versions do not say.
+    /// The expert blobs on its disk. Older versions omit it.
     #[serde(default)]
     pub holds: Option<Holdings>,
 }

@@ -1,4 +1,4 @@
-//! The precisions at which a mesh holds a model that is quantized already: exact, whatever the bounds say.
+//! Precision rules for a checkpoint that is already quantized: it is held exact, whatever the bounds.
 //!
 //! A manifest cannot depend on a node's settings, so it lists no slices of such weights and a mesh never quantizes twice.
 
@@ -8,20 +8,20 @@ use coel_weights::slicing::quantized::{ExactOnly, SourceType};
 use super::{Limits, ModelSizes};
 use crate::ids;
 
-/// Why bounds cannot be kept for a quantized model.
+/// The reason that a quantized model cannot meet precision bounds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unmet {
-    /// They ask for more bits than it has.
+    /// The bounds ask for more bits than the model has.
     #[error("{0}")]
     TooPrecise(String),
-    /// They ask for fewer.
+    /// The bounds ask for fewer bits than the model has.
     #[error("{0}")]
     TooCoarse(String),
 }
 
 impl ModelSizes {
-    /// Notes which weights have no slices because of the checkpoint's form.
+    /// Records which weights have no slices because of the checkpoint's format.
     pub(super) fn with_exact_only(mut self) -> Self {
         let is_quantized = self.spec.quantization().is_some();
         let has_slices = self.experts.values().any(|bytes| bytes.bytes(Precision::Q4).is_some());
@@ -32,14 +32,14 @@ impl ModelSizes {
         self
     }
 
-    /// The precisions at which a node that accepts its `own` may hold experts while the mesh has these `wanted`.
+    /// The expert precisions allowed by both a node's `own` bounds and the mesh's `wanted` ones.
     pub(crate) fn expert_bounds(&self, own: Bounds, wanted: Bounds) -> Option<Bounds> {
         let both = own.and(wanted);
         let is_empty_slot = self.lacks_middle_rung() && both == Some(Bounds::only(Precision::Q8));
         if self.exact_only.experts || is_empty_slot { Some(Bounds::only(Precision::Exact)) } else { both }
     }
 
-    /// What to add to advice that suggests a lower precision; empty if the model has slices.
+    /// A suffix for advice that suggests a lower precision; empty if the model has slices.
     pub(crate) fn quantized_remedy(&self) -> String {
         if let Some(lowest) = self.rungs.get(Precision::Q4) {
             return format!(". The model's lowest rung is {}; a ladder from a smaller file needs less", lowest.name);
@@ -61,12 +61,12 @@ impl ModelSizes {
     /// Checks that the experts can be held within `bounds`, where a quantized type counts by its bits.
     ///
     /// # Errors
-    /// [`Unmet`]. The experts are held as they are all the same.
+    /// [`Unmet`]. The experts are still held at the checkpoint's precision.
     pub fn check_expert_bounds(&self, bounds: Bounds) -> Result<(), Unmet> {
         if self.exact_only.experts { self.check_bounds(bounds) } else { Ok(()) }
     }
 
-    /// The same for a node's `--precision` and `--trunk`, whose flag the message names.
+    /// Like [`Self::check_expert_bounds`], for a node's `--precision` and `--trunk`. The error names the flag.
     ///
     /// # Errors
     /// [`Unmet`].

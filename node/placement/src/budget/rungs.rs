@@ -6,20 +6,20 @@ use coel_store::internal::Rungs;
 use super::ModelSizes;
 
 impl ModelSizes {
-    /// The same sizes with the names, errors and sources of the rungs.
+    /// Attaches the names, errors and sources of the rungs.
     #[doc(hidden)]
     #[must_use]
     pub fn with_rungs(self, rungs: Rungs) -> Self {
         Self { rungs, ..self }
     }
 
-    /// What the precisions stand for.
+    /// The rung that each precision stands for.
     #[doc(hidden)]
     pub fn rungs(&self) -> &Rungs {
         &self.rungs
     }
 
-    /// Whether each precision is a file of its own.
+    /// Whether each precision comes from a separate file.
     #[doc(hidden)]
     pub fn is_ladder(&self) -> bool {
         !self.rungs.is_empty()
@@ -36,8 +36,8 @@ impl ModelSizes {
         kept(trunk, self.stored_trunk_bytes(Precision::Q4)) + kept(experts, self.experts_bytes(Precision::Q4))
     }
 
-    /// The bytes of weights that a disk of `disk_bytes` may be assigned, if it also keeps `fallback_bytes` of the lowest rung.
-    /// A raise adds only the difference to the assignment, but the whole higher blob to the disk.
+    /// The bytes of weights that a disk of `disk_bytes` may be assigned, if it also keeps `fallback_bytes` of the
+    /// lowest rung. An upgrade adds only the difference to the assignment, but the whole higher blob to the disk.
     pub(crate) fn assignable_bytes(&self, disk_bytes: u64, fallback_bytes: u64) -> u64 {
         let Some(spare) = disk_bytes.checked_sub(fallback_bytes).filter(|_| self.is_ladder()) else {
             return disk_bytes;

@@ -5,7 +5,7 @@ use coel_store::{Precision, Split};
 
 use super::{Limits, ModelSizes};
 
-/// The safety margin is one part in this many of the table.
+/// The safety margin is `1 / MARGIN_PARTS` of the table's size.
 const MARGIN_PARTS: u64 = 64;
 
 impl ModelSizes {

@@ -1,17 +1,17 @@
-//! The speed that a node measures of its device.
+//! The measured speed of a node's device.
 
 use coel_kernels::speed::ExpertSpeed;
 use serde::{Deserialize, Serialize};
 
-/// How fast a node computes experts.
+/// A device's expert throughput.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpeedReport {
-    /// Bytes of experts that it reads in a second while decoding, as the checkpoint has them.
+    /// Decode bandwidth for exact experts, in bytes per second.
     pub bytes_s: u64,
-    /// The same where they are held at Q4, and at Q8. Older versions do not say.
+    /// Decode bandwidth for Q4 and for Q8 experts. Older versions omit it.
     #[serde(default)]
     pub sliced_bytes_s: Option<[u64; 2]>,
-    /// Rows of a prompt that pass through an expert in a second.
+    /// Prefill rows per second through one expert.
     pub rows_s: u64,
 }
 

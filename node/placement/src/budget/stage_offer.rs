@@ -1,11 +1,11 @@
-//! What a node offers for pipeline stages, beside its [`Offer`](super::Offer).
+//! The resources that a node advertises for pipeline stages, in addition to its [`Offer`](super::Offer).
 
 use coel_store::Bounds;
 use serde::{Deserialize, Serialize};
 
 use super::speed_report::SpeedReport;
 
-/// A node's devices. It is gossiped as it is here, so fields are only ever added, with a default.
+/// A node's devices. This is the gossip format, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StageOffer {
@@ -16,22 +16,23 @@ pub struct StageOffer {
     /// Its smallest KV pool, if plans may reserve a larger one. `None` if the pool has the size in its offer.
     #[serde(default)]
     pub kv_tokens_min: Option<u32>,
-    /// The disk space that the model may take without `--disk`, including what it has there. `None` sets no limit.
+    /// The disk space available to the model without `--disk`, including what it already uses. `None` sets no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space_bytes: Option<u64>,
 }
 
-/// What one device can give a stage.
+/// One device's resources for a stage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeviceOffer {
     /// Its name, such as `cpu` or `cuda:1`.
     pub name: String,
-    /// Bytes that its ledger may reach.
+    /// The limit of its memory ledger, in bytes.
     pub memory_bytes: u64,
-    /// Of those, the bytes in which trunk, KV cache and buffers must fit. It is less only on a GPU with CPU offload.
+    /// The part of `memory_bytes` in which trunk, KV cache and buffers must fit. It is less only on a GPU with CPU
+    /// offload.
     pub fixed_bytes_max: u64,
-    /// How fast it computes.
+    /// Its measured speed.
     pub speed: Option<SpeedReport>,
     /// Its prefill speed with Q4 and with Q8 weights, in percent of that with exact weights.
     #[serde(default)]
@@ -39,7 +40,7 @@ pub struct DeviceOffer {
 }
 
 impl DeviceOffer {
-    /// Records how many times as fast it prefills with Q4 and with Q8 weights as with exact ones.
+    /// Records its prefill speedup with Q4 and with Q8 weights, relative to exact ones.
     pub fn set_prefill_speedup(&mut self, speedup: [f64; 2]) {
         self.prefill_percent = Some(speedup.map(|times| (times * 100.0).round() as u32));
     }

@@ -10,7 +10,7 @@ fn fixture() -> std::path::PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../model/fixture")
 }
 
-/// A model of four experts beside a trunk of 1000 bytes, with the configuration of the bundled one.
+/// A model with four experts, a trunk of 1000 bytes and the bundled model's configuration.
 fn sizes() -> ModelSizes {
     let config = std::fs::read_to_string(fixture().join("config.json")).unwrap();
     let blob = |bytes| BlobEntry { bytes, ..BlobEntry::default() };
@@ -82,7 +82,7 @@ fn a_disk_holds_what_everybody_keeps_and_room_for_an_exchange_before_experts() {
 fn a_small_disk_takes_the_trunk_at_fewer_bits() {
     let sizes = sizes();
     let chosen = |disk: Option<u64>| sizes.trunk_precision(&limits(), disk, 1);
-    // Beside the manifest, the experts at Q4 and an exchange.
+    // The manifest, the experts at Q4 and exchange headroom.
     let beside = 10 + 4 * 50 + 160;
     let least = [(None, Precision::Exact), (Some(1440), Precision::Exact), (Some(999), Precision::Q8)];
     for (trunk, precision) in least.into_iter().chain([(Some(590), Precision::Q8), (Some(499), Precision::Q4)]) {
@@ -98,7 +98,7 @@ fn what_the_mesh_wants_and_a_node_does_not_accept_has_no_room() {
         Offer { memory_bytes: fixed + 500, accepts: Bounds::only(Precision::Exact), ..offer(None, Precision::Q4) };
     assert_eq!(sizes.offered_room(&exact, false, Bounds::AUTO), (500, 0));
     assert_eq!(sizes.offered_room(&exact, false, Bounds::only(Precision::Q4)), (0, 0));
-    // What is in memory is on the disk too; and a disk without enough memory is not paged to.
+    // Resident experts also count against the disk, and paging needs a minimum of memory.
     let small = Offer { disk_bytes: Some(310 + 160 + 90), accepts: Bounds::AUTO, ..exact };
     assert_eq!(sizes.offered_room(&small, false, Bounds::AUTO), (90, 0));
     let paging = Offer { memory_bytes: fixed + sizes.paging_bytes_min(Precision::Q4), ..small };
@@ -129,7 +129,7 @@ fn a_folder_and_the_model_registered_from_it_have_the_same_sizes() {
     assert_eq!(sizes.trunk_bytes(Precision::Exact), exact(false));
     assert_eq!(sizes.experts_bytes(Precision::Exact), exact(true));
     assert!(sizes.experts_bytes(Precision::Q4) < sizes.experts_bytes(Precision::Q8));
-    // Beside the fixed part, room for one more byte than ten experts holds ten.
+    // The fixed part, ten experts and one spare byte.
     let fixed = sizes.fixed_bytes(64, Precision::Q8);
     let fits = sizes.fits(fixed + 10 * sizes.largest_expert_bytes(Precision::Exact) + 1, 64);
     let q8 = fits.iter().find(|fit| fit.trunk == Precision::Q8).unwrap();

@@ -1,4 +1,4 @@
-//! At which precision a model's trunk can be read from the disks of some nodes.
+//! Finds the best precision at which a set of nodes can supply a model's trunk from disk.
 
 use std::ops::Range;
 
@@ -35,7 +35,7 @@ pub(crate) fn needed_parts(
     (0..manifest.trunk.len()).filter(move |index| range_needs(spec, layers, &kind(*index)))
 }
 
-/// The best precision of a part of which one `has` these slices.
+/// The best precision of a part, given the slices for which `has` is true.
 pub(crate) fn precision(manifest: &Manifest, has: impl Fn(Slice) -> bool) -> Option<Precision> {
     match [Slice::Exact, Slice::Base, Slice::Refine].map(has) {
         [true, ..] => Some(Precision::Exact),

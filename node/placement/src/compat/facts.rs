@@ -15,24 +15,24 @@ use crate::{
     RoutingTracker, RoutingWindow, Unplaceable,
 };
 
-/// What one node knows of the mesh at one moment.
+/// One node's snapshot of the mesh.
 #[derive(Debug, Clone)]
 pub struct MeshFacts {
     /// This node.
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// What was agreed.
+    /// The committed state of the log.
     pub state: Arc<State>,
     /// The members that gossip knows, this node included. A member that is missing here is down.
     pub members: BTreeMap<NodeId, MemberFacts>,
     /// The model to serve, once this node has its manifest.
     pub model: Option<ModelFacts>,
-    /// What each home has measured, as far as they have said.
+    /// The measurements of the homes that have reported.
     pub reports: Arc<BTreeMap<NodeId, HomeReport>>,
 }
 
-/// What one node knows of the mesh besides its [`MeshFacts`]. The default is a mesh with default settings and no outside load.
+/// Planner inputs that supplement [`MeshFacts`]. The default is a mesh with default settings and no outside load.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct MeshContext {
@@ -42,7 +42,7 @@ pub struct MeshContext {
     pub stopped: BTreeSet<NodeId>,
     /// The replicated settings and routing counts.
     pub extensions: Arc<Extensions>,
-    /// What each member offers while other programs need its machine.
+    /// Each member's reduced offer under outside load.
     pub allowances: BTreeMap<NodeId, Allowance>,
     /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
     pub compute: BTreeMap<NodeId, u8>,
@@ -50,9 +50,10 @@ pub struct MeshContext {
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
     /// What each member offers for stages, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
-    /// Whether every member that computes will make such an offer, so that the leader must not plan before they have.
+    /// Whether every computing member will make a stage offer, so that the leader must wait for them before planning.
     pub expects_stage_offers: bool,
-    /// Microseconds of a ping from this node to other members. Stages are planned with these until the members report theirs.
+    /// Ping times from this node to other members, in microseconds. Stages are planned with these until the members
+    /// report theirs.
     pub round_trips_us: BTreeMap<NodeId, u32>,
     pub(crate) cannot_raise: bool,
 }
@@ -61,7 +62,7 @@ impl MeshFacts {
     pub(crate) fn with(&self, context: &MeshContext) -> PlanFacts {
         let (Self { node, leader, state, members, model, reports }, context) = (self.clone(), context.clone());
         let mut mesh = gather(&state, &context.extensions).only(model_to_serve(&state).map(|(id, _)| id));
-        // Before a placement, that model need not be the default one, whose settings `state` has.
+        // Before the first placement, the served model may not be the default one, whose settings are in `state`.
         for settings in mesh.models.values_mut().map(|record| &mut Arc::make_mut(record).precision) {
             (settings.bounds, settings.preference) = (state.precisions, state.preference);
             settings.preferred.clone_from(&state.preferred);
@@ -94,7 +95,7 @@ impl MeshFacts {
         self.leader == Some(self.node)
     }
 
-    /// Members that are up, this node among them.
+    /// Members that are up, including this node.
     pub fn up(&self) -> BTreeSet<NodeId> {
         self.plain().up()
     }
@@ -104,19 +105,19 @@ impl MeshFacts {
         self.plain().down()
     }
 
-    /// Members that are up and have not said what they can hold, although there is a model to hold.
+    /// Members that are up but have made no offer, although there is a model to serve.
     pub fn mute(&self) -> BTreeSet<NodeId> {
         self.plain().mute()
     }
 
-    /// Whether every member but those that are `gone` has said what it offers.
+    /// Whether every member except those that are `gone` has made an offer.
     pub fn knows_offers(&self, gone: &BTreeSet<NodeId>) -> bool {
         self.plain().knows_offers(gone)
     }
 
-    /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
-    /// node that is leaving. Members that are `gone` count only if nothing can be served without them. A member whose offer is not
-    /// known counts as this node does.
+    /// The trunk precision for this node, which has these `limits`; `None` until the model is known, and on a node that
+    /// is leaving. Members that are `gone` count only if nothing can be served without them. A member with an unknown
+    /// offer is assumed to be like this node.
     pub fn trunk_precision_in(
         &self,
         context: &MeshContext,
@@ -134,7 +135,7 @@ pub fn model_to_serve(state: &State) -> Option<(ModelId, &Model)> {
     state.models.get(&id).map(|model| (id, model))
 }
 
-/// Whether the other members could hold every expert without `node`, if need be beside smaller trunks.
+/// Checks that the other members could hold every expert without `node`, lowering their trunks' precision if necessary.
 ///
 /// # Errors
 /// [`Unplaceable`].
@@ -142,7 +143,7 @@ pub fn can_spare(facts: &MeshFacts, node: NodeId) -> Result<(), Unplaceable> {
     MeshContext::default().can_spare(facts, node)
 }
 
-/// Whether every expert could be held at these precisions.
+/// Checks that every expert could be held at these precisions.
 ///
 /// # Errors
 /// [`Unplaceable`].
@@ -169,7 +170,7 @@ impl MeshContext {
 }
 
 impl Leader {
-    /// Takes note of the facts and says what is to be done now. To be called when facts change, and now and then on the leader.
+    /// Returns the effects to carry out now. Call it whenever the facts change, and periodically on the leader.
     pub fn handle(&mut self, facts: &MeshFacts, now: Instant) -> Vec<Effect> {
         self.handle_during_upgrade(facts, &BTreeSet::new(), now)
     }
@@ -198,11 +199,11 @@ impl Leader {
 }
 
 impl Proposal {
-    /// Plans with the members that are up. Placements are judged by the tokens of the `trace`, if there is one, and for so many `answers` at a
-    /// time, or as many as there were lately.
+    /// Plans with the members that are up. Placements are evaluated on the tokens of `trace`, if given, and at a
+    /// concurrency of `answers` requests, which defaults to the recent average.
     ///
     /// # Errors
-    /// Why there is nothing to plan with yet, in words; or that the trace is another model's.
+    /// A message if the planner's inputs are not available yet, or if the trace belongs to another model.
     pub fn of(facts: &MeshFacts, trace: Option<&RouteTrace>, answers: Option<f64>) -> Result<Self, String> {
         Self::with_context(facts, &MeshContext::default(), trace, answers)
     }
@@ -236,7 +237,7 @@ impl Proposal {
 }
 
 impl RoutingBase {
-    /// The base of the model `id`, which was `registered` so.
+    /// The routing base of the `registered` model `id`.
     pub fn new(id: ModelId, registered: &Model, extensions: &Extensions) -> Self {
         let record = ModelRecord {
             registration: Arc::new(registered.clone()),

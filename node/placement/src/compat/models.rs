@@ -11,7 +11,7 @@ use crate::budget::ModelSizes;
 use crate::models::facts::ResidencyFacts;
 use crate::models::{ModelPlanner, NodeFacts, Step, Unloadable};
 
-/// What one node knows of the mesh at one moment.
+/// One node's snapshot of the mesh.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Facts {
@@ -30,7 +30,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// The facts of a node that has heard of no member yet.
+    /// Facts without any member or model sizes.
     pub fn new(node: NodeId, leader: Option<NodeId>, state: Arc<State>, extensions: Arc<Extensions>) -> Self {
         Self { node, leader, state, extensions, nodes: BTreeMap::new(), sizes: BTreeMap::new() }
     }
@@ -47,7 +47,7 @@ impl Facts {
         }
     }
 
-    /// Whether a registered model is loaded, or can be beside the pinned ones.
+    /// Checks that a registered model is loaded, or fits alongside the pinned ones.
     ///
     /// # Errors
     /// [`Unloadable`].
@@ -55,7 +55,7 @@ impl Facts {
         self.convert().can_load(model)
     }
 
-    /// Whether it could be loaded with its experts at these precisions.
+    /// Checks that the model could be loaded with its experts at these precisions.
     ///
     /// # Errors
     /// [`Unloadable`].
@@ -63,7 +63,7 @@ impl Facts {
         self.convert().can_hold(model, precisions)
     }
 
-    /// Whether each loaded model could still be loaded without `node`.
+    /// Checks that each loaded model could still be loaded without `node`.
     ///
     /// # Errors
     /// [`Unloadable`], for the first one that could not.
@@ -71,7 +71,7 @@ impl Facts {
         self.convert().can_spare(node)
     }
 
-    /// Whether a model that has yet to be downloaded could run alone on the live members.
+    /// Checks that a model that has yet to be downloaded could run alone on the live members.
     ///
     /// # Errors
     /// [`Unloadable`].
@@ -79,7 +79,7 @@ impl Facts {
         self.convert().can_add(name, sizes)
     }
 
-    /// The same for a checkpoint that this node reads in place, so that it takes none of this node's quota.
+    /// Like [`Self::can_add`], for a checkpoint that this node reads in place, which uses none of its disk quota.
     ///
     /// # Errors
     /// [`Unloadable`].
@@ -89,7 +89,7 @@ impl Facts {
 }
 
 impl ModelPlanner {
-    /// Takes note of the facts and says what to propose now. To be called whenever the log or a member's advert changes.
+    /// Returns the update to propose now, if any. Call it whenever the log or a member's advert changes.
     pub fn step(&mut self, facts: &Facts, now: Instant) -> Step {
         self.decide(&facts.convert(), now)
     }

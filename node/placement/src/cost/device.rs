@@ -1,4 +1,4 @@
-//! What one device takes per byte of decode and per multiply-add of prefill, and the request that predictions are made for.
+//! One device's decode and prefill costs, and the typical request that predictions assume.
 
 use coel_store::Precision;
 use coel_weights::config::LayerSpec;
@@ -9,11 +9,11 @@ use crate::budget::speed_report::SpeedReport;
 /// The typical request: prompt tokens, and generated tokens.
 pub(crate) const PROMPT_TOKENS: usize = 512;
 pub(crate) const OUTPUT_TOKENS: usize = 128;
-/// The mean context of its prompt's rows, and of its generated tokens.
+/// The mean context length during its prefill, and during its decode.
 pub(crate) const PREFILL_CONTEXT: usize = PROMPT_TOKENS / 2;
 pub(crate) const DECODE_CONTEXT: usize = PROMPT_TOKENS + OUTPUT_TOKENS / 2;
-/// What a multiply-add of attention costs, in those of a matmul with exact weights. Attention also converts the cache and
-/// takes a softmax, and reuses less of what it loads.
+/// The cost of a multiply-add in attention, relative to one in a matmul with exact weights. Attention also converts the
+/// cache, computes a softmax and has less data reuse.
 const ATTENTION_COST: f64 = 2.0;
 /// Multiply-adds per byte of memory bandwidth on a device that was not measured. A guess from desktop CPUs.
 const MACS_PER_BYTE: f64 = 4.0;
@@ -30,7 +30,7 @@ pub(crate) struct DeviceSpeed {
 }
 
 impl DeviceSpeed {
-    /// A device of which at most the memory bandwidth is known.
+    /// The speed of an unmeasured device, from its memory bandwidth if that is known.
     pub fn assumed(bytes_s: Option<f64>) -> Self {
         let byte_s = 1.0 / bytes_s.unwrap_or(BYTES_S);
         Self { byte_s: [byte_s; 3], mac_s: [byte_s / MACS_PER_BYTE; 3], is_measured: false }
@@ -40,7 +40,7 @@ impl DeviceSpeed {
     pub fn measured(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, block_weights: u64) -> Self {
         let [q4, q8] = speed.sliced_bytes_s.unwrap_or([speed.bytes_s; 2]);
         let exact_s = 1.0 / (speed.rows_s as f64 * block_weights.max(1) as f64);
-        // Bounded, because a peer reports it.
+        // Clamped, because a peer reports it.
         let sliced_s =
             prefill_percent.unwrap_or([100; 2]).map(|percent| exact_s * 100.0 / f64::from(percent.clamp(5, 2000)));
         Self {
@@ -50,12 +50,12 @@ impl DeviceSpeed {
         }
     }
 
-    /// The same device, so many times as slow.
+    /// Multiplies all costs by `times`.
     pub fn slowed(self, times: f64) -> Self {
         Self { byte_s: self.byte_s.map(|s| s * times), mac_s: self.mac_s.map(|s| s * times), ..self }
     }
 
-    /// Seconds of so many multiply-adds of attention.
+    /// Seconds for `macs` multiply-adds of attention.
     pub fn attention_s(&self, macs: u64) -> f64 {
         ATTENTION_COST * macs as f64 * self.mac_s[Precision::Exact as usize]
     }
@@ -64,8 +64,8 @@ impl DeviceSpeed {
         self.byte_s.iter_mut().chain(&mut self.mac_s)
     }
 
-    /// Makes speeds `at_work` comparable. Real work is slower than the benchmark `at_start`, so a device that has not worked yet
-    /// would look faster than its equals. It is taken to fall behind its benchmark as much as the others do on average.
+    /// Makes the speeds `at_work` comparable. Real work is slower than the benchmark `at_start`, so a device that has
+    /// not worked yet would look faster than identical ones. It gets the geometric mean of the others' slowdowns.
     pub fn extrapolate(at_work: &mut [Self], at_start: &[Self]) {
         let ratios = at_work.iter_mut().zip(at_start).map(|(now, &(mut then))| {
             now.figures().zip(then.figures()).map(|(now, then)| *now / *then).collect::<Vec<f64>>()

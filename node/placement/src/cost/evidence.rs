@@ -1,4 +1,4 @@
-//! The measurements by which the speed of a placement is judged.
+//! The measurements from which a placement's speed is predicted.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +9,33 @@ use super::speed::Speeds;
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
-/// Tokens that choose by popularity, beside the 256 that a home wrote. Of 0, 32, 64, 128 and 256 it did best (docs/design/placement.md).
+/// Synthetic tokens, drawn by popularity, that are added to a home's 256 sampled ones. The best of 0, 32, 64, 128 and
+/// 256 (docs/design/placement.md).
 const ASSUMED_TOKENS: usize = 64;
 
-/// What the speed of a placement is judged by.
+/// The inputs of the cost model.
 #[derive(Debug, Clone)]
 pub struct Evidence {
-    /// How often each expert is chosen.
+    /// Selection counts of the experts.
     pub popularity: Popularity,
-    /// What the tokens of each home need together.
+    /// Each home's sampled expert selections.
     pub traffic: BTreeMap<NodeId, Traffic>,
-    /// What homes ask of the mesh.
+    /// The request load of each home.
     pub load: Load,
-    /// What tokens of homes need of which nothing is known.
+    /// Synthetic traffic for homes without a sample.
     pub assumed: Traffic,
-    /// Of nodes and links.
+    /// Speeds of nodes and links.
     pub speeds: Speeds,
 }
 
 impl Evidence {
-    /// What the tokens of a home need, as far as is known.
+    /// The home's sampled traffic, or the synthetic one if it has none.
     pub(crate) fn traffic_of(&self, home: NodeId) -> &Traffic {
         self.traffic.get(&home).unwrap_or(&self.assumed)
     }
 
-    /// The same to plan by, `[layers]` of `[tokens, experts per token]`. A sample tells little of other texts, so it comes with some tokens
-    /// that choose by popularity.
+    /// The home's routes for planning, `[layers]` of `[tokens, experts per token]`. Synthetic tokens are appended,
+    /// because a sample alone generalizes poorly to other texts.
     pub(crate) fn routes_of(&self, home: NodeId) -> Vec<Vec<u16>> {
         let Some(seen) = self.traffic.get(&home) else { return self.assumed.routes().cloned().collect() };
         let assumed = ASSUMED_TOKENS * self.assumed.experts_per_token();

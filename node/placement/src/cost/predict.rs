@@ -1,7 +1,7 @@
-//! How fast answers would be with a placement.
+//! Predicts the decode and prefill latency of a placement.
 //!
-//! Owns [`predict`], which says for each home how long a token takes there and for whom it waits. It changes nothing: it judges the
-//! placement that there is and the one that is planned alike.
+//! [`predict`] returns each home's time per token and the hosts that it waits for. It evaluates current and planned
+//! placements alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,19 @@ use super::queueing::{Load, token_s};
 use super::speed::{Asked, Decoding, Speeds};
 use crate::budget::ExpertSizes;
 
-/// One home's decoding.
+/// The predicted latency at one home.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Prediction {
-    /// Seconds of a token.
+    /// Seconds per decoded token.
     pub token_s: f64,
-    /// Seconds of a row of a prompt, where the speed of all nodes is known.
+    /// Seconds per prefill row, if the speed of every node is known.
     pub prompt_row_s: Option<f64>,
-    /// Seconds of it in which the home waits for each other node.
+    /// The part of `token_s` spent waiting for each other node.
     pub waits_s: BTreeMap<NodeId, f64>,
 }
 
-/// Predicts how long a token takes at each of the `homes`, which read so many bytes of trunk for it, while others ask as
-/// they do and nodes are as fast as that. Infinite where a needed expert has no replica.
+/// Predicts the latency at each home under the evidence's load. `homes` gives the bytes of trunk that each reads per
+/// token. The time is infinite if a needed expert has no replica.
 pub(crate) fn predict(
     replicas: &Assignment,
     experts: &ExpertSizes,
@@ -33,7 +33,7 @@ pub(crate) fn predict(
     evidence: &Evidence,
     speeds: &Speeds,
 ) -> BTreeMap<NodeId, Prediction> {
-    // Whoever holds experts is asked, also where nobody's answers are looked at.
+    // Hosts that are not in `homes` still receive calls.
     let hosts = replicas.values().flat_map(BTreeMap::keys).filter(|node| !homes.contains_key(node));
     let hosts: BTreeSet<NodeId> = hosts.copied().collect();
     let nodes: Vec<NodeId> = homes.keys().copied().chain(hosts).collect();

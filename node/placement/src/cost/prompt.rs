@@ -1,15 +1,16 @@
-//! How long a prompt takes for a placement.
+//! Predicts the prefill time of a placement.
 //!
-//! Owns [`prompt_row_s`]. Rows of a prompt go through the layers together, so what bounds them is arithmetic, and what the links carry: a row
-//! travels to each host that has some of its experts, and one sum comes back. As in decoding, a layer takes as long as the slowest.
+//! A prompt's rows pass the layers as a batch, so prefill is bound by compute and link bandwidth. A row is sent once to
+//! each host that has some of its experts, and one sum is returned. As in decode, a layer takes as long as its slowest
+//! node.
 
 use coel_store::NodeId;
 
 use super::speed::Speeds;
 use crate::plan::Kept;
 
-/// Seconds that a row of a prompt takes on average at each of the `nodes`, which keep `kept`. `routes` are those of one chunk of a prompt at
-/// each node, `[layers]` of `[rows, chosen]`. `None` where some node's speed is not known, or a needed expert is nowhere.
+/// Mean seconds per prefill row at each of the `nodes`. `routes` has one prompt chunk per node, `[layers]` of `[rows,
+/// chosen]`. `None` if some node's speed is unknown, or a needed expert has no replica.
 pub(crate) fn prompt_row_s(
     speeds: &Speeds,
     nodes: &[NodeId],
@@ -31,13 +32,13 @@ struct Mesh<'a> {
     speeds: &'a Speeds,
     nodes: &'a [NodeId],
     kept: &'a Kept,
-    /// Seconds of a row through an expert at each node.
+    /// Seconds per (row, expert) pair on each node.
     expert_s: Vec<f64>,
     chosen: usize,
 }
 
 impl Mesh<'_> {
-    /// Seconds of a layer at `home`, for each of the rows whose `routes` these are. The most used experts are given to hosts first.
+    /// Seconds per row of one layer at `home`. Experts are assigned to hosts greedily, the most used first.
     fn layer_s(&self, home: usize, layer: usize, routes: &[u16]) -> Option<f64> {
         let rows = (routes.len() / self.chosen).max(1) as f64;
         let mut uses = vec![0f64; self.kept[home][layer].len()];
@@ -55,7 +56,7 @@ impl Mesh<'_> {
         Some(hosts.fold(0.0, f64::max) / rows)
     }
 
-    /// Seconds after which `home` has the outputs of so many of its (row, expert) pairs from a host.
+    /// Seconds until `home` has the outputs of `pairs` (row, expert) pairs from `host`.
     fn host_s(&self, home: usize, host: usize, rows: f64, pairs: f64) -> f64 {
         if host == home {
             return (pairs + rows * self.speeds.shared_experts) * self.expert_s[host];
@@ -94,7 +95,7 @@ mod tests {
         };
         let seconds = |all: Vec<Option<f64>>| all.into_iter().map(|s| (s.unwrap() * 1e3).round()).collect::<Vec<_>>();
         assert_eq!(seconds(took(&speeds, [&whole, &whole])), [0.2 + 0.3, 0.1 + 0.15].map(|s: f64| s * 1e3));
-        // The other half at b takes 1 s, 4 rows on the way 0.8 s, and computing 0.2 s.
+        // Calling b takes 1 s for the round trip, 0.8 s to transfer 4 rows and 0.2 s to compute.
         assert_eq!(seconds(took(&speeds, [&half, &whole]))[0], (2.0 / 4.0 + 0.3) * 1e3);
         assert_eq!(took(&speeds, [&half, &half]), [None, None]);
         speeds.rows_s.remove(&b);

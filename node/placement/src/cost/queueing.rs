@@ -1,12 +1,14 @@
-//! How long homes wait for one another at hosts that serve several.
+//! Models contention at hosts that serve several homes.
 //!
-//! Owns [`Load`], and [`token_s`], which is what a token takes under it. A device computes one thing at a time: a layer of its own answers, or
-//! a call of another home. This is a closed network of queues in which each home has one customer, its batch of answers, and its stations are
-//! the devices: mean value analysis (Reiser and Lavenberg, 1980), in Schweitzer's approximation (1979) that a customer finds the others as they
-//! are on average. Who comes waits for all that are there, those that wait already among them. How long a token takes decides how often a home
-//! asks, so the figures are found in passes. The invariant: once they have settled, no device works more than all of its time.
+//! [`token_s`] predicts the time per token under a [`Load`]. A device computes one job at a time: a layer of its own
+//! requests, or a call from another home. This is a closed queueing network whose stations are the devices, with one
+//! customer per home: its batch of requests. It is solved by mean value analysis (Reiser and Lavenberg, 1980) with
+//! Schweitzer's approximation (1979), in which an arriving customer sees the others' mean queue lengths. An arrival
+//! waits for every job present, including queued ones. A home's call rate depends on its time per token, so the
+//! solution is iterated. Invariant: at convergence, no device's utilization exceeds 1.
 //!
-//! It does not know who will ask next, nor that answers of one home share what is read: it counts them as one.
+//! It does not predict future load, and counts the concurrent requests of one home as one, without modelling their
+//! shared weight reads.
 
 use std::collections::BTreeMap;
 
@@ -14,23 +16,24 @@ use coel_store::NodeId;
 
 use super::speed::{Asked, Decoding, decode};
 
-/// Most passes in which queues are found, and by how much tokens may still change after the last.
+/// The iteration limit, and the relative change in time per token below which the iteration has converged.
 const PASSES: usize = 12;
 const SETTLED: f64 = 0.01;
 
-/// What homes ask of the mesh.
+/// The request load that homes put on the mesh.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Load {
-    /// How many tokens each home has written lately.
+    /// Tokens that each home has decoded recently.
     pub written: BTreeMap<NodeId, f64>,
-    /// The share of the time in which each home has answers under way.
+    /// The fraction of time in which each home has running requests.
     pub busy: BTreeMap<NodeId, f64>,
     /// Bytes of trunk that a token reads at each home.
     pub trunk_bytes: BTreeMap<NodeId, u64>,
 }
 
 impl Load {
-    /// The same with so many answers under way at a time at the `nodes`, on as many of them as can be, shared out as these write.
+    /// Sets the load to `answers` concurrent requests, spread over as many of the `nodes` as possible in proportion to
+    /// their recent tokens.
     #[must_use]
     pub fn with_answers(mut self, answers: f64, nodes: &[NodeId]) -> Self {
         let others = (answers - 1.0).max(0.0) / (nodes.len().max(2) - 1) as f64;
@@ -39,26 +42,27 @@ impl Load {
         self
     }
 
-    /// How many answers are under way at a time, on average, while one of the `nodes` writes.
+    /// The mean number of concurrent requests, given that one of the `nodes` is decoding.
     pub fn answers(&self, nodes: &[NodeId]) -> f64 {
         let busy: f64 = nodes.iter().filter_map(|node| self.busy.get(node)).sum();
         1.0 + busy * (nodes.len().max(1) - 1) as f64 / nodes.len().max(1) as f64
     }
 }
 
-/// What calls wait for, and how much longer each node takes for its own work.
+/// Queueing delays of calls, and the slowdown of each node's own work.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    /// Seconds that a call waits, `[homes][hosts]`, and a layer at the home itself; empty where nobody waits.
+    /// Seconds that a call waits, `[homes][hosts]`. The diagonal is the wait of a home's own layer. Empty without
+    /// contention.
     pub call_s: Vec<Vec<f64>>,
-    /// Times as long as if nobody else asked; empty as well.
+    /// The slowdown factor of each node's own work. Empty without contention.
     pub own: Vec<f64>,
 }
 
-/// Seconds that a token takes on average at each node, while others ask as they do.
+/// Mean seconds per token at each node under `load`.
 pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut(&Asked<'_>)) -> Vec<f64> {
     let Decoding { speeds, nodes, .. } = decoding;
-    // They are a part of the trunk, and are counted with the experts that others compute meanwhile.
+    // Shared experts belong to the trunk, but `decode` counts them, because they overlap with remote calls.
     let shared_bytes = decoding.layers() as f64 * speeds.shared_experts * decoding.bytes;
     let trunk_bytes = |node: &NodeId| load.trunk_bytes.get(node).map_or(0.0, |bytes| *bytes as f64 - shared_bytes);
     let trunk_s = nodes.iter().map(|node| speeds.trunk_s(*node, trunk_bytes(node).max(0.0)));
@@ -86,7 +90,7 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
     in_all(&queues, experts_s)
 }
 
-/// What a token of each home has each node do, `[homes][hosts]`.
+/// The service demand of one token of each home on each node, `[homes][hosts]`.
 struct Work {
     seconds: Vec<Vec<f64>>,
     calls: Vec<Vec<f64>>,
@@ -94,7 +98,7 @@ struct Work {
 }
 
 impl Work {
-    /// That of the trunk alone.
+    /// Starts with the trunk's demand alone.
     fn new(decoding: &Decoding<'_>, trunk_s: &[f64]) -> Self {
         let count = trunk_s.len();
         let mut work = Self {
@@ -119,11 +123,11 @@ impl Work {
         }
     }
 
-    /// What homes find where tokens take so long, halfway from what they found before.
+    /// The next iterate of the queueing delays for these times per token, damped by averaging with `before`.
     fn queues(&self, busy: &[f64], token_s: &[f64], before: &Queues) -> Queues {
         let nodes = 0..busy.len();
         let waited_s = |home: usize, host: usize| before.call_s.get(home).map(|hosts| hosts[host]);
-        // The share of the time in which this home has a call at the host, or a layer of its own.
+        // The fraction of time in which `home` has a job queued or running at `host`.
         let present = |home: usize, host: usize| {
             let there_s = self.seconds[home][host] + self.calls[home][host] * waited_s(home, host).unwrap_or(0.0);
             let present = busy[home] * there_s / token_s[home];
@@ -159,7 +163,7 @@ mod tests {
             round_trip_s: [((a, b), 1.0), ((b, c), 1.0), ((a, c), 1.0)].into(),
             ..Speeds::default()
         };
-        // The second one has both experts, the others none.
+        // Only b holds the two experts.
         let kept = [false, true, false].map(|keeps| vec![vec![keeps; 2]]).to_vec();
         let routes = [vec![0, 1]];
         let routes = [&routes[..]; 3];
@@ -170,13 +174,13 @@ mod tests {
             token_s(&decoding, &load, |_| ())
         };
         assert_eq!(taking([0.0; 3]), [3.0, 2.0, 3.0]);
-        // The third one has the host compute for 2 of its 3 seconds, whenever the first one asks.
+        // c keeps the host busy for 2 of every 3 seconds, which delays a's calls.
         let [first, second, third] = taking([0.0, 0.0, 1.0])[..] else { panic!("three nodes") };
         assert!((first - (3.0 + 4.0 / 3.0)).abs() < 1e-9 && third == 3.0, "{first} {third}");
         assert!((second - (2.0 + 4.0 / 3.0)).abs() < 1e-9, "{second}");
         let all = taking([1.0; 3]);
         assert!(all[0] > first && all[1] > second, "{all:?}");
-        // Each token has the host compute for 2 seconds.
+        // Each token takes 2 seconds of the host's time.
         let used: f64 = all.iter().map(|token_s| 2.0 / token_s).sum();
         assert!((0.9..=1.0).contains(&used), "{used} of the host's time: {all:?}");
     }

@@ -1,4 +1,4 @@
-//! What a home tells the leader for planning.
+//! The measurements that a home reports to the leader for planning.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,51 +11,51 @@ use super::speed::{are_alike, call_s, round_trip_s};
 use crate::budget::speed_report::SpeedReport;
 use crate::usage::traffic::Traffic;
 
-/// Fewer tokens than this are no news.
+/// Added to token counts before they are compared, so that small counts do not trigger replanning.
 const WRITTEN: f64 = 1000.0;
-/// A speed that has changed by less than this factor is no news.
+/// A speed change below this factor does not trigger replanning.
 const SPEED_NEWS: f64 = 1.25;
-/// What any device reads in a second. What a peer says beyond that is not believed.
+/// The range of real devices' bandwidth. Reports outside it are ignored.
 const PLAUSIBLE_BYTES_S: RangeInclusive<u64> = 1_000_000..=100_000_000_000_000;
 
-/// What one home has measured.
+/// One home's measurements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeReport {
-    /// What its tokens need together, once there were enough to tell; or the asker has it already.
+    /// Its sampled expert selections; `None` if the sample is incomplete, or the requester already has it.
     pub traffic: Option<Traffic>,
-    /// Another number whenever that has changed. Older versions always say 0.
+    /// Changes whenever `traffic` does. Older versions always send 0.
     #[serde(default)]
     pub traffic_version: u64,
-    /// Tokens that it has written lately, the older ones counting less.
+    /// Tokens that it has decoded recently, with exponential decay.
     #[serde(default)]
     pub written: u32,
-    /// Percent of the time in which it had answers under way lately.
+    /// The percentage of recent time in which it had running requests.
     #[serde(default)]
     pub busy_percent: u8,
-    /// Microseconds of a ping to other members.
+    /// Ping times to other members, in microseconds.
     pub round_trip_us: BTreeMap<NodeId, u32>,
-    /// What its calls of experts on other nodes cost besides pings and the computing, once there were enough to tell.
+    /// The overhead of its expert calls to each host, once there are enough samples.
     #[serde(default)]
     pub ways: BTreeMap<NodeId, WayReport>,
-    /// How exactly its calls travel.
+    /// The precision of its calls on the wire.
     #[serde(default)]
     pub wire: WireMode,
-    /// How fast it computes experts at work.
+    /// Its expert speed, measured on real work.
     #[serde(default)]
     pub speed: Option<SpeedReport>,
 }
 
-/// What calls between two nodes cost besides a ping and the computing.
+/// The cost of expert calls between two nodes, excluding ping time and compute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WayReport {
-    /// Microseconds of a call without rows.
+    /// Fixed overhead per call, in microseconds.
     pub call_us: u32,
-    /// Bytes that go through in a second.
+    /// Throughput in bytes per second.
     pub bytes_s: Option<u64>,
 }
 
 impl HomeReport {
-    /// Whether a plan could come out differently with this instead of what the home said before.
+    /// Whether the report differs enough from `before` to change a plan.
     pub fn is_news_after(&self, before: &Self) -> bool {
         let is_same_ping = |(node, us): (&NodeId, &u32)| {
             before.round_trip_us.get(node).is_some_and(|old| are_alike(round_trip_s(*old), round_trip_s(*us)))
@@ -93,7 +93,7 @@ impl WayReport {
 }
 
 impl SpeedReport {
-    /// Whether a machine can be so fast, and so slow.
+    /// Whether the speeds are within the range of real devices.
     pub(crate) fn is_plausible(self) -> bool {
         let sliced = self.sliced_bytes_s.into_iter().flatten();
         self.rows_s > 0 && sliced.chain([self.bytes_s]).all(|bytes_s| PLAUSIBLE_BYTES_S.contains(&bytes_s))

@@ -1,8 +1,8 @@
-//! How long a token takes for a placement: the planner's objective.
+//! Predicts the decode time per token of a placement, which is the planner's objective.
 //!
-//! Owns [`Speeds`], what is counted on of nodes and links, and [`decode`]. In each layer a home computes the experts that it has while
-//! others compute the rest, so the layer takes as long as the slower of both. The shared expert is among the home's. A row travels to each
-//! host once, and one sum comes back, however many experts it needs there. It does not know what a placement costs to get to.
+//! Owns [`Speeds`] and [`decode`]. In each layer a home computes its local experts, including the shared one, while
+//! hosts compute the rest, so the layer takes as long as the slower side. A row is sent to each host once and one sum
+//! is returned, however many experts it needs there. The cost of moving to a placement is not modelled here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,61 +15,61 @@ use crate::budget::ModelSizes;
 use crate::budget::speed_report::SpeedReport;
 use crate::plan::Kept;
 
-/// Where nothing was measured: an ordinary LAN, and the memory of an ordinary machine.
+/// Defaults without measurements: a typical LAN round trip, and a typical memory bandwidth.
 const ROUND_TRIP_S: f64 = 1e-3;
 pub(crate) const BYTES_S: f64 = 17e9;
-/// What a gigabit carries.
+/// Payload throughput of gigabit Ethernet.
 const LINK_BYTES_S: f64 = 117e6;
-/// What an ordinary solid-state disk gives.
+/// Read throughput of a typical SSD.
 pub(crate) const DISK_BYTES_S: f64 = 2e9;
-/// What a call takes however near the host is: packing, waking threads, unpacking. This where it was not measured, and at least so much.
+/// The default and the minimum overhead of a call, whatever the distance: encoding, thread wake-ups and decoding.
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
-/// Figures of machines that are busy differ by as much from one moment to the next.
+/// Measurements on busy machines vary by up to this factor.
 const ALIKE: f64 = 2.0;
 
-/// How fast nodes read experts and reach one another.
+/// The speeds of nodes and of the links between them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Speeds {
-    /// Bytes of experts a second, while it decodes.
+    /// Decode bandwidth for exact experts, in bytes per second.
     pub bytes_s: BTreeMap<NodeId, f64>,
-    /// The same where experts are held at Q4, and at Q8; as fast as others where nothing is said.
+    /// Decode bandwidth for Q4 and for Q8 experts. Defaults to `bytes_s`.
     pub sliced_bytes_s: BTreeMap<NodeId, [f64; 2]>,
-    /// Seconds of an expert as each node holds them, where that was looked at.
+    /// Mean seconds per expert at the precisions that each node holds, if those are known.
     pub held_expert_s: BTreeMap<NodeId, f64>,
-    /// Rows of a prompt through an expert a second.
+    /// Prefill rows per second through one expert.
     pub rows_s: BTreeMap<NodeId, f64>,
-    /// Seconds of a round trip, the lower id first.
+    /// Round-trip times in seconds. Keys have the lower id first.
     pub round_trip_s: BTreeMap<(NodeId, NodeId), f64>,
-    /// Bytes that a link carries in a second, the lower id first.
+    /// Link throughput in bytes per second. Keys have the lower id first.
     pub link_bytes_s: BTreeMap<(NodeId, NodeId), f64>,
-    /// Bytes of a token's row on its way to a host, and of its sum on the way back.
+    /// Bytes transferred per token in a call: the row and the returned sum.
     pub row_bytes: f64,
-    /// The same where the host has sliced experts only.
+    /// `row_bytes` for a host that has only sliced experts.
     pub sliced_row_bytes: f64,
-    /// Hosts that have sliced experts only, where that was looked at.
+    /// Hosts known to have only sliced experts.
     pub sliced_hosts: BTreeSet<NodeId>,
-    /// How exactly the calls of homes travel where the link matters; exactly where nothing is said.
+    /// The coarsest wire precision of each home's calls. Defaults to exact.
     pub wire: BTreeMap<NodeId, WirePrecision>,
-    /// What a row passes at its home in each layer with those that it chose, in experts: the shared one.
+    /// The size of a layer's shared expert, in units of one routed expert.
     pub shared_experts: f64,
-    /// What a row of a prompt passes in all layers besides these, in experts.
+    /// The prefill work of the rest of all layers, in units of one routed expert.
     pub trunk_experts: f64,
 }
 
-/// Experts that a node holds.
+/// Totals of the experts that a node holds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Held {
-    /// How many.
+    /// Number of experts.
     pub experts: f64,
     /// Their bytes by precision.
     pub bytes: [f64; 3],
-    /// Of these, so many come from the disk whenever all are read once.
+    /// The bytes that are paged from disk when every expert is read once.
     pub missed_bytes: f64,
 }
 
 impl Speeds {
-    /// What nodes have offered when they started, and what homes have reported since.
+    /// Combines the startup benchmarks in `offered` with the homes' later `reports`, which take precedence.
     pub fn measured(
         offered: impl IntoIterator<Item = (NodeId, SpeedReport)>,
         reports: &BTreeMap<NodeId, HomeReport>,
@@ -109,7 +109,7 @@ impl Speeds {
         }
     }
 
-    /// The same for a model with these sizes.
+    /// Fills in the model's row sizes and trunk work.
     pub(crate) fn of_model(self, sizes: &ModelSizes) -> Self {
         Self {
             row_bytes: sizes.row_bytes(Precision::Exact) as f64,
@@ -120,7 +120,7 @@ impl Speeds {
         }
     }
 
-    /// The same for a dense model, which each node reads at the precision of its trunk.
+    /// Uses each node's bandwidth at its trunk's precision, for a dense model.
     pub(crate) fn of_dense(mut self, trunk: impl Fn(NodeId) -> Option<Precision>) -> Self {
         for (&node, &[q4, q8]) in &self.sliced_bytes_s {
             match trunk(node) {
@@ -132,7 +132,7 @@ impl Speeds {
         self
     }
 
-    /// The same where nodes hold these experts.
+    /// Fills in the time per expert and the sliced hosts for these holdings.
     pub(crate) fn of_held(&self, held: &BTreeMap<NodeId, Held>) -> Self {
         let seconds = |(&node, held): (&NodeId, &Held)| {
             let exact = self.bytes_s(node);
@@ -145,7 +145,7 @@ impl Speeds {
         Self { held_expert_s: held.iter().map(seconds).collect(), sliced_hosts, ..self.clone() }
     }
 
-    /// Adds a node that is as fast as another one, and as far from everybody.
+    /// Adds a hypothetical node with the speeds and links of `like`.
     pub(crate) fn add_like(&mut self, node: NodeId, like: NodeId) {
         for speeds in [&mut self.bytes_s, &mut self.rows_s] {
             if let Some(&speed) = speeds.get(&like) {
@@ -159,7 +159,7 @@ impl Speeds {
         add_like(&mut self.link_bytes_s, node, like, f64::max);
     }
 
-    /// The same without the differences that noise can cause. A small gain that vanishes with them is no reason to move.
+    /// Removes differences that noise can cause. A small gain that depends on them does not justify a move.
     pub(crate) fn levelled(&self) -> Self {
         Self {
             bytes_s: level(self.bytes_s.clone()),
@@ -171,17 +171,18 @@ impl Speeds {
         }
     }
 
-    /// Seconds that one row through an expert takes on a node: as it holds them, or of so many bytes where that is not known.
+    /// Seconds for one row through one expert on `node`. Assumes an exact expert of `bytes` if its holdings are
+    /// unknown.
     pub fn expert_s(&self, node: NodeId, bytes: f64) -> f64 {
         self.held_expert_s.get(&node).copied().unwrap_or_else(|| self.trunk_s(node, bytes))
     }
 
-    /// Seconds in which a node reads so many bytes of trunk.
+    /// Seconds for `node` to read `bytes` of trunk.
     pub(crate) fn trunk_s(&self, node: NodeId, bytes: f64) -> f64 {
         bytes / self.bytes_s(node)
     }
 
-    /// Seconds that the shared expert of a layer takes at its home, where an expert has so many bytes. It is a part of the trunk.
+    /// Seconds for a layer's shared expert, which is read as trunk. `bytes` is the size of a routed expert.
     pub(crate) fn shared_s(&self, node: NodeId, bytes: f64) -> f64 {
         self.shared_experts * self.trunk_s(node, bytes)
     }
@@ -190,7 +191,7 @@ impl Speeds {
         self.bytes_s.get(&node).copied().unwrap_or(BYTES_S)
     }
 
-    /// Seconds in which a row gets to a host, and its sum back.
+    /// Seconds to send a row to `host` and receive its sum, excluding compute.
     fn way_s(&self, home: NodeId, host: NodeId) -> f64 {
         self.round_trip_s(home, host) + self.row_s(home, host)
     }
@@ -200,7 +201,7 @@ impl Speeds {
         self.round_trip_s.get(&(a.min(b), a.max(b))).copied().unwrap_or(ROUND_TRIP_S)
     }
 
-    /// Seconds that a row and its sum take on the link, however long that is.
+    /// Transmission time of a row and its sum in seconds, excluding latency.
     pub(crate) fn row_s(&self, home: NodeId, host: NodeId) -> f64 {
         let is_sliced = self.sliced_hosts.contains(&host);
         let share = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
@@ -209,27 +210,27 @@ impl Speeds {
         bytes / self.link_bytes_s(home, host)
     }
 
-    /// Bytes that the link between two nodes carries in a second.
+    /// Throughput between two nodes, in bytes per second.
     pub(crate) fn link_bytes_s(&self, a: NodeId, b: NodeId) -> f64 {
         self.link_bytes_s.get(&(a.min(b), a.max(b))).copied().unwrap_or(LINK_BYTES_S)
     }
 
-    /// Bytes a second that a node gets from the others, by its best link.
+    /// A node's download rate over its best link, in bytes per second.
     pub(crate) fn fetch_bytes_s(&self, node: NodeId, nodes: &[NodeId]) -> f64 {
         let links = nodes.iter().filter(|other| **other != node);
         let links = links.map(|&other| self.link_bytes_s.get(&(node.min(other), node.max(other))).copied());
         links.map(|bytes_s| bytes_s.unwrap_or(LINK_BYTES_S)).reduce(f64::max).unwrap_or(LINK_BYTES_S)
     }
 
-    /// Seconds after which a node answers one of the `nodes` that asks for an expert of so many bytes, on average.
+    /// Mean response time of `node`, in seconds, when another of the `nodes` calls one expert of `bytes`.
     pub fn answer_s(&self, node: NodeId, nodes: &[NodeId], bytes: f64) -> f64 {
         let others = nodes.iter().filter(|other| **other != node);
         let ways_s = others.clone().map(|&other| self.way_s(other, node)).sum::<f64>();
         self.expert_s(node, bytes) + ways_s / others.count().max(1) as f64
     }
 
-    /// Seconds that a layer takes at `home` by how many of a token's `chosen` experts are elsewhere, `[chosen + 1]`: as if each of the
-    /// `others` had them all.
+    /// Seconds of a layer at `home`, indexed by how many of a token's `chosen` experts are remote: `[chosen + 1]`.
+    /// Assumes that each of the `others` holds every expert.
     pub fn layer_s(&self, home: NodeId, others: &[NodeId], chosen: usize, bytes: f64) -> Vec<f64> {
         let mean = |of: &dyn Fn(NodeId) -> f64| {
             others.iter().map(|&other| of(other)).sum::<f64>() / others.len().max(1) as f64
@@ -246,17 +247,17 @@ impl Speeds {
     }
 }
 
-/// Seconds that a call takes where a ping takes so many microseconds.
+/// Seconds of an empty call: the ping time plus the default overhead.
 pub(crate) fn round_trip_s(ping_us: u32) -> f64 {
     CALL_S + f64::from(ping_us) * 1e-6
 }
 
-/// Seconds that calls took beyond a ping. None takes no time, whatever a peer says.
+/// A reported call overhead in seconds, raised to the minimum whatever the peer reports.
 pub(crate) fn call_s(call_us: u32) -> f64 {
     (f64::from(call_us) * 1e-6).max(CALL_S_MIN)
 }
 
-/// Of what two nodes say of the link between them, the better.
+/// Keeps the better of the measurements from the two ends of a link.
 fn keep(
     figures: &mut BTreeMap<(NodeId, NodeId), f64>,
     pair: (NodeId, NodeId),
@@ -266,7 +267,7 @@ fn keep(
     figures.entry(pair).and_modify(|known| *known = better(*known, found)).or_insert(found);
 }
 
-/// Adds a node's links: those of one that is like it, and between the two the best of these.
+/// Copies the links of `like` to `node`. The link between the two gets the best of them.
 fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: NodeId, better: fn(f64, f64) -> f64) {
     let of_like = links.iter().filter(|((a, b), _)| *a == like || *b == like);
     let of_like: Vec<_> = of_like.map(|(&(a, b), &found)| (if a == like { b } else { a }, found)).collect();
@@ -276,12 +277,12 @@ fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: Nod
     links.extend(of_like.into_iter().map(|(other, found)| ((other.min(node), other.max(node)), found)));
 }
 
-/// Whether two figures could be of equal machines, measured at different moments.
+/// Whether two measurements differ by no more than noise.
 pub(crate) fn are_alike(a: f64, b: f64) -> bool {
     a <= b * ALIKE && b <= a * ALIKE
 }
 
-/// The figures, with one in place of those that are alike.
+/// Replaces each cluster of similar values with a single value.
 fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
     let mut sorted: Vec<_> = figures.into_iter().collect();
     sorted.sort_by(|(_, a), (_, b)| a.total_cmp(b));
@@ -289,13 +290,13 @@ fn level<K: Ord>(figures: BTreeMap<K, f64>) -> BTreeMap<K, f64> {
     sorted.into_iter().collect()
 }
 
-/// The same for Q4, and for Q8.
+/// Applies [`level`] to Q4 and Q8 separately.
 fn level_each(figures: &BTreeMap<NodeId, [f64; 2]>) -> BTreeMap<NodeId, [f64; 2]> {
     let [q4, q8] = [0, 1].map(|at| level(figures.iter().map(|(&node, figures)| (node, figures[at])).collect()));
     q4.into_iter().zip(q8.into_values()).map(|((node, q4), q8)| (node, [q4, q8])).collect()
 }
 
-/// Puts the median in place of all that are like it, and goes on with those below and above.
+/// Replaces all values that are similar to the median with it, then recurses on those below and above.
 fn level_sorted<K>(figures: &mut [(K, f64)]) {
     let Some(&(_, median)) = figures.get(figures.len() / 2) else { return };
     let below = figures.partition_point(|(_, figure)| *figure < median && !are_alike(*figure, median));
@@ -307,41 +308,41 @@ fn level_sorted<K>(figures: &mut [(K, f64)]) {
     level_sorted(high);
 }
 
-/// What tokens are decoded with.
+/// The inputs of a decode prediction.
 #[derive(Clone, Copy)]
 pub(crate) struct Decoding<'a> {
     pub speeds: &'a Speeds,
     pub nodes: &'a [NodeId],
-    /// What each node keeps.
+    /// The experts that each node holds.
     pub kept: &'a Kept,
-    /// Of each node, `[layers]` of `[tokens, chosen]`.
+    /// Each node's sampled routes, `[layers]` of `[tokens, chosen]`.
     pub routes: &'a [&'a [Vec<u16>]],
-    /// Experts that a token chooses.
+    /// Experts per token (top-k).
     pub chosen: usize,
-    /// Of an expert.
+    /// Mean size of an expert.
     pub bytes: f64,
 }
 
 impl Decoding<'_> {
-    /// Layers with experts.
+    /// The number of layers with experts.
     pub fn layers(&self) -> usize {
         self.kept.first().map_or(0, Vec::len)
     }
 }
 
-/// What a token asks for in a layer.
+/// The dispatch of one token in one layer.
 pub(crate) struct Asked<'a> {
     pub home: usize,
-    /// How many experts of each node.
+    /// The number of experts computed on each node.
     pub experts: &'a [f64],
-    /// The host for which it waits longest, and how long beyond the home's own work.
+    /// The slowest host, and the seconds by which it outlasts the home's own work.
     pub waits_for: Option<(usize, f64)>,
-    /// Of all tokens of this home.
+    /// This token's weight in the home's sample.
     pub share: f64,
 }
 
-/// Seconds that the experts of a token, the shared ones included, take on average at each of the nodes. Infinite where a needed expert is nowhere. `tell` hears of each
-/// token in each layer.
+/// Mean seconds per token in routed and shared experts, at each node. Infinite if a needed expert has no replica. Calls
+/// `tell` for each token in each layer.
 pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl FnMut(&Asked<'_>)) -> Vec<f64> {
     let &Decoding { speeds, nodes, kept, routes, chosen, bytes } = decoding;
     let remote_expert_s: Vec<f64> = nodes.iter().map(|&node| speeds.expert_s(node, bytes)).collect();

@@ -1,20 +1,20 @@
-//! The two figures by which plans are compared, and what speed is worth in precision and in downloads.
+//! The speed and precision of a plan, and the speedups that justify lower precision or downloads.
 
 use serde::{Deserialize, Serialize};
 
-/// How much faster answers must be for fewer bits.
+/// The speedup that justifies a lower precision.
 pub(crate) const WORTH: f64 = 1.1;
-/// How much faster answers must be without a node, although others then hold some experts less exactly.
+/// The speedup that justifies excluding a node, if other nodes must then lower some experts' precision.
 pub(crate) const WORTH_BITS: f64 = 2.0;
-/// What is moved must save so many times the seconds of its fetching, if answers were written for an hour on end.
+/// A move must save this multiple of its download time within `HORIZON_S` of continuous decoding.
 pub(crate) const REPAID: f64 = 1.5;
 pub(crate) const HORIZON_S: f64 = 3600.0;
 
-/// How well a mesh would serve.
+/// A mesh's predicted speed and precision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Outlook {
-    /// Tokens a second of one answer, on average over the homes that there are.
+    /// Decode speed of one request in tokens per second, averaged over the homes.
     pub tokens_s: f64,
-    /// Share of the experts that are held as in the checkpoint.
+    /// The fraction of experts at exact precision.
     pub exact: f64,
 }

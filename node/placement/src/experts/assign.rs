@@ -1,6 +1,7 @@
-//! The planner's choice of precisions without its choice of nodes: one node holds the whole model in a given number of bytes.
+//! Chooses expert precisions for a single node that holds the whole model within a byte budget.
 //!
-//! Every expert starts at the fewest bits accepted; the remaining room is [spent](super::upgrade) as on any node.
+//! Every expert starts at the lowest accepted precision, and the remaining memory is spent on
+//! [upgrades](super::upgrade).
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::upgrade::upgrade;
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Current};
 
-/// The precision of each expert; `None` if they do not fit. At most `bytes_max` bytes, all within `accepts`.
+/// The precision of each expert, within `accepts` and totalling at most `bytes_max`; `None` if they do not fit.
 pub fn assign_precisions(
     experts: &ExpertSizes,
     bytes_max: u64,

@@ -8,7 +8,7 @@ use coel_store::{ExpertId, NodeId};
 
 use super::table::Table;
 
-/// Candidates by whatever decides whether they fit. A model's experts have few distinct sizes.
+/// Candidates grouped by size. A model's experts have few distinct sizes.
 #[derive(Default)]
 struct Index<K, T>(BTreeMap<K, BTreeSet<T>>);
 
@@ -17,7 +17,7 @@ impl<K: Ord, T: Ord + Copy> Index<K, T> {
         self.0.entry(size).or_default().insert(candidate);
     }
 
-    /// The least valid candidate of a size that `fits`. Invalid ones are removed on the way.
+    /// The smallest valid candidate among the sizes that `fits` accepts. Invalid ones are removed lazily.
     fn first(&mut self, fits: impl Fn(&K) -> bool, is_valid: impl Fn(T) -> bool) -> Option<T> {
         let each = self.0.iter_mut().filter(|(size, _)| fits(size)).filter_map(|(_, candidates)| {
             while !is_valid(*candidates.first()?) {
@@ -38,7 +38,7 @@ fn may_leave(table: &Table<'_>, expert: ExpertId, node: NodeId) -> bool {
     table.held(expert, node).is_some() && !table.is_last_that_has_it(expert, node)
 }
 
-/// The spare replicas of a table that gets no further ones, by node and bytes.
+/// An index of spare replicas by node and size. The table must not gain further spares while it is in use.
 pub(super) struct Spares(Index<(NodeId, u64), (usize, ExpertId, NodeId)>);
 
 impl Spares {
@@ -51,7 +51,7 @@ impl Spares {
         Self(index)
     }
 
-    /// Gives an expert without a replica the place of the least popular spare one that frees enough.
+    /// Places an uncovered expert by evicting the least popular spare replica that frees enough memory.
     pub fn evict_for(&mut self, table: &mut Table<'_>, expert: ExpertId) -> bool {
         let spare = self.0.first(
             |&(node, bytes)| lacking_bytes(table, expert, node).is_some_and(|lacking| lacking <= bytes),
@@ -67,7 +67,7 @@ impl Spares {
 /// The experts that could move from one node to another, by their bytes on each of the two.
 type Movable = Index<(u64, u64), ExpertId>;
 
-/// The possible moves between the pairs of nodes that have been asked about.
+/// The possible moves between pairs of nodes, indexed on first use.
 #[derive(Default)]
 pub(super) struct Exchanges(BTreeMap<(NodeId, NodeId), Movable>);
 
@@ -85,7 +85,8 @@ impl Exchanges {
         self.0.iter_mut().for_each(|(&pair, movable)| add(movable, table, expert, pair));
     }
 
-    /// The nodes with room already hold `expert`. Hands one of them something from a full node, and takes its place there.
+    /// Replicates `expert` when the only nodes with free memory already hold it: moves another expert from a full node
+    /// to one of them, and uses the freed memory.
     pub fn exchange_for(&mut self, table: &mut Table<'_>, expert: ExpertId) {
         if let Some((other, from, to)) = self.find(table, expert) {
             table.take(other, from);

@@ -1,6 +1,7 @@
-//! Which rungs of a ladder's experts would have to come from the cloud, and how much less a step up to one of them counts.
+//! Discounts upgrades to ladder rungs that must be downloaded from the cloud.
 //!
-//! A download only makes the steps that a plan has chosen count more, so the plan stays the same while its rungs arrive.
+//! A finished download only raises the gain of upgrades that the plan already chose, so the plan is stable while rungs
+//! arrive.
 
 use std::sync::Arc;
 

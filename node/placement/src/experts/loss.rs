@@ -1,9 +1,9 @@
-//! What an answer is expected to lose where an expert is held less exactly than in the checkpoint.
+//! Estimates the quality loss from holding an expert below the checkpoint's precision.
 //!
-//! Owns [`ExpectedLoss`]: popularity times the relative error of the expert's output, per precision. Invariant: it is never
-//! negative, never grows with precision, and is zero for the checkpoint's own weights. The layer's mean stands in for an expert that was not
-//! measured. Where nothing was measured at all, a quantization step 16 times as wide stands in for the error, so that among equally
-//! popular experts bytes alone decide. On a ladder, the measured loss is scaled by each rung's weight error.
+//! [`ExpectedLoss`] is popularity times the relative error of the expert's output, per precision. Invariant: it is
+//! never negative, never grows with precision, and is zero for the checkpoint's own weights. An unmeasured expert gets
+//! its layer's mean. Without any measurement, the error follows from Q4's step being 16 times Q8's, so size alone
+//! decides among equally popular experts. On a ladder, the measured loss is scaled by each rung's weight error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,14 @@ use crate::budget::{ExpertSizes, ModelSizes};
 use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
 
-/// Loss where nothing was measured: the error goes with the square of the step.
+/// The loss without measurements: the error is proportional to the square of the quantization step.
 pub(crate) const ASSUMED: Loss = Loss { q4: 1.0, q8: 1.0 / 256.0 };
 
-/// Loss of a quantized trunk over that of as many bytes of a token's experts. On Granite 3.1 1B, Q4 costs 0.09 nats for a trunk of
-/// 126 M weights and 0.05 for 302 M weights of experts.
+/// The loss of a quantized trunk relative to the same number of bytes of active experts. On Granite 3.1 1B, Q4 costs
+/// 0.09 nats for a trunk of 126 M weights and 0.05 for 302 M weights of experts.
 pub(crate) const TRUNK_SENSITIVITY: f64 = 4.0;
 
-/// How much more the loss of an expert counts that a person wants more exactly: more than that of all others together.
+/// The loss multiplier of an expert below the user's preferred precision. It outweighs all other experts together.
 const PREFERRED: f64 = 1e9;
 
 /// The weight errors of a ladder in units of [`REFERENCE_ERROR`], in the order of [`Precision::ALL`].
@@ -33,8 +33,8 @@ pub(crate) struct RungErrors {
 }
 
 impl RungErrors {
-    /// `None` without a ladder. Errors are estimates from samples, so they are made positive and falling from rung to rung. An
-    /// empty slot has the error of the one below.
+    /// `None` without a ladder. Errors are estimated from samples, so they are forced to be positive and strictly
+    /// decreasing. An empty slot has the error of the one below.
     pub fn of(rungs: &Rungs) -> Option<Self> {
         let falling = |error: fn(&RungSummary) -> f32| {
             let mut below = f64::MAX;
@@ -49,7 +49,7 @@ impl RungErrors {
     }
 }
 
-/// The loss of the whole trunk over that of all experts, at the same weight error.
+/// The loss of the whole trunk relative to that of all experts, at the same weight error.
 pub(crate) fn trunk_weight(sizes: &ModelSizes) -> f64 {
     match sizes.pairs_per_token() * sizes.block_weights() {
         0 => TRUNK_SENSITIVITY,
@@ -67,38 +67,38 @@ pub struct ExpectedLoss {
     /// Replaces `popularity` in the loss.
     routing: Option<Popularity>,
     sensitivity: Vec<Vec<Loss>>,
-    /// Mean of what was measured, per layer.
+    /// The mean measured sensitivity of each layer.
     means: Vec<Loss>,
     rungs: Option<RungErrors>,
     downloads: Option<Downloads>,
 }
 
 impl ExpectedLoss {
-    /// By a model's calibration, its preferred experts and its live routing counts.
+    /// Builds it from a model's calibration, preferred precisions and live routing counts.
     pub(crate) fn of_record(record: &ModelRecord) -> Self {
         let ModelRecord { registration, details, precision, routing, .. } = record;
         let loss = Self::new(Popularity::new(registration.popularity.clone()), registration.sensitivity.clone());
         loss.preferring(precision.preferred.clone()).with_routing(routing.as_deref()).with_rungs(&details.rungs())
     }
 
-    /// The same for a model with these rungs.
+    /// Scales the loss by the weight errors of these rungs.
     #[doc(hidden)]
     #[must_use]
     pub fn with_rungs(self, rungs: &Rungs) -> Self {
         Self { rungs: RungErrors::of(rungs), ..self }
     }
 
-    /// The same where some rungs of a ladder are on no disk.
+    /// Discounts upgrades to rungs that are on no member's disk.
     pub(crate) fn with_downloads(self, downloads: Option<Downloads>) -> Self {
         Self { downloads, ..self }
     }
 
-    /// The same where those rungs have stopped arriving, or not.
+    /// Sets whether the downloads of those rungs have stalled.
     pub(crate) fn with_stall(self, is_stalled: bool) -> Self {
         Self { downloads: self.downloads.map(|it| Downloads { is_stalled, ..it }), ..self }
     }
 
-    /// The loss that a step up saves, discounted if it needs a download from the cloud.
+    /// The loss that an upgrade saves, discounted if it needs a download from the cloud.
     pub(crate) fn gain(&self, expert: ExpertId, from: Precision, to: Precision) -> f64 {
         (self.of(expert, from) - self.of(expert, to)) * self.downloads.as_ref().map_or(1.0, |it| it.weight(expert, to))
     }
@@ -110,8 +110,8 @@ impl ExpectedLoss {
 
     /// The loss against which trunks are weighed. It ignores traffic and preferences, because a new trunk empties the KV cache.
     ///
-    /// Before a ladder's calibration it is unknown which experts matter little, but some will. Their importance is then taken to
-    /// be exponentially distributed (a guess), so that the calibration seldom changes the trunk.
+    /// Before a ladder is calibrated, the experts' importance is unknown but certainly uneven. It is assumed to be
+    /// exponentially distributed (a guess), so that the calibration seldom changes the trunk.
     pub(crate) fn for_trunks(&self, sizes: &ModelSizes) -> Self {
         let assumed = (sizes.is_ladder() && self.sensitivity.is_empty()).then(|| {
             let count = sizes.experts().keys().map(|expert| u32::from(expert.index) + 1).max().unwrap_or(0);
@@ -133,7 +133,7 @@ impl ExpectedLoss {
         Precision::ALL.map(|precision| TRUNK_SENSITIVITY * read / active * total(precision))
     }
 
-    /// The experts whose second replica comes before any precision: the hot ones. A ladder has none, because its lowest rung
+    /// The hot experts, whose second replica takes priority over precision. A ladder has none, because its lowest rung
     /// loses too much, and the copies of that rung on disk cover a failure.
     pub(crate) fn replicated_first(&self, experts: &ExpertSizes) -> BTreeSet<ExpertId> {
         if self.is_ladder() { BTreeSet::new() } else { self.popularity.hot(experts.keys().copied()) }
@@ -145,24 +145,24 @@ impl ExpectedLoss {
         Self { preferred: BTreeMap::new(), popularity, routing: None, sensitivity, means, rungs: None, downloads: None }
     }
 
-    /// The same where a person wants experts to be held at least so exactly.
+    /// Sets the user's preferred minimum precision of some experts.
     pub fn preferring(self, preferred: BTreeMap<ExpertId, Precision>) -> Self {
         Self { preferred, ..self }
     }
 
-    /// The same with losses weighted by live routing `counts`, `[layers][experts]`, if there are any. [`Self::popularity`] ranks
-    /// replicas and stays as it is, so new counts change precisions without moving experts.
+    /// Weights losses by live routing `counts`, `[layers][experts]`, if there are any. [`Self::popularity`] ranks
+    /// replicas and is unaffected, so new counts change precisions without moving experts.
     pub fn with_routing(self, counts: Option<&Vec<Vec<u32>>>) -> Self {
         Self { routing: counts.cloned().map(Popularity::new), ..self }
     }
 
-    /// How popular experts are.
+    /// The experts' popularity at calibration.
     pub fn popularity(&self) -> &Popularity {
         &self.popularity
     }
 
-    /// The loss of holding the expert at this precision, comparable only between experts of one model. It counts more where a person wants
-    /// the expert more exactly.
+    /// The loss of holding the expert at this precision, comparable only between experts of one model. It is boosted
+    /// below the user's preferred precision.
     pub fn of(&self, expert: ExpertId, precision: Precision) -> f64 {
         let expected = self.expected(expert, precision);
         if self.is_below_preferred(expert, precision) { expected * PREFERRED } else { expected }
@@ -182,11 +182,11 @@ impl ExpectedLoss {
             (None, Precision::Q8) => f64::from(loss.q8.min(loss.q4)),
             (None, Precision::Exact) => 0.0,
         };
-        // One more: on other texts the router chooses experts, too, to which no row was routed here.
+        // Add-one smoothing: other texts select experts that this one never did.
         (f64::from(self.routing.as_ref().unwrap_or(&self.popularity).of(expert)) + 1.0) * loss
     }
 
-    /// What answers lose with a plan: for each expert the mean over its replicas, since any of them may be asked.
+    /// A plan's total loss. Each expert counts with the mean of its replicas, since any of them may be called.
     pub fn of_plan(&self, plan: &Plan) -> f64 {
         self.sum(plan, |_, _| true)
     }
@@ -199,7 +199,8 @@ impl ExpectedLoss {
         each.sum()
     }
 
-    /// Whether a plan saves such a share of what another one loses: of what a person wants more exactly, or else of everything.
+    /// Whether `plan` loses less than `other` by the fraction `share`. Experts below their preferred precision are
+    /// compared first, then all experts.
     pub fn saves(&self, plan: &Plan, other: &Plan, share: f64) -> bool {
         let below = |plan| self.sum(plan, |expert, precision| self.is_below_preferred(expert, precision));
         let (now, before) = (below(plan), below(other));

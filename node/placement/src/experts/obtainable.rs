@@ -1,8 +1,8 @@
-//! At which precisions the members that are there can provide each expert.
+//! Finds the precisions at which the live members can supply each expert.
 //!
-//! Owns [`obtainable`]. Invariant: a holder of an expert's exact weights counts as a source of its slices, since they can be made from
-//! them. No rung of a ladder is made from another, and a rung in the cloud needs no holder.
-//! It does not know who is there; the caller leaves the others out.
+//! A holder of an expert's exact weights is also a source of its slices, which can be derived from them. The rungs of a
+//! ladder cannot be derived from each other, and a rung in the cloud needs no holder. The caller filters out members
+//! that are down.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use coel_store::{ExpertId, Manifest, ModelId, Precision, Slice, Slices};
 
 use crate::budget::{ExpertSizes, Holdings, SizeByPrecision};
 
-/// The experts of a model at the precisions that can be obtained from `holders` and from what `serves` them.
+/// A model's experts at the precisions obtainable from `holders` and from the replicas in `serves`.
 ///
-/// Where a holder has not said what it holds, everything counts as obtainable. So does an expert that no node has at all: it has to
-/// come back with the node that does.
+/// If any holder has not listed its blobs, everything counts as obtainable. So does an expert that no node has, since
+/// it must return with the node that held it.
 pub fn obtainable(
     model: ModelId,
     manifest: &Manifest,
@@ -43,8 +43,8 @@ pub fn obtainable(
     each.collect()
 }
 
-/// Why some experts cannot be held within what is `accepted`, however much room there is, and what to do; `None` where all can.
-/// `lowest` is the least exact precision that is accepted.
+/// An error message with a remedy if some experts have no `accepted` precision, regardless of memory; otherwise `None`.
+/// `lowest` is the lowest accepted precision.
 pub fn explain_unobtainable(
     manifest: &Manifest,
     obtainable: &ExpertSizes,
@@ -137,7 +137,7 @@ mod tests {
     fn what_left_with_its_last_holder_cannot_be_obtained() {
         let (one, other) = (holds(&["0 base", "1 base"]), holds(&["0 refine", "2 exact"]));
         check(&[one.as_ref(), other.as_ref()], &[], [&[Q4, Q8], &[Q4], &[EXACT]]);
-        // No node holds the second expert; and one node has not said what it holds.
+        // No node holds the second expert. Then one node has not listed its blobs.
         check(&[other.as_ref()], &[(0, Q4)], [&[Q4, Q8], &[Q4, Q8, EXACT], &[EXACT]]);
         check(&[one.as_ref(), None], &[], [&[Q4, Q8, EXACT], &[Q4, Q8, EXACT], &[EXACT]]);
         let foreign = Holdings::of(ModelId([2; 32]), &manifest(), |_| true).unwrap();

@@ -1,8 +1,9 @@
-//! The plan where the memories of the mesh do not hold every expert even once: the hottest in memory, the coldest on disks.
+//! Plans paging when the mesh's memory cannot hold every expert once: the hottest stay resident and the coldest go to
+//! disk.
 //!
-//! Owns [`paged`]. A node that pages keeps all its experts on disk and some of them in memory, so what counts is the excess over its
-//! memory. Invariants: all memories together hold the hottest experts that fit, except that an expert already in a memory stays there
-//! (a move is a download); the excess is shared out in proportion to the memories; no disk and no memory is given more than it has.
+//! A paging node stores all its experts on disk and caches some in memory, so only its excess over memory matters.
+//! Invariants: the mesh's memory holds the hottest experts that fit, except that resident experts stay (a move is a
+//! download); the excess is divided in proportion to memory; no disk or memory budget is exceeded.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,12 +14,12 @@ use super::table::Table;
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Current};
 
-/// Load of a memory is counted in millionths.
+/// Fixed-point scale of a memory's load: millionths.
 const WHOLE: u128 = 1_000_000;
 
-/// A table with every expert once at the fewest bits accepted, on disk where memory does not suffice, and up to `replicas` only in the
-/// remaining memory; and the experts for which no node has room. `ranked` are all experts, the most popular first; `exchange_bytes` is
-/// what each memory keeps free.
+/// Places every expert once at the lowest accepted precision, overflowing to disk, and up to `replicas` times in
+/// leftover memory. Also returns the experts that fit nowhere. `ranked` has all experts, the most popular first. Each
+/// node keeps `exchange_bytes` of memory free.
 pub(crate) fn paged<'a>(
     experts: &'a ExpertSizes,
     candidates: &[Candidate],
@@ -45,17 +46,17 @@ pub(crate) fn paged<'a>(
 }
 
 struct Paging<'a> {
-    /// Its room is memory or disk, whichever is larger.
+    /// Each node's capacity here is its memory or its disk, whichever is larger.
     table: Table<'a>,
-    /// Bytes of memory of each node, all of it.
+    /// Each node's memory for experts, excluding the exchange headroom.
     memory: BTreeMap<NodeId, u64>,
-    /// The same with what is kept free for exchanges. Only what exceeds it is read from the disk.
+    /// `memory` including the exchange headroom. Only the excess over it is paged.
     budget: BTreeMap<NodeId, u64>,
     current: &'a Current,
 }
 
 impl Paging<'_> {
-    /// Gives experts without a replica to memories that have room: with `only_held`, to nodes that hold them already.
+    /// Places uncovered experts in free memory. With `only_held`, only on nodes that already hold them.
     fn fill_memory(&mut self, ranked: &[ExpertId], only_held: bool) {
         for &expert in ranked {
             if self.table.count(expert) > 0 {
@@ -69,7 +70,8 @@ impl Paging<'_> {
         }
     }
 
-    /// The others go to disks, each memory being overrun alike; what lies on a disk stays there as far as that allows.
+    /// Assigns the remaining experts to disks so that all nodes are equally overcommitted, keeping current holders
+    /// where that allows. Returns those that fit nowhere.
     fn share_out(&mut self, ranked: &[ExpertId]) -> Vec<ExpertId> {
         let mut open: Vec<_> = ranked.iter().copied().filter(|&expert| self.table.count(expert) == 0).collect();
         let limits = self.limits(&open);
@@ -80,7 +82,7 @@ impl Paging<'_> {
             let stays = self.least_loaded(expert, &held);
             stays.map(|node| self.table.put_floor(expert, node)).is_none()
         });
-        // The heaviest first, so that the last gaps are filled by the lightest.
+        // Largest first, so that the smallest fill the last gaps.
         open.sort_by_key(|&expert| Reverse(self.table.heaviest_bytes(expert)));
         open.retain(|&expert| {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.table.may_hold_floor(expert, node)).collect();
@@ -92,7 +94,7 @@ impl Paging<'_> {
         open
     }
 
-    /// One more replica, in memory that is left, of each expert that has `level - 1`.
+    /// Adds a replica in leftover memory for each expert that has `level - 1`.
     fn replicate(&mut self, ranked: &[ExpertId], level: usize) {
         for &expert in ranked.iter().filter(|expert| self.table.count(**expert) == level - 1).collect::<Vec<_>>() {
             let roomy: Vec<_> = self.table.nodes().filter(|&node| self.fits_memory(expert, node)).collect();
@@ -103,7 +105,8 @@ impl Paging<'_> {
         }
     }
 
-    /// How much each node may be given while experts that lie there stay there: its share of `open`, rounded up by one expert.
+    /// The bytes up to which each node keeps the experts that it already stores: its share of `open`, rounded up by one
+    /// expert.
     fn limits(&self, open: &[ExpertId]) -> BTreeMap<NodeId, u64> {
         let cap = |node: NodeId| self.used(node) + self.table.room(node);
         let at = |node: NodeId, load: u128| {
@@ -130,7 +133,7 @@ impl Paging<'_> {
             && self.used(node) + self.floor_bytes(expert, node) <= self.memory[&node]
     }
 
-    /// Of `nodes`, those that hold the expert now, if any of them does: those where it is ready, else where it is coming.
+    /// The current holders of the expert among `nodes`: those with a ready replica, or else those still fetching it.
     fn best_held(&self, expert: ExpertId, nodes: &[NodeId]) -> Vec<NodeId> {
         let holders = self.current.get(&expert).into_iter().flatten().filter(|(node, _)| nodes.contains(node));
         let (ready, coming): (Vec<_>, Vec<_>) = holders.partition(|(_, replica)| replica.ready.is_some());
@@ -138,7 +141,7 @@ impl Paging<'_> {
         holders.into_iter().map(|(&node, _)| node).collect()
     }
 
-    /// The node whose memory would be the least full, or overrun, with the expert; the first of equals.
+    /// The node with the lowest ratio of assigned bytes to memory after adding the expert. Ties go to the lowest id.
     fn least_loaded(&self, expert: ExpertId, nodes: &[NodeId]) -> Option<NodeId> {
         let load = |node: NodeId| {
             let bytes = u128::from(self.used(node)) + u128::from(self.floor_bytes(expert, node));

@@ -1,5 +1,6 @@
-//! The planner: covers every expert, then replicates by popularity, within byte budgets, moving as little as possible. Where not
-//! everything fits exactly, it chooses precisions; where not everything fits in memory, it uses disks.
+//! The expert planner: covers every expert, then replicates by popularity, within byte budgets and with few moves.
+//!
+//! It lowers precisions if exact experts do not fit, and pages from disk if no precision fits in memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -15,17 +16,17 @@ use super::upgrade::{rebalance, upgrade};
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Current, Plan};
 
-/// Replicas of an expert unless the mesh is set otherwise: one to serve, one to survive a node's death.
+/// Default replicas per expert: one to serve, one to survive a node's failure.
 pub(crate) const REPLICAS_DEFAULT: usize = 2;
 /// Most replicas of a hot expert that take priority over precision. Further ones use only memory that precision cannot.
 const HOT_REPLICAS_MAX: usize = 2;
-/// How far a node's share of free room may lag behind the emptiest node's before it gives experts up, in millionths.
+/// The most that a node's free fraction may trail the emptiest node's before it gives up experts, in millionths.
 const LAG_MAX: u64 = 30_000;
-/// Share of a plan's expected loss that moving experts for the sake of balance must save.
+/// The fraction of expected loss that moving experts for balance must save.
 const GAIN_MIN: f64 = 0.02;
-/// Rounds of planning from the previous plan's result, to see whether moving more is worth it again.
+/// The most times that the planner replans from its own result, to see whether further moves pay off.
 const MOVES_MAX: usize = 4;
-/// Rounds of rebalancing before a plan is taken as it is. Each round improves it; one or two suffice in practice.
+/// The most rebalancing rounds. Each improves the plan; one or two suffice in practice.
 const REBALANCES_MAX: usize = 8;
 
 /// The budgets cannot hold every expert once.
@@ -40,9 +41,9 @@ const REBALANCES_MAX: usize = 8;
 pub struct Shortfall {
     /// Nodes that were counted.
     pub nodes: usize,
-    /// What all experts need, once each, at the fewest bits that any node accepts.
+    /// The size of all experts, once each, at the lowest precision that any node accepts.
     pub needed_bytes: u64,
-    /// What the budgets leave in memory and on disks, in whole experts.
+    /// The capacity of the memory and disk budgets, in whole experts.
     pub available_bytes: u64,
     /// The difference.
     pub missing_bytes: u64,
@@ -104,7 +105,7 @@ fn plan_again(
     if let Some(exact) = planner.exact() {
         return Ok(exact.into_plan());
     }
-    // As few moves as possible, if every replica is then as exact as accepted.
+    // Prefer the fewest moves, if every replica then reaches its highest accepted precision.
     let hot = loss.replicated_first(experts);
     let (mut table, missing) = planner.mixed(&hot, |_| planner.hot_replicas());
     if !missing.is_empty() {
@@ -123,29 +124,29 @@ fn plan_again(
         planner.fill(&mut table);
         return Ok(table.into_plan());
     }
-    // Else a cold expert's second replica is worth less than the bits it takes.
+    // Otherwise the memory of a cold expert's second replica is better spent on precision.
     let kept = |expert| if hot.contains(&expert) { planner.hot_replicas() } else { 1 };
     let stay = planner.refine(planner.mixed(&hot, kept).0);
-    // Sharing the fewest bits out by budget leaves each node room to upgrade what it holds. So a node that joined late has a share of
-    // that too.
+    // Spreading the lowest precision in proportion to the budgets leaves every node memory for upgrades, and gives late
+    // joiners their share.
     let levelled = planner.levelled(&hot, kept).or_else(|| planner.levelled(&hot, |_| 1));
     let moved = levelled.map(|table| planner.refine(table));
     match moved.filter(|moved| loss.saves(moved, &stay, GAIN_MIN)) {
         None => Ok(stay),
-        // Plan from what will be held when everything has arrived, so that the plan is stable then.
+        // Replan from the result, so that the plan is stable once its transfers have finished.
         Some(moved) if moves > 0 => plan_again(experts, candidates, &held_as(&moved), loss, replicas, moves - 1),
         Some(moved) => Ok(moved),
     }
 }
 
-/// The replicas of a plan, all there.
+/// The plan's replicas, all marked ready.
 pub(crate) fn held_as(plan: &Plan) -> Current {
     let replica = |precision| Replica { precision, ready: Some(precision) };
     let each = plan.replicas.iter();
     each.map(|(&expert, nodes)| (expert, nodes.iter().map(|(&node, &p)| (node, replica(p))).collect())).collect()
 }
 
-/// Room that each node keeps for exchanging a replica: during the exchange both forms are in memory.
+/// The headroom that each node keeps for changing a replica's precision, during which both versions are in memory.
 pub(crate) fn exchange_bytes(experts: &ExpertSizes) -> u64 {
     experts.values().filter_map(|choices| choices.exchange_bytes()).max().unwrap_or(0)
 }
@@ -162,7 +163,7 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Everything as in the checkpoint, with spare replicas where there is room; `None` if not every expert fits.
+    /// An all-exact table, with spare replicas where they fit; `None` if not every expert fits.
     fn exact(&self) -> Option<Table<'a>> {
         let (exact, others): (Vec<_>, Vec<_>) =
             self.candidates.iter().cloned().partition(|candidate| candidate.accepts.has(Precision::Exact));
@@ -178,7 +179,7 @@ impl<'a> Planner<'a> {
             return None;
         }
         self.by_level(&mut table, |table, level| {
-            // Present third replicas are kept only now, so that they give way to missing second ones.
+            // Existing third replicas are added only now, so that missing second ones take priority.
             if level > 2 {
                 self.keep(table, |_| level);
             }
@@ -213,7 +214,7 @@ impl<'a> Planner<'a> {
         self.replicas.min(HOT_REPLICAS_MAX)
     }
 
-    /// A table without replicas, in which each node keeps room for an exchange.
+    /// An empty table whose budgets exclude the exchange headroom.
     fn empty(&self) -> Table<'a> {
         let exchange_bytes = exchange_bytes(self.experts);
         let less = |c: &Candidate| c.expert_bytes_max.saturating_sub(exchange_bytes);
@@ -221,8 +222,8 @@ impl<'a> Planner<'a> {
         Table::new(self.experts, &candidates.collect::<Vec<_>>(), self.current)
     }
 
-    /// Everything at the fewest bits accepted, the hot experts replicated, with as many present replicas of each as are `kept`; and the
-    /// experts for which no node has room.
+    /// A table at the lowest accepted precision, with hot experts replicated and up to `kept` existing replicas of each
+    /// expert. Also returns the experts that fit nowhere.
     fn mixed(&self, hot: &BTreeSet<ExpertId>, kept: impl Fn(ExpertId) -> usize) -> (Table<'a>, Vec<ExpertId>) {
         let mut table = self.empty();
         self.keep(&mut table, kept);
@@ -233,9 +234,9 @@ impl<'a> Planner<'a> {
         (table, missing)
     }
 
-    /// The same with budgets used evenly: an expert stays only where its node's share of free room is not far behind. Experts are
-    /// considered one after the other, so that those that stay and those that move are equally popular. A levelled plan stays as it is.
-    /// `None` if some expert then has no place.
+    /// Like [`Self::mixed`], but fills the budgets evenly: an expert stays only if its node's free fraction is close to
+    /// the emptiest node's. Experts are placed one by one, so that those that stay and those that move are equally
+    /// popular. A levelled plan is a fixed point. `None` if some expert fits nowhere.
     fn levelled(&self, hot: &BTreeSet<ExpertId>, kept: impl Fn(ExpertId) -> usize) -> Option<Table<'a>> {
         let mut table = self.empty();
         for &expert in &self.by_weight() {
@@ -253,7 +254,7 @@ impl<'a> Planner<'a> {
         Some(table)
     }
 
-    /// The plan with the table's room spent on precision, first by moving experts with a great loss to where there is room.
+    /// Spends the table's free memory on precision, moving high-loss experts to nodes that can upgrade them.
     fn refine(&self, mut table: Table<'_>) -> Plan {
         for _ in 0..REBALANCES_MAX {
             table.lower_all();
@@ -270,7 +271,7 @@ impl<'a> Planner<'a> {
         table.into_plan()
     }
 
-    /// The emptiest of the nodes that hold the expert now and may keep it; one that serves it rather than one that is to receive it.
+    /// The emptiest current holder that can keep the expert. Ready replicas are preferred to those being fetched.
     fn holder(&self, table: &Table<'_>, expert: ExpertId) -> Option<NodeId> {
         let holders = self.current.get(&expert).into_iter().flatten();
         let (ready, coming): (Vec<_>, Vec<_>) = holders
@@ -280,7 +281,7 @@ impl<'a> Planner<'a> {
         table.emptiest(nodes.into_iter().map(|(&node, _)| node))
     }
 
-    /// Keeps present replicas: experts with one holder first, then the hot ones, in case a budget shrank.
+    /// Keeps existing replicas. In case a budget has shrunk, experts with one holder come first, then the most popular.
     fn keep(&self, table: &mut Table<'_>, kept: impl Fn(ExpertId) -> usize) {
         let holders = |expert: &ExpertId| self.current.get(expert).map_or(0, |nodes| nodes.len());
         let mut ranked = self.ranked.clone();
@@ -297,7 +298,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// One replica of each expert, the heaviest first so that the lightest fill the last gaps. Returns the experts without a place.
+    /// Places one replica of each expert, largest first so that the smallest fill the last gaps. Returns the experts
+    /// that fit nowhere.
     fn cover(&self, table: &mut Table<'_>) -> Vec<ExpertId> {
         let (mut missing, mut spares) = (self.by_weight(), None);
         missing.retain(|&expert| {
@@ -308,14 +310,14 @@ impl<'a> Planner<'a> {
         missing
     }
 
-    /// The heaviest first, and of equals the most popular.
+    /// The experts by descending size, then by descending popularity.
     fn by_weight(&self) -> Vec<ExpertId> {
         let mut by_weight = self.ranked.clone();
         by_weight.sort_by_cached_key(|expert| Reverse(self.experts[expert].bytes(Precision::Exact)));
         by_weight
     }
 
-    /// One more replica of each `wanted` expert that has fewer than `level`, the most popular first.
+    /// Adds a replica of each `wanted` expert that has fewer than `level`, the most popular first.
     fn replicate(&self, table: &mut Table<'_>, level: usize, wanted: impl Fn(ExpertId) -> bool) {
         let mut exchanges = Exchanges::default();
         for &expert in &self.ranked {
@@ -325,11 +327,11 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The remaining replicas, where there is room for them at the highest precision.
+    /// Adds the remaining replicas where they fit at the highest precision.
     fn fill(&self, table: &mut Table<'_>) {
         let holds = |expert, node| self.current.get(&expert).is_some_and(|nodes| nodes.contains_key(&node));
         self.by_level(table, |table, level| {
-            // Present replicas up to this level were considered before precisions were chosen.
+            // Existing replicas up to this level were considered before precisions were chosen.
             if level > HOT_REPLICAS_MAX {
                 self.fill_on(table, level, holds);
             }
@@ -337,7 +339,7 @@ impl<'a> Planner<'a> {
         });
     }
 
-    /// One more replica of each expert that has fewer than `level`, at the highest precision, on a node that is `allowed`.
+    /// Adds a replica of each expert that has fewer than `level`, at the highest precision, on an `allowed` node.
     fn fill_on(&self, table: &mut Table<'_>, level: usize, allowed: impl Fn(ExpertId, NodeId) -> bool) {
         for &expert in &self.ranked {
             if table.count(expert) < level {
@@ -351,7 +353,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The plan with the nodes that page and by how much.
+    /// Fills in the plan's `paged_bytes`.
     fn with_paging(&self, mut plan: Plan) -> Plan {
         let memories = self.candidates.iter().map(|c| (c.node, c.expert_bytes_max));
         let overrun = memories.map(|(node, memory)| (node, plan.bytes_on(self.experts, node).saturating_sub(memory)));

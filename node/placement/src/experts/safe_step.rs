@@ -1,8 +1,7 @@
-//! From the present placement towards the planned one, without taking a live expert away.
+//! Moves from the current placement to a planned one in steps that never drop an expert's last live replica.
 //!
-//! Owns [`next_safe_step`]: as much of a plan as can be done at once. Invariants: every expert that some node serves now stays served
-//! until another replica is ready, and no node is asked for more than its budget on the way. When a replica becomes ready, planning
-//! again opens the next step.
+//! Invariants: an expert that is served now stays served until another replica is ready, and no intermediate step
+//! exceeds a node's budget. When a replica becomes ready, replanning yields the next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +10,15 @@ use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Replica};
 use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Plan};
 
-/// Of the replicas that wait for room on full nodes, one in so many takes the place of another one at once.
+/// On a deadlocked node, one in this many of the waiting replicas displaces a spare one per step.
 const SHARES: usize = 4;
 
 /// The part of `plan` that may be proposed now.
 ///
-/// An expert that none of its planned nodes serves yet also stays where it is served now, at the precision it has there. It also stays
-/// with nodes in `leaving`, ready or not, so that an expert whose last holder died is still known by that holder's name. Where that
-/// is more than a node has room for, the node's growth waits: upgrades first, then new replicas. Where full nodes then wait for one
-/// another, some give up replicas for a while that others serve too.
+/// Until one of its planned nodes serves it, an expert also stays on its current node, at its current precision. It
+/// also stays on nodes in `leaving`, ready or not, so that an expert whose last holder died can still be traced to that
+/// holder. If this exceeds a node's budget, the node's growth is deferred: upgrades first, then new replicas. If full
+/// nodes then deadlock, some temporarily drop replicas that others also serve.
 pub fn next_safe_step(
     mut plan: Plan,
     placed: &Placement,
@@ -64,10 +63,10 @@ pub fn next_safe_step(
             };
         }
     }
-    // While something is on its way, it may open the next step by itself.
+    // A transfer in progress may unblock the next step by itself.
     let mut held = placed.replicas.values().flatten().filter(|(node, _)| budgets.contains_key(node));
     let is_at_rest = held.all(|(_, replica)| replica.is_settled());
-    // Where precisions differ, the next plan would be made for what was given up.
+    // With mixed precision, the next plan would adapt to the dropped replicas.
     let may_give_way = is_at_rest && aim.uniform_precision().is_some();
     if may_give_way && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
         for (node, waiting) in waiting {
@@ -77,7 +76,8 @@ pub fn next_safe_step(
     plan
 }
 
-/// Lets some of the replicas that wait for room on a node take the place of others that are served elsewhere too, and stay there.
+/// Breaks a deadlock: some of the replicas `waiting` for memory on `node` displace ones that other nodes serve and will
+/// keep.
 fn give_way(plan: &mut Plan, aim: &Plan, placed: &Placement, experts: &ExpertSizes, node: NodeId, waiting: &[Growth]) {
     let bytes = |expert: &ExpertId, precision| experts.get(expert).and_then(|sizes| sizes.bytes(precision));
     let is_ready = |expert: &ExpertId, node: &NodeId| {
@@ -105,16 +105,17 @@ pub(crate) fn is_assigned(placed: &Placement, replicas: &Assignment) -> bool {
     })
 }
 
-/// At which precision a replica is counted on. One that becomes smaller does not grow again on the way: its room may be given away.
+/// The precision that a replica can be relied on for. One being downgraded counts at its target, since the freed memory
+/// may be reassigned.
 fn serves(replica: &Replica) -> Option<Precision> {
     replica.ready.map(|ready| ready.min(replica.precision))
 }
 
-/// How many bytes a node may be asked for on the way.
+/// A node's byte limits during intermediate steps.
 struct Budget {
-    /// In all: what its disk or its memory holds, whichever is more.
+    /// The overall limit: its disk or its memory, whichever is larger.
     bytes_max: u64,
-    /// While replicas are upgraded. A node that is to stop paging upgrades nothing before it has stopped.
+    /// The limit for upgrades. A node that is to stop paging upgrades nothing until it has stopped.
     upgrades_bytes_max: u64,
 }
 
@@ -127,12 +128,12 @@ impl Budget {
     }
 }
 
-/// What a node is to hold beyond what it serves.
+/// A new replica or an upgrade that the plan adds to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Growth {
-    /// The order in which growth waits: upgrades first, then second replicas, then only replicas.
+    /// The order of deferral: upgrades first, then additional replicas, then sole replicas.
     rank: u8,
-    /// The node was told to get it already.
+    /// The replica is already assigned to the node.
     is_coming: bool,
     expert: ExpertId,
     /// The precision at which the node serves it now.
@@ -178,7 +179,7 @@ mod tests {
         let replica = Replica { precision: Precision::Q4, ready: Some(Precision::Q8) };
         let replicas = [(expert, [(node, replica)].into())].into();
         let placed = Placement { epoch: Epoch(1), model: ModelId([0; 32]), replicas, trunk_ready: BTreeSet::new() };
-        // The plan has no place for it, and nobody else serves it.
+        // The plan omits the expert, and no other node serves it.
         let step = next_safe_step(Plan::default(), &placed, &[candidate], &BTreeSet::new(), &experts);
         assert_eq!(step.replicas[&expert], [(node, Precision::Q4)].into());
     }

@@ -1,7 +1,7 @@
-//! A placement under construction: replicas with their precisions, and the room left on each node.
+//! A placement under construction: replicas with their precisions, and each node's free memory.
 //!
-//! Invariant: the room of a node is its budget less the bytes of its replicas, and never below zero. The table does not decide what
-//! is worth placing where; the planner does.
+//! Invariant: a node's `room` is its budget minus the bytes of its replicas, and is never negative. The planner decides
+//! what to place.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl<'a> Table<'a> {
         table
     }
 
-    /// More nodes, which hold nothing yet.
+    /// Adds empty nodes.
     pub fn admit(&mut self, candidates: &[Candidate]) {
         for candidate in candidates {
             self.room.insert(candidate.node, candidate.expert_bytes_max);
@@ -74,18 +74,18 @@ impl<'a> Table<'a> {
         self.room.get(&node).copied().unwrap_or(0)
     }
 
-    /// Bytes of what the node holds.
+    /// Bytes of the node's replicas.
     pub fn used(&self, node: NodeId) -> u64 {
         self.candidates.get(&node).map_or(0, |candidate| candidate.expert_bytes_max - self.room(node))
     }
 
-    /// Bytes of the expert at the least that it has.
+    /// Bytes of the expert at its lowest precision.
     pub fn lightest_bytes(&self, expert: ExpertId) -> u64 {
         let least = self.experts[&expert].sensible().next();
         least.map_or(0, |precision| self.bytes(expert, precision))
     }
 
-    /// Bytes of the expert as the checkpoint has it.
+    /// Bytes of the expert at exact precision.
     pub fn heaviest_bytes(&self, expert: ExpertId) -> u64 {
         self.experts[&expert].bytes(Precision::Exact).unwrap_or(0)
     }
@@ -95,31 +95,31 @@ impl<'a> Table<'a> {
         self.experts[&expert].bytes(precision).expect("asked of precisions that the expert has")
     }
 
-    /// Bytes of the least of all experts.
+    /// Bytes of the smallest expert at its lowest precision.
     pub fn least_bytes(&self) -> u64 {
         self.least_bytes
     }
 
-    /// Precisions at which `node` may hold the expert, ascending, each of more bytes than the one before.
+    /// Precisions at which `node` may hold the expert, in strictly ascending size.
     pub fn choices(&self, expert: ExpertId, node: NodeId) -> impl Iterator<Item = Precision> + use<> {
         let accepts = self.candidates.get(&node).map(|candidate| candidate.accepts);
         let accepted = move |precision: &Precision| accepts.is_some_and(|accepts| accepts.has(*precision));
         self.experts[&expert].sensible().filter(accepted)
     }
 
-    /// The least that `node` may hold of the expert.
+    /// The lowest precision at which `node` may hold the expert.
     pub fn floor(&self, expert: ExpertId, node: NodeId) -> Option<Precision> {
         self.choices(expert, node).next()
     }
 
-    /// Whether there is room for the expert on `node`, which does not hold it yet.
+    /// Whether `node` accepts this precision, has the memory, and does not hold the expert yet.
     pub fn may_hold(&self, expert: ExpertId, node: NodeId, precision: Precision) -> bool {
         self.held(expert, node).is_none()
             && self.choices(expert, node).any(|choice| choice == precision)
             && self.room(node) >= self.bytes(expert, precision)
     }
 
-    /// Whether it fits at the least that is accepted there.
+    /// [`Self::may_hold`] at the node's lowest precision.
     pub fn may_hold_floor(&self, expert: ExpertId, node: NodeId) -> bool {
         self.floor(expert, node).is_some_and(|precision| self.may_hold(expert, node, precision))
     }
@@ -136,7 +136,7 @@ impl<'a> Table<'a> {
         self.emptiest(self.candidates.values().filter(may_hold).map(|candidate| candidate.node))
     }
 
-    /// Puts the expert there, where it [may be held](Self::may_hold).
+    /// Adds a replica, which must satisfy [`Self::may_hold`].
     pub fn put(&mut self, expert: ExpertId, node: NodeId, precision: Precision) {
         debug_assert!(self.may_hold(expert, node, precision));
         *self.room.get_mut(&node).expect("only candidates hold") -= self.bytes(expert, precision);
@@ -148,7 +148,7 @@ impl<'a> Table<'a> {
         self.put(expert, node, precision);
     }
 
-    /// Takes every replica back to the least that is accepted of it.
+    /// Resets every replica to its lowest accepted precision.
     pub fn lower_all(&mut self) {
         let all: Vec<_> = self.all().collect();
         for (expert, node, _) in all {
@@ -157,7 +157,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Whether nothing could be held more exactly, whatever the room.
+    /// Whether every replica is at its highest accepted precision.
     pub fn is_saturated(&self) -> bool {
         self.all().all(|(expert, node, precision)| self.choices(expert, node).last() == Some(precision))
     }
@@ -168,7 +168,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Holds the expert at another precision, if there is room.
+    /// Changes a replica's precision if it fits, and returns whether it did.
     pub fn change(&mut self, expert: ExpertId, node: NodeId, precision: Precision) -> bool {
         let Some(now) = self.held(expert, node) else { return false };
         let (room, wanted) = (self.room(node) + self.bytes(expert, now), self.bytes(expert, precision));
@@ -180,18 +180,19 @@ impl<'a> Table<'a> {
         true
     }
 
-    /// Of `nodes`, the one with the most room by share of its budget; the first of equals.
+    /// The node with the largest free fraction of its budget. Ties go to the lowest id.
     pub fn emptiest(&self, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         nodes.max_by_key(|&node| (self.room_share(node), Reverse(node)))
     }
 
-    /// The node's room in millionths of its budget.
+    /// The node's free memory in millionths of its budget.
     pub fn room_share(&self, node: NodeId) -> u64 {
         let budget = self.candidates.get(&node).map_or(1, |candidate| candidate.expert_bytes_max.max(1));
         (u128::from(self.room(node)) * 1_000_000 / u128::from(budget)) as u64
     }
 
-    /// Whether `node` is the only one that keeps the expert from before: every other node would have to fetch it first.
+    /// Whether `node` is the only one in the table that already has the expert, so that any other would have to fetch
+    /// it.
     pub fn is_last_that_has_it(&self, expert: ExpertId, node: NodeId) -> bool {
         let Some(had) = self.current.get(&expert).filter(|had| had.contains_key(&node)) else { return false };
         self.of(expert).all(|(other, _)| other == node || !had.contains_key(&other))

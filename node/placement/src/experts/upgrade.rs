@@ -1,8 +1,8 @@
-//! Spends the remaining room on precision.
+//! Spends the remaining memory on precision.
 //!
-//! Greedy on each node by itself: the step that saves the most expected loss per byte comes first. Invariant: with the same holders,
-//! more room never gives more loss. Where the smaller budget has to pass over a step, everything else that fits there saves less per
-//! byte than the step would, and takes fewer bytes.
+//! Greedy per node: the upgrade that saves the most expected loss per byte comes first. Invariant: with the same
+//! holders, more memory never gives more loss. If a smaller budget must skip an upgrade, whatever it takes instead is
+//! smaller and saves less per byte.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -14,7 +14,7 @@ use super::loss::ExpectedLoss;
 use super::table::Table;
 use crate::budget::ExpertSizes;
 
-/// A replica made more exact.
+/// An upgrade of one replica.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     /// Expected loss saved per byte.
@@ -63,8 +63,8 @@ fn step(
     steps.filter(|step| step.density > 0.0).max()
 }
 
-/// Every step between two neighboring `precisions` of experts with so many `replicas`: its bytes and the loss that it saves per
-/// byte, the best first.
+/// Every upgrade between adjacent `precisions`, as its bytes for all `replicas` and the loss that it saves per byte,
+/// best first.
 pub(crate) fn ranked_steps(
     experts: &ExpertSizes,
     loss: &ExpectedLoss,
@@ -83,13 +83,13 @@ pub(crate) fn ranked_steps(
     steps
 }
 
-/// Makes replicas more exact until no step fits.
+/// Upgrades replicas until no further step fits.
 pub(crate) fn upgrade(table: &mut Table<'_>, loss: &ExpectedLoss) {
     let mut steps: BinaryHeap<_> = table.all().filter_map(|replica| step(table, loss, replica, None)).collect();
     while let Some(best) = steps.pop() {
         let Step { expert, node, to, .. } = best;
         let from = table.held(expert, node).expect("a step is a replica's");
-        // What does not fit now will not fit later: perhaps a lesser step does.
+        // A step that does not fit now never will, but a smaller one may.
         let next = if table.change(expert, node, to) {
             step(table, loss, (expert, node, to), None)
         } else {
@@ -99,8 +99,8 @@ pub(crate) fn upgrade(table: &mut Table<'_>, loss: &ExpectedLoss) {
     }
 }
 
-/// Moves experts to nodes that have room to hold them more exactly, those with the greatest loss first. Experts that are held twice
-/// stay where they are. Returns whether anything moved.
+/// Moves experts to nodes that can hold them at a higher precision, highest loss first. Experts with several replicas
+/// stay. Returns whether anything moved.
 pub(crate) fn rebalance(table: &mut Table<'_>, loss: &ExpectedLoss) -> bool {
     let mut worst: Vec<_> = table
         .all()

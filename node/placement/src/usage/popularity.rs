@@ -1,4 +1,4 @@
-//! How often each expert is chosen, and which experts are hot.
+//! Selection counts of experts, and the hot set.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ impl Popularity {
         Self { counts }
     }
 
-    /// How often each expert was chosen in a trace.
+    /// Counts the selections in a trace.
     pub fn of_trace(trace: &RouteTrace) -> Self {
         let mut counts = vec![Vec::new(); trace.layers.iter().max().map_or(0, |last| usize::from(*last) + 1)];
         for (layer, chosen) in trace.layers.iter().zip(trace.counts()) {

@@ -1,8 +1,8 @@
-//! Which experts tokens need together.
+//! Samples of the experts that tokens select together.
 //!
-//! Owns [`Traffic`], and [`RecentTraffic`], which takes it from the tokens of a home. A placement is judged by whole choices: a token whose
-//! experts are all at its home costs no round trip, and one whose last expert is elsewhere costs as much as one that has none there. So
-//! it keeps the choices of some tokens instead of counting pairs.
+//! [`RecentTraffic`] samples a home's tokens into a [`Traffic`]. A token whose experts are all local costs no round
+//! trip, and one remote expert costs as much as all of them. The sample therefore keeps whole selections instead of
+//! pairwise counts.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use super::popularity::Popularity;
 use crate::budget::ExpertSizes;
 
-/// Tokens that stand for a text. More made plans for held-out text no better (docs/design/placement.md).
+/// The sample size. Larger samples did not improve plans on held-out text (docs/design/placement.md).
 const TOKENS: usize = 256;
-/// Once there are so many, one token in four takes the place of another one: a sample of some thousand.
+/// The probability that a token replaces an entry of a full sample, which thus covers about the last thousand tokens.
 const LATER: f64 = 1.0 / 4.0;
 
-/// The experts that some tokens chose in each layer.
+/// The expert selections of sampled tokens in each layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     experts_per_token: usize,
@@ -29,12 +29,12 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// What was seen: the choices of some tokens in each layer, `[tokens, experts_per_token]`.
+    /// From observed selections, `[tokens, experts_per_token]` for each layer.
     pub fn seen(experts_per_token: usize, routes: BTreeMap<u16, Vec<u16>>) -> Self {
         Self { experts_per_token, routes }
     }
 
-    /// Tokens from all over a trace.
+    /// Samples evenly spaced tokens of a trace.
     pub fn of_trace(trace: &RouteTrace) -> Self {
         let chosen = trace.num_experts_per_tok;
         let (width, step) = (trace.layers.len() * chosen, trace.tokens().div_ceil(TOKENS).max(1));
@@ -43,7 +43,7 @@ impl Traffic {
         Self::seen(chosen, trace.layers.iter().enumerate().map(|(at, &layer)| (layer, routes(at))).collect())
     }
 
-    /// What is assumed before there is any: tokens that choose by popularity, and each expert regardless of the others.
+    /// Synthetic traffic, for use without a sample: tokens select experts independently, by popularity.
     pub fn assumed(
         popularity: &Popularity,
         experts: impl IntoIterator<Item = ExpertId>,
@@ -55,9 +55,9 @@ impl Traffic {
         }
         let mut random = StdRng::seed_from_u64(0);
         let mut choose = |experts: &[ExpertId]| -> Vec<u16> {
-            // The smallest of exponential times whose rates are the weights: a draw without replacement.
+            // Weighted sampling without replacement: take the smallest exponential variates, with the weights as rates.
             let time = |expert: &ExpertId| {
-                // One more: on other texts the router chooses experts, too, to which no row was routed here.
+                // Add-one smoothing: other texts select experts that this one never did.
                 let rate = f64::from(popularity.of(*expert)) + 1.0;
                 (-random.random::<f64>().ln() / rate, expert.index)
             };
@@ -74,7 +74,7 @@ impl Traffic {
         Self { experts_per_token, routes: routes.collect() }
     }
 
-    /// Whether it can be of a model with these experts: a peer may say anything.
+    /// Whether the sample is valid for a model with these experts. Peers' samples are untrusted.
     pub fn is_of(&self, experts: &ExpertSizes, experts_per_token: usize) -> bool {
         let mut counts = BTreeMap::<u16, usize>::new();
         experts.keys().for_each(|expert| *counts.entry(expert.layer).or_default() += 1);
@@ -90,7 +90,7 @@ impl Traffic {
             && self.routes.iter().all(is_sound)
     }
 
-    /// In how many layers a token of a home that `keeps` these experts needs another node, on average.
+    /// Mean remote rounds per token for a home that `keeps` these experts.
     pub fn remote_rounds(&self, keeps: impl Fn(ExpertId) -> bool) -> f64 {
         let rounds = self.routes.iter().map(|(&layer, routes)| {
             let is_remote = |chosen: &&[u16]| chosen.iter().any(|&index| !keeps(ExpertId { layer, index }));
@@ -101,7 +101,7 @@ impl Traffic {
         rounds.sum()
     }
 
-    /// How many experts a token chooses in a layer.
+    /// Experts that a token selects in each layer (top-k).
     pub fn experts_per_token(&self) -> usize {
         self.experts_per_token
     }
@@ -112,7 +112,7 @@ impl Traffic {
     }
 }
 
-/// What a home's latest tokens chose.
+/// A rolling sample of a home's recent expert selections.
 #[derive(Debug)]
 pub struct RecentTraffic {
     random: StdRng,
@@ -127,14 +127,14 @@ impl Default for RecentTraffic {
 }
 
 impl RecentTraffic {
-    /// Takes note of a token: the experts that it chose in each layer that has experts. Whether that changes what is known.
+    /// Records a token's selections in each layer that has experts. Returns whether the sample changed.
     pub fn note(&mut self, token: &BTreeMap<u16, Vec<u16>>) -> bool {
         let chosen = token.values().next().map_or(0, Vec::len);
         if chosen == 0 || token.values().any(|experts| experts.len() != chosen) {
             return false;
         }
         if self.traffic.experts_per_token != chosen || !self.traffic.routes.keys().eq(token.keys()) {
-            // Another model.
+            // The model has changed.
             let routes = token.keys().map(|&layer| (layer, Vec::new())).collect();
             (self.traffic, self.tokens) = (Traffic::seen(chosen, routes), 0);
         }
@@ -154,7 +154,7 @@ impl RecentTraffic {
         true
     }
 
-    /// How often each expert was chosen in the sample.
+    /// The number of times that each expert occurs in the sample.
     pub fn uses(&self) -> BTreeMap<ExpertId, u32> {
         let mut uses = BTreeMap::new();
         for (&layer, routes) in &self.traffic.routes {
@@ -163,7 +163,7 @@ impl RecentTraffic {
         uses
     }
 
-    /// The sample, once there are enough tokens to tell anything.
+    /// The sample, once it is full.
     pub fn traffic(&self) -> Option<Traffic> {
         (self.tokens == TOKENS).then(|| self.traffic.clone())
     }

@@ -1,21 +1,20 @@
-//! How much each home writes.
+//! Tracks each home's recent decode volume.
 //!
-//! Owns [`Written`], which a home keeps, and [`weights`], by which homes count when experts are placed. Pure: time is an argument.
+//! A home keeps a [`Written`], and the planner derives the homes' [`weights`] from them. Pure: time is an argument.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use coel_store::NodeId;
 
-/// After so long a token counts half.
 const HALF_LIFE: Duration = Duration::from_secs(30 * 60);
-/// Tokens that every home is taken to have written, so that a few more do not move experts.
+/// A prior added to every home's token count, so that small differences do not move experts.
 const ASSUMED: f64 = 1000.0;
 
-/// Between two tokens of an answer there is less than this, mostly.
+/// A longer gap between tokens counts as idle time. Gaps within a request are usually shorter.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The tokens that a home has written lately, and the time that it took for them.
+/// A home's decoded tokens and busy time, with exponential decay.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Written {
     tokens: f64,
@@ -24,31 +23,31 @@ pub struct Written {
 }
 
 impl Written {
-    /// A token was written.
+    /// Records a decoded token.
     pub fn note(&mut self, now: Instant) {
         let since = self.last.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
         let (kept, seconds) = (self.kept(now), if since < PAUSE { since.as_secs_f64() } else { 0.0 });
         *self = Self { tokens: self.tokens * kept + 1.0, seconds: self.seconds * kept + seconds, last: Some(now) };
     }
 
-    /// How many, the older ones counting less.
+    /// The decayed token count.
     pub fn tokens(&self, now: Instant) -> f64 {
         self.tokens * self.kept(now)
     }
 
-    /// The share of the time in which answers were under way, what is longer ago counting less.
+    /// The decayed fraction of time with running requests.
     pub fn busy(&self, now: Instant) -> f64 {
         (self.seconds * self.kept(now) * std::f64::consts::LN_2 / HALF_LIFE.as_secs_f64()).min(1.0)
     }
 
-    /// What is left of what was noted.
+    /// The decay factor since the last token.
     fn kept(&self, now: Instant) -> f64 {
         let age = self.last.map_or(Duration::ZERO, |last| now.saturating_duration_since(last));
         0.5f64.powf(age.as_secs_f64() / HALF_LIFE.as_secs_f64())
     }
 }
 
-/// How much each of the `nodes` counts, 1 on average, where they have written so many tokens.
+/// The planning weight of each of the `nodes`, from its recent tokens. The mean is 1.
 pub(crate) fn weights(nodes: &[NodeId], written: &BTreeMap<NodeId, f64>) -> Vec<f64> {
     let tokens = |node: &NodeId| written.get(node).copied().unwrap_or(0.0) + ASSUMED;
     let mean = nodes.iter().map(tokens).sum::<f64>() / nodes.len().max(1) as f64;
