@@ -1,4 +1,4 @@
-//! What a node knows of the mesh, and the planner inputs derived from it.
+//! A node's snapshot of the mesh, and the planner inputs derived from it.
 
 pub(crate) mod context;
 pub(crate) mod devices;

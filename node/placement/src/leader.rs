@@ -1,8 +1,9 @@
-//! The leader's duties as a state machine: who may lose a vote, which members to wait for, and what to propose next.
+//! The leader's state machine, which reconciles voters, waits for absent members and proposes placements.
 //!
-//! Every node runs a [`Leader`]; only the leader's does anything. [`Leader::decide`] takes facts and the time and returns effects, so
-//! a driver gathers facts, proposes, and decides nothing. Invariants: the same facts at the same times give the same effects; a plan is
-//! proposed with the epoch that it saw; nothing is proposed while what it would be made from is incomplete.
+//! Every node runs a [`Leader`], but only the elected leader's acts. [`Leader::decide`] takes facts and the time and
+//! returns effects, so the driver only gathers facts and submits proposals. Invariants: the same facts at the same
+//! times give the same effects; a plan is proposed with the epoch that it was based on; nothing is proposed from
+//! incomplete inputs.
 
 pub(crate) mod causes;
 pub(crate) mod flips;
@@ -31,44 +32,47 @@ use crate::cost::report::HomeReport;
 use crate::facts::inputs::PlanFacts;
 use crate::facts::since::Since;
 
-/// A voter that is down this long gives its vote to a learner, if there is one.
+/// A voter that is down this long is replaced by a learner, if there is one.
 const UNSEAT_AFTER: Duration = Duration::from_secs(30);
-/// A member that is up this long may be given a vote. Gossip notices within a quarter of a second that a process is gone: one that
-/// joins and dies at once is not up any more by then.
+/// A member that is up this long may become a voter. Gossip detects a dead process within 250 ms, so one that joins and
+/// crashes at once is never promoted.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
-/// A member that is up and has not said what it can hold for this long speaks another version, or its device does not start: the others do
-/// not wait for it. Some GPUs compile their kernels for many seconds.
+/// A live member that has made no offer for this long is no longer waited for: it runs another version, or its device
+/// does not start. Some GPUs take many seconds to compile their kernels.
 const MUTE_AFTER: Duration = Duration::from_secs(30);
 
-/// A member that was admitted and has not been heard of for this long will not come: it was stopped before it knew.
+/// An admitted member that has not appeared for this long is removed: it was stopped before it learned of its
+/// admission.
 const AWAITED_FOR: Duration = Duration::from_secs(600);
 
-/// What homes need changes all the time. Experts follow it no more often than this, but for a home that has not been heard before.
+/// The minimum interval between planning with new reports, since traffic changes constantly. A home's first report is
+/// used at once.
 const REPORTS_TAKEN_EVERY: Duration = Duration::from_secs(60);
-/// How often in an hour experts may move because of what homes need, whatever these say.
+/// The most traffic-driven moves in an hour, whatever the reports say.
 const MOVES_PER_HOUR: usize = 6;
-/// A node with less of its CPU left than this compute byte is slowed by other programs, and its measurements show that for a while.
+/// A node whose compute byte is below this is slowed by outside load, and its measurements are ignored for
+/// `SLOWED_FOR`.
 const SLOWED_BELOW: u8 = 153;
 const SLOWED_FOR: Duration = Duration::from_secs(120);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// What a leader asks of its driver.
+/// An action for the leader's driver.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// Bring the consensus group in line with the members that are there.
+    /// Reconcile the Raft voters with the members that are present.
     ReconcileVoters(Presence),
-    /// Put this command into the log.
+    /// Propose this command to the log.
     Propose {
         /// The placement.
         command: Command,
         /// Nodes that were counted.
         nodes: usize,
-        /// The nodes that are given more than their memory holds, and by how many bytes.
+        /// Bytes assigned beyond memory, for each node that pages.
         paged_bytes: BTreeMap<NodeId, u64>,
     },
-    /// Remove a member that never came.
+    /// Remove an admitted member that never appeared.
     Forget(NodeId),
-    /// Show people this; sent where it changed.
+    /// Publish this status. Emitted only when it changes.
     Report(LeaderReport),
 }
 
@@ -76,44 +80,44 @@ pub enum Effect {
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Decisions {
-    /// What the driver must do.
+    /// The actions for the driver.
     pub effects: Vec<Effect>,
-    /// What the proposed placement begins, and why. The driver sets their epoch and time, and records them once the log has
-    /// accepted the placement. Later steps towards the same plan have none.
+    /// Records of the changes that the proposed placement begins, with their causes. The driver sets their epoch and
+    /// time, and appends them once the log has accepted the placement. Later steps towards the same plan have none.
     pub moves: Vec<Move>,
     /// A change of the stages to propose before the effects: a layout to prepare, to withdraw or to deploy. `moves` describes a
     /// deployment as it does a placement. Once there is nothing to change, it is the record of the offers that were considered.
     pub update: Option<Update>,
 }
 
-/// What a leader has to say to people. Nodes that do not lead have nothing to say.
+/// The leader's status for users. It is empty on other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaderReport {
-    /// Why there is no placement, or only a partial one.
+    /// The reason that the placement is missing or partial.
     pub problem: Option<String>,
     /// Members that are down and expected back: their experts stay placed on them.
     pub awaited: BTreeSet<NodeId>,
 }
 
-/// The leader's state: what it has seen of the members, and what it aims at.
+/// The leader's state: member timers and the target plan.
 #[derive(Debug, Default)]
 pub struct Leader {
     up_since: Since,
     down_since: Since,
     mute_since: Since,
     awaited_since: Since,
-    /// Inputs that gave nothing to propose.
+    /// The last inputs that yielded no proposal.
     settled: Option<PlanInputs>,
     target: Option<Target>,
     /// The latest step that was proposed towards the target.
     proposed: Option<Assignment>,
     report: LeaderReport,
-    /// What homes have measured, as plans count on it, and since when.
+    /// The homes' reports that plans currently use, and when they were adopted.
     reports: Arc<BTreeMap<NodeId, HomeReport>>,
     reports_taken: Option<Instant>,
     /// When outside load last slowed each node, within [`SLOWED_FOR`].
     slowed: BTreeMap<NodeId, Instant>,
-    /// When experts moved because of them, within the last hour.
+    /// The times of the last hour's traffic-driven moves.
     moved: Vec<Instant>,
     staging: Staging,
     restart: Restart,
@@ -121,7 +125,7 @@ pub struct Leader {
     idle: Option<Idle>,
 }
 
-/// The inputs of a step that had nothing to do and no deadline. Comparing them looks at no expert.
+/// The inputs of a step that had nothing to do and no deadline. Comparing them is independent of the number of experts.
 #[derive(Debug)]
 struct Idle {
     facts: PlanFacts,
@@ -148,7 +152,7 @@ impl PartialEq for Idle {
 }
 
 impl Leader {
-    /// Takes note of the facts and says what is to be done now. To be called when facts change, and now and then on the leader.
+    /// Returns the actions to take now. Call it whenever the facts change, and periodically on the leader.
     pub(crate) fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
         let membership = self.decide_membership(facts, now);
         self.mute_since.update(&facts.mute(), now);
@@ -158,7 +162,7 @@ impl Leader {
             let (unavailable, inputs) = self.observe(facts, now);
             let mut idle = Some(inputs);
             report = self.report.clone();
-            // A leader that has left still counts votes until another one leads, and plans no more.
+            // A leader that has left the mesh still reconciles voters until it is replaced, but no longer plans.
             if self.idle != idle && facts.state.members.contains_key(&facts.node) {
                 let mut considered = considered(facts, &unavailable);
                 let (former, is_stalled) = (self.restart.stages(), self.stall.is_stalled);
@@ -183,7 +187,7 @@ impl Leader {
                     || self.staging.rollout.failure().is_some();
                 self.idle = idle.filter(|_| effects.is_empty() && update.is_none() && !has_deadline);
             }
-            // After the plan, which is made of these facts: to bring voters up to date takes time, and facts age.
+            // Last, because reconciling voters is slow and would let the plan's facts go stale.
             effects.extend(membership);
         } else {
             (self.settled, self.target, self.reports) = (None, None, Arc::default());
@@ -196,7 +200,8 @@ impl Leader {
         Decisions { effects, moves, update }
     }
 
-    /// Takes note of the facts, and returns whether [`Self::decide`] would return only the membership duties. It never plans.
+    /// Updates the timers, and returns whether [`Self::decide`] would return only the membership duties. It never
+    /// plans.
     pub(crate) fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
             return false;
@@ -207,7 +212,7 @@ impl Leader {
         self.idle == Some(inputs)
     }
 
-    /// Advances a leader's timers, and returns what a plan depends on.
+    /// Advances a leader's timers, and returns the inputs that a plan depends on.
     fn observe(&mut self, facts: &PlanFacts, now: Instant) -> (Unavailable, Idle) {
         let mut unavailable = unavailable(facts, &self.down_since, now);
         unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
@@ -247,7 +252,7 @@ impl Leader {
         }
         let voters = Effect::ReconcileVoters(Presence {
             up: facts.up(),
-            // One that may be admitted under its id once more has no vote yet.
+            // An awaited member may be admitted again under the same id, so it gets no vote yet.
             steady: &self.up_since.longer_than(STEADY_AFTER, now) - &awaited,
             lost: self.down_since.longer_than(UNSEAT_AFTER, now),
         });
@@ -264,10 +269,11 @@ impl Leader {
         self.slowed.retain(|_, at| now < *at + SLOWED_FOR);
     }
 
-    /// Plans with the homes' latest reports from now on, if they are news.
+    /// Adopts the homes' latest reports for planning, if they differ significantly.
     fn take_reports(&mut self, facts: &PlanFacts, now: Instant) {
         let mut reports = BTreeMap::clone(&facts.reports);
-        // A loaded node looks slow and distant. Shedding deals with that, and the plan for the full budgets must not.
+        // A loaded node looks slow and distant. Shedding handles that, so the full-budget plan keeps its earlier
+        // measurements.
         for &slowed in self.slowed.keys() {
             for (node, report) in &mut reports {
                 let Some(before) = self.reports.get(node) else { continue };
@@ -284,7 +290,7 @@ impl Leader {
             self.reports.get(node).is_none_or(|before| report.is_news_after(before))
         };
         if reports.iter().any(is_news) {
-            // Who does not answer now has said something before.
+            // Keep the last report of members that have sent none this time.
             let known = self.reports.iter().filter(|(node, _)| facts.state.members.contains_key(node));
             let known = known.map(|(&node, report)| (node, report.clone())).chain(reports);
             (self.reports, self.reports_taken) = (Arc::new(known.collect()), Some(now));
@@ -292,7 +298,8 @@ impl Leader {
     }
 }
 
-/// The record that the deployed plan stands for the present offers, unless the log has it or an offer is still to come.
+/// The update which records that the deployed plan accounts for the current offers. `None` if the log has it, or an
+/// offer is pending.
 fn considered(facts: &PlanFacts, unavailable: &Unavailable) -> Option<Update> {
     let (_, model) = facts.served()?;
     let deployment = facts.state.deployment(model.id);

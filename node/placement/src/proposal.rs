@@ -1,6 +1,6 @@
-//! What the planner would do now, beside what is placed, for people.
+//! A dry run of the planner, which compares its plan with the current placement for display.
 //!
-//! Owns [`Proposal`]. It plans as the leader does, from the same facts, and changes nothing.
+//! A [`Proposal`] is planned from the same facts as the leader's plan, and changes nothing.
 
 pub(crate) mod alternatives;
 pub(crate) mod machines;
@@ -27,7 +27,7 @@ use crate::search::shed::Loads;
 use crate::stages::{Mode, SETTLED_GAIN};
 use crate::usage::traffic::Traffic;
 
-/// How much longer than the others a node takes to answer that is called slow.
+/// A node whose response time exceeds this multiple of the others' is reported as slow.
 const SLOW: f64 = 1.5;
 
 const NO_MODEL: &str = "no model is registered, or this node does not know it yet";
@@ -38,19 +38,19 @@ const NO_BUDGETS: &str = "not every member has reported its budgets yet; try aga
 pub struct Proposal {
     /// Layers that have experts.
     pub layers: usize,
-    /// How many answers are written at a time, each on another node: for these, speeds are predicted. Older versions predict for one.
+    /// The number of concurrent requests, on different nodes, that the predictions assume. Older versions assume one.
     #[serde(default = "one")]
     pub answers: f64,
-    /// Why some experts would have no place.
+    /// The error message if some experts cannot be placed.
     pub problem: Option<String>,
     /// The nodes that would hold experts, or hold some now.
     pub homes: Vec<HomeProposal>,
-    /// Who would hold each expert, and at which precision.
+    /// The planned hosts and precisions of each expert.
     #[serde(default)]
     pub replicas: Assignment,
-    /// How well the mesh would serve.
+    /// The predicted speed and precision.
     pub outlook: Outlook,
-    /// What a change would bring.
+    /// The predicted effects of changing the mesh.
     pub alternatives: Vec<Alternative>,
 }
 
@@ -58,73 +58,75 @@ fn one() -> f64 {
     1.0
 }
 
-/// One node's part.
+/// One node's part of a proposal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HomeProposal {
     /// Its id.
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// Whose tokens its part is judged by.
+    /// The traffic that its predictions are based on.
     pub judged_by: JudgedBy,
-    /// What is placed on it.
+    /// Under the current placement.
     pub now: Share,
-    /// What would be.
+    /// Under the plan.
     pub planned: Share,
-    /// Bytes that it would have to get.
+    /// Bytes that it would download.
     pub fetch_bytes: u64,
-    /// Bytes of its memory that would be left for experts.
+    /// Bytes of its expert memory that would remain free.
     pub free_bytes: u64,
-    /// Seconds after which it answers another node for an expert, on average.
+    /// Its mean response time for a call of one expert, in seconds.
     pub answer_s: f64,
-    /// Others would ask it for experts.
+    /// Whether other nodes would call it.
     pub is_asked: bool,
-    /// Of a token's time as planned, the node that it waits for longest (`NAME#ID` if its name is not unique), and the share.
+    /// The node that it would wait for longest (`NAME#ID` if the name is not unique), and that wait's fraction of the
+    /// time per token.
     pub waits_for: Option<(String, f64)>,
 }
 
-/// Whose tokens a placement is judged by.
+/// The source of the traffic on which a placement is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JudgedBy {
-    /// Those that the home wrote lately.
+    /// The home's recent tokens.
     OwnTokens,
-    /// Some that choose experts as the import's text did.
+    /// Synthetic tokens, drawn by the popularity measured at import.
     ImportedText,
-    /// Those of a trace.
+    /// The tokens of a trace.
     Trace,
-    /// Some that choose every expert alike: nothing else is known.
+    /// Synthetic tokens that select experts uniformly, for lack of other data.
     Chance,
 }
 
-/// What a node holds, and what that means for its own answers.
+/// The number of experts on a node, and the predicted speed of its own requests.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Share {
-    /// Experts.
+    /// The number of experts that it holds.
     pub experts: usize,
-    /// Layers in which a token needs another node, on average.
+    /// Mean remote rounds per token.
     pub remote_rounds: f64,
-    /// Tokens a second that one answer would get. `None` where an expert has no replica.
+    /// Decode speed of one request, in tokens per second. `None` if an expert has no replica.
     pub tokens_s: Option<f64>,
-    /// Tokens of a prompt that it would take in a second. `None` also where the speed of a node is not known.
+    /// Prefill speed in tokens per second. Also `None` if a node's speed is unknown.
     pub prompt_tokens_s: Option<f64>,
 }
 
 impl Proposal {
-    /// The nodes that would serve none but their own requests, since they answer much later than those that others would ask.
+    /// The nodes that would serve only their own requests, because they respond much more slowly than the hosts that
+    /// are called.
     pub fn left_out(&self) -> impl Iterator<Item = &HomeProposal> {
         let others_s = self.others_answer_s();
         self.homes.iter().filter(move |home| !home.is_asked && home.answer_s > SLOW * others_s)
     }
 
-    /// Seconds after which the nodes that would be asked answer for an expert, on average.
+    /// The mean response time of the nodes that would be called, in seconds.
     pub fn others_answer_s(&self) -> f64 {
         let asked = self.homes.iter().filter(|home| home.is_asked);
         asked.clone().map(|home| home.answer_s).sum::<f64>() / asked.count() as f64
     }
 
-    /// Plans with the members that are up. Placements are judged by the tokens of the `trace`, and for so many `answers` at a time,
-    /// or else by recent traffic. `split` replaces the mesh's setting.
+    /// Plans with the members that are up. Placements are evaluated on the tokens of `trace` and at a concurrency of
+    /// `answers` requests. Both default to recent traffic. `split` replaces the mesh's setting.
     pub(crate) fn plan(
         facts: &PlanFacts,
         trace: Option<&RouteTrace>,
@@ -234,7 +236,7 @@ impl Proposal {
         Ok(proposal)
     }
 
-    /// Plans, and compares the plan with what is placed.
+    /// Plans, and compares the plan with the current placement.
     pub(super) fn from_input(
         input: &PlannerInput<'_>,
         name: impl Fn(NodeId) -> String,
@@ -305,10 +307,10 @@ impl Proposal {
     }
 }
 
-/// The tokens of a trace.
+/// Samples the traffic of a trace.
 ///
 /// # Errors
-/// In words, where it is another model's.
+/// A message if the trace belongs to another model.
 pub(super) fn traffic_of(trace: &RouteTrace, sizes: &ModelSizes) -> Result<Traffic, String> {
     let all = |layer: u16| (0..trace.num_experts).map(move |index| ExpertId::new(layer, index as u16));
     let experts = trace.layers.iter().flat_map(|&layer| all(layer));

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use tracker::RoutingTracker;
 
-/// What the shares of a layer add up to, in fixed point.
+/// The fixed-point scale: the sum of a layer's shares.
 const ONE: f64 = (1 << 24) as f64;
 /// Earlier traffic decays by a factor of e over this many tokens.
 const HORIZON_TOKENS: f64 = 4096.0;

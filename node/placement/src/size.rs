@@ -1,4 +1,5 @@
-//! Sizes and rates as people write them: `8G`, `1.5 GB`, `4096`, `100Mbps`. `docs/values.md` lists the spellings.
+//! Parses and formats human-readable sizes and rates: `8G`, `1.5 GB`, `4096`, `100Mbps`. `docs/values.md` lists the
+//! spellings.
 
 #[doc(hidden)]
 pub mod number;
@@ -21,7 +22,7 @@ pub struct Size(pub u64);
 #[error("{0}")]
 pub struct BadSize(String);
 
-/// Bytes a second, as people write them: `12.5MB/s`, `100Mbit/s`.
+/// Bytes per second, parsed from forms such as `12.5MB/s` or `100Mbit/s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Rate(pub u64);
@@ -112,7 +113,7 @@ impl Size {
         if unit == "%" {
             return Err("a percentage is not accepted here; write an amount, e.g. 8GiB".into());
         }
-        // A large fraction is bytes that a script has computed.
+        // A large number with a fraction is accepted as a byte count computed by a script.
         if unit.is_empty() && !number.is_whole() && number.times(1).is_ok_and(|bytes| bytes < 1 << 20) {
             return Err(format!("it has no unit; write {written}GiB or {written}MiB"));
         }
@@ -152,7 +153,7 @@ impl Rate {
             ("ps", "b") => true,
             ("ps", "") => return either("it may count bytes or bits"),
             ("ps", "B") if unit.ends_with("PS") => return either("it may count bytes or bits"),
-            // `Mb/s`. In `mb/s` the case tells nothing, and it stays the size `mb` per second.
+            // `Mb/s` is bits. In `mb/s` the case is uninformative, so it means the size `mb` per second.
             (_, "b") if prefix.starts_with(|c: char| c.is_ascii_uppercase()) => true,
             _ => false,
         };

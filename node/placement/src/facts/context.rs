@@ -1,4 +1,4 @@
-//! How a model's shares, settings, live routing counts and outside load enter its plan.
+//! Applies a model's shares, settings, live routing counts and outside load to the planner's inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ impl PlanFacts {
         self.state.resident(self.state.default?)
     }
 
-    /// The members that have no memory for the model because other models have it all. Plans neither use them nor wait for them.
+    /// Members whose memory is all assigned to other models. Plans neither use them nor wait for them.
     pub(crate) fn without_share(&self) -> BTreeSet<NodeId> {
         let Some(resident) = self.resident() else { return BTreeSet::new() };
         self.state.members.keys().copied().filter(|node| resident.share(*node) == Some(0)).collect()
@@ -35,7 +35,7 @@ impl PlanFacts {
         frozen::restrict(experts, settings.frozen.as_ref(), settings.bounds)
     }
 
-    /// `why` some experts have no place, with a hint if the model is quantized or the assignment is frozen.
+    /// Appends a hint to the shortfall message `why` if the model is quantized or the assignment is frozen.
     pub(crate) fn explain(&self, model: &ModelFacts, why: String) -> String {
         let why = why + &model.sizes.quantized_remedy();
         if self.state.record(model.id).precision.frozen.is_some() { why + frozen::REMEDY } else { why }

@@ -1,4 +1,4 @@
-//! The stage planner's input, made from the members' offers and reports and from the deployment in the log.
+//! Builds the stage planner's input from the members' offers and reports, and the deployment in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::cost::speed::{Speeds, round_trip_s};
 use crate::experts::loss::ExpectedLoss;
 use crate::stages::{Device, NoChain, Pressure, StageInput};
 
-/// What a layout must respect: budgets, and the weights that can be obtained. Measurements are not part of it.
+/// The constraints on a layout: budgets and obtainable weights. Excludes measurements.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Resources {
     pub devices: Vec<Device>,
@@ -22,8 +22,8 @@ pub(crate) struct Resources {
     pub trunk_max: Vec<Precision>,
 }
 
-/// The devices of a node that has all blobs of the model or not, while the mesh wants these precisions. They share its disk
-/// in proportion to their memory.
+/// A node's devices under the mesh's `precisions`. They share its disk in proportion to their memory. `has_all` means
+/// that the node has every blob of the model.
 pub(crate) fn devices_of(
     sizes: &ModelSizes,
     node: NodeId,
@@ -33,11 +33,12 @@ pub(crate) fn devices_of(
 ) -> Vec<Device> {
     let devices = &stage_offer.devices[..stage_offer.devices.len().min(Slot::DEVICES_MAX)];
     let memory: u128 = devices.iter().map(|device| u128::from(device.memory_bytes)).sum();
-    // Offered space has its own margin, and on a full disk it is exactly what the stage holds.
+    // Offered space has its own margin, and on a full disk equals the stage's size, so the exchange headroom is added
+    // back.
     let exchange_bytes = sizes.largest_expert_bytes(Precision::Exact);
     let space_bytes = stage_offer.space_bytes.map(|bytes| bytes.saturating_add(exchange_bytes));
     let (disk_bytes, pages) = (offer.disk_bytes.or(space_bytes), offer.disk_bytes.is_some());
-    // Space that no stage could fill is left out, so that its changes cause no new plan.
+    // Space that no stage could fill counts as unlimited, so that its changes do not trigger replanning.
     let limits =
         |bytes: &u64| pages || u128::from(bytes.saturating_sub(sizes.disk_fixed_bytes(Precision::Exact))) < memory;
     let disk =
@@ -84,7 +85,7 @@ impl PlanFacts {
         self.expects_stage_offers || !self.stage_offers.is_empty()
     }
 
-    /// Members that are up and have not said what they can hold, although there is a model to hold.
+    /// Members that are up but have made no offer, although there is a model to serve.
     pub(crate) fn mute(&self) -> BTreeSet<NodeId> {
         if self.state.models.is_empty() {
             return BTreeSet::new();
@@ -98,7 +99,8 @@ impl PlanFacts {
         (&self.up() - &offered).into_iter().filter(computes).collect()
     }
 
-    /// Why the model has no placement, if the cause is free disk space. Any member can tell, not only the leader.
+    /// The reason that the model has no placement, if it is a lack of disk space. Works on any member, not only the
+    /// leader.
     #[doc(hidden)]
     pub fn lack_of_space(&self) -> Option<String> {
         let (_, model) = self.served()?;
@@ -117,7 +119,8 @@ impl PlanFacts {
         self.stage_offers.keys().copied().filter(lacks_trunk).chain(self.without_share()).collect()
     }
 
-    /// What the members other than `gone` can give. `None` while one that is up, or that has a part in the layout, has not said.
+    /// The resources of the members other than `gone`. `None` until every member that is up, or is part of the layout,
+    /// has made an offer.
     pub(crate) fn resources(
         &self,
         model: &ModelFacts,
@@ -155,7 +158,7 @@ impl PlanFacts {
         reports: &BTreeMap<NodeId, HomeReport>,
     ) -> StageInput<'a> {
         let mut links = Speeds::measured([], reports);
-        // Until two nodes report the round trip between them, the one that is farther from this node decides it.
+        // Until two nodes report their round trip, use the larger of this node's pings to them.
         let ping_us = |node: &NodeId| if *node == self.node { Some(0) } else { self.round_trips_us.get(node).copied() };
         let nodes: BTreeSet<NodeId> = resources.devices.iter().map(|device| device.slot.node).collect();
         for (a, b) in nodes.iter().flat_map(|a| nodes.range(a..).skip(1).map(move |b| (a, b))) {
@@ -193,7 +196,7 @@ impl PlanFacts {
         }
     }
 
-    /// See [`StageInput::prefetched`]. A layer's trunk stands for the layer, since trunks are sent first.
+    /// See [`StageInput::prefetched`]. A layer counts as fetched once its trunk is, since trunks are sent first.
     fn prefetched(&self, model: &ModelFacts, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, usize> {
         let has_all = |node: &NodeId| self.offer(*node).is_some_and(|offer| offer.has_all_of(model.id));
         let (sources, others): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(has_all);
@@ -227,7 +230,7 @@ impl PlanFacts {
         known.into_iter().flatten().find(|speed| speed.is_plausible()).map_or(DeviceSpeed::assumed(None), measured)
     }
 
-    /// Whether there is a placement that has every expert and fits beside the whole trunks.
+    /// Whether a placement exists that covers every expert on live nodes and fits alongside the whole trunks.
     pub(crate) fn is_whole_sound(&self, model: &ModelFacts) -> bool {
         self.state.placement_of(model.id).is_some_and(|placed| {
             let fits = |(&node, offer): (&NodeId, &Offer)| {
@@ -262,8 +265,8 @@ impl PlanFacts {
     }
 }
 
-/// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that is the
-/// best that a member stores or runs. If nobody does, it is what its absent or restarting node can bring back. A
+/// The highest precision at which each layer's trunk can be obtained. Without a complete copy or a cloud source, that
+/// is the best that a member stores or runs. If none does, it is the precision on the absent or restarting node. A
 /// ladder has no such limit, because a stage serves from a lower rung until it can obtain the planned one.
 fn trunk_max(
     facts: &PlanFacts,

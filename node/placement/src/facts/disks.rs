@@ -1,4 +1,4 @@
-//! What the disks of the live members have of one model: whether it can be obtained, and whether placing it takes downloads.
+//! Checks whether the live members' disks can supply a model, and whether placing it needs downloads.
 
 use coel_store::internal::Nesting;
 use coel_store::{Holdings, Manifest, ModelId, Precision, Slice};
@@ -17,13 +17,14 @@ pub(crate) struct Disks<'a> {
 }
 
 impl Disks<'_> {
-    /// Whether every part can be had at some precision. A member that has not listed its blobs may have all of them.
+    /// Whether every part is obtainable at some precision. A member that has not listed its blobs is assumed to have
+    /// all.
     pub fn is_obtainable(&self) -> bool {
         self.best().iter().all(Option::is_some)
     }
 
-    /// Whether each of `hosts` has every part at the best precision that can be had, so that no plan makes it download. For a
-    /// ladder it is enough that the members have the lowest rung between them, since hosts serve from that first.
+    /// Whether each of `hosts` has every part at the best obtainable precision, so that no plan makes it download. For
+    /// a ladder it is enough that the members together have the lowest rung, since hosts serve from that first.
     pub fn need_no_download<'b>(&self, mut hosts: impl Iterator<Item = Option<&'b Offer>>) -> bool {
         if Nesting::of(self.manifest) == Nesting::Separate {
             return self.have_lowest_rung();

@@ -9,33 +9,34 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// Memory pressure counts after this long. It outlasts a 5 s burst and leaves time to hand experts over within 15 s.
+/// Memory pressure must last this long to count. That ignores a 5 s burst and leaves time to hand experts over within
+/// 15 s.
 const PRESSURE_AFTER: Duration = Duration::from_millis(6500);
-/// The same while memory is about to run out.
+/// The same delay when memory is about to run out.
 const CRITICAL_PRESSURE_AFTER: Duration = Duration::from_secs(1);
-/// A new limit is the best reading of this last period, so that a ramp leads to one limit and not to several.
+/// A new limit is the highest reading in this window, so that a ramp produces one limit instead of several.
 const LATEST: Duration = Duration::from_secs(1);
-/// `critical` stays set this long, until a lasting pressure has produced a limit.
+/// `critical` stays set this long, which is enough for sustained pressure to produce a limit.
 const CRITICAL_HOLD: Duration = Duration::from_secs(8);
 /// The smallest change of the memory byte that changes the limit: a sixteenth of the budget.
 const MEMORY_STEP: u8 = 16;
-/// From this memory byte on, the whole budget counts as usable.
+/// At or above this memory byte, the whole budget counts as usable.
 const MEMORY_FULL: u8 = u8::MAX - MEMORY_STEP + 1;
 
 /// A node is busy once its compute byte has been below [`BUSY_BELOW`] for this long.
 const BUSY_AFTER: Duration = Duration::from_secs(15);
 const BUSY_BELOW: u8 = 102;
 const IDLE_ABOVE: u8 = 153;
-/// The share of compute samples that must agree. A busy program pauses now and then, and an idle machine has spikes.
+/// The fraction of compute samples that must agree. Busy programs pause occasionally, and idle machines have spikes.
 const AGREEING: f64 = 0.9;
 
 /// How long a load must be gone before the node takes work back. It doubles whenever the load returns soon afterwards.
 const RELEASE_AFTER: Duration = Duration::from_secs(20);
 const RELEASE_AFTER_MAX: Duration = Duration::from_secs(120);
-/// A load that returns within this time of a release is the same neighbour.
+/// A load that returns within this time of a release counts as recurring.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(300);
 
-/// How much of its machine a node offers while other programs need it. The default is a node without outside load.
+/// A node's reduced offer under outside load. The default is a node without outside load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -46,7 +47,7 @@ pub struct Allowance {
     /// Other programs have been using most of its CPU for a while.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub busy: bool,
-    /// Memory is about to run out, or was a moment ago.
+    /// Memory is about to run out, or was recently.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub critical: bool,
 }
@@ -99,7 +100,7 @@ impl Governor {
     /// interval of a second or less.
     pub fn observe(&mut self, budget_bytes: u64, memory: u8, compute: u8, critical: bool, now: Instant) -> Allowance {
         if self.samples.is_empty() {
-            // Nothing is loaded yet, so there is no reason to wait, and loading too much would hurt.
+            // Apply a limit at once: nothing is loaded yet, and loading too much would worsen the pressure.
             self.limit = (memory < MEMORY_FULL).then_some(memory);
         }
         self.samples.push_back(Sample { at: now, memory, compute, critical });
@@ -141,7 +142,7 @@ impl Governor {
         }
         let recent = self.window(self.memory_release.wait, now);
         let Some(least) = recent.and_then(|samples| samples.map(|sample| sample.memory).min()) else { return };
-        // Where memory has run out, the last sixteenth of the budget would make it run out again.
+        // Once memory has run out, restoring the last sixteenth of the budget would exhaust it again.
         let full = if self.critical_at.is_some() { u8::MAX } else { MEMORY_FULL };
         if self.limit.is_some() && (least >= full || least.saturating_sub(limit) >= MEMORY_STEP) {
             self.limit = (least < full).then_some(least);
@@ -176,7 +177,7 @@ mod tests {
     const BUDGET: u64 = 255_000;
     const IDLE: (u8, u8, bool) = (255, 255, false);
 
-    /// The second of each change of the allowance, with four samples a second of `(memory, compute, critical)`.
+    /// The time in seconds of each change of the allowance, sampling `(memory, compute, critical)` four times a second.
     fn changes(seconds: u32, mut load: impl FnMut(f64) -> (u8, u8, bool)) -> Vec<(f64, Allowance)> {
         let (mut governor, start, mut last) = (Governor::default(), Instant::now(), Allowance::default());
         let each = (0..4 * seconds).filter_map(|tick| {

@@ -1,6 +1,7 @@
-//! What the planner works on, made from what one node knows of the mesh; and whether a change of the mesh could be planned at all.
+//! Derives the planner's inputs from a node's snapshot of the mesh, and checks whether a change to the mesh is
+//! feasible.
 //!
-//! Owns [`PlanFacts`], plain values at one moment. It does not know where facts come from.
+//! [`PlanFacts`] holds plain values. It does not know how they are gathered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,37 +22,38 @@ use crate::stages::{Decision, Mode};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
-/// Whether a member is reachable, as gossip sees it.
+/// A member's reachability according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// It answers.
+    /// Responding.
     Up,
-    /// It was not heard for a moment.
+    /// Briefly unresponsive.
     Suspect,
-    /// It is taken for dead.
+    /// Presumed dead.
     Down,
 }
 
-/// What one node knows of a member.
+/// One node's view of a member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MemberFacts {
     /// Whether it is reachable.
     pub liveness: Liveness,
-    /// What it offers, once it has said so.
+    /// Its offer, once received.
     pub offer: Option<Arc<Offer>>,
 }
 
 impl MemberFacts {
-    /// Whether the member has said how it holds the trunk: only then is its room known. One that only stores weights has none.
+    /// Whether the member's capacity for experts is known, which needs its trunk's precision. A store-only member has
+    /// none.
     pub(super) fn has_room_known(&self) -> bool {
         self.offer.as_ref().is_some_and(|offer| offer.trunk.is_some() || offer.store_only)
     }
 }
 
-/// What one node knows of the model that the mesh serves.
+/// The manifest and sizes of the model that the mesh serves.
 #[derive(Debug, Clone)]
 pub struct ModelFacts {
-    /// Which model.
+    /// Its id.
     pub id: ModelId,
     /// Its blobs.
     pub manifest: Arc<Manifest>,
@@ -59,20 +61,20 @@ pub struct ModelFacts {
     pub sizes: Arc<ModelSizes>,
 }
 
-/// What one node knows at one moment of the mesh and of one model, the default of `state`.
+/// One node's snapshot of the mesh and of one model, the default of `state`.
 #[derive(Debug, Clone, Default)]
 pub struct PlanFacts {
     /// This node.
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// What was agreed.
+    /// The committed state of the log.
     pub state: Arc<MeshState>,
     /// The members that gossip knows, this node included. A member that is missing here is down.
     pub members: BTreeMap<NodeId, MemberFacts>,
     /// The model to serve, once this node has its manifest.
     pub model: Option<ModelFacts>,
-    /// What each home has measured, as far as they have said.
+    /// The measurements of the homes that have reported.
     pub reports: Arc<BTreeMap<NodeId, HomeReport>>,
     /// Members that run another release. `members` lists them as down, but they keep their votes and their experts.
     pub incompatible: BTreeSet<NodeId>,
@@ -80,7 +82,7 @@ pub struct PlanFacts {
     pub stopped: BTreeSet<NodeId>,
     /// Whether a live member reports that it cannot fetch a ladder's higher rungs.
     pub cannot_raise: bool,
-    /// What each member offers while other programs need its machine.
+    /// Each member's reduced offer under outside load.
     pub allowances: BTreeMap<NodeId, Allowance>,
     /// The compute byte that each member gossips: the share of its CPU that other programs leave it, 255 for all.
     pub compute: BTreeMap<NodeId, u8>,
@@ -88,9 +90,10 @@ pub struct PlanFacts {
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
     /// What each member offers for stages, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
-    /// Whether every member that computes will make such an offer, so that the leader must not plan before they have.
+    /// Whether every computing member will make a stage offer, so that the leader must wait for them before planning.
     pub expects_stage_offers: bool,
-    /// Microseconds of a ping from this node to other members. Stages are planned with these until the members report theirs.
+    /// Ping times from this node to other members, in microseconds. Stages are planned with these until the members
+    /// report theirs.
     pub round_trips_us: BTreeMap<NodeId, u32>,
 }
 
@@ -109,7 +112,7 @@ impl PlanFacts {
             && (&self.allowances, self.cannot_raise) == (&other.allowances, other.cannot_raise)
     }
 
-    /// Members that are up, this node among them.
+    /// Members that are up, including this node.
     pub fn up(&self) -> BTreeSet<NodeId> {
         let is_up = |node: &NodeId| {
             *node == self.node || self.members.get(node).is_some_and(|facts| facts.liveness == Liveness::Up)
@@ -123,14 +126,14 @@ impl PlanFacts {
         self.state.members.keys().copied().filter(|node| *node != self.node && is_down(node)).collect()
     }
 
-    /// The model to serve, as registered and as known here; `None` until both are there.
+    /// The registration and the local facts of the model to serve; `None` until both are available.
     pub(crate) fn served(&self) -> Option<(&Model, &ModelFacts)> {
         let (id, registered) = self.state.default_model()?;
         Some((registered, self.model.as_ref().filter(|model| model.id == id)?))
     }
 
-    /// Nodes that may hold experts now, with the room their budgets leave. `None` while a member that is up has not said what it can
-    /// hold: it will in a moment, and a plan without it would have to be made again.
+    /// The nodes that may hold experts now, with their capacities. `None` while a live member's offer is pending, since
+    /// a plan without it would soon be replaced.
     pub(crate) fn candidates(
         &self,
         model: &ModelFacts,
@@ -151,7 +154,7 @@ impl PlanFacts {
                     candidates.push(candidate(&model.sizes, node, offer, offer.has_all_of(model.id), precisions));
                 }
                 Some(MemberFacts { liveness: Liveness::Up, .. }) => return None,
-                // Just lost, and it holds something: wait until it is back or given up.
+                // A holder that has just gone down: wait until it returns or is given up.
                 _ if holders.contains(&node) => return None,
                 _ => {}
             }
@@ -159,8 +162,8 @@ impl PlanFacts {
         Some(candidates)
     }
 
-    /// The experts at the precisions that the members other than `gone` can provide. A leaving member is a source only of what
-    /// nobody else has, since it may have left before the last of it was fetched.
+    /// The experts at the precisions that the members other than `gone` can provide. A leaving member counts as a
+    /// source only for experts that no other has, since it may leave before the transfers finish.
     pub(crate) fn experts(&self, model: &ModelFacts, gone: &BTreeSet<NodeId>) -> ExpertSizes {
         let known =
             self.members.iter().filter(|(node, _)| self.state.members.contains_key(node) && !gone.contains(node));
@@ -180,11 +183,12 @@ impl PlanFacts {
             };
             obtainable(model.id, &model.manifest, model.sizes.rungs(), &holders, serves)
         };
-        // Of an expert that none of the staying members has, `obtainable` says every precision. The leaving members know better.
+        // `obtainable` returns every precision for an expert that no staying member has. Use the leaving members' lists
+        // for those.
         let (mut experts, from_all) = (from(&staying), from(&all));
         for (expert, bytes) in &mut experts {
             if *bytes == SizeByPrecision::in_manifest(&model.manifest.experts[expert], Nesting::of(&model.manifest)) {
-                // The sizes also have the slices that are still to be attached.
+                // `model.sizes` also includes slices that are not attached yet.
                 *bytes = if from_all[expert] == *bytes { model.sizes.experts()[expert] } else { from_all[expert] };
             }
         }
@@ -203,14 +207,15 @@ impl PlanFacts {
         nodes.map(|node| (node, model.sizes.trunk_bytes_read(trunk(node).unwrap_or(Precision::Exact)))).collect()
     }
 
-    /// Whether the other members could hold every expert without `node`, if need be beside smaller trunks.
+    /// Checks that the other members could hold every expert without `node`, lowering their trunks' precision if
+    /// necessary.
     pub fn can_spare(&self, node: NodeId) -> Result<(), Unplaceable> {
         let (gone, bounds) = (self.down().into_iter().chain([node]).collect(), self.state.precision().bounds);
         let placed = self.with_trunks_down_to(bounds.lowest()).could_place(&gone, bounds);
         placed.map_err(|why| why.prefixed("without this node"))
     }
 
-    /// Whether every expert could be held at these precisions.
+    /// Checks that every expert could be held at these precisions.
     pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
         let placed = self.with_trunks_down_to(precisions.lowest()).could_place(&self.down(), precisions);
         let rungs = self.state.default_record().details.rungs();
@@ -274,7 +279,7 @@ pub(crate) fn is_serving(
     has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
 }
 
-/// What is known of the model's use and of the mesh's speed.
+/// Collects the model's usage statistics and the mesh's measured speeds.
 pub(crate) fn evidence(
     registered: &Model,
     model: &ModelFacts,
@@ -300,9 +305,9 @@ pub(crate) fn evidence(
     Evidence { popularity, traffic, load, assumed, speeds }
 }
 
-/// Why there is no plan, if the reason is not room but what can be obtained.
+/// An error message if planning failed because weights are unobtainable, and not for lack of memory.
 pub(crate) fn why_unobtainable(model: &ModelFacts, experts: &ExpertSizes, candidates: &[Candidate]) -> Option<String> {
-    // Slices that are still to be attached are no obstacle.
+    // Slices that are not attached yet will become available.
     if model.manifest.experts_bytes(Precision::Q4) != model.sizes.experts_bytes(Precision::Q4) {
         return None;
     }
@@ -312,7 +317,8 @@ pub(crate) fn why_unobtainable(model: &ModelFacts, experts: &ExpertSizes, candid
     explain_unobtainable(&model.manifest, experts, accepted, lowest)
 }
 
-/// A node with this offer, which `has_all` blobs of the model or not, while the mesh wants these precisions.
+/// The candidate for a node with this offer, under the mesh's `precisions`. `has_all` means that it has every blob of
+/// the model.
 pub(crate) fn candidate(
     sizes: &ModelSizes,
     node: NodeId,
@@ -329,12 +335,12 @@ pub(crate) fn candidate(
     }
 }
 
-/// Why every expert could not be placed, or why that is not known.
+/// The reason that the experts cannot all be placed, or that this is not known yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unplaceable {
-    /// Facts are missing that arrive in a moment.
+    /// Some inputs are not available yet; retry shortly.
     NotYet(&'static str),
-    /// What is missing and the remedy, in words.
+    /// Resources are insufficient. The message names the shortfall and the remedy.
     Short(String),
 }
 

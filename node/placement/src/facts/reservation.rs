@@ -1,6 +1,7 @@
 //! The context that a node reserves while it runs all layers.
 //!
-//! Like its trunk, that follows from budgets and settings, so it needs no log entry. The node states it in its offer.
+//! Like its trunk's precision, this follows from budgets and settings, so it needs no log entry. The node states it in
+//! its offer.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ impl PlanFacts {
         self.state.default_record().deployment.context_floor as usize
     }
 
-    /// The KV pool that this node reserves within `limits`, which give the smallest one.
+    /// The KV pool that this node reserves, in tokens. It is at least `limits.kv_tokens`.
     pub fn reserved_kv_tokens(&self, limits: &Limits, split: Split, gone: &BTreeSet<NodeId>) -> usize {
         let (context_floor, bounds) = (self.context_floor(), self.state.precision().bounds);
         let model = self.model.as_ref().filter(|it| it.sizes.context_wanted(context_floor) > limits.kv_tokens);
@@ -46,7 +47,7 @@ impl PlanFacts {
         self.stage_offers.get(&node).and_then(|it| it.kv_tokens_min).map_or(offer.kv_tokens, u64::from)
     }
 
-    /// What would raise a context of `tokens`; `None` at the model's limit.
+    /// Advice on raising a context of `tokens`; `None` at the model's limit.
     pub fn context_advice(&self, tokens: usize) -> Option<String> {
         let (sizes, down) = (&self.model.as_ref()?.sizes, self.down());
         let set = self.stage_offers.iter().filter(|(node, it)| it.kv_tokens_min.is_none() && !down.contains(node));

@@ -1,4 +1,4 @@
-//! Which rungs of a ladder a node can load now.
+//! Chooses the rung of a ladder that a node can load now.
 //!
 //! Plans name target rungs. A node first loads the best rung up to its target that a live member has on disk, or else the
 //! lowest one, so that serving never waits for a higher rung from the cloud.
@@ -11,7 +11,7 @@ use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::trunk_sources::needed_parts;
 use crate::experts::downloads::{Downloads, blob_of};
 
-/// The disks of the live members, as one node sees them. Without a ladder, every method returns its `target`.
+/// The blobs that the live members have listed. Without a ladder, every method returns its `target`.
 pub struct Sources<'a> {
     model: Option<&'a ModelFacts>,
     lists: Vec<&'a Holdings>,
@@ -38,13 +38,13 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// Disregards the lists, for when they name files that cannot be read.
+    /// Ignores the lists, for use when they name unreadable files.
     #[must_use]
     pub fn lowest_only(self) -> Self {
         Self { lists: Vec::new(), ..self }
     }
 
-    /// What plans would have to download; `None` without a ladder.
+    /// The planner's view of required downloads; `None` without a ladder.
     pub(crate) fn downloads(&self) -> Option<Downloads> {
         let sizes = self.model?.sizes.clone();
         Some(Downloads { sizes, lists: self.lists.iter().copied().cloned().collect(), is_stalled: false })
@@ -61,7 +61,7 @@ impl<'a> Sources<'a> {
         self.best(self.trunk_min, target, |at| self.has_trunk(layers, at))
     }
 
-    /// The best rung up to `target` at which that trunk may be obtained, also from the cloud.
+    /// The best rung up to `target` at which the trunk of `layers` may be obtainable, including from the cloud.
     pub fn final_trunk(&self, layers: &Range<usize>, target: Precision) -> Precision {
         let is_in_cloud =
             |at| self.model.and_then(|model| model.sizes.rungs().get(at)).is_some_and(|it| it.is_in_cloud);

@@ -1,8 +1,9 @@
-//! The precision of each node's trunk, chosen together with that of the experts.
+//! Chooses the precision of each node's trunk, trading it against that of the experts.
 //!
-//! Every node holds a trunk, and what it takes is lost to the experts of the whole mesh. Trunks are as exact as they can be while
-//! every expert still fits once exactly. Otherwise a trunk is upgraded where that saves more expected loss than the expert upgrades
-//! that it displaces. The result depends on budgets and not on the placement, so nodes agree on it without a log entry.
+//! Every node holds a trunk, whose memory is unavailable to the mesh's experts. Trunks get their highest precision if
+//! every expert then still fits once at exact precision. Otherwise a trunk is upgraded if that saves more expected loss
+//! than the expert upgrades that it displaces. The result depends on budgets and not on the placement, so nodes agree
+//! on it without a log entry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,20 +17,20 @@ use crate::experts::planner::exchange_bytes;
 use crate::experts::upgrade::ranked_steps;
 use crate::usage::popularity::Popularity;
 
-/// What one node can do.
+/// One node's options for its trunk and experts.
 #[derive(Debug, Clone)]
 pub(crate) struct Choices {
     /// The trunks that it can hold, ascending, each with the bytes that are left for experts. Never empty.
     trunks: Vec<(Precision, u64)>,
     /// The precisions at which it may hold experts.
     accepts: Option<Bounds>,
-    /// The largest expert at the lowest of them.
+    /// Bytes of the largest expert at the lowest accepted precision.
     expert_bytes_min: u64,
 }
 
 impl Choices {
-    /// Of a node among `nodes`, while the mesh wants these precisions. `disk_bytes` is `None` where the disk has no bound or holds the
-    /// model already.
+    /// The options of one node in a mesh of `nodes`, under the mesh's `wanted` precisions. `disk_bytes` is `None` if
+    /// the disk is unlimited or already holds the model.
     pub(crate) fn new(
         sizes: &ModelSizes,
         limits: &Limits,
@@ -59,7 +60,7 @@ impl Choices {
     }
 }
 
-/// The trunk of each of `nodes`.
+/// The trunk precision of each of `nodes`.
 pub(crate) fn choose(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) -> Vec<Precision> {
     let chosen = choose_indices(sizes, &loss.for_trunks(sizes), nodes);
     nodes.iter().zip(chosen).map(|(node, index)| node.trunks[index].0).collect()
@@ -95,7 +96,7 @@ fn choose_indices(sizes: &ModelSizes, loss: &ExpectedLoss, nodes: &[Choices]) ->
     chosen
 }
 
-/// Whether every expert fits once exactly beside the `chosen` trunks.
+/// Whether every expert fits once at exact precision alongside the `chosen` trunks.
 fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> bool {
     let each = sizes.largest_expert_bytes(Precision::Exact).max(1);
     let exact =
@@ -104,14 +105,14 @@ fn holds_exactly(sizes: &ModelSizes, nodes: &[Choices], chosen: &[usize]) -> boo
         >= sizes.experts_bytes(Precision::Exact)
 }
 
-/// What the planner does with memory beyond one replica of each expert at the fewest bits.
+/// Models how the planner spends memory beyond one replica of each expert at the lowest precision.
 struct ExpertUpgrades {
     floor_bytes: u64,
     largest_bytes: u64,
     exchange_bytes: u64,
-    /// Second replicas of hot experts, which come before any upgrade.
+    /// Bytes of the hot experts' second replicas, which take priority over upgrades.
     replica_bytes: u64,
-    /// Bytes and loss saved per byte, the best first.
+    /// Each upgrade's bytes and loss saved per byte, best first.
     steps: Vec<(u64, f64)>,
 }
 
@@ -136,13 +137,13 @@ impl ExpertUpgrades {
     fn spare(&self, nodes: &[Choices], chosen: &[usize]) -> Option<u64> {
         let whole_experts = nodes.iter().zip(chosen).map(|(node, index)| {
             let room = node.trunks[*index].1.saturating_sub(self.exchange_bytes);
-            // A node that accepts only higher precisions holds fewer experts in the same room.
+            // A node that accepts only higher precisions holds fewer experts in the same memory.
             room / node.expert_bytes_min * self.largest_bytes
         });
         whole_experts.fold(0, u64::saturating_add).checked_sub(self.floor_bytes)
     }
 
-    /// The loss that `bytes` more would save where `spare` bytes are spent already.
+    /// The loss that a further `bytes` would save once `spare` bytes are spent.
     fn displaced(&self, spare: u64, bytes: u64) -> f64 {
         let start = spare.saturating_sub(self.replica_bytes);
         let (end, mut at) = (start.saturating_add(bytes), 0);
@@ -155,8 +156,8 @@ impl ExpertUpgrades {
 }
 
 impl ModelSizes {
-    /// The precision at which a node holds the trunk in a mesh of `nodes` like itself, where nothing was measured of the experts.
-    /// `disk_bytes` is `None` where the disk has no bound or holds the model already.
+    /// The trunk precision of a node in a mesh of `nodes` identical ones, for an uncalibrated model. `disk_bytes` is
+    /// `None` if the disk is unlimited or already holds the model.
     pub fn trunk_precision(&self, limits: &Limits, disk_bytes: Option<u64>, nodes: usize) -> Precision {
         let alike = vec![Choices::new(self, limits, disk_bytes, nodes, Bounds::AUTO); nodes.max(1)];
         choose(self, &ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()), &alike)[0]
@@ -164,14 +165,14 @@ impl ModelSizes {
 }
 
 impl PlanFacts {
-    /// Whether every member but those that are `gone` has said what it offers.
+    /// Whether every member except those that are `gone` has made an offer.
     pub fn knows_offers(&self, gone: &BTreeSet<NodeId>) -> bool {
         self.members_with_trunks(gone).into_iter().all(|node| self.offer(node).is_some())
     }
 
-    /// The precision at which this node, which has these `limits`, should hold the trunk; `None` until the model is known, and on a
-    /// node that is leaving. Members that are `gone` count only if nothing can be served without them. A member whose offer is not
-    /// known counts as this node does.
+    /// The trunk precision for this node, which has these `limits`; `None` until the model is known, and on a node that
+    /// is leaving. Members that are `gone` count only if nothing can be served without them. A member with an unknown
+    /// offer is assumed to be like this node.
     pub fn trunk_precision(&self, limits: &Limits, gone: &BTreeSet<NodeId>) -> Option<Precision> {
         let (registered, ModelFacts { id, sizes, .. }) = self.served()?;
         let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
@@ -182,7 +183,8 @@ impl PlanFacts {
                     .offer(node)
                     .filter(|_| node != self.node)
                     .map_or(*limits, |offer| limits_of(offer, self.trunk_accepts.get(&node).copied()));
-                // Right after a load a peer's offer is not yet made for its share, and a trunk that is fixed now must leave room.
+                // Right after a load, a peer's offer may still exceed its share. Cap it, so that a trunk chosen now
+                // leaves enough for experts.
                 let share = resident.as_ref().and_then(|resident| resident.share(node));
                 if let Some(memory_bytes) = share.filter(|share| node != self.node && *share < limits.memory_bytes) {
                     limits = Limits { memory_bytes, vram_bytes: None, offload_bytes: None, ..limits };
@@ -217,7 +219,7 @@ impl PlanFacts {
         staying.map(|(&node, _)| node).filter(|node| self.offer(*node).is_none_or(|offer| !offer.store_only)).collect()
     }
 
-    /// The same facts once every node that can has made room for experts: it has its smallest KV pool, and its trunk down to `floor`.
+    /// The facts with each node at its smallest KV pool, and its trunk lowered towards `floor` as far as it accepts.
     pub(crate) fn with_trunks_down_to(&self, floor: Precision) -> Self {
         let mut facts = self.clone();
         let exists = |trunk: &Precision| self.model.as_ref().is_some_and(|model| model.sizes.has_trunk_at(*trunk));
@@ -231,7 +233,7 @@ impl PlanFacts {
     }
 }
 
-/// The limits of another node, as far as its advert tells.
+/// Reconstructs another node's limits from its advert.
 fn limits_of(offer: &Offer, trunk_accepts: Option<Bounds>) -> Limits {
     Limits {
         memory_bytes: offer.memory_bytes,

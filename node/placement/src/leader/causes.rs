@@ -6,12 +6,12 @@ use coel_store::{Assignment, Cause, Move, NodeId, Stages};
 
 use crate::plan::Plan;
 
-/// Why the placement changes.
+/// The cause of a placement change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// Something happened to these nodes. Their records also count what that causes on other nodes.
+    /// Events on these nodes. Their records include the resulting changes on other nodes.
     Nodes(BTreeMap<NodeId, Cause>),
-    /// Something happened to the whole mesh. Each node that changes gets a record.
+    /// A mesh-wide event. Each node that changes gets a record.
     Mesh(Cause),
 }
 
@@ -51,7 +51,7 @@ impl Reason {
                 note(loser, &|record| record.dropped += 1);
             }
             for (&node, precision) in new {
-                // A new replica is compared with the best that the expert had.
+                // A moved replica is compared with the expert's best previous precision.
                 let was = old.get(&node).or_else(|| old.values().max().filter(|_| !is_kept(old, new)));
                 match was.map(|was| precision.cmp(was)) {
                     Some(std::cmp::Ordering::Less) => note(node, &|record| record.lowered += 1),

@@ -1,7 +1,7 @@
-//! Whether experts go back and forth.
+//! Counts placement flapping.
 //!
-//! Owns [`Flips`]. A flip is a replica that comes back to a node that gave it up less than an hour before: two moves for nothing. Pure: it is
-//! told the placements and the time.
+//! A flip is a replica that returns to a node that dropped it less than an hour before, wasting two moves. Pure:
+//! placements and time are arguments.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -20,7 +20,8 @@ pub struct Flips {
 }
 
 impl Flips {
-    /// Takes note of what is placed now. What nodes give up that are `down` is not the planner's choice.
+    /// Records the current placement. Replicas lost by nodes that are `down` do not count, since the planner had no
+    /// choice.
     pub fn note(&mut self, placement: &Placement, down: &BTreeSet<NodeId>, now: Instant) {
         let this = (placement.model, placement.epoch);
         if self.last == Some(this) {
@@ -43,7 +44,7 @@ impl Flips {
         (self.last, self.placed) = (Some(this), placed);
     }
 
-    /// How many there were in the last hour.
+    /// The number of flips in the last hour.
     pub fn in_last_hour(&mut self, now: Instant) -> usize {
         while self.flips.front().is_some_and(|at| now >= *at + HOUR) {
             self.flips.pop_front();

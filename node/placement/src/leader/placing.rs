@@ -1,4 +1,4 @@
-//! The leader's next placement step: when to plan again, and which part of the plan to propose.
+//! The leader's next placement step: decides when to replan, and which part of the plan to propose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
 use crate::usage::popularity::Popularity;
 
-/// What a step is made from.
+/// The inputs of a placement step.
 #[derive(Debug, PartialEq)]
 pub(super) struct PlanInputs {
     goal: Goal,
@@ -31,7 +31,7 @@ pub(super) struct PlanInputs {
 }
 
 impl Leader {
-    /// Plans, and says what to propose where that differs from the placement, with the records of what that begins.
+    /// Returns a proposal if the next step differs from the placement, with the records of the change that it begins.
     pub(super) fn place(
         &mut self,
         facts: &PlanFacts,
@@ -72,7 +72,7 @@ impl Leader {
             Some(placed) if !inputs.awaited.is_empty() => {
                 let popularity = Popularity::new(registered.popularity.clone());
                 let replicas = restore_coverage(placed, &loads.limit(candidates), &absent, experts, &popularity);
-                // What still has no replica may exceed an allowance: a node under pressure pages it.
+                // Experts that are still uncovered may exceed an allowance: the node under pressure pages them.
                 let mut covered = placed.clone();
                 for (expert, nodes) in &mut covered.replicas {
                     for (&node, &precision) in &replicas[expert] {
@@ -84,13 +84,13 @@ impl Leader {
                 let reason = |cause| Reason::Nodes(inputs.awaited.iter().map(|&node| (node, cause)).collect());
                 let moves = reason(Cause::Down).moves(&as_plan(Some(placed)), &wanted);
                 if let Some(target) = self.target.as_mut().filter(|_| !moves.is_empty()) {
-                    // If they come back, the target takes these copies away again.
+                    // If the awaited nodes return, the target removes these copies again.
                     let from = Plan { paged_bytes: target.plan.paged_bytes.clone(), ..wanted.clone() };
                     target.unrecorded = Some(Change { reason: reason(Cause::Joined), from });
                 }
                 (wanted, moves)
             }
-            // A new leader does not know yet how far the nodes are from one another. What is placed stays until they have said so.
+            // A new leader does not know the latencies yet. Keep the placement until the nodes have reported them.
             Some(_) if facts.reports.is_empty() && !is_outgrown(facts, model, candidates) => return None,
             _ => match self.planned(facts, model, &inputs, report, now) {
                 Some(planned) => planned,
@@ -136,7 +136,8 @@ impl Leader {
             Ok(target) => target,
             Err((why, partial, reason)) => {
                 report.problem = Some(why);
-                // A first placement that cannot cover the model is not attempted; an existing one is kept true.
+                // A first placement must cover the model. An existing one follows the partial plan, so that it stays
+                // accurate.
                 let from = Plan { paged_bytes: partial.paged_bytes.clone(), ..as_plan(Some(placed.as_ref()?)) };
                 let next = step(partial);
                 let moves = reason.moves(&from, &next);
@@ -149,8 +150,8 @@ impl Leader {
         Some(planned)
     }
 
-    /// The target for these inputs: the previous one if they have not changed. The error is why some experts have no place,
-    /// with the best partial plan.
+    /// The target for these inputs, reusing the previous one if they have not changed. The error has the shortfall
+    /// message and the best partial plan.
     #[allow(clippy::type_complexity)]
     fn retarget(
         &mut self,
@@ -162,7 +163,7 @@ impl Leader {
     ) -> Option<Result<Target, (String, Plan, Reason)>> {
         let PlanInputs { goal, loads, placement: placed, reports, .. } = inputs;
         let is_reached = |plan: &Plan| placed.as_ref().is_some_and(|placed| is_assigned(placed, &plan.replicas));
-        // What homes need may change on the way; the plan is carried out first.
+        // Traffic may change during a rollout. Finish the plan before reacting to it.
         let holds =
             |target: &&Target| target.goal == *goal && (target.reports == *reports || !is_reached(&target.plan));
         let unchanged = previous.as_ref().filter(holds);
@@ -197,7 +198,7 @@ impl Leader {
             None => {
                 let start = self.restart.replicas().unwrap_or(input.current);
                 let mut current = displaced.map_or_else(|| start.clone(), |target| held_as(&target.full));
-                // The planner tolerates copies beyond the setting, so those of the earlier setting are taken out first.
+                // The planner tolerates surplus replicas, so those of the earlier setting are removed first.
                 if is_lowered
                     && let Ok(fewer) = plan_replicated(experts, candidates, &current, input.loss, settings.replicas)
                 {
@@ -238,7 +239,7 @@ impl Leader {
     }
 }
 
-/// Whether the placement cannot serve from memory, and not because a member has only just vanished.
+/// Whether the placement cannot serve from memory, for a reason other than a member that has just gone down.
 fn is_outgrown(facts: &PlanFacts, model: &ModelFacts, candidates: &[Candidate]) -> bool {
     let placed = as_plan(facts.state.placement_of(model.id));
     let pages = |node: &Candidate| placed.bytes_on(model.sizes.experts(), node.node) > node.expert_bytes_max;
@@ -247,7 +248,7 @@ fn is_outgrown(facts: &PlanFacts, model: &ModelFacts, candidates: &[Candidate]) 
         && (!facts.is_whole_sound(model) || candidates.iter().any(pages))
 }
 
-/// The replicas that are placed, at their wanted precisions.
+/// The placed replicas at their target precisions.
 pub(super) fn as_plan(placed: Option<&Placement>) -> Plan {
     Plan { replicas: placed.map(|placed| assignment(&placed.replicas)).unwrap_or_default(), ..Plan::default() }
 }

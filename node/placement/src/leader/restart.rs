@@ -15,7 +15,8 @@ pub(super) struct Restart {
     nodes: BTreeSet<NodeId>,
     stages: Stages,
     replicas: Current,
-    /// When the first of them returned. Offers change a few times after that, so several plans start from this layout.
+    /// The time when the first of them returned. Offers change a few times after that, so several plans start from this
+    /// layout.
     back_at: Option<Instant>,
 }
 

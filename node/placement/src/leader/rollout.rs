@@ -1,4 +1,4 @@
-//! Takes the mesh from the deployed layout to the one that the leader aims at.
+//! Takes the mesh from the deployed layout to the target layout.
 //!
 //! A node whose layers change restarts its engines. If such a node serves now, the layout is prepared first: nodes download
 //! their parts while the old one still serves. Any other change is made at once, and experts move in safe steps.
@@ -23,12 +23,12 @@ const FETCH_BYTES_S_MIN: u64 = 10_000_000;
 /// A layout that was not downloaded in time is withdrawn, and prepared again after this long.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 
-/// What the leader does next.
+/// The leader's next step.
 #[derive(Debug)]
 pub(super) enum Step {
     /// The mesh has no stages, and the expert planner is in charge.
     Experts,
-    /// Facts are missing that arrive in a moment.
+    /// Some inputs are not available yet.
     Wait,
     Staged(Box<Action>),
 }
@@ -51,9 +51,9 @@ impl From<Action> for Step {
 /// The progress of a change.
 #[derive(Debug, Default)]
 pub(super) struct Rollout {
-    /// The revision of the pending layout, and since when this leader has waited for it.
+    /// The revision of the pending layout, and the time since which this leader has waited for it.
     waiting: Option<(u64, Instant)>,
-    /// Stages that were not downloaded in time, when that was, and the message for it.
+    /// The stages whose download timed out, with the time and the error message.
     failed: Option<(Stages, Instant, String)>,
     /// The experts that the latest records describe, and the step that was proposed with them.
     recorded: Option<(Plan, Assignment)>,
@@ -90,7 +90,7 @@ impl Rollout {
             }
             Some(placed) => {
                 let present: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
-                // A node that is up and has no part any more serves its experts until their new hosts do.
+                // A live node that the plan no longer uses serves its experts until their new hosts are ready.
                 let leaving = &(&facts.up() - &present) - &facts.without_share();
                 let next =
                     next_safe_step(plan.experts.clone(), placed, &plan.candidates, &leaving, model.sizes.experts());
@@ -119,7 +119,7 @@ impl Rollout {
             && is_assigned(placed, &plan.experts.replicas)
     }
 
-    /// Why the latest layout was withdrawn, until it is tried again.
+    /// The reason that the latest layout was withdrawn, until it is retried.
     pub fn failure(&self) -> Option<&String> {
         self.failed.as_ref().map(|(.., why)| why)
     }
@@ -166,7 +166,8 @@ impl Rollout {
         };
         let takers =
             layout.stages.keys().map(|slot| slot.node).chain(plan.candidates.iter().map(|candidate| candidate.node));
-        // A node that is down is planned out within seconds. Until then a layout that needs it must not replace one that serves.
+        // A down node is replanned away within seconds. Until then, a layout that needs it must not replace one that
+        // serves.
         let missing = &takers.collect::<BTreeSet<_>>() - &(&pending.fetched - &facts.down());
         if missing.is_empty() {
             return None;
@@ -217,7 +218,7 @@ impl Rollout {
     ) -> Action {
         let is_placed = is_assigned(placed, &next.replicas);
         let (is_recorded, paged_bytes) = match &self.recorded {
-            // A first step that the log has not accepted is proposed again as it was.
+            // A first step that the log has not accepted is proposed again with its records.
             Some((recorded, first)) => {
                 (*recorded == plan.experts && (is_placed || *first != next.replicas), recorded.paged_bytes.clone())
             }

@@ -1,4 +1,4 @@
-//! Which layout the leader aims at, and when it plans again.
+//! Chooses the leader's target layout, and decides when to replan.
 //!
 //! A change of budgets, members or settings is acted on at once. A change of measurements alone must gain more the more
 //! recently layers moved, because each move costs downloads and a pause. A new leader counts its election as such a move.
@@ -24,10 +24,10 @@ use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
 use crate::stages::{GAIN_MIN, Mode, Pressure, SETTLED_GAIN, StagedPlan};
 
-/// After layers have moved, they stay this long unless a layout is [`LARGE_GAIN`] times as fast.
+/// After layers have moved, they stay this long unless another layout is [`LARGE_GAIN`] times as fast.
 const SETTLE_FOR: Duration = Duration::from_secs(600);
 const LARGE_GAIN: f64 = 1.5;
-/// Even then they stay this long. It doubles with each move that measurements caused in the last hour.
+/// The minimum time before layers move again for speed. It doubles with each such move in the last hour.
 const HOLD_FOR: Duration = Duration::from_secs(15);
 /// A smaller gain also waits until no node's speed has changed for this long.
 const STEADY_FOR: Duration = Duration::from_secs(300);
@@ -40,7 +40,7 @@ const NO_TRUNK: &str = "the stages stay, because --split experts needs a node th
 const NO_SOURCE: &str = "the stages stay, because no member has the whole trunk at the precision that a node would hold it at; \
                          import the model again, or limit that node's --trunk";
 
-/// What a layout is made from, besides measurements.
+/// A layout's inputs other than measurements.
 #[derive(Debug, Clone, PartialEq)]
 struct Goal {
     model: ModelId,
@@ -53,7 +53,7 @@ struct Goal {
     is_stalled: bool,
 }
 
-/// What the leader aims at.
+/// The leader's target layout.
 #[derive(Debug)]
 pub(super) enum Aim {
     /// There are no stages and none are wanted, so the expert planner is in charge.
@@ -64,14 +64,14 @@ pub(super) enum Aim {
         /// The deployed layout is complete and fits its nodes, so it serves again once a restarted node has loaded it.
         can_wait: bool,
     },
-    /// Nothing fits, for this reason.
+    /// No layout fits. Holds the error message.
     Problem(String),
 }
 
 #[derive(Debug)]
 struct Target {
     goal: Goal,
-    /// What else it was planned with: the reports, the least gain, and the deployed stages.
+    /// The other planning inputs: the reports, the minimum gain and the deployed stages.
     seen: (Arc<BTreeMap<NodeId, HomeReport>>, f64, Stages),
     aim: Aim,
     reason: Reason,
@@ -82,19 +82,19 @@ struct Target {
 pub(super) struct Staging {
     target: Option<Target>,
     pub rollout: Rollout,
-    /// The nodes that serve alone while there are no stages.
+    /// The nodes with complete copies, while there are no stages.
     pub copies: BTreeSet<NodeId>,
-    /// The deployed stages, and since when this leader has seen them.
+    /// The deployed stages, and the time when this leader first saw them.
     deployed: Option<(Stages, Instant)>,
-    /// When measurements moved layers, within the last hour.
+    /// The times of the last hour's measurement-driven layer moves.
     moved: Vec<Instant>,
-    /// Each node's speed, and since when it has been about that.
+    /// Each node's speed, and the time since which it has been steady.
     speeds: BTreeMap<NodeId, (SpeedReport, Instant)>,
-    /// Since when a plan has been waiting for a round trip.
+    /// The time since which a plan has been waiting for a first ping.
     unpinged_since: Option<Instant>,
-    /// `--split experts` was in force when there last was no target.
+    /// Whether `--split experts` was in force when the target was last cleared.
     was_forbidden: bool,
-    /// Layers have moved under outside load that still lasts.
+    /// Layers have moved because of outside load that is still present.
     is_displaced: bool,
 }
 
@@ -145,20 +145,21 @@ impl Staging {
             Some(target) => target.goal.change_to(&goal, &facts.state),
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
         };
-        // Measurements change all the time, so a layout is carried out before they are looked at again.
+        // Measurements change constantly, so a rollout finishes before they are considered again.
         let holds = |target: &Target| {
             let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
             let is_under_way = matches!(&target.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
             target.goal == goal && (target.seen == seen || is_under_way)
         };
         if !self.target.as_ref().is_some_and(holds) {
-            // A node that has only just vanished is back or counted as absent within seconds.
+            // A node that has just gone down returns or counts as absent within seconds.
             if !goal.nodes().is_disjoint(&facts.down()) {
                 return Step::Wait;
             }
             let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
             input.incumbents.extend(former.cloned());
-            // Outside load moves layers where it binds, and its end moves them back. Any other change of it is no reason to.
+            // Outside load moves layers if it binds, and they move back when it ends. Other changes in load move
+            // nothing.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
                 let unloaded = Goal { pressure: goal.pressure.clone(), ..target.goal.clone() };
                 change.is_some() && unloaded.change_to(&goal, &facts.state).is_none()
@@ -198,7 +199,7 @@ impl Staging {
                     self.copies = copies;
                     Aim::Experts
                 }
-                // The expert planner says what is missing, and keeps a partial placement true.
+                // The expert planner reports the shortfall, and keeps a partial placement accurate.
                 Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
                 Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
             };
@@ -217,7 +218,7 @@ impl Staging {
         self.rollout.step(facts, model, aim, reason, now)
     }
 
-    /// The gain for which measurements alone may move layers now.
+    /// The speedup currently required for measurements alone to move layers.
     pub fn gain_min(&mut self, reports: &BTreeMap<NodeId, HomeReport>, now: Instant) -> f64 {
         let speeds = reports.iter().filter_map(|(&node, report)| {
             let (speed, known) = (report.speed?, self.speeds.get(&node).copied());
@@ -279,7 +280,8 @@ impl Goal {
         self.resources.devices.iter().map(|device| device.slot.node).collect()
     }
 
-    /// Why `new` differs from this goal. Routing counts and stalls only change the precisions of experts, and do not count.
+    /// The cause of the change from this goal to `new`. Routing counts and stalls only affect expert precisions, and
+    /// are ignored.
     fn change_to(&self, new: &Self, state: &MeshState) -> Option<Reason> {
         let (before, after) = (self.nodes(), new.nodes());
         let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));

@@ -1,4 +1,4 @@
-//! Notices that a ladder's planned rungs have stopped arriving from the cloud, so that plans use the rungs on disks instead.
+//! Detects stalled cloud downloads of a ladder's rungs, so that plans use the rungs on disks instead.
 //!
 //! Nodes keep trying the downloads that remain planned, and the first to arrive ends the stall.
 
@@ -17,13 +17,13 @@ const STALLED_AFTER: Duration = Duration::from_secs(120);
 #[derive(Debug, Default)]
 pub(super) struct Stall {
     awaited: Vec<(ExpertId, Precision)>,
-    /// Since when they have been failing.
+    /// The time since which they have been failing.
     since: Option<Instant>,
     pub is_stalled: bool,
 }
 
 impl Stall {
-    /// Takes note of changed facts. It looks at every replica.
+    /// Updates the state from changed facts. Scans every replica.
     pub fn observe(&mut self, facts: &PlanFacts, now: Instant) {
         let Some((downloads, placed)) = Sources::of(facts).downloads().zip(facts.state.placement()) else { return };
         // A replica is reported ready before its blob is listed.
@@ -40,7 +40,7 @@ impl Stall {
         self.since = is_timed.then(|| self.since.unwrap_or(now));
     }
 
-    /// Lets time pass. If no download is left that could end a stall, the cloud is planned with again after an hour.
+    /// Advances the timer. If no pending download could end a stall, plans use the cloud again after an hour.
     pub fn advance(&mut self, now: Instant) {
         self.since.take_if(|since| self.awaited.is_empty() && now >= *since + HOUR);
         self.is_stalled = self.since.is_some_and(|since| now >= since + STALLED_AFTER);

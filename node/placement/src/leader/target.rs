@@ -1,4 +1,4 @@
-//! The plan that the leader is carrying out, what it was made from, and why it replaced the one before.
+//! The plan that the leader is rolling out, with its inputs and the cause of the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use crate::cost::report::HomeReport;
 use crate::plan::{Candidate, Plan};
 use crate::search::shed::Loads;
 
-/// What the plan for the full budgets is made from, besides the homes' reports.
+/// The inputs of the full-budget plan, other than the homes' reports.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Goal {
     pub model: ModelId,
     pub experts: ExpertSizes,
     pub candidates: Vec<Candidate>,
-    /// The nodes that serve alone.
+    /// The nodes with complete copies.
     pub copies: BTreeSet<NodeId>,
     /// Popularity blended with live counts.
     pub routing: Option<Vec<Vec<u32>>>,
@@ -27,7 +27,7 @@ pub(super) struct Goal {
     pub is_stalled: bool,
 }
 
-/// What operators have set for the mesh.
+/// The mesh's placement settings.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Settings {
     pub preferred: BTreeMap<ExpertId, Precision>,
@@ -51,8 +51,8 @@ impl Settings {
     }
 }
 
-/// A plan on its way to being the placement. It stays the target until what it was made from changes. Made again halfway, a plan
-/// would start from an intermediate state and move replicas that are being fetched.
+/// A plan being rolled out. It remains the target until its inputs change, because replanning halfway would start from
+/// an intermediate state and move replicas that are being fetched.
 #[derive(Debug)]
 pub(super) struct Target {
     pub goal: Goal,
@@ -81,7 +81,7 @@ impl Target {
         self.unrecorded.as_ref().map(|change| change.reason.moves(&change.from, &self.plan)).unwrap_or_default()
     }
 
-    /// Why a target for these inputs replaces this one.
+    /// The cause for replacing this target with one for these inputs.
     pub fn replaced_because(&self, goal: &Goal, loads: &Loads, state: &MeshState) -> Reason {
         if goal.model != self.goal.model {
             return Reason::Mesh(Cause::FirstPlacement);

@@ -43,7 +43,7 @@ fn model(experts: u16) -> ModelFacts {
     ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 
-/// A mesh as node 1, which leads it, sees it.
+/// A mesh as seen by node 1, its leader.
 struct World {
     facts: MeshFacts,
     leader: Leader,
@@ -51,7 +51,7 @@ struct World {
 }
 
 impl World {
-    /// Nodes with room for so many exact experts each; the first has every blob.
+    /// Each node has memory for `rooms[i]` exact experts. The first has every blob.
     fn new(rooms: &[u64]) -> Self {
         Self::of(model(EXPERTS), rooms)
     }
@@ -90,14 +90,14 @@ impl World {
         self.facts.members.get_mut(&NodeId(node)).unwrap().liveness = liveness;
     }
 
-    /// The effects after so many seconds, without the voters'.
+    /// The effects at time `seconds`, without voter reconciliation.
     fn at(&mut self, seconds: u64) -> Vec<Effect> {
         let mut effects = self.leader.handle(&self.facts, self.start + Duration::from_secs(seconds));
         effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_)));
         effects
     }
 
-    /// Which members are there after so many seconds, as the voters are chosen by it.
+    /// The presence used to reconcile voters at time `seconds`.
     fn presence(&mut self, seconds: u64) -> Presence {
         let effects = self.leader.handle(&self.facts, self.start + Duration::from_secs(seconds));
         let found = effects.into_iter().find_map(|effect| match effect {
@@ -107,7 +107,7 @@ impl World {
         found.expect("a leader looks after the voters")
     }
 
-    /// What is proposed after so many seconds, if anything is.
+    /// The placement proposed at time `seconds`, if any.
     fn proposed(&mut self, seconds: u64) -> Option<Assignment> {
         self.at(seconds).into_iter().find_map(|effect| match effect {
             Effect::Propose { command: Command::Place { replicas, .. }, .. } => Some(replicas),
@@ -115,7 +115,7 @@ impl World {
         })
     }
 
-    /// Takes the proposal for the placement, all replicas ready.
+    /// Applies a proposal, with all replicas ready.
     fn apply(&mut self, replicas: &Assignment) {
         let epoch = Epoch(self.facts.state.epoch().0 + 1);
         let ready = |(&node, &precision): (&NodeId, &Precision)| (node, Replica { precision, ready: Some(precision) });
@@ -123,14 +123,14 @@ impl World {
         self.state().placement = Some(Placement { epoch, model: MODEL, replicas, trunk_ready: BTreeSet::new() });
     }
 
-    /// A mesh that has come to rest.
+    /// A mesh whose placement has converged.
     fn settled(rooms: &[u64]) -> Self {
         let mut world = Self::new(rooms);
         world.settle(0);
         world
     }
 
-    /// Carries out what is proposed after so many seconds, until nothing more is.
+    /// Applies proposals at time `seconds` until there are no more.
     fn settle(&mut self, seconds: u64) {
         while let Some(replicas) = self.proposed(seconds) {
             self.apply(&replicas);
@@ -196,7 +196,7 @@ fn follows(room: u64) {
     world.settle(61);
     assert!(world.has(1, 0..8) && world.has(2, 8..16), "{room}");
     assert_eq!(world.at(200), vec![]);
-    // Homes that change their minds all the time do not keep weights on the move.
+    // Constantly changing traffic causes a bounded number of moves.
     let mut moves = 0;
     for minute in 4..124 {
         need(&mut world, if minute % 2 == 0 { [8, 0] } else { [0, 8] });
@@ -239,13 +239,13 @@ fn a_new_leader_moves_nothing_before_it_has_heard_how_far_nodes_are() {
     let mut world = World::settled(&[2, 2]);
     world.leader = Leader::default();
     world.facts.reports = Arc::default();
-    // There is more room now, and everything could be held twice.
+    // Node 2 now has enough memory for more replicas.
     let more = offer(world.facts.model.as_ref().unwrap(), 4, false);
     world.facts.members.get_mut(&NodeId(2)).unwrap().offer = Some(Arc::new(more));
     assert_eq!((world.at(0), world.at(9)), (vec![], vec![]));
     world.facts.reports = Arc::new(BTreeMap::from([(NodeId(1), HomeReport::default())]));
     assert!(world.proposed(10).is_some());
-    // A first placement moves nothing.
+    // A first placement does not wait for reports.
     let mut world = World::new(&[2, 2]);
     world.facts.reports = Arc::default();
     assert!(world.proposed(0).is_some());
@@ -260,7 +260,7 @@ fn a_member_may_vote_once_it_has_been_up_for_a_while() {
     world.set(3, Liveness::Up);
     assert_eq!(world.presence(1), Presence { up: nodes(&[1, 2, 3]), ..Presence::default() });
     assert_eq!(world.presence(2).steady, nodes(&[1, 2]));
-    // A moment of silence starts the wait anew.
+    // Being suspected restarts the timer.
     world.set(2, Liveness::Suspect);
     assert_eq!(world.presence(3), Presence { up: nodes(&[1, 3]), steady: nodes(&[1, 3]), lost: nodes(&[]) });
     world.set(2, Liveness::Up);
@@ -284,7 +284,7 @@ fn a_member_that_is_down_is_awaited_then_given_up_and_loses_its_vote() {
     assert!(effects.contains(&Effect::Report(LeaderReport::default())), "{effects:?}");
     let replaced = world.proposed(32).unwrap();
     assert!(!holders(&replaced).contains(&victim), "{replaced:?}");
-    // It is back: it holds experts again, and nobody is awaited.
+    // The node returns, and every expert stays covered.
     world.apply(&replaced);
     world.set(victim, Liveness::Up);
     assert!(world.proposed(33).is_none_or(|replicas| replicas.values().all(|nodes| !nodes.is_empty())));
@@ -306,7 +306,7 @@ fn a_member_on_another_release_keeps_its_vote_and_its_experts() {
             }
         }
     }
-    // Once it is stopped for its upgrade, it has as long as any restart.
+    // Once it is stopped for its upgrade, the normal restart timeout applies.
     assert!(world.presence(3601).lost.is_empty() && world.presence(3630).lost.is_empty());
     assert_eq!(world.presence(3631).lost, BTreeSet::from([old]));
 }
@@ -318,7 +318,7 @@ fn a_mesh_without_room_says_so_and_proposes_nothing_at_first() {
     let [Effect::Report(LeaderReport { problem: Some(problem), .. })] = &effects[..] else { panic!("{effects:?}") };
     assert!(problem.contains("B is missing"), "{problem}");
     assert_eq!(world.at(1), vec![], "it is said once");
-    // A second node brings the room; the problem is gone with it.
+    // A second node adds enough memory, which clears the problem.
     let model = world.facts.model.clone().unwrap();
     let member = Member { peer: Peer(vec![2]), name: "node-2".into(), addresses: vec![], ..Member::default() };
     world.state().members.insert(NodeId(2), member);

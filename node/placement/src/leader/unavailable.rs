@@ -1,9 +1,9 @@
-//! Unavailable members: how long the mesh waits for them, and what it may do meanwhile.
+//! Decides how long the mesh waits for unavailable members, and restores coverage meanwhile.
 //!
-//! Owns [`Unavailable`] and [`restore_coverage`]. Most members that vanish come back: a process restarts, a cable or a radio fails for a
-//! moment. Planning without such a member makes the others fetch, slice and load what it held, at fewer bits where room is short, and
-//! its return makes them do as much again. So the mesh at first waits. Invariants: while it waits, no placed replica moves or changes
-//! its precision; an expert that no live node serves gets another replica only where there is room for it at its precision.
+//! Most members that go down return soon, after a process restart or a brief link failure. Replanning without one makes
+//! the others fetch, slice and load its weights, at lower precision if memory is short, and its return costs as much
+//! again. So the mesh waits first. Invariants: while it waits, no placed replica moves or changes precision; an expert
+//! without a live replica gets another only if it fits at its current precision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,12 +19,12 @@ use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 use crate::plan::Candidate;
 use crate::usage::popularity::Popularity;
 
-/// Members that are not there.
+/// Members that are down or otherwise unusable.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Unavailable {
     /// Members that are expected back.
     pub waited_for: BTreeSet<NodeId>,
-    /// Members that are not.
+    /// Members that are given up.
     pub gone: BTreeSet<NodeId>,
 }
 
@@ -36,8 +36,8 @@ impl Unavailable {
 }
 
 impl Since {
-    /// Where the condition is being down: which members are waited for and which are given up. Members that have only just vanished
-    /// are in neither set. Only a member that `holds` something is worth waiting for.
+    /// Classifies down members as awaited or given up, for a tracker of downtime. Members that have only just gone down
+    /// are in neither set. Only a member that `holds` something is awaited.
     pub(crate) fn unavailable_if(&self, holds: impl Fn(&NodeId) -> bool, now: Instant) -> Unavailable {
         let down = self.longer_than(COVER_AFTER, now);
         let mut gone = self.longer_than(REPLACE_AFTER, now);
@@ -47,8 +47,8 @@ impl Since {
     }
 }
 
-/// Which members the plans for a model wait for, and which they do without. The leader and each node's choice of trunk both
-/// follow this. `down_since` tracks the members that are down, other than those that only run another release.
+/// The members that a model's plans wait for, and those that they exclude. Both the leader and each node's choice of
+/// trunk follow this. `down_since` tracks the down members, except those that only run another release.
 pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unavailable {
     let (placed, without_share, down) = (facts.state.placement(), facts.without_share(), facts.down());
     let holds = |node: &NodeId| {
@@ -74,7 +74,7 @@ pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unava
     unavailable
 }
 
-/// Whether the live members can take over without a download, and are not plainly too small for that.
+/// Whether the live members can take over without a download, and by a rough estimate have the memory.
 fn can_replace_from_disk(facts: &PlanFacts) -> bool {
     let Some((registered, model)) = facts.served() else { return false };
     let (down, without_share, sizes) = (facts.down(), facts.without_share(), &model.sizes);
@@ -94,8 +94,8 @@ fn can_replace_from_disk(facts: &PlanFacts) -> bool {
     hosts.clone().flatten().map(fraction_held).sum::<f64>() >= 1.0 && disks.need_no_download(hosts)
 }
 
-/// The present placement, plus a replica of every expert all of whose holders are in `unavailable`, the popular experts first, as far
-/// as `candidates` have room for it at the precision at which it was placed.
+/// The current placement, plus a replica of each expert whose holders are all `unavailable`. Popular experts come
+/// first, and each is added only if it fits a candidate at its current precision.
 pub fn restore_coverage(
     placed: &Placement,
     candidates: &[Candidate],
@@ -123,7 +123,7 @@ pub fn restore_coverage(
     covered
 }
 
-/// The room a node has left beside what it was given.
+/// A node's free and total capacity for experts.
 struct Room {
     free_bytes: u64,
     of_bytes: u64,
@@ -139,14 +139,14 @@ impl Room {
         });
         let used: u64 = given.sum();
         let pages = used > candidate.expert_bytes_max;
-        // Where not everything is exact, a replica may be being exchanged, which takes one expert twice.
+        // With mixed precision, keep headroom for an exchange, during which one expert is held twice.
         let mixed = placed.replicas.values().flat_map(BTreeMap::values).any(|r| r.precision != Precision::Exact);
         let exchange = if mixed { exchange_bytes(experts) } else { 0 };
         let of_bytes = if pages { candidate.page_bytes_max } else { candidate.expert_bytes_max };
         Self { free_bytes: of_bytes.saturating_sub(used + exchange), of_bytes }
     }
 
-    /// Its free share, in millionths.
+    /// The free fraction, in millionths.
     fn share(&self) -> u128 {
         u128::from(self.free_bytes) * 1_000_000 / u128::from(self.of_bytes.max(1))
     }
@@ -187,7 +187,7 @@ mod tests {
         ExpectedLoss::new(Popularity::new(vec![vec![6, 5, 4, 3, 2, 1]]), Vec::new())
     }
 
-    /// Everything that a plan gives, served.
+    /// The planned placement, with all replicas ready.
     fn placed(candidates: &[Candidate]) -> Placement {
         let planned = plan(&experts(), candidates, &Current::new(), &loss()).unwrap();
         let served = |(expert, nodes): (_, BTreeMap<_, _>)| {
@@ -202,7 +202,7 @@ mod tests {
         assignment.values().flat_map(BTreeMap::values).copied().collect()
     }
 
-    /// What the placement becomes at `now`, as the leader does it.
+    /// The placement at `now`, computed as the leader does.
     fn step(down: &Since, placement: &Placement, candidates: &[Candidate], now: Instant) -> Assignment {
         let Unavailable { waited_for, gone } = down.unavailable(Some(placement), now);
         let away: BTreeSet<_> = waited_for.union(&gone).copied().collect();
@@ -250,7 +250,7 @@ mod tests {
         }
         let without = step(&down, &placement, &candidates, at(start, 30));
         assert!(precisions(&without).len() > 1 && without.values().all(|nodes| !nodes.contains_key(&C)), "{without:?}");
-        // It is back: as if nothing had been.
+        // The node returns, and the placement is unchanged.
         down.update(&set(&[]), at(start, 20));
         assert_eq!(step(&down, &placement, &candidates, at(start, 40)), before);
     }

@@ -1,6 +1,6 @@
-//! What one gigabyte or one node more would bring, or experts held less exactly.
+//! Predicts the effect of one more GiB of memory, one more node, or a lower expert precision.
 //!
-//! Owns [`Alternative`]. The planner plans with it as it would if it were so. It says nothing of what it costs to get there.
+//! Each [`Alternative`] reruns the planner with that change. The cost of the transition is not considered.
 
 use coel_store::{Bounds, NodeId};
 use serde::{Deserialize, Serialize};
@@ -9,16 +9,16 @@ use crate::cost::tradeoffs::{Outlook, WORTH};
 use crate::plan::Candidate;
 use crate::search::outlook::PlannerInput;
 
-/// Bytes of memory that are added.
+/// The memory that the alternative adds.
 pub(super) const MORE_BYTES: u64 = 1 << 30;
-/// Nodes on which more memory is tried: each takes a plan.
+/// The most nodes on which more memory is tried, since each needs a plan.
 const TRIED_MAX: usize = 4;
 
-/// What a person could change.
+/// A change that the user could make to the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
-    /// A gigabyte more memory on this node.
+    /// One more GiB of memory on this node.
     Memory(NodeId),
     /// Another node like this one.
     Node(NodeId),
@@ -26,18 +26,18 @@ pub enum Change {
     Precision(Bounds),
 }
 
-/// A change, and what it would bring.
+/// A change and its predicted result.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Alternative {
-    /// What is changed.
+    /// The change.
     pub change: Change,
-    /// With it.
+    /// The prediction with the change applied.
     pub outlook: Outlook,
 }
 
 impl PlannerInput<'_> {
-    /// The gigabyte that brings most, another node like the one in the middle of those there are, and experts at fewer bits, where that makes
-    /// answers faster.
+    /// The best place for one more GiB, another node like the median one, and a lower precision if that is clearly
+    /// faster.
     pub fn alternatives(&self, now: &Outlook) -> Vec<Alternative> {
         if self.experts.is_empty() {
             // Every alternative changes how experts are held.
@@ -45,7 +45,7 @@ impl PlannerInput<'_> {
         }
         let mut tightest: Vec<&Candidate> = self.candidates.iter().filter(|node| node.expert_bytes_max > 0).collect();
         tightest.sort_by_key(|candidate| (candidate.expert_bytes_max, candidate.node));
-        // Where the disk has no more room, memory brings nothing. Of nodes that are alike, one is tried.
+        // More memory does not help a node that is limited by its disk. Only one node of each size is tried.
         let has_disk = |node: &&&Candidate| node.page_bytes_max == 0 || node.expert_bytes_max < node.page_bytes_max;
         let mut tried: Vec<_> = tightest.iter().filter(has_disk).collect();
         tried.dedup_by_key(|candidate| candidate.expert_bytes_max);
@@ -70,7 +70,7 @@ impl PlannerInput<'_> {
         memory.into_iter().chain(node).chain(faster).collect()
     }
 
-    /// With experts at fewer bits than they may have now.
+    /// The alternatives with a lower maximum precision.
     fn less_exact(&self) -> impl Iterator<Item = Alternative> {
         self.at_fewer_bits().map(|(precisions, candidates)| {
             let outlook = PlannerInput { candidates: &candidates, ..*self }.outlook();

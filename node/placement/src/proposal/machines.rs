@@ -1,6 +1,6 @@
-//! What machines would make of a model, before any of them has joined a mesh.
+//! Plans a model for hypothetical machines that are not in a mesh.
 //!
-//! Owns [`Machine`] and [`Proposal::for_machines`]. It plans as the leader would once all of them had joined and the model was registered.
+//! The result is the leader's plan once all the [`Machine`]s have joined and the model is registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,10 +27,10 @@ use crate::stages::{Device, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
 
-/// Of a longer list of machines, only the last ones are taken to join one by one.
+/// Only the last this many machines are simulated as joining one by one.
 const JOINS_MAX: usize = 8;
 
-/// How described machines are planned.
+/// The mesh settings for planning hypothetical machines.
 #[derive(Debug, Clone, Default)]
 pub struct MachineSettings {
     pub split: Split,
@@ -39,27 +39,28 @@ pub struct MachineSettings {
     pub grows_kv: Vec<bool>,
 }
 
-/// A machine as somebody describes it.
+/// A hypothetical machine, as described by the user.
 #[derive(Debug, Clone)]
 pub struct Machine {
     /// Its name.
     pub name: String,
-    /// What its node may take.
+    /// Its node's budgets.
     pub limits: Limits,
-    /// Bytes of experts that it reads in a second while decoding; an ordinary machine's where nothing is said.
+    /// Its decode bandwidth in bytes per second. Defaults to a typical machine's.
     pub bytes_s: Option<f64>,
-    /// Microseconds of a ping to machines that are no farther away; an ordinary LAN's where nothing is said.
+    /// Its ping time in microseconds; a link has the larger of its two ends'. Defaults to a typical LAN's.
     pub ping_us: Option<u32>,
-    /// Bytes that its link carries in a second; a gigabit where nothing is said.
+    /// Its link's throughput in bytes per second. Defaults to 1 Gbit/s.
     pub link_bytes_s: Option<f64>,
 }
 
 impl Proposal {
-    /// Plans the model called `model` for these machines, which write so many `answers` at a time. A trace says which experts are chosen, and
-    /// which together.
+    /// Plans the model called `model` for these machines, at a concurrency of `answers` requests. A trace supplies the
+    /// experts' popularity and co-activation.
     ///
     /// # Errors
-    /// In words: the machines that do not even hold the trunk, with the missing bytes; a trace of another model.
+    /// A message that lists the machines too small for the trunk and their missing bytes, or says that the trace
+    /// belongs to another model.
     pub fn for_machines(
         model: &str,
         sizes: &ModelSizes,
@@ -169,7 +170,7 @@ fn whole(
 }
 
 impl Outlook {
-    /// How well these machines would serve the model called `model`.
+    /// The predicted speed and precision of the model called `model` on these machines.
     ///
     /// # Errors
     /// As [`Proposal::for_machines`].
@@ -178,7 +179,7 @@ impl Outlook {
     }
 }
 
-/// Plans from what there would be with these machines, of which the `copies` serve alone.
+/// Calls `plan` with the planner's input for these machines, of which `copies` hold complete copies.
 fn with_input<T>(
     model: &str,
     sizes: &ModelSizes,
@@ -247,7 +248,7 @@ impl Machine {
     }
 }
 
-/// Between two machines, the one that is farther away counts, and the slower link.
+/// Each link has the higher latency and the lower throughput of its two machines.
 fn speeds(nodes: &BTreeMap<NodeId, Machine>) -> Speeds {
     let bytes_s = nodes.iter().filter_map(|(&node, machine)| Some((node, machine.bytes_s?)));
     let (mut round_trips_s, mut link_bytes_s) = (BTreeMap::new(), BTreeMap::new());

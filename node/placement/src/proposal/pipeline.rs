@@ -12,7 +12,7 @@ use crate::cost::tradeoffs::{Outlook, WORTH};
 use crate::plan::fetch_bytes;
 use crate::stages::{Device, Forecast, StageInput, StagedPlan};
 
-/// How a [`Proposal`] divides the model by layers. It has no stages if every node runs all layers.
+/// The split of a [`Proposal`] by layers. It has no stages if every node runs all layers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -21,7 +21,7 @@ pub struct PipelinePlan {
     pub split: Split,
     /// The length of the prompt that prefill is predicted for.
     pub prompt_tokens: usize,
-    /// By their first layer.
+    /// Sorted by first layer.
     pub stages: Vec<StagePlan>,
     /// One for each node that takes requests.
     pub routes: Vec<RoutePlan>,
@@ -29,7 +29,7 @@ pub struct PipelinePlan {
     pub trunks: Vec<Precision>,
     /// The context that the plan reserves. KV caches may grow beyond it into free memory.
     pub context_tokens: Option<usize>,
-    /// What would raise it; `None` at the model's limit.
+    /// Advice on raising it; `None` at the model's limit.
     pub context_advice: Option<String>,
     /// The decode speed that the plan gives up for precision or context, if that is more than 5 %.
     pub tradeoff: Option<String>,
@@ -53,11 +53,11 @@ pub struct StagePlan {
     pub experts: usize,
 }
 
-/// The way of the requests that arrive at one node.
+/// The route of the requests from one entry node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RoutePlan {
-    /// That node.
+    /// The entry node.
     pub entry: NodeId,
     /// Its name.
     pub name: String,
@@ -174,8 +174,8 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
     (fetched, fixed)
 }
 
-/// What more memory on the smallest node, another node like the median one, and Q4 experts would bring. They are estimates,
-/// so each is given as a change of the `planned` outlook.
+/// Predicts the effect of more memory on the smallest node, another node like the median one, and Q4 experts. These are
+/// estimates, so each is applied as a relative change to the `planned` outlook.
 pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alternative> {
     let mut by_size: Vec<usize> = (0..input.devices.len()).collect();
     by_size.sort_by_key(|&index| input.devices[index].memory_bytes);

@@ -20,7 +20,7 @@ pub(super) struct Prefill<'a> {
 }
 
 impl Prefill<'_> {
-    /// Prompt tokens a second at each home, with these `replicas`.
+    /// Prefill tokens per second at each home, with these `replicas`.
     pub fn tokens_s(&self, input: &PlannerInput<'_>, replicas: &Assignment) -> BTreeMap<NodeId, f64> {
         let block_weights = self.sizes.block_weights() as f64;
         let mut evidence = Evidence::clone(input.evidence);

@@ -1,4 +1,4 @@
-//! What a proposal says of its context, and of the speed that it gives up for context or precision.
+//! Adds a proposal's context length, and the speed that it trades for context or precision.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use super::pipeline::{PipelinePlan, alternatives};
 use super::{Proposal, Share};
 use crate::stages::{Decision, Merit, Mode, SLOWDOWN_MAX, StageInput};
 
-/// The newest nodes, up to this many, are each left out to see what they cost.
+/// Up to this many of the newest nodes are each excluded in turn, to measure the slowdown that they cause.
 const LEFT_OUT_MAX: usize = 6;
 
-/// About how many times as long a more precise copy may take before requests stay on their own node.
+/// The approximate slowdown up to which requests are forwarded to a more precise copy.
 const PRECISE_SLOWDOWN_MAX: f64 = 1.5;
 
 /// Completes the description of `decision`.
@@ -39,8 +39,8 @@ pub(super) fn annotate(
     (proposal, pipeline)
 }
 
-/// Gives each home the speed of the copy that its requests go to. Those that keep to a less precise copy of their own are taken
-/// out of `merit`.
+/// Gives each home the speed of the copy that its requests go to. Homes that use their own less precise copy are
+/// removed from `merit`.
 fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
     let own = proposal.homes.clone();
     for home in &mut proposal.homes {
@@ -66,7 +66,8 @@ fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
     proposal.alternatives = alternatives(input, proposal.outlook);
 }
 
-/// Says which layout would decode noticeably faster than the `planned` one, and what the plan gains instead.
+/// A message that names a layout which would decode noticeably faster than the `planned` one, and what the plan gains
+/// instead.
 fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> String) -> Option<String> {
     let compare = |other: Merit| {
         let gains = [

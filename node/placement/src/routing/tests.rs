@@ -100,7 +100,7 @@ impl Mesh {
         plan(&self.experts, &self.candidates, &self.placement.replicas, &loss.with_routing(routing)).unwrap()
     }
 
-    /// What the planner would place now.
+    /// The plan for the committed counts.
     fn plan(&self) -> Plan {
         self.planned(self.record.routing.as_deref())
     }

@@ -1,4 +1,4 @@
-//! When the leader commits blended routing counts. Pure: time is an argument.
+//! Decides when the leader commits blended routing counts. Pure: time is an argument.
 //!
 //! [`Update::Routing`] makes the leader replan, so it is proposed only if other precisions at the same bytes would lose clearly less.
 //! Otherwise the blend is saved now and then as an [`Update::RoutingCheckpoint`], which the planner does not read.
@@ -24,7 +24,7 @@ const REPLAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The most replans in an hour, however often the traffic changes.
 const REPLANS_PER_HOUR: usize = 12;
 const HOUR: Duration = Duration::from_secs(3600);
-/// How long counts may exist in memory only.
+/// The longest time that counts may go without a checkpoint.
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(300);
 
 /// The leader's timers. The counts are not here, so a change of leader loses none.
@@ -38,7 +38,7 @@ pub struct RoutingTracker {
     rejected: Option<(u64, Epoch)>,
 }
 
-/// What a decision is made from, besides the counts.
+/// A decision's inputs other than the counts.
 pub(super) struct Inputs<'a> {
     pub record: &'a ModelRecord,
     pub experts: &'a ExpertSizes,

@@ -1,10 +1,12 @@
-//! Moves experts to where answers come sooner for it.
+//! Rebalances experts to lower decode latency.
 //!
-//! Owns [`arrange`], which takes over where a plan holds everything as exactly as is accepted: then only speed is left to gain. Slow nodes
-//! may be left out: the others hold every expert among themselves, and what the slow ones keep is for their own answers, and for safety.
-//! Two searches supply candidates, [home coverage](super::homes) and [sub-models](super::submodels); the one predicted faster wins.
-//! Invariants: every expert stays as exact, and held as often as is safe; no node gets more than its budget leaves; nothing moves for less
-//! than [`GAIN_MIN`] of a home's time, nor unless [safe steps](next_safe_step) lead there.
+//! [`arrange`] applies once every replica is at its highest accepted precision, so that only speed can improve. Slow
+//! nodes may be excluded as hosts: the others then cover every expert, and the slow ones keep replicas for their own
+//! requests and for redundancy. Two searches supply candidates, [home coverage](super::homes) and
+//! [sub-models](super::submodels), and the one predicted to be faster wins.
+//!
+//! Invariants: every expert keeps its precision and its required replicas; no node exceeds its budget; nothing moves
+//! unless some home gains [`GAIN_MIN`] and [safe steps](next_safe_step) reach the result.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,17 +26,18 @@ use crate::experts::safe_step::next_safe_step;
 use crate::plan::{Candidate, Current, Kept, Plan};
 use crate::usage::written::weights;
 
-/// Share of its time that some home must gain.
+/// The fraction of its time per token that some home must save.
 pub(super) const GAIN_MIN: f64 = 0.05;
-/// How many times as fast the mesh must become if the gain rests on small differences between measurements.
+/// The mesh-wide speedup required if the gain rests on small differences between measurements.
 const SPEED_GAIN: f64 = 1.2;
-/// Steps in which a plan must be reached. Each frees room for the next.
+/// The most safe steps in which a plan must be reachable. Each frees memory for the next.
 const STEPS_MAX: usize = 16;
-/// Most that slower homes may lose when a complete placement is replaced, as a share of what faster homes gain. Passing layers
-/// from one home to another hardly changes the total, so without this limit any new measurement could trigger it.
+/// The most that slower homes may lose when a complete placement is replaced, as a fraction of what faster homes gain.
+/// Passing layers from one home to another hardly changes the total, so without this limit any new measurement could
+/// trigger it.
 const LOSS_MAX: f64 = 0.5;
 
-/// The plan, or one that holds the same experts as exactly on other nodes, where that makes some home faster and the mesh not slower.
+/// Moves the plan's experts between nodes at the same precision, if that makes some home faster and the mesh no slower.
 pub fn arrange(
     plan: Plan,
     experts: &ExpertSizes,
@@ -62,13 +65,14 @@ pub(crate) fn arrange_replicated(
     let now = board.kept(now.map(|(expert, (&node, _))| (expert, node)));
     let planned = plan.replicas.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
     let planned = board.kept(planned);
-    // What is placed may stay if it is as safe as can be; the plan may hold less, since it has no copies for speed.
+    // Keep the current placement if it has enough replicas. The plan may have fewer, since it has no copies for speed.
     let stay = if board.fits(&now) && board.is_enough(&now, &copies) { now } else { planned };
     let alternatives = board.alternatives(&copies);
     if alternatives.is_empty() {
         return plan;
     }
-    // All are judged with their spare replicas: a home computes what it holds, also where another one would be sooner.
+    // Compare placements with their spare replicas, since a home computes every expert that it holds, even if a host
+    // would be faster.
     let stay = board.replicated(stay);
     let mut moves = board.worth_moving_to(alternatives, &stay).map(|moved| board.plan(&moved));
     moves.find(|moved| is_reachable(moved, current, candidates, experts)).unwrap_or_else(|| board.plan(&stay))
@@ -89,7 +93,7 @@ pub fn submodel_plan(
     Some(board.plan(&board.replicated(kept)))
 }
 
-/// Whether safe steps lead from the present replicas to the plan, if every node does what it is given.
+/// Whether safe steps lead from the current replicas to the plan, assuming that every step completes.
 pub(crate) fn is_reachable(plan: &Plan, current: &Current, candidates: &[Candidate], experts: &ExpertSizes) -> bool {
     let replicas = experts.keys().map(|expert| (*expert, current.get(expert).cloned().unwrap_or_default())).collect();
     let mut placed = Placement { epoch: Epoch(0), model: ModelId([0; 32]), replicas, trunk_ready: BTreeSet::new() };
@@ -105,9 +109,9 @@ pub(crate) fn is_reachable(plan: &Plan, current: &Current, candidates: &[Candida
     false
 }
 
-/// Experts and nodes by number, as searching needs them.
+/// The search's input, with experts and nodes as array indices.
 struct Board<'a> {
-    /// At which every replica is held.
+    /// The precision of every replica.
     precision: Precision,
     /// The replication setting, from 1 to the number of nodes.
     replicas: usize,
@@ -119,7 +123,7 @@ struct Board<'a> {
     has: Kept,
     /// `[nodes][layers]` of `[tokens, experts per token]`.
     routes: Vec<Vec<Vec<u16>>>,
-    /// How much each node's own answers count.
+    /// The traffic weight of each node's own requests.
     weights: Vec<f64>,
     evidence: &'a Evidence,
     speeds: Speeds,
@@ -136,7 +140,8 @@ impl<'a> Board<'a> {
         replicas: usize,
     ) -> Option<Self> {
         let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
-        // Where bits are scarce, who holds an expert decides how exactly it can be held, and plans that move both do not come to rest.
+        // With mixed precision, an expert's location affects its precision, and optimizing both does not always
+        // converge.
         let precision = plan.uniform_precision()?;
         if hosts.len() < 2
             || !plan.paged_bytes.is_empty()
@@ -163,7 +168,7 @@ impl<'a> Board<'a> {
         }
         let experts: Vec<_> = layers.into_values().collect();
         let bytes = |expert: &ExpertId| sizes[expert].bytes(precision).unwrap_or(0);
-        // Replicas that come at fewer bits may replace others, and both are in memory then.
+        // Quantized replicas may replace other versions, which needs exchange headroom.
         let exchange_bytes = if precision == Precision::Exact { 0 } else { exchange_bytes(sizes) };
         let mut board = Self {
             precision,
@@ -258,8 +263,8 @@ impl<'a> Board<'a> {
         worthwhile.into_iter().map(|(_, moved)| moved)
     }
 
-    /// With the wanted replicas where there is room: second ones before third ones, and the most popular first. They make nobody faster,
-    /// but any node may die.
+    /// Adds the wanted replicas where they fit: second ones before third ones, the most popular first. They are for
+    /// fault tolerance, not speed.
     fn replicated(&self, mut kept: Kept) -> Kept {
         let mut free: Vec<u64> =
             kept.iter().zip(&self.room_bytes).map(|(home, room)| room.saturating_sub(self.used_bytes(home))).collect();
@@ -282,7 +287,7 @@ impl<'a> Board<'a> {
         kept
     }
 
-    /// Which nodes others may ask: all, or all but those that answer much later, `[regions][nodes]`.
+    /// Candidate sets of hosts, `[regions][nodes]`: all nodes, or all but those that respond much more slowly.
     fn regions(&self) -> Vec<Vec<bool>> {
         let bytes = self.mean_bytes();
         let answers_s = self.nodes.iter().map(|&node| self.speeds.answer_s(node, &self.nodes, bytes));
@@ -296,8 +301,8 @@ impl<'a> Board<'a> {
         limits.map(|limit| answers_s.iter().map(|seconds| *seconds <= limit).collect()).filter(holds_all).collect()
     }
 
-    /// On how many nodes each expert shall be: as many as the whole model fits the budgets, one more for the hot experts if they fit
-    /// too, and no more than the mesh wants.
+    /// The required replicas of each expert: the number of whole models that fit the budgets, plus one for hot experts
+    /// if they fit too, capped at the mesh's setting.
     fn copies(&self) -> Vec<Vec<usize>> {
         let total: u64 = self.bytes.iter().flatten().sum();
         let room: u64 = self.room_bytes.iter().map(|bytes| bytes.min(&total)).sum();
@@ -317,8 +322,8 @@ impl<'a> Board<'a> {
         self.experts.iter().map(|layer| layer.iter().map(copies).collect()).collect()
     }
 
-    /// One sub-model on each node of the region, completed with replicas. `None` without sampled tokens: assumed ones choose in
-    /// each layer independently, so they have no transitions to group by.
+    /// One sub-model on each node of the region, completed with replicas. `None` without sampled tokens: synthetic ones
+    /// select each layer independently, so they have no transitions to group by.
     fn submodels(&self, copies: &[Vec<usize>], region: &[bool]) -> Option<Kept> {
         let parts = self.nodes.iter().enumerate().map(|(index, node)| Part {
             room_bytes: if region[index] { self.room_bytes[index] } else { 0 },
@@ -333,7 +338,7 @@ impl<'a> Board<'a> {
         if self.replicas == 1 { Some(submodels) } else { self.spread(copies, region, Some(&submodels)) }
     }
 
-    /// What each home chooses to keep, in addition to what is `pinned` to it.
+    /// The experts that each home chooses to keep, in addition to those `pinned` to it.
     fn spread(&self, copies: &[Vec<usize>], region: &[bool], pinned: Option<&Kept>) -> Option<Kept> {
         let homes = self.nodes.iter().enumerate().map(|(index, &node)| {
             let others = self.nodes.iter().zip(region).filter(|(other, inside)| **other != node && **inside);
@@ -352,12 +357,12 @@ impl<'a> Board<'a> {
         })
     }
 
-    /// The seconds of all homes together, each as much as it counts.
+    /// The traffic-weighted sum of the homes' times.
     fn total_s(&self, seconds: &[f64]) -> f64 {
         seconds.iter().zip(&self.weights).map(|(seconds, weight)| seconds * weight).sum()
     }
 
-    /// Seconds of a layer at a home by how many of a token's experts are elsewhere, as much as the home counts.
+    /// A home's traffic-weighted seconds per layer, indexed by the number of remote experts.
     fn layer_s(&self, home: usize, others: &[NodeId]) -> Vec<f64> {
         let chosen = self.evidence.assumed.experts_per_token();
         let mut seconds = self.speeds.layer_s(self.nodes[home], others, chosen, self.mean_bytes());
@@ -365,7 +370,7 @@ impl<'a> Board<'a> {
         seconds
     }
 
-    /// Seconds in which the last node has fetched what it does not have.
+    /// Seconds until every node has fetched its missing replicas.
     fn fetch_s(&self, kept: &Kept) -> f64 {
         let missing = kept.iter().zip(&self.has).map(|(kept, has)| {
             let each = kept.iter().flatten().zip(has.iter().flatten()).zip(self.bytes.iter().flatten());
@@ -381,7 +386,7 @@ impl<'a> Board<'a> {
         self.bytes.iter().flatten().sum::<u64>() as f64 / count.max(1) as f64
     }
 
-    /// Seconds of a token at each home.
+    /// Seconds per token at each home.
     fn token_s(&self, kept: &Kept) -> Vec<f64> {
         self.token_s_at(&self.speeds, kept)
     }

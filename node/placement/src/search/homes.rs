@@ -1,48 +1,50 @@
-//! Which experts each home keeps, so that its tokens need few others.
+//! Chooses the experts that each home keeps, to minimize its remote calls.
 //!
-//! Owns [`spread`]. The KV cache is at the home, so a layer costs a round trip as soon as one chosen expert is elsewhere, and little more
-//! if all are. So it pays to keep some layers whole, and different homes different ones. Homes choose in turn: each gives up what its own
-//! tokens miss least. What too few others keep has a price, which rises from turn to turn until every expert is held often enough.
-//! Where each expert may be held only once, a duplicate costs that price instead, so the home that needs it least gives it up.
+//! The KV cache is at the home, so a layer costs a round trip if one selected expert is remote, and little more if all
+//! are. It therefore pays to keep whole layers, and different ones on different homes. In [`spread`], homes choose in
+//! turn, each dropping the experts that its own tokens miss least. Dropping an under-replicated expert has a price,
+//! which rises each round until every expert has enough replicas. If only one replica is allowed, keeping a duplicate
+//! has that price instead, so the home that needs it least drops it.
 //!
-//! Invariants: no home keeps more bytes than it has room for; the same input gives the same result. It is a heuristic; how close it comes is
-//! in docs/design/placement.md. It does not know what a move costs beyond a preference for what a home has already, nor at which
-//! precision an expert is held: it sees bytes.
+//! Invariants: no home exceeds its budget; the result is deterministic. It is a heuristic; see docs/design/placement.md
+//! for results. It sees only bytes, not precisions, and models the cost of a move only as a preference for the current
+//! replicas.
 
 use std::cmp::Reverse;
 
 use super::layer_order::{LayerOrder, LayerUse, choose};
 use crate::plan::Kept;
 
-/// A node whose own tokens need experts, and what it has room for.
+/// A home's traffic and budget.
 #[derive(Debug)]
 pub(crate) struct Home<'a> {
-    /// Bytes of experts.
+    /// Its memory for experts.
     pub room_bytes: u64,
-    /// For each layer the experts that some tokens chose, `[tokens, experts per token]`.
+    /// Its sampled selections in each layer, `[tokens, experts per token]`.
     pub routes: &'a [Vec<u16>],
-    /// Seconds that a layer takes by how many of a token's experts are elsewhere, `[experts per token + 1]`.
+    /// Seconds per layer, indexed by the number of remote experts, `[experts per token + 1]`.
     pub layer_s: Vec<f64>,
-    /// What it has now, `[layers][experts]`.
+    /// The experts that it holds now, `[layers][experts]`.
     pub has: Vec<Vec<bool>>,
-    /// What it must keep, `[layers][experts]`. It has to fit.
+    /// The experts that it must keep, `[layers][experts]`. They must fit.
     pub pinned: Option<&'a [Vec<bool>]>,
-    /// Whether others are to ask it. What another one keeps is there in case a host dies.
+    /// Whether other homes call it. If not, its replicas serve them only if a host fails.
     pub is_host: bool,
 }
 
-/// The first price of an expert that too few keep, over the seconds of a remote layer; by how much it rises, and how often.
+/// The initial price of an under-replicated expert as a fraction of a remote layer's time, its growth factor, and the
+/// number of rounds.
 const PRICE_FIRST: f64 = 0.0005;
 const PRICE_RISES: f64 = 2.0;
 const PRICES: usize = 18;
-/// Share of a remote layer's time that a layer must save to be fetched in the place of one that the home has.
+/// The fraction of a remote layer's time that a layer must save to replace one that the home already holds.
 const STAYS: f64 = 0.1;
-/// The cost of giving up a pinned expert, in remote layers. It exceeds the highest price.
+/// The cost of dropping a pinned expert, in remote layers. It exceeds the highest price.
 const PINNED: f64 = 1e5;
 
-/// Chooses what each home keeps. `bytes` are those of every expert, `copies` how many homes shall keep it, a host among them, both
-/// `[layers][experts]`; `cost` judges a whole choice, and the least is taken. `None` where no choice is found in which every expert is kept as
-/// often as wanted. If `exclusive`, no expert is kept twice.
+/// Chooses the experts that each home keeps, minimizing `cost`. `bytes` has each expert's size and `copies` its
+/// required replicas, of which one must be on a host; both are `[layers][experts]`. If `exclusive`, no expert is kept
+/// twice. `None` if no choice with enough replicas is found.
 pub(crate) fn spread(
     homes: &[Home<'_>],
     bytes: &[Vec<u64>],
@@ -72,7 +74,7 @@ pub(crate) fn spread(
                     if exclusive && (hosted > 0 || !is_host) {
                         return -price;
                     }
-                    // A host has to be among those that keep it.
+                    // At least one replica must be on a host.
                     let missing = if is_host {
                         copies.saturating_sub(held).max(usize::from(hosted == 0))
                     } else {
@@ -92,7 +94,7 @@ pub(crate) fn spread(
         let is_enough =
             each.all(|((held, hosted), wanted)| held >= wanted && *hosted > 0 && (*held == 1 || !exclusive));
         if is_enough {
-            // A higher price serves coverage, which is there.
+            // Coverage is reached, so continue only while the cost falls.
             if best.as_ref().is_some_and(|(_, best)| *best == kept) {
                 break;
             }
@@ -112,12 +114,12 @@ fn count(held: &mut [Vec<usize>], kept: &[Vec<bool>], change: impl Fn(&mut usize
     each.filter(|(_, kept)| **kept).for_each(|(held, _)| change(held));
 }
 
-/// A layer at one home, in the order that was found last.
+/// One layer at one home, with its cached eviction order.
 struct Layer<'a> {
     used: LayerUse<'a>,
-    /// What giving up each expert costs because it is here already, or pinned.
+    /// The cost of dropping each expert because it is already held, or pinned.
     stays: Vec<f64>,
-    /// What each expert cost beyond that when the order was made.
+    /// The coverage prices from which `order` was computed.
     missing: Vec<f64>,
     order: LayerOrder,
 }
@@ -138,7 +140,7 @@ impl<'a> Layer<'a> {
         layers
     }
 
-    /// Makes the order anew where what others keep has changed.
+    /// Recomputes the order if the coverage prices have changed.
     fn put_in_order(&mut self, bytes: &[u64], missing: Vec<f64>) {
         if missing != self.missing {
             let harm = missing.iter().zip(&self.stays).map(|(missing, stays)| missing + stays).collect();

@@ -1,27 +1,28 @@
-//! In which order a home gives up the experts of a layer, and how much of each layer it keeps.
+//! Computes the order in which a home drops a layer's experts, and how many of each layer it keeps.
 //!
-//! Owns [`LayerOrder`] and [`choose`]. This is most of what a plan takes, so sums are kept up to date instead of made again: the harm of
-//! giving an expert up changes only where a token that needs it loses its first expert, or another one that counts.
+//! This dominates planning time, so costs are updated incrementally: the cost of dropping an expert changes only when a
+//! token that needs it loses another expert that affects its latency.
 
-/// Experts whose least worth is kept, so that the least of all is found without looking at each.
+/// Experts per block. Each block caches its minimum, so that finding the overall minimum needs no full scan.
 const BLOCK: usize = 16;
-/// Differences below this share of a token's time are of rounding.
+/// Differences below this fraction of a token's time are rounding error.
 const ROUNDING: f64 = 1e-9;
 
-/// Which tokens of a home need each expert of a layer.
+/// An index from each expert of a layer to the home's tokens that need it.
 pub(crate) struct LayerUse<'a> {
     routes: &'a [u16],
-    /// How many experts a token chooses.
+    /// Experts per token (top-k).
     chosen: usize,
-    /// Seconds that one more expert elsewhere costs a token that already has so many, `[chosen + 1]`.
+    /// The marginal cost in seconds of one more remote expert, indexed by a token's remote experts so far, `[chosen +
+    /// 1]`.
     steps: Vec<f64>,
-    /// Seconds that a token takes with all experts elsewhere, over the tokens.
+    /// A token's seconds with all experts remote, divided by the number of tokens.
     most_s: f64,
     tokens_of: Vec<Vec<u32>>,
 }
 
 impl<'a> LayerUse<'a> {
-    /// `routes` are `[tokens, chosen]`; `layer_s` are seconds by how many of a token's experts are elsewhere, `[chosen + 1]`.
+    /// `routes` is `[tokens, chosen]`. `layer_s` has the seconds by number of remote experts, `[chosen + 1]`.
     pub fn new(routes: &'a [u16], layer_s: &[f64], experts: usize) -> Self {
         let chosen = layer_s.len() - 1;
         let tokens = (routes.len() / chosen).max(1) as f64;
@@ -35,27 +36,27 @@ impl<'a> LayerUse<'a> {
     }
 }
 
-/// One layer of one home: the order in which its experts are given up, and what that costs.
+/// One layer of one home: the order in which its experts are dropped, and the resulting costs.
 #[derive(Default)]
 pub(crate) struct LayerOrder {
     /// The last ones are kept longest.
     order: Vec<u16>,
-    /// Seconds a token loses, and bytes, with `0..=experts` of them kept.
+    /// The cost in seconds per token, and the bytes, with `0..=experts` of them kept.
     loss: Vec<f64>,
     bytes: Vec<u64>,
-    /// The numbers of experts that are best to keep at some price of a byte, ascending.
+    /// The expert counts that are optimal at some price per byte, ascending.
     corners: Vec<u16>,
 }
 
 impl LayerOrder {
-    /// `harm` is what giving each expert up costs besides the home's own tokens.
+    /// `harm` is the cost of dropping each expert, apart from the effect on the home's own tokens.
     pub fn new(used: &LayerUse<'_>, bytes: &[u64], mut harm: Vec<f64>) -> Self {
         let LayerUse { routes, chosen, steps, tokens_of, .. } = used;
         let (experts, chosen) = (bytes.len(), *chosen);
         for (harm, tokens) in harm.iter_mut().zip(tokens_of) {
             *harm += tokens.len() as f64 * steps[0];
         }
-        // A byte of each; where nothing more is lost, the rarest goes first.
+        // Rank by cost per byte. Among experts that cost nothing to drop, the rarest goes first.
         let per_byte: Vec<f64> = bytes.iter().map(|bytes| 1.0 / (*bytes).max(1) as f64).collect();
         let rare = |expert: usize| 1e-9 * used.most_s * tokens_of[expert].len() as f64;
         let mut worth =
@@ -94,7 +95,7 @@ impl LayerOrder {
     }
 }
 
-/// The corners of the lower convex hull of the loss over the bytes, from none to where more saves nothing.
+/// The vertices of the lower convex hull of loss against bytes, from no experts to the point where more save nothing.
 fn corners(loss: &[f64], bytes: &[u64]) -> Vec<u16> {
     let mut corners: Vec<u16> = Vec::new();
     let gain = |from: u16, to: usize| {
@@ -114,9 +115,9 @@ fn corners(loss: &[f64], bytes: &[u64]) -> Vec<u16> {
     corners
 }
 
-/// What a byte of each expert is worth, and the least of them by block.
+/// Each expert's value per byte, and the minimum of each block.
 struct Worth {
-    /// Infinite where the expert is given up.
+    /// Infinite for dropped experts.
     each: Vec<f64>,
     least: Vec<f64>,
 }
@@ -127,7 +128,7 @@ impl Worth {
         Self { each, least }
     }
 
-    /// The first of those that are worth least, which counts no more.
+    /// Removes and returns the first expert with the lowest value.
     fn take_least(&mut self) -> usize {
         let least = least_of(&self.least);
         let block = self.least.iter().position(|worth| *worth == least).unwrap_or(0);
@@ -160,8 +161,8 @@ fn least_of(values: &[f64]) -> f64 {
     values.iter().copied().fold(f64::INFINITY, |least, value| if value < least { value } else { least })
 }
 
-/// How much of each layer to keep within the room, `[layers][experts]`: what saves most per byte, as far as it fits, and then whatever saves
-/// most in the room that is left.
+/// The experts to keep within `room_bytes`, `[layers][experts]`. Takes hull steps by descending gain per byte while
+/// they fit, then fills the remainder greedily.
 pub(crate) fn choose<'a>(orders: impl Iterator<Item = &'a LayerOrder>, room_bytes: u64) -> Vec<Vec<bool>> {
     let layers: Vec<&LayerOrder> = orders.collect();
     let steps = layers.iter().enumerate().flat_map(|(layer, order)| {
@@ -188,7 +189,7 @@ pub(crate) fn choose<'a>(orders: impl Iterator<Item = &'a LayerOrder>, room_byte
     each.collect()
 }
 
-/// The layer that gains most per byte within the room, and how many of its experts to keep then.
+/// The addition with the highest gain per byte that fits: the layer, and its new expert count.
 fn best_addition(layers: &[&LayerOrder], counts: &[usize], room_bytes: u64) -> Option<(usize, usize)> {
     let mut best: Option<(f64, usize, usize)> = None;
     for (layer, (order, &now)) in layers.iter().zip(counts).enumerate() {

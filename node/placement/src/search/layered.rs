@@ -36,7 +36,7 @@ impl PlannerInput<'_> {
         let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
         let saved = 1.0 - self.outlook_of(&spread).tokens_s / self.outlook_of(&layered).tokens_s;
         let is_repaid = HORIZON_S * saved > REPAID * (self.fetch_s(&layered, &nodes) - self.fetch_s(&spread, &nodes));
-        // Where nothing has to move for it, a tie goes to the plan with fewer calls.
+        // If nothing has to move, a tie goes to the plan with fewer calls.
         let is_free = self.current.values().all(BTreeMap::is_empty) || layered.replicas == self.placed();
         let is_worth_it = if is_free && whole_layers(&layered) > whole_layers(&spread) {
             saved > -GAIN_MIN
@@ -47,7 +47,7 @@ impl PlannerInput<'_> {
         if is_better { layered } else { spread }
     }
 
-    /// One host for each expert. A layer stays with the node that holds most of it, as far as that node's share allows.
+    /// One host for each expert. A layer stays with a node that holds all of it, if that node's quota allows.
     fn deal(&self, hosts: &[&Candidate]) -> Current {
         let mut layers = BTreeMap::<u16, Vec<ExpertId>>::new();
         self.experts.keys().for_each(|&expert| layers.entry(expert.layer).or_default().push(expert));
@@ -78,7 +78,7 @@ impl PlannerInput<'_> {
                 host.inspect(|&host| experts.iter().for_each(|&expert| give(expert, host, &mut left))).is_none()
             });
         }
-        // The layers that fit nobody whole fill one node's remainder after another.
+        // Layers that fit no node whole fill the nodes' remainders in turn.
         let mut host = 0;
         for expert in layers.into_iter().flat_map(|(_, experts)| experts) {
             while left[host] < 0.5 && host + 1 < hosts.len() {

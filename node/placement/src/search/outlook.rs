@@ -1,7 +1,7 @@
-//! How well a mesh would serve with a plan.
+//! Runs the planning passes, and predicts a plan's speed and precision.
 //!
-//! Owns [`PlannerInput`], all that a plan is made from. Proposals, alternatives and
-//! meshes that do not exist yet are planned and judged here alike.
+//! [`PlannerInput`] holds all inputs of a plan. Proposals, alternatives and hypothetical meshes are all planned and
+//! evaluated through it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::plan::{Candidate, Current, Plan, assignment};
 /// Most planning passes in one plan. Two or three are typical.
 const PASSES_MAX: usize = 12;
 
-/// What is planned with.
+/// The inputs of the whole-mode planner.
 pub(crate) struct PlannerInput<'a> {
     pub experts: &'a ExpertSizes,
     pub candidates: &'a [Candidate],
@@ -32,19 +32,19 @@ pub(crate) struct PlannerInput<'a> {
     pub preference: Preference,
     /// The mesh's replication setting. 1 is exact; a higher number is a minimum where memory allows.
     pub replicas: usize,
-    /// The nodes that serve alone, and so hold every expert.
+    /// The nodes with complete copies, which hold every expert.
     pub copies: &'a BTreeSet<NodeId>,
 }
 
 impl PlannerInput<'_> {
-    /// The plan: as exact as can be, or as fast, if that is preferred.
+    /// The most precise plan, or the fastest one if the mesh prefers speed.
     ///
     /// A pass starts from the current placement, so it may improve on its own result. Passes repeat until a placement recurs;
     /// otherwise the next leader would move experts although nothing changed. They end early only at a placement that safe steps
     /// cannot reach directly, or after [`PASSES_MAX`].
     ///
     /// # Errors
-    /// [`Shortfall`] where some experts have no place.
+    /// [`Shortfall`] if some experts cannot be placed.
     pub fn plan(&self) -> Result<Plan, Box<Shortfall>> {
         let mut seen = vec![self.placed()];
         let mut plan = self.pass()?;
@@ -76,7 +76,8 @@ impl PlannerInput<'_> {
         Ok(self.without_slow(self.with_whole_layers(arranged, candidates), candidates))
     }
 
-    /// Each copy as its node would hold it alone, and spare replicas on the others. `None` without a copy that fits.
+    /// Plans each complete copy as if its node were alone, with spare replicas on the other nodes. `None` if no copy
+    /// fits.
     fn with_copies(&self, candidates: &[Candidate]) -> Option<Plan> {
         let (mut plan, mut others) = (Plan::default(), Vec::new());
         for host in candidates {
@@ -91,8 +92,8 @@ impl PlannerInput<'_> {
         (others.len() < candidates.len()).then(|| self.with_spares(plan, others.into_iter()))
     }
 
-    /// The plan, or one with fewer bits that is clearly faster. What is placed counts as faster than it is, so that little changes do not move
-    /// every expert.
+    /// `plan`, or a clearly faster one at a lower precision. The current precision gets a bonus, so that small changes
+    /// do not replace every expert.
     fn faster(&self, plan: Plan) -> Plan {
         let replicas = self.current.values().flat_map(BTreeMap::values);
         let placed = replicas.map(|replica| replica.precision).max();
@@ -109,7 +110,7 @@ impl PlannerInput<'_> {
         fewer_bits.fold(first, better).1
     }
 
-    /// The nodes with experts at most at Q8, and at Q4, where they may be more exact now.
+    /// The candidates capped at Q8, and at Q4, for each cap that is below their current maximum.
     pub(crate) fn at_fewer_bits(&self) -> impl Iterator<Item = (Bounds, Vec<Candidate>)> {
         let highest = self.candidates.iter().map(|candidate| candidate.accepts.highest()).max();
         let fewer =
@@ -124,8 +125,8 @@ impl PlannerInput<'_> {
         })
     }
 
-    /// How fast nodes are where they hold these replicas: some precisions are read faster than others, and a node that holds more than its
-    /// memory reads the rest from its disk.
+    /// The nodes' speeds with these replicas. Bandwidth depends on precision, and experts beyond a node's memory are
+    /// read from disk.
     pub(crate) fn speeds_with(&self, replicas: &Assignment) -> Speeds {
         let mut held = BTreeMap::<NodeId, Held>::new();
         for (expert, nodes) in replicas {
@@ -159,12 +160,12 @@ impl PlannerInput<'_> {
         self.evidence.speeds.of_held(&held)
     }
 
-    /// How well the mesh would serve as it is planned. One pass is close enough for an estimate.
+    /// The predicted speed and precision after planning. One pass is close enough for an estimate.
     pub fn outlook(&self) -> Outlook {
         self.outlook_of(&self.pass().unwrap_or_else(|shortfall| shortfall.partial))
     }
 
-    /// How well the mesh would serve with this plan.
+    /// The predicted speed and precision of this plan.
     pub fn outlook_of(&self, planned: &Plan) -> Outlook {
         let exact = planned.replicas.values().filter(|nodes| nodes.values().any(|held| *held == Precision::Exact));
         let predicted = self.predict(&planned.replicas);
@@ -172,12 +173,12 @@ impl PlannerInput<'_> {
         Outlook { tokens_s, exact: exact.count() as f64 / self.experts.len().max(1) as f64 }
     }
 
-    /// How fast answers would be with these replicas.
+    /// The predicted latency at each home with these replicas.
     pub(crate) fn predict(&self, replicas: &Assignment) -> BTreeMap<NodeId, Prediction> {
         predict(replicas, self.experts, self.homes, self.evidence, &self.speeds_with(replicas))
     }
 
-    /// What is placed.
+    /// The current replicas at their target precisions.
     pub(crate) fn placed(&self) -> Assignment {
         assignment(self.current)
     }

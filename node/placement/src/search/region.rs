@@ -1,8 +1,9 @@
-//! Chooses which nodes serve where bits are scarce.
+//! Excludes slow nodes as hosts under mixed precision.
 //!
-//! Every node more means more bits then, and all others wait for it if it is slow or far away. Owns [`PlannerInput::without_slow`], which leaves
-//! such nodes out where answers are much faster for it. Where everything fits as exactly as is accepted, [`arrange`](super::arrange) chooses.
-//! Invariant: a node that is left out holds spare replicas only, as exact as the first, in case a host dies.
+//! Each additional node then raises precision, but a slow or distant one delays all the others.
+//! [`PlannerInput::without_slow`] excludes such nodes if decode becomes much faster. If everything fits at the highest
+//! accepted precision, [`arrange`](super::arrange) decides instead. Invariant: an excluded node holds only spare
+//! replicas, at the precision of the primary, in case a host fails.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,14 +16,14 @@ use crate::cost::tradeoffs::{HORIZON_S, REPAID, WORTH, WORTH_BITS};
 use crate::experts::planner::{exchange_bytes, plan_replicated};
 use crate::plan::{Candidate, Plan, fetch_bytes};
 
-/// A node may be left out if it takes this many times as long to answer as the next faster one.
+/// A node may be excluded if its response time is this multiple of the next faster node's.
 const LATER: f64 = 1.25;
-/// Ways to leave slow nodes out that are tried: each takes as long as a plan with all of them.
+/// The most sets of slow nodes to try excluding. Each costs as much as a full plan.
 const REGIONS_MAX: usize = 3;
-/// The share of [`WORTH_BITS`] that applies to a node that is left out already, so that it does not come and go.
+/// The factor on [`WORTH_BITS`] for a node that is already excluded, as hysteresis.
 const STAYS_OUT: f64 = 0.75;
 
-/// The seconds that part the nodes which others ask from those that answer much later, where it may be worth it to leave these out.
+/// Response-time thresholds at the largest gaps between nodes. Nodes above a threshold are candidates for exclusion.
 pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
     let mut sorted = answers_s.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -33,7 +34,7 @@ pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
 }
 
 impl PlannerInput<'_> {
-    /// The plan for these nodes, or one in which the faster of them serve alone, if answers are much faster then.
+    /// The plan `all`, or one in which only the faster nodes are hosts, if that decodes much faster.
     pub(crate) fn without_slow(&self, all: Plan, candidates: &[Candidate]) -> Plan {
         let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
         let highest = hosts.iter().map(|host| host.accepts.highest()).max();
@@ -60,7 +61,7 @@ impl PlannerInput<'_> {
                     ..candidate.clone()
                 })
                 .collect();
-            // To find out what does not fit takes longer than a plan.
+            // Check the total first, since a failing plan takes longer than a successful one.
             if fast.iter().map(|host| host.expert_bytes_max.saturating_sub(keeps)).sum::<u64>() < least {
                 return None;
             }
@@ -85,7 +86,7 @@ impl PlannerInput<'_> {
         better.max_by(|(a, ..), (b, ..)| a.total_cmp(b)).map_or(all, |(.., plan)| plan)
     }
 
-    /// Whether nobody needs these nodes as experts are placed: others hold as exactly what they hold.
+    /// Whether the current placement already excludes these nodes: others hold all their experts at least as precisely.
     fn are_out(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let best = |held: &BTreeMap<_, coel_store::Replica>, inside: bool| {
             held.iter().filter(|(node, _)| nodes.contains(node) == inside).map(|(_, replica)| replica.precision).max()
@@ -93,8 +94,8 @@ impl PlannerInput<'_> {
         !self.current.is_empty() && self.current.values().all(|held| best(held, true) <= best(held, false))
     }
 
-    /// The plan with the replicas that it lacks on the `spare` nodes: what they have already, then the most popular. They are as exact
-    /// as the first, since a node computes itself what it has.
+    /// Adds the plan's missing replicas on the `spare` nodes: those that they already hold, then the most popular.
+    /// Spares have the primary's precision, since a node computes the experts that it holds.
     pub(super) fn with_spares<'c>(&self, mut plan: Plan, spare: impl Iterator<Item = &'c Candidate>) -> Plan {
         let keeps = exchange_bytes(self.experts);
         let mut room: Vec<(&Candidate, u64)> =
@@ -124,7 +125,7 @@ impl PlannerInput<'_> {
         bytes.iter().sum::<u64>() as f64 / bytes.len().max(1) as f64
     }
 
-    /// Seconds until each of the `nodes` has what the plan gives it.
+    /// Seconds until each of the `nodes` has fetched its part of the plan.
     pub(super) fn fetch_s(&self, plan: &Plan, nodes: &[NodeId]) -> f64 {
         let now = self.placed();
         let each = nodes.iter().map(|&node| {
@@ -150,7 +151,8 @@ mod tests {
         replicated(rooms, last_ping_s, current, preference, 2)
     }
 
-    /// The plan for three nodes and a fourth one, each with room for so many of 96 experts as in the checkpoint.
+    /// The plan for three nearby nodes and a fourth at `last_ping_s`. Each has memory for `rooms[i]` of the 96 exact
+    /// experts.
     fn replicated(
         rooms: [u64; 4],
         last_ping_s: f64,
@@ -190,7 +192,7 @@ mod tests {
         input.plan().unwrap()
     }
 
-    /// Experts for which others ask the last node: it has them alone, or more exactly.
+    /// The number of experts for which others call the last node: it has the only or the most precise replica.
     fn only_last(replicas: &Assignment) -> usize {
         let asks = |held: &&BTreeMap<NodeId, Precision>| {
             let best = held.iter().filter(|(node, _)| **node != NodeId(4)).map(|(_, held)| *held).max();

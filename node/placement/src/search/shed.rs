@@ -1,4 +1,4 @@
-//! Fits a plan to nodes whose machines are needed by other programs.
+//! Adapts a plan to outside load on its nodes.
 //!
 //! The input is the plan for the full budgets, and it is not changed by load, so the mesh returns to it afterwards. A node
 //! that is short of memory sheds in this order, and stops as soon as the rest fits:
@@ -21,13 +21,13 @@ use crate::budget::ExpertSizes;
 use crate::experts::planner::exchange_bytes;
 use crate::plan::{Candidate, Plan};
 
-/// How often the rooms of nodes under pressure are enlarged when even the lowest precision does not fit them.
+/// The most times that the limits of nodes under pressure are raised when even the lowest precision does not fit.
 const RELAXATIONS_MAX: usize = 4;
 
 /// Outside load on the candidates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Loads {
-    /// Bytes for experts on each node that has less than its budget leaves.
+    /// The reduced memory for experts on each node under memory pressure.
     pub rooms: BTreeMap<NodeId, u64>,
     /// Nodes with little CPU left.
     pub busy: BTreeSet<NodeId>,
@@ -48,7 +48,8 @@ impl Loads {
         candidates.iter().map(limited).collect()
     }
 
-    /// The same for the steps towards `plan`. A node that the plan leaves above its allowance needs room for an exchange too.
+    /// Like [`Self::limit`], for the steps towards `plan`. A node that the plan leaves above its allowance also needs
+    /// exchange headroom.
     pub fn limit_on_the_way_to(&self, plan: &Plan, candidates: &[Candidate], experts: &ExpertSizes) -> Vec<Candidate> {
         let mut limited = self.limit(candidates);
         for (now, full) in limited.iter_mut().zip(candidates).filter(|(now, _)| self.rooms.contains_key(&now.node)) {
@@ -83,11 +84,11 @@ struct Shedding<'a> {
     candidates: BTreeMap<NodeId, Candidate>,
     replicas: Assignment,
     used: BTreeMap<NodeId, u64>,
-    /// How many experts of each layer a node holds.
+    /// The number of experts that each node holds in each layer.
     in_layer: BTreeMap<(NodeId, u16), usize>,
     /// Bytes that each node keeps free for exchanging a replica.
     reserve: u64,
-    /// The nodes whose share did not fit their room at the start.
+    /// The nodes whose experts exceeded their reduced memory at the start.
     short: BTreeSet<NodeId>,
     /// Each peer's replicas that may be dropped to make room, the next one last.
     evictable: BTreeMap<NodeId, Vec<ExpertId>>,
@@ -162,8 +163,9 @@ impl<'a> Shedding<'a> {
         !self.short.contains(&node) && !self.loads.busy.contains(&node)
     }
 
-    /// The node's experts, the first to go first. Those that it has already given up lead, so that a new leader continues the
-    /// same shedding. The rest go layer by layer, because a layer costs a round trip once any of its experts is remote.
+    /// The node's experts in eviction order. Those that it has already dropped come first, so that a new leader
+    /// continues the same shedding. The rest go layer by layer, because a layer costs a round trip once any of its
+    /// experts is remote.
     fn shedding_order(&self, node: NodeId) -> Vec<ExpertId> {
         let popularity = self.input.loss.popularity();
         let held = self.replicas.iter().filter(|(_, nodes)| nodes.contains_key(&node));

@@ -21,7 +21,7 @@ pub(crate) struct Part<'a> {
     /// 0 if it is to get no sub-model.
     pub room_bytes: u64,
     pub traffic: Option<&'a Traffic>,
-    /// How much its tokens count.
+    /// The weight of its tokens.
     pub weight: f64,
 }
 
@@ -68,7 +68,7 @@ fn deal(parts: &[Part<'_>], bytes: &[Vec<u64>]) -> Option<Vec<Vec<usize>>> {
     bytes.iter().map(|layer| layer.iter().map(&mut owner).collect()).collect()
 }
 
-/// The tokens of one home.
+/// One home's sampled tokens.
 struct Sample<'a> {
     home: usize,
     weight: f64,

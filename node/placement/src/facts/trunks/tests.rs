@@ -34,7 +34,7 @@ fn model() -> ModelFacts {
     ModelFacts { id: ModelId([1; 32]), manifest: Arc::new(manifest), sizes }
 }
 
-/// A node with so much memory for weights, besides its KV cache and buffers.
+/// A node with `weights_mib` of memory for weights, besides its KV cache and buffers.
 fn node(sizes: &ModelSizes, weights_mib: u64) -> Limits {
     let memory_bytes = sizes.fixed_bytes(4096, Q4) - sizes.trunk_bytes(Q4) + weights_mib * MIB;
     limits_of(&Offer { memory_bytes, kv_tokens: 4096, ..Offer::default() }, None)
@@ -88,7 +88,7 @@ fn the_kv_cache_grows_into_what_experts_leave() {
     assert_eq!(tokens(60_000, 2304), 131_072);
 }
 
-/// Nodes 1, 2, ... with so much memory for weights and exact trunks, as node 1 sees them.
+/// Node 1's view of nodes 1, 2, ..., which have exact trunks and `weights_mib` of memory for weights.
 fn mesh(weights_mib: &[u64], change: impl Fn(NodeId, &mut Offer)) -> MeshFacts {
     let model = model();
     let member = |(id, mib): (NodeId, &u64)| {

@@ -50,8 +50,8 @@ fn speeds_follow_the_precision_at_which_each_node_holds_it() {
     assert_eq!((proposal.layers, &proposal.problem, proposal.alternatives.len()), (0, &None, 0));
     let rates = proposal.homes.iter().map(|home| [home.planned.tokens_s, home.planned.prompt_tokens_s]);
     let rates: Vec<_> = rates.map(|rates| rates.map(|rate| rate.unwrap().round())).collect();
-    // A token reads 8 blocks' bytes exactly and 2 at Q4, and a prompt's row costs the arithmetic of 8, and that of
-    // attention, which is 4/3 of a block.
+    // A token reads the bytes of 8 blocks at exact precision and of 2 at Q4. A prefill row computes 8 blocks, plus 4/3
+    // of a block for attention.
     assert_eq!(rates, [[100.0, 857.0], [250.0, 857.0]]);
 }
 

@@ -17,7 +17,7 @@ struct Mesh {
 }
 
 impl Mesh {
-    /// A settled mesh with 12 experts, and room for so many exact ones on each node.
+    /// A settled mesh with 12 experts. Each node has memory for `rooms[i]` exact ones.
     fn new(rooms: &[u64]) -> Self {
         Self::with(rooms, |_| {})
     }
@@ -34,7 +34,7 @@ impl Mesh {
         Arc::make_mut(offer).disk_bytes = Some(1 << 30);
     }
 
-    /// Leaves the node room for so many exact experts.
+    /// Limits the node's allowance to `room` exact experts.
     fn limit(&mut self, node: NodeId, room: u64) -> Vec<Move> {
         let memory_bytes = Some(offer(self.world.facts.model.as_ref().unwrap(), room, false).memory_bytes);
         self.context.allowances.entry(node).or_default().memory_bytes = memory_bytes;
