@@ -1,14 +1,14 @@
-//! Several models in one mesh: which of them are loaded, and what share of each node's memory each one gets.
+//! Decides which of a mesh's models are loaded, and each one's share of every node's memory.
 //!
-//! The [`ModelPlanner`] decides that from [`Facts`] and the time. Within its shares, each model is placed by its own
-//! [`Leader`](crate::Leader) as if it were alone. Any node can ask its `Facts` why a model cannot be loaded.
+//! The [`ModelPlanner`] decides from [`Facts`] and the time. Within its shares, each model is placed by its own
+//! [`Leader`](crate::Leader) as if it were alone. Any node can use its `Facts` to explain why a model cannot be loaded.
 //!
 //! Invariants, checked over random meshes:
 //! - the shares of a node add up to at most its budget, and a sole model has every whole budget unless memory pressure
 //!   has withdrawn one;
 //! - a model's own planner finds a placement within its shares;
 //! - a model is unloaded only after every live node has drained it, and never while it is pinned;
-//! - every request for a model that fits is served in the end, and unchanged demand changes nothing.
+//! - every request for a model that fits is eventually served, and unchanged demand changes nothing.
 //!
 //! It does not know how requests wait, or how a node keeps a model within its share.
 

@@ -1,9 +1,9 @@
-//! The stage planner: whether to split a model by layers, and which device runs which range.
+//! The stage planner, which decides whether to split a model by layers, and which device runs which range.
 //!
-//! [`StageInput::decide`] compares nodes that serve alone ([`whole`]) with chains of stages ([`chain`]) and their [`replicas`].
-//! Each of these [`contenders`] stands on the highest rung of the quality [`ladder`] that it reaches. The deployed layout is one
-//! of them, and no worse one replaces it ([`choice`]). The search works on totals per layer. Only the winner's experts are planned
-//! one by one ([`layout`]).
+//! [`StageInput::decide`] compares complete copies ([`whole`]) with chains of stages ([`chain`]) and their
+//! [`replicas`]. Each of these [`contenders`] is evaluated at the highest rung of the quality [`ladder`] that it
+//! reaches. The deployed layout is one of them, and no worse one replaces it ([`choice`]). The search works on totals
+//! per layer. Only the winner's experts are planned one by one ([`layout`]).
 //!
 //! Invariants, checked over random meshes: no device exceeds its memory or disk; the stages tile all layers; a replica holds
 //! what its stage holds; the same input gives the same layout; planning again from a layout returns it.
@@ -41,7 +41,7 @@ use crate::experts::planner::REPLICAS_DEFAULT;
 pub(crate) struct Device {
     pub slot: Slot,
     pub memory_bytes: u64,
-    /// Of those, the bytes in which trunk, KV cache and buffers must fit.
+    /// The part of `memory_bytes` in which trunk, KV cache and buffers must fit.
     pub fixed_bytes_max: u64,
     /// Its share of the node's disk for trunk and experts; `None` if there is no limit or the node has every blob.
     pub disk_bytes: Option<u64>,
@@ -58,7 +58,7 @@ pub(crate) struct Device {
     pub whole_trunk: Option<Precision>,
 }
 
-/// What a layout is made from.
+/// The stage planner's input.
 #[derive(Clone)]
 pub(crate) struct StageInput<'a> {
     pub sizes: &'a ModelSizes,
@@ -69,7 +69,7 @@ pub(crate) struct StageInput<'a> {
     pub trunk_max: Vec<Precision>,
     /// In the order of their slots.
     pub devices: Vec<Device>,
-    /// Of each device.
+    /// The speed of each device.
     pub speeds: Vec<DeviceSpeed>,
     /// Round trips and bandwidths.
     pub links: Speeds,
@@ -77,20 +77,21 @@ pub(crate) struct StageInput<'a> {
     pub written: BTreeMap<NodeId, f64>,
     /// The nodes that have every blob, and so download nothing.
     pub sources: BTreeSet<NodeId>,
-    /// Before the first plan, the first of the layers that each node has begun to download. A source has those that no other has.
+    /// Before the first plan, the first layer that each node has begun to download. A source gets the first layer that
+    /// no other node has.
     pub prefetched: BTreeMap<NodeId, usize>,
     pub split: Split,
     pub preference: Preference,
     pub replicas: usize,
-    /// The deployed stages and then the pending ones, if they are worth keeping. No stages stand for the whole mode.
+    /// The deployed stages and then the pending ones, if they are worth keeping. Empty stages mean the whole mode.
     pub incumbents: Vec<Stages>,
     /// The nodes that are assigned every expert, if the whole mode is deployed.
     pub complete: BTreeSet<NodeId>,
     /// The nodes without a stage that hold experts of the deployed stages.
     pub helpers: BTreeSet<NodeId>,
-    /// The context that comes before any precision.
+    /// The context length that takes priority over any precision.
     pub context_floor: usize,
-    /// How many times as fast a layout must be to replace an incumbent of the same quality. At 1 there is no hysteresis.
+    /// The speedup that a layout needs to replace an incumbent of the same quality. At 1 there is no hysteresis.
     pub gain_min: f64,
     /// An incumbent that still fits stays, whatever another layout would gain.
     pub is_held: bool,
@@ -122,7 +123,7 @@ impl<'a> StageInput<'a> {
         }
     }
 
-    /// The same with only some of the nodes.
+    /// The input restricted to the nodes for which `stays` is true.
     pub fn only(&self, stays: impl Fn(NodeId) -> bool) -> Self {
         let all = self.devices.iter().cloned().zip(self.speeds.iter().copied());
         let (devices, speeds) = all.filter(|(device, _)| stays(device.slot.node)).unzip();

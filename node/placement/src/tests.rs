@@ -17,7 +17,7 @@ mod best;
 pub(crate) mod replicas;
 mod worlds;
 
-/// An expert takes 16 exactly, 9 at Q8, 5 at Q4, as one of BF16 does.
+/// An expert takes 16 bytes at exact precision, 9 at Q8 and 5 at Q4, in proportion to a BF16 one.
 const EXACT: u64 = 16;
 
 /// `count` consecutive seeds, starting at `COEL_SEED` or 0.
@@ -35,7 +35,7 @@ fn experts(layers: u16, per_layer: u16) -> ExpertSizes {
     ids.map(|expert| (expert, choices(1))).collect()
 }
 
-/// Nodes with room for so many exact experts.
+/// Nodes whose memory holds `budgets[i]` exact experts.
 fn mesh(budgets: &[u64]) -> Vec<Candidate> {
     mesh_of(&budgets.iter().map(|&budget| (budget * EXACT, Bounds::AUTO)).collect::<Vec<_>>())
 }
@@ -51,7 +51,7 @@ fn mesh_of(nodes: &[(u64, Bounds)]) -> Vec<Candidate> {
     numbered.map(node).collect()
 }
 
-/// Nodes with memory, beside the exchange, and disk for so many experts at Q4; no disk is none.
+/// Nodes with `(memory, disk)` in Q4 experts, plus the exchange headroom. A disk of 0 disables paging.
 fn mesh_with_disks(nodes: &[(u64, u64)]) -> Vec<Candidate> {
     let mut mesh = mesh_of(&nodes.iter().map(|&(memory, _)| (memory * 5 + 9, Bounds::AUTO)).collect::<Vec<_>>());
     for (candidate, (_, disk)) in mesh.iter_mut().zip(nodes) {
@@ -60,7 +60,7 @@ fn mesh_with_disks(nodes: &[(u64, u64)]) -> Vec<Candidate> {
     mesh
 }
 
-/// Expected misses: the popularity of what exceeds each node's memory, beside the exchange.
+/// Expected cache misses: the total popularity of the experts beyond each node's memory, less the exchange headroom.
 fn misses(plan: &Plan, experts: &ExpertSizes, nodes: &[Candidate], loss: &ExpectedLoss) -> u64 {
     if plan.paged_bytes.is_empty() {
         return 0;
@@ -76,7 +76,7 @@ fn misses(plan: &Plan, experts: &ExpertSizes, nodes: &[Candidate], loss: &Expect
             let bytes = experts[&expert].bytes(precision).unwrap();
             let fits = bytes <= memory;
             memory -= if fits { bytes } else { 0 };
-            // Of two replicas the one in memory is asked.
+            // Of two replicas, the resident one is called.
             let miss = if fits { 0 } else { popularity(&expert) };
             missed.entry(expert).and_modify(|missed| *missed = miss.min(*missed)).or_insert(miss);
         }
@@ -89,7 +89,7 @@ fn rising(layers: u16, per_layer: u16) -> ExpectedLoss {
     ExpectedLoss::new(Popularity::new(counts), Vec::new())
 }
 
-/// The replicas of a plan, all ready as wanted or none.
+/// The replicas of a plan, either all ready or all pending.
 fn replicas_of(plan: &Plan, ready: bool) -> Current {
     let replica = |precision: Precision| Replica { precision, ready: ready.then_some(precision) };
     let each = plan.replicas.iter();
@@ -100,7 +100,7 @@ fn held(plan: &Plan, node: u64) -> usize {
     plan.replicas.values().filter(|nodes| nodes.contains_key(&NodeId(node))).count()
 }
 
-/// Replicas at Q4, Q8 and exact.
+/// The number of replicas at Q4, Q8 and exact.
 fn counts(plan: &Plan) -> [usize; 3] {
     let all = || plan.replicas.values().flat_map(BTreeMap::values);
     Precision::ALL.map(|precision| all().filter(|p| **p == precision).count())
@@ -147,7 +147,7 @@ fn a_death_is_mended_with_what_is_left() {
     let whole = plan(&experts, &mesh(&[100, 100, 100]), &Current::new(), &loss).unwrap();
     let mended = plan(&experts, &mesh(&[100, 100]), &replicas_of(&whole, true), &loss).unwrap();
     assert_eq!((mended.replicas.len(), counts(&mended)), (144, [0, 0, 200]));
-    // With one more gone it no longer fits exactly, and everything is still served.
+    // After a second failure the experts no longer fit at exact precision, but all are still served.
     let last = plan(&experts, &mesh(&[100]), &replicas_of(&mended, true), &loss).unwrap();
     assert_eq!(held(&last, 1), 144);
     assert!(counts(&last)[1] > 0 && counts(&last)[2] > 0, "{:?}", counts(&last));
@@ -156,7 +156,7 @@ fn a_death_is_mended_with_what_is_left() {
 #[test]
 fn a_shortfall_is_named_in_bytes() {
     let error = plan(&experts(6, 24), &mesh(&[10, 10, 10]), &Current::new(), &rising(6, 24)).unwrap_err();
-    // Each node keeps room for an exchange (9), and the rest (151) holds 30 experts at Q4.
+    // Each node keeps 9 bytes of exchange headroom, and the other 151 hold 30 experts at Q4.
     assert_eq!((error.needed_bytes, error.missing_bytes), (144 * 5, (144 - 90) * 5));
     assert!(error.to_string().contains(&error.missing_bytes.to_string()), "{error}");
     let exact = mesh_of(&[(40 * EXACT, Bounds::only(Precision::Exact)); 3]);
@@ -172,7 +172,7 @@ fn disks_are_used_only_where_memories_do_not_suffice() {
     let plan_of = |nodes: &[Candidate]| plan(&experts, nodes, &Current::new(), &loss);
     assert_eq!(plan_of(&enough), plan_of(&without));
     assert!(plan_of(&enough).unwrap().paged_bytes.is_empty());
-    // One expert short: without a disk that is refused, and the remedy is named.
+    // One expert short: without a disk, planning fails and names the remedy.
     let error = plan_of(&mesh_with_disks(&[(72, 0), (71, 0)])).unwrap_err().to_string();
     assert!(error.contains("5 B is missing") && error.contains("--disk"), "{error}");
     let short = plan_of(&mesh_with_disks(&[(72, 200), (71, 0)])).unwrap();
@@ -184,7 +184,8 @@ fn disks_are_used_only_where_memories_do_not_suffice() {
 #[test]
 fn the_hottest_are_in_memory_and_the_coldest_are_shared_out() {
     let (experts, loss) = (experts(1, 100), rising(1, 100));
-    // Memory for 60 of 100: the node without a disk gets hot ones only; the others page as their memories bear.
+    // Memory for 60 of 100. The node without a disk gets only hot experts; the others page in proportion to their
+    // memory.
     let nodes = mesh_with_disks(&[(10, 0), (20, 100), (30, 100)]);
     let cold = plan(&experts, &nodes, &Current::new(), &loss).unwrap();
     assert_eq!(counts(&cold), [100, 0, 0]);
@@ -192,7 +193,7 @@ fn the_hottest_are_in_memory_and_the_coldest_are_shared_out() {
     let hot = |expert: &ExpertId| expert.index >= 40;
     assert!(cold.replicas.iter().all(|(expert, nodes)| !nodes.contains_key(&NodeId(1)) || hot(expert)));
     assert_eq!(misses(&cold, &experts, &nodes, &loss), (0..40).sum::<u64>(), "the coldest forty");
-    // 16 and 24 beyond memory, less the room of an exchange.
+    // 16 and 24 experts beyond memory, less the exchange headroom.
     assert_eq!(cold.paged_bytes, BTreeMap::from([(NodeId(2), 16 * 5 - 9), (NodeId(3), 24 * 5 - 9)]));
     let again = plan(&experts, &nodes, &replicas_of(&cold, true), &loss).unwrap();
     assert_eq!(again, cold, "and there it stays");
@@ -209,7 +210,7 @@ fn a_node_that_joins_takes_its_share_of_what_is_paged_and_memory_ends_it() {
     let mut hottest = (70..100).map(|index| ExpertId::new(0, index));
     assert!(hottest.all(|e| joined.replicas[&e].contains_key(&NodeId(1))), "what lay in memory has moved");
     assert_eq!(misses(&joined, &experts, &two, &loss), (0..40).sum::<u64>());
-    // A third one with memory alone: paging ends, and nothing goes to a node that pages.
+    // A third node without a disk ends paging, and the other two fetch nothing.
     let three = mesh_with_disks(&[(30, 100), (30, 100), (40, 0)]);
     let ended = plan(&experts, &three, &replicas_of(&joined, true), &loss).unwrap();
     assert!(ended.paged_bytes.is_empty());
@@ -229,7 +230,7 @@ fn a_death_is_mended_from_disk_without_moving_what_is_left() {
     let mended = plan(&experts, &two[..1], &replicas_of(&whole, true), &loss).unwrap();
     assert_eq!(held(&mended, 1), 100);
     assert!(mended.paged_bytes.contains_key(&NodeId(1)));
-    // Disks too small as well: as much as there is room for, and what is missing is said.
+    // If the disk is too small as well, the plan is partial and reports the missing bytes.
     let error = plan(&experts, &mesh_with_disks(&[(60, 90)]), &replicas_of(&whole, true), &loss).unwrap_err();
     assert_eq!((error.missing_bytes, error.available_bytes), (10 * 5, 90 * 5));
     assert_eq!(held(&error.partial, 1), 90);
@@ -249,12 +250,12 @@ fn spare_replicas_give_way_to_experts_nobody_holds() {
 fn nodes_hold_only_what_they_accept() {
     let (experts, loss) = (experts(1, 4), rising(1, 4));
     let only = Bounds::only;
-    // The exact node suffices; the other one holds spares in its own way.
+    // The exact node covers everything, and the other one holds spares at Q8.
     let nodes = mesh_of(&[(4 * EXACT, Bounds::AUTO), (4 * EXACT, only(Precision::Q8))]);
     let both = plan(&experts, &nodes, &Current::new(), &loss).unwrap();
     assert_eq!(counts(&both), [0, 4, 4]);
     assert!(both.replicas.values().all(|nodes| nodes[&NodeId(1)] == Precision::Exact));
-    // A mesh that wants no more than Q8 has it twice, and not exactly although there is room.
+    // A mesh capped at Q8 holds two Q8 replicas, although exact ones would fit.
     let nodes = mesh_of(&[(8 * EXACT, "..q8".parse().unwrap()), (8 * EXACT, "..q8".parse().unwrap())]);
     assert_eq!(counts(&plan(&experts, &nodes, &Current::new(), &loss).unwrap()), [0, 8, 0]);
     let exact_only = BTreeMap::from([(ExpertId::new(0, 0), SizeByPrecision::new([None, None, Some(16)]))]);
@@ -273,7 +274,7 @@ fn an_upgrade_keeps_every_expert_where_it_is() {
         let each = plan.replicas.iter();
         each.map(|(expert, nodes)| (*expert, nodes.keys().copied().collect::<BTreeSet<_>>())).collect::<Vec<_>>()
     };
-    // At Q8 two of each no longer fit; but nothing lies where it did not before.
+    // At Q8, two replicas of each no longer fit, but no expert moves to a new node.
     for ((_, before), (expert, after)) in places(&low).iter().zip(places(&raised)) {
         assert!(after.is_subset(before) && !after.is_empty(), "{expert} moved");
     }
@@ -294,7 +295,7 @@ fn a_node_with_room_takes_over_what_others_hold_badly() {
 #[test]
 fn it_matters_little_in_which_order_nodes_come() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
-    // Room for 0.55 of the experts as they are on the first, 0.5 on the second; then in other proportions, and a third.
+    // Memory for 0.55 and 0.5 of the exact experts, then other proportions, then a third node.
     for budgets in [&[80, 72][..], &[72, 80], &[60, 30], &[50, 90], &[60, 40, 30]] {
         let nodes = mesh(budgets);
         let at_once = loss.of_plan(&plan(&experts, &nodes, &Current::new(), &loss).unwrap());
@@ -310,7 +311,7 @@ fn it_matters_little_in_which_order_nodes_come() {
     }
 }
 
-/// Popularity falls steeply; what is popular is robust, as shared habits are, and a few rare experts are not.
+/// Popularity falls steeply. The most popular experts are robust to quantization, and some rare ones are sensitive.
 fn skewed() -> (ExpertSizes, ExpectedLoss, ExpectedLoss) {
     let experts = experts(1, 32);
     let counts: Vec<u32> = (0..32).map(|index| 4000 / (index + 1)).collect();
@@ -324,7 +325,8 @@ fn skewed() -> (ExpertSizes, ExpectedLoss, ExpectedLoss) {
 fn mixed_precision_beats_uniform_and_popularity_alone_at_equal_bytes() {
     let (experts, loss, popularity_alone) = skewed();
     let uniform = |precision: Precision| -> f64 { experts.keys().map(|&expert| loss.of(expert, precision)).sum() };
-    // Beside the exchange there is room for 6 bits a weight, where uniform is Q4; and for 11, where it is Q8.
+    // Besides the exchange headroom, there are 6 bits per weight, where uniform precision is Q4, and then 11, where it
+    // is Q8.
     for (budget, uniform_at) in [(32 * 6 + 9, Precision::Q4), (32 * 11 + 9, Precision::Q8)] {
         let node = mesh_of(&[(budget, Bounds::AUTO)]);
         let mixed = plan(&experts, &node, &Current::new(), &loss).unwrap();
@@ -340,13 +342,13 @@ fn evidence(experts: &ExpertSizes, loss: &ExpectedLoss) -> Evidence {
     Evidence { popularity, traffic: BTreeMap::new(), load: Load::default(), assumed, speeds }
 }
 
-/// The plan for these nodes, arranged.
+/// The plan for these nodes, optimized by `arrange`.
 fn arranged(experts: &ExpertSizes, nodes: &[Candidate], current: &Current, loss: &ExpectedLoss) -> Plan {
     let plan = plan(experts, nodes, current, loss).unwrap();
     arrange(plan, experts, nodes, current, &evidence(experts, loss))
 }
 
-/// Of how many layers a node has every expert.
+/// The number of layers of which a node holds every expert.
 fn whole_layers(plan: &Plan, node: u64) -> usize {
     let mut layers = BTreeMap::<u16, bool>::new();
     for (expert, nodes) in &plan.replicas {
@@ -362,7 +364,7 @@ fn homes_keep_whole_layers_and_every_expert_is_held_twice() {
     let plan = arranged(&experts, &nodes, &Current::new(), &loss);
     assert!(plan.replicas.values().all(|nodes| nodes.len() >= 2));
     assert!([1, 2, 3].iter().all(|node| whole_layers(&plan, *node) >= 3), "{plan:?}");
-    // And there it stays, also where it was reached node by node.
+    // The plan is stable, and adding the nodes one by one also gives whole layers.
     assert_eq!(arranged(&experts, &nodes, &replicas_of(&plan, true), &loss), plan);
     let mut current = Current::new();
     for count in 2..=3 {
@@ -384,7 +386,7 @@ fn where_there_is_room_for_the_whole_model_every_home_has_it() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let two = arranged(&experts, &mesh(&[200, 150]), &Current::new(), &loss);
     assert_eq!([1, 2].map(|node| held(&two, node)), [144; 2]);
-    // Everything is held twice, and one more comes.
+    // Every expert has two replicas, and a third node joins.
     let three = arranged(&experts, &mesh(&[200, 150, 144]), &replicas_of(&two, true), &loss);
     assert_eq!([1, 2, 3].map(|node| held(&three, node)), [144; 3]);
 }
@@ -421,7 +423,7 @@ fn nobody_waits_for_a_node_that_is_slow_or_far_away() {
     let last = NodeId(4);
     let bytes_s = |last_s: f64| [1e-3, 1e-3, 1e-3, last_s].map(|seconds| EXACT as f64 / seconds);
     let far = [1, 2, 3].map(|id| ((NodeId(id), last), 5e-2));
-    // How many experts the last node holds, and how many of them nobody else does.
+    // The number of experts on the last node, and the number of those that no other node holds.
     let holds = |last_s, round_trip_s: BTreeMap<_, _>| {
         let bytes_s = (1..).map(NodeId).zip(bytes_s(last_s)).collect();
         let speeds = Speeds { bytes_s, round_trip_s, ..Speeds::default() };
@@ -447,7 +449,7 @@ fn a_slow_node_keeps_second_replicas_and_a_placement_made_so_stays() {
     let plan = arranged(&Current::new(), &evidence);
     assert!(plan.replicas.values().all(|nodes| nodes.len() >= 2), "whoever dies, every expert is there");
     assert!(plan.replicas.values().all(|nodes| nodes.keys().any(|node| *node != NodeId(3))));
-    // Tokens differ a little from one minute to the next.
+    // Traffic varies slightly over time.
     let popularity =
         Popularity::new((0..6).map(|layer| (0..24).map(|index| 90 + (index * 7 + layer) % 5).collect()).collect());
     let assumed = Traffic::assumed(&popularity, experts.keys().copied(), 4);
@@ -475,7 +477,7 @@ fn check_safe_step(held: &[(u64, Option<Precision>)], planned: &[u64], expected:
 
 #[test]
 fn full_nodes_exchange_what_only_they_have_and_wait_while_something_is_on_its_way() {
-    // Each of two full nodes has one expert alone that is to be on the other one.
+    // Two full nodes each hold the only replica of an expert that is planned for the other.
     let experts = experts(1, 4);
     let (ready, coming) = (Some(Precision::Exact), None);
     let held = |nodes: &[(u64, Option<Precision>)]| -> BTreeMap<NodeId, Replica> {
@@ -493,7 +495,7 @@ fn full_nodes_exchange_what_only_they_have_and_wait_while_something_is_on_its_wa
     let first = step(&of([one, two, both, both]));
     assert_ne!(first.replicas, wanted(&of([one, two, both, both]).replicas));
     assert!(first.replicas.values().all(|nodes| !nodes.is_empty()) && first.replicas.values().any(|n| n.len() == 1));
-    // The same again and again, until what is to come has come.
+    // The step stays the same until the pending replicas are ready.
     let mut placed = of([one, two, both, both]);
     for (expert, nodes) in &first.replicas {
         let before = placed.replicas[expert].clone();

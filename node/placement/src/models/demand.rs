@@ -1,38 +1,38 @@
-//! What a node's clients want of one model, as the node gossips it.
+//! A node's gossiped demand for one model.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// One node's use of one model. It is gossiped as it is here, so fields are only ever added, with a default.
+/// One node's use of one model. This is the gossip format, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Demand {
     /// Requests that wait for the model to be loaded.
     pub waiting: u32,
-    /// How long the oldest of them has waited.
+    /// The wait of the oldest of them.
     pub waited_ms: u64,
     /// Requests that were admitted and have not ended.
     pub running: u32,
-    /// Roughly how many requests began in the last minute.
+    /// The approximate number of requests that began in the last minute.
     pub per_minute: u32,
     /// The time since a request last ran; `None` if none has.
     pub idle_ms: Option<u64>,
-    /// The load counter of the load under which the node serves requests; `None` while it does not.
+    /// The number of the load under which the node serves requests; `None` while it does not serve.
     pub ready: Option<u64>,
     /// A training run holds the model. That can last hours, so it counts as pinned.
     pub kept: bool,
     /// Memory that each of the node's devices needs for this model beyond its ledger: a GPU's overhead, or burn's working memory.
     pub scratch_bytes: u64,
-    /// The part of the node's disk quota that the model's last copies take, which no eviction frees.
+    /// The part of the node's disk quota taken by last copies of the model's blobs, which cannot be evicted.
     pub disk_kept_bytes: u64,
-    /// The further part that it takes for as long as it stays loaded.
+    /// The further part that the model takes while it is loaded.
     pub disk_used_bytes: u64,
 }
 
 impl Demand {
-    /// The same report when it is `age` old. Times keep running, so a node need not repeat itself.
+    /// The report as of `age` later. Its timers advance, so a node need not gossip unchanged demand again.
     #[must_use]
     pub fn aged(self, age: Duration) -> Self {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
@@ -45,7 +45,7 @@ impl Demand {
         }
     }
 
-    /// Whether it differs from what was said `before` in a way that a load or an eviction may be waiting for.
+    /// Whether it differs from `before` in a way that may unblock a load or an eviction.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
         let key = |demand: &Self| (demand.waiting > 0, demand.ready, demand.kept, demand.scratch_bytes);
         key(self) != key(before)

@@ -1,8 +1,8 @@
 //! Divides the nodes' memory among the models that are loaded together.
 //!
-//! Every model gets its floor. The rest goes to precision, where it gains the most demand per byte; then to what is placed
-//! already; then to copies of models that are in use; then to KV caches. A node's whole budget is handed out, since adapters
-//! and training also come out of a model's share.
+//! Every model gets its minimum. The rest goes to precision, by demand per byte; then to existing placements; then to
+//! copies of models that are in use; then to KV caches. A node's whole budget is handed out, since adapters and
+//! training also come out of a model's share.
 
 use std::cmp::Reverse;
 
@@ -11,19 +11,19 @@ use coel_store::NodeId;
 use super::needs::{BEST, FLOOR, Level, Room, Rooms};
 use super::packing::{Packing, Shares, Tenant, pack};
 
-/// How well shares serve a model, the most important first.
+/// The service that shares give a model. Fields are in order of priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Quality {
-    /// `None` unless its memory holds it.
+    /// `None` if the model does not fit in memory.
     pub level: Option<Level>,
-    /// Nodes that hold all of it at that level.
+    /// The number of nodes that hold a complete copy at that level.
     pub copies: usize,
-    /// Nodes that have a share.
+    /// The number of nodes that have a share.
     pub nodes: usize,
 }
 
 impl Tenant<'_> {
-    /// What it gets from `shares` of `rooms`.
+    /// The quality that `shares` of `rooms` give it.
     pub fn quality(&self, shares: &Shares, rooms: &Rooms) -> Quality {
         let own = within(shares, rooms);
         let level = self.needs.level(&own);
@@ -40,7 +40,7 @@ impl Tenant<'_> {
     }
 }
 
-/// The part of `rooms` that `shares` stand for.
+/// `rooms` with their memory limited to `shares`. Nodes without a share are omitted.
 pub(super) fn within(shares: &Shares, rooms: &Rooms) -> Rooms {
     let room = |(node, &memory_bytes): (&NodeId, &u64)| Some((*node, Room { memory_bytes, ..*rooms.get(node)? }));
     shares.iter().filter_map(room).collect()
@@ -64,7 +64,7 @@ pub(super) fn divide(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Share
     Some(division.packing.shares)
 }
 
-/// The best levels that fit, with their least shares.
+/// The best levels that fit, with their minimal shares.
 fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)> {
     let at = |levels: Vec<Level>| pack(tenants, &levels, rooms).map(|packing| (levels, packing));
     if let Some(best) = at(vec![BEST; tenants.len()]) {
@@ -88,8 +88,8 @@ fn raise(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<(Vec<Level>, Packing)
     }
 }
 
-/// Shares with which one tenant takes all that the others leave, and may page. Paging is too slow to be worth keeping another
-/// model loaded, so it happens only where pins leave no choice.
+/// Shares in which one tenant takes all the memory that the others leave, and may page. Paging is too slow to be worth
+/// keeping another model loaded, so it happens only if pins leave no choice.
 fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
     let mut by_size: Vec<usize> = (0..tenants.len()).collect();
     by_size.sort_by_key(|&index| Reverse(tenants[index].needs.memory_bytes(FLOOR)));
@@ -108,7 +108,7 @@ fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
     })
 }
 
-/// A packing while its free memory is handed out.
+/// A packing whose free memory is being distributed.
 struct Division<'a> {
     tenants: &'a [&'a Tenant<'a>],
     levels: Vec<Level>,
@@ -118,7 +118,7 @@ struct Division<'a> {
 }
 
 impl Division<'_> {
-    /// Between two levels, a model's planner still finds use for every byte.
+    /// Gives free memory to models below the best level, whose planners can use any amount between two levels.
     fn add_precision(&mut self) {
         let short: Vec<usize> = self.by_weight.iter().copied().filter(|&index| self.levels[index] < BEST).collect();
         for &node in self.rooms.keys() {
@@ -129,8 +129,8 @@ impl Division<'_> {
         }
     }
 
-    /// Lets replicas and stages stay where they are. Stages that were kept on disk count too, since other ones would have to be
-    /// downloaded.
+    /// Grants the memory that existing replicas and stages need to stay. Stages that were kept on disk count too, since
+    /// different ones would have to be downloaded.
     fn keep_placements(&mut self) {
         for index in self.by_weight.clone() {
             let tenant = self.tenants[index];
@@ -170,7 +170,8 @@ impl Division<'_> {
         }
     }
 
-    /// To KV caches by demand, and then evenly. A node that nobody uses may replicate the stages of a model that spans others.
+    /// Gives the remaining memory to KV caches by demand, and then evenly. An unused node may replicate the stages of a
+    /// model that spans other nodes.
     fn hand_out_the_rest(&mut self) {
         let (tenants, all) = (self.tenants, self.by_weight.clone());
         let spans = |index: &usize| tenants[*index].quality(&self.packing.shares[*index], self.rooms).copies == 0;
@@ -188,7 +189,7 @@ impl Division<'_> {
         }
     }
 
-    /// Divides what is free of `node` among tenants in proportion to their weights, and gives each at `most` so much.
+    /// Divides the free memory of `node` among tenants in proportion to their weights, up to `most` bytes each.
     fn split(&mut self, node: NodeId, weights: &[(usize, u128)], most: impl Fn(usize) -> u64) {
         let mut rest: f64 = weights.iter().map(|(_, weight)| *weight as f64).sum();
         for &(index, weight) in weights.iter().filter(|(_, weight)| *weight > 0) {
@@ -199,7 +200,7 @@ impl Division<'_> {
         }
     }
 
-    /// Gives what is free of `node` to the first of `takers` that has no share of it and can use it.
+    /// Gives the free memory of `node` to the first of `takers` that has no share of it and can use it.
     fn give_all(&mut self, node: NodeId, takers: &[usize]) {
         let free = self.free(node);
         let can_use = |&index: &usize| self.share(index, node) == 0 && self.tenants[index].needs.can_use(node, free);

@@ -1,4 +1,4 @@
-//! What one node knows of all models and members at one moment, and each model's claim on memory as it follows from that.
+//! A node's snapshot of all models and members, and each model's resulting claim on memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::facts::disks::Disks;
 use crate::facts::governor::Allowance;
 use crate::facts::inputs::{Liveness, is_serving};
 
-/// What one node knows of a member.
+/// One node's view of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeFacts {
     /// Whether it is reachable.
     pub liveness: Liveness,
-    /// Its whole budget, once it has said so.
+    /// Its whole budget, once reported.
     pub budget: Option<NodeBudget>,
     /// Its use of each model, [as of now](Demand::aged).
     pub demand: BTreeMap<ModelId, Demand>,
@@ -31,7 +31,7 @@ pub struct NodeFacts {
     pub complete: BTreeSet<ModelId>,
     /// Its offer to each model, which lists the blobs that it has.
     pub offers: BTreeMap<ModelId, Arc<Offer>>,
-    /// What outside load leaves of its whole budget.
+    /// Its reduced budget under outside load.
     pub allowance: Allowance,
     /// It is down after announcing its shutdown.
     pub stopped: bool,
@@ -45,7 +45,7 @@ impl NodeFacts {
     }
 }
 
-/// What one node knows of the mesh at one moment.
+/// One node's snapshot of the mesh.
 #[derive(Debug, Clone, Default)]
 pub struct ResidencyFacts {
     /// This node.
@@ -75,12 +75,12 @@ impl ResidencyFacts {
         &self.state.members.keys().copied().collect::<BTreeSet<_>>() - &self.live().map(|(node, _)| node).collect()
     }
 
-    /// The live members that have not said their budgets.
+    /// The live members that have not reported their budgets.
     pub(super) fn mute(&self) -> BTreeSet<NodeId> {
         self.live().filter(|(_, facts)| facts.budget.is_none()).map(|(node, _)| node).collect()
     }
 
-    /// The whole budgets of the live members that compute and are not leaving, less the disk that last copies take.
+    /// The whole budgets of the live members that compute and are not leaving, minus the disk space of last copies.
     pub(super) fn rooms(&self) -> Rooms {
         let staying = self.live().filter(|(node, _)| !self.state.members[node].leaving);
         let room = |(node, facts): (NodeId, &NodeFacts)| {
@@ -114,7 +114,7 @@ impl ResidencyFacts {
         self.live().filter_map(|(node, facts)| Some((node, facts.allowance.memory_bytes?))).collect()
     }
 
-    /// The whole budget of each member that computes, as it last said.
+    /// The last reported whole budget of each member that computes.
     pub(super) fn budgets(&self) -> Shares {
         let budget = |node: &NodeId| Some((*node, self.nodes.get(node)?.budget?.memory_bytes));
         self.state.members.keys().filter_map(budget).filter(|(_, bytes)| *bytes > 0).collect()
@@ -144,7 +144,7 @@ impl ResidencyFacts {
         self.state.registration(model).map_or("", |registered| &registered.name)
     }
 
-    /// The nodes of `rooms` as they are for `model`, or for one that is not registered.
+    /// The nodes of `rooms` as hosts of `model`, or of an unregistered model.
     pub(super) fn hosts(&self, model: Option<ModelId>, rooms: &Rooms) -> BTreeMap<NodeId, Host> {
         let host = |node: &NodeId| {
             let facts = self.nodes.get(node)?;
@@ -195,7 +195,7 @@ fn placed(
     placement: Option<&Placement>,
     deployment: &Deployment,
 ) -> Shares {
-    // Without stages the log does not say at which precision nodes hold the trunk.
+    // Without stages, the log does not record the precision of each node's trunk.
     let level = needs.level(rooms).unwrap_or(FLOOR);
     let on = |(&node, &room): (&NodeId, &Room)| {
         let held: Vec<(ExpertId, u64)> = placement

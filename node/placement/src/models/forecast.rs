@@ -1,4 +1,4 @@
-//! The first plan of a model that is still being imported, from its headers and the members' budgets.
+//! Predicts the first plan of a model that is still being imported, from its headers and the members' budgets.
 
 use std::ops::Range;
 
@@ -41,7 +41,7 @@ impl ResidencyFacts {
             Some(Mode::Whole(copies)) if !copies.contains(&self.node) => {
                 copies.into_iter().map(|node| (node, 0..sizes.spec().layers().len())).collect()
             }
-            // Otherwise some stage leaves its experts to a node without layers.
+            // The guard rejects plans in which a stage leaves experts to a node without layers.
             Some(Mode::Staged(plan))
                 if plan.candidates.iter().all(|it| plan.stages.keys().any(|slot| slot.node == it.node)) =>
             {

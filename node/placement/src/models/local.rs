@@ -1,4 +1,5 @@
-//! Planning without a quorum: which models one node can serve alone, when it takes over, and the state that it then plans in.
+//! Plans without a quorum: finds the models that one node can serve alone, decides when it takes over, and forks the
+//! state for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::facts::since::COVER_AFTER;
 /// How long a request for a local model yields to those for a shared one.
 const TURN: Duration = Duration::from_secs(10);
 
-/// Which live nodes serve a model under the agreed placement.
+/// The live nodes that serve a model under the committed placement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Cover {
     /// It is unloaded, or a part of it is on no live node.
@@ -24,25 +25,26 @@ pub enum Cover {
     Missing,
     /// This node has all of it.
     Own,
-    /// It takes live peers.
+    /// It needs live peers.
     Peers,
 }
 
-/// One model, as a node without a quorum sees it.
+/// A model's status on a node without a quorum.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Prospect {
-    /// It is whole on this node's disk and fits its budget.
+    /// It is complete on this node's disk and fits its budget.
     pub is_servable: bool,
     pub cover: Cover,
-    /// It is loaded or is to be.
+    /// It is loaded, or a load is requested.
     is_wanted: bool,
     /// Some live node is still loading its part.
     is_loading: bool,
-    /// A node that cannot serve it alone has a request, which this node and its live peers can serve under the agreed placement.
+    /// A node that cannot serve it alone has a request, which this node and its live peers can serve under the
+    /// committed placement.
     pub needs_peers: bool,
     /// This node cannot serve it, but a live peer loads it on demand.
     pub has_host: bool,
-    /// That peer, once it is ready, unless the agreed placement has a route.
+    /// That peer, once it is ready, unless the committed placement has a route.
     pub borrowed_from: Option<NodeId>,
     /// The longest wait of the requests of this node and its guests.
     waited: Option<Duration>,
@@ -68,7 +70,7 @@ impl Prospects {
             let is_ready = |host: &NodeId| facts.demand(id).any(|(node, it)| node == *host && it.ready.is_some());
             let (is_servable, has_route) =
                 (able.contains(&facts.node), serves(facts, agreed, id, |node| down.contains(node)));
-            // Every live node comes to the same choice.
+            // Every live node makes the same choice.
             let hosts = able.into_iter().filter(|host| !has_route || serves(facts, agreed, id, |node| node != host));
             let host = hosts.min_by_key(|host| (!is_ready(host), *host));
             all.guests.extend(unable.into_iter().filter(|_| host == Some(facts.node)).map(|guest| (id, guest)));
@@ -101,7 +103,7 @@ impl Prospects {
         sum
     }
 
-    /// The facts by which a node that plans alone loads models.
+    /// The model planner's facts for a node that plans alone.
     pub fn residency_facts(&self, mut facts: ResidencyFacts) -> ResidencyFacts {
         for id in facts.state.clone().models.keys().copied() {
             let demand = self.demand(&facts, id);
@@ -137,8 +139,8 @@ impl Prospects {
         self.models.keys().copied().filter(|id| self.get(*id).is_servable).collect()
     }
 
-    /// Whether the node is to plan by itself, once the quorum has been `lost_for` this long. It keeps to the agreed placement
-    /// while that serves, and returns to it for a model that only the live nodes together can hold.
+    /// Whether the node should plan by itself, after the quorum has been `lost_for` this long. It keeps the committed
+    /// placement while that serves, and returns to it for a model that only the live nodes together can hold.
     pub fn plans_alone(&self, is_alone: bool, lost_for: Duration) -> bool {
         let is_sharing = self.models.values().any(|it| it.cover == Cover::Peers);
         let needs_peers = self.models.values().any(|it| it.needs_peers);
@@ -160,11 +162,12 @@ impl Prospects {
         lost_for < COVER_AFTER || self.models.values().any(|it| it.waited.is_some())
     }
 
-    /// Prepares `model` for plans that `node` makes by itself. What the node has loaded stays if it is of use without the others.
+    /// Prepares `model` for plans that `node` makes by itself. The node's loaded weights stay if they are useful
+    /// without the other nodes.
     pub fn take_over(&self, state: &mut MeshState, node: NodeId, model: ModelId) {
         let Some(record) = state.models.get_mut(&model).map(Arc::make_mut) else { return };
         let Prospect { is_servable, cover, is_running, .. } = self.get(model);
-        // Any other pin was made with the memory of other nodes.
+        // Any other pin relied on the memory of other nodes.
         record.pinned &= cover == Cover::Own;
         if !is_servable {
             record.wish.take_if(|wish| matches!(*wish, Wish::Load | Wish::Added));
@@ -174,7 +177,7 @@ impl Prospects {
             record.resident = None;
         }
         if let Some(resident) = record.resident.as_mut().filter(|_| cover != Cover::Own) {
-            // The new number tells live peers that this node no longer runs its agreed part.
+            // The new load number tells live peers that this node no longer runs its committed part.
             state.loads += 1;
             resident.load = state.loads;
         }
@@ -209,7 +212,7 @@ fn can_serve_alone(facts: &ResidencyFacts, node: NodeId, model: ModelId) -> bool
     is_on_disk && alone.can_load(model).is_ok()
 }
 
-/// Whether the agreed placement serves a model without the nodes that are `out`.
+/// Whether the committed placement serves a model without the nodes that are `out`.
 fn serves(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, out: impl Fn(&NodeId) -> bool) -> bool {
     let out: BTreeSet<_> = agreed.members.keys().copied().filter(out).collect();
     let placed = facts.sizes.get(&id).zip(agreed.placement_of(id));
@@ -218,7 +221,7 @@ fn serves(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, out: impl Fn(
 }
 
 fn cover(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, is_loading: impl Fn(NodeId) -> bool) -> Cover {
-    // A live peer may have given up its part in a fork of its own.
+    // A live peer may have dropped its part in its own fork.
     let load = agreed.resident(id).map(|resident| resident.load);
     let hosts =
         |peer: NodeId| facts.demand(id).any(|(node, it)| node == peer && (it.ready == load || is_loading(node)));

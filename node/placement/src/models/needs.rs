@@ -1,7 +1,8 @@
-//! Whether given shares of some nodes hold one model, and at which precision.
+//! Checks whether given shares of some nodes hold one model, and at which precision.
 //!
-//! [`Needs::holds`] takes microseconds, so shares can be found by bisection. It errs on the safe side: it accepts only layouts
-//! that the model's own planner finds whatever speeds and latencies it measures. [`Needs::is_servable`] runs that planner.
+//! [`Needs::holds`] takes microseconds, so shares can be found by bisection. It is conservative: it accepts only
+//! layouts that the model's own planner finds whatever speeds and latencies it measures. [`Needs::is_servable`] runs
+//! that planner.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ use crate::usage::popularity::Popularity;
 pub(super) type Level = usize;
 /// The lowest accepted precisions, with the smallest KV cache. Every other level includes its reserved context.
 pub(super) const FLOOR: Level = 0;
-/// The highest.
+/// The highest precisions.
 pub(super) const BEST: Level = LADDER.len() - 1;
 
 /// The precisions of trunk and experts at each level. A node takes the nearest that it accepts.
@@ -39,30 +40,31 @@ pub(super) struct Room {
     pub disk_bytes: Option<u64>,
 }
 
-/// The same for several nodes.
+/// Memory and disk by node.
 pub(super) type Rooms = BTreeMap<NodeId, Room>;
 
-/// A node as one model sees it.
+/// A node's budget, and one model's use of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Host {
     pub budget: NodeBudget,
     pub scratch_bytes: u64,
     /// It has every blob, so the model takes none of its quota.
     pub is_complete: bool,
-    /// As in its [`Demand`](super::Demand). Rooms do not include what any model keeps, nor packings what their tenants use.
+    /// As in its [`Demand`](super::Demand). A [`Room`] excludes all models' kept bytes, and a packing also its tenants'
+    /// used bytes.
     pub disk_kept_bytes: u64,
     pub disk_used_bytes: u64,
 }
 
 impl Host {
-    /// The quota that the model has if `room` is left to it: that, and what it takes already.
+    /// The model's disk quota if `room` is left to it, including the space that it already takes.
     fn disk_bytes(&self, room: Room) -> Option<u64> {
         let bytes = room.disk_bytes?.saturating_add(self.disk_kept_bytes).saturating_add(self.disk_used_bytes);
         Some(if bytes > self.budget.disk_bytes? { room.disk_bytes.max(self.budget.disk_bytes)? } else { bytes })
     }
 }
 
-/// The sizes of the model on one node. Arrays are in the order of [`Precision::ALL`], by the precision that is aimed at.
+/// The sizes of the model on one node. Arrays are indexed by target precision, in the order of [`Precision::ALL`].
 struct OnNode {
     host: Host,
     /// By level.
@@ -79,14 +81,14 @@ struct Device<'a> {
     sized: &'a OnNode,
     memory_bytes: u64,
     fixed_bytes_max: u64,
-    /// For trunk and experts.
+    /// Disk space for trunk and experts.
     disk_bytes: u64,
 }
 
-/// What one model takes on each node of a mesh.
+/// One model's memory and disk requirements on each node of a mesh.
 pub(super) struct Needs<'a> {
     sizes: &'a ModelSizes,
-    /// At the precisions that may be planned.
+    /// Restricted to the precisions that may be planned.
     experts: ExpertSizes,
     precisions: Bounds,
     split: Split,
@@ -96,7 +98,7 @@ pub(super) struct Needs<'a> {
     largest_bytes: u64,
     /// A ladder's lowest rung, which stays on disk beside the higher ones.
     fallback_bytes: u64,
-    /// Host memory below a GPU that holds no experts, and the least that is of any use.
+    /// The reserved part of a GPU's CPU offload memory, and the smallest useful amount of that memory.
     offload_fixed_bytes: u64,
     offload_bytes_min: u64,
 }
@@ -158,7 +160,7 @@ impl<'a> Needs<'a> {
         self.holds_on(&rooms.iter().filter_map(|(node, room)| self.device(*node, *room)).collect::<Vec<_>>(), level)
     }
 
-    /// Whether nodes would hold it if their budgets were so many bytes, and their disks had no quota.
+    /// Whether nodes with these memory `budgets` and no disk quota would hold it.
     pub fn holds_beyond_budgets(&self, budgets: impl Iterator<Item = (NodeId, u64)>, level: Level) -> bool {
         let device = |(node, bytes): (NodeId, u64)| {
             let sized = self.nodes.get(&node)?;
@@ -169,7 +171,7 @@ impl<'a> Needs<'a> {
         self.holds_on(&budgets.filter_map(device).collect::<Vec<_>>(), level)
     }
 
-    /// The best level at which they do.
+    /// The best level at which `rooms` hold it.
     pub fn level(&self, rooms: &Rooms) -> Option<Level> {
         (FLOOR..=BEST).rev().find(|level| self.holds(rooms, *level))
     }
@@ -219,7 +221,7 @@ impl<'a> Needs<'a> {
         self.nodes.values().filter_map(on).min()
     }
 
-    /// The part of the quota of `node` that all blobs at `level` take, beyond what the model has of it.
+    /// The further disk quota of `node` that all blobs at `level` need, beyond the model's current use.
     pub fn disk_bytes(&self, node: NodeId, level: Level) -> u64 {
         let Some(sized) = self.nodes.get(&node).filter(|sized| !sized.host.is_complete) else { return 0 };
         let fixed = self.sizes.disk_fixed_bytes(sized.trunk[LADDER[level].0 as usize]) + self.largest_bytes;
@@ -233,14 +235,14 @@ impl<'a> Needs<'a> {
         self.nodes.get(&node).map_or(0, |sized| sized.host.disk_used_bytes)
     }
 
-    /// How much the KV pool on `node` would grow if memory allowed.
+    /// The bytes by which the KV pool on `node` would grow if memory allowed.
     pub fn kv_growth_bytes(&self, node: NodeId) -> u64 {
         let Some(limits) = self.nodes.get(&node).map(|sized| sized.host.budget.limits(0)) else { return 0 };
         let bytes = |tokens| self.sizes.kv_bytes(tokens, limits.kv);
         bytes(self.sizes.kv_tokens_grown_max()).saturating_sub(bytes(limits.kv_tokens))
     }
 
-    /// Whether the model's own planner finds any layout in `rooms`, if need be one that pages. This can take 100 ms.
+    /// Whether the model's own planner finds any layout in `rooms`, including one that pages. This can take 100 ms.
     pub fn is_servable(&self, rooms: &Rooms) -> bool {
         let sizes = self.sizes;
         let each = rooms.iter().filter_map(|(&node, room)| {
@@ -287,7 +289,7 @@ impl<'a> Needs<'a> {
             || (may_pool && self.holds_experts(nodes, level))
     }
 
-    /// Each device of `node` as its survey would offer it; `None` if it would not start.
+    /// Each device of `node` as the node would offer it under `room`; `None` if it would not start.
     fn device(&self, node: NodeId, room: Room) -> Option<Device<'_>> {
         let sized = self.nodes.get(&node).filter(|_| room.memory_bytes > 0)?;
         let Host { budget, scratch_bytes, is_complete, .. } = sized.host;
@@ -312,13 +314,13 @@ impl<'a> Needs<'a> {
             .saturating_add(sized.pools[level].bytes(layers))
     }
 
-    /// The experts of `layers`, and the room for exchanging one.
+    /// Bytes of the experts of `layers`, plus the exchange headroom.
     fn expert_bytes(&self, sized: &OnNode, layers: &Range<usize>, level: Level) -> Option<u64> {
         let aim = LADDER[level].1 as usize;
         Some(sized.experts.as_ref()?[aim].of(layers) + self.exchange_bytes.max(sized.largest_bytes[aim]))
     }
 
-    /// What trunk, KV cache and buffers of `layers` leave for experts.
+    /// The bytes left for experts after the trunk, KV cache and buffers of `layers`.
     fn expert_room(&self, device: &Device<'_>, layers: &Range<usize>, level: Level) -> Option<u64> {
         let trunk = device.sized.trunk[LADDER[level].0 as usize];
         let fixed = Some(self.fixed_bytes(device.sized, layers, trunk, level))
@@ -398,7 +400,8 @@ impl<'a> Needs<'a> {
     }
 }
 
-/// A value up to `most` that `is_enough`, within 0.025 % of the least one; `most` if no smaller one is found.
+/// Bisects for the smallest value up to `most` that `is_enough`, to within 0.025 %. Returns `most` if no smaller one is
+/// found.
 pub(super) fn least(most: u64, is_enough: impl Fn(u64) -> bool) -> u64 {
     let (mut short, mut enough) = (0, most);
     while enough - short > (enough >> 12).max(1) {

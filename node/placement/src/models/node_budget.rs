@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::budget::Limits;
 
-/// What a node has for all models together. It is gossiped as it is here, so fields are only ever added, with a default.
+/// A node's budget for all models together. This is the gossip format, so fields are only ever added, with a default.
 /// `Default` is a node that computes nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -18,7 +18,7 @@ pub struct NodeBudget {
     pub vram_bytes: Option<u64>,
     /// The part of it that is host memory for CPU offload.
     pub offload_bytes: Option<u64>,
-    /// How many devices divide it equally.
+    /// The number of devices, which divide it equally.
     pub devices: u8,
     /// Its disk quota.
     pub disk_bytes: Option<u64>,
@@ -26,7 +26,7 @@ pub struct NodeBudget {
     pub kv_tokens: u64,
     /// Whether plans may reserve a larger one.
     pub grows_kv: bool,
-    /// How it is stored.
+    /// The precision of the KV cache.
     pub kv: KvPrecision,
     /// The precisions at which it accepts experts.
     pub experts: Bounds,

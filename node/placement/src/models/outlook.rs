@@ -1,4 +1,4 @@
-//! What a client can expect of a model that does not serve now: whether a load can succeed, and the context that it will have.
+//! Predicts, for a model that is not serving, whether a load can succeed and which context it will have.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use crate::experts::loss::ExpectedLoss;
 use crate::facts::devices::sole_device;
 use crate::stages::{Device, StageInput};
 
-/// Why the members that are up cannot serve `model`, loaded or not: the machines or the bytes that are missing. `None` also
-/// while that is not known.
+/// The reason that the live members cannot serve `model`, loaded or not, naming the missing machines or bytes. Also
+/// `None` while that is not known.
 pub fn obstacle(facts: &ResidencyFacts, model: ModelId) -> Option<String> {
     let has_origin = facts.state.registration(model)?.source.is_some();
     let is_alone = facts.live().all(|(node, _)| node == facts.node) && !facts.down().is_empty();
@@ -37,8 +37,8 @@ pub fn is_starved(facts: &ResidencyFacts, model: ModelId) -> bool {
     })
 }
 
-/// The KV pool of the largest route if `model` were loaded alone, in the layout that it last had. `grows` says
-/// of a member and its smallest pool whether that was left to the default.
+/// The KV pool of the largest route if `model` were loaded alone, in its last layout. Given a member and its smallest
+/// pool, `grows` returns whether that size is the default, so that the pool may grow.
 pub fn expected_kv_tokens(
     facts: &ResidencyFacts,
     model: ModelId,

@@ -1,4 +1,4 @@
-//! Finds the least shares that hold several models at given levels.
+//! Finds the smallest shares that hold several models at given levels.
 //!
 //! A model goes whole on one node if any has room, and spans as few nodes as possible otherwise. This is bin packing, so a few
 //! orders are tried. Models stay where they are, and a newcomer avoids the memory that others use.
@@ -13,25 +13,25 @@ use super::needs::{Level, Needs, Room, Rooms, least};
 /// Bytes of memory by node. A node without a share is absent.
 pub(super) type Shares = BTreeMap<NodeId, u64>;
 
-/// Proportional shrinking counts in these parts.
+/// The number of steps in which shares are scaled down proportionally.
 const PARTS: u64 = 1 << 12;
 
-/// A model that is loaded, or is to be.
+/// A model that is loaded or waiting to be loaded.
 pub(super) struct Tenant<'a> {
     pub needs: Needs<'a>,
     /// Its demand, at least 1.
     pub weight: u64,
     pub is_pinned: bool,
-    /// Its present shares of the live nodes; `None` if it is not loaded.
+    /// Its current shares of the live nodes; `None` if it is not loaded.
     pub shares: Option<Shares>,
-    /// The share that its placement takes on each node. For a model that is not loaded, that says where its blobs are.
+    /// The share that its placement takes on each node. For an unloaded model, this shows where its blobs are.
     pub placed: Shares,
     pub is_staged: bool,
     /// The nodes that have all its blobs.
     pub complete: BTreeSet<NodeId>,
     /// The nodes at which its requests arrive.
     pub entries: BTreeSet<NodeId>,
-    /// How many copies it should get where memory is free. With more than one, its entry nodes get one too.
+    /// The number of copies that it should get if memory is free. With more than one, its entry nodes get one too.
     pub copies: usize,
 }
 
@@ -58,7 +58,7 @@ impl<'a> Tenant<'a> {
         self.shares.as_ref().map_or(0, |shares| on(shares).min(on(&self.placed)))
     }
 
-    /// How much it prefers `node`: where its blobs are, then where its requests are.
+    /// Its preference for `node`: whether its blobs are there, then whether its requests arrive there.
     pub fn affinity(&self, node: NodeId) -> (bool, bool) {
         (self.placed.contains_key(&node) || self.complete.contains(&node), self.entries.contains(&node))
     }
@@ -68,7 +68,7 @@ impl<'a> Tenant<'a> {
     }
 }
 
-/// The shares of each tenant, and what they leave.
+/// The shares of each tenant, and the remaining free resources.
 #[derive(Debug, Clone)]
 pub(super) struct Packing {
     pub shares: Vec<Shares>,
@@ -98,7 +98,7 @@ enum Order {
     LoadedFirst,
     SmallFirst,
     LargeFirst,
-    /// Large ones first, each on the fullest node that holds it, wherever it is now.
+    /// Large ones first, each on the fullest node that holds it, regardless of its current placement.
     BestFit,
 }
 
@@ -159,8 +159,8 @@ fn pack_in(
     Some(packing)
 }
 
-/// The harm to the others if the tenant at `index` leaves only `left_bytes` of `node`: none if what they use still fits, and
-/// more if their requests arrive there.
+/// The penalty for the tenant at `index` leaving only `left_bytes` of `node`: zero if the others' placements still fit,
+/// and higher if their requests arrive there.
 fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: NodeId, left_bytes: u64) -> u64 {
     let others = tenants.iter().zip(&packing.shares).enumerate().filter(|(other, _)| *other != index);
     let (mut claimed, mut harm) = (0u64, 1);
@@ -172,8 +172,8 @@ fn displaced(tenants: &[&Tenant<'_>], packing: &Packing, index: usize, node: Nod
     if claimed <= left_bytes { 0 } else { harm }
 }
 
-/// Shares of several nodes: within the tenant's placement if that holds it, then on the same nodes, then on more. If
-/// `is_tight`, the largest nodes are filled up instead, which leaves the rest in one piece.
+/// Shares that span several nodes: within the tenant's placement if that holds it, then on the same nodes, then on
+/// more. If `is_tight`, the largest nodes are filled instead, which limits fragmentation.
 fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Option<Shares> {
     let holds = |rooms: &Rooms| tenant.needs.holds(rooms, level);
     let mut rooms = Rooms::new();
@@ -209,7 +209,7 @@ fn span(tenant: &Tenant<'_>, level: Level, free: &Rooms, is_tight: bool) -> Opti
     Some(rooms.into_iter().map(|(node, room)| (node, room.memory_bytes)).collect())
 }
 
-/// `rooms` with so many [`PARTS`] of their memory.
+/// `rooms` with their memory scaled by `parts` / [`PARTS`].
 fn scaled(rooms: &Rooms, parts: u64) -> Rooms {
     let scale = |bytes| (u128::from(bytes) * u128::from(parts) / u128::from(PARTS)) as u64;
     rooms.iter().map(|(&node, room)| (node, Room { memory_bytes: scale(room.memory_bytes), ..*room })).collect()

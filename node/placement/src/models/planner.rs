@@ -1,4 +1,4 @@
-//! The model planner's state: what it has seen over time. Each decision is made by a [`Round`].
+//! The model planner's history and timers. Each decision is made by a [`Round`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,38 +22,38 @@ const RETURN_WITHIN: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Step {
-    /// What to propose. If the log refuses it, the facts were outdated.
+    /// The update to propose. If the log rejects it, the facts were outdated.
     pub update: Option<Update>,
-    /// What the update does and why, for the node's log.
+    /// A description of the update and its cause, for the node's log.
     pub reason: String,
-    /// When to step again even if no fact has changed.
+    /// The delay after which to step again even if no fact has changed.
     pub again_in: Option<Duration>,
 }
 
 /// Decides which models are loaded, and their shares. Every node runs one; only the leader's proposes anything.
 #[derive(Debug, Default)]
 pub struct ModelPlanner {
-    /// Members that are down or have not said their budgets.
+    /// Members that are down or have not reported their budgets.
     missing_since: Since,
     pub(super) stays: BTreeMap<ModelId, Stay>,
-    /// Since when operators have wanted each model loaded.
+    /// The time since which an operator has requested each model's load.
     pub(super) wished_since: BTreeMap<ModelId, Instant>,
     /// The nodes that had a share of each model when it was last loaded.
     pub(super) former: BTreeMap<ModelId, BTreeSet<NodeId>>,
-    /// Models that were evicted while a host of theirs was under memory pressure, and when one last was.
+    /// Models that were evicted while one of their hosts was under memory pressure, with the last time that one was.
     pub(super) displaced: BTreeMap<ModelId, Instant>,
-    /// The residency, and since when it has been so.
+    /// The residency, and the time of its last change.
     residency: Option<(BTreeMap<ModelId, Resident>, Instant)>,
-    /// The inputs with which the shares were last found to be good.
+    /// The inputs for which the shares last needed no change.
     pub(super) settled: Option<Settled>,
 }
 
-/// One load of a model, as this node has seen it.
+/// One load of a model, as observed by this node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stay {
     pub load: u64,
     pub since: Instant,
-    /// When the first node served requests.
+    /// The time when the first node became ready to serve.
     pub ready_at: Option<Instant>,
 }
 
@@ -68,9 +68,9 @@ impl Stay {
     }
 }
 
-/// The members that are down or have not said their budgets, by how long that has lasted.
+/// The members that are down or have not reported their budgets, classified by duration.
 pub(super) struct Missing {
-    /// One has only just vanished, which may be a false alarm.
+    /// One has only just gone missing, which may be a false alarm.
     pub is_unsure: bool,
     /// One is still expected back.
     pub is_expected: bool,
@@ -79,7 +79,7 @@ pub(super) struct Missing {
 }
 
 impl ModelPlanner {
-    /// Takes note of the facts and says what to propose now. To be called whenever the log or a member's advert changes.
+    /// Returns the update to propose now, if any. Call it whenever the log or a member's advert changes.
     pub(crate) fn decide(&mut self, facts: &ResidencyFacts, now: Instant) -> Step {
         let residency = facts.state.residency();
         let missing = self.note_missing(facts, &residency, now);
@@ -116,7 +116,7 @@ impl ModelPlanner {
         Missing { is_unsure: &sure | &gone != missing, is_expected: gone != missing, excused }
     }
 
-    /// Followers note this too, so that a new leader brings such models back.
+    /// Followers track this too, so that a new leader reloads such models.
     fn note_displaced(&mut self, facts: &ResidencyFacts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
         let (allowed, before) = (facts.allowed_bytes(), std::mem::take(&mut self.displaced));
         for (id, hosts) in self.former.iter().filter(|(id, _)| facts.state.record(**id).wish.is_none()) {

@@ -1,7 +1,7 @@
-//! One decision of the model planner: what to load, drain or unload next, or whether to change shares.
+//! One decision of the model planner: the next model to load, drain or unload, or a change of shares.
 //!
-//! A drain has no recorded reason. Each round works out anew which models have to go, so a new leader continues a drain, and one
-//! that is no longer needed is cancelled.
+//! A drain has no recorded reason. Each round recomputes which models must be evicted, so a new leader continues a
+//! drain, and one that is no longer needed is cancelled.
 
 mod pressure;
 
@@ -18,19 +18,20 @@ use super::needs::{BEST, Level, Rooms};
 use super::packing::{Shares, Tenant};
 use super::planner::{GAP, Missing, ModelPlanner, Stay, Step};
 
-/// A model that was used within this time is active. An active one may have a long idle one unloaded for its precision.
+/// A model that was used within this time is active. One that is idle for `LONG_IDLE` may be unloaded to raise an
+/// active one's precision.
 const ACTIVE_FOR: Duration = Duration::from_secs(60);
 const LONG_IDLE: Duration = Duration::from_secs(300);
 /// A model gets more copies once it has served this long, so that they do not slow down its first requests.
 const COPY_AFTER: Duration = Duration::from_secs(10);
-/// Precision moves from one model to another only after the shares have stood this long, and for this many times the demand.
+/// Precision moves from one model to another only once the shares are this old, and for `TRADE_GAIN` times the demand.
 const TRADE_AFTER: Duration = Duration::from_secs(60);
 const TRADE_GAIN: u64 = 2;
 const WEIGHT_MAX: u64 = 64;
-/// How often the rules that depend on time alone are looked at.
+/// The interval at which time-based rules are evaluated.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Everything that a decision to leave the shares alone depends on.
+/// All inputs of a decision to leave the shares unchanged.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Settled {
     revision: u64,
@@ -42,7 +43,7 @@ pub(super) struct Settled {
     is_node_expected: bool,
 }
 
-/// What a loaded model has, and how much it is in demand.
+/// A loaded model's quality and demand.
 #[derive(Debug, Clone, PartialEq)]
 struct Standing {
     quality: Quality,
@@ -53,7 +54,7 @@ struct Standing {
     may_give_way: bool,
 }
 
-/// The facts of one moment, and the change that is being made from them.
+/// A snapshot of the facts, and the residency change being built from it.
 pub(super) struct Round<'a> {
     planner: &'a ModelPlanner,
     facts: &'a ResidencyFacts,
@@ -101,7 +102,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The next step, and the inputs if the shares were found to be good.
+    /// The next step, and the inputs if the shares need no change.
     pub fn decide(mut self) -> (Step, Option<Settled>) {
         let (unchanged, wanted, added) = (self.change.clone(), self.wanted(), self.with_wish(&[Wish::Added]));
         let displaced = self.planner.displaced.keys().filter(|id| !self.residency.contains_key(id));
@@ -132,7 +133,7 @@ impl<'a> Round<'a> {
         (Step { update, reason, again_in: self.again_in }, self.settled)
     }
 
-    /// Whether the shares are good, and the models have been idle for so long that only an event can change that.
+    /// Whether the shares need no change, and the models have been idle so long that only an event can alter that.
     fn have_timers_ended(&self) -> bool {
         let is_idle = |(&id, stay): (&ModelId, &Stay)| {
             self.idle(id) >= LONG_IDLE && stay.ready_at.is_none_or(|at| self.now >= at + ACTIVE_FOR)
@@ -140,9 +141,9 @@ impl<'a> Round<'a> {
         self.settled.is_some() && self.may_trade && !self.missing.is_expected && self.planner.stays.iter().all(is_idle)
     }
 
-    /// Drains, unloads and removes what operators have asked for. That needs no budgets, so nothing holds it up.
+    /// Carries out operators' unload and remove requests. They need no budgets, so missing members do not block them.
     fn follow_operators(&mut self) {
-        // The log refuses every change in which a pinned model goes on draining.
+        // The log rejects any change in which a pinned model keeps draining.
         for (id, _) in self.facts.state.models.iter().filter(|(_, record)| record.pinned) {
             if self.change.draining.remove(id) {
                 self.say(format!("{} stays loaded because it is pinned", self.facts.name(*id)));
@@ -182,8 +183,8 @@ impl<'a> Round<'a> {
         wanted.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Makes room for the first of `wanted` that can be loaded. A later one goes ahead only if it evicts nothing. Returns whether
-    /// there is any.
+    /// Makes room for the first of `wanted` that can be loaded. A later one goes ahead only if it evicts nothing.
+    /// Returns whether any can be loaded.
     fn load(&mut self, wanted: &[ModelId]) -> bool {
         let mut next = None;
         for &id in wanted {
@@ -236,9 +237,9 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Whether now is the time to decide on a model that nobody waits for.
+    /// Whether a model that no request waits for may be decided on now.
     fn may_add(&self, model: ModelId) -> bool {
-        // What the others use is known once they are loaded.
+        // The other models' memory use is known only once they are loaded.
         let is_loading =
             self.planner.stays.values().any(|stay| stay.ready_at.is_none() && !stay.turn_left(self.now).is_zero());
         !is_loading
@@ -272,8 +273,8 @@ impl<'a> Round<'a> {
         self.settled = Some(settled);
     }
 
-    /// Changes shares, or evicts, if the present shares are broken or others are clearly better. Returns whether it waits for
-    /// an eviction.
+    /// Changes shares or evicts, if the current shares are invalid or others are clearly better. Returns whether an
+    /// eviction is in progress.
     fn improve(&mut self, loaded: &[ModelId]) -> bool {
         let present: BTreeMap<ModelId, Shares> =
             loaded.iter().map(|id| (*id, self.tenants[id].shares.clone().unwrap_or_default())).collect();
@@ -285,7 +286,8 @@ impl<'a> Round<'a> {
                 .iter()
                 .any(|(id, shares)| !self.stranded.contains(id) && !self.tenants[id].is_served(shares, &self.rooms));
         let division = self.divide(loaded);
-        // A node that restarts is back before others have fetched its part, so it is replaced only where that is free.
+        // A restarting node returns before others could fetch its part, so it is replaced only if no model loses
+        // precision.
         let (victims, is_due) = match self.missing.is_expected {
             true => {
                 let is_best = |(id, shares): (&ModelId, &Shares)| {
@@ -315,8 +317,8 @@ impl<'a> Round<'a> {
         !victims.is_empty()
     }
 
-    /// Whether the shares should change from `present` to `next`. Each change raises a sum that only demand can lower, so
-    /// changes come to an end.
+    /// Whether the shares should change from `present` to `next`. Each change raises a sum that only a change in demand
+    /// can lower, so the changes terminate.
     fn is_better(&self, present: &BTreeMap<ModelId, Shares>, next: &BTreeMap<ModelId, Shares>) -> bool {
         let quality = |(id, shares): (&ModelId, &Shares)| self.tenants[id].quality(shares, &self.rooms);
         let pairs: Vec<(Quality, Quality)> = present.iter().map(quality).zip(next.iter().map(quality)).collect();
@@ -335,8 +337,8 @@ impl<'a> Round<'a> {
             && (pairs.iter().any(|(before, after)| after > before) || after > before + before / 16)
     }
 
-    /// The fewest loaded models that must go so that the others and `newcomer` fit, the least recently used first, and long
-    /// idle ones that cost an active model precision. `None` if pinned models leave no room.
+    /// The fewest loaded models to evict so that the others and `newcomer` fit, least recently used first, plus
+    /// long-idle ones that cost an active model precision. `None` if pinned models leave no room.
     fn victims(&self, newcomer: Option<ModelId>) -> Option<Vec<ModelId>> {
         let going = self.with_wish(&[Wish::Unload, Wish::Remove]);
         let mut candidates = self.with(&[], None);
@@ -347,7 +349,7 @@ impl<'a> Round<'a> {
         });
         let fits = |victims: &[ModelId]| {
             let models = self.with(victims, newcomer);
-            // A model that is left alone keeps what there is, and its own planner says what is missing.
+            // A sole remaining model keeps all the memory, and its own planner reports any shortfall.
             (newcomer.is_none() && models.len() < 2) || fit(&self.tenants(&models), &self.rooms)
         };
         let victims = fewest(&[], &candidates, fits)?;
@@ -364,8 +366,9 @@ impl<'a> Round<'a> {
         fewest(&victims, &candidates, |victims| active_levels(victims) >= most && fits(victims)).or(Some(victims))
     }
 
-    /// The same if demand plays no part, as in [`ResidencyFacts::can_load`]. Demand steers the packing, and a request that its node found
-    /// loadable must not wait forever. If that succeeds, the rest of the round does without demand too.
+    /// Like [`Self::victims`], but ignoring demand, as [`ResidencyFacts::can_load`] does. Demand steers the packing,
+    /// and a request that its node found loadable must not wait forever. On success, the rest of the round ignores
+    /// demand too.
     fn victims_without_demand(&mut self, newcomer: ModelId) -> Option<Vec<ModelId>> {
         let plain = |(&id, tenant): (&ModelId, &Tenant<'_>)| {
             let plain = self.facts.tenant(id, &self.rooms, None, &BTreeSet::new())?;
@@ -405,7 +408,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Unloads `victims`, loads `newcomer`, and divides the memory among the models that are loaded then.
+    /// Unloads `victims`, loads `newcomer`, and divides the memory among the resulting models.
     fn switch(&mut self, victims: &[ModelId], newcomer: Option<ModelId>) {
         for id in victims {
             self.change.loaded.remove(id);
@@ -441,7 +444,7 @@ impl<'a> Round<'a> {
         shares
     }
 
-    /// The present shares of a model on all members.
+    /// A model's committed shares on all members.
     fn logged_shares(&self, model: ModelId) -> Shares {
         let shares = |resident: &Resident| resident.shares.clone().unwrap_or_else(|| self.facts.budgets());
         self.residency.get(&model).map(shares).unwrap_or_default()
@@ -520,7 +523,7 @@ impl<'a> Round<'a> {
         self.facts.demand(model).filter_map(|(_, demand)| unused_for(demand)).min()
     }
 
-    /// The same, where being loaded counts as a use.
+    /// Like [`Self::unused_for`], but the start of the load counts as a use.
     fn idle(&self, model: ModelId) -> Duration {
         let loaded_for = self.planner.stays.get(&model).map(|stay| self.now.duration_since(stay.since));
         self.unused_for(model).into_iter().chain(loaded_for).min().unwrap_or_default()
@@ -557,7 +560,7 @@ fn unused_for(demand: &Demand) -> Option<Duration> {
     }
 }
 
-/// `given` and the shortest prefix of `candidates` with which it `is_enough`, without those that it can then do without.
+/// `given` plus the shortest prefix of `candidates` that `is_enough`, minus the candidates that then prove unnecessary.
 fn fewest(given: &[ModelId], candidates: &[ModelId], is_enough: impl Fn(&[ModelId]) -> bool) -> Option<Vec<ModelId>> {
     let mut prefixes = (0..=candidates.len()).map(|count| [given, &candidates[..count]].concat());
     let mut chosen = prefixes.find(|chosen| is_enough(chosen))?;

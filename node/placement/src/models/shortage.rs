@@ -1,4 +1,4 @@
-//! Whether a model can be loaded at all, and what is missing if not. Any node can tell from its own facts.
+//! Checks whether a model can be loaded, and reports the shortfall if not. Any node can do so from its own facts.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,11 +16,11 @@ const NO_SIZES: Unloadable = Unloadable::NotYet("this node does not have the mod
 /// More disk than any model takes.
 const UNLIMITED: u64 = 1 << 60;
 
-/// Why a model cannot be loaded, or why that is not known.
+/// The reason that a model cannot be loaded, or that this is not known yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unloadable {
-    /// Facts are missing that arrive in a moment.
+    /// Some inputs are not available yet; retry shortly.
     #[error("{0}")]
     NotYet(&'static str),
     /// It does not fit.
@@ -28,15 +28,15 @@ pub enum Unloadable {
     Short(Box<Shortage>),
 }
 
-/// What a model needs and what there is. `Display` names both numbers and the remedy.
+/// A model's required and available bytes. `Display` names both numbers and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shortage {
     /// The model's name.
     pub model: String,
-    /// At the lowest accepted precision; 0 if no node accepts any precision that it may have.
+    /// The requirement at the lowest accepted precision; 0 if no node accepts any of the model's precisions.
     pub needed_bytes: u64,
-    /// On the live members, beside the pinned models.
+    /// The capacity of the live members, excluding the pinned models.
     pub available_bytes: u64,
     /// Whether those are bytes of disk, not of memory.
     pub is_disk: bool,
@@ -83,7 +83,7 @@ impl fmt::Display for Shortage {
 }
 
 impl ResidencyFacts {
-    /// Whether a registered model is loaded, or can be beside the pinned ones.
+    /// Checks that a registered model is loaded, or fits alongside the pinned ones.
     pub fn can_load(&self, model: ModelId) -> Result<(), Unloadable> {
         match self.state.resident(model) {
             Some(_) => Ok(()),
@@ -91,12 +91,12 @@ impl ResidencyFacts {
         }
     }
 
-    /// Whether it could be loaded with its experts at these precisions.
+    /// Checks that the model could be loaded with its experts at these precisions.
     pub fn can_hold(&self, model: ModelId, precisions: Bounds) -> Result<(), Unloadable> {
         self.check(model, Some(precisions), &self.rooms())
     }
 
-    /// Whether each loaded model could still be loaded without `node`.
+    /// Checks that each loaded model could still be loaded without `node`.
     ///
     /// # Errors
     /// [`Unloadable`], for the first one that could not.
@@ -106,12 +106,12 @@ impl ResidencyFacts {
         self.state.residency().keys().try_for_each(|model| self.check(*model, None, &rooms))
     }
 
-    /// Whether a model that has yet to be downloaded could run alone on the live members.
+    /// Checks that a model that has yet to be downloaded could run alone on the live members.
     pub fn can_add(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
         self.check_new(name, sizes, None)
     }
 
-    /// The same for a checkpoint that this node reads in place, so that it takes none of this node's quota.
+    /// Like [`Self::can_add`], for a checkpoint that this node reads in place, which uses none of its disk quota.
     pub fn can_import(&self, name: &str, sizes: &ModelSizes) -> Result<(), Unloadable> {
         self.check_new(name, sizes, Some(self.node))
     }
@@ -178,8 +178,8 @@ fn short_of_disk(needs: &Needs<'_>, free: &Rooms) -> Option<(u64, u64)> {
     (needed > available && needs.is_servable(&free.iter().map(unlimited).collect())).then_some((needed, available))
 }
 
-/// The memory that is needed and available. If the sum is enough but its pieces are too small, the need is what these nodes
-/// would have to grow to.
+/// The required and available memory. If the total suffices but is too fragmented, the requirement is the total to
+/// which these nodes would have to grow.
 fn short_of_memory(needs: &Needs<'_>, free: &Rooms) -> (u64, u64) {
     let available = free.values().map(|room| room.memory_bytes).fold(0, u64::saturating_add);
     let on_one_node = needs.memory_bytes(FLOOR).unwrap_or(0);

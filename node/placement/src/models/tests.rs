@@ -1,4 +1,5 @@
-//! A simulated mesh: the real planners and the real log state, with nodes that survey their shares as hosting does.
+//! A simulated mesh: the real planners and the real log state, with nodes that derive offers from their shares as
+//! hosting does.
 
 mod absence;
 mod choices;
@@ -26,19 +27,19 @@ const A: ModelId = ModelId([1; 32]);
 const B: ModelId = ModelId([2; 32]);
 const C: ModelId = ModelId([3; 32]);
 
-/// What a model takes on one node at this precision.
+/// A model's memory on one node at this precision.
 fn bytes(shape: Shape, precision: Precision) -> u64 {
     let sizes = shape.model().sizes;
     sizes.fixed_bytes(KV_TOKENS, precision) + sizes.experts_bytes(precision)
 }
 
-/// A node with memory for so many times a model at this precision.
+/// A node with `times` the memory of a model at this precision.
 fn holding(times: f64, shape: Shape, precision: Precision) -> NodeBudget {
     let memory_bytes = (bytes(shape, precision) as f64 * times) as u64;
     NodeBudget { memory_bytes, devices: 1, kv_tokens: KV_TOKENS as u64, ..NodeBudget::default() }
 }
 
-/// A mesh as node 1, which leads it and has every blob, sees it.
+/// A mesh as seen by node 1, which leads it and has every blob.
 struct Mesh {
     facts: ResidencyFacts,
     models: BTreeMap<ModelId, ModelFacts>,
@@ -125,7 +126,7 @@ impl Mesh {
         members.filter(|node| self.residency()[&model].share(**node) != Some(0)).map(|node| node.0).collect()
     }
 
-    /// One step of the model planner; whether it changed the log.
+    /// Runs one step of the model planner, and returns whether it changed the log.
     fn step(&mut self) -> bool {
         let (Step { update, reason, .. }, before) = (self.planner.decide(&self.facts, self.now), self.residency());
         let Some(update) = update else { return false };
@@ -145,7 +146,8 @@ impl Mesh {
         true
     }
 
-    /// Live nodes serve the requests that waited for a model, and report drains once none of theirs runs. Whether any did.
+    /// Live nodes serve their waiting requests, and report drains once no request runs. Returns whether anything
+    /// changed.
     fn work(&mut self) -> bool {
         let before = (self.facts.nodes.clone(), self.residency());
         let live: Vec<NodeId> = self.facts.live().map(|(node, _)| node).collect();
@@ -167,7 +169,7 @@ impl Mesh {
         before != (self.facts.nodes.clone(), self.residency())
     }
 
-    /// Runs until nothing changes, and returns what the planner did meanwhile.
+    /// Runs until nothing changes, and returns the planner's reasons meanwhile.
     #[track_caller]
     fn settle(&mut self) -> Vec<String> {
         let before = self.log.len();
@@ -208,8 +210,8 @@ impl Mesh {
         (share > 0).then_some(Limits { memory_bytes, vram_bytes, ..limits })
     }
 
-    /// What the leader of `model` knows once every node has surveyed its share. Each has fixed its trunk before it heard of
-    /// the others, as a node with a GPU or a disk quota does.
+    /// The facts of the leader of `model` once every node has made an offer for its share. Each has fixed its trunk
+    /// before hearing from the others, as a node with a GPU or a disk quota does.
     fn scoped(&self, model: ModelId) -> PlanFacts {
         let (state, sizes) = (self.facts.state.only(Some(model)), &self.models[&model].sizes);
         let member =
@@ -224,7 +226,7 @@ impl Mesh {
             ..PlanFacts::default()
         };
         for (&node, own) in &self.facts.nodes {
-            // Before its survey, a node offers its whole budget.
+            // Until it has measured its devices, a node offers its whole budget.
             let Some(budget) = own.budget else { continue };
             let complete_models = own.complete.iter().copied().collect();
             let whole = sizes.offer(&budget.limits(budget.memory_bytes), Precision::Exact);
@@ -285,7 +287,7 @@ impl Mesh {
         self.check(model)
     }
 
-    /// The nodes that have a share download and load what they are given. Whether that changed anything.
+    /// The nodes with a share download and load their assignments. Returns whether anything changed.
     fn load_weights(&mut self, model: ModelId) -> bool {
         let (facts, before) = (self.scoped(model), self.facts.state.models[&model].clone());
         let (Some(placed), deployment) = (facts.state.placement(), facts.state.deployment(model)) else {
@@ -356,7 +358,7 @@ impl Mesh {
     }
 }
 
-/// Shows the mesh of a test that fails.
+/// Prints the mesh when a test fails.
 impl Drop for Mesh {
     fn drop(&mut self) {
         if std::thread::panicking() {

@@ -1,4 +1,4 @@
-//! Which ranges of layers fit a device, and at which quality.
+//! Computes which ranges of layers fit a device, and at which quality.
 //!
 //! A device takes the precisions nearest to a [`Level`] that it accepts.
 
@@ -17,20 +17,20 @@ use crate::cost::device::{DECODE_CONTEXT, PREFILL_CONTEXT, attention_macs};
 use crate::experts::loss::TRUNK_SENSITIVITY;
 use crate::experts::planner::exchange_bytes;
 
-/// Losses that differ by less are equal.
+/// Losses that differ by less than this are equal.
 pub(super) const EPSILON: f64 = 1e-9;
 
-/// Where a stage's experts go if its memory does not hold them all.
+/// The destination of the experts that do not fit a stage's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overflow {
     Nowhere,
     /// To nodes without a stage.
     Peers,
-    /// To such nodes as far as they have room, and the rest to the stage's own disk.
+    /// To such nodes while they have memory, and the rest to the stage's own disk.
     Disk,
 }
 
-/// The precisions that a chain aims at, and the devices that it may use.
+/// A chain's target precisions, and the devices that it may use.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Level {
     pub trunk: Precision,
@@ -59,14 +59,14 @@ pub(super) struct Fitted {
     pub layers: Range<usize>,
     pub trunk: Precision,
     pub fill: f64,
-    /// The share of its experts that its memory does not hold.
+    /// The fraction of its experts that do not fit its memory.
     pub excess: f64,
 }
 
 /// Bytes that a device has left for experts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
-    /// In memory. What is in memory is on the disk too, so this is at most `disk_bytes`.
+    /// Resident experts are also stored on disk, so this is at most `disk_bytes`.
     pub memory_bytes: u64,
     pub disk_bytes: u64,
 }
@@ -90,7 +90,7 @@ impl Mix {
     }
 }
 
-/// The experts as a device with given bounds holds them at each whole `fill`: `[fill][precision]`.
+/// Per-layer totals of the experts on a device with given bounds, at each integer `fill`: `[fill][precision]`.
 #[derive(Clone)]
 struct ExpertSums {
     bytes: [[LayerSums; 3]; 3],
@@ -208,12 +208,12 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// Gives a device a KV pool of at least `tokens`, unless its size is set.
+    /// Gives a device a KV pool of at least `tokens`, unless `--kv-tokens` fixes its size.
     pub fn reserve(&mut self, device: usize, tokens: usize) {
         self.pools[device] = pool(self.input, &self.layers, &self.input.devices[device], tokens);
     }
 
-    /// The same planner with that on every device.
+    /// A copy of the planner with [`Self::reserve`] applied to every device.
     pub fn reserving(&self, tokens: usize) -> Self {
         let mut planner = self.clone();
         self.devices().for_each(|device| planner.reserve(device, tokens));
@@ -274,7 +274,7 @@ impl<'a> Planner<'a> {
         weights.saturating_add(self.pools[device].1.bytes(layers))
     }
 
-    /// What a stage leaves for experts; `None` if it does not fit even without them.
+    /// The bytes that a stage leaves for experts; `None` if it does not fit even without them.
     pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<Room> {
         let (budget, fixed_bytes) = (&self.input.devices[device], self.fixed_bytes(device, layers, trunk));
         let memory_bytes =
@@ -310,7 +310,7 @@ impl<'a> Planner<'a> {
         Mix { bytes: between(&sums.bytes), count: between(&sums.count) }
     }
 
-    /// Bytes that stay free beside these experts. Exchanging a quantized expert holds it twice for a moment.
+    /// The headroom to keep free with these experts. Exchanging a quantized expert briefly holds it twice.
     pub fn reserve_bytes(&self, mix: &Mix) -> u64 {
         if mix.precisions().all(|precision| precision == Precision::Exact) { 0 } else { self.exchange_bytes }
     }
@@ -345,17 +345,17 @@ impl<'a> Planner<'a> {
         fitting
     }
 
-    /// The share of all experts that a token uses.
+    /// The fraction of all experts that a token uses.
     pub fn active_share(&self) -> f64 {
         self.input.sizes.pairs_per_token() as f64 / self.input.experts.len().max(1) as f64
     }
 
-    /// The expected loss of a stage, where all experts of the model at Q4 lose 1.
+    /// The expected loss of a stage, scaled so that all experts of the model at Q4 lose 1.
     pub fn loss(&self, stage: &Fitted) -> f64 {
         self.trunk_loss(&stage.layers, stage.trunk) + self.hosted_loss(stage.device, stage)
     }
 
-    /// That of its experts, if `host` holds them.
+    /// The expected loss of a stage's experts if `host` holds them.
     pub fn hosted_loss(&self, host: usize, stage: &Fitted) -> f64 {
         self.expert_loss(&self.mix(host, &stage.layers, self.levels.effective_fill(stage.fill)))
     }

@@ -10,17 +10,18 @@ use super::capacity::{Fitted, Level, Overflow, Planner};
 use super::timing::Timing;
 use crate::cost::device::OUTPUT_TOKENS;
 
-/// Prefixes of a ranking that are tried, from the first that might hold the model, and how many of them are kept.
+/// The number of a ranking's prefixes that are tried, starting at the first that might hold the model, and the number
+/// kept.
 const PREFIXES_TRIED: usize = 8;
 const PREFIXES_KEPT: usize = 4;
-/// How much slower a chain may be if its weights are in place. Deployed layers would not move for less either.
+/// The slowdown tolerated for a chain whose weights are prefetched. Deployed layers would not move for less either.
 const PREFETCHED_COST_MAX: f64 = 1.1;
 
 /// The search at one level.
 pub(super) struct Search<'a> {
     planner: &'a Planner<'a>,
     level: Level,
-    /// The seconds that it minimizes.
+    /// The time that it minimizes, in seconds.
     pub objective: fn(&Timing) -> f64,
     /// The end of the longest range that fits, `[device][start]`.
     reach: Vec<Vec<usize>>,
@@ -48,7 +49,7 @@ impl<'a> Search<'a> {
             let longest = ranking.len().min(layers);
             let mut counts: Vec<_> = (stages_min..=longest).filter(|&count| held(count) >= layers).collect();
             let before = chains.len();
-            // More devices than the first few add speed, not room, but the longest prefix decides whether anything fits.
+            // Longer prefixes mainly add speed, so skip them, except the longest, which decides whether anything fits.
             if counts.len() > PREFIXES_TRIED {
                 counts.drain(PREFIXES_TRIED - 1..counts.len() - 1);
             }
@@ -85,7 +86,8 @@ impl<'a> Search<'a> {
         self.planner.devices().filter(|&device| self.capacity[device] > 0).collect()
     }
 
-    /// The usable devices by size, and by their time for the whole model as seen from a few anchors.
+    /// Rankings of the usable devices: by size, and by their time for the whole model as seen from a few anchor
+    /// devices.
     fn rankings(&self) -> Vec<Vec<usize>> {
         let planner = self.planner;
         let mut by_size = self.usable();
@@ -93,7 +95,7 @@ impl<'a> Search<'a> {
             (Reverse(self.capacity[device]), Reverse(planner.input.devices[device].memory_bytes))
         });
         if self.level.overflow == Overflow::Peers {
-            // Any device can take any range then, so only memory tells them apart.
+            // With overflow to peers, any device can take any range, so only memory distinguishes them.
             return vec![by_size];
         }
         let alone_s = |device| {
@@ -157,8 +159,8 @@ impl<'a> Search<'a> {
         Some(prefetched.find(|chain| self.cost(chain) <= PREFETCHED_COST_MAX * self.cost(&best)).unwrap_or(best))
     }
 
-    /// The chains that use what was downloaded during the import: with the same cut, then only in the same order. Noise in the
-    /// speeds would otherwise pick both.
+    /// The chains that reuse the downloads made during the import: with the same cut, then only in the same order.
+    /// Otherwise measurement noise would decide both.
     fn as_prefetched(&self, set: &BTreeSet<usize>) -> Option<Vec<Vec<Fitted>>> {
         let planner = self.planner;
         let start = |&device: &usize| Some((*planner.input.prefetched.get(&planner.node(device))?, device));
@@ -173,7 +175,7 @@ impl<'a> Search<'a> {
         Some(stages.collect::<Option<_>>().into_iter().chain(self.cut(&order)).collect())
     }
 
-    /// The deployed devices in their present order, which moves the fewest layers. A lost stage's place is left out.
+    /// The deployed devices in their current order, which moves the fewest layers. Lost devices are skipped.
     pub fn repaired(&self) -> Option<Vec<Fitted>> {
         let input = self.planner.input;
         let start = |device: usize| Some(input.incumbents.first()?.get(&input.devices[device].slot)?.layers.start);
@@ -185,7 +187,7 @@ impl<'a> Search<'a> {
     /// The best ranges for devices in this order, each with at least one layer.
     fn cut(&self, order: &[usize]) -> Option<Vec<Fitted>> {
         let (planner, layers) = (self.planner, self.planner.layers.count());
-        // The best way to run the layers before each boundary on the devices so far, and where its last stage starts.
+        // For each layer boundary, the best timing on the devices so far, and the start of its last stage.
         let mut rows: Vec<Vec<Option<(Timing, usize)>>> = vec![vec![None; layers + 1]];
         rows[0][0] = Some((Timing::default(), 0));
         let mut later: usize = order.iter().map(|&device| self.capacity[device]).sum();

@@ -16,21 +16,22 @@ use super::timing::OWN_TRAFFIC;
 use crate::cost::tradeoffs::{Outlook, WORTH, WORTH_BITS};
 use crate::size::Size;
 
-/// The least gain in speed for which layers move, and the same if only measurements have changed.
+/// The minimum speedup for moving layers, and the minimum if only measurements have changed.
 pub(crate) const GAIN_MIN: f64 = 1.1;
 pub(crate) const SETTLED_GAIN: f64 = 1.15;
-/// The share of its decode speed that a node may lose for prefill speed or replicas.
+/// The fraction of its decode speed that a node may lose for prefill speed or replicas.
 pub(crate) const SLOWDOWN_MAX: f64 = 0.05;
-/// How many times as fast a node that can serve alone must decode before it comes to depend on another, which may be switched off.
+/// The decode speedup required before a node that can serve alone depends on another, which may be switched off.
 const DEPENDENCE_GAIN: f64 = 1.5;
-/// Layers do not move for an expected loss within this factor, nor for a context within that one.
+/// Layers do not move for a change in expected loss within this factor, nor in context within `CONTEXT_ALIKE`.
 pub(super) const LOSS_ALIKE: f64 = 1.1;
 const CONTEXT_ALIKE: f64 = 1.25;
 
 /// Whether and how the model is split.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Mode {
-    /// Every node that holds the trunk runs all layers, and these hold every expert. The expert planner decides the rest.
+    /// Every node that holds the trunk runs all layers, and these nodes hold complete copies. The expert planner
+    /// decides the rest.
     Whole(BTreeSet<NodeId>),
     Staged(StagedPlan),
 }
@@ -120,17 +121,17 @@ impl StageInput<'_> {
         if self.is_plainly_whole() { Planner::new(self).is_whole_feasible() } else { self.decide().is_ok() }
     }
 
-    /// How well the layout that [`Self::decide`] chooses would serve.
+    /// The merit of the layout that [`Self::decide`] chooses.
     pub fn merit(&self) -> Option<Merit> {
         Planner::new(self).choose().map(|chosen| chosen.merit)
     }
 
-    /// The same in short; all zero if there is none.
+    /// A summary of [`Self::merit`]; all zero if no layout fits.
     pub fn outlook(&self) -> Outlook {
         self.merit().map(|merit| Outlook { tokens_s: 1.0 / merit.token_s, exact: merit.exact }).unwrap_or_default()
     }
 
-    /// How well the layouts with the lowest precision and the shortest context would serve.
+    /// The merits of the layouts with the lowest precision and the shortest context.
     pub fn lowest_merits(&self) -> impl Iterator<Item = Merit> + use<> {
         let planner = Planner::new(self);
         let levels =
@@ -179,7 +180,7 @@ impl Planner<'_> {
         Some(Decision { mode, is_incumbent, merit: Some(merit) })
     }
 
-    /// The best contender; the first of equals.
+    /// The best contender. Ties go to the first.
     fn pick(&self, mut all: Vec<Contender>) -> Option<Contender> {
         prefer(&mut all, |one| self.input.is_held && one.is_incumbent);
         let baseline = self.baseline(&all);
@@ -203,8 +204,8 @@ impl Planner<'_> {
         self.cheapest(&both, least_loss)
     }
 
-    /// The best way to go on with the deployed layout: with the context that it has, then by precision, context and speed.
-    /// Without one, chains are held against the complete copies.
+    /// The best continuation of the deployed layout: one that keeps its context, then by precision, context and speed.
+    /// Without one, the complete copies are the baseline.
     fn baseline(&self, all: &[Contender]) -> Option<Contender> {
         let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
         if deployed.is_empty() && self.has_hysteresis() {
@@ -281,7 +282,7 @@ impl Planner<'_> {
         *all = all.iter().filter(stays).cloned().collect();
     }
 
-    /// Whether `one` is the whole mode, and an incumbent is a single stage that could do without being one.
+    /// Whether `one` is the whole mode, and an incumbent is a single stage that could run in the whole mode instead.
     fn replaces_a_copy(&self, all: &[Contender], one: &Contender) -> bool {
         one.chain().is_none() && all.iter().any(|other| other.is_incumbent && self.is_copy(other))
     }

@@ -1,7 +1,7 @@
-//! The layouts that the planner chooses from, and how well each would serve.
+//! Generates the candidate layouts, and predicts the quality and speed of each.
 //!
-//! A chain holds exactly the precisions of its rung, also where a stage has memory for more. Otherwise a faster cut or a longer
-//! context could lower the precision of some layers.
+//! A chain holds exactly the precisions of its rung, even if a stage has memory for more. Otherwise a faster cut or a
+//! longer context could lower the precision of some layers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,31 +16,32 @@ use super::replicas::Spill;
 use super::timing::{Timing, Work};
 use crate::cost::tradeoffs::{HORIZON_S, REPAID};
 
-/// How much slower a chain counts if none of its layers has the wanted replicas. Spare devices therefore replicate stages
-/// before they lengthen the chain.
+/// The relative time penalty for a chain in which no layer has its wanted replicas. Spare devices therefore replicate
+/// stages before they lengthen the chain.
 const UNREPLICATED: f64 = 1.0;
-/// Routes through the deployed stages that are considered as the chain to keep.
+/// The most routes through the deployed stages that are considered as the chain to keep.
 const ROUTES_MAX: usize = 16;
 
-/// How well a layout would serve.
+/// A layout's predicted quality and speed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Merit {
     pub pages: bool,
     pub loss: f64,
     /// The reserved context in tokens.
     pub context: usize,
-    /// The share of the experts that are exact.
+    /// The fraction of the experts that are exact.
     pub exact: f64,
     /// The decode speed of each entry node, and the node at which its route starts.
     pub tokens_s: BTreeMap<NodeId, f64>,
     pub first_hops: BTreeMap<NodeId, NodeId>,
-    /// Seconds of a token, of the typical request, and of that among others, weighted by where requests arrive.
+    /// Seconds per token, per typical request, and per request under contention, averaged over the entry nodes by
+    /// traffic.
     pub token_s: f64,
     pub request_s: f64,
     pub contended_s: f64,
 }
 
-/// A chain with its replicas, or with the peers that hold what it has no memory for.
+/// A chain with its replicas, or with the peers that hold its excess experts.
 #[derive(Debug, Clone)]
 pub(super) struct Chain {
     /// The chain, then the replicas.
@@ -65,15 +66,15 @@ pub(super) struct Contender {
     pub offered_tokens: usize,
     /// The time by which it is compared with others of its mode.
     pub cost_s: f64,
-    /// The factor by which its downloads make it count as slower.
+    /// The time penalty factor for its downloads.
     pub fetching: f64,
-    /// It continues the deployed layout; it continues that or a pending one.
+    /// Whether it continues the deployed layout. `is_incumbent` also includes a pending one.
     pub is_deployed: bool,
     pub is_incumbent: bool,
 }
 
 impl Planner<'_> {
-    /// The incumbents and new chains of at least `stages_min` stages, each as high on the ladder as it gets.
+    /// The incumbents and new chains of at least `stages_min` stages, each at the highest rung that it reaches.
     pub fn chains(&self, stages_min: usize) -> Vec<Contender> {
         let (mut all, ladder) = (Vec::new(), self.ladder());
         for (index, stages) in self.input.incumbents.iter().enumerate().filter(|(_, stages)| !stages.is_empty()) {
@@ -98,7 +99,7 @@ impl Planner<'_> {
         [FILL_MAX, 1.0, 0.0].into_iter().take(if prefers_speed { 3 } else { 1 })
     }
 
-    /// What `search` finds on the highest rung where it finds anything: with all devices, and without those whose own settings
+    /// The results of `search` at the highest rung that has any: with all devices, and without those whose own settings
     /// would lower precision or context. Experts leave their stage only to stay lossless, or to fit at all.
     fn climb(&self, ladder: &[Rung], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = ladder.iter().position(|rung| rung.level == Level::BEST) else { return Vec::new() };
@@ -145,7 +146,7 @@ impl Planner<'_> {
         chains.iter().filter_map(|chain| self.complete(chain, level, &Stages::new())).collect()
     }
 
-    /// The best way to go on with a route of `stages`.
+    /// The best contender that keeps a route of `stages`.
     fn kept(&self, stages: &Stages, level: Level, stages_min: usize) -> Option<Contender> {
         let ranges = self.devices().filter_map(|device| {
             let layers = &stages.get(&self.input.devices[device].slot)?.layers;
@@ -165,7 +166,7 @@ impl Planner<'_> {
         complete.min_by(|a, b| retained(a).cmp(&retained(b)).then(a.merit.loss.total_cmp(&b.merit.loss)))
     }
 
-    /// Completes a chain that fits at `level`, and judges it.
+    /// Adds replicas or spilled experts to a chain that fits at `level`, and evaluates it.
     fn complete(&self, chain: &[Fitted], level: Level, kept: &Stages) -> Option<Contender> {
         let (mut stages, mut spill) = (chain.to_vec(), Spill::default());
         if chain.iter().any(|stage| stage.excess > 0.0) {
@@ -173,7 +174,7 @@ impl Planner<'_> {
         } else if chain.iter().all(|stage| self.input.devices[stage.device].grows_kv) {
             stages.extend(self.replicas(chain, kept));
         } else {
-            // Replicas reserve the chain's context, which `--kv-tokens` may have set apart from the rung's.
+            // Replicas reserve the chain's context, which may differ from the rung's because of `--kv-tokens`.
             let context = chain.iter().map(|stage| self.context(stage.device)).min()?;
             stages.extend(self.reserving(context).replicas(chain, kept));
         }
@@ -215,7 +216,7 @@ impl Planner<'_> {
         Some(merit)
     }
 
-    /// How much slower `stages` count for the longest download that they need, which an hour of requests must repay.
+    /// The time penalty factor for the longest download that `stages` need, which an hour of requests must repay.
     pub fn fetching(&self, stages: &[Fitted]) -> f64 {
         let input = self.input;
         let nodes: Vec<_> = self.entries.iter().map(|(device, _)| self.node(*device)).collect();

@@ -11,14 +11,14 @@ use coel_store::Precision;
 use super::capacity::{Level, Planner};
 use crate::budget::KV_TOKENS_STEP;
 
-/// Precisions, and the context that is reserved beside them.
+/// Precisions, and the context that is reserved with them.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Rung {
     pub level: Level,
     pub tokens: usize,
 }
 
-/// The last of `range` for which something is `found`, by bisection.
+/// Bisects for the last index in `range` at which `found` returns a value.
 pub(super) fn highest<T>(mut range: Range<usize>, mut found: impl FnMut(usize) -> Option<T>) -> Option<(usize, T)> {
     // Memory is usually ample, so the search starts at the top.
     let (mut best, mut index) = (None, range.end.checked_sub(1)?);
@@ -38,7 +38,7 @@ impl Planner<'_> {
         self.levels.order.iter().map(|&(trunk, fill)| Level::new(trunk, fill))
     }
 
-    /// The first rung of each level, up to the one beyond which `devices` accept nothing better. There must be a device.
+    /// The first rung of each level, up to the best level that `devices` accept. `devices` must not be empty.
     fn steps(&self, devices: Range<usize>) -> Vec<Rung> {
         let (input, all, kv) = (self.input, self.all(), self.input.devices[devices.start].kv);
         let held = |device, at: Level| (self.trunk(device, &all, at.trunk), self.mix(device, &all, at.fill).bytes);
@@ -75,8 +75,8 @@ impl Planner<'_> {
         rungs.collect()
     }
 
-    /// Reserves the context of a device that serves alone. It climbs the ladder a page at a time, because its experts take
-    /// whatever the context leaves.
+    /// Reserves the context of a device that serves alone. The context grows one page at a time, because the experts
+    /// take whatever memory it leaves.
     pub fn reserve_alone(&mut self, device: usize) {
         let (input, all) = (self.input, self.all());
         let wanted = input.sizes.context_wanted(input.context_floor);

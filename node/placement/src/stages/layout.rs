@@ -18,7 +18,7 @@ use crate::plan::{Candidate, Current, Plan};
 pub(crate) struct StagedPlan {
     pub stages: Stages,
     pub experts: Plan,
-    /// What each node that takes part has left for experts, over all its devices.
+    /// Each participating node's capacity for experts, summed over its devices.
     pub candidates: Vec<Candidate>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Forecast {
 }
 
 impl Planner<'_> {
-    /// A device as the expert planner sees it.
+    /// The expert planner's candidate for a device.
     pub fn candidate(&self, device: usize, room: Room, may_page: bool) -> Option<Candidate> {
         let pages = may_page && self.can_page(device, room);
         let page_bytes_max =
@@ -148,7 +148,7 @@ impl StageInput<'_> {
         !stages.is_empty() && planner.route(&stages, &vec![Work::default(); stages.len()], 0).is_some()
     }
 
-    /// A layout in which idle devices also run the stages of absent nodes, as far as layers have no other stage.
+    /// A layout in which idle devices also run the stages of absent nodes, for layers that have no other live stage.
     pub fn cover(&self, deployed: &Layout) -> Layout {
         let (planner, mut layout) = (Planner::new(self), deployed.clone());
         let is_present = |node: NodeId| self.devices.iter().any(|device| device.slot.node == node);
@@ -189,8 +189,8 @@ impl StageInput<'_> {
 }
 
 impl Planner<'_> {
-    /// A device's stage as `layout` has it, with the share of its experts on each peer. `None` if it has no stage, or one of
-    /// its experts has no host.
+    /// A device's stage in `layout`, with the fraction of its experts on each peer. `None` if it has no stage, or one
+    /// of its experts has no host.
     fn observe(&self, device: usize, layout: &Layout) -> Option<(Fitted, Vec<(usize, f64)>)> {
         let stage = layout.stages.get(&self.input.devices[device].slot)?;
         let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);

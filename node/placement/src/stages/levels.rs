@@ -1,4 +1,4 @@
-//! The order in which a model's trunk and experts gain precision, and what each step is expected to lose.
+//! The order in which a model's trunk and experts gain precision, and the expected loss at each step.
 //!
 //! Slices have a fixed order, because each precision has 256 times less error than the one below. The files of a ladder are
 //! closer together, and the coldest experts are better left at the lowest one until the trunk has reached the highest. Their
@@ -12,7 +12,7 @@ use crate::experts::upgrade::ranked_steps;
 
 /// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
 pub(super) const FILL_MAX: f64 = 2.0;
-/// The fills from one file of a ladder to the next.
+/// The number of fill steps between two files of a ladder.
 const FILLS: u32 = 64;
 
 /// The steps of one model. Arrays are in the order of [`Precision::ALL`].

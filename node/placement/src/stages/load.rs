@@ -1,4 +1,4 @@
-//! Fits stages to nodes whose machines are needed by other programs.
+//! Adapts stages to outside load on their nodes.
 //!
 //! The mode follows the full budgets. A node that is short of memory drops a replica or hands layers to others if that costs
 //! no precision. Failing that it pages, as long as half of its experts stay in memory, and only then is precision lowered.
@@ -13,7 +13,7 @@ use super::capacity::Planner;
 use super::choice::{Decision, GAIN_MIN, LOSS_ALIKE, Mode, NoChain};
 use super::layout::StagedPlan;
 
-/// How many times as slow a busy node is taken to be. It has less than 40 % of its CPU left.
+/// The assumed slowdown of a busy node, which has less than 40 % of its CPU left.
 const BUSY_SLOWDOWN: f64 = 3.0;
 
 /// Outside load on the nodes.
@@ -68,7 +68,8 @@ impl StageInput<'_> {
         pressure.memory_bytes.iter().filter_map(shortage).collect()
     }
 
-    /// The devices as outside load leaves them. A node's allowance is shared in proportion to their memory.
+    /// The input with the devices limited by outside load. A node's devices share its allowance in proportion to their
+    /// memory.
     fn under(&self, pressure: &Pressure) -> Self {
         let mut loaded = Self { gain_min: GAIN_MIN, is_held: false, ..self.clone() };
         for (device, speed) in loaded.devices.iter_mut().zip(&mut loaded.speeds) {

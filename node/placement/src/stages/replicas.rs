@@ -1,4 +1,4 @@
-//! Gives the devices that a chain leaves free something to do: replicas of its stages, or the experts that do not fit them.
+//! Assigns the devices outside a chain to replicas of its stages, or to the experts that do not fit those stages.
 //!
 //! A replica holds exactly the precisions of the stages that it copies, so failing over to it does not change the output.
 
@@ -13,20 +13,20 @@ use super::timing::{LAN_S, OWN_TRAFFIC, Timing};
 
 /// A replica is not worth its download if requests through it would take this many times as long.
 const SLOWER_MAX: f64 = 3.0;
-/// Nor if it is far away: its links add this share to a token's time, and more than a LAN's links ever do.
+/// Nor if it is distant: its links add more than this fraction of a token's time, and more than any LAN would.
 const FARTHER_MAX: f64 = 0.5;
 
-/// A deployed replica stays until it is this many times beyond those limits.
+/// A deployed replica stays until it exceeds those limits by this factor.
 const STAYS: f64 = 2.0;
 
 /// The experts that nodes without a stage hold.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Spill {
-    /// The device of each.
+    /// The device that hosts each expert.
     pub hosts: BTreeMap<ExpertId, usize>,
-    /// For each stage of the chain, the share of its experts on each of those devices.
+    /// For each stage of the chain, the fraction of its experts on each of those devices.
     pub shares: Vec<Vec<(usize, f64)>>,
-    /// Some stage pages what is left.
+    /// Some stage pages its remaining experts.
     pub pages: bool,
 }
 
@@ -39,7 +39,8 @@ impl Planner<'_> {
                 let Some(stage) = kept.get(&budget.slot) else { continue };
                 let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
                 if layers.end <= self.layers.count() && layers.clone().all(|layer| count(&all, layer) < copies) {
-                    // A piece was judged together with the others. Alone it would pay for a detour that no route takes.
+                    // A partial replica was evaluated with its other pieces. Alone, it would be charged for a detour
+                    // that no route takes.
                     let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
                         || chain.iter().all(|stage| stage.layers.end != layers.end);
                     let replica = self.copy(device, layers, chain, &all);
@@ -54,7 +55,7 @@ impl Planner<'_> {
                 all.extend(whole.map(|replica| vec![replica]).or_else(pieces).into_iter().flatten());
             }
         }
-        // Pieces are of no use once one of them is gone.
+        // Drop partial replicas that have lost a neighbouring piece.
         let mut replicas = all.split_off(chain.len());
         loop {
             let stages = || chain.iter().chain(&replicas);
@@ -67,7 +68,7 @@ impl Planner<'_> {
         }
     }
 
-    /// The share of the wanted replicas that the layers lack.
+    /// The fraction of the wanted replicas that the layers lack.
     pub fn unreplicated(&self, stages: &[Fitted]) -> f64 {
         let spare = self.input.replicas.saturating_sub(1);
         let missing = self.all().map(|layer| self.input.replicas.saturating_sub(count(stages, layer)));
@@ -126,8 +127,8 @@ impl Planner<'_> {
         (bytes + reserve <= room.memory_bytes).then_some(Fitted { device, layers, trunk, fill, excess: 0.0 })
     }
 
-    /// Whether a route through `replicas` is within `slack` times the limits for a replica. The limits hold both ways, or a slow
-    /// or distant node would get a stage just so that a good one can be its replica.
+    /// Whether a route through `replicas` is within `slack` times the limits for a replica. The limits apply in both
+    /// directions. Otherwise a slow or distant node would get a stage just so that a good one can be its replica.
     fn is_useful(&self, chain: &[Fitted], replicas: &[Fitted], slack: f64) -> bool {
         let has_traffic = |stage: &Fitted| self.input.written.get(&self.node(stage.device)) >= Some(&OWN_TRAFFIC);
         let keeps_up = |route: Timing, other: Timing, has_traffic: bool| {
@@ -139,9 +140,9 @@ impl Planner<'_> {
             && keeps_up(usual, detour, chain.iter().any(has_traffic))
     }
 
-    /// Moves the experts that `chain` has no memory for to nodes without a stage, the fastest first. It takes whole layers from
-    /// the end of each stage, because a layer pays for a call if any of its experts is remote. `None` if some have no place.
-    /// A chain that `is_deployed` keeps to the nodes that it has.
+    /// Moves the experts that do not fit `chain` to nodes without a stage, the fastest first. It takes whole layers
+    /// from the end of each stage, because a layer pays for a call if any of its experts is remote. `None` if some fit
+    /// nowhere. A chain that `is_deployed` uses only its current helpers.
     pub fn spill(&self, chain: &[Fitted], level: Level, is_deployed: bool) -> Option<Spill> {
         let staged: BTreeSet<_> = chain.iter().map(|stage| self.node(stage.device)).collect();
         let helpers = self.entries.iter().map(|(device, _)| *device);

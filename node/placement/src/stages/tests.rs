@@ -1,4 +1,4 @@
-//! A simulated mesh: the real leader and the real log state, with nodes that do at once what they are given.
+//! A simulated mesh: the real leader and the real log state, with nodes that carry out their assignments instantly.
 
 mod choices;
 mod context;
@@ -43,7 +43,7 @@ pub(crate) struct Shape {
     pub hidden: u64,
     /// Query heads, key and value heads, and values per head.
     pub heads: [u64; 3],
-    /// Experts of a layer, and how many a token uses; none in a dense model.
+    /// Experts per layer and per token; zero in a dense model.
     pub experts: [u16; 2],
     pub width: u64,
     pub vocabulary: u64,
@@ -140,11 +140,11 @@ struct Node {
     devices: Vec<u64>,
     disk_bytes: Option<u64>,
     space_bytes: Option<u64>,
-    /// For experts and trunk.
+    /// The accepted precisions of experts and trunk.
     accepts: Bounds,
     /// Its speed, as a multiple of [`CORE`].
     speed: f64,
-    /// Between two nodes, the larger one counts.
+    /// A link's ping is the larger of its two nodes'.
     ping_us: u32,
     /// It was not given `--kv-tokens`.
     grows_kv: bool,
@@ -162,7 +162,7 @@ fn node(memory_bytes: u64) -> Node {
     }
 }
 
-/// A node with memory for this share of the exact model.
+/// A node with memory for this fraction of the exact model.
 fn holding(shape: Shape, share: f64) -> Node {
     let sizes = shape.model().sizes;
     let buffers = sizes.of_range(0..0).fixed_bytes(KV_TOKENS, Precision::Exact);
@@ -170,7 +170,7 @@ fn holding(shape: Shape, share: f64) -> Node {
     node(buffers + (all as f64 * share) as u64)
 }
 
-/// A mesh as node 1, which leads it and has every blob, sees it.
+/// A mesh as seen by node 1, which leads it and has every blob.
 struct Mesh {
     facts: MeshFacts,
     context: MeshContext,
@@ -178,7 +178,7 @@ struct Mesh {
     leader: Leader,
     now: Instant,
     report: LeaderReport,
-    /// What the log has accepted.
+    /// The kinds of the entries that the log has accepted.
     log: Vec<&'static str>,
     moves: Vec<Move>,
     /// Nodes whose downloads never finish.
@@ -315,7 +315,7 @@ impl Mesh {
         apply_update(state, extensions, update, None).unwrap();
     }
 
-    /// One step of the leader; whether it changed the log.
+    /// Runs one step of the leader, and returns whether it changed the log.
     fn step(&mut self) -> bool {
         let (Decisions { effects, moves, update }, before) =
             (self.leader.step(&self.facts, &self.context, self.now), self.log.len());
@@ -342,7 +342,7 @@ impl Mesh {
         self.log.len() > before
     }
 
-    /// The nodes that are up download and load what they are given.
+    /// The live nodes download and load their assignments.
     fn work(&mut self) {
         let deployment = self.context.extensions.deployment(MODEL).clone();
         for node in &self.facts.up() - &self.stuck {
@@ -361,7 +361,7 @@ impl Mesh {
         }
     }
 
-    /// Runs until nothing changes, and returns what the log accepted meanwhile.
+    /// Runs until nothing changes, and returns the entries accepted meanwhile.
     fn settle(&mut self) -> Vec<&'static str> {
         let before = self.log.len();
         while self.step() {

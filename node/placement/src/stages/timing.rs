@@ -1,7 +1,7 @@
-//! The predicted time of a typical request on a route.
+//! Predicts the time of a typical request on a route.
 //!
-//! A generated token visits the stages one after another and pays every link of the round. The chunks of a prompt follow one
-//! another down the route, so after the first one the slowest stage or link sets the pace.
+//! A decoded token visits the stages in sequence and pays for every link of the round trip. The chunks of a prompt are
+//! pipelined, so after the first one the slowest stage or link sets the pace.
 
 use std::ops::Range;
 
@@ -16,10 +16,10 @@ use crate::usage::written::weights;
 
 /// Rows in a pipelined chunk of the typical prompt.
 const PIPELINED_ROWS: usize = 128;
-/// Handing a message to another device of the same node.
+/// The latency of a message to another device of the same node.
 const LOCAL_HOP_S: f64 = 10e-6;
-/// The share of decode steps that are assumed to wait for another request's step at the busiest stage. It balances the cut
-/// for throughput.
+/// The fraction of decode steps that are assumed to wait for another request's step at the busiest stage. It balances
+/// the cut for throughput.
 const CONTENTION: f64 = 0.25;
 
 /// Delays up to this occur within one LAN.
@@ -27,8 +27,8 @@ pub(super) const LAN_S: f64 = 5e-3;
 /// A node that has generated this many tokens lately has users of its own, however far it is from the others.
 pub(super) const OWN_TRAFFIC: f64 = 1000.0;
 
-/// The share of requests that arrive at each of `nodes`. A node without traffic counts less the farther it is from the rest.
-/// Otherwise requests that an idle, distant server might get would outweigh those of everyone else.
+/// The fraction of requests that arrive at each of `nodes`. A node without traffic counts less the farther it is from
+/// the rest. Otherwise the hypothetical requests of an idle, distant server would outweigh all others.
 pub(super) fn entry_shares(input: &StageInput<'_>, nodes: &[NodeId]) -> Vec<f64> {
     let median_s = |&node: &NodeId| {
         let others = nodes.iter().filter(|other| **other != node);
@@ -48,7 +48,7 @@ pub(super) fn entry_shares(input: &StageInput<'_>, nodes: &[NodeId]) -> Vec<f64>
     shares.into_iter().map(|share| share / total).collect()
 }
 
-/// What a stage or a link takes.
+/// The time cost of a stage or a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Work {
     /// Seconds per generated token.
@@ -83,7 +83,7 @@ impl Timing {
         self.sum.token_s + self.latency_s
     }
 
-    /// Of those, the seconds that messages are under way.
+    /// The part of [`Self::token_s`] that is network latency.
     pub(super) fn latency_s(&self) -> f64 {
         self.latency_s
     }
@@ -104,7 +104,7 @@ impl Timing {
         self.prefill_s() + OUTPUT_TOKENS as f64 * self.token_s()
     }
 
-    /// The same while other requests are running.
+    /// [`Self::request_s`] while other requests are running.
     pub(super) fn contended_s(&self) -> f64 {
         self.request_s() + CONTENTION * OUTPUT_TOKENS as f64 * self.max.token_s
     }
@@ -120,7 +120,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Seconds that so many bytes occupy the link between two devices.
+    /// Seconds to transmit `bytes` between two devices.
     fn transfer_s(&self, from: usize, to: usize, bytes: u64) -> f64 {
         let (from, to) = (self.node(from), self.node(to));
         if from == to { 0.0 } else { bytes as f64 / self.input.links.link_bytes_s(from, to) }
@@ -132,7 +132,7 @@ impl Planner<'_> {
         timing.with(Work { token_s: row_s, row_s }).delayed(self.hop_s(from, to))
     }
 
-    /// The routed experts of these layers on one device.
+    /// The cost of these layers' routed experts on one device.
     fn expert_work(&self, device: usize, layers: &Range<usize>, fill: f64) -> Work {
         let (mix, speed) = (self.mix(device, layers, fill), &self.input.speeds[device]);
         let weigh = |amounts: [f64; 3], seconds: [f64; 3]| amounts.iter().zip(seconds).map(|(a, s)| a * s).sum::<f64>();
@@ -142,7 +142,8 @@ impl Planner<'_> {
         }
     }
 
-    /// A stage whose excess experts are on `peers`, each with its share of them, and for the rest on disk.
+    /// The cost of a stage. Each of `peers` holds its given fraction of the experts, and the remaining excess is on
+    /// disk.
     pub fn work(&self, stage: &Fitted, peers: &[(usize, f64)]) -> Work {
         let (Fitted { device, layers, trunk, fill, excess }, sizes) = (stage, self.input.sizes);
         let speed = &self.input.speeds[*device];
@@ -164,7 +165,7 @@ impl Planner<'_> {
             work.token_s += self.active_share() * paged_s;
             work.row_s += paged_s / CHUNK_ROWS as f64;
             let row_bytes = sizes.row_bytes(mix.precisions().last().unwrap_or(Precision::Exact));
-            // Peers hold whole layers, so their share of the experts is the share of the layers that pay a call.
+            // Peers hold whole layers, so their fraction of the experts is the fraction of layers that pay for a call.
             for &(peer, share) in peers {
                 let (there, calls) = (self.expert_work(peer, layers, *fill), share * layers.len() as f64);
                 let (round_trip_s, row_s) =
@@ -181,7 +182,7 @@ impl Planner<'_> {
     pub fn route(&self, stages: &[Fitted], works: &[Work], entry: usize) -> Option<(Vec<usize>, Timing)> {
         let mut order: Vec<usize> = (0..stages.len()).collect();
         order.sort_by_key(|&index| stages[index].layers.start);
-        // The best way to the end of each stage, and the stage before it on that way.
+        // The best timing up to the end of each stage, and its predecessor on that path.
         let mut best: Vec<Option<(Timing, Option<usize>)>> = vec![None; stages.len()];
         for &index in &order {
             let Fitted { device, layers, .. } = &stages[index];
@@ -202,7 +203,7 @@ impl Planner<'_> {
         Some((route, timing))
     }
 
-    /// `timing` of a chain from device `first` to device `last`, with the mean way from the entry nodes and back.
+    /// `timing` of a chain from device `first` to device `last`, plus the mean latency from the entry nodes and back.
     pub fn entered(&self, timing: Timing, first: usize, last: usize) -> Timing {
         let each =
             self.entries.iter().map(|&(entry, share)| share * (self.hop_s(entry, first) + self.hop_s(last, entry)));

@@ -1,4 +1,4 @@
-//! The mode without stages, judged with the cost model of stages so that the two can be compared.
+//! Evaluates the whole mode with the cost model of stages, so that the two can be compared.
 //!
 //! A node that can serve alone holds a complete copy at its own best precision, and requests go to the most precise copies. Nodes
 //! pool their experts only under `--split experts`, or if no chain fits.
@@ -26,7 +26,7 @@ impl StageInput<'_> {
 }
 
 impl Planner<'_> {
-    /// The devices that hold the whole trunk, with what they have left for experts beside it at no more than `trunk`.
+    /// The devices that hold the whole trunk, with the bytes left for experts if its precision is at most `trunk`.
     fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, Room)> {
         self.devices().filter_map(move |device| {
             let trunk = self.input.devices[device].whole_trunk?.min(self.trunk(device, &self.all(), trunk));
@@ -34,7 +34,7 @@ impl Planner<'_> {
         })
     }
 
-    /// How many times homes hold all experts at their lowest precision.
+    /// The number of copies of all experts that `homes` hold together at the lowest precision.
     fn pooled_copies(&self, homes: impl Iterator<Item = (usize, Room)>) -> f64 {
         let spare = self.exchange_bytes + self.input.sizes.largest_expert_bytes(Precision::Exact);
         let copies = |(device, room): (usize, Room)| {

@@ -1,5 +1,7 @@
-//! How near plans come to the best one there is, where all of them can be tried. Those with fewer replicas do not count: a node computes itself what
-//! it has, so second replicas cost slow nodes time, and are there in case a node dies.
+//! Compares plans with the optimum, on meshes small enough for exhaustive search.
+//!
+//! Placements with fewer replicas are excluded: a node computes every expert that it holds, so second replicas cost
+//! slow nodes time, but they are needed for fault tolerance.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -10,7 +12,7 @@ use crate::cost::predict::predict;
 const CHOSEN: usize = 2;
 const BYTES: u64 = 100;
 
-/// A small mesh: so many nodes, each of `layers` with so many experts, and random speeds, links, budgets and habits.
+/// A small mesh with random speeds, links, budgets and expert popularity.
 struct Small {
     experts: ExpertSizes,
     nodes: Vec<Candidate>,
@@ -47,7 +49,7 @@ impl Small {
         }
     }
 
-    /// Seconds of a token at each home, together.
+    /// Seconds per token, summed over the homes.
     fn seconds(&self, replicas: &Assignment) -> f64 {
         let homes = self.nodes.iter().map(|host| (host.node, 0)).collect();
         predict(replicas, &self.experts, &homes, &self.evidence, &self.evidence.speeds)
@@ -56,7 +58,8 @@ impl Small {
             .sum()
     }
 
-    /// The fewest that any placement takes which fits, holds each expert, and so many replicas of them in all.
+    /// The lowest time of any placement that fits, covers every expert, and has at least `replicas_min` replicas in
+    /// total.
     fn best(&self, replicas_min: usize) -> f64 {
         let (count, ways) = (self.experts.len() as u32, (1u64 << self.nodes.len()) - 1);
         let each = (0..ways.pow(count)).filter_map(|mut plan| {

@@ -1,4 +1,4 @@
-//! The replication setting, from the first plan to the arranged one.
+//! The replication setting, from the covering plan to the one optimized for speed.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -1,4 +1,4 @@
-//! The invariants of plans over random meshes, also while a mesh is on its way from one plan to the next.
+//! The invariants of plans over random meshes, including during the steps between two plans.
 
 use super::*;
 
@@ -7,12 +7,12 @@ fn any_bounds() -> impl Strategy<Value = Bounds> {
         .prop_map(|text| text.parse().unwrap())
 }
 
-/// Bytes that a node may be given, in memory or by turns.
+/// Bytes that a node may be assigned, resident or paged.
 fn capacity(candidate: &Candidate) -> u64 {
     candidate.expert_bytes_max.max(candidate.page_bytes_max)
 }
 
-/// A mesh in the middle of something: a model, nodes, and replicas of which some are ready as they may be.
+/// A mesh in an arbitrary state: a model, nodes, and replicas, some of which are ready at some precision.
 #[derive(Debug, Clone)]
 struct World {
     experts: ExpertSizes,
@@ -51,7 +51,7 @@ prop_compose! {
                 continue;
             }
             let ready = Precision::ALL.get(ready).copied();
-            // What is ready is in its node's memory, or on its disk, so it fits.
+            // A ready replica is in its node's memory or on its disk, so it must fit.
             let fits = ready.is_none_or(|ready| world.serves(NodeId(node)) + world.bytes(expert, ready) <= world.budget(NodeId(node)));
             if fits {
                 world.current.entry(expert).or_default().entry(NodeId(node)).or_insert(Replica { precision, ready });
@@ -80,9 +80,9 @@ impl World {
         planner::plan_replicated(&self.experts, &self.nodes, &self.current, &self.loss, self.replicas)
     }
 
-    /// What a leader aims at.
+    /// The leader's target plan.
     fn arranged(&self) -> Plan {
-        // The second and the third node are far from each other, and from everybody else.
+        // The second and the third node are far from each other and from all others.
         let far = [(1, 2), (1, 3), (2, 3), (2, 4), (3, 4)].map(|(a, b)| ((NodeId(a), NodeId(b)), 5e-3));
         let speeds = Speeds { round_trip_s: far.into(), ..Speeds::default() };
         let input = PlannerInput {
@@ -104,14 +104,14 @@ impl World {
         Placement { epoch: Epoch(1), model: ModelId([0; 32]), replicas, trunk_ready: BTreeSet::new() }
     }
 
-    /// ExpertSizes that a node which is there serves now.
+    /// The experts that a live node serves now.
     fn live(&self) -> BTreeSet<ExpertId> {
         let there = |node: &NodeId| self.nodes.iter().any(|c| c.node == *node);
         let served = |nodes: &BTreeMap<NodeId, Replica>| nodes.iter().any(|(node, r)| there(node) && r.ready.is_some());
         self.current.iter().filter(|(_, nodes)| served(nodes)).map(|(expert, _)| *expert).collect()
     }
 
-    /// As the log would, given what may be proposed now; nodes drop what is no longer theirs. Whether anything changed.
+    /// Applies the next safe step as the log would, dropping unassigned replicas. Returns whether anything changed.
     fn place(&mut self, plan: Plan) -> bool {
         let placed = self.placement();
         let next = next_safe_step(plan, &placed, &self.nodes, &BTreeSet::new(), &self.experts);
@@ -170,7 +170,7 @@ proptest! {
         let plan = world.arranged();
         let placed = std::mem::replace(&mut world.current, replicas_of(&plan, true));
         let again = world.arranged();
-        // The exception: a placement that can only be reached by way of the first.
+        // The exception: a placement that is only reachable via the first.
         prop_assert!(again == plan || !search::arrange::is_reachable(&again, &placed, &world.nodes, &world.experts), "{plan:?} {again:?}");
     }
 
@@ -189,7 +189,7 @@ proptest! {
 
     #[test]
     fn everything_is_covered_if_that_can_be(mut world in worlds(true)) {
-        // Of experts that are alike, a node holds a number that its budget alone decides.
+        // With equal experts, the number that a node holds depends only on its budget.
         world.current.clear();
         let room = |c: &Candidate, bytes: u64| c.expert_bytes_max.saturating_sub(bytes);
         let least = |c: &Candidate| world.bytes(ExpertId::new(0, 0), c.accepts.lowest());
@@ -211,7 +211,7 @@ proptest! {
     #[test]
     fn more_disk_is_never_worse(mut world in worlds(true), more in 0u64..300, node in any::<prop::sample::Index>()) {
         world.current.clear();
-        // Of nodes that accept the same, so that an expert takes the same room everywhere.
+        // All nodes accept the same precisions, so that an expert has the same size everywhere.
         world.nodes.iter_mut().for_each(|node| node.accepts = Bounds::AUTO);
         let misses = |world: &World, plan: &Plan| misses(plan, &world.experts, &world.nodes, &world.loss);
         let small = world.plan();
@@ -240,7 +240,7 @@ proptest! {
         let coldest = popularity.len().saturating_sub(in_memory as usize);
         let least: u64 = popularity[..coldest].iter().sum();
         prop_assert!(misses(&plan, &world.experts, &world.nodes, &world.loss) <= least);
-        // No memory is overrun while another could take an expert more, and none much more than another.
+        // No node is overcommitted by more than one expert beyond any other that could take one more.
         let overrun = |c: &Candidate| used(&plan, &world.experts, c.node) as f64 / c.expert_bytes_max.saturating_sub(9).max(1) as f64;
         for one in world.nodes.iter().filter(|c| plan.paged_bytes.contains_key(&c.node)) {
             let cap = |c: &Candidate| c.expert_bytes_max.saturating_sub(9).max(c.page_bytes_max);
@@ -307,7 +307,7 @@ proptest! {
     }
 }
 
-/// Follows plans until nothing changes any more; nodes get what they were given one by one, in this order.
+/// Follows plans until they converge. Pending replicas become ready one by one, as `order` picks them.
 fn walk(mut world: World, order: Vec<prop::sample::Index>, plan: impl Fn(&World) -> Plan) -> Result<(), TestCaseError> {
     let live = world.live();
     let mut order = order.into_iter();
@@ -323,7 +323,7 @@ fn walk(mut world: World, order: Vec<prop::sample::Index>, plan: impl Fn(&World)
                 .filter_map(|(&e, nodes)| Some(world.bytes(e, nodes.get(&candidate.node)?.precision)));
             prop_assert!(wanted.sum::<u64>() <= capacity(candidate), "{} is asked for too much", candidate.node);
         }
-        // Nodes get there in any order.
+        // Replicas become ready in any order.
         let mut open: Vec<_> =
             world.current.values_mut().flat_map(BTreeMap::values_mut).filter(|r| !r.is_settled()).collect();
         let Some(next) = order.next() else { panic!("it does not come to rest: {world:?}") };

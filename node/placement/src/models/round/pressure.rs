@@ -1,7 +1,8 @@
-//! What a node under memory pressure gives up before its models page or lose precision: spare copies, then idle models.
+//! Relieves a node's memory pressure before its models page or lose precision, by withdrawing spare copies and then
+//! idle models.
 //!
-//! Models are always fitted to the whole budgets, and pressure only takes away what the mesh can do without. It therefore never
-//! keeps a request from being served.
+//! Models are always fitted to the whole budgets, and pressure only removes what the mesh does not need. It therefore
+//! never blocks a request.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,13 +16,14 @@ use crate::models::packing::Shares;
 
 /// While memory is about to run out, a model is idle after this long instead of [`ACTIVE_FOR`].
 const CRITICAL_IDLE: Duration = Duration::from_secs(20);
-/// A node takes a model back only if its allowance exceeds the need by one part in so many.
+/// A node takes a model back only if `1 / MARGIN` of its allowance then stays free.
 const MARGIN: u64 = 16;
 
 type Division = BTreeMap<ModelId, Shares>;
 
 impl Round<'_> {
-    /// Withdraws one spare copy, or evicts one idle model, from a node that is short. Returns whether there is one.
+    /// Withdraws one spare copy, or evicts one idle model, from a node that is short of memory. Returns whether it
+    /// found one.
     pub(super) fn relieve(&mut self) -> bool {
         for (node, allowed) in self.allowed.clone() {
             let mut models = self.with(&[], None);
@@ -51,7 +53,8 @@ impl Round<'_> {
         false
     }
 
-    /// Loads a displaced model that fits the allowances and costs the others no precision. Returns whether there is one.
+    /// Reloads a displaced model that fits the allowances and costs the others no precision. Returns whether it found
+    /// one.
     pub(super) fn bring_back(&mut self) -> bool {
         let keeps_level = |(id, shares): (&ModelId, &Shares)| {
             self.tenants[id].shares.as_ref().is_none_or(|before| self.level(*id, shares) >= self.level(*id, before))
@@ -60,7 +63,7 @@ impl Round<'_> {
             let fits = |division: Division| {
                 division.iter().all(keeps_level) && division[id].keys().all(|node| self.has_room(*node, &division))
             };
-            // A division can take long, and this runs every second for as long as the pressure lasts.
+            // Cheap checks first: a division can be slow, and this runs every second while the pressure lasts.
             self.may_add(*id)
                 && self.planner.former[id].iter().all(|node| self.has_room_for_placed(*node, *id))
                 && self.divide(&self.with(&[], Some(*id))).is_some_and(fits)
@@ -70,7 +73,7 @@ impl Round<'_> {
         true
     }
 
-    /// `division` without the new shares that a node has no room for and a model has no need of.
+    /// `division` without new shares that exceed a node's allowance and that the model does not need.
     pub(super) fn without_pressed_nodes(&self, mut division: Division) -> Division {
         for &node in self.allowed.keys() {
             for (id, _) in self.tenants.iter().filter(|(_, tenant)| !tenant.has_share(node)) {
@@ -133,7 +136,7 @@ impl Round<'_> {
             && ready_at.is_some_and(|at| self.now >= at + after)
     }
 
-    /// Whether the allowance of `node` covers all that the models may load within their shares of it.
+    /// Whether the allowance of `node` covers everything that the models may load within their shares of it.
     fn has_room(&self, node: NodeId, division: &Division) -> bool {
         let most = |(id, shares): (&ModelId, &Shares)| {
             let room = Room { memory_bytes: *shares.get(&node)?, disk_bytes: None };
@@ -142,7 +145,7 @@ impl Round<'_> {
         self.covers(node, division.iter().filter_map(most))
     }
 
-    /// Whether it covers the loaded models, and the placement that `model` has kept.
+    /// Whether the allowance of `node` covers the loaded models, plus the placement that `model` has kept.
     fn has_room_for_placed(&self, node: NodeId, model: ModelId) -> bool {
         let placed = self.tenants[&model].placed.get(&node).copied();
         self.covers(node, self.tenants.values().map(|tenant| tenant.used(node)).chain(placed))

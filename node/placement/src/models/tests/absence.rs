@@ -1,10 +1,10 @@
-//! Members that have shut down, and models whose weights went with them.
+//! Members that have shut down, and models whose weights are only on them.
 
 use coel_store::Holdings;
 
 use super::*;
 
-/// Node 1 serves the first model and node 2 the second, which node 1 `has` on its disk or not.
+/// Node 1 serves the first model and node 2 the second. `has` says whether node 1 also stores the second.
 fn pair(has: bool) -> Mesh {
     let budget = holding(1.2, DENSE, Precision::Exact);
     let mut mesh = Mesh::with([budget], &[DENSE]);

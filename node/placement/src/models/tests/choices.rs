@@ -1,4 +1,4 @@
-//! What the model planner does in particular situations.
+//! The model planner's decisions in specific scenarios.
 
 use Precision::{Exact, Q4};
 use coel_store::internal::Rounded;
@@ -7,7 +7,7 @@ use super::*;
 
 const NOTHING: [&str; 0] = [];
 
-/// One node that holds so many of three equal models, at one precision only.
+/// One node that holds `count` of three equal models, at Q4 only.
 fn equals(count: f64) -> Mesh {
     let node = NodeBudget { experts: Bounds::only(Q4), ..holding(count + 0.2, DENSE, Q4) };
     Mesh::with([node], &[DENSE; 3])

@@ -1,4 +1,4 @@
-//! What memory pressure unloads, and when it comes back.
+//! Unloading under memory pressure, and reloading when it ends.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn serving(nodes: usize, shape: Shape, models: usize) -> Mesh {
     mesh
 }
 
-/// Other programs leave `node` so many percent of its budget.
+/// Limits the allowance of `node` to `percent` of its budget.
 fn press(mesh: &mut Mesh, node: u64, percent: u64) -> Vec<String> {
     let budget = mesh.node(node).budget.unwrap().memory_bytes;
     mesh.node(node).allowance.memory_bytes = (percent < 100).then_some(budget / 100 * percent);

@@ -40,7 +40,7 @@ fn random_mesh(seed: u64) -> (Mesh, StdRng) {
     (mesh, random)
 }
 
-/// Something that users or machines do.
+/// Applies a random user action or machine event.
 fn disturb(mesh: &mut Mesh, random: &mut StdRng) {
     let model = ModelId([random.random_range(1..=mesh.models.len() as u8); 32]);
     let node = random.random_range(1..=mesh.facts.nodes.len() as u64);
@@ -65,8 +65,8 @@ fn disturb(mesh: &mut Mesh, random: &mut StdRng) {
     mesh.after(31.0);
 }
 
-/// Disturbs one mesh a few times and checks it after each. Returns how often a model was placed beside others, and how often
-/// on several nodes.
+/// Disturbs one mesh a few times, checking it after each. Returns the number of times that a model was placed alongside
+/// others, and that it also spanned several nodes.
 fn check_world(seed: u64) -> (u64, u64) {
     let (mut shared, mut spanning) = (0, 0);
     let (mut mesh, mut random) = random_mesh(seed);

@@ -1,4 +1,4 @@
-//! Which layout the planner chooses.
+//! The planner's choice of layout in specific scenarios.
 
 use coel_store::Precision::{Exact, Q4};
 

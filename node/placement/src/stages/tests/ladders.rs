@@ -43,7 +43,7 @@ impl Mesh {
         self.sizes().fixed_bytes(KV_TOKENS, rung) + self.sizes().experts_bytes(rung)
     }
 
-    /// The expected loss of the layout over that of one file.
+    /// The expected loss of the layout relative to that of a single file.
     fn loss_over(&self, file: Precision) -> f64 {
         let (facts, sizes, Layout { stages, replicas, .. }) =
             (self.facts.with(&self.context), self.sizes(), self.layout());
@@ -188,7 +188,7 @@ fn rungs_on_disk_replace_planned_ones_while_the_cloud_is_unreachable() {
         let manifest = mesh.facts.model.clone().unwrap().manifest;
         mesh.listing(&Vec::from_iter(manifest.experts.values().map(|part| part.exact.id)));
         let counts = |mesh: &Mesh| [Q8, Exact].map(|rung| mesh.assigned(&[rung]).len());
-        // Slow downloads are no stall.
+        // Slow downloads do not count as a stall.
         mesh.without_middle_rung(0);
         mesh.without_middle_rung(600);
         mesh.context.cannot_raise = true;

@@ -7,11 +7,11 @@ use super::worlds::random_node;
 use super::*;
 use crate::stages::capacity::{Mix, Planner};
 
-/// What a deployed layout gives its users. It is read from the log and the offers, not from the planner's estimate.
+/// The quality and speed of a deployed layout, read from the log and the offers instead of the planner's estimate.
 #[derive(Debug)]
 struct Service {
     loss: f64,
-    /// The loss of an expert on each device, by which the expert planner rounds.
+    /// The expert planner's rounding error: the loss of one expert on each device.
     rounding: f64,
     context: usize,
     tokens_s: BTreeMap<NodeId, f64>,
@@ -43,7 +43,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
     let copies: BTreeMap<_, _> = mesh.copies().map(|(node, _)| (node, loss_of(&layout, Some(node)))).collect();
     let staged = || (!layout.stages.is_empty()).then(|| loss_of(&layout, None));
     let loss = copies.values().copied().reduce(f64::min).or_else(staged)?;
-    // Requests go to those on the highest rung.
+    // Requests go to the copies on the highest rung.
     let used = StageInput { is_held: true, ..input.clone() }.merit()?.first_hops;
     layout.stages.retain(|slot, _| copies.is_empty() || used.values().any(|node| *node == slot.node));
     let lowest = layout.replicas.values().flat_map(BTreeMap::values).min();
@@ -57,7 +57,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
     })
 }
 
-/// The rule that `mesh` breaks, if it served like `old` before it grew.
+/// The monotonicity rule that `mesh` violates, given its `old` service from before it grew.
 fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     let Some(new) = service(mesh) else { return Some("it no longer serves".into()) };
     let speedups = || old.tokens_s.iter().map(|(node, before)| new.tokens_s[node] / before);
@@ -65,7 +65,7 @@ fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     let depends = was_alone && mesh.copies().next().is_none();
     let is_unsaid = || {
         let (plan, pipeline) = mesh.plan(None);
-        // A node keeps to a copy of its own if the more precise one is much slower.
+        // A node uses its own copy if the more precise one is much slower.
         let keeps_own = |node: &NodeId| {
             let is_local = plan.homes.iter().any(|home| home.node == *node && home.waits_for.is_none());
             is_local && new.lesser_copies.contains(node)
@@ -110,7 +110,7 @@ fn check(grow: impl Fn(&mut Mesh, Shape, &mut StdRng)) {
     assert!(broken.is_empty() && checked == count, "{}", broken.join("\n"));
 }
 
-/// One in five is large.
+/// A random node. One in five is large.
 fn any_node(shape: Shape, random: &mut StdRng) -> Node {
     let mut node = random_node(shape, random);
     node.devices[0] *= if random.random_bool(0.2) { 4 } else { 1 };

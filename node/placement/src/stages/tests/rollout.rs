@@ -1,9 +1,9 @@
-//! How the leader changes stages.
+//! The leader's rollout of stage changes.
 
 use super::*;
 use crate::{Allowance, Unplaceable};
 
-/// Nodes of which two hold the exact model between them.
+/// A mesh of `count` nodes, any two of which together hold the exact model.
 fn halves(shape: Shape, count: usize) -> Mesh {
     let mut mesh = Mesh::settled(shape, vec![holding(shape, 0.6); count]);
     assert_eq!(mesh.causes(), [Cause::FirstPlacement].into());

@@ -1,4 +1,4 @@
-//! The invariants of layouts over seeded random meshes, also while nodes come and go.
+//! The invariants of layouts over seeded random meshes, including while nodes join and leave.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -33,9 +33,9 @@ fn random_mesh(seed: u64) -> (Mesh, Shape, StdRng) {
     (mesh.with(split, random.random_range(1..4)), shape, random)
 }
 
-/// Checks the budgets, and that neither time nor a new leader changes the stages. Whether there are any.
+/// Checks the budgets, and that neither time nor a new leader changes the stages. Returns whether there are any.
 fn is_sound_and_stable(mesh: &mut Mesh, seed: u64, refined: &mut u64) -> bool {
-    // The search starts from what is deployed too, so now and then it improves on its own result.
+    // The search also starts from the deployed layout, so it occasionally improves on its own result.
     let first = mesh.stages();
     mesh.after(3600);
     *refined += u64::from(mesh.stages() != first);
