@@ -1,6 +1,7 @@
-//! Answers: a chain of expert calls whose every output is a hash of its input, so that one wrong or doubled row changes all that follows.
+//! Simulated requests: chains of expert calls whose outputs are hashes of their inputs.
 //!
-//! The calls are the node's own state machine; hosts compute hashes instead of matrices.
+//! One wrong or duplicated row therefore changes every later token. The calls use the node's real state machine; hosts
+//! compute hashes instead of matmuls.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -32,7 +33,7 @@ use crate::node::Node;
 
 const TOKENS: u32 = 3;
 const EXPERTS_PER_TOKEN: u16 = 2;
-/// How long a host computes.
+/// A host's compute time per call.
 const COMPUTE: Duration = Duration::from_millis(2);
 
 fn hash(parts: &[u32]) -> u32 {
@@ -43,7 +44,7 @@ fn hash(parts: &[u32]) -> u32 {
     u32::from_le_bytes(*hasher.finalize().as_bytes().first_chunk().expect("32 bytes"))
 }
 
-/// What an expert gives for a row of one value; small whole numbers, so that sums are exact.
+/// An expert's output for a one-element row. It is a small integer, so that sums are exact.
 fn output(expert: ExpertId, row: f32) -> f32 {
     (hash(&[expert.layer.into(), expert.index.into(), row.to_bits()]) & 0xffff) as f32
 }
@@ -60,7 +61,7 @@ fn next_row(row: f32, outputs: f32) -> f32 {
     (hash(&[row.to_bits(), outputs.to_bits()]) & 0xffff) as f32
 }
 
-/// The answer to a prompt when nothing comes in between.
+/// The reference completion of a prompt, without any faults.
 fn undisturbed(prompt: u32) -> Vec<f32> {
     let mut row = prompt as f32;
     let token = |_| {
@@ -73,18 +74,18 @@ fn undisturbed(prompt: u32) -> Vec<f32> {
     (0..TOKENS).map(token).collect()
 }
 
-/// A home that answers.
+/// A home that serves one request.
 pub struct Home {
     pub simulation: Simulation,
     pub network: Network,
     pub checker: Checker,
     pub node: Node,
-    /// A fault that tests put in: what a host replies is added twice.
+    /// Planted bug: a host's reply is added twice.
     pub counts_twice: bool,
 }
 
 impl Home {
-    /// Answers a prompt. Tokens other than the undisturbed ones are a violation; an error is none.
+    /// Completes a prompt. Tokens that differ from the reference are a violation; an error is not.
     pub async fn answer(self, prompt: u32) {
         let hosts = Arc::new(Mutex::new(HostTable::default()));
         let (mut row, mut tokens, mut waits) = (prompt as f32, Vec::new(), ExpertWait::default());
@@ -176,7 +177,7 @@ impl Home {
         }
     }
 
-    /// Asks a host. A reply that comes after the deadline comes too.
+    /// Sends a call to a host, and resolves to its reply, a failure or the deadline.
     fn send(
         &self,
         attempt: AttemptId,
@@ -213,7 +214,7 @@ async fn serve(simulation: Simulation, there: Port, frame: Frame) -> Option<Fram
     })
 }
 
-/// The sums of a call of rows of one value, or the experts that are not held.
+/// The sums of a call with one-element rows, or the experts that are not held.
 fn compute(call: &ExpertCall, held: &Held) -> Result<ExpertSums, Vec<ExpertId>> {
     let id = |route: &Route| ExpertId::new(call.layer, route.expert);
     let missing: Vec<ExpertId> = call.routes.iter().flatten().map(id).filter(|id| !held.contains_key(id)).collect();

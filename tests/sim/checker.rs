@@ -1,20 +1,19 @@
-//! What must hold after every step, in one place.
+//! Checks the log's invariants after every step of a history.
 //!
-//! | invariant | |
+//! | Invariant | Meaning |
 //! |---|---|
-//! | applied prefixes agree | of one mesh, equal index means equal digest of all entries and outcomes |
-//! | one leader a term | |
-//! | an epoch only grows | in every process |
-//! | a replica is on a member | |
-//! | ready by its own word | a replica is ready only if its node said so of itself |
-//! | one peer per node id | for good, in all meshes that go on from one another |
-//! | tokens are the undisturbed ones | of every answer that does not end with an error |
-//! | acknowledged is kept | what was acknowledged is in the state of every node in the end |
+//! | State machine safety | Within a mesh, an equal index means an equal digest of all entries and outcomes |
+//! | Election safety | At most one leader per term |
+//! | Monotonic epochs | No process sees the epoch decrease |
+//! | Valid replicas | Every replica is on a member |
+//! | Authentic readiness | A replica is ready only if its own node reported that |
+//! | Unique node ids | An id belongs to one peer forever, including in recovered meshes |
+//! | Correct output | Every request that does not fail returns the reference tokens |
+//! | Durability | Every acknowledged command is in every node's final state |
 //!
-//! Where a disk was put back and nobody who could know was there, the mesh may go two ways ([`Checker::may_fork`]). Then one rule takes
-//! the place of the first, second, sixth and last:
-//!
-//! | nothing is replaced | what a process has applied is a part of all that it applies later |
+//! If a disk is restored while no member could detect it, the log may fork ([`Checker::may_fork`]). One weaker
+//! invariant then replaces state machine safety, election safety, unique ids and durability: the entries that a process
+//! has applied are a prefix of those that it applies later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -23,7 +22,7 @@ use std::time::Duration;
 use coel_store::simulation::Process;
 use coel_store::{Applied, Epoch, ExpertId, MeshId, NodeId, Peer, Precision, State, TokenHash};
 
-/// What happens to a mesh.
+/// An injected fault or an operator's action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Disturbance {
     ShutDown,
@@ -36,7 +35,7 @@ pub enum Disturbance {
     MessagesLost,
     DiskFull,
     DiskPutBack,
-    /// Where nobody may be left who could know.
+    /// A restore that possibly no member can detect.
     DiskPutBackUnseen,
     FolderCopied,
     ClockJumped,
@@ -76,7 +75,7 @@ impl Disturbance {
     ];
 }
 
-/// What was seen so far; cloning the handle is cheap.
+/// The observations of one history. Cloning the handle is cheap.
 #[derive(Clone, Default)]
 pub struct Checker(Arc<Mutex<Seen>>);
 
@@ -93,15 +92,15 @@ struct Seen {
     latest: BTreeMap<MeshId, Arc<State>>,
     disks_lie: bool,
     may_fork: BTreeSet<MeshId>,
-    /// What each process has applied last.
+    /// The entry that each process applied last.
     last: BTreeMap<(MeshId, Process), Applied>,
-    /// What was applied before it, as far as it was seen since the mesh may go two ways.
+    /// The known predecessors of each applied entry, recorded once the mesh may fork.
     before: BTreeMap<Applied, BTreeMap<u64, Applied>>,
     answers: u64,
     happened: BTreeMap<Disturbance, u64>,
-    /// So much happened.
+    /// The number of events observed.
     steps: u64,
-    /// A hash of it.
+    /// A running hash of those events.
     trace: [u8; 32],
 }
 
@@ -110,17 +109,17 @@ impl Checker {
         look(&mut self.0.lock().unwrap())
     }
 
-    /// The first thing that went wrong.
+    /// The first violation.
     pub fn violation(&self) -> Option<String> {
         self.with(|seen| seen.violations.first().cloned())
     }
 
-    /// Whether anything that went wrong contains these words.
+    /// Whether any violation's message contains `words`.
     pub fn has_found(&self, words: &str) -> bool {
         self.with(|seen| seen.violations.iter().any(|violation| violation.contains(words)))
     }
 
-    /// A hash of all that was seen, and when: equal for equal histories.
+    /// A hash of all events and their times, which is equal for equal histories.
     pub fn trace(&self) -> [u8; 32] {
         self.with(|seen| seen.trace)
     }
@@ -133,7 +132,7 @@ impl Checker {
         self.with(|seen| seen.violations.push(what));
     }
 
-    /// A node has applied this state.
+    /// Checks a state that a node has applied.
     pub fn applied(&self, at: Duration, process: Process, peer: &Peer, state: &Arc<State>) {
         let found = self.with(|seen| {
             seen.note(format!("{at:?} {peer} {:?}", state.applied));
@@ -144,7 +143,7 @@ impl Checker {
         }
     }
 
-    /// A node says that it leads.
+    /// Records that a node considers itself the leader of `term`.
     pub fn leads(&self, at: Duration, mesh: MeshId, term: u64, node: NodeId) {
         self.with(|seen| seen.note(format!("{at:?} {node} leads {term}")));
         let first = self.with(|seen| *seen.leaders.entry((mesh, term)).or_insert(node));
@@ -153,7 +152,7 @@ impl Checker {
         }
     }
 
-    /// An answer came to its end, without an error.
+    /// Counts a request that completed without an error.
     pub fn answered(&self) {
         self.with(|seen| seen.answers += 1);
     }
@@ -167,56 +166,58 @@ impl Checker {
         self.with(|seen| seen.latest.get(&mesh).cloned())
     }
 
-    /// A disturbance has happened.
+    /// Counts a disturbance.
     pub fn happened(&self, what: Disturbance) {
         self.with(|seen| *seen.happened.entry(what).or_default() += 1);
     }
 
-    /// How often each has.
+    /// The count of each disturbance.
     pub fn disturbances(&self) -> BTreeMap<Disturbance, u64> {
         self.with(|seen| seen.happened.clone())
     }
 
-    /// From now on a disk may have gone back.
+    /// Records that a disk may have been rolled back from now on.
     pub fn disks_lie(&self) {
         self.with(|seen| seen.disks_lie = true);
     }
 
-    /// From now on this mesh may go two ways, until a person has it go on from a survivor. But no node may be led from one to the other.
+    /// Allows this mesh to fork, until an operator recovers it from a survivor. No node may switch between the
+    /// branches.
     pub fn may_fork(&self, mesh: MeshId) {
         self.disks_lie();
         self.with(|seen| seen.may_fork.insert(mesh));
     }
 
-    /// Whether a mesh may go two ways.
+    /// Whether a mesh is allowed to fork.
     pub fn forks(&self, mesh: MeshId) -> bool {
         self.with(|seen| seen.may_fork.contains(&mesh))
     }
 
-    /// A node takes its log for another than it was: wrongly, where every disk has kept its word.
+    /// Records that a node found its log rolled back or diverged. That is a violation unless a disk may have been
+    /// rolled back.
     pub fn lost_standing(&self, what: &str) {
         if !self.with(|seen| seen.disks_lie) {
             self.violated(format!("{what}, and every disk has kept its word"));
         }
     }
 
-    /// A node says of itself that it holds an expert.
+    /// Records that a node itself reports holding an expert.
     pub fn said(&self, node: NodeId, expert: ExpertId, precision: Precision) {
         self.with(|seen| seen.words.insert((node, expert, precision)));
     }
 
-    /// A mesh has acknowledged a command.
+    /// Records an acknowledged command.
     pub fn acknowledged(&self, mesh: MeshId, token: TokenHash) {
         self.with(|seen| seen.acknowledged.entry(mesh).or_default().insert(token));
     }
 
-    /// How many were.
+    /// The number of acknowledged commands.
     pub fn acknowledgements(&self) -> usize {
         self.with(|seen| seen.acknowledged.values().map(BTreeSet::len).sum())
     }
 
-    /// The end: this state must have everything that its mesh has acknowledged. What a former mesh had, and the survivor from which a
-    /// person had it go on did not, is given up knowingly; so are its invites.
+    /// The final durability check: `state` must have every command that its mesh acknowledged. Former meshes are
+    /// exempt, because recovery knowingly discards their invites and the entries that the survivor lacked.
     pub fn is_whole(&self, state: &State) {
         if self.forks(state.mesh) {
             return;
@@ -237,7 +238,7 @@ impl Seen {
         self.trace = *blake3::Hasher::new().update(&self.trace).update(what.as_bytes()).finalize().as_bytes();
     }
 
-    /// A process that had applied `last` has applied this now.
+    /// Checks that `applied` extends the history of a process that had applied `last`.
     fn check_way(&mut self, last: Option<Applied>, applied: Applied) -> Result<(), String> {
         let mut before = last.and_then(|last| self.before.get(&last)).cloned().unwrap_or_default();
         before.extend(last.map(|last| (last.index, last)));
@@ -265,7 +266,7 @@ impl Seen {
             return Err(format!("two histories of mesh {} up to entry {}", state.mesh, applied.index));
         }
         if !self.peers.contains_key(&state.mesh) {
-            // A mesh that goes on from another one goes on with its ids, as far as the survivor knew them.
+            // A recovered mesh inherits the node ids that its survivor knew.
             let former =
                 state.former.last().and_then(|former| self.peers.get(&former.mesh)).cloned().unwrap_or_default();
             let known = former.into_iter().filter(|(node, _)| node.0 < state.next_node_id).collect();
@@ -300,7 +301,7 @@ impl Seen {
     }
 }
 
-/// Prints what happens, where `COEL_TRACE` is set.
+/// Prints an event if `COEL_TRACE` is set.
 pub fn trace(what: &str) {
     if std::env::var_os("COEL_TRACE").is_some() {
         println!("{what}");

@@ -1,4 +1,4 @@
-//! Histories: what a seed makes of a mesh.
+//! Generates and runs a random fault history from a seed.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use crate::checker::Disturbance;
 use crate::node::Faults;
 use crate::world::World;
 
-/// What came of a history.
+/// The outcome of a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub seed: u64,
@@ -21,14 +21,14 @@ pub struct Report {
     pub acknowledged: usize,
     pub answers: u64,
     pub virtual_ms: u128,
-    /// How often each happened.
+    /// The count of each disturbance.
     pub disturbances: BTreeMap<Disturbance, u64>,
     /// Equal for equal histories.
     pub trace: [u8; 32],
 }
 
 impl Report {
-    /// Of a history that ended with a panic.
+    /// The report of a history that panicked.
     pub fn of_panic(seed: u64, panic: &(dyn Any + Send)) -> Self {
         let said = panic.downcast_ref::<String>().cloned();
         let said = said.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
@@ -36,8 +36,8 @@ impl Report {
     }
 }
 
-/// A mesh of one to five nodes under a write load, to which everything happens that a seed has in store; then it is left alone, and must
-/// come to rest with all that it acknowledged.
+/// Runs a mesh of one to five nodes under a write load and random faults. Once the faults stop, it must converge with
+/// every acknowledged command.
 pub fn random(seed: u64, faults: Faults) -> Report {
     random_in(seed, faults, |_| {})
 }
@@ -80,7 +80,7 @@ async fn disturb(world: &mut World) {
         let pause = world.rng.random_range(0..3000);
         world.sleep(pause).await;
     }
-    // Newcomers that come and die at once.
+    // Joiners that die at once.
     if world.rng.random_bool(0.3) {
         for _ in 0..world.rng.random_range(1..4) {
             let via = *world.running().choose(&mut world.rng).unwrap_or(&first);
@@ -95,7 +95,7 @@ async fn disturb(world: &mut World) {
         world.sleep(5000).await;
     }
     let disturbances = world.rng.random_range(1..12);
-    // The disk of one machine, in some histories, is put back to an earlier state; in some of these whoever is there.
+    // In some histories one machine's disk is rolled back, sometimes without checking that a member can detect it.
     let rolls_back = world.rng.random_bool(0.3).then(|| world.rng.random_range(0..world.hosts.len()));
     let unseen = world.rng.random_bool(0.2);
     for _ in 0..disturbances {
@@ -178,14 +178,14 @@ async fn disturb_once(world: &mut World) {
         }
         98 => lose_majority(world).await,
         _ => {
-            // Everything at once.
+            // All machines lose power.
             (0..machines).for_each(|machine| world.cut_power(machine));
         }
     }
 }
 
-/// A majority of the voters is lost for good, with all machines that are down. A person has one of the others go on. Those that are left are
-/// invited later; until then they run in the former mesh.
+/// Destroys a majority of the voters and all machines that are down, then recovers the mesh from a survivor. The other
+/// survivors run in the former mesh until they are invited again.
 async fn lose_majority(world: &mut World) {
     let (voters, others) = world.voters();
     let lost = (voters.len() / 2 + 1).min(voters.len());

@@ -11,7 +11,7 @@ use crate::node::{Node, Setup};
 use crate::scenarios::{hold, settled};
 use crate::world::World;
 
-/// What other programs use of a machine that has one core and twice the node's memory budget.
+/// Outside load on a machine that has one core and twice the node's memory budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Use {
     cores: f64,

@@ -1,24 +1,27 @@
-//! A mesh in virtual time: the log and its consensus library as they are, the pure halves of gossip, placement and hosting, and simulated
-//! links, disks and processes around them. A seed makes a history, and the same history each time.
+//! Deterministic simulation of a mesh in virtual time.
 //!
-//! | module | |
+//! The real log and consensus library run with the pure halves of gossip, placement and hosting, on simulated links,
+//! disks and processes. Each seed yields one reproducible history.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`clock`] | wall clocks, which can be wrong |
-//! | [`network`] | connections, delay, loss, cuts |
-//! | [`node`] | one process |
-//! | [`world`] | machines, and what can be done to them |
-//! | [`checker`] | what must hold after every step |
-//! | [`history`] | what a seed makes of a mesh |
-//! | [`scenarios`] | faults that were once seen, each as a history |
-//! | [`switching`] | every order of shutdown, sleep, crash and return |
-//! | [`load`] | other programs that use a machine's CPU and memory |
-//! | [`slow`] | slow links, slow disks and large entries |
-//! | [`model`], [`answers`] | a model without tensors, and answers made with it |
-//! | [`models`] | the lifecycle of models, with all planners and the real hosting |
-//! | [`stages`] | the stage protocol, in a world of its own |
+//! | [`clock`] | Wall clocks, which can be wrong |
+//! | [`network`] | Connections, delay, loss and partitions |
+//! | [`node`] | One process |
+//! | [`world`] | Machines and fault injection |
+//! | [`checker`] | Invariants, checked after every step |
+//! | [`history`] | Random histories |
+//! | [`scenarios`] | Regression scenarios for known faults |
+//! | [`switching`] | Every order of shutdown, sleep, crash and return |
+//! | [`load`] | Other programs that use a machine's CPU and memory |
+//! | [`slow`] | Slow links, slow disks and large entries |
+//! | [`model`], [`answers`] | A model without tensors, and requests to it |
+//! | [`models`] | The lifecycle of models, with all planners and the real hosting |
+//! | [`stages`] | The stage protocol, in a separate simulator |
 //!
-//! `COEL_HISTORIES` sets how many histories run, `COEL_SEED` the first one; `COEL_SLOW_HISTORIES` how many run under each slow condition.
-//! `COEL_STAGE_HISTORIES` sets how many run for the stage protocol, and `COEL_LIFECYCLE_HISTORIES` how many for [`models`].
+//! `COEL_SEED` sets the first seed, and `COEL_HISTORIES` the number of histories. `COEL_SLOW_HISTORIES` sets the number
+//! under each slow condition, `COEL_STAGE_HISTORIES` for the stage protocol, and `COEL_LIFECYCLE_HISTORIES` for
+//! [`models`].
 
 mod answers;
 mod checker;
@@ -57,7 +60,7 @@ fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().map_or(default, |text| text.parse().expect(variable))
 }
 
-/// Runs so many histories on all cores, and says how it went.
+/// Runs one history per seed on all cores, and returns the reports in seed order.
 fn run_all(seeds: std::ops::Range<u64>, history: impl Fn(u64) -> Report + Sync + RefUnwindSafe) -> Vec<Report> {
     let seeds = Mutex::new(seeds);
     let reports = Mutex::new(Vec::new());
@@ -114,7 +117,8 @@ fn a_seed_replays_exactly() {
     }
 }
 
-/// Finds a history in which a fault breaks the rule that says so. `first` is a seed that is known to, which shortens the search.
+/// Asserts that `faults` cause a violation containing `says` in some history. `first` is a seed known to do so, which
+/// shortens the search.
 #[track_caller]
 fn caught(faults: Faults, first: u64, says: &str) {
     let mut reports = (first..first + 500).map(|seed| history::random(seed, faults));
@@ -125,7 +129,7 @@ fn caught(faults: Faults, first: u64, says: &str) {
 
 #[test]
 fn a_vote_that_is_not_on_the_disk_is_caught() {
-    // Before it can vote again, the others tell the node in which term it did.
+    // Before the node can vote again, the others tell it the term in which it voted.
     caught(Faults { unsynced_vote: true, ..Faults::default() }, 3, "every disk has kept its word");
 }
 

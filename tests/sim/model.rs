@@ -1,4 +1,4 @@
-//! A model without tensors: sizes to place by, and experts whose output is a hash of their input.
+//! A model without tensors: only the sizes that placement needs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -12,11 +12,11 @@ use coel_store::{
     BlobEntry, BlobId, Bounds, Command, ExpertId, Manifest, Model, ModelId, PartEntry, Precision, Slices,
 };
 
-/// Which model.
+/// The simulated model's id.
 pub const MODEL: ModelId = ModelId([7; 32]);
 /// Layers with experts.
 pub const LAYERS: u16 = 2;
-/// Experts in each.
+/// Experts per layer.
 pub const EXPERTS: u16 = 4;
 const EXACT_BYTES: u64 = 160;
 
@@ -24,7 +24,7 @@ fn experts() -> impl Iterator<Item = ExpertId> {
     (0..LAYERS).flat_map(|layer| (0..EXPERTS).map(move |index| ExpertId::new(layer, index)))
 }
 
-/// What every node knows of the model.
+/// The model's manifest and sizes.
 pub fn facts() -> ModelFacts {
     static FACTS: OnceLock<ModelFacts> = OnceLock::new();
     FACTS.get_or_init(|| make_facts(MODEL, experts(), EXACT_BYTES)).clone()
@@ -55,14 +55,14 @@ pub fn slices(name: &str, [exact, base, refine]: [u64; 3]) -> Slices {
     Slices { exact: blob("exact", exact), base: Some(blob("base", base)), refine: Some(blob("refine", refine)) }
 }
 
-/// What registers it.
+/// The command that registers the model.
 pub fn registration() -> Command {
     let popularity = vec![vec![1; usize::from(EXPERTS)]; usize::from(LAYERS)];
     let model = Model { name: "simulated".into(), manifest_bytes: 10, popularity, ..Model::default() };
     Command::RegisterModel { id: MODEL, model }
 }
 
-/// What a node with room for so many exact experts offers.
+/// The offer of a node with memory for `room` exact experts.
 pub fn offer(room: u64) -> Arc<Offer> {
     let sizes = &facts().sizes;
     Arc::new(Offer {
@@ -76,5 +76,5 @@ pub fn offer(room: u64) -> Arc<Offer> {
     })
 }
 
-/// What a node holds.
+/// The experts that a node holds.
 pub type Held = BTreeMap<ExpertId, Precision>;

@@ -1,8 +1,7 @@
-//! The network between processes: connections that take time, messages that are late, lost or out of order, links that are cut in one
-//! direction or both.
+//! The simulated network: connection set-up, delayed, lost and reordered messages, and one-way or two-way partitions.
 //!
-//! A machine answers dials while a process runs on it; a killed process resets its connections; a cut link says nothing. What two
-//! processes send goes over their connection only, as it does between real ones.
+//! A machine accepts dials while a process runs on it. A killed process resets its connections, while a cut link drops
+//! messages silently. As between real processes, messages need an established connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,9 +19,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use crate::clock::WallClock;
 use crate::model::Held;
 
-/// How long a dial, or a call, over a cut link takes to fail.
+/// The time after which a dial or a call over a cut link fails.
 const CUT_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a call waits for a connection.
+/// The time that a call waits for a connection.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Concurrent messages take turns on a limited link in pieces of this size, as QUIC streams do.
@@ -31,17 +30,17 @@ const BURST_BYTES: usize = 12_000;
 /// The speed of every link.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// One way.
+    /// One-way delay.
     pub delay: std::ops::Range<Duration>,
     /// Each machine's upload rate, shared by all of its log's requests.
     pub bits_per_s: Option<u64>,
 }
 
-/// One machine: where a process may run. It keeps its place in the network when the process is started anew.
+/// A machine on which a process may run. It keeps its place in the network across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(pub usize);
 
-/// What a process hears from the network.
+/// A network event delivered to a process.
 pub enum Event {
     Connected(PeerId),
     Lost(PeerId),
@@ -50,7 +49,7 @@ pub enum Event {
     Message(PeerId, Message),
 }
 
-/// One running process, as the network sees it.
+/// A running process's endpoint in the network.
 #[derive(Clone)]
 pub struct Port {
     pub machine: Machine,
@@ -58,11 +57,11 @@ pub struct Port {
     pub peer: PeerId,
     pub clock: WallClock,
     pub events: mpsc::UnboundedSender<Event>,
-    /// Once it has one.
+    /// Its log, once open.
     pub log: Arc<Mutex<Option<Log>>>,
     /// The experts that it holds.
     pub held: Arc<Mutex<Held>>,
-    /// Closed once no other process of this identity was heard of. Unlike a `watch`, it wakes those that wait in order.
+    /// Closed once gossip has found no other process with this identity. Unlike a `watch`, it wakes waiters in order.
     pub confirmed: Arc<Semaphore>,
 }
 
@@ -75,16 +74,16 @@ impl Port {
 #[derive(Default)]
 struct State {
     ports: BTreeMap<Process, Port>,
-    /// Both directions.
+    /// Each connection is listed in both directions.
     connections: BTreeSet<(Process, Process)>,
     cut: BTreeSet<(Machine, Machine)>,
-    /// Where each peer was last.
+    /// The last machine of each peer.
     homes: BTreeMap<PeerId, Machine>,
-    /// Of a thousand messages so many are lost.
+    /// The message loss rate, per thousand.
     lost_permille: u64,
-    /// Who is not connected hears so at once, instead of waiting for a connection.
+    /// Calls without a connection fail at once, instead of waiting for one.
     refuses: bool,
-    /// Until when each machine's uplink is busy.
+    /// The time until which each machine's uplink is busy.
     busy_until: BTreeMap<Machine, Duration>,
 }
 
@@ -105,7 +104,7 @@ impl Network {
         look(&mut self.state.lock().unwrap())
     }
 
-    /// A time for one message to travel.
+    /// A random one-way latency.
     fn latency(&self) -> Duration {
         let width = (self.link.delay.end - self.link.delay.start).as_nanos() as u64;
         self.link.delay.start + Duration::from_nanos(self.simulation.random() % width.max(1))
@@ -130,12 +129,12 @@ impl Network {
         self.with(|state| state.lost_permille = permille);
     }
 
-    /// From now on, a call fails at once where nobody is connected.
+    /// Makes calls without a connection fail at once from now on.
     pub fn refuse(&self) {
         self.with(|state| state.refuses = true);
     }
 
-    /// Cuts the way from one machine to another; the way back stays.
+    /// Cuts the link from one machine to another, in that direction only.
     pub fn cut(&self, from: Machine, to: Machine) {
         self.with(|state| state.cut.insert((from, to)));
     }
@@ -154,12 +153,12 @@ impl Network {
         });
     }
 
-    /// Whether a process is there.
+    /// Whether a process is attached.
     pub fn has(&self, process: Process) -> bool {
         self.with(|state| state.ports.contains_key(&process))
     }
 
-    /// A process is gone: whoever is connected to it hears so, unless the link is cut.
+    /// Removes a process. Its connected peers are notified, unless the link is cut.
     pub fn detach(&self, process: Process) {
         let (port, others) = self.with(|state| {
             let port = state.ports.remove(&process);
@@ -185,7 +184,7 @@ impl Network {
         }
     }
 
-    /// Does something after the time that one message takes.
+    /// Runs `act` after one message latency.
     fn later(&self, act: impl FnOnce(&Network) + Send + 'static) {
         let (network, latency) = (self.clone(), self.latency());
         self.simulation.spawn_in(Process::default(), async move {
@@ -198,12 +197,12 @@ impl Network {
         self.with(|state| state.cut.contains(&(from, to)))
     }
 
-    /// The processes that answer to a peer id: more than one where a data folder was copied.
+    /// The processes with a peer id. There are several if a data folder was copied.
     fn of_peer(&self, peer: PeerId) -> Vec<Port> {
         self.with(|state| state.ports.values().filter(|port| port.peer == peer).cloned().collect())
     }
 
-    /// Dials a peer; the caller hears what comes of it.
+    /// Dials a peer. The caller receives the outcome as an event.
     pub fn dial(&self, from: &Port, peer: PeerId) {
         let found: Vec<Port> = self.of_peer(peer).into_iter().filter(|port| port.process != from.process).collect();
         let pick = (!found.is_empty()).then(|| found[(self.simulation.random() % found.len() as u64) as usize].clone());
@@ -238,7 +237,7 @@ impl Network {
         both
     }
 
-    /// Gives up the connections to a peer.
+    /// Closes the connections to a peer.
     pub fn close(&self, from: &Port, peer: PeerId) {
         for target in self.connected(from, peer) {
             self.disconnect(from, target.process);
@@ -252,13 +251,13 @@ impl Network {
         })
     }
 
-    /// Whether a message on this way arrives.
+    /// Whether a message in this direction arrives.
     fn passes(&self, from: &Port, to: &Port) -> bool {
         let lost = self.with(|state| state.lost_permille);
         !self.is_cut(from.machine, to.machine) && (lost == 0 || self.simulation.random() % 1000 >= lost)
     }
 
-    /// Sends an event to a connected peer; to one of its processes, where a data folder was copied.
+    /// Sends an event to a connected peer, or to a random one of its processes if its data folder was copied.
     pub fn send(&self, from: &Port, peer: PeerId, event: impl FnOnce(PeerId) -> Event) {
         let mut connected = self.connected(from, peer);
         if !connected.is_empty() {
@@ -280,8 +279,8 @@ impl Network {
         }
     }
 
-    /// Has `serve` answer a request in the process of a connected peer. Fails where there is no connection, or it breaks; waits, if need
-    /// be for long, where a message is lost.
+    /// Makes an RPC that `serve` handles in a connected peer's process. It fails if there is no connection or it
+    /// breaks, and after a long timeout if a message is lost.
     pub fn ask<T: Send + 'static>(
         &self,
         from: &Port,
@@ -328,21 +327,21 @@ impl Network {
     }
 }
 
-/// The log's way out of one process.
+/// The log's transport in one process.
 pub struct LogTransport {
     pub network: Network,
     pub port: Port,
-    /// How often a member of another mesh refused a call, and said why.
+    /// The number of calls rejected with `OtherMesh`.
     pub refusals: Arc<AtomicU64>,
-    /// A fault that tests put in: answers "are you there" for others.
+    /// Planted bug: this node answers calls in place of unreachable peers, so that they appear alive.
     pub answers_for_the_dead: bool,
-    /// A fault that tests put in: everything that a leader is told counts as its own word.
+    /// Planted bug: the leader treats every forwarded command as its own.
     pub forgets_authors: bool,
-    /// A fault that tests put in: whoever is asked before an election is said to agree.
+    /// Planted bug: every pre-vote is granted.
     pub asks_nobody: bool,
-    /// A fault that tests put in: whoever is asked about another's log is said to have the same.
+    /// Planted bug: every log comparison returns `Same`.
     pub vouches_for_all: bool,
-    /// A fault that tests put in: whoever cannot be reached is said to agree.
+    /// Planted bug: peers that are not running appear to grant votes and accept entries.
     pub counts_the_absent: bool,
 }
 
@@ -400,7 +399,7 @@ impl Transport for LogTransport {
                 refusals.fetch_add(1, Ordering::Relaxed);
             }
             match (answer, lies) {
-                // This node's own refusal is an answer too.
+                // Even a refusal from this node's own log counts as a response.
                 (Err(why), Some(own)) => {
                     let log = own.log.lock().unwrap().clone();
                     let log = log.ok_or(Unreachable(why))?;

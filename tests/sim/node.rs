@@ -1,4 +1,4 @@
-//! One process: the log as it is, and around it the pure halves of the node, driven as the node drives them.
+//! One simulated process: the real log and the pure halves of the node, driven as in a real node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,41 +37,41 @@ use crate::network::{Event, LogTransport, Machine, Network, Port};
 const TICK: Duration = Duration::from_millis(250);
 const LEADER_PERIOD: Duration = Duration::from_millis(500);
 pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
-/// How long the others may take to take over the experts of a node that leaves.
+/// The time that the others have to take over a leaving node's experts.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
-/// An invite ends after this time, by the clock of the member that gave it.
+/// An invite's lifetime, by the clock of its issuer.
 pub const INVITE_TTL_MS: u64 = 3_600_000;
 
-/// What is broken on purpose.
+/// Planted bugs, which the checks must catch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// A vote is acknowledged before it is on the disk.
+    /// A vote is acknowledged before it is synced to disk.
     pub unsynced_vote: bool,
     /// A dead learner is promoted.
     pub promotes_the_dead: bool,
     /// The author of a forwarded command is not checked.
     pub forgets_authors: bool,
-    /// What a host replies is added twice.
+    /// A host's reply is added twice.
     pub counts_twice: bool,
-    /// Everybody may stand for election whenever it wants to.
+    /// Elections skip the pre-vote.
     pub asks_nobody: bool,
-    /// A process goes on when it hears that an earlier one has its identity.
+    /// A process keeps running after learning that an earlier one has its identity.
     pub ignores_the_original: bool,
-    /// What members say of how far they have got is not remembered.
+    /// Members' gossiped log progress is not recorded.
     pub remembers_nothing: bool,
-    /// A leader says of every log that it is a part of its own.
+    /// A leader reports every log as a prefix of its own.
     pub vouches_for_all: bool,
-    /// The log fails where its disk is full.
+    /// A full disk is a fatal error for the log.
     pub fails_when_full: bool,
-    /// A node that leaves stops before its vote has passed on.
+    /// A leaving node stops before it has handed over its vote.
     pub leaves_at_once: bool,
     /// A node that shuts down keeps its vote.
     pub keeps_its_vote: bool,
-    /// A member that cannot be reached is taken to have granted a vote or stored an entry.
+    /// An unreachable member counts as having granted a vote or stored an entry.
     pub counts_the_absent: bool,
 }
 
-/// What a process is started with.
+/// The configuration of a process.
 #[derive(Clone)]
 pub struct Setup {
     pub simulation: Simulation,
@@ -82,9 +82,9 @@ pub struct Setup {
     pub process: Process,
     pub identity: Identity,
     pub disk: SimulatedDisk,
-    /// Exact experts that it has room for.
+    /// The number of exact experts that fit its memory.
     pub room: u64,
-    /// What the folder remembers beside the log: the marker of a member, and the welcome.
+    /// The data folder's state outside the log: the membership marker and the welcome.
     pub folder: Arc<Mutex<Folder>>,
     pub clock: WallClock,
     pub ended: Endings,
@@ -94,13 +94,13 @@ pub struct Setup {
     pub scene: Option<Scene>,
 }
 
-/// The processes that end by themselves.
+/// The queue of processes that have exited by themselves.
 pub type Endings = Arc<Mutex<Vec<(Machine, Process, Ended)>>>;
 
-/// How a process ends by itself.
+/// The reason that a process exited by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// To be started anew.
+    /// It must be restarted.
     Restart,
     /// It was shut down.
     Stopped,
@@ -114,36 +114,36 @@ pub enum Ended {
 #[derive(Clone, Default)]
 pub struct Folder {
     pub belongs: bool,
-    /// The log is to be that of this node, which its node has become.
+    /// The new node id under which the log must be recreated, after a readmission.
     pub readmitted: Option<(NodeId, MeshId)>,
     pub welcome: BTreeMap<NodeId, Peer>,
 }
 
-/// How a process gets into a mesh.
+/// The way a process enters a mesh.
 #[derive(Clone, Debug)]
 pub enum Origin {
     New,
     Join { mesh: MeshId, via: PeerId, token: TokenHash },
 }
 
-/// Whom gossip is to know, once that is known.
+/// The peers for gossip, once known.
 type Members = Arc<Mutex<Option<BTreeSet<PeerId>>>>;
 
-/// A running node, for those that look at it from outside.
+/// A handle for inspecting a running node.
 #[derive(Clone)]
 pub struct Node {
     pub port: Port,
     pub liveness: Arc<Mutex<BTreeMap<PeerId, Liveness>>>,
-    /// How often members of another mesh refused a call of this node's log.
+    /// The number of this node's log calls that members of another mesh rejected.
     pub refusals: Arc<AtomicU64>,
     /// Its own latest status and allowance.
     pub perceived: Arc<Mutex<(Status, Allowance)>>,
-    /// In a mesh with several models: what it knows of them, and its tasks once the log is open.
+    /// In a mesh with several models: its adverts, and its driver once the log is open.
     pub models: Memory,
     pub driver: Arc<Mutex<Option<Driver>>>,
-    /// The allowances that it has heard of.
+    /// The allowances received by gossip.
     allowances: Arc<Mutex<BTreeMap<NodeId, Allowance>>>,
-    /// While it hands over what it holds and leaves.
+    /// Set while it hands over its experts and leaves.
     pub departs: Arc<AtomicBool>,
     changed: Arc<watch::Sender<()>>,
 }
@@ -163,7 +163,7 @@ impl Node {
     }
 }
 
-/// Starts a process; it goes on until it is killed.
+/// Starts a process, which runs until it is killed.
 pub fn start(setup: Setup, origin: Origin) -> Node {
     let (events, inbox) = mpsc::unbounded_channel();
     let port = Port {
@@ -271,7 +271,7 @@ async fn open(setup: &Setup, node: &Node, origin: Origin, members: &Members) -> 
                 }
                 setup.simulation.sleep(Duration::from_millis(500)).await;
             };
-            // As on a real disk: the welcome before the log, the marker last.
+            // As on a real disk: write the welcome before the log, and the marker last.
             setup.folder.lock().unwrap().welcome.clone_from(&welcome);
             *members.lock().unwrap() = Some(welcome.values().filter_map(peer_id).collect());
             setup.simulation.sleep(Duration::from_millis(5)).await;
@@ -282,7 +282,7 @@ async fn open(setup: &Setup, node: &Node, origin: Origin, members: &Members) -> 
     }
 }
 
-/// Which node a newcomer is, and who lets it in.
+/// A joiner's node id, and the members in its welcome.
 type Admitted = (NodeId, BTreeMap<NodeId, Peer>);
 
 /// The newcomer's side of a handshake with `via`.
@@ -306,7 +306,7 @@ async fn admission(
     };
     let nonce = setup.network.ask(&node.port, via, greet).await?;
     let handshake = Handshake { mesh, joiner: setup.identity.peer_id(), host: via, nonce };
-    // Who asks has no log of this mesh; if it was let in before, it did not hear of it.
+    // The joiner has no log of this mesh. If it was admitted before, it never learned of that.
     let me = Newcomer { name: setup.machine.0.to_string(), addresses: vec![], former: None, anew: true };
     let answer = handshake.prove(&token, me);
     setup.network.ask(&node.port, via, move |there| admit(there, handshake, answer, token).boxed()).await
@@ -323,7 +323,7 @@ async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, to
     };
     match outcome {
         Ok(Outcome::Joined { node }) => Some((node, welcome(&log))),
-        // The newcomer's person asks for another invite.
+        // The operator requests another invite.
         Ok(Outcome::Refused(Refusal::ExpiredInvite { .. } | Refusal::UsedUpInvite)) => {
             let invite = Command::Invite { token, uses: 1, expires_at_ms: now_ms + INVITE_TTL_MS };
             let _ = log.propose(invite, PROPOSE_DEADLINE).await;
@@ -333,12 +333,12 @@ async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, to
     }
 }
 
-/// Whom a log greets a newcomer with.
+/// The members that a log lists in a joiner's welcome.
 fn welcome(log: &Log) -> BTreeMap<NodeId, Peer> {
     Greeted::all(log).into_iter().map(|greeted| (greeted.node, greeted.peer)).collect()
 }
 
-/// A node whose log is not what it was comes back under a new id, once its vote has passed on.
+/// Rejoins under a new id if the log turns out to be rolled back or replaced, after handing over the vote.
 async fn come_back(setup: Setup, log: Log) {
     let mut standing = log.standing();
     trace(&format!("{:?} node {}: {:?}", setup.simulation.elapsed(), log.node_id(), *standing.borrow()));
@@ -350,7 +350,7 @@ async fn come_back(setup: Setup, log: Log) {
     }
     let node = log.node_id();
     let lost = *standing.borrow();
-    // A machine that was invited twice has two ids, and goes on under the later one.
+    // A machine that was invited twice has two ids, and continues under the later one.
     if !matches!(lost, Standing::Replaced { .. }) {
         setup.checker.lost_standing(&format!("node {node}: {lost:?}"));
     }
@@ -368,7 +368,7 @@ async fn come_back(setup: Setup, log: Log) {
     setup.ended.lock().unwrap().push((setup.machine, setup.process, Ended::Restart));
 }
 
-/// `coel leave`: hands over what the node holds, and leaves.
+/// `coel leave`: hands over the node's experts, then leaves.
 pub async fn leave(simulation: Simulation, node: Node, ended: Endings, leaves_at_once: bool) {
     let Some(log) = node.log() else { return };
     let id = log.node_id();
@@ -398,7 +398,7 @@ pub async fn leave(simulation: Simulation, node: Node, ended: Endings, leaves_at
     ended.lock().unwrap().push((node.port.machine, node.port.process, Ended::Left));
 }
 
-/// Says that this node is here and stays: it has just been admitted, or its departure was interrupted or given up.
+/// Clears this node's `awaited` or `leaving` flag, after its admission or an interrupted or abandoned departure.
 async fn stay(setup: Setup, node: Node, log: Log) {
     let (mut states, id) = (log.state(), log.node_id());
     loop {
@@ -415,7 +415,8 @@ async fn stay(setup: Setup, node: Node, log: Log) {
     }
 }
 
-/// Stops a node that others have removed, or that has left and was stopped before its vote had passed on, once it has.
+/// Stops a node that is no longer a member, once it has handed over its vote. It was removed, or it left and was
+/// stopped before the handover.
 async fn stop_if_removed(setup: Setup, node: Node, log: Log) {
     let (mut states, id, me) = (log.state(), log.node_id(), peer_key(setup.identity.peer_id()));
     let is_removed = |state: &Arc<State>| state.next_node_id > id.0 && state.node_of(&me).is_none();
@@ -549,14 +550,14 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
     }
 }
 
-/// Keeps gossip's members equal to the log's, and has every state checked.
+/// Keeps gossip's members equal to the log's, and checks every state.
 async fn follow_state(setup: Setup, node: Node, log: Log, members: Members) {
     let mut states = log.state();
     let me = peer_key(setup.identity.peer_id());
     loop {
         let state = states.borrow_and_update().clone();
         if !state.members.is_empty() {
-            // With several models, the default's placement is replaced now and then. `models` checks those placements.
+            // With several models, the default's placement is occasionally replaced. `models` checks those placements.
             let unplaced = setup.scene.is_some().then(|| Arc::new(State { placement: None, ..State::clone(&state) }));
             setup.checker.applied(setup.simulation.elapsed(), setup.process, &me, unplaced.as_ref().unwrap_or(&state));
             let peers = state.members.values().filter_map(|member| peer_id(&member.peer));
@@ -599,7 +600,7 @@ async fn suspect(node: Node, log: Log) {
     }
 }
 
-/// The mesh as this node sees it; every node offers the same room.
+/// This node's view of the mesh. Every node offers the same memory.
 pub fn facts(node: &Node, log: &Log, room: u64) -> MeshFacts {
     let state = log.state().borrow().clone();
     let liveness = node.liveness.lock().unwrap().clone();
@@ -662,7 +663,7 @@ fn everyone(facts: &MeshFacts) -> Presence {
     Presence { steady: all.clone(), up: all, lost: BTreeSet::new() }
 }
 
-/// Gets what the placement assigns to this node, and drops what it does not.
+/// Loads the experts that the placement assigns to this node, and drops the others.
 async fn host(setup: Setup, node: Node, log: Log) {
     let mut states = log.state();
     loop {
@@ -687,7 +688,7 @@ async fn host(setup: Setup, node: Node, log: Log) {
     }
 }
 
-/// Keeps what the log says of this node's replicas true.
+/// Keeps the log's record of this node's ready replicas accurate.
 async fn claim(setup: Setup, node: Node, log: Log) {
     let (mut states, mut changes) = (log.state(), node.changed.subscribe());
     loop {

@@ -1,5 +1,6 @@
-//! Each fault that was once seen, as a history of its own; and what shows that the history would find it again: the same history where the
-//! mend is taken out around the code.
+//! Regression scenarios for known faults.
+//!
+//! To show that a scenario would detect its fault again, it also runs with the fix disabled from outside the code.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ pub fn run<F: AsyncFnOnce(&mut World)>(seed: u64, faults: Faults, history: F) ->
     })
 }
 
-/// The scenario, under many seeds: network, disks and interleavings differ.
+/// Asserts that a scenario has no violation under `seeds` seeds, which vary the network, disks and interleavings.
 pub fn hold(seeds: u64, history: impl AsyncFn(&mut World)) {
     for seed in crate::seeds(seeds) {
         let report = run(seed, Faults::default(), async |world: &mut World| history(world).await);
@@ -28,7 +29,7 @@ pub fn hold(seeds: u64, history: impl AsyncFn(&mut World)) {
     }
 }
 
-/// The first rule that a fault breaks in the scenario.
+/// The first violation that `faults` cause in the scenario.
 pub fn caught(faults: Faults, history: impl AsyncFn(&mut World)) -> String {
     let reports = (1..=200).map(|seed| run(seed, faults, async |world: &mut World| history(world).await));
     let found = reports.into_iter().find_map(|report| Some((report.seed, report.violation?)));
@@ -37,7 +38,7 @@ pub fn caught(faults: Faults, history: impl AsyncFn(&mut World)) -> String {
     violation
 }
 
-/// A mesh of so many nodes that has come to rest.
+/// Forms a mesh of `nodes` nodes, and waits until it converges.
 pub async fn settled(world: &mut World, nodes: usize) {
     let first = world.create().await;
     world.register_model(first).await;
@@ -46,11 +47,11 @@ pub async fn settled(world: &mut World, nodes: usize) {
         world.sleep(1000).await;
     }
     world.come_to_rest().await;
-    // Long enough for votes, and for gossip to tell how far everyone has got.
+    // Long enough to promote voters, and for gossip to spread each node's log progress.
     world.sleep(5000).await;
 }
 
-/// A mesh of one; two newcomers come, and die for good within the second.
+/// Two nodes join a mesh of one, and each is destroyed within two seconds.
 async fn newcomers_die(world: &mut World) {
     let first = world.create().await;
     for _ in 0..2 {
@@ -93,14 +94,15 @@ fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     });
 }
 
-/// The disk of the leader is put back. What was agreed on since then one other has, and one has not: it was cut off.
+/// The leader's disk is rolled back. One follower has the entries committed since, and the other was partitioned and
+/// lacks them.
 async fn leader_put_back(world: &mut World) {
     settled(world, 3).await;
     let leader = world.leading().expect("a settled mesh has a leader");
     let behind = (leader + 1) % 3;
     world.back_up(leader);
     world.part(&[behind], &[leader, (leader + 2) % 3], true);
-    // For so short a time that nobody is suspected.
+    // Briefly enough that no node is suspected.
     for _ in 0..5 {
         world.write(leader);
         world.sleep(200).await;
@@ -143,7 +145,8 @@ fn two_nodes_whose_disks_were_put_back_wait_a_moment_for_the_third() {
     });
 }
 
-/// The disk of the only voter is put back while the other member is cut off. It goes on alone, until its log has to be sent as a snapshot.
+/// The only voter's disk is rolled back while the other member is partitioned. It then writes alone, until its log must
+/// be sent as a snapshot.
 async fn only_voter_put_back(world: &mut World) {
     settled(world, 2).await;
     let voter = world.leading().expect("a settled mesh has a leader");
@@ -175,7 +178,7 @@ fn a_leader_that_vouches_for_every_log_is_caught() {
     assert!(violation.contains("was replaced by something else"), "{violation}");
 }
 
-/// The folder of a member of so many is copied, and the copy started.
+/// A member's data folder is copied, and the copy is started.
 async fn folder_copied(world: &mut World, nodes: usize) {
     settled(world, nodes).await;
     let machine = if nodes == 2 { world.leading().expect("a settled mesh has a leader") } else { world.any() };
@@ -200,7 +203,7 @@ fn a_copy_that_goes_on_is_caught() {
     caught(faults, async |world| folder_copied(world, 2).await);
 }
 
-/// A voter is cut off for a while.
+/// A voter is partitioned for a while.
 async fn cut_off(world: &mut World) {
     settled(world, 3).await;
     let leader = world.leading().expect("a settled mesh has a leader");
@@ -232,7 +235,7 @@ fn a_node_that_asks_nobody_before_an_election_is_caught() {
 fn a_mesh_that_lost_its_only_voter_goes_on_from_a_survivor_and_the_others_follow() {
     hold(30, async |world| {
         settled(world, 3).await;
-        // Of the three, one votes and the others are left.
+        // After a departure and a join, only one of the members votes.
         world.leave(2);
         world.sleep(10_000).await;
         world.join(0).await;
@@ -245,7 +248,7 @@ fn a_mesh_that_lost_its_only_voter_goes_on_from_a_survivor_and_the_others_follow
         world.sleep(10_000).await;
         world.recover(others[0]).await;
         world.sleep(5000).await;
-        // One that has not followed yet is refused, and told why.
+        // A member that is still in the former mesh is rejected with `OtherMesh`.
         if let Some(&former) = others.get(1)
             && world.refusals(former) == 0
         {
@@ -344,13 +347,14 @@ fn a_departure_that_does_not_wait_for_its_vote_is_caught() {
     assert!(violation.contains("cannot write"), "{violation}");
 }
 
-/// A voter votes and loses its power at once; meanwhile another stands, whom the first candidate has not reached.
+/// A node loses power right after voting. Meanwhile another, which the first candidate has not reached, starts an
+/// election.
 async fn vote_and_forget(world: &mut World) {
     settled(world, 3).await;
     let leader = world.leading().expect("a settled mesh has a leader");
     let others: Vec<usize> = (0..3).filter(|machine| *machine != leader).collect();
     let (voter, other) = (others[0], others[1]);
-    // The leader is cut off from the one, and loses its memory of leading by a restart.
+    // Partition the leader from `other`, and restart it so that it forgets its leadership.
     world.part(&[leader], &[other], true);
     world.kill(leader);
     world.start(leader);
@@ -372,8 +376,8 @@ fn a_vote_outlives_a_power_cut() {
     hold(20, vote_and_forget);
 }
 
-/// The leader's disk fills: another one of `nodes` leads, if there is one, and writes. The one with the full disk refuses at once, and goes on
-/// when there is room.
+/// The leader's disk fills up. Another of the `nodes`, if there is one, takes over and commits. The full node rejects
+/// writes at once, and resumes when it has space.
 async fn leader_full(world: &mut World, nodes: usize) {
     let first = world.create().await;
     for _ in 1..nodes {
@@ -418,7 +422,7 @@ fn leaving_strands_only_a_member_that_knows_none_of_the_others() {
         let (absent, known) = (world.node_id(1).unwrap(), world.node_id(2).unwrap());
         world.kill(1);
         let later = world.join(0).await.unwrap();
-        // The absent member's vote passes on meanwhile.
+        // The absent member's vote is reassigned meanwhile.
         world.sleep(40_000).await;
         let (founder, later) = (world.log_of(0).unwrap(), world.node_id(later).unwrap());
         assert_eq!(stranded_by_leaving(&founder, &[known, later].into()), []);

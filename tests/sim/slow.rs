@@ -144,7 +144,7 @@ fn a_member_catches_up_from_a_large_snapshot() {
     });
 }
 
-/// How many voters respond to a machine's probe. It runs in that machine's process, whose clock may drift.
+/// The number of voters that respond to a machine's probe. It runs in that machine's process, whose clock may drift.
 async fn probe(world: &World, machine: usize) -> usize {
     let node = world.hosts[machine].node.as_ref().expect("it runs");
     let (log, (done, count)) = (node.log().expect("a log"), tokio::sync::oneshot::channel());

@@ -31,14 +31,14 @@ enum Switch {
     Return,
 }
 
-/// What happens to which machine. Machine 0 is the founder.
+/// An action, and the machine that it applies to. Machine 0 is the founder.
 type Step = (Switch, usize);
 
 struct House<'a> {
     world: &'a mut World,
-    /// What happened last to each machine.
+    /// The last action on each machine.
     last: Vec<Switch>,
-    /// The logs of the machines that are off, as they left them.
+    /// The final logs of the machines that are off.
     left: BTreeMap<usize, Log>,
 }
 
@@ -145,7 +145,7 @@ impl<'a> House<'a> {
         on.first().map(|_| true)
     }
 
-    /// Takes each step once the previous one has had its effect.
+    /// Runs each step once the previous one has taken effect.
     async fn in_turn(&mut self, steps: &[Step]) {
         let mut before = self.has_quorum().await;
         for &(switch, machine) in steps {
@@ -164,7 +164,7 @@ impl<'a> House<'a> {
         }
     }
 
-    /// Takes the steps up to 4 s apart, and often within milliseconds.
+    /// Runs the steps up to 4 s apart, and often within milliseconds.
     async fn in_haste(&mut self, steps: &[Step]) {
         for step in steps {
             self.begin(*step).await;
@@ -260,7 +260,7 @@ fn every_order_of_switching_loses_nothing() {
     check_orders(1);
 }
 
-/// A handover, and what strikes it.
+/// A handover, and the fault that interrupts it.
 #[derive(Debug)]
 struct Interruption {
     machines: usize,
@@ -268,7 +268,7 @@ struct Interruption {
     stopping: &'static [usize],
     strike: Switch,
     victims: Vec<usize>,
-    /// Since the leader began the change of voters.
+    /// The fault's delay after the leader began the change of voters.
     after_ms: u64,
 }
 
@@ -301,7 +301,7 @@ fn check_interruptions(stride: usize) {
         for machine in case.stopping {
             house.begin((ShutDown, *machine)).await;
         }
-        // How many of the change's two entries a log has.
+        // The number of the change's two entries that a log has.
         let entries = |log: &Log| match log.electorates() {
             now if now == before => 0,
             now => 3 - now.len(),

@@ -1,7 +1,6 @@
-//! A mesh of machines in a simulation.
+//! The simulated machines of a mesh, with their disks and processes.
 //!
-//! Owns the machines, what is on them, and the processes that run there. What can be done to them is in [`disturbances`]; [`rest`] says
-//! whether it was mended.
+//! [`disturbances`] injects faults, and [`rest`] checks that the mesh converges afterwards.
 
 mod disturbances;
 mod rest;
@@ -30,36 +29,36 @@ use crate::models::Scene;
 use crate::network::{Link, Machine, Network};
 use crate::node::{self, Ended, Endings, Faults, Folder, INVITE_TTL_MS, Node, Origin, Setup};
 
-/// How long a newcomer may take before its person asks for another invite.
+/// The time after which the operator of an unfinished join requests another invite.
 const JOIN_PATIENCE: Duration = Duration::from_secs(10);
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// One machine and what is on it.
+/// One machine, with its disk and process.
 pub struct Host {
     identity: Identity,
     disk: SimulatedDisk,
     folder: Arc<Mutex<Folder>>,
-    /// How it came, or is to come, into the mesh; nothing where it needs another invite.
+    /// The way it entered or will enter the mesh; `None` if it needs another invite.
     origin: Option<Origin>,
     clock: WallClock,
-    /// Of the simulation's time so many thousandths pass for its processes.
+    /// Its processes' clock rate, in thousandths of the simulation's.
     pace: u64,
-    /// While a process runs.
+    /// Set while a process runs.
     pub node: Option<Node>,
-    /// It never comes back.
+    /// It is permanently lost.
     pub gone: bool,
-    /// Its disk is.
+    /// Its disk is full.
     pub full: bool,
     started: Duration,
-    /// By its own clock.
+    /// The start time by its own wall clock.
     started_ms: u64,
-    /// It was started more than once.
+    /// A process has ended on it before.
     old: bool,
-    /// Earlier states of the disk and the folder.
+    /// Backups of the disk and the folder.
     images: Vec<Image>,
 }
 
-/// An earlier state of a machine's disk, and how many voted then as far as it knew.
+/// A backup of a machine's disk, and the number of voters that it knew then.
 struct Image {
     disk: DiskImage,
     folder: Folder,
@@ -78,18 +77,18 @@ pub struct World {
     pub outside: BTreeMap<usize, Outside>,
     /// Set if the mesh has several models.
     pub scene: Option<Scene>,
-    /// The mesh, once there is one: the last one, where a person had it go on from a survivor.
+    /// The mesh, once created. After a recovery, the newest one.
     mesh: Option<MeshId>,
-    /// In thousandths, how much faster or slower than time a clock may be.
+    /// The maximum clock drift, in thousandths.
     drift: u64,
-    /// How long an fsync takes.
+    /// The range of fsync latencies.
     fsync: Range<Duration>,
     ended: Endings,
     processes: u64,
     tokens: u64,
 }
 
-/// The identity in the data folder that is made on a machine.
+/// The identity of a data folder created on `machine`.
 fn identity(machine: usize) -> Identity {
     let mut seed = [0; 32];
     seed[..8].copy_from_slice(&(machine as u64).to_le_bytes());
@@ -130,7 +129,7 @@ impl World {
         (self.network, self.fsync) = (Network::new(&self.simulation, link), fsync);
     }
 
-    /// Lets time pass. Processes that end by themselves are seen to meanwhile.
+    /// Advances time, handling the processes that exit meanwhile.
     pub async fn sleep(&mut self, ms: u64) {
         let until = self.simulation.now() + Duration::from_millis(ms);
         loop {
@@ -202,7 +201,7 @@ impl World {
         }
         let Some(origin) = host.origin.clone() else { return };
         if !host.folder.lock().unwrap().belongs {
-            // What an unfinished attempt left does not count.
+            // Discard whatever an unfinished join left.
             let empty = SimulatedDisk::new(&self.simulation, Duration::ZERO..Duration::ZERO).image();
             host.disk.restore(&empty);
         }
@@ -229,7 +228,7 @@ impl World {
         self.hosts[machine].node = Some(node::start(setup, origin));
     }
 
-    /// Begins a mesh.
+    /// Creates a mesh, and returns its first machine.
     pub async fn create(&mut self) -> usize {
         let machine = self.add(Some(Origin::New));
         self.start(machine);
@@ -247,7 +246,7 @@ impl World {
         self.hosts[machine].node.as_ref().and_then(Node::log)
     }
 
-    /// Starts a newcomer with an invite of `via`, if there is one to be had; it may take a while until it is in.
+    /// Starts a joiner with an invite from `via`, if that can issue one. Does not wait for its admission.
     pub async fn join(&mut self, via: usize) -> Option<usize> {
         let origin = self.invite(via).await?;
         let machine = self.add(Some(origin));
@@ -264,7 +263,8 @@ impl World {
         done.then_some(Origin::Join { mesh: log.mesh_id(), via: peer, token })
     }
 
-    /// `coel join` on the data folder of a machine that is out of the mesh, with a new invite of `via`. Its log counts no more.
+    /// `coel join` on the data folder of a machine that is out of the mesh, with a new invite from `via`. Its old log
+    /// is discarded.
     pub async fn invite_again(&mut self, machine: usize, via: usize) {
         let Some(origin) = self.invite(via).await else { return };
         if self.is_in(machine) {
@@ -277,20 +277,21 @@ impl World {
         self.start(machine);
     }
 
-    /// Whether a machine is in the mesh, or about to get in by itself: a node that was removed is in until its vote has passed on.
+    /// Whether a machine is in the mesh, or about to enter it unaided. A removed node counts until it has handed over
+    /// its vote.
     pub fn is_in(&self, machine: usize) -> bool {
         let host = &self.hosts[machine];
         let Some(log) = self.log_of(machine) else {
             return host.node.is_some() && self.simulation.elapsed() - host.started < JOIN_PATIENCE;
         };
         let Some(mesh) = self.mesh.filter(|mesh| *mesh == log.mesh_id()) else { return false };
-        // Of a mesh that went two ways, the leader says who is in.
+        // In a forked mesh, the leader's state decides the membership.
         let forks = self.checker.forks(mesh);
         let leading = self.leading().filter(|_| forks).and_then(|leader| self.log_of(leader));
         let led = leading.map(|log| log.state().borrow().clone()).filter(|state| state.mesh == mesh);
         let Some(latest) = led.or_else(|| self.checker.latest(mesh)) else { return false };
         let node = log.node_id();
-        // Of two that were removed, each may take the other for a voter.
+        // Two removed nodes may each consider the other a voter, so only members' views count.
         let counts = |log: &coel_store::Log| {
             log.node_id() != node
                 && latest.members.contains_key(&log.node_id())
@@ -303,7 +304,7 @@ impl World {
             || self.nodes().filter_map(Node::log).any(|other| counts(&other))
     }
 
-    /// The machines that are members of the mesh and run.
+    /// The running machines that are members of the mesh.
     pub fn members(&self) -> Vec<usize> {
         let latest = self.mesh.and_then(|mesh| self.checker.latest(mesh)).unwrap_or_default();
         let is_member = |machine: &usize| {
@@ -318,7 +319,7 @@ impl World {
         TokenHash::of(&self.tokens.to_le_bytes())
     }
 
-    /// Has a machine answer a prompt, while whatever happens happens.
+    /// Starts a request on a machine, concurrently with any faults.
     pub fn answer(&mut self, machine: usize) {
         let Some(node) = self.hosts[machine].node.clone() else { return };
         let prompt = self.rng.random_range(0..1000);
@@ -332,7 +333,7 @@ impl World {
         self.simulation.spawn_in(node.port.process, home.answer(prompt));
     }
 
-    /// Writes through a machine; whether it was acknowledged is noted.
+    /// Starts a write through a machine, and records it if it is acknowledged.
     pub fn write(&mut self, machine: usize) {
         let token = self.token();
         let (Some(node), Some(log)) = (&self.hosts[machine].node, self.log_of(machine)) else { return };
@@ -374,51 +375,51 @@ impl World {
         }
     }
 
-    /// The machine that leads by its own word.
+    /// A machine that considers itself the leader.
     pub fn leading(&self) -> Option<usize> {
         (0..self.hosts.len())
             .find(|&machine| self.log_of(machine).is_some_and(|log| *log.leader().borrow() == Some(log.node_id())))
     }
 
-    /// How many vote, as far as a machine knows.
+    /// The number of voters that a machine knows.
     fn votes(&self, machine: usize) -> usize {
         self.log_of(machine).map_or(0, |log| log.voters().borrow().len())
     }
 
-    /// Whether one machine takes another for up.
+    /// Whether `machine` considers `other` up.
     fn hears(&self, machine: usize, other: usize) -> bool {
         let peer = self.hosts[other].identity.peer_id();
         let node = self.hosts[machine].node.as_ref();
         node.is_some_and(|node| node.liveness.lock().unwrap().get(&peer) == Some(&Liveness::Up))
     }
 
-    /// Whether the process of a machine runs; one that has ended by itself does not.
+    /// Whether a machine's process is running and has not exited by itself.
     pub fn is_running(&self, machine: usize) -> bool {
         let node = self.hosts[machine].node.as_ref();
         node.is_some_and(|node| self.network.has(node.port.process))
     }
 
-    /// One of the machines.
+    /// A random machine.
     pub fn any(&mut self) -> usize {
         self.rng.random_range(0..self.hosts.len())
     }
 
-    /// How often members of another mesh have refused a call of a machine's log.
+    /// The number of a machine's log calls that members of another mesh have rejected.
     pub fn refusals(&self, machine: usize) -> u64 {
         self.hosts[machine].node.as_ref().map_or(0, |node| node.refusals.load(Ordering::Relaxed))
     }
 
-    /// The node that a machine is.
+    /// A machine's node id.
     pub fn node_id(&self, machine: usize) -> Option<NodeId> {
         self.log_of(machine).map(|log| log.node_id())
     }
 
-    /// The term in which a machine is.
+    /// A machine's current term.
     pub fn term(&self, machine: usize) -> u64 {
         self.log_of(machine).map_or(0, |log| log.term())
     }
 
-    /// The machines that are members by their own log, in a random order: those whose votes count in the mesh, and the others.
+    /// The machines that are members according to their own logs, in random order: the voters, and the others.
     pub fn voters(&mut self) -> (Vec<usize>, Vec<usize>) {
         let mut members = self.members();
         members.retain(|machine| {
@@ -435,12 +436,12 @@ impl World {
         (0..self.hosts.len()).filter(|&machine| self.hosts[machine].node.is_some()).collect()
     }
 
-    /// The nodes that are in the mesh.
+    /// The running nodes whose logs are open.
     fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.hosts.iter().filter_map(|host| host.node.as_ref()).filter(|node| node.log().is_some())
     }
 
-    /// Every machine in a few words.
+    /// A one-line summary of every machine.
     pub fn describe(&self) -> String {
         let each = self.hosts.iter().enumerate().map(|(machine, host)| {
             if host.gone {

@@ -1,4 +1,4 @@
-//! What a process gossips about its models, and the planners' inputs that it derives from what it has heard.
+//! A process's gossiped adverts, and the planners' inputs that it derives from those it receives.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use coel_store::{Bounds, ModelId, NodeId};
 use super::drivers::{Deployment, Driver};
 use super::{Bug, catalog};
 
-/// What a node says of one model.
+/// The part of an advert that concerns one model.
 #[derive(Clone, PartialEq)]
 struct ModelAdvert {
     offer: Arc<Offer>,
@@ -23,7 +23,7 @@ struct ModelAdvert {
     allowance: Allowance,
 }
 
-/// What a node gossips.
+/// A node's gossiped state.
 pub struct Advert {
     budget_bytes: u64,
     allowance: Allowance,
@@ -32,10 +32,11 @@ pub struct Advert {
     demand: BTreeMap<ModelId, Demand>,
 }
 
-/// An advert's position in [`Truth::adverts`](super::checks::Truth::adverts), and when it was said or heard.
+/// An advert's index in [`Truth::adverts`](super::checks::Truth::adverts), and the time when it was published or
+/// received.
 type Said = (usize, Instant);
 
-/// The latest adverts that a process has published and heard. Cloning the handle is cheap.
+/// The latest adverts that a process has published and received. Cloning the handle is cheap.
 #[derive(Clone, Default)]
 pub struct Memory {
     own: Arc<Mutex<Option<Said>>>,
@@ -83,7 +84,8 @@ impl Driver {
         demand
     }
 
-    /// Replaces the advert at once if somebody may be waiting for the change, after a second if the requests have changed.
+    /// Replaces the advert: at once if a decision may depend on the change, or after a second if only request counts
+    /// have changed.
     pub fn publish(&self) {
         let (limits, registered) = (self.broker.limits(), self.whole());
         let allowance = self.scene.truth().machines[self.machine()].allowance;
@@ -162,7 +164,8 @@ impl Driver {
         facts
     }
 
-    /// The input of one model's hosting or planners. To a planner, a live member's offer for another load or share is none.
+    /// The input of one model's hosting or planners. Planners ignore a live member's offering for another load or
+    /// share.
     pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> PlanFacts {
         let state = mesh_state(self.scoped(id)).borrow().clone();
         let resident = state.resident(id);

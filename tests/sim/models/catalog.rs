@@ -29,7 +29,7 @@ pub fn name(id: ModelId) -> &'static str {
     ["dense", "small", "large", "larger", "ladder"][usize::from(id.0[0])]
 }
 
-/// What every node knows of a model.
+/// A model's manifest and sizes.
 pub fn facts(id: ModelId) -> &'static ModelFacts {
     static FACTS: LazyLock<[ModelFacts; 5]> = LazyLock::new(|| MODELS.map(make));
     &FACTS[usize::from(id.0[0])]

@@ -1,4 +1,4 @@
-//! The truth about a history with several models, and what must hold of it.
+//! The ground truth of a history with several models, and its invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,7 +15,7 @@ use super::adverts::Advert;
 use super::catalog::{self, MODELS, name};
 use super::disk::Disk;
 
-/// How often things have happened.
+/// Event counts by name.
 pub type Tally = BTreeMap<&'static str, u64>;
 
 /// The machine that a member runs on.
@@ -34,29 +34,29 @@ pub struct Request {
     pub is_after_restart: bool,
 }
 
-/// What outlasts a machine's process.
+/// A machine's state that outlasts its process.
 #[derive(Clone, Default)]
 pub struct Hardware {
     /// The `--memory` of its next start, and of the running process.
     pub budget: u64,
-    /// The most that it has ever been given. Shares follow a smaller budget only once the leader has heard of it.
+    /// The largest budget that it has ever had. Shares follow a smaller one only once the leader has heard of it.
     pub budget_max: u64,
-    /// What other programs leave of the budget.
+    /// Its reduced budget under outside load.
     pub allowance: Allowance,
     pub disk: Disk,
     pub process: Option<Process>,
-    /// It is gone for good, and may be forgotten with whatever it had.
+    /// It is permanently lost, so it may be removed with any last copies that it had.
     pub is_lost: bool,
 }
 
-/// What no single node knows.
+/// Global state that only the simulator sees.
 #[derive(Default)]
 pub struct Truth {
     pub bug: Option<Bug>,
     pub machines: Vec<Hardware>,
-    /// For one part of a model.
+    /// The time to download one part of a model.
     pub download_time: Duration,
-    /// Whether the ladder's higher rungs can be downloaded, and the bytes that have been.
+    /// Whether the ladder's higher rungs can be downloaded, and the bytes downloaded so far.
     pub is_cloud_up: bool,
     pub cloud_bytes: u64,
     /// Every advert that was published. Gossip carries positions in this list.
@@ -67,7 +67,7 @@ pub struct Truth {
     pub last_request: u64,
     /// Every replica that a node has loaded.
     pub loaded: BTreeSet<(NodeId, ModelId, ExpertId, Precision)>,
-    /// The newest entry that any node has applied.
+    /// The newest state that any node has applied.
     pub latest: Arc<MeshState>,
     pub tally: Tally,
 }
@@ -91,7 +91,7 @@ impl Truth {
         *self.tally.entry(what).or_default() += 1;
     }
 
-    /// Checks that the other members have all that a machine which has left has.
+    /// Checks that a machine which has left took no last copy with it.
     fn left(&mut self, machine: usize) -> Result<(), String> {
         self.count("nodes left");
         let state = &self.latest;
@@ -111,7 +111,7 @@ impl Truth {
         Ok(())
     }
 
-    /// Checks what a node has applied.
+    /// Checks a state that a node has applied.
     pub fn applied(&mut self, now: &Arc<MeshState>) -> Result<(), String> {
         let state = now;
         if state.applied.index == self.latest.applied.index && !state.members.is_empty() && *now != self.latest {
@@ -182,7 +182,7 @@ impl Truth {
         Some(format!("a request for {} on node {} is not served", name(request.model), request.node))
     }
 
-    /// What a mesh that nothing disturbs has yet to do.
+    /// Describes any work that an undisturbed mesh has yet to finish.
     pub fn unfinished(&self) -> Option<String> {
         let state = &self.latest;
         let stale = state.members.values().map(machine_of).find_map(|machine| {
@@ -191,7 +191,7 @@ impl Truth {
             Some(format!("{} was removed and is still on the disk of machine {machine}", name(*id)))
         });
         let residency = state.residency();
-        // A new model whose weights no member has stays to be added until they turn up.
+        // A new model stays pending while no member has its weights.
         let is_kept =
             |id, part| state.members.values().any(|it| self.machines[machine_of(it)].disk.kept(id, part).is_some());
         let is_due = |(id, wish): &(&ModelId, Wish)| {

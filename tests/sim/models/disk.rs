@@ -11,13 +11,13 @@ use super::catalog;
 pub struct Disk(pub BTreeSet<BlobId>);
 
 impl Disk {
-    /// The best precision at which the part is here. Lower ones can be made from it.
+    /// The best precision at which the part is stored. Lower ones can be derived from it.
     pub fn best(&self, part: &Slices) -> Option<Precision> {
         let is_here = |at: &Precision| part.at(*at).unwrap().iter().all(|(_, blob)| self.0.contains(&blob.id));
         Precision::ALL.into_iter().rfind(is_here)
     }
 
-    /// The same, but of a ladder only the lowest rung counts: no other replaces it, and the cloud has the others.
+    /// Like [`Self::best`], but only a ladder's lowest rung counts: no other replaces it, and the cloud has the others.
     pub fn kept(&self, model: ModelId, part: &Slices) -> Option<Precision> {
         match model {
             catalog::LADDER => self.provides(Nesting::Separate, part, Precision::Q4).then_some(Precision::Q4),
@@ -25,7 +25,7 @@ impl Disk {
         }
     }
 
-    /// Whether the part is here at this precision, or can be made.
+    /// Whether the part is stored at this precision, or can be derived.
     pub fn provides(&self, nesting: Nesting, part: &Slices, precision: Precision) -> bool {
         (nesting.derives() && self.0.contains(&part.exact.id))
             || nesting.blobs(part, precision).unwrap().iter().all(|(_, blob)| self.0.contains(&blob.id))

@@ -33,7 +33,7 @@ pub struct Deployment {
     pub offering: Option<Arc<Offering>>,
     pub last_trunk: Option<LastTrunk>,
     pub problem: Option<String>,
-    /// What the leader's planner has to say.
+    /// The problem that the leader's planner reports.
     pub shortage: Option<String>,
     /// Whether the disk has every blob, and which it has.
     pub inventory: (bool, Option<Holdings>),
@@ -41,7 +41,7 @@ pub struct Deployment {
     pub waiting_since: BTreeMap<Ticket, Instant>,
     pub started: Vec<Instant>,
     pub last_ran: Option<Instant>,
-    /// When the running requests will have ended.
+    /// The time when the running requests will have ended.
     pub busy_until: Option<Instant>,
 }
 
@@ -51,7 +51,7 @@ impl Deployment {
     }
 }
 
-/// What the tasks of a process share.
+/// The state that the tasks of a process share.
 pub struct Shared {
     pub setup: Setup,
     pub node: Node,
@@ -174,7 +174,7 @@ impl Driver {
         others.map(|node| machine_of(&facts.state.members[&node])).filter(runs).collect()
     }
 
-    /// Has every version of the log checked, and the scoped handles against it.
+    /// Checks every state of the log, and that the scoped handles agree with it.
     async fn observe(self) {
         let (mut whole, scoped) = (mesh_state(&self.log), MODELS.map(|id| (id, mesh_state(&self.log.for_model(id)))));
         loop {

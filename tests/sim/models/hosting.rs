@@ -46,7 +46,7 @@ struct Hosting {
     id: ModelId,
     lease: Lease,
     machine: Machine,
-    /// When the machine is next told of its surroundings during a download.
+    /// The next time that the machine observes its surroundings during a download.
     next_look: Instant,
 }
 
@@ -104,7 +104,7 @@ impl Driver {
         }
     }
 
-    /// Gets a part to this disk. Returns whether it is there. The blobs of a removed model are nowhere to be had.
+    /// Fetches a part to this disk, and returns whether it is there. A removed model's blobs are unobtainable.
     pub async fn fetch(&self, id: ModelId, part: &Slices, precision: Precision) -> bool {
         let rungs = catalog::facts(id).sizes.rungs();
         let nesting = rungs.nesting();

@@ -1,5 +1,7 @@
-//! A ladder's life in each split: it serves from the lowest rung, rises after its calibration, and follows a third machine.
-//! It also goes through random histories, with a cloud that comes and goes.
+//! A ladder's lifecycle in each split: it serves from the lowest rung, upgrades after calibration, and uses a third
+//! machine.
+//!
+//! It also runs through random histories with an intermittent cloud.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +15,8 @@ use super::{Hardware, MACHINES_MAX, Run, play};
 const HISTORIES: u64 = 12;
 
 impl Run {
-    /// The cloud comes or goes, or the calibration ends. A history without a ladder draws no random number here.
+    /// Toggles the cloud or completes the calibration, at random. A history without a ladder draws no random number
+    /// here.
     pub fn vary_ladder(&mut self) {
         if !self.models.contains(&LADDER) {
             return;
@@ -40,7 +43,8 @@ impl Run {
         each.sum()
     }
 
-    /// Waits until the mesh is quiet and serves without a problem. Returns the raised bytes and those from the cloud.
+    /// Waits until the mesh is quiet and serves without a problem. Returns the bytes above the lowest rung, and those
+    /// downloaded from the cloud.
     async fn settles(&mut self, when: &str) -> Result<(u64, u64), String> {
         self.becomes_quiet(45).await?;
         self.serves(&self.driver(0).expect("it never stops"), LADDER, 5, when).await?;

@@ -1,7 +1,7 @@
 //! The lifecycle of one to four models on default settings, under joins, leaves, sleep, crashes, budget changes and pressure.
 //!
-//! The log, gossip, all three planners, admission and the hosting machine are the real ones. [`checks`] says what must hold at
-//! every moment, and [`rest`] what must hold once nothing disturbs the mesh.
+//! The log, gossip, all three planners, admission and the hosting machine are the real ones. [`checks`] has the
+//! invariants that always hold, and [`rest`] those that hold once the faults stop.
 
 mod adverts;
 mod catalog;
@@ -78,7 +78,7 @@ pub enum Bug {
     IgnoresPressure,
     /// An unloaded model reports the smallest KV cache.
     ReportsTheSmallestContext,
-    /// Nobody asks whether a model that the log calls loaded can still be served.
+    /// Nodes do not check whether a model that the log lists as loaded can still be served.
     TrustsALoadedModel,
 }
 
@@ -106,7 +106,7 @@ impl Run {
             (bytes, bytes.max(hardware.budget_max), Allowance::default());
     }
 
-    /// Other programs leave a machine this many percent of its budget.
+    /// Limits a machine's allowance to `percent` of its budget.
     fn press(&self, machine: usize, percent: u64) {
         self.note(format!("machine {machine} is left {percent} %"));
         let Hardware { budget, allowance, .. } = &mut self.scene.truth().machines[machine];
@@ -114,7 +114,7 @@ impl Run {
             ((percent < 100).then(|| *budget * percent / 100), percent <= 10);
     }
 
-    /// From too little for a trunk to enough for every model.
+    /// A random budget, from too little for a trunk to enough for every model.
     fn any_budget(&mut self) -> u64 {
         *[60, 200, 350, 600, 1200, 4000].choose(&mut self.world.rng).unwrap() << 20
     }
@@ -216,7 +216,7 @@ impl Run {
                 self.join(any, budget).await;
             }
             15 | 16 => self.driver(any).iter().for_each(Driver::leave),
-            // `coel kick`, which takes whatever only that machine has.
+            // `coel kick`, which loses any weights that only that machine has.
             17 => {
                 if let Some((by, node)) = self.driver((any + 1) % machines).zip(self.world.node_id(any)) {
                     self.scene.truth().machines[any].is_lost = true;
@@ -229,7 +229,7 @@ impl Run {
         }
     }
 
-    /// Lets time pass. Fails if a rule was broken meanwhile.
+    /// Advances time. Fails if an invariant was violated meanwhile.
     async fn sleep(&mut self, ms: u64) -> Result<(), String> {
         self.scene.truth().requests.retain(|_, request| self.world.network.has(request.process));
         self.world.sleep(ms).await;
@@ -241,7 +241,7 @@ impl Run {
         self.live().await
     }
 
-    /// Random requests, commands and disturbances, and then rest.
+    /// Runs random requests, commands and disturbances, then the final checks.
     async fn live(&mut self) -> Result<(), String> {
         for _ in 0..self.world.rng.random_range(0..10) {
             for _ in 0..self.world.rng.random_range(1..8) {

@@ -1,5 +1,6 @@
-//! The end of a history. The mesh finishes its work, serves every model that it can, and stops moving. Then one more thing
-//! happens to it, whose right outcome is known.
+//! The final checks of a history: the mesh finishes its work, serves every model that it can, and stops changing.
+//!
+//! One more event with a known outcome then follows.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +14,13 @@ use super::checks::machine_of;
 use super::{Driver, Run};
 use crate::node::PROPOSE_DEADLINE;
 
-/// How long a mesh may take to finish its work once nothing disturbs it, in seconds.
+/// The time in which an undisturbed mesh must finish its work, in seconds.
 const REST_S: u64 = 180;
-/// A mesh is quiet once neither the log nor an engine has changed for so long. Every grace period is shorter.
+/// A mesh is quiet once neither the log nor an engine has changed for this many seconds. Every grace period is shorter.
 const QUIET_S: u64 = 35;
 
 impl Run {
-    /// The members that run.
+    /// The running members.
     pub fn members(&self) -> Vec<Driver> {
         let state = self.scene.truth().latest.clone();
         let running = state.members.values().filter_map(|member| self.driver(machine_of(member)));
@@ -30,7 +31,8 @@ impl Run {
         self.members().choose(&mut self.world.rng).cloned().ok_or_else(|| "no member runs".into())
     }
 
-    /// Whether these nodes have the model's weights and can plainly hold them. It is independent of the planners, and so cautious.
+    /// Whether these nodes have the model's weights and clearly enough memory. The estimate is independent of the
+    /// planners, and therefore conservative.
     fn can_serve(&self, id: ModelId, nodes: &[Driver]) -> bool {
         let (truth, sizes) = (self.scene.truth(), &catalog::facts(id).sizes);
         let machines = || nodes.iter().map(|node| &truth.machines[node.machine()]);
@@ -131,7 +133,7 @@ impl Run {
         }
     }
 
-    /// In a quiet mesh, each node serves each loaded model or says what is missing.
+    /// Checks that each node of a quiet mesh serves each loaded model or reports why it cannot.
     fn check_explained(&self) -> Result<(), String> {
         for node in self.members() {
             let mut loaded = node.whole().residency().into_keys();
@@ -161,7 +163,7 @@ impl Run {
         self.serves(node, model, REST_S, "after an unload").await
     }
 
-    /// What clients can see of each model: which nodes serve it, and at which precisions.
+    /// The client-visible state of each model: the nodes that serve it, and its precisions.
     fn behaviour(&self) -> impl PartialEq + use<> {
         let members = self.members();
         MODELS.map(|id| {
@@ -174,7 +176,7 @@ impl Run {
 
     async fn undo_commands(&mut self, model: ModelId) -> Result<(), String> {
         if self.models.len() > 1 {
-            // Shares follow the last requests once they have stood for a minute, with or without these commands.
+            // Shares adapt to the last requests after a minute, with or without these commands.
             self.becomes_quiet(65).await?;
         }
         let (before, node) = (self.behaviour(), self.any_member()?);

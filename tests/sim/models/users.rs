@@ -1,4 +1,4 @@
-//! What clients and operators do on a node: requests, commands, imports and `coel leave`.
+//! Client and operator actions on a node: requests, commands, imports and `coel leave`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::checks::{Request, machine_of};
 use super::drivers::{Deployment, Driver, TICK};
 use crate::node::{Ended, PROPOSE_DEADLINE};
 
-/// How often a waiting request asks whether its model can be loaded at all.
+/// The interval at which a waiting request checks whether its model can be loaded at all.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -102,7 +102,7 @@ impl Driver {
             || self.obstacle(model).is_some()
     }
 
-    /// What `coel status` shows as the problem of a model that does not serve.
+    /// The problem that `coel status` shows for a model that does not serve.
     pub fn obstacle(&self, model: ModelId) -> Option<String> {
         let facts = self.facts();
         let is_hidden = self.scene.has(Bug::TrustsALoadedModel) && facts.state.resident(model).is_some();

@@ -1,5 +1,7 @@
-//! The generation loop of one request. It either keeps windows of drafts in flight, or decodes token by token and now and then
-//! guesses one and takes it back.
+//! The generation loop of one request.
+//!
+//! It either keeps windows of drafts in flight, or decodes token by token and occasionally guesses one and rolls it
+//! back.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,7 +25,7 @@ pub struct Caller {
     /// The final tokens, followed by the drafts in flight.
     tokens: Vec<u32>,
     verified: usize,
-    /// Where the next advance starts.
+    /// The start position of the next advance.
     position: usize,
     /// The rows that each unanswered advance asks about.
     unanswered: VecDeque<Range<usize>>,

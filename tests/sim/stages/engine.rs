@@ -11,7 +11,7 @@ use super::Bug;
 pub const LAYERS: u16 = 6;
 pub const PAGE_TOKENS: usize = 4;
 pub const VOCABULARY: u32 = 50;
-/// Wrong drafts are outside the vocabulary, so that an engine can tell if it takes one for final.
+/// Wrong drafts are outside the vocabulary, so that an engine can detect if it treats one as final.
 pub const WRONG_DRAFT: u32 = VOCABULARY;
 
 /// 24 bits, which an f32 holds exactly.
@@ -95,7 +95,7 @@ impl Engine {
         }
     }
 
-    /// Empties the prefix cache, and takes from each session all but `kept` positions.
+    /// Empties the prefix cache, and truncates each session to `kept` positions.
     pub fn evict(&mut self, kept: usize) {
         self.cache.clear();
         self.sessions.values_mut().for_each(|positions| positions.truncate(kept));

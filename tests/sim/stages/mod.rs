@@ -1,7 +1,7 @@
 //! The stage protocol in virtual time: real entries, hosts and wire format, with engines that compute hashes.
 //!
-//! Every answer must equal that of one undisturbed engine, every request must end, and no session may outlive its lease.
-//! No stage may take a rejected draft for final.
+//! Every output must equal that of one undisturbed engine, every request must end, and no session may outlive its
+//! lease. No stage may treat a rejected draft as final.
 
 mod caller;
 mod engine;
@@ -25,7 +25,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// A planted bug, which the checks must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
-    /// The entry takes a reply to an earlier attempt for one to the current attempt.
+    /// The entry accepts a reply to an earlier attempt as one to the current attempt.
     AcceptsOldAttempts,
     /// Heartbeats show that stages are alive, but not that a message was lost.
     HeartbeatsDoNotCount,
@@ -33,7 +33,7 @@ enum Bug {
     NoLeases,
     /// A stage computes on pages that it has lost.
     IgnoresEviction,
-    /// A stage attends to positions that were taken back.
+    /// A stage attends to positions that were rolled back.
     KeepsRolledBackRows,
     /// The prefix cache matches by position alone.
     CacheIgnoresTokens,
@@ -69,7 +69,7 @@ fn history(seed: u64, bug: Option<Bug>) -> World {
         let flip = world.random.random();
         match world.random.random_range(0..20) {
             0..6 => {
-                // Prompts often begin alike.
+                // Prompts often share a prefix.
                 let (topic, shared) = (u32::from(flip), world.random.random_range(0..60));
                 let own: Vec<u32> =
                     (0..world.random.random_range(1..20)).map(|_| world.random.random_range(0..50)).collect();

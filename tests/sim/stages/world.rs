@@ -66,11 +66,11 @@ struct Request {
 #[derive(Default)]
 struct Link {
     connection: u64,
-    /// When its latest message arrives.
+    /// The arrival time of its latest message.
     busy_until: Duration,
 }
 
-/// What has happened.
+/// The outcome and counters of a history.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Record {
     pub violation: Option<String>,
@@ -89,11 +89,11 @@ pub struct World {
     pub record: Record,
     /// The share of messages that arrive a second time, out of order.
     pub duplicates: f64,
-    /// How new requests decode.
+    /// The decoding style of new requests.
     pub style: Style,
     /// The share of results that are read late, so that faults can come between an answer and its rollback.
     pub late_reads: f64,
-    /// What a job takes, besides its rows.
+    /// A job's fixed time, excluding its rows.
     pub job_time: Duration,
     bug: Option<Bug>,
     settings: Settings,
@@ -249,7 +249,7 @@ impl World {
         &mut self.nodes.get_mut(&slot.node).expect("the node runs").devices[usize::from(slot.device)]
     }
 
-    /// The node follows the layout, and sees who is there.
+    /// Updates a node with the current layout and liveness.
     fn learn(&mut self, id: NodeId) {
         for slot in (0..DEVICES).map(|device| Slot::new(id, device)) {
             let (layers, bug, number) = (self.layout.get(&slot).cloned(), self.bug, self.ids);
@@ -451,7 +451,7 @@ impl World {
         }
     }
 
-    /// Messages in flight are lost. The sender hears of it only if `is_noticed`.
+    /// Drops the messages in flight. The sender is notified only if `is_noticed`.
     pub fn reset_link(&mut self, from: NodeId, to: NodeId, is_noticed: bool) {
         self.links.entry((from, to)).or_default().connection += 1;
         if is_noticed {
@@ -467,7 +467,7 @@ impl World {
         }
     }
 
-    /// A killed process has its connections reset. A machine that loses power says nothing.
+    /// A killed process (`is_noticed`) has its connections reset. A machine that loses power goes silent.
     pub fn crash(&mut self, node: NodeId, is_noticed: bool) {
         self.nodes.remove(&node);
         self.frozen_until.remove(&node);
@@ -484,7 +484,7 @@ impl World {
     }
 
     pub fn freeze(&mut self, node: NodeId, time: Duration) {
-        // Never shorter than before, which would reorder the events that wait.
+        // An active freeze is never shortened, which would reorder the waiting events.
         if self.frozen_until.get(&node).is_none_or(|until| *until < self.now) {
             self.frozen_until.insert(node, self.now + time);
         }

@@ -1,4 +1,4 @@
-//! What can be done to the machines of a world, and to the network between them.
+//! Injects faults and operator actions into a world's machines and network.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use crate::checker::{Disturbance, trace};
 use crate::network::Machine;
 use crate::node::{self, Ended, INVITE_TTL_MS, Node, Origin};
 
-/// A member that has been up for less is not given a vote.
+/// A member that has been up for less than this is not made a voter.
 const STEADY: Duration = Duration::from_secs(2);
-/// How wrong a clock may be set.
+/// The largest offset of a clock jump.
 const WRONG_MS_MAX: i64 = 2 * INVITE_TTL_MS as i64;
 
 impl World {
@@ -30,7 +30,7 @@ impl World {
         }
     }
 
-    /// `coel forget` on a machine, of another one that is down as far as this one knows.
+    /// `coel forget` of `other` on `machine`, if that considers it down.
     pub fn forget(&self, machine: usize, other: usize) {
         let (Some(node), Some(log)) = (&self.hosts[machine].node, self.log_of(machine)) else { return };
         let peer = self.hosts[other].identity.peer_id();
@@ -46,13 +46,13 @@ impl World {
         });
     }
 
-    /// Someone sets the clock of a machine.
+    /// Sets a machine's clock to a random offset.
     pub fn jump_clock(&mut self, machine: usize) {
         self.checker.happened(Disturbance::ClockJumped);
         self.hosts[machine].clock.set(self.rng.random_range(-WRONG_MS_MAX..=WRONG_MS_MAX));
     }
 
-    /// A member says that others hold what they do not.
+    /// A member proposes a false `Ready` report for another member.
     pub fn slander(&mut self, machine: usize) {
         let (Some(node), Some(log)) = (&self.hosts[machine].node, self.log_of(machine)) else { return };
         let state = log.state().borrow().clone();
@@ -67,7 +67,7 @@ impl World {
         self.checker.happened(Disturbance::Slandered);
     }
 
-    /// `coel stop`. The process ends by itself, the moment that it has handed over its vote.
+    /// `coel stop`. The process exits as soon as it has handed over its vote.
     pub fn shut_down(&self, machine: usize) {
         let Some(node) = &self.hosts[machine].node else { return };
         self.checker.happened(Disturbance::ShutDown);
@@ -84,27 +84,27 @@ impl World {
         });
     }
 
-    /// kill -9: what was on its way to the disk gets there.
+    /// `kill -9`: all pending writes reach the disk.
     pub fn kill(&mut self, machine: usize) {
         self.note(machine, Disturbance::Killed);
         self.end(machine, usize::MAX);
     }
 
-    /// The power goes: of what was on its way to the disk some gets there.
+    /// A power cut: a random prefix of the pending writes reaches the disk.
     pub fn cut_power(&mut self, machine: usize) {
         self.note(machine, Disturbance::PowerCut);
         let kept = self.rng.random_range(0..=self.hosts[machine].disk.pending());
         self.end(machine, kept);
     }
 
-    /// Counts what happens to a process, if there is one.
+    /// Counts a disturbance, if the machine has a process.
     fn note(&self, machine: usize, what: Disturbance) {
         if self.hosts[machine].node.is_some() {
             self.checker.happened(what);
         }
     }
 
-    /// Destroys a machine for good, if it has not run long enough to have been given a vote.
+    /// Destroys a machine permanently, if it has not run long enough to become a voter.
     pub fn destroy_newcomer(&mut self, machine: usize) {
         let host = &self.hosts[machine];
         let is_new = matches!(host.origin, Some(Origin::Join { .. })) && !host.old;
@@ -114,13 +114,13 @@ impl World {
         }
     }
 
-    /// Destroys a voter for good, if the others have a majority without it.
+    /// Destroys a voter permanently, if the others have a majority without it.
     pub fn destroy_voter(&mut self, machine: usize) {
         let Some(node) = self.node_id(machine) else { return };
         let logs: Vec<_> = self.running().into_iter().filter_map(|other| self.log_of(other)).collect();
         let may_vote = logs.iter().filter(|log| log.standing().borrow().may_vote());
         let there: BTreeSet<NodeId> = may_vote.map(|log| log.node_id()).collect();
-        // While voters are being changed, those of before are needed too, and two of them cannot lose one.
+        // During a change of voters the old set needs a majority too, and a set of two cannot lose one.
         let views: Vec<BTreeSet<NodeId>> = logs.iter().flat_map(|log| log.electorates()).collect();
         let left = |voters: &BTreeSet<NodeId>| voters.intersection(&there).filter(|voter| **voter != node).count();
         let goes_on = |voters: &BTreeSet<NodeId>| left(voters) >= majority(voters.len());
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// The machine sleeps, its clock with it.
+    /// Suspends a machine, stopping its clock.
     pub fn suspend(&self, machine: usize) {
         if let Some(node) = &self.hosts[machine].node {
             self.checker.happened(Disturbance::Suspended);
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// The disk of a machine takes no more, or takes again, if it belongs to a member: no process starts on it while it is full.
+    /// Fills a member's disk, or frees it again. No process starts on a full disk.
     pub fn fill(&mut self, machine: usize, full: bool) {
         if self.log_of(machine).is_some() || !full {
             if full {
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// Remembers what is on a machine's disk now.
+    /// Takes a backup of a machine's disk.
     pub fn back_up(&mut self, machine: usize) {
         let voters = self.votes(machine);
         let host = &mut self.hosts[machine];
@@ -168,8 +168,8 @@ impl World {
         }
     }
 
-    /// Puts back an earlier state of a machine's disk, and starts it; only where others voted beside the machine at both times, and are there.
-    /// They remember what it had, and the mesh goes on as if nothing had happened, once they have told it.
+    /// Restores a backup of a machine's disk and starts it, but only if there were other voters at both times and they
+    /// are up. They remember its progress, so the mesh continues unharmed once they have told it.
     pub async fn roll_back(&mut self, machine: usize) {
         self.network.mend_all();
         self.simulation.resume_all();
@@ -187,7 +187,8 @@ impl World {
         }
     }
 
-    /// The same, whoever is there. Nobody may be left who could know; then the mesh goes two ways, and a person says which one counts.
+    /// Like [`Self::roll_back`], without the precondition. If no member can detect the rollback, the mesh forks and an
+    /// operator must choose a branch.
     pub fn roll_back_unseen(&mut self, machine: usize) {
         self.mesh.iter().for_each(|mesh| self.checker.may_fork(*mesh));
         if self.put_back(machine, |_| true) {
@@ -195,7 +196,8 @@ impl World {
         }
     }
 
-    /// Puts back the disks of `machines` while `witness` is off. It remembers what they had, and starts a moment after them.
+    /// Restores the disks of `machines` while `witness` is off. It remembers their progress, and starts shortly after
+    /// them.
     pub async fn roll_back_before(&mut self, machines: &[usize], witness: usize) {
         self.checker.disks_lie();
         self.end(witness, usize::MAX);
@@ -220,34 +222,35 @@ impl World {
         true
     }
 
-    /// Whether a machine votes beside others, and all are there, may vote, and are connected with it.
+    /// Whether a machine knows at least three voters, and all machines are up, may vote and are connected to it.
     fn others_vote(&self, machine: usize) -> bool {
         let may_vote = |of: usize| self.log_of(of).is_some_and(|log| log.standing().borrow().may_vote());
         let linked = |other: usize| other == machine || (self.hears(machine, other) && self.hears(other, machine));
         let mut there = (0..self.hosts.len()).filter(|other| !self.hosts[*other].gone);
         let votes = self.log_of(machine).map(|log| log.voters().borrow().clone()).unwrap_or_default();
-        // What a lost voter and this one had agreed on, nobody else knows.
+        // Only a lost voter could know the entries that it committed with this one.
         let all_left =
             votes.iter().all(|voter| self.running().into_iter().any(|other| self.node_id(other) == Some(*voter)));
         votes.len() >= 3 && all_left && there.all(|other| may_vote(other) && linked(other))
     }
 
-    /// Whether a machine and another member hear one another.
+    /// Whether a machine and some other member consider each other up.
     fn is_heard(&self, machine: usize) -> bool {
         let mut others = self.members().into_iter().filter(|other| *other != machine);
         others.any(|other| self.hears(machine, other) && self.hears(other, machine))
     }
 
-    /// Starts a copy of a machine's data folder elsewhere, and waits until one of the two processes has stopped. They find out through a
-    /// member that both reach, so none may leave meanwhile. Where no others vote, the copy must be the one that stops, or what the original
-    /// writes meanwhile would be lost: its clock says that it started later.
+    /// Starts a copy of a machine's data folder elsewhere, and waits until one of the two processes has stopped. They
+    /// detect each other through a member that both reach, so no member may be leaving. Without other voters, the copy
+    /// must be the one that stops, or the original's writes meanwhile would be lost; so its clock must show a later
+    /// start.
     pub async fn start_copy(&mut self, machine: usize) {
         let is_later = self.hosts[machine].clock.now_ms() > self.hosts[machine].started_ms;
         let departs = self.nodes().any(Node::departs);
         if departs || !self.is_heard(machine) || !(is_later || self.others_vote(machine)) {
             return;
         }
-        // The copy lacks what the original writes from now on.
+        // The copy lacks the original's later writes.
         self.checker.disks_lie();
         let Some(copy) = self.copy(machine).await else { return };
         self.checker.happened(Disturbance::FolderCopied);
@@ -278,14 +281,14 @@ impl World {
         Some(copy)
     }
 
-    /// Destroys a machine for good.
+    /// Destroys a machine permanently.
     pub fn destroy(&mut self, machine: usize) {
         trace(&format!("{:?} destroy {machine}", self.simulation.elapsed()));
         self.end(machine, usize::MAX);
         self.hosts[machine].gone = true;
     }
 
-    /// `coel recover` on a machine that is left, and its start.
+    /// Runs `coel recover` on a surviving machine, and starts it.
     pub async fn recover(&mut self, machine: usize) {
         self.fill(machine, false);
         self.end(machine, usize::MAX);
@@ -304,7 +307,7 @@ impl World {
         }
     }
 
-    /// The power goes: of what was on its way to the disk, so many writes get there.
+    /// A power cut in which `kept` of the pending writes reach the disk.
     pub fn cut_power_keeping(&mut self, machine: usize, kept: usize) {
         self.end(machine, kept);
     }
@@ -322,7 +325,7 @@ impl World {
         }
     }
 
-    /// Undoes every disturbance: links are whole, stopped processes go on, dead ones are started.
+    /// Ends all faults: restores links, frees disks, resumes paused processes and starts dead ones.
     pub fn heal(&mut self) {
         self.network.mend_all();
         self.simulation.resume_all();
@@ -332,7 +335,7 @@ impl World {
         }
     }
 
-    /// From now on, of a thousand messages so many are lost.
+    /// Drops `permille` of every thousand messages from now on.
     pub fn lose_messages(&self, permille: u64) {
         self.checker.happened(Disturbance::MessagesLost);
         self.network.set_loss(permille);

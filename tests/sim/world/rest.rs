@@ -1,4 +1,4 @@
-//! The end of a history: whether a mesh that nothing disturbs any more comes to rest, with a person's help where it needs that.
+//! The final check of a history: an undisturbed mesh must converge, with an operator's help where that is required.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,15 +11,15 @@ use super::World;
 use crate::checker::trace;
 use crate::node::Node;
 
-/// How long a mesh may take to come to rest once nothing disturbs it any more.
+/// The time in which an undisturbed mesh must converge.
 const REST: Duration = Duration::from_secs(120);
-/// How long a person gives a mesh that says it has gone two ways to mend that by itself.
+/// The time that an operator waits for a forked mesh to resolve itself.
 const PERSON_PATIENCE: Duration = Duration::from_secs(60);
-/// Milliseconds until a person tries again what was refused.
+/// Milliseconds until an operator retries a refused write.
 const PERSON_PAUSE: u64 = 1000;
 
 impl World {
-    /// The state that all nodes of the mesh have, if it is one, and nobody ever got further: a leader that has left may have.
+    /// The state of all nodes, if they agree and no node has applied more. A leader that has left may have.
     fn agreed(&self) -> Option<Arc<State>> {
         let mut states = self.nodes().filter_map(Node::state);
         let first = states.next()?;
@@ -28,7 +28,7 @@ impl World {
         (is_latest && states.all(|state| state == first)).then_some(first)
     }
 
-    /// A mesh that has gone two ways says so. Its person has it go on from one of the machines that say what counts is theirs to decide.
+    /// If a forked mesh shows the conflict, recovers it from a random member, as its operator would.
     async fn decide(&mut self) {
         let there: BTreeSet<NodeId> = self.nodes().filter_map(Node::log).map(|log| log.node_id()).collect();
         let has_quorum = |voters: &BTreeSet<NodeId>| voters.intersection(&there).count() >= majority(voters.len());
@@ -41,7 +41,7 @@ impl World {
         let forks = self.mesh.is_some_and(|mesh| self.checker.forks(mesh));
         let logs = (0..self.hosts.len()).filter_map(|machine| Some((machine, self.log_of(machine)?)));
         let (mut logs, former): (Vec<_>, Vec<_>) = logs.partition(|(_, log)| self.mesh == Some(log.mesh_id()));
-        // A disk can be that of a former mesh again, and no other be left.
+        // A restored disk can belong to a former mesh, with no other machine left.
         let is_gone = logs.is_empty();
         if is_gone {
             logs = former;
@@ -57,8 +57,9 @@ impl World {
         }
     }
 
-    /// Waits until the mesh has come to rest: a write through every node is acknowledged, all states are equal, and every expert is where it
-    /// was placed. Anything else is a violation. Machines that are out of the mesh are invited again, as a person would do.
+    /// Waits until the mesh converges: a write through every node is acknowledged, all states are equal, and every
+    /// expert is served. Anything else is a violation. Machines that are out of the mesh are invited again, as an
+    /// operator would do.
     pub async fn come_to_rest(&mut self) {
         trace(&format!("{:?} {}", self.simulation.elapsed(), self.describe()));
         let mut until = self.simulation.elapsed() + REST;
@@ -92,7 +93,8 @@ impl World {
         }
     }
 
-    /// Has the next machine write that has not, or makes a step towards it; the machine, if there is one.
+    /// Writes through the next machine that has not written yet, or helps it rejoin. Returns that machine, if there is
+    /// one.
     async fn next_to_write(&mut self, machines: &[usize], written: &mut BTreeSet<usize>) -> Option<usize> {
         if let Some(&outside) = machines.iter().find(|machine| !self.is_in(**machine)) {
             written.remove(&outside);
@@ -107,7 +109,7 @@ impl World {
         if self.can_write(next, Duration::from_secs(5)).await {
             written.insert(next);
         } else if self.log_of(next).is_some() {
-            // What is refused is an entry too.
+            // A refused write also adds a log entry.
             self.sleep(PERSON_PAUSE).await;
         }
         Some(next)
