@@ -30,19 +30,19 @@ pub enum Disturbance {
     PowerCut,
     Paused,
     Suspended,
-    Parted,
-    PartedOneWay,
+    Partitioned,
+    PartitionedOneWay,
     MessagesLost,
     DiskFull,
-    DiskPutBack,
+    DiskRestored,
     /// A restore that possibly no member can detect.
-    DiskPutBackUnseen,
+    DiskRestoredUndetected,
     FolderCopied,
     ClockJumped,
     ClocksDiffer,
     DeadNewcomer,
     VoterLost,
-    Slandered,
+    ReadyForged,
     Left,
     Forgotten,
     InvitedAgain,
@@ -56,18 +56,18 @@ impl Disturbance {
         Self::PowerCut,
         Self::Paused,
         Self::Suspended,
-        Self::Parted,
-        Self::PartedOneWay,
+        Self::Partitioned,
+        Self::PartitionedOneWay,
         Self::MessagesLost,
         Self::DiskFull,
-        Self::DiskPutBack,
-        Self::DiskPutBackUnseen,
+        Self::DiskRestored,
+        Self::DiskRestoredUndetected,
         Self::FolderCopied,
         Self::ClockJumped,
         Self::ClocksDiffer,
         Self::DeadNewcomer,
         Self::VoterLost,
-        Self::Slandered,
+        Self::ReadyForged,
         Self::Left,
         Self::Forgotten,
         Self::InvitedAgain,
@@ -85,12 +85,12 @@ struct Seen {
     digests: BTreeMap<(MeshId, u64), [u8; 16]>,
     leaders: BTreeMap<(MeshId, u64), NodeId>,
     epochs: BTreeMap<(MeshId, Process), Epoch>,
-    words: BTreeSet<(NodeId, ExpertId, Precision)>,
+    ready_reports: BTreeSet<(NodeId, ExpertId, Precision)>,
     peers: BTreeMap<MeshId, BTreeMap<NodeId, Peer>>,
     acknowledged: BTreeMap<MeshId, BTreeSet<TokenHash>>,
     /// The last state of each mesh.
     latest: BTreeMap<MeshId, Arc<State>>,
-    disks_lie: bool,
+    may_roll_back: bool,
     may_fork: BTreeSet<MeshId>,
     /// The entry that each process applied last.
     last: BTreeMap<(MeshId, Process), Applied>,
@@ -177,14 +177,14 @@ impl Checker {
     }
 
     /// Records that a disk may have been rolled back from now on.
-    pub fn disks_lie(&self) {
-        self.with(|seen| seen.disks_lie = true);
+    pub fn allow_rollbacks(&self) {
+        self.with(|seen| seen.may_roll_back = true);
     }
 
     /// Allows this mesh to fork, until an operator recovers it from a survivor. No node may switch between the
     /// branches.
     pub fn may_fork(&self, mesh: MeshId) {
-        self.disks_lie();
+        self.allow_rollbacks();
         self.with(|seen| seen.may_fork.insert(mesh));
     }
 
@@ -195,15 +195,15 @@ impl Checker {
 
     /// Records that a node found its log rolled back or diverged. That is a violation unless a disk may have been
     /// rolled back.
-    pub fn lost_standing(&self, what: &str) {
-        if !self.with(|seen| seen.disks_lie) {
+    pub fn rollback_detected(&self, what: &str) {
+        if !self.with(|seen| seen.may_roll_back) {
             self.violated(format!("{what}, and every disk has kept its word"));
         }
     }
 
     /// Records that a node itself reports holding an expert.
-    pub fn said(&self, node: NodeId, expert: ExpertId, precision: Precision) {
-        self.with(|seen| seen.words.insert((node, expert, precision)));
+    pub fn reported_ready(&self, node: NodeId, expert: ExpertId, precision: Precision) {
+        self.with(|seen| seen.ready_reports.insert((node, expert, precision)));
     }
 
     /// Records an acknowledged command.
@@ -218,7 +218,7 @@ impl Checker {
 
     /// The final durability check: `state` must have every command that its mesh acknowledged. Former meshes are
     /// exempt, because recovery knowingly discards their invites and the entries that the survivor lacked.
-    pub fn is_whole(&self, state: &State) {
+    pub fn check_durability(&self, state: &State) {
         if self.forks(state.mesh) {
             return;
         }
@@ -239,7 +239,7 @@ impl Seen {
     }
 
     /// Checks that `applied` extends the history of a process that had applied `last`.
-    fn check_way(&mut self, last: Option<Applied>, applied: Applied) -> Result<(), String> {
+    fn check_prefix(&mut self, last: Option<Applied>, applied: Applied) -> Result<(), String> {
         let mut before = last.and_then(|last| self.before.get(&last)).cloned().unwrap_or_default();
         before.extend(last.map(|last| (last.index, last)));
         let known = self.before.entry(applied).or_default();
@@ -261,7 +261,7 @@ impl Seen {
         let known = *self.digests.entry((state.mesh, applied.index)).or_insert(applied.digest);
         let may_fork = self.may_fork.contains(&state.mesh);
         if may_fork {
-            self.check_way(last, applied)?;
+            self.check_prefix(last, applied)?;
         } else if known != applied.digest {
             return Err(format!("two histories of mesh {} up to entry {}", state.mesh, applied.index));
         }
@@ -291,7 +291,7 @@ impl Seen {
                     return Err(format!("a replica of {expert} is on node {node}, which is no member"));
                 }
                 if let Some(ready) = replica.ready
-                    && !self.words.contains(&(*node, *expert, ready))
+                    && !self.ready_reports.contains(&(*node, *expert, ready))
                 {
                     return Err(format!("node {node} has never said that it holds {expert} at {ready}"));
                 }

@@ -50,7 +50,7 @@ pub fn random_in(seed: u64, faults: Faults, prepare: impl FnOnce(&mut World)) ->
         prepare(&mut world);
         disturb(&mut world).await;
         world.heal();
-        world.come_to_rest().await;
+        world.await_convergence().await;
         report(seed, &world)
     })
 }
@@ -102,7 +102,7 @@ async fn disturb(world: &mut World) {
         if let Some(machine) = rolls_back {
             world.back_up(machine);
             if world.rng.random_bool(0.2) {
-                if unseen { world.roll_back_unseen(machine) } else { world.roll_back(machine).await }
+                if unseen { world.roll_back_undetected(machine) } else { world.roll_back(machine).await }
             }
         }
         let writes = world.rng.random_range(0..6);
@@ -144,15 +144,15 @@ async fn disturb_once(world: &mut World) {
             let right: Vec<usize> = (0..machines).filter(|machine| !left.contains(machine)).collect();
             let left: Vec<usize> = left.into_iter().collect();
             let both = world.rng.random_bool(0.7);
-            world.part(&left, &right, both);
+            world.partition(&left, &right, both);
         }
-        75..80 => world.network.mend_all(),
+        75..80 => world.network.heal_all(),
         80..82 => {
-            world.network.mend_all();
+            world.network.heal_all();
             let full = !world.hosts[any].full;
             world.fill(any, full);
         }
-        82..84 => world.slander(any),
+        82..84 => world.forge_ready(any),
         84..86 => {
             let permille = world.rng.random_range(1..200);
             world.lose_messages(permille);
@@ -172,7 +172,7 @@ async fn disturb_once(world: &mut World) {
             }
         }
         97 => {
-            world.network.mend_all();
+            world.network.heal_all();
             world.simulation.resume_all();
             world.start_copy(any).await;
         }

@@ -135,7 +135,7 @@ fn a_vote_that_is_not_on_the_disk_is_caught() {
 
 #[test]
 fn an_author_that_is_not_checked_is_caught() {
-    caught(Faults { forgets_authors: true, ..Faults::default() }, 192, "has never said");
+    caught(Faults { skips_author_check: true, ..Faults::default() }, 192, "has never said");
 }
 
 #[test]

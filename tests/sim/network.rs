@@ -20,9 +20,9 @@ use crate::clock::WallClock;
 use crate::model::Held;
 
 /// The time after which a dial or a call over a cut link fails.
-const CUT_PATIENCE: Duration = Duration::from_secs(5);
+const CUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a call waits for a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Concurrent messages take turns on a limited link in pieces of this size, as QUIC streams do.
 const BURST_BYTES: usize = 12_000;
@@ -139,7 +139,7 @@ impl Network {
         self.with(|state| state.cut.insert((from, to)));
     }
 
-    pub fn mend_all(&self) {
+    pub fn heal_all(&self) {
         self.with(|state| {
             state.cut.clear();
             state.lost_permille = 0;
@@ -210,7 +210,7 @@ impl Network {
         let home = self.with(|state| state.homes.get(&peer).copied());
         let to = pick.as_ref().map(|target| target.machine).or(home);
         let cut = to.is_none_or(|to| self.is_cut(from.machine, to) || self.is_cut(to, from.machine));
-        let latency = if cut { CUT_PATIENCE } else { self.latency() * 2 };
+        let latency = if cut { CUT_TIMEOUT } else { self.latency() * 2 };
         self.simulation.spawn_in(from.process, async move {
             network.simulation.sleep(latency).await;
             let event = match pick {
@@ -289,7 +289,7 @@ impl Network {
     ) -> BoxFuture<'static, Result<T, String>> {
         let (network, from) = (self.clone(), from.clone());
         async move {
-            let until = network.simulation.elapsed() + CONNECT_PATIENCE;
+            let until = network.simulation.elapsed() + CONNECT_TIMEOUT;
             let target = loop {
                 let mut connected = network.connected(&from, peer);
                 if !connected.is_empty() {
@@ -302,7 +302,7 @@ impl Network {
                 network.simulation.sleep(Duration::from_millis(100)).await;
             };
             if !network.passes(&from, &target) {
-                network.simulation.sleep(CUT_PATIENCE).await;
+                network.simulation.sleep(CUT_TIMEOUT).await;
                 return Err("no answer".into());
             }
             network.simulation.sleep(network.latency()).await;
@@ -314,7 +314,7 @@ impl Network {
             });
             let answer = wait.await;
             if !network.passes(&target, &from) {
-                network.simulation.sleep(CUT_PATIENCE).await;
+                network.simulation.sleep(CUT_TIMEOUT).await;
                 return Err("the answer was lost".into());
             }
             network.simulation.sleep(network.latency()).await;
@@ -334,15 +334,15 @@ pub struct LogTransport {
     /// The number of calls rejected with `OtherMesh`.
     pub refusals: Arc<AtomicU64>,
     /// Planted bug: this node answers calls in place of unreachable peers, so that they appear alive.
-    pub answers_for_the_dead: bool,
+    pub fakes_responses: bool,
     /// Planted bug: the leader treats every forwarded command as its own.
-    pub forgets_authors: bool,
+    pub skips_author_check: bool,
     /// Planted bug: every pre-vote is granted.
-    pub asks_nobody: bool,
+    pub skips_pre_vote: bool,
     /// Planted bug: every log comparison returns `Same`.
-    pub vouches_for_all: bool,
+    pub skips_log_comparison: bool,
     /// Planted bug: peers that are not running appear to grant votes and accept entries.
-    pub counts_the_absent: bool,
+    pub counts_absent_voters: bool,
 }
 
 /// The reply that grants a pre-vote or a vote, or accepts an append.
@@ -365,32 +365,32 @@ impl Transport for LogTransport {
             return async { Err(Unreachable("no peer".into())) }.boxed();
         };
         let names = |what: &[u8]| rpc.windows(what.len()).any(|bytes| bytes == what);
-        let is_forged = (self.asks_nobody && names(b"PreVote"))
-            || (self.counts_the_absent && self.network.of_peer(peer).is_empty());
+        let is_forged = (self.skips_pre_vote && names(b"PreVote"))
+            || (self.counts_absent_voters && self.network.of_peer(peer).is_empty());
         if is_forged && let Some(granted) = consent(&rpc) {
             return async { Ok(granted) }.boxed();
         }
-        if self.vouches_for_all && names(b"Compare") {
+        if self.skips_log_comparison && names(b"Compare") {
             let same = [&rpc[..1], b"\xa1\x68Compared\x64Same"].concat();
             return async { Ok(same) }.boxed();
         }
         let from = coel_node::ids::peer_key(self.port.peer);
         let request = rpc.clone();
-        let forgets = self.forgets_authors && (names(b"Propose") || names(b"Update"));
+        let forgets = self.skips_author_check && (names(b"Propose") || names(b"Update"));
         let asked = self.network.ask(&self.port, peer, move |there: Port| {
             let log = there.log.lock().unwrap().clone();
             let from = if forgets { coel_node::ids::peer_key(there.peer) } else { from };
             async move { Some(log?.handle(from, rpc).await) }.boxed()
         });
         let (port, network, refusals) = (self.port.clone(), self.network.clone(), self.refusals.clone());
-        let lies = self.answers_for_the_dead.then(|| self.port.clone());
+        let lies = self.fakes_responses.then(|| self.port.clone());
         async move {
             port.is_confirmed().await;
             network.upload(port.machine, request.len()).await;
             let answer = match &lies {
                 Some(_) => {
-                    let patience = Box::pin(network.simulation.sleep(Duration::from_millis(500)));
-                    let silence = patience.map(|()| Err("silence".into()));
+                    let timeout = Box::pin(network.simulation.sleep(Duration::from_millis(500)));
+                    let silence = timeout.map(|()| Err("silence".into()));
                     futures::future::select(asked, silence).await.factor_first().0
                 }
                 None => asked.await,

@@ -48,19 +48,19 @@ pub struct Faults {
     /// A vote is acknowledged before it is synced to disk.
     pub unsynced_vote: bool,
     /// A dead learner is promoted.
-    pub promotes_the_dead: bool,
+    pub promotes_dead_learners: bool,
     /// The author of a forwarded command is not checked.
-    pub forgets_authors: bool,
+    pub skips_author_check: bool,
     /// A host's reply is added twice.
     pub counts_twice: bool,
     /// Elections skip the pre-vote.
-    pub asks_nobody: bool,
+    pub skips_pre_vote: bool,
     /// A process keeps running after learning that an earlier one has its identity.
-    pub ignores_the_original: bool,
+    pub ignores_duplicates: bool,
     /// Members' gossiped log progress is not recorded.
-    pub remembers_nothing: bool,
+    pub ignores_progress: bool,
     /// A leader reports every log as a prefix of its own.
-    pub vouches_for_all: bool,
+    pub skips_log_comparison: bool,
     /// A full disk is a fatal error for the log.
     pub fails_when_full: bool,
     /// A leaving node stops before it has handed over its vote.
@@ -68,7 +68,7 @@ pub struct Faults {
     /// A node that shuts down keeps its vote.
     pub keeps_its_vote: bool,
     /// An unreachable member counts as having granted a vote or stored an entry.
-    pub counts_the_absent: bool,
+    pub counts_absent_voters: bool,
 }
 
 /// The configuration of a process.
@@ -216,7 +216,7 @@ async fn run(setup: Setup, node: Node, inbox: mpsc::UnboundedReceiver<Event>, or
     }
     setup.simulation.spawn(lead(setup.clone(), node.clone(), log.clone()));
     setup.simulation.spawn(host(setup.clone(), node.clone(), log.clone()));
-    setup.simulation.spawn(come_back(setup.clone(), log.clone()));
+    setup.simulation.spawn(rejoin_after_rollback(setup.clone(), log.clone()));
     setup.simulation.spawn(stop_if_removed(setup.clone(), node.clone(), log.clone()));
     setup.simulation.spawn(stay(setup.clone(), node.clone(), log.clone()));
     setup.simulation.clone().spawn(claim(setup, node, log));
@@ -231,11 +231,11 @@ async fn open(setup: &Setup, node: &Node, origin: Origin, members: &Members) -> 
         network: setup.network.clone(),
         port: node.port.clone(),
         refusals: node.refusals.clone(),
-        answers_for_the_dead: setup.faults.promotes_the_dead,
-        forgets_authors: setup.faults.forgets_authors,
-        asks_nobody: setup.faults.asks_nobody,
-        counts_the_absent: setup.faults.counts_the_absent,
-        vouches_for_all: setup.faults.vouches_for_all,
+        fakes_responses: setup.faults.promotes_dead_learners,
+        skips_author_check: setup.faults.skips_author_check,
+        skips_pre_vote: setup.faults.skips_pre_vote,
+        counts_absent_voters: setup.faults.counts_absent_voters,
+        skips_log_comparison: setup.faults.skips_log_comparison,
     });
     let failed = |error: coel_store::LogError| error.to_string();
     let me = peer_key(setup.identity.peer_id());
@@ -339,7 +339,7 @@ fn welcome(log: &Log) -> BTreeMap<NodeId, Peer> {
 }
 
 /// Rejoins under a new id if the log turns out to be rolled back or replaced, after handing over the vote.
-async fn come_back(setup: Setup, log: Log) {
+async fn rejoin_after_rollback(setup: Setup, log: Log) {
     let mut standing = log.standing();
     trace(&format!("{:?} node {}: {:?}", setup.simulation.elapsed(), log.node_id(), *standing.borrow()));
     while !standing.borrow_and_update().is_lost() {
@@ -352,7 +352,7 @@ async fn come_back(setup: Setup, log: Log) {
     let lost = *standing.borrow();
     // A machine that was invited twice has two ids, and continues under the later one.
     if !matches!(lost, Standing::Replaced { .. }) {
-        setup.checker.lost_standing(&format!("node {node}: {lost:?}"));
+        setup.checker.rollback_detected(&format!("node {node}: {lost:?}"));
     }
     let mut known_as = node;
     let id = loop {
@@ -518,7 +518,7 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
                             node.models.hear(id, advert, now);
                         }
                         node.allowances.lock().unwrap().insert(id, allowance);
-                        if let (Some(log), false) = (node.log(), faults.remembers_nothing) {
+                        if let (Some(log), false) = (node.log(), faults.ignores_progress) {
                             log.heard(id, progress);
                         }
                     }
@@ -526,7 +526,7 @@ async fn gossip(setup: Setup, node: Node, mut inbox: mpsc::UnboundedReceiver<Eve
                         network.reflect(&port, to, |from| Event::Message(from, message.clone()));
                     }
                     state::Output::Confirmed => port.confirmed.close(),
-                    state::Output::Duplicate(_) if faults.ignores_the_original => port.confirmed.close(),
+                    state::Output::Duplicate(_) if faults.ignores_duplicates => port.confirmed.close(),
                     state::Output::Duplicate(_) => {
                         trace(&format!(
                             "{:?} machine {} stops: another process has its identity",
@@ -635,7 +635,7 @@ async fn lead(setup: Setup, node: Node, log: Log) {
         for effect in decisions.effects {
             match effect {
                 Effect::ReconcileVoters(presence) => {
-                    let presence = if setup.faults.promotes_the_dead { everyone(&facts) } else { presence };
+                    let presence = if setup.faults.promotes_dead_learners { everyone(&facts) } else { presence };
                     let _ = log.reconcile(presence).await;
                 }
                 Effect::Propose { command, .. } => {
@@ -680,7 +680,7 @@ async fn host(setup: Setup, node: Node, log: Log) {
             let fetch = 10 + setup.simulation.random() % 90;
             setup.simulation.sleep(Duration::from_millis(fetch)).await;
             node.port.held.lock().unwrap().insert(expert, precision);
-            setup.checker.said(log.node_id(), expert, precision);
+            setup.checker.reported_ready(log.node_id(), expert, precision);
             node.changed.send_replace(());
         } else if states.changed().await.is_err() {
             return;

@@ -46,7 +46,7 @@ pub async fn settled(world: &mut World, nodes: usize) {
         world.join(first).await;
         world.sleep(1000).await;
     }
-    world.come_to_rest().await;
+    world.await_convergence().await;
     // Long enough to promote voters, and for gossip to spread each node's log progress.
     world.sleep(5000).await;
 }
@@ -61,7 +61,7 @@ async fn newcomers_die(world: &mut World) {
         newcomer.into_iter().for_each(|machine| world.destroy_newcomer(machine));
     }
     world.sleep(40_000).await;
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn newcomers_that_die_at_once_do_not_take_the_quorum_with_them() {
 
 #[test]
 fn a_dead_learner_with_a_vote_is_caught() {
-    let violation = caught(Faults { promotes_the_dead: true, ..Faults::default() }, newcomers_die);
+    let violation = caught(Faults { promotes_dead_learners: true, ..Faults::default() }, newcomers_die);
     assert!(violation.contains("cannot write"), "{violation}");
 }
 
@@ -87,7 +87,7 @@ fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
         let before = world.node_id(2);
         world.roll_back(2).await;
         world.sleep(10_000).await;
-        world.come_to_rest().await;
+        world.await_convergence().await;
         if world.node_id(2) == before {
             world.checker.violated("a node whose log went back kept its id".into());
         }
@@ -96,31 +96,31 @@ fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
 
 /// The leader's disk is rolled back. One follower has the entries committed since, and the other was partitioned and
 /// lacks them.
-async fn leader_put_back(world: &mut World) {
+async fn leader_disk_restored(world: &mut World) {
     settled(world, 3).await;
     let leader = world.leading().expect("a settled mesh has a leader");
     let behind = (leader + 1) % 3;
     world.back_up(leader);
-    world.part(&[behind], &[leader, (leader + 2) % 3], true);
+    world.partition(&[behind], &[leader, (leader + 2) % 3], true);
     // Briefly enough that no node is suspected.
     for _ in 0..5 {
         world.write(leader);
         world.sleep(200).await;
     }
-    world.network.mend_all();
+    world.network.heal_all();
     world.roll_back(leader).await;
     world.sleep(10_000).await;
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]
 fn a_leader_whose_disk_was_put_back_does_not_help_to_forget() {
-    hold(30, leader_put_back);
+    hold(30, leader_disk_restored);
 }
 
 #[test]
 fn a_mesh_that_remembers_nothing_of_a_leader_is_caught() {
-    let violation = caught(Faults { remembers_nothing: true, ..Faults::default() }, leader_put_back);
+    let violation = caught(Faults { ignores_progress: true, ..Faults::default() }, leader_disk_restored);
     assert!(violation.contains("two histories") || violation.contains("lost"), "{violation}");
 }
 
@@ -147,17 +147,17 @@ fn two_nodes_whose_disks_were_put_back_wait_a_moment_for_the_third() {
 
 /// The only voter's disk is rolled back while the other member is partitioned. It then writes alone, until its log must
 /// be sent as a snapshot.
-async fn only_voter_put_back(world: &mut World) {
+async fn only_voter_disk_restored(world: &mut World) {
     settled(world, 2).await;
     let voter = world.leading().expect("a settled mesh has a leader");
     world.back_up(voter);
     write_often(world, voter, 5).await;
-    world.part(&[voter], &[1 - voter], true);
-    world.roll_back_unseen(voter);
+    world.partition(&[voter], &[1 - voter], true);
+    world.roll_back_undetected(voter);
     world.sleep(5000).await;
     write_often(world, voter, 100).await;
-    world.network.mend_all();
-    world.come_to_rest().await;
+    world.network.heal_all();
+    world.await_convergence().await;
 }
 
 async fn write_often(world: &mut World, machine: usize, times: usize) {
@@ -169,12 +169,12 @@ async fn write_often(world: &mut World, machine: usize, times: usize) {
 
 #[test]
 fn a_log_is_not_replaced_by_the_snapshot_of_another_one() {
-    hold(30, only_voter_put_back);
+    hold(30, only_voter_disk_restored);
 }
 
 #[test]
 fn a_leader_that_vouches_for_every_log_is_caught() {
-    let violation = caught(Faults { vouches_for_all: true, ..Faults::default() }, only_voter_put_back);
+    let violation = caught(Faults { skips_log_comparison: true, ..Faults::default() }, only_voter_disk_restored);
     assert!(violation.contains("was replaced by something else"), "{violation}");
 }
 
@@ -184,7 +184,7 @@ async fn folder_copied(world: &mut World, nodes: usize) {
     let machine = if nodes == 2 { world.leading().expect("a settled mesh has a leader") } else { world.any() };
     world.start_copy(machine).await;
     world.write(machine);
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn the_copy_of_the_only_voter_does_not_lead_a_mesh_of_its_own() {
 
 #[test]
 fn a_copy_that_goes_on_is_caught() {
-    let faults = Faults { ignores_the_original: true, ..Faults::default() };
+    let faults = Faults { ignores_duplicates: true, ..Faults::default() };
     caught(faults, async |world| folder_copied(world, 2).await);
 }
 
@@ -209,15 +209,15 @@ async fn cut_off(world: &mut World) {
     let leader = world.leading().expect("a settled mesh has a leader");
     let other = (leader + 1) % 3;
     let rest: Vec<usize> = (0..3).filter(|machine| *machine != other).collect();
-    world.part(&[other], &rest, true);
+    world.partition(&[other], &rest, true);
     world.sleep(20_000).await;
     let term = world.term(leader);
-    world.network.mend_all();
+    world.network.heal_all();
     world.sleep(5000).await;
     if world.term(leader) != term {
         world.checker.violated(format!("term {term} ended when a node came back"));
     }
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_node_that_was_cut_off_does_not_disturb_the_others_when_it_comes_back() {
 
 #[test]
 fn a_node_that_asks_nobody_before_an_election_is_caught() {
-    let violation = caught(Faults { asks_nobody: true, ..Faults::default() }, cut_off);
+    let violation = caught(Faults { skips_pre_vote: true, ..Faults::default() }, cut_off);
     assert!(violation.contains("when a node came back"), "{violation}");
 }
 
@@ -254,7 +254,7 @@ fn a_mesh_that_lost_its_only_voter_goes_on_from_a_survivor_and_the_others_follow
         {
             world.checker.violated("a member of the former mesh is not refused by name".into());
         }
-        world.come_to_rest().await;
+        world.await_convergence().await;
     });
 }
 
@@ -265,7 +265,7 @@ fn a_mesh_that_lost_its_only_voter_is_lost_without_a_persons_word() {
         let voter = world.leading().expect("a settled mesh has a leader");
         world.destroy(voter);
         world.sleep(10_000).await;
-        world.come_to_rest().await;
+        world.await_convergence().await;
     });
     assert!(violation.contains("cannot write"), "{violation}");
 }
@@ -280,7 +280,7 @@ fn a_member_that_was_forgotten_comes_back_under_a_new_id() {
         world.forget(0, 2);
         world.sleep(5000).await;
         world.start(2);
-        world.come_to_rest().await;
+        world.await_convergence().await;
         if world.node_id(2) == before {
             world.checker.violated("a node that was forgotten is back under its id".into());
         }
@@ -295,7 +295,7 @@ fn a_member_is_known_again_however_long_it_was_away() {
         world.kill(2);
         write_often(world, 0, 200).await;
         world.start(2);
-        world.come_to_rest().await;
+        world.await_convergence().await;
         if world.node_id(2) != before {
             world.checker.violated("it came back under a new id, and no disk had gone back".into());
         }
@@ -312,7 +312,7 @@ async fn only_voter_leaves(world: &mut World) {
     world.kill(1 - voter);
     world.sleep(40_000).await;
     world.start(1 - voter);
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn a_departure_that_is_interrupted_takes_nothing_with_it() {
         world.kill(voter);
         world.sleep(1000).await;
         world.start(voter);
-        world.come_to_rest().await;
+        world.await_convergence().await;
     });
 }
 
@@ -342,20 +342,20 @@ fn a_departure_that_does_not_wait_for_its_vote_is_caught() {
         let voter = world.leading().expect("a settled mesh has a leader");
         world.leave(voter);
         world.sleep(20_000).await;
-        world.come_to_rest().await;
+        world.await_convergence().await;
     });
     assert!(violation.contains("cannot write"), "{violation}");
 }
 
 /// A node loses power right after voting. Meanwhile another, which the first candidate has not reached, starts an
 /// election.
-async fn vote_and_forget(world: &mut World) {
+async fn power_cut_after_vote(world: &mut World) {
     settled(world, 3).await;
     let leader = world.leading().expect("a settled mesh has a leader");
     let others: Vec<usize> = (0..3).filter(|machine| *machine != leader).collect();
     let (voter, other) = (others[0], others[1]);
     // Partition the leader from `other`, and restart it so that it forgets its leadership.
-    world.part(&[leader], &[other], true);
+    world.partition(&[leader], &[other], true);
     world.kill(leader);
     world.start(leader);
     let term = world.term(voter);
@@ -364,16 +364,16 @@ async fn vote_and_forget(world: &mut World) {
         world.sleep(1).await;
     }
     world.cut_power_keeping(voter, 0);
-    world.part(&[leader], &[voter], true);
+    world.partition(&[leader], &[voter], true);
     world.start(voter);
     world.sleep(15_000).await;
     world.heal();
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]
 fn a_vote_outlives_a_power_cut() {
-    hold(20, vote_and_forget);
+    hold(20, power_cut_after_vote);
 }
 
 /// The leader's disk fills up. Another of the `nodes`, if there is one, takes over and commits. The full node rejects
@@ -399,7 +399,7 @@ async fn leader_full(world: &mut World, nodes: usize) {
         world.checker.violated(format!("{nodes} nodes, one with a full disk, acknowledged {written}"));
     }
     world.heal();
-    world.come_to_rest().await;
+    world.await_convergence().await;
 }
 
 #[test]

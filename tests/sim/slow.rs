@@ -177,14 +177,14 @@ async fn fail_over(world: &mut World, nodes: usize, is_killed: bool) -> Duration
     if is_killed {
         world.kill(old);
     } else {
-        world.part(&[old], &others, true);
+        world.partition(&[old], &others, true);
     }
     let leads = |world: &World, machine: usize| {
         world.log_of(machine).is_some_and(|log| *log.leader().borrow() == Some(log.node_id()))
     };
     let took = within(world, 20, "a new leader", |world| others.iter().any(|other| leads(world, *other))).await;
     world.heal();
-    world.come_to_rest().await;
+    world.await_convergence().await;
     took
 }
 

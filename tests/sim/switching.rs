@@ -112,10 +112,10 @@ impl<'a> House<'a> {
     /// Stops the clocks and the links of exactly the machines that sleep.
     fn update_sleepers(&self) {
         self.world.simulation.resume_all();
-        self.world.network.mend_all();
+        self.world.network.heal_all();
         for machine in self.machines(Sleep) {
             self.world.suspend(machine);
-            self.world.part(&[machine], &Vec::from_iter(0..self.last.len()), true);
+            self.world.partition(&[machine], &Vec::from_iter(0..self.last.len()), true);
         }
     }
 
@@ -146,7 +146,7 @@ impl<'a> House<'a> {
     }
 
     /// Runs each step once the previous one has taken effect.
-    async fn in_turn(&mut self, steps: &[Step]) {
+    async fn run_sequentially(&mut self, steps: &[Step]) {
         let mut before = self.has_quorum().await;
         for &(switch, machine) in steps {
             self.begin((switch, machine)).await;
@@ -165,7 +165,7 @@ impl<'a> House<'a> {
     }
 
     /// Runs the steps up to 4 s apart, and often within milliseconds.
-    async fn in_haste(&mut self, steps: &[Step]) {
+    async fn run_overlapping(&mut self, steps: &[Step]) {
         for step in steps {
             self.begin(*step).await;
             let longest_ms = 1_u64 << self.world.rng.random_range(0..=12_u32);
@@ -175,10 +175,10 @@ impl<'a> House<'a> {
     }
 
     /// Brings every machine back. All of them must then have every acknowledged command.
-    async fn reunite(mut self) {
+    async fn restore_all(mut self) {
         self.left.clear();
         self.world.heal();
-        self.world.come_to_rest().await;
+        self.world.await_convergence().await;
         self.expect_all_votes().await;
     }
 }
@@ -232,20 +232,20 @@ fn check_orders(stride: usize) {
     let mut cases = Vec::new();
     for (machines, length, times) in [(2, 5, 3), (3, 4, 2), (3, 6, 1)] {
         for order in orders(machines, length, times) {
-            cases.extend([false, true].map(|is_hasty| (machines, is_hasty, order.clone())));
+            cases.extend([false, true].map(|is_overlapping| (machines, is_overlapping, order.clone())));
         }
     }
-    check(&cases, stride, async |world, (machines, is_hasty, order)| {
+    check(&cases, stride, async |world, (machines, is_overlapping, order)| {
         let mut house = House::new(world, *machines).await;
-        if *is_hasty {
-            house.in_haste(order).await
+        if *is_overlapping {
+            house.run_overlapping(order).await
         } else {
-            house.in_turn(order).await
+            house.run_sequentially(order).await
         }
         for machine in house.machines(ShutDown) {
             house.await_exit(machine).await;
         }
-        house.reunite().await;
+        house.restore_all().await;
     });
 }
 
@@ -294,7 +294,7 @@ fn check_interruptions(stride: usize) {
         let ms = Duration::from_millis;
         world.set_speeds(Link { delay: ms(1)..ms(2), bits_per_s: None }, ms(2)..ms(3));
         let mut house = House::new(world, case.machines).await;
-        house.in_turn(case.off).await;
+        house.run_sequentially(case.off).await;
         let heir = (0..case.machines).find(|machine| !case.stopping.contains(machine)).expect("one stays");
         let logs = [0, heir].map(|machine| house.world.log_of(machine).expect("it runs"));
         let before = logs[0].electorates();
@@ -323,7 +323,7 @@ fn check_interruptions(stride: usize) {
         for machine in house.machines(ShutDown).iter().chain(case.stopping) {
             house.await_exit(*machine).await;
         }
-        house.reunite().await;
+        house.restore_all().await;
     });
     if std::env::var_os("COEL_SWITCHING_CASE").is_some() {
         return;
@@ -350,14 +350,14 @@ fn machines_that_shut_down_together_leave_the_quorum_to_the_last() {
         let mut house = House::new(world, machines).await;
         let last = house.world.any();
         let steps: Vec<Step> = (0..machines).filter(|it| *it != last).map(|it| (ShutDown, it)).collect();
-        house.in_haste(&steps).await;
+        house.run_overlapping(&steps).await;
         house.expect_sole_voter(last).await;
         for (_, machine) in steps {
             house.await_exit(machine).await;
         }
-        house.in_turn(&[(ShutDown, last), (Return, last)]).await;
+        house.run_sequentially(&[(ShutDown, last), (Return, last)]).await;
         house.expect_sole_voter(last).await;
-        house.reunite().await;
+        house.restore_all().await;
     });
 }
 
@@ -377,7 +377,7 @@ fn a_mesh_that_shuts_down_as_a_whole_leaves_no_change_half_done() {
         let is_voter = |log: &Log| matches!(&log.electorates()[..], [voters] if voters.contains(&log.node_id()));
         assert!(logs.into_iter().any(|log| is_voter(&log)));
         assert!(house.world.simulation.elapsed() - started < Duration::from_secs(8), "a node waited for its deadline");
-        house.reunite().await;
+        house.restore_all().await;
     });
 }
 
@@ -386,19 +386,19 @@ fn of_two_machines_the_one_that_is_usually_on_votes() {
     for (laptop, away) in [(0, Sleep), (0, Crash), (0, ShutDown), (1, Sleep)] {
         hold(2, async |world| {
             let (mut house, desktop) = (House::new(world, 2).await, 1 - laptop);
-            house.in_turn(&[(away, laptop)]).await;
+            house.run_sequentially(&[(away, laptop)]).await;
             house.world.sleep(90_000).await;
-            house.in_turn(&[(Return, laptop)]).await;
+            house.run_sequentially(&[(Return, laptop)]).await;
             house.expect_sole_voter(desktop).await;
 
-            house.in_turn(&[(ShutDown, desktop)]).await;
+            house.run_sequentially(&[(ShutDown, desktop)]).await;
             house.expect_sole_voter(laptop).await;
-            house.in_turn(&[(Crash, laptop), (Return, laptop), (Return, desktop)]).await;
+            house.run_sequentially(&[(Crash, laptop), (Return, laptop), (Return, desktop)]).await;
             house.expect_sole_voter(desktop).await;
             let term = house.world.term(desktop);
             house.world.sleep(20_000).await;
             assert_eq!(house.world.term(desktop), term, "the vote has moved again");
-            house.reunite().await;
+            house.restore_all().await;
         });
     }
 }
@@ -412,10 +412,10 @@ fn a_restarted_founder_gets_its_vote_back_from_a_newcomer() {
             house.world.join(0).await;
             house.last.push(Return);
             house.world.sleep(3000).await;
-            house.in_turn(&[(ShutDown, 0)]).await;
+            house.run_sequentially(&[(ShutDown, 0)]).await;
             house.expect_sole_voter(1).await;
             house.world.sleep(off_ms).await;
-            house.in_turn(&[(Return, 0)]).await;
+            house.run_sequentially(&[(Return, 0)]).await;
             house.expect_sole_voter(0).await;
         });
     }
@@ -424,17 +424,17 @@ fn a_restarted_founder_gets_its_vote_back_from_a_newcomer() {
 #[test]
 fn a_shutdown_without_a_handover_is_caught() {
     let violation = caught(Faults { keeps_its_vote: true, ..Faults::default() }, async |world| {
-        House::new(world, 3).await.in_turn(&[(ShutDown, 1), (ShutDown, 2)]).await;
+        House::new(world, 3).await.run_sequentially(&[(ShutDown, 1), (ShutDown, 2)]).await;
     });
     assert!(violation.contains("ShutDown of machine 2 cost the quorum"), "{violation}");
 }
 
 #[test]
 fn a_minority_that_goes_on_is_caught() {
-    run(1, Faults { counts_the_absent: true, ..Faults::default() }, async |world: &mut World| {
+    run(1, Faults { counts_absent_voters: true, ..Faults::default() }, async |world: &mut World| {
         let mut house = House::new(world, 3).await;
-        house.in_turn(&[(Sleep, 2), (Crash, 0), (Crash, 1), (Return, 2)]).await;
-        world.checker.is_whole(&world.log_of(2).expect("it runs").state().borrow());
+        house.run_sequentially(&[(Sleep, 2), (Crash, 0), (Crash, 1), (Return, 2)]).await;
+        world.checker.check_durability(&world.log_of(2).expect("it runs").state().borrow());
         for words in ["both led term", "acknowledged commands are lost"] {
             assert!(world.checker.has_found(words), "not found: {words}; {}", world.describe());
         }
@@ -446,7 +446,7 @@ fn a_leader_that_wakes_up_behind_a_snapshot_can_write() {
     let steps = [(ShutDown, 1), (Return, 1), (Sleep, 0), (ShutDown, 2), (Return, 2), (Return, 0)];
     check(&[steps; 8], 1, async |world, steps| {
         let mut house = House::new(world, 3).await;
-        house.in_turn(steps).await;
-        house.reunite().await;
+        house.run_sequentially(steps).await;
+        house.restore_all().await;
     });
 }

@@ -30,7 +30,7 @@ use crate::network::{Link, Machine, Network};
 use crate::node::{self, Ended, Endings, Faults, Folder, INVITE_TTL_MS, Node, Origin, Setup};
 
 /// The time after which the operator of an unfinished join requests another invite.
-const JOIN_PATIENCE: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// One machine, with its disk and process.
@@ -282,7 +282,7 @@ impl World {
     pub fn is_in(&self, machine: usize) -> bool {
         let host = &self.hosts[machine];
         let Some(log) = self.log_of(machine) else {
-            return host.node.is_some() && self.simulation.elapsed() - host.started < JOIN_PATIENCE;
+            return host.node.is_some() && self.simulation.elapsed() - host.started < JOIN_TIMEOUT;
         };
         let Some(mesh) = self.mesh.filter(|mesh| *mesh == log.mesh_id()) else { return false };
         // In a forked mesh, the leader's state decides the membership.

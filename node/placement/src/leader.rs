@@ -23,7 +23,7 @@ use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
 
 use self::placing::PlanInputs;
 use self::restart::Restart;
-use self::rollout::Step;
+use self::rollout::RolloutStep;
 use self::staging::Staging;
 use self::stall::Stall;
 use self::target::Target;
@@ -33,21 +33,21 @@ use crate::facts::inputs::PlanFacts;
 use crate::facts::since::Since;
 
 /// A voter that is down this long is replaced by a learner, if there is one.
-const UNSEAT_AFTER: Duration = Duration::from_secs(30);
+const DEMOTE_AFTER: Duration = Duration::from_secs(30);
 /// A member that is up this long may become a voter. Gossip detects a dead process within 250 ms, so one that joins and
 /// crashes at once is never promoted.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
 /// A live member that has made no offer for this long is no longer waited for: it runs another version, or its device
 /// does not start. Some GPUs take many seconds to compile their kernels.
-const MUTE_AFTER: Duration = Duration::from_secs(30);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An admitted member that has not appeared for this long is removed: it was stopped before it learned of its
 /// admission.
-const AWAITED_FOR: Duration = Duration::from_secs(600);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The minimum interval between planning with new reports, since traffic changes constantly. A home's first report is
 /// used at once.
-const REPORTS_TAKEN_EVERY: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The most traffic-driven moves in an hour, whatever the reports say.
 const MOVES_PER_HOUR: usize = 6;
 /// A node whose compute byte is below this is slowed by outside load, and its measurements are ignored for
@@ -167,15 +167,15 @@ impl Leader {
                 let mut considered = considered(facts, &unavailable);
                 let (former, is_stalled) = (self.restart.stages(), self.stall.is_stalled);
                 match self.staging.step(facts, &unavailable, &self.reports, former, is_stalled, now) {
-                    Step::Experts => {
+                    RolloutStep::Experts => {
                         if let Some((effect, begun)) = self.place(facts, unavailable, &mut report, now) {
                             effects.push(effect);
                             moves = begun;
                         }
                         report.problem = report.problem.or_else(|| self.staging.rollout.failure().cloned());
                     }
-                    Step::Wait => (considered, idle) = (None, None),
-                    Step::Staged(action) => {
+                    RolloutStep::Wait => (considered, idle) = (None, None),
+                    RolloutStep::Staged(action) => {
                         (self.settled, self.target) = (None, None);
                         report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
                         effects.extend(action.effect);
@@ -215,7 +215,7 @@ impl Leader {
     /// Advances a leader's timers, and returns the inputs that a plan depends on.
     fn observe(&mut self, facts: &PlanFacts, now: Instant) -> (Unavailable, Idle) {
         let mut unavailable = unavailable(facts, &self.down_since, now);
-        unavailable.gone.extend(self.mute_since.longer_than(MUTE_AFTER, now));
+        unavailable.gone.extend(self.mute_since.longer_than(OFFER_TIMEOUT, now));
         self.restart.observe(facts, &unavailable.gone, now);
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
             self.stall.observe(facts, now);
@@ -223,7 +223,7 @@ impl Leader {
         self.stall.advance(now);
         let is_first = facts.reports.keys().any(|node| !self.reports.contains_key(node));
         self.moved.retain(|at| now < *at + HOUR);
-        let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORTS_TAKEN_EVERY);
+        let is_due = self.reports_taken.is_none_or(|taken| now >= taken + REPORT_INTERVAL);
         let is_due = is_first || is_due && self.moved.len() < MOVES_PER_HOUR;
         self.note_slowed(facts, now);
         if is_due {
@@ -254,9 +254,9 @@ impl Leader {
             up: facts.up(),
             // An awaited member may be admitted again under the same id, so it gets no vote yet.
             steady: &self.up_since.longer_than(STEADY_AFTER, now) - &awaited,
-            lost: self.down_since.longer_than(UNSEAT_AFTER, now),
+            lost: self.down_since.longer_than(DEMOTE_AFTER, now),
         });
-        self.awaited_since.longer_than(AWAITED_FOR, now).into_iter().map(Effect::Forget).chain([voters]).collect()
+        self.awaited_since.longer_than(JOIN_TIMEOUT, now).into_iter().map(Effect::Forget).chain([voters]).collect()
     }
 
     fn note_slowed(&mut self, facts: &PlanFacts, now: Instant) {

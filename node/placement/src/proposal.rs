@@ -28,7 +28,7 @@ use crate::stages::{Mode, SETTLED_GAIN};
 use crate::usage::traffic::Traffic;
 
 /// A node whose response time exceeds this multiple of the others' is reported as slow.
-const SLOW: f64 = 1.5;
+const SLOW_RATIO: f64 = 1.5;
 
 const NO_MODEL: &str = "no model is registered, or this node does not know it yet";
 const NO_BUDGETS: &str = "not every member has reported its budgets yet; try again in a moment";
@@ -116,7 +116,7 @@ impl Proposal {
     /// are called.
     pub fn left_out(&self) -> impl Iterator<Item = &HomeProposal> {
         let others_s = self.others_answer_s();
-        self.homes.iter().filter(move |home| !home.is_asked && home.answer_s > SLOW * others_s)
+        self.homes.iter().filter(move |home| !home.is_asked && home.answer_s > SLOW_RATIO * others_s)
     }
 
     /// The mean response time of the nodes that would be called, in seconds.

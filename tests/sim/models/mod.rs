@@ -202,7 +202,9 @@ impl Run {
             1 => self.world.cut_power(any),
             2 => self.world.pause(any),
             3 => self.world.suspend(any),
-            4 | 5 => self.world.part(&[any], &Vec::from_iter((0..machines).filter(|other| *other != any)), kind == 4),
+            4 | 5 => {
+                self.world.partition(&[any], &Vec::from_iter((0..machines).filter(|other| *other != any)), kind == 4)
+            }
             6 => self.world.lose_messages(100),
             7 => self.shut_down(any).await,
             8..11 => {

@@ -53,7 +53,7 @@ impl World {
     }
 
     /// A member proposes a false `Ready` report for another member.
-    pub fn slander(&mut self, machine: usize) {
+    pub fn forge_ready(&mut self, machine: usize) {
         let (Some(node), Some(log)) = (&self.hosts[machine].node, self.log_of(machine)) else { return };
         let state = log.state().borrow().clone();
         let Some(placement) = &state.placement else { return };
@@ -64,7 +64,7 @@ impl World {
         self.simulation.spawn_in(node.port.process, async move {
             let _ = log.propose(command, WRITE_DEADLINE).await;
         });
-        self.checker.happened(Disturbance::Slandered);
+        self.checker.happened(Disturbance::ReadyForged);
     }
 
     /// `coel stop`. The process exits as soon as it has handed over its vote.
@@ -171,12 +171,12 @@ impl World {
     /// Restores a backup of a machine's disk and starts it, but only if there were other voters at both times and they
     /// are up. They remember its progress, so the mesh continues unharmed once they have told it.
     pub async fn roll_back(&mut self, machine: usize) {
-        self.network.mend_all();
+        self.network.heal_all();
         self.simulation.resume_all();
         if self.others_vote(machine) {
-            self.checker.disks_lie();
-            if self.put_back(machine, |image| image.voters >= 3) {
-                self.checker.happened(Disturbance::DiskPutBack);
+            self.checker.allow_rollbacks();
+            if self.restore_backup(machine, |image| image.voters >= 3) {
+                self.checker.happened(Disturbance::DiskRestored);
                 for _ in 0..50 {
                     self.sleep(100).await;
                     if self.log_of(machine).is_some_and(|log| *log.standing().borrow() != Standing::Unconfirmed) {
@@ -189,27 +189,27 @@ impl World {
 
     /// Like [`Self::roll_back`], without the precondition. If no member can detect the rollback, the mesh forks and an
     /// operator must choose a branch.
-    pub fn roll_back_unseen(&mut self, machine: usize) {
+    pub fn roll_back_undetected(&mut self, machine: usize) {
         self.mesh.iter().for_each(|mesh| self.checker.may_fork(*mesh));
-        if self.put_back(machine, |_| true) {
-            self.checker.happened(Disturbance::DiskPutBackUnseen);
+        if self.restore_backup(machine, |_| true) {
+            self.checker.happened(Disturbance::DiskRestoredUndetected);
         }
     }
 
     /// Restores the disks of `machines` while `witness` is off. It remembers their progress, and starts shortly after
     /// them.
     pub async fn roll_back_before(&mut self, machines: &[usize], witness: usize) {
-        self.checker.disks_lie();
+        self.checker.allow_rollbacks();
         self.end(witness, usize::MAX);
         for machine in machines {
-            self.put_back(*machine, |image| image.voters >= 3);
+            self.restore_backup(*machine, |image| image.voters >= 3);
         }
         let later = self.rng.random_range(0..4000);
         self.sleep(later).await;
         self.start(witness);
     }
 
-    fn put_back(&mut self, machine: usize, counts: impl Fn(&Image) -> bool) -> bool {
+    fn restore_backup(&mut self, machine: usize, counts: impl Fn(&Image) -> bool) -> bool {
         let images = std::mem::take(&mut self.hosts[machine].images);
         let images: Vec<Image> = images.into_iter().filter(counts).collect();
         let Some(image) = images.choose(&mut self.rng) else { return false };
@@ -251,7 +251,7 @@ impl World {
             return;
         }
         // The copy lacks the original's later writes.
-        self.checker.disks_lie();
+        self.checker.allow_rollbacks();
         let Some(copy) = self.copy(machine).await else { return };
         self.checker.happened(Disturbance::FolderCopied);
         for _ in 0..100 {
@@ -313,9 +313,9 @@ impl World {
     }
 
     /// Cuts all links between two groups of machines: in both directions, or in one.
-    pub fn part(&self, left: &[usize], right: &[usize], both: bool) {
+    pub fn partition(&self, left: &[usize], right: &[usize], both: bool) {
         if !left.is_empty() && !right.is_empty() {
-            self.checker.happened(if both { Disturbance::Parted } else { Disturbance::PartedOneWay });
+            self.checker.happened(if both { Disturbance::Partitioned } else { Disturbance::PartitionedOneWay });
         }
         for (&a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (a, *b))) {
             self.network.cut(Machine(a), Machine(b));
@@ -327,7 +327,7 @@ impl World {
 
     /// Ends all faults: restores links, frees disks, resumes paused processes and starts dead ones.
     pub fn heal(&mut self) {
-        self.network.mend_all();
+        self.network.heal_all();
         self.simulation.resume_all();
         for machine in 0..self.hosts.len() {
             self.fill(machine, false);

@@ -14,9 +14,9 @@ use crate::node::Node;
 /// The time in which an undisturbed mesh must converge.
 const REST: Duration = Duration::from_secs(120);
 /// The time that an operator waits for a forked mesh to resolve itself.
-const PERSON_PATIENCE: Duration = Duration::from_secs(60);
+const OPERATOR_DELAY: Duration = Duration::from_secs(60);
 /// Milliseconds until an operator retries a refused write.
-const PERSON_PAUSE: u64 = 1000;
+const RETRY_PAUSE_MS: u64 = 1000;
 
 impl World {
     /// The state of all nodes, if they agree and no node has applied more. A leader that has left may have.
@@ -60,10 +60,10 @@ impl World {
     /// Waits until the mesh converges: a write through every node is acknowledged, all states are equal, and every
     /// expert is served. Anything else is a violation. Machines that are out of the mesh are invited again, as an
     /// operator would do.
-    pub async fn come_to_rest(&mut self) {
+    pub async fn await_convergence(&mut self) {
         trace(&format!("{:?} {}", self.simulation.elapsed(), self.describe()));
         let mut until = self.simulation.elapsed() + REST;
-        let mut decides = self.simulation.elapsed() + PERSON_PATIENCE;
+        let mut decides = self.simulation.elapsed() + OPERATOR_DELAY;
         let mut written = BTreeSet::new();
         while self.checker.violation().is_none() {
             let machines = 0..self.hosts.len();
@@ -71,7 +71,7 @@ impl World {
             let waits_for = match self.next_to_write(&there, &mut written).await {
                 Some(machine) => format!("machine {machine} cannot write"),
                 None => match self.agreed() {
-                    Some(state) if is_placed(&state) => return self.checker.is_whole(&state),
+                    Some(state) if is_placed(&state) => return self.checker.check_durability(&state),
                     Some(_) => "experts are missing".into(),
                     None => "states differ".into(),
                 },
@@ -110,7 +110,7 @@ impl World {
             written.insert(next);
         } else if self.log_of(next).is_some() {
             // A refused write also adds a log entry.
-            self.sleep(PERSON_PAUSE).await;
+            self.sleep(RETRY_PAUSE_MS).await;
         }
         Some(next)
     }

@@ -11,7 +11,7 @@ use crate::usage::traffic::Traffic;
 
 /// Synthetic tokens, drawn by popularity, that are added to a home's 256 sampled ones. The best of 0, 32, 64, 128 and
 /// 256 (docs/design/placement.md).
-const ASSUMED_TOKENS: usize = 64;
+const SYNTHETIC_TOKENS: usize = 64;
 
 /// The inputs of the cost model.
 #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ impl Evidence {
     /// because a sample alone generalizes poorly to other texts.
     pub(crate) fn routes_of(&self, home: NodeId) -> Vec<Vec<u16>> {
         let Some(seen) = self.traffic.get(&home) else { return self.assumed.routes().cloned().collect() };
-        let assumed = ASSUMED_TOKENS * self.assumed.experts_per_token();
+        let assumed = SYNTHETIC_TOKENS * self.assumed.experts_per_token();
         let each = seen.routes().zip(self.assumed.routes());
         each.map(|(seen, others)| seen.iter().chain(others.iter().take(assumed)).copied().collect()).collect()
     }

@@ -10,7 +10,7 @@ use coel_store::{Assignment, ExpertId, NodeId};
 use super::evidence::Evidence;
 use super::prompt::prompt_row_s;
 use super::queueing::{Load, token_s};
-use super::speed::{Asked, Decoding, Speeds};
+use super::speed::{Decoding, Dispatch, Speeds};
 use crate::budget::ExpertSizes;
 
 /// The predicted latency at one home.
@@ -52,7 +52,7 @@ pub(crate) fn predict(
     let mean_bytes = bytes.iter().sum::<f64>() / bytes.len().max(1) as f64;
     let mut predictions = vec![Prediction::default(); nodes.len()];
     let chosen = evidence.assumed.experts_per_token();
-    let waits = |asked: &Asked<'_>| {
+    let waits = |asked: &Dispatch<'_>| {
         if let Some((host, wait_s)) = asked.waits_for {
             *predictions[asked.home].waits_s.entry(nodes[host]).or_default() += wait_s * asked.share;
         }

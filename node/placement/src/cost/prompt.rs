@@ -65,8 +65,8 @@ impl Mesh<'_> {
             return 0.0;
         }
         let (home, there) = (self.nodes[home], self.nodes[host]);
-        let way_s = self.speeds.round_trip_s(home, there) + rows.min(pairs) * self.speeds.row_s(home, there);
-        way_s + pairs * self.expert_s[host]
+        let link_s = self.speeds.round_trip_s(home, there) + rows.min(pairs) * self.speeds.row_s(home, there);
+        link_s + pairs * self.expert_s[host]
     }
 }
 

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 
 use coel_store::NodeId;
 
-use super::speed::{Asked, Decoding, decode};
+use super::speed::{Decoding, Dispatch, decode};
 
 /// The iteration limit, and the relative change in time per token below which the iteration has converged.
 const PASSES: usize = 12;
-const SETTLED: f64 = 0.01;
+const TOLERANCE: f64 = 0.01;
 
 /// The request load that homes put on the mesh.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -60,7 +60,7 @@ pub(crate) struct Queues {
 }
 
 /// Mean seconds per token at each node under `load`.
-pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut(&Asked<'_>)) -> Vec<f64> {
+pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut(&Dispatch<'_>)) -> Vec<f64> {
     let Decoding { speeds, nodes, .. } = decoding;
     // Shared experts belong to the trunk, but `decode` counts them, because they overlap with remote calls.
     let shared_bytes = decoding.layers() as f64 * speeds.shared_experts * decoding.bytes;
@@ -79,7 +79,7 @@ pub(crate) fn token_s(decoding: &Decoding<'_>, load: &Load, mut tell: impl FnMut
             let experts_s = decode(decoding, &queues, |asked| work.note(asked));
             let token_s = in_all(&queues, experts_s);
             let mut changes = token_s.iter().zip(&before).map(|(now, before)| (now / before - 1.0).abs());
-            if !before.is_empty() && !changes.any(|change| change > SETTLED) {
+            if !before.is_empty() && !changes.any(|change| change > TOLERANCE) {
                 break;
             }
             queues = work.queues(&busy, &token_s, &queues);
@@ -114,7 +114,7 @@ impl Work {
         work
     }
 
-    fn note(&mut self, asked: &Asked<'_>) {
+    fn note(&mut self, asked: &Dispatch<'_>) {
         for (host, &experts) in asked.experts.iter().enumerate().filter(|(_, experts)| **experts > 0.0) {
             self.seconds[asked.home][host] += asked.share * experts * self.expert_s[host];
             if host != asked.home {

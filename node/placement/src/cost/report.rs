@@ -7,14 +7,14 @@ use coel_common::rounding::WireMode;
 use coel_store::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::speed::{are_alike, call_s, round_trip_s};
+use super::speed::{call_s, round_trip_s, within_noise};
 use crate::budget::speed_report::SpeedReport;
 use crate::usage::traffic::Traffic;
 
 /// Added to token counts before they are compared, so that small counts do not trigger replanning.
-const WRITTEN: f64 = 1000.0;
+const TOKENS_PRIOR: f64 = 1000.0;
 /// A speed change below this factor does not trigger replanning.
-const SPEED_NEWS: f64 = 1.25;
+const SPEED_CHANGE_MIN: f64 = 1.25;
 /// The range of real devices' bandwidth. Reports outside it are ignored.
 const PLAUSIBLE_BYTES_S: RangeInclusive<u64> = 1_000_000..=100_000_000_000_000;
 
@@ -58,7 +58,7 @@ impl HomeReport {
     /// Whether the report differs enough from `before` to change a plan.
     pub fn is_news_after(&self, before: &Self) -> bool {
         let is_same_ping = |(node, us): (&NodeId, &u32)| {
-            before.round_trip_us.get(node).is_some_and(|old| are_alike(round_trip_s(*old), round_trip_s(*us)))
+            before.round_trip_us.get(node).is_some_and(|old| within_noise(round_trip_s(*old), round_trip_s(*us)))
         };
         let is_same_way =
             |(node, way): (&NodeId, &WayReport)| before.ways.get(node).is_some_and(|old| way.is_like(*old));
@@ -66,10 +66,10 @@ impl HomeReport {
             (Some(new), Some(old)) => new.is_like(old),
             (new, _) => new.is_none(),
         };
-        let [written, wrote] = [self.written, before.written].map(|tokens| f64::from(tokens) + WRITTEN);
+        let [written, wrote] = [self.written, before.written].map(|tokens| f64::from(tokens) + TOKENS_PRIOR);
         self.traffic != before.traffic
             || self.wire != before.wire
-            || !are_alike(written, wrote)
+            || !within_noise(written, wrote)
             || !self.round_trip_us.iter().all(is_same_ping)
             || !self.ways.iter().all(is_same_way)
             || !is_same_speed
@@ -85,10 +85,10 @@ impl WayReport {
     fn is_like(self, other: Self) -> bool {
         let [bytes_s, others] = [self, other].map(|way| way.bytes_s.map(|bytes_s| bytes_s as f64));
         let is_same_throughput = match (bytes_s, others) {
-            (Some(new), Some(old)) => are_alike(new, old),
+            (Some(new), Some(old)) => within_noise(new, old),
             (new, _) => new.is_none(),
         };
-        is_same_throughput && are_alike(call_s(self.call_us), call_s(other.call_us))
+        is_same_throughput && within_noise(call_s(self.call_us), call_s(other.call_us))
     }
 }
 
@@ -100,7 +100,7 @@ impl SpeedReport {
     }
 
     pub(crate) fn is_like(self, other: Self) -> bool {
-        let is_near = |a: u64, b: u64| a.max(b) as f64 <= SPEED_NEWS * a.min(b) as f64;
+        let is_near = |a: u64, b: u64| a.max(b) as f64 <= SPEED_CHANGE_MIN * a.min(b) as f64;
         is_near(self.bytes_s, other.bytes_s) && is_near(self.rows_s, other.rows_s)
     }
 }

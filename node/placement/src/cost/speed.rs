@@ -26,7 +26,7 @@ pub(crate) const DISK_BYTES_S: f64 = 2e9;
 const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
 /// Measurements on busy machines vary by up to this factor.
-const ALIKE: f64 = 2.0;
+const NOISE_FACTOR: f64 = 2.0;
 
 /// The speeds of nodes and of the links between them.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -192,7 +192,7 @@ impl Speeds {
     }
 
     /// Seconds to send a row to `host` and receive its sum, excluding compute.
-    fn way_s(&self, home: NodeId, host: NodeId) -> f64 {
+    fn link_s(&self, home: NodeId, host: NodeId) -> f64 {
         self.round_trip_s(home, host) + self.row_s(home, host)
     }
 
@@ -225,8 +225,8 @@ impl Speeds {
     /// Mean response time of `node`, in seconds, when another of the `nodes` calls one expert of `bytes`.
     pub fn answer_s(&self, node: NodeId, nodes: &[NodeId], bytes: f64) -> f64 {
         let others = nodes.iter().filter(|other| **other != node);
-        let ways_s = others.clone().map(|&other| self.way_s(other, node)).sum::<f64>();
-        self.expert_s(node, bytes) + ways_s / others.count().max(1) as f64
+        let links_s = others.clone().map(|&other| self.link_s(other, node)).sum::<f64>();
+        self.expert_s(node, bytes) + links_s / others.count().max(1) as f64
     }
 
     /// Seconds of a layer at `home`, indexed by how many of a token's `chosen` experts are remote: `[chosen + 1]`.
@@ -235,12 +235,12 @@ impl Speeds {
         let mean = |of: &dyn Fn(NodeId) -> f64| {
             others.iter().map(|&other| of(other)).sum::<f64>() / others.len().max(1) as f64
         };
-        let way_s = mean(&|other| self.way_s(home, other));
+        let link_s = mean(&|other| self.link_s(home, other));
         let (here_s, there_s) = (self.expert_s(home, bytes), mean(&|other| self.expert_s(other, bytes)));
         let shared_s = self.shared_s(home, bytes);
         let layer = |elsewhere: usize| {
             let here = shared_s + (chosen - elsewhere) as f64 * here_s;
-            let there = way_s + elsewhere.div_ceil(others.len().max(1)) as f64 * there_s;
+            let there = link_s + elsewhere.div_ceil(others.len().max(1)) as f64 * there_s;
             if elsewhere == 0 { here } else { here.max(there) }
         };
         (0..=chosen).map(layer).collect()
@@ -278,8 +278,8 @@ fn add_like(links: &mut BTreeMap<(NodeId, NodeId), f64>, node: NodeId, like: Nod
 }
 
 /// Whether two measurements differ by no more than noise.
-pub(crate) fn are_alike(a: f64, b: f64) -> bool {
-    a <= b * ALIKE && b <= a * ALIKE
+pub(crate) fn within_noise(a: f64, b: f64) -> bool {
+    a <= b * NOISE_FACTOR && b <= a * NOISE_FACTOR
 }
 
 /// Replaces each cluster of similar values with a single value.
@@ -299,9 +299,9 @@ fn level_each(figures: &BTreeMap<NodeId, [f64; 2]>) -> BTreeMap<NodeId, [f64; 2]
 /// Replaces all values that are similar to the median with it, then recurses on those below and above.
 fn level_sorted<K>(figures: &mut [(K, f64)]) {
     let Some(&(_, median)) = figures.get(figures.len() / 2) else { return };
-    let below = figures.partition_point(|(_, figure)| *figure < median && !are_alike(*figure, median));
+    let below = figures.partition_point(|(_, figure)| *figure < median && !within_noise(*figure, median));
     let (low, rest) = figures.split_at_mut(below);
-    let alike = rest.partition_point(|(_, figure)| are_alike(*figure, median));
+    let alike = rest.partition_point(|(_, figure)| within_noise(*figure, median));
     let (alike, high) = rest.split_at_mut(alike);
     alike.iter_mut().for_each(|(_, figure)| *figure = median);
     level_sorted(low);
@@ -331,7 +331,7 @@ impl Decoding<'_> {
 }
 
 /// The dispatch of one token in one layer.
-pub(crate) struct Asked<'a> {
+pub(crate) struct Dispatch<'a> {
     pub home: usize,
     /// The number of experts computed on each node.
     pub experts: &'a [f64],
@@ -343,7 +343,7 @@ pub(crate) struct Asked<'a> {
 
 /// Mean seconds per token in routed and shared experts, at each node. Infinite if a needed expert has no replica. Calls
 /// `tell` for each token in each layer.
-pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl FnMut(&Asked<'_>)) -> Vec<f64> {
+pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl FnMut(&Dispatch<'_>)) -> Vec<f64> {
     let &Decoding { speeds, nodes, kept, routes, chosen, bytes } = decoding;
     let remote_expert_s: Vec<f64> = nodes.iter().map(|&node| speeds.expert_s(node, bytes)).collect();
     let mut expert_s = remote_expert_s.clone();
@@ -351,10 +351,10 @@ pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl Fn
     for seconds in [&mut expert_s, &mut shared_s] {
         seconds.iter_mut().zip(&queues.own).for_each(|(seconds, longer)| *seconds *= longer);
     }
-    let ways_s = |&home: &NodeId| nodes.iter().map(|&host| speeds.way_s(home, host)).collect();
-    let mut way_s: Vec<Vec<f64>> = nodes.iter().map(ways_s).collect();
+    let links_s = |&home: &NodeId| nodes.iter().map(|&host| speeds.link_s(home, host)).collect();
+    let mut link_s: Vec<Vec<f64>> = nodes.iter().map(links_s).collect();
     let waits_s = queues.call_s.iter().flatten();
-    way_s.iter_mut().flatten().zip(waits_s).for_each(|(way_s, wait_s)| *way_s += wait_s);
+    link_s.iter_mut().flatten().zip(waits_s).for_each(|(link_s, wait_s)| *link_s += wait_s);
     let mut total_s = vec![0.0; nodes.len()];
     let mut asked = vec![0.0; nodes.len()];
     for layer in 0..decoding.layers() {
@@ -372,7 +372,7 @@ pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl Fn
                     }
                     let (mut soonest, mut asks) = (f64::INFINITY, home);
                     for &host in &hosts[usize::from(expert)] {
-                        let answer_s = way_s[home][host] + (asked[host] + 1.0) * remote_expert_s[host];
+                        let answer_s = link_s[home][host] + (asked[host] + 1.0) * remote_expert_s[host];
                         if answer_s < soonest {
                             (soonest, asks) = (answer_s, host);
                         }
@@ -384,7 +384,7 @@ pub(crate) fn decode(decoding: &Decoding<'_>, queues: &Queues, mut tell: impl Fn
                 }
                 let own_s = shared_s[home] + asked[home] * expert_s[home];
                 let waits_for = (slowest > 0.0).then(|| (slowest_host, (slowest - own_s).max(0.0)));
-                tell(&Asked { home, experts: &asked, waits_for, share: 1.0 / tokens });
+                tell(&Dispatch { home, experts: &asked, waits_for, share: 1.0 / tokens });
                 layer_s += slowest.max(own_s);
             }
             *total_s += layer_s / tokens;
@@ -422,7 +422,7 @@ mod tests {
             let routes = [&routes[..]; 2];
             let decoding =
                 Decoding { speeds: &speeds, nodes: &[a, b], kept: &kept, routes: &routes, chosen: 2, bytes: 10.0 };
-            let waits = |asked: &Asked<'_>| waited += asked.waits_for.map_or(0.0, |(_, wait_s)| wait_s);
+            let waits = |asked: &Dispatch<'_>| waited += asked.waits_for.map_or(0.0, |(_, wait_s)| wait_s);
             (decode(&decoding, &Queues::default(), waits), waited)
         };
         assert_eq!(took([&whole, &whole]), (vec![2.0, 1.0], 0.0));
@@ -494,7 +494,7 @@ mod tests {
         let speeds = speeds.levelled();
         assert_eq!(speeds.bytes_s, nodes([12e9, 12e9, 12e9, 1e9]));
         assert_eq!(level(nodes([12e9, 900e9, 19e9, 700e9])), nodes([19e9, 700e9, 19e9, 700e9]), "two kinds of machine");
-        let round_trip = |speeds: &Speeds, node| speeds.way_s(NodeId(node), NodeId(1));
+        let round_trip = |speeds: &Speeds, node| speeds.link_s(NodeId(node), NodeId(1));
         assert_eq!(round_trip(&speeds, 2), round_trip(&speeds, 3));
         assert!(round_trip(&speeds, 4) > 0.02);
         let before = reports[&NodeId(1)].clone();

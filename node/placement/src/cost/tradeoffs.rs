@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 /// The speedup that justifies a lower precision.
-pub(crate) const WORTH: f64 = 1.1;
+pub(crate) const LOWER_PRECISION_GAIN: f64 = 1.1;
 /// The speedup that justifies excluding a node, if other nodes must then lower some experts' precision.
-pub(crate) const WORTH_BITS: f64 = 2.0;
+pub(crate) const PRECISION_SLOWDOWN_MAX: f64 = 2.0;
 /// A move must save this multiple of its download time within `HORIZON_S` of continuous decoding.
-pub(crate) const REPAID: f64 = 1.5;
+pub(crate) const PAYBACK_FACTOR: f64 = 1.5;
 pub(crate) const HORIZON_S: f64 = 3600.0;
 
 /// A mesh's predicted speed and precision.

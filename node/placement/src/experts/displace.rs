@@ -35,7 +35,7 @@ fn lacking_bytes(table: &Table<'_>, expert: ExpertId, node: NodeId) -> Option<u6
 }
 
 fn may_leave(table: &Table<'_>, expert: ExpertId, node: NodeId) -> bool {
-    table.held(expert, node).is_some() && !table.is_last_that_has_it(expert, node)
+    table.held(expert, node).is_some() && !table.is_sole_holder(expert, node)
 }
 
 /// An index of spare replicas by node and size. The table must not gain further spares while it is in use.

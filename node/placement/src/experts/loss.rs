@@ -16,14 +16,14 @@ use crate::plan::Plan;
 use crate::usage::popularity::Popularity;
 
 /// The loss without measurements: the error is proportional to the square of the quantization step.
-pub(crate) const ASSUMED: Loss = Loss { q4: 1.0, q8: 1.0 / 256.0 };
+pub(crate) const DEFAULT_LOSS: Loss = Loss { q4: 1.0, q8: 1.0 / 256.0 };
 
 /// The loss of a quantized trunk relative to the same number of bytes of active experts. On Granite 3.1 1B, Q4 costs
 /// 0.09 nats for a trunk of 126 M weights and 0.05 for 302 M weights of experts.
 pub(crate) const TRUNK_SENSITIVITY: f64 = 4.0;
 
 /// The loss multiplier of an expert below the user's preferred precision. It outweighs all other experts together.
-const PREFERRED: f64 = 1e9;
+const PREFERRED_WEIGHT: f64 = 1e9;
 
 /// The weight errors of a ladder in units of [`REFERENCE_ERROR`], in the order of [`Precision::ALL`].
 #[derive(Debug, Clone, Copy)]
@@ -165,7 +165,7 @@ impl ExpectedLoss {
     /// below the user's preferred precision.
     pub fn of(&self, expert: ExpertId, precision: Precision) -> f64 {
         let expected = self.expected(expert, precision);
-        if self.is_below_preferred(expert, precision) { expected * PREFERRED } else { expected }
+        if self.is_below_preferred(expert, precision) { expected * PREFERRED_WEIGHT } else { expected }
     }
 
     fn is_below_preferred(&self, expert: ExpertId, precision: Precision) -> bool {
@@ -175,7 +175,8 @@ impl ExpectedLoss {
     fn expected(&self, expert: ExpertId, precision: Precision) -> f64 {
         let layer = usize::from(expert.layer);
         let measured = self.sensitivity.get(layer).and_then(|layer| layer.get(usize::from(expert.index)));
-        let loss = measured.copied().filter(|loss| loss.q4 > 0.0).or(self.means.get(layer).copied()).unwrap_or(ASSUMED);
+        let loss =
+            measured.copied().filter(|loss| loss.q4 > 0.0).or(self.means.get(layer).copied()).unwrap_or(DEFAULT_LOSS);
         let loss = match (&self.rungs, precision) {
             (Some(rungs), _) => f64::from(loss.q4) * rungs.experts[precision as usize],
             (None, Precision::Q4) => f64::from(loss.q4),
@@ -212,7 +213,7 @@ impl ExpectedLoss {
 fn mean(layer: &[Loss]) -> Loss {
     let measured: Vec<_> = layer.iter().filter(|loss| loss.q4 > 0.0).collect();
     if measured.is_empty() {
-        return ASSUMED;
+        return DEFAULT_LOSS;
     }
     let mean = |of: fn(&Loss) -> f32| measured.iter().map(|loss| of(loss)).sum::<f32>() / measured.len() as f32;
     Loss { q4: mean(|loss| loss.q4), q8: mean(|loss| loss.q8) }

@@ -15,7 +15,7 @@ use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Current};
 
 /// Fixed-point scale of a memory's load: millionths.
-const WHOLE: u128 = 1_000_000;
+const LOAD_SCALE: u128 = 1_000_000;
 
 /// Places every expert once at the lowest accepted precision, overflowing to disk, and up to `replicas` times in
 /// leftover memory. Also returns the experts that fit nowhere. `ranked` has all experts, the most popular first. Each
@@ -110,13 +110,13 @@ impl Paging<'_> {
     fn limits(&self, open: &[ExpertId]) -> BTreeMap<NodeId, u64> {
         let cap = |node: NodeId| self.used(node) + self.table.room(node);
         let at = |node: NodeId, load: u128| {
-            let overrun = u128::from(self.memory[&node]).saturating_mul(load) / WHOLE;
+            let overrun = u128::from(self.memory[&node]).saturating_mul(load) / LOAD_SCALE;
             overrun.clamp(u128::from(self.used(node)), u128::from(cap(node))) as u64
         };
         let sum = |load: u128| self.table.nodes().map(|node| u128::from(at(node, load))).sum::<u128>();
         let placed = self.table.nodes().map(|node| u128::from(self.used(node))).sum::<u128>();
         let wanted = placed + open.iter().map(|&expert| u128::from(self.table.lightest_bytes(expert))).sum::<u128>();
-        let (mut below, mut load) = (0, u128::from(u64::MAX) * WHOLE);
+        let (mut below, mut load) = (0, u128::from(u64::MAX) * LOAD_SCALE);
         while load - below > 1 {
             let middle = below.midpoint(load);
             if sum(middle) >= wanted { load = middle } else { below = middle }
@@ -145,7 +145,7 @@ impl Paging<'_> {
     fn least_loaded(&self, expert: ExpertId, nodes: &[NodeId]) -> Option<NodeId> {
         let load = |node: NodeId| {
             let bytes = u128::from(self.used(node)) + u128::from(self.floor_bytes(expert, node));
-            bytes * WHOLE / u128::from(self.memory[&node].max(1))
+            bytes * LOAD_SCALE / u128::from(self.memory[&node].max(1))
         };
         nodes.iter().copied().min_by_key(|&node| (load(node), node))
     }

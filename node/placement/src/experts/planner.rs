@@ -87,7 +87,7 @@ pub(crate) fn plan_in_place(
 ) -> Option<Plan> {
     let (ranked, hot) = (loss.popularity().ranked(experts.keys().copied()), loss.replicated_first(experts));
     let replicas = replicas.min(candidates.len()).max(1);
-    let planner = Planner { experts, candidates, current: seed, loss, replicas, ranked };
+    let planner = ExpertPlanner { experts, candidates, current: seed, loss, replicas, ranked };
     let (table, missing) = planner.mixed(&hot, |_| 1);
     missing.is_empty().then(|| planner.refine(table))
 }
@@ -101,7 +101,7 @@ fn plan_again(
     moves: usize,
 ) -> Result<Plan, Box<Shortfall>> {
     let ranked = loss.popularity().ranked(experts.keys().copied());
-    let planner = Planner { experts, candidates, current, loss, replicas, ranked };
+    let planner = ExpertPlanner { experts, candidates, current, loss, replicas, ranked };
     if let Some(exact) = planner.exact() {
         return Ok(exact.into_plan());
     }
@@ -151,7 +151,7 @@ pub(crate) fn exchange_bytes(experts: &ExpertSizes) -> u64 {
     experts.values().filter_map(|choices| choices.exchange_bytes()).max().unwrap_or(0)
 }
 
-struct Planner<'a> {
+struct ExpertPlanner<'a> {
     experts: &'a ExpertSizes,
     candidates: &'a [Candidate],
     current: &'a Current,
@@ -162,7 +162,7 @@ struct Planner<'a> {
     ranked: Vec<ExpertId>,
 }
 
-impl<'a> Planner<'a> {
+impl<'a> ExpertPlanner<'a> {
     /// An all-exact table, with spare replicas where they fit; `None` if not every expert fits.
     fn exact(&self) -> Option<Table<'a>> {
         let (exact, others): (Vec<_>, Vec<_>) =

@@ -11,7 +11,7 @@ use crate::budget::ExpertSizes;
 use crate::plan::{Candidate, Plan};
 
 /// On a deadlocked node, one in this many of the waiting replicas displaces a spare one per step.
-const SHARES: usize = 4;
+const DISPLACE_ONE_IN: usize = 4;
 
 /// The part of `plan` that may be proposed now.
 ///
@@ -67,10 +67,10 @@ pub fn next_safe_step(
     let mut held = placed.replicas.values().flatten().filter(|(node, _)| budgets.contains_key(node));
     let is_at_rest = held.all(|(_, replica)| replica.is_settled());
     // With mixed precision, the next plan would adapt to the dropped replicas.
-    let may_give_way = is_at_rest && aim.uniform_precision().is_some();
-    if may_give_way && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
+    let may_displace = is_at_rest && aim.uniform_precision().is_some();
+    if may_displace && plan.replicas != aim.replicas && is_assigned(placed, &plan.replicas) {
         for (node, waiting) in waiting {
-            give_way(&mut plan, &aim, placed, experts, node, &waiting);
+            displace_spares(&mut plan, &aim, placed, experts, node, &waiting);
         }
     }
     plan
@@ -78,7 +78,14 @@ pub fn next_safe_step(
 
 /// Breaks a deadlock: some of the replicas `waiting` for memory on `node` displace ones that other nodes serve and will
 /// keep.
-fn give_way(plan: &mut Plan, aim: &Plan, placed: &Placement, experts: &ExpertSizes, node: NodeId, waiting: &[Growth]) {
+fn displace_spares(
+    plan: &mut Plan,
+    aim: &Plan,
+    placed: &Placement,
+    experts: &ExpertSizes,
+    node: NodeId,
+    waiting: &[Growth],
+) {
     let bytes = |expert: &ExpertId, precision| experts.get(expert).and_then(|sizes| sizes.bytes(precision));
     let is_ready = |expert: &ExpertId, node: &NodeId| {
         placed.replicas.get(expert).and_then(|held| held.get(node)).is_some_and(|replica| replica.ready.is_some())
@@ -89,7 +96,7 @@ fn give_way(plan: &mut Plan, aim: &Plan, placed: &Placement, experts: &ExpertSiz
     };
     let spares = plan.replicas.iter().filter(|(expert, nodes)| nodes.contains_key(&node) && is_spare(expert, nodes));
     let mut spares = spares.map(|(expert, _)| *expert).collect::<Vec<_>>().into_iter();
-    for growth in waiting.iter().rev().take(waiting.len().div_ceil(SHARES)) {
+    for growth in waiting.iter().rev().take(waiting.len().div_ceil(DISPLACE_ONE_IN)) {
         let fits = |spare: &ExpertId| bytes(spare, plan.replicas[spare][&node]) >= Some(growth.bytes);
         let Some(spare) = spares.find(fits) else { return };
         plan.replicas.entry(spare).or_default().remove(&node);

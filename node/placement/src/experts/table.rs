@@ -193,7 +193,7 @@ impl<'a> Table<'a> {
 
     /// Whether `node` is the only one in the table that already has the expert, so that any other would have to fetch
     /// it.
-    pub fn is_last_that_has_it(&self, expert: ExpertId, node: NodeId) -> bool {
+    pub fn is_sole_holder(&self, expert: ExpertId, node: NodeId) -> bool {
         let Some(had) = self.current.get(&expert).filter(|had| had.contains_key(&node)) else { return false };
         self.of(expert).all(|(other, _)| other == node || !had.contains_key(&other))
     }

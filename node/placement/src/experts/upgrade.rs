@@ -16,7 +16,7 @@ use crate::budget::ExpertSizes;
 
 /// An upgrade of one replica.
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct UpgradeStep {
     /// Expected loss saved per byte.
     density: f64,
     expert: ExpertId,
@@ -24,26 +24,26 @@ struct Step {
     to: Precision,
 }
 
-impl Ord for Step {
+impl Ord for UpgradeStep {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_place = || (other.expert, other.node, other.to).cmp(&(self.expert, self.node, self.to));
         self.density.total_cmp(&other.density).then_with(by_place)
     }
 }
 
-impl PartialOrd for Step {
+impl PartialOrd for UpgradeStep {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Step {
+impl PartialEq for UpgradeStep {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Step {}
+impl Eq for UpgradeStep {}
 
 /// The best step up from `from`, to a precision below `below` if that is given.
 fn step(
@@ -51,14 +51,14 @@ fn step(
     loss: &ExpectedLoss,
     (expert, node, from): (ExpertId, NodeId, Precision),
     below: Option<Precision>,
-) -> Option<Step> {
+) -> Option<UpgradeStep> {
     let share = table.count(expert).max(1) as f64;
     let choices = table.choices(expert, node);
     let higher = choices.filter(|&to| to > from && below.is_none_or(|below| to < below));
     let steps = higher.map(|to| {
         let bytes = table.bytes(expert, to) - table.bytes(expert, from);
         let saved = loss.gain(expert, from, to) / share;
-        Step { density: saved / bytes as f64, expert, node, to }
+        UpgradeStep { density: saved / bytes as f64, expert, node, to }
     });
     steps.filter(|step| step.density > 0.0).max()
 }
@@ -87,7 +87,7 @@ pub(crate) fn ranked_steps(
 pub(crate) fn upgrade(table: &mut Table<'_>, loss: &ExpectedLoss) {
     let mut steps: BinaryHeap<_> = table.all().filter_map(|replica| step(table, loss, replica, None)).collect();
     while let Some(best) = steps.pop() {
-        let Step { expert, node, to, .. } = best;
+        let UpgradeStep { expert, node, to, .. } = best;
         let from = table.held(expert, node).expect("a step is a replica's");
         // A step that does not fit now never will, but a smaller one may.
         let next = if table.change(expert, node, to) {
@@ -115,10 +115,10 @@ pub(crate) fn rebalance(table: &mut Table<'_>, loss: &ExpectedLoss) -> bool {
             table.nodes().flat_map(choices).filter(|&(to, node)| to > precision && table.may_hold(expert, node, to));
         let step = |(to, node)| {
             let density = (now - loss.of(expert, to)) / table.bytes(expert, to) as f64;
-            Step { density, expert, node, to }
+            UpgradeStep { density, expert, node, to }
         };
         let best = better.map(step).filter(|step| step.density > 0.0).max();
-        if let Some(Step { node, to, .. }) = best {
+        if let Some(UpgradeStep { node, to, .. }) = best {
             table.take(expert, from);
             table.put(expert, node, to);
             moved = true;

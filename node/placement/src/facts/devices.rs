@@ -92,7 +92,7 @@ impl PlanFacts {
         }
         let offered = self.stage_offers.keys().copied().chain(self.without_share()).collect();
         if !self.has_stages() || self.state.settings.split == Split::Experts {
-            let is_mute = |node: &NodeId| self.members.get(node).is_some_and(|member| !member.has_room_known());
+            let is_mute = |node: &NodeId| self.members.get(node).is_some_and(|member| !member.has_known_capacity());
             return (&self.up() - &offered).into_iter().filter(is_mute).collect();
         }
         let computes = |node: &NodeId| self.offer(*node).is_none_or(|offer| !offer.store_only);

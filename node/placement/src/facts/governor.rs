@@ -15,7 +15,7 @@ const PRESSURE_AFTER: Duration = Duration::from_millis(6500);
 /// The same delay when memory is about to run out.
 const CRITICAL_PRESSURE_AFTER: Duration = Duration::from_secs(1);
 /// A new limit is the highest reading in this window, so that a ramp produces one limit instead of several.
-const LATEST: Duration = Duration::from_secs(1);
+const LIMIT_WINDOW: Duration = Duration::from_secs(1);
 /// `critical` stays set this long, which is enough for sustained pressure to produce a limit.
 const CRITICAL_HOLD: Duration = Duration::from_secs(8);
 /// The smallest change of the memory byte that changes the limit: a sixteenth of the budget.
@@ -28,7 +28,7 @@ const BUSY_AFTER: Duration = Duration::from_secs(15);
 const BUSY_BELOW: u8 = 102;
 const IDLE_ABOVE: u8 = 153;
 /// The fraction of compute samples that must agree. Busy programs pause occasionally, and idle machines have spikes.
-const AGREEING: f64 = 0.9;
+const AGREEMENT_MIN: f64 = 0.9;
 
 /// How long a load must be gone before the node takes work back. It doubles whenever the load returns soon afterwards.
 const RELEASE_AFTER: Duration = Duration::from_secs(20);
@@ -136,7 +136,7 @@ impl Governor {
             samples.all(|sample| sample.critical && limit.saturating_sub(sample.memory) >= urgent_step)
         });
         if is_lasting || is_urgent {
-            self.limit = self.window(LATEST, now).and_then(|samples| samples.map(|sample| sample.memory).max());
+            self.limit = self.window(LIMIT_WINDOW, now).and_then(|samples| samples.map(|sample| sample.memory).max());
             self.memory_release.load_began(now);
             return;
         }
@@ -154,7 +154,7 @@ impl Governor {
         let mostly = |period, agrees: fn(u8) -> bool| {
             self.window(period, now).is_some_and(|samples| {
                 let agreeing = samples.clone().filter(|sample| agrees(sample.compute)).count();
-                agreeing as f64 >= AGREEING * samples.count() as f64
+                agreeing as f64 >= AGREEMENT_MIN * samples.count() as f64
             })
         };
         if !self.busy && mostly(BUSY_AFTER, |compute| compute < BUSY_BELOW) {

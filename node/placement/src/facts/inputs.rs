@@ -45,7 +45,7 @@ pub struct MemberFacts {
 impl MemberFacts {
     /// Whether the member's capacity for experts is known, which needs its trunk's precision. A store-only member has
     /// none.
-    pub(super) fn has_room_known(&self) -> bool {
+    pub(super) fn has_known_capacity(&self) -> bool {
         self.offer.as_ref().is_some_and(|offer| offer.trunk.is_some() || offer.store_only)
     }
 }

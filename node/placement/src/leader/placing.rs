@@ -7,7 +7,7 @@ use std::time::Instant;
 use coel_store::{Assignment, Cause, Command, Move, NodeId, Placement, Replica};
 
 use super::causes::Reason;
-use super::target::{Change, Goal, Settings, Target, first_reason};
+use super::target::{Goal, Settings, Target, TargetChange, first_reason};
 use super::unavailable::{Unavailable, restore_coverage};
 use super::{Effect, Leader, LeaderReport};
 use crate::cost::report::HomeReport;
@@ -86,7 +86,7 @@ impl Leader {
                 if let Some(target) = self.target.as_mut().filter(|_| !moves.is_empty()) {
                     // If the awaited nodes return, the target removes these copies again.
                     let from = Plan { paged_bytes: target.plan.paged_bytes.clone(), ..wanted.clone() };
-                    target.unrecorded = Some(Change { reason: reason(Cause::Joined), from });
+                    target.unrecorded = Some(TargetChange { reason: reason(Cause::Joined), from });
                 }
                 (wanted, moves)
             }
@@ -126,7 +126,7 @@ impl Leader {
         let PlanInputs { goal, loads, leaving, placement: placed, .. } = inputs;
         let step = |plan: Plan| match placed {
             Some(placed) => {
-                let limited = loads.limit_on_the_way_to(&plan, &goal.candidates, &goal.experts);
+                let limited = loads.limit_during_steps(&plan, &goal.candidates, &goal.experts);
                 next_safe_step(plan, placed, &limited, leaving, &goal.experts)
             }
             None => plan,
@@ -228,11 +228,11 @@ impl Leader {
         let follows_load = plan != full || (was_displaced && unchanged.is_some());
         let unrecorded = match previous.filter(|target| target.goal.model == goal.model) {
             Some(target) if target.plan == plan => target.unrecorded,
-            Some(Target { unrecorded: Some(change), .. }) => Some(Change { reason, from: change.from }),
-            Some(target) => Some(Change { reason, from: target.plan }),
+            Some(Target { unrecorded: Some(change), .. }) => Some(TargetChange { reason, from: change.from }),
+            Some(target) => Some(TargetChange { reason, from: target.plan }),
             None => {
                 let paged_bytes = if is_reached(&plan) { plan.paged_bytes.clone() } else { BTreeMap::new() };
-                Some(Change { reason, from: Plan { paged_bytes, ..as_plan(placed.as_ref()) } })
+                Some(TargetChange { reason, from: Plan { paged_bytes, ..as_plan(placed.as_ref()) } })
             }
         };
         Some(Ok(Target { goal: goal.clone(), reports, loads: loads.clone(), full, plan, follows_load, unrecorded }))

@@ -25,7 +25,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 
 /// The leader's next step.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum RolloutStep {
     /// The mesh has no stages, and the expert planner is in charge.
     Experts,
     /// Some inputs are not available yet.
@@ -42,7 +42,7 @@ pub(super) struct Action {
     pub problem: Option<String>,
 }
 
-impl From<Action> for Step {
+impl From<Action> for RolloutStep {
     fn from(action: Action) -> Self {
         Self::Staged(Box::new(action))
     }
@@ -60,7 +60,14 @@ pub(super) struct Rollout {
 }
 
 impl Rollout {
-    pub fn step(&mut self, facts: &PlanFacts, model: &ModelFacts, aim: &Aim, reason: &Reason, now: Instant) -> Step {
+    pub fn step(
+        &mut self,
+        facts: &PlanFacts,
+        model: &ModelFacts,
+        aim: &Aim,
+        reason: &Reason,
+        now: Instant,
+    ) -> RolloutStep {
         let deployment = facts.state.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
         self.failed.take_if(|(stages, at, _)| {
@@ -68,7 +75,7 @@ impl Rollout {
         });
         let (plan, can_wait) = match aim {
             Aim::Layout { plan, can_wait } => (plan, *can_wait),
-            Aim::Experts if withdrawal.is_none() => return Step::Experts,
+            Aim::Experts if withdrawal.is_none() => return RolloutStep::Experts,
             Aim::Experts => return Action { update: withdrawal, ..Action::default() }.into(),
             Aim::Problem(why) => {
                 return Action { update: withdrawal, problem: Some(why.clone()), ..Action::default() }.into();
@@ -125,7 +132,12 @@ impl Rollout {
     }
 
     /// Gives the layers of absent nodes to idle ones, and changes nothing else.
-    pub fn cover(facts: &PlanFacts, model: &ModelFacts, input: &StageInput<'_>, absent: &BTreeSet<NodeId>) -> Step {
+    pub fn cover(
+        facts: &PlanFacts,
+        model: &ModelFacts,
+        input: &StageInput<'_>,
+        absent: &BTreeSet<NodeId>,
+    ) -> RolloutStep {
         let (mut stages, before) =
             (facts.state.deployment(model.id).stages.clone(), as_plan(facts.state.placement_of(model.id)));
         stages.retain(|slot, _| facts.state.members.contains_key(&slot.node));
@@ -149,13 +161,13 @@ impl Rollout {
         deployment: &Deployment,
         plan: &StagedPlan,
         now: Instant,
-    ) -> Option<Step> {
+    ) -> Option<RolloutStep> {
         let prepare = |layout| Some(Update::Prepare { model: model.id, layout });
         if let Some((.., why)) = &self.failed {
             let update = deployment.pending.as_ref().and_then(|_| prepare(None));
             let is_whole = update.is_none() && !deployment.is_staged();
             return Some(if is_whole {
-                Step::Experts
+                RolloutStep::Experts
             } else {
                 Action { update, problem: Some(why.clone()), ..Action::default() }.into()
             });

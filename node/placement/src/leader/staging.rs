@@ -13,7 +13,7 @@ use coel_store::{Cause, Layout, ModelId, NodeId, Split, Stages};
 use super::HOUR;
 use super::causes::Reason;
 use super::placing::as_plan;
-use super::rollout::{Rollout, Step};
+use super::rollout::{Rollout, RolloutStep};
 use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
 use crate::budget::speed_report::SpeedReport;
@@ -42,7 +42,7 @@ const NO_SOURCE: &str = "the stages stay, because no member has the whole trunk 
 
 /// A layout's inputs other than measurements.
 #[derive(Debug, Clone, PartialEq)]
-struct Goal {
+struct LayoutGoal {
     model: ModelId,
     resources: Resources,
     split: Split,
@@ -69,8 +69,8 @@ pub(super) enum Aim {
 }
 
 #[derive(Debug)]
-struct Target {
-    goal: Goal,
+struct LayoutTarget {
+    goal: LayoutGoal,
     /// The other planning inputs: the reports, the minimum gain and the deployed stages.
     seen: (Arc<BTreeMap<NodeId, HomeReport>>, f64, Stages),
     aim: Aim,
@@ -80,7 +80,7 @@ struct Target {
 /// The leader's state for stages.
 #[derive(Debug, Default)]
 pub(super) struct Staging {
-    target: Option<Target>,
+    target: Option<LayoutTarget>,
     pub rollout: Rollout,
     /// The nodes with complete copies, while there are no stages.
     pub copies: BTreeSet<NodeId>,
@@ -108,8 +108,8 @@ impl Staging {
         former: Option<&Stages>,
         is_stalled: bool,
         now: Instant,
-    ) -> Step {
-        let Some((_, model)) = facts.served() else { return Step::Experts };
+    ) -> RolloutStep {
+        let Some((_, model)) = facts.served() else { return RolloutStep::Experts };
         let deployment = facts.state.deployment(model.id);
         if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
             self.copies.clear();
@@ -121,17 +121,17 @@ impl Staging {
         }
         let absent = unavailable.all();
         if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
-            return Step::Experts;
+            return RolloutStep::Experts;
         }
         let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
-            return Step::Wait;
+            return RolloutStep::Wait;
         };
         let loss = facts.expected_loss().with_stall(is_stalled);
         if !unavailable.waited_for.is_empty() {
             let input = facts.stage_input(model, &resources, &loss, reports);
             return Rollout::cover(facts, model, &input, &unavailable.waited_for);
         }
-        let goal = Goal {
+        let goal = LayoutGoal {
             model: model.id,
             split: facts.state.settings.split,
             settings: Settings::of(&facts.state),
@@ -146,7 +146,7 @@ impl Staging {
             None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
         };
         // Measurements change constantly, so a rollout finishes before they are considered again.
-        let holds = |target: &Target| {
+        let holds = |target: &LayoutTarget| {
             let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
             let is_under_way = matches!(&target.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
             target.goal == goal && (target.seen == seen || is_under_way)
@@ -154,14 +154,14 @@ impl Staging {
         if !self.target.as_ref().is_some_and(holds) {
             // A node that has just gone down returns or counts as absent within seconds.
             if !goal.nodes().is_disjoint(&facts.down()) {
-                return Step::Wait;
+                return RolloutStep::Wait;
             }
             let mut input = facts.stage_input(model, &goal.resources, &loss, reports);
             input.incumbents.extend(former.cloned());
             // Outside load moves layers if it binds, and they move back when it ends. Other changes in load move
             // nothing.
             let is_by_load = self.target.as_ref().is_some_and(|target| {
-                let unloaded = Goal { pressure: goal.pressure.clone(), ..target.goal.clone() };
+                let unloaded = LayoutGoal { pressure: goal.pressure.clone(), ..target.goal.clone() };
                 change.is_some() && unloaded.change_to(&goal, &facts.state).is_none()
             });
             input.gain_min = if change.is_some() && (!is_by_load || self.is_displaced) { GAIN_MIN } else { seen.1 };
@@ -172,7 +172,7 @@ impl Staging {
                 !facts.expects_stage_offers || input.devices.iter().all(|device| is_pinged(device.slot.node));
             self.unpinged_since = (!is_known).then(|| self.unpinged_since.unwrap_or(now));
             if self.unpinged_since.is_some_and(|since| now < since + PING_WAIT) && !input.is_plainly_whole() {
-                return Step::Wait;
+                return RolloutStep::Wait;
             }
             let decision = input.decide_under(&goal.pressure);
             let is_by_speed = self.target.is_some() && change.is_none();
@@ -212,9 +212,9 @@ impl Staging {
                 Some(_) => change.unwrap_or(Reason::Mesh(Cause::Traffic)),
                 None => change.unwrap_or_else(|| first_reason(&goal, &deployment.stages, &facts.state)),
             };
-            self.target = Some(Target { goal, seen, aim, reason });
+            self.target = Some(LayoutTarget { goal, seen, aim, reason });
         }
-        let Some(Target { aim, reason, .. }) = &self.target else { return Step::Wait };
+        let Some(LayoutTarget { aim, reason, .. }) = &self.target else { return RolloutStep::Wait };
         self.rollout.step(facts, model, aim, reason, now)
     }
 
@@ -240,7 +240,7 @@ impl Staging {
 fn without_stages(
     facts: &PlanFacts,
     model: &ModelFacts,
-    goal: &Goal,
+    goal: &LayoutGoal,
     absent: &BTreeSet<NodeId>,
     copies: &BTreeSet<NodeId>,
     reports: &BTreeMap<NodeId, HomeReport>,
@@ -275,7 +275,7 @@ fn without_stages(
     }
 }
 
-impl Goal {
+impl LayoutGoal {
     fn nodes(&self) -> BTreeSet<NodeId> {
         self.resources.devices.iter().map(|device| device.slot.node).collect()
     }
@@ -307,7 +307,7 @@ impl Goal {
 }
 
 /// The likely reason for a change by a leader that has no earlier goal to compare with.
-fn first_reason(goal: &Goal, deployed: &Stages, state: &MeshState) -> Reason {
+fn first_reason(goal: &LayoutGoal, deployed: &Stages, state: &MeshState) -> Reason {
     let present = goal.nodes();
     let absent = deployed.keys().filter(|slot| !present.contains(&slot.node));
     let causes: [BTreeMap<_, _>; 3] = [

@@ -65,12 +65,12 @@ pub(super) struct Target {
     /// Load has displaced replicas, or had when this target was made.
     pub follows_load: bool,
     /// The change that is not in the log's records yet.
-    pub unrecorded: Option<Change>,
+    pub unrecorded: Option<TargetChange>,
 }
 
 /// A change of target.
 #[derive(Debug, Clone)]
-pub(super) struct Change {
+pub(super) struct TargetChange {
     pub reason: Reason,
     pub from: Plan,
 }

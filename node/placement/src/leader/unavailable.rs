@@ -107,7 +107,8 @@ pub fn restore_coverage(
         nodes.iter().map(|(&node, replica)| (node, replica.precision)).collect::<BTreeMap<_, _>>()
     };
     let mut covered: Assignment = placed.replicas.iter().map(|(&expert, nodes)| (expert, held(nodes))).collect();
-    let mut rooms: BTreeMap<_, _> = candidates.iter().map(|c| (c.node, Room::of(c, placed, experts))).collect();
+    let mut rooms: BTreeMap<_, _> =
+        candidates.iter().map(|c| (c.node, ExpertCapacity::of(c, placed, experts))).collect();
     let uncovered = covered.iter().filter(|(_, nodes)| nodes.keys().all(|node| unavailable.contains(node)));
     for expert in popularity.ranked(uncovered.map(|(&expert, _)| expert).collect::<Vec<_>>()) {
         let nodes = covered.entry(expert).or_default();
@@ -124,12 +125,12 @@ pub fn restore_coverage(
 }
 
 /// A node's free and total capacity for experts.
-struct Room {
+struct ExpertCapacity {
     free_bytes: u64,
     of_bytes: u64,
 }
 
-impl Room {
+impl ExpertCapacity {
     fn of(candidate: &Candidate, placed: &Placement, experts: &ExpertSizes) -> Self {
         let size = |expert: ExpertId, precision| {
             experts.get(&expert).and_then(|choices| choices.bytes(precision)).unwrap_or(0)

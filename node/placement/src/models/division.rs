@@ -60,7 +60,7 @@ pub(super) fn divide(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Share
     division.add_precision();
     division.keep_placements();
     division.add_copies();
-    division.hand_out_the_rest();
+    division.distribute_remainder();
     Some(division.packing.shares)
 }
 
@@ -172,7 +172,7 @@ impl Division<'_> {
 
     /// Gives the remaining memory to KV caches by demand, and then evenly. An unused node may replicate the stages of a
     /// model that spans other nodes.
-    fn hand_out_the_rest(&mut self) {
+    fn distribute_remainder(&mut self) {
         let (tenants, all) = (self.tenants, self.by_weight.clone());
         let spans = |index: &usize| tenants[*index].quality(&self.packing.shares[*index], self.rooms).copies == 0;
         let spanning: Vec<usize> =

@@ -19,15 +19,15 @@ use crate::facts::devices::devices_of;
 use crate::stages::{StageInput, nearest};
 use crate::usage::popularity::Popularity;
 
-/// A step of the quality ladder that the stage planner climbs: an index into [`LADDER`].
+/// A step of the quality ladder that the stage planner climbs: an index into [`LEVELS`].
 pub(super) type Level = usize;
 /// The lowest accepted precisions, with the smallest KV cache. Every other level includes its reserved context.
 pub(super) const FLOOR: Level = 0;
 /// The highest precisions.
-pub(super) const BEST: Level = LADDER.len() - 1;
+pub(super) const BEST: Level = LEVELS.len() - 1;
 
 /// The precisions of trunk and experts at each level. A node takes the nearest that it accepts.
-const LADDER: [(Precision, Precision); 6] = {
+const LEVELS: [(Precision, Precision); 6] = {
     use Precision::{Exact, Q4, Q8};
     [(Q4, Q4), (Q4, Q4), (Q8, Q4), (Q8, Q8), (Exact, Q8), (Exact, Exact)]
 };
@@ -68,7 +68,7 @@ impl Host {
 struct OnNode {
     host: Host,
     /// By level.
-    pools: [PoolSizes; LADDER.len()],
+    pools: [PoolSizes; LEVELS.len()],
     trunk: [Precision; 3],
     /// `None` if the node does not accept every expert.
     experts: Option<[LayerSums; 3]>,
@@ -77,7 +77,7 @@ struct OnNode {
 
 /// One device under a share.
 #[derive(Clone, Copy)]
-struct Device<'a> {
+struct DeviceShare<'a> {
     sized: &'a OnNode,
     memory_bytes: u64,
     fixed_bytes_max: u64,
@@ -113,7 +113,7 @@ impl<'a> Needs<'a> {
         hosts: impl IntoIterator<Item = (NodeId, Host)>,
     ) -> Self {
         let layers = LayerSizes::new(sizes);
-        let weights = LADDER.map(|(trunk, experts)| sizes.trunk_bytes(trunk) + sizes.experts_bytes(experts));
+        let weights = LEVELS.map(|(trunk, experts)| sizes.trunk_bytes(trunk) + sizes.experts_bytes(experts));
         let sized = |host: Host| {
             let limits = host.budget.limits(0);
             let (accepts, bounds) = (sizes.expert_bounds(limits.experts, precisions), sizes.trunk_bounds(&limits));
@@ -166,7 +166,7 @@ impl<'a> Needs<'a> {
             let sized = self.nodes.get(&node)?;
             let each = bytes / sized.host.budget.device_count() as u64;
             let memory_bytes = each.checked_sub(sized.host.scratch_bytes)?;
-            Some(Device { sized, memory_bytes, fixed_bytes_max: memory_bytes, disk_bytes: u64::MAX })
+            Some(DeviceShare { sized, memory_bytes, fixed_bytes_max: memory_bytes, disk_bytes: u64::MAX })
         };
         self.holds_on(&budgets.filter_map(device).collect::<Vec<_>>(), level)
     }
@@ -211,7 +211,7 @@ impl<'a> Needs<'a> {
     /// accepts its precisions.
     pub fn memory_bytes(&self, level: Level) -> Option<u64> {
         let on = |sized: &OnNode| {
-            let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LADDER[level].0 as usize], level);
+            let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LEVELS[level].0 as usize], level);
             Some(
                 fixed
                     .saturating_add(self.expert_bytes(sized, &self.all(), level)?)
@@ -224,8 +224,8 @@ impl<'a> Needs<'a> {
     /// The further disk quota of `node` that all blobs at `level` need, beyond the model's current use.
     pub fn disk_bytes(&self, node: NodeId, level: Level) -> u64 {
         let Some(sized) = self.nodes.get(&node).filter(|sized| !sized.host.is_complete) else { return 0 };
-        let fixed = self.sizes.disk_fixed_bytes(sized.trunk[LADDER[level].0 as usize]) + self.largest_bytes;
-        let fallback = self.sizes.fallback_bytes(Precision::Q4, LADDER[level].1);
+        let fixed = self.sizes.disk_fixed_bytes(sized.trunk[LEVELS[level].0 as usize]) + self.largest_bytes;
+        let fallback = self.sizes.fallback_bytes(Precision::Q4, LEVELS[level].1);
         let bytes = fixed + fallback + self.expert_bytes(sized, &self.all(), level).unwrap_or(0);
         bytes.saturating_sub(sized.host.disk_kept_bytes).saturating_sub(sized.host.disk_used_bytes)
     }
@@ -254,7 +254,7 @@ impl<'a> Needs<'a> {
                 && (is_complete || room.disk_bytes.is_none_or(|bytes| sizes.disk_fixed_bytes(trunk) <= bytes));
             let offer =
                 Offer { disk_bytes: room.disk_bytes, trunk: is_whole.then_some(trunk), ..sizes.offer(&limits, trunk) };
-            let Device { memory_bytes, fixed_bytes_max, .. } = device;
+            let DeviceShare { memory_bytes, fixed_bytes_max, .. } = device;
             let devices =
                 vec![DeviceOffer { memory_bytes, fixed_bytes_max, ..DeviceOffer::default() }; budget.device_count()];
             let stage_offer = StageOffer { devices, trunk: sizes.trunk_bounds(&limits), ..StageOffer::default() };
@@ -275,10 +275,10 @@ impl<'a> Needs<'a> {
 
     /// The precision of the trunk on `node` at `level`.
     pub fn trunk(&self, node: NodeId, level: Level) -> Precision {
-        self.nodes.get(&node).map_or(Precision::Exact, |sized| sized.trunk[LADDER[level].0 as usize])
+        self.nodes.get(&node).map_or(Precision::Exact, |sized| sized.trunk[LEVELS[level].0 as usize])
     }
 
-    fn holds_on(&self, nodes: &[Device<'_>], level: Level) -> bool {
+    fn holds_on(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
         // `--split layers` makes two stages wherever it can, also at the cost of precision or by paging.
         let may_be_whole = self.split != Split::Layers
             || self.layers.count() < 2
@@ -290,7 +290,7 @@ impl<'a> Needs<'a> {
     }
 
     /// Each device of `node` as the node would offer it under `room`; `None` if it would not start.
-    fn device(&self, node: NodeId, room: Room) -> Option<Device<'_>> {
+    fn device(&self, node: NodeId, room: Room) -> Option<DeviceShare<'_>> {
         let sized = self.nodes.get(&node).filter(|_| room.memory_bytes > 0)?;
         let Host { budget, scratch_bytes, is_complete, .. } = sized.host;
         let limits: Limits = budget.limits(room.memory_bytes);
@@ -306,7 +306,7 @@ impl<'a> Needs<'a> {
         };
         let disk_bytes = sized.host.disk_bytes(room).filter(|_| !is_complete).map_or(u64::MAX, weights)
             / budget.device_count() as u64;
-        Some(Device { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
+        Some(DeviceShare { sized, memory_bytes: fixed_bytes_max + offloaded, fixed_bytes_max, disk_bytes })
     }
 
     fn fixed_bytes(&self, sized: &OnNode, layers: &Range<usize>, trunk: Precision, level: Level) -> u64 {
@@ -316,32 +316,32 @@ impl<'a> Needs<'a> {
 
     /// Bytes of the experts of `layers`, plus the exchange headroom.
     fn expert_bytes(&self, sized: &OnNode, layers: &Range<usize>, level: Level) -> Option<u64> {
-        let aim = LADDER[level].1 as usize;
+        let aim = LEVELS[level].1 as usize;
         Some(sized.experts.as_ref()?[aim].of(layers) + self.exchange_bytes.max(sized.largest_bytes[aim]))
     }
 
     /// The bytes left for experts after the trunk, KV cache and buffers of `layers`.
-    fn expert_room(&self, device: &Device<'_>, layers: &Range<usize>, level: Level) -> Option<u64> {
-        let trunk = device.sized.trunk[LADDER[level].0 as usize];
+    fn expert_room(&self, device: &DeviceShare<'_>, layers: &Range<usize>, level: Level) -> Option<u64> {
+        let trunk = device.sized.trunk[LEVELS[level].0 as usize];
         let fixed = Some(self.fixed_bytes(device.sized, layers, trunk, level))
             .filter(|bytes| *bytes <= device.fixed_bytes_max)?;
         let on_disk = device.disk_bytes.checked_sub(self.layers.stored_bytes(layers, trunk))?;
         Some(on_disk.min(device.memory_bytes - fixed))
     }
 
-    fn can_take_part(&self, device: &Device<'_>) -> bool {
+    fn can_take_part(&self, device: &DeviceShare<'_>) -> bool {
         let middle = self.layers.count() / 2;
         let layers = if self.split == Split::Experts { self.all() } else { middle..middle + 1 };
         self.expert_room(device, &layers, FLOOR).is_some()
     }
 
-    fn fits(&self, device: &Device<'_>, layers: &Range<usize>, level: Level) -> bool {
+    fn fits(&self, device: &DeviceShare<'_>, layers: &Range<usize>, level: Level) -> bool {
         let needed = self.expert_bytes(device.sized, layers, level);
         needed.zip(self.expert_room(device, layers, level)).is_some_and(|(needed, room)| needed <= room)
     }
 
     /// The end of the longest range from `start` up to `limit` that fits; `start` if none does.
-    fn reach(&self, device: &Device<'_>, start: usize, limit: usize, level: Level) -> usize {
+    fn reach(&self, device: &DeviceShare<'_>, start: usize, limit: usize, level: Level) -> usize {
         if start >= limit || self.fits(device, &(start..limit), level) {
             return limit.max(start);
         }
@@ -355,17 +355,17 @@ impl<'a> Needs<'a> {
 
     /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the two
     /// largest at the ends, where the embeddings and the head are. With an n-gram table, it also tries them by disk.
-    fn holds_stages(&self, nodes: &[Device<'_>], level: Level) -> bool {
+    fn holds_stages(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
         let count = self.layers.count();
-        let mut ranked: Vec<(usize, Device<'_>)> = Vec::new();
+        let mut ranked: Vec<(usize, DeviceShare<'_>)> = Vec::new();
         for device in nodes {
             let from = |start: usize| self.reach(device, start, count, level) - start;
             let capacity = from(0).max(from(1.min(count))).max(from(count / 2));
             ranked.extend(std::iter::repeat_n((capacity, *device), device.sized.host.budget.device_count()));
         }
         ranked.sort_by_key(|(capacity, device)| Reverse((*capacity, device.memory_bytes)));
-        let is_chain = |order: &[Device<'_>]| {
-            let run = |start, (position, device): (usize, &Device<'_>)| {
+        let is_chain = |order: &[DeviceShare<'_>]| {
+            let run = |start, (position, device): (usize, &DeviceShare<'_>)| {
                 let later = order.len() - 1 - position;
                 Some(self.reach(device, start, count - later, level)).filter(|end| *end > start)
             };
@@ -389,11 +389,11 @@ impl<'a> Needs<'a> {
     }
 
     /// Whether nodes that each hold the whole trunk have room for every expert between them.
-    fn holds_experts(&self, nodes: &[Device<'_>], level: Level) -> bool {
-        let held = |device: &Device<'_>| {
+    fn holds_experts(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
+        let held = |device: &DeviceShare<'_>| {
             let reserve = self.expert_bytes(device.sized, &(0..0), level)?;
             let room = self.expert_room(device, &self.all(), level)?.checked_sub(reserve)?;
-            room.checked_div(device.sized.largest_bytes[LADDER[level].1 as usize])
+            room.checked_div(device.sized.largest_bytes[LEVELS[level].1 as usize])
         };
         !self.experts.is_empty()
             && nodes.iter().filter_map(held).fold(0, u64::saturating_add) >= self.experts.len() as u64

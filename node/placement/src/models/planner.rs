@@ -10,7 +10,7 @@ use super::round::{Round, Settled};
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 
 /// A model whose last request ended less than this ago is busy: its client may be about to send the next one.
-pub(super) const GAP: Duration = Duration::from_millis(100);
+pub(super) const BUSY_GAP: Duration = Duration::from_millis(100);
 /// A busy model keeps its memory for twice the time that it took to load, within these bounds. Loading then takes at most a
 /// third of the time.
 const TURN_MIN: Duration = Duration::from_secs(1);

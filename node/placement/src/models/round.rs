@@ -16,7 +16,7 @@ use super::division::{Quality, divide, fit};
 use super::facts::ResidencyFacts;
 use super::needs::{BEST, Level, Rooms};
 use super::packing::{Shares, Tenant};
-use super::planner::{GAP, Missing, ModelPlanner, Stay, Step};
+use super::planner::{BUSY_GAP, Missing, ModelPlanner, Stay, Step};
 
 /// A model that was used within this time is active. One that is idle for `LONG_IDLE` may be unloaded to raise an
 /// active one's precision.
@@ -51,7 +51,7 @@ struct Standing {
     copies: usize,
     entries: BTreeSet<NodeId>,
     is_active: bool,
-    may_give_way: bool,
+    is_evictable: bool,
 }
 
 /// A snapshot of the facts, and the residency change being built from it.
@@ -120,8 +120,8 @@ impl<'a> Round<'a> {
         self.follow_operators();
         if self.change == unchanged {
             if self.missing.is_unsure {
-                self.again_in = self.again_in.and(Some(GAP));
-            } else if !self.load(&wanted) && !self.relieve() && !self.add(&added) && !self.bring_back() {
+                self.again_in = self.again_in.and(Some(BUSY_GAP));
+            } else if !self.load(&wanted) && !self.relieve() && !self.add(&added) && !self.reload_displaced() {
                 self.rebalance();
             }
         }
@@ -344,7 +344,7 @@ impl<'a> Round<'a> {
         let mut candidates = self.with(&[], None);
         candidates.retain(|id| !self.tenants[id].is_pinned);
         candidates.sort_by_key(|id| {
-            let idle = Some(self.idle(*id)).filter(|idle| *idle >= GAP);
+            let idle = Some(self.idle(*id)).filter(|idle| *idle >= BUSY_GAP);
             (!going.contains(id), self.residency[id].drain.is_none(), Reverse(idle), self.residency[id].load)
         });
         let fits = |victims: &[ModelId]| {
@@ -395,7 +395,7 @@ impl<'a> Round<'a> {
         let new: Vec<ModelId> = victims.iter().copied().filter(|id| !self.change.draining.contains(id)).collect();
         let wait = |id: &ModelId| {
             let turn_left = self.planner.stays.get(id).map(|stay| stay.turn_left(self.now)).unwrap_or_default();
-            self.unused_for(*id).map_or(Duration::ZERO, |unused| turn_left.min(GAP.saturating_sub(unused)))
+            self.unused_for(*id).map_or(Duration::ZERO, |unused| turn_left.min(BUSY_GAP.saturating_sub(unused)))
         };
         match new.iter().map(wait).max().filter(|wait| !wait.is_zero()) {
             Some(wait) => self.again_in = Some(wait),
@@ -474,9 +474,9 @@ impl<'a> Round<'a> {
         let model = |id: &ModelId| {
             let tenant = &self.tenants[id];
             let quality = tenant.quality(&tenant.shares.clone().unwrap_or_default(), &self.rooms);
-            let (is_active, may_give_way) = (self.is_active(*id), self.idle(*id) >= LONG_IDLE && !tenant.is_pinned);
+            let (is_active, is_evictable) = (self.is_active(*id), self.idle(*id) >= LONG_IDLE && !tenant.is_pinned);
             let Tenant { weight, copies, ref entries, .. } = *tenant;
-            Standing { quality, weight, copies, entries: entries.clone(), is_active, may_give_way }
+            Standing { quality, weight, copies, entries: entries.clone(), is_active, is_evictable }
         };
         Settled {
             revision: self.facts.state.revision,

@@ -5,7 +5,7 @@
 use coel_store::{Bounds, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::cost::tradeoffs::{Outlook, WORTH};
+use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook};
 use crate::plan::Candidate;
 use crate::search::outlook::PlannerInput;
 
@@ -65,14 +65,15 @@ impl PlannerInput<'_> {
         };
         let memory = with_memory.max_by(better);
         let node = tightest.get(tightest.len() / 2).map(|like| self.with_another(like));
-        let faster = self.less_exact().max_by(|a, b| a.outlook.tokens_s.total_cmp(&b.outlook.tokens_s));
-        let faster = faster.filter(|faster| faster.outlook.tokens_s > WORTH * now.tokens_s);
+        let faster =
+            self.lower_precision_alternatives().max_by(|a, b| a.outlook.tokens_s.total_cmp(&b.outlook.tokens_s));
+        let faster = faster.filter(|faster| faster.outlook.tokens_s > LOWER_PRECISION_GAIN * now.tokens_s);
         memory.into_iter().chain(node).chain(faster).collect()
     }
 
     /// The alternatives with a lower maximum precision.
-    fn less_exact(&self) -> impl Iterator<Item = Alternative> {
-        self.at_fewer_bits().map(|(precisions, candidates)| {
+    fn lower_precision_alternatives(&self) -> impl Iterator<Item = Alternative> {
+        self.with_lower_precisions().map(|(precisions, candidates)| {
             let outlook = PlannerInput { candidates: &candidates, ..*self }.outlook();
             Alternative { change: Change::Precision(precisions), outlook }
         })

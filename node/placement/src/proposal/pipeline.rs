@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::alternatives::{Alternative, Change, MORE_BYTES};
 use super::{HomeProposal, JudgedBy, Proposal, Share};
 use crate::cost::device::PROMPT_TOKENS;
-use crate::cost::tradeoffs::{Outlook, WORTH};
+use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook};
 use crate::plan::fetch_bytes;
 use crate::stages::{Device, Forecast, StageInput, StagedPlan};
 
@@ -208,6 +208,6 @@ pub(super) fn alternatives(input: &StageInput<'_>, planned: Outlook) -> Vec<Alte
     });
     [memory, node]
         .into_iter()
-        .chain(Some(fewer_bits).filter(|one| one.outlook.tokens_s > WORTH * planned.tokens_s))
+        .chain(Some(fewer_bits).filter(|one| one.outlook.tokens_s > LOWER_PRECISION_GAIN * planned.tokens_s))
         .collect()
 }

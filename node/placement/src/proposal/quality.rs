@@ -12,7 +12,7 @@ use crate::stages::{Decision, Merit, Mode, SLOWDOWN_MAX, StageInput};
 const LEFT_OUT_MAX: usize = 6;
 
 /// The approximate slowdown up to which requests are forwarded to a more precise copy.
-const PRECISE_SLOWDOWN_MAX: f64 = 1.5;
+const FORWARDING_SLOWDOWN_MAX: f64 = 1.5;
 
 /// Completes the description of `decision`.
 pub(super) fn annotate(
@@ -48,7 +48,7 @@ fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
         let Some(host) = own.iter().find(|other| Some(&other.node) == host) else { continue };
         let round_trip_s = input.links.round_trip_s(home.node, host.node);
         let forwarded = |there: Share| there.tokens_s.map(|tokens_s| 1.0 / (1.0 / tokens_s + round_trip_s));
-        let is_much_faster = home.planned.tokens_s > forwarded(host.planned).map(|it| it * PRECISE_SLOWDOWN_MAX);
+        let is_much_faster = home.planned.tokens_s > forwarded(host.planned).map(|it| it * FORWARDING_SLOWDOWN_MAX);
         if is_much_faster && home.planned.experts == input.experts.len() {
             merit.tokens_s.remove(&home.node);
             continue;

@@ -15,12 +15,12 @@ use coel_store::{Epoch, ExpertId, ModelId, NodeId, Placement, Precision, Replica
 
 use super::homes::{Home, spread};
 use super::region::limits;
-use super::submodels::{Part, partition};
+use super::submodels::{SubmodelHost, partition};
 use crate::budget::ExpertSizes;
 use crate::cost::evidence::Evidence;
 use crate::cost::queueing::token_s;
 use crate::cost::speed::{Decoding, Held, Speeds};
-use crate::cost::tradeoffs::{HORIZON_S, REPAID};
+use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 use crate::experts::planner::{REPLICAS_DEFAULT, exchange_bytes};
 use crate::experts::safe_step::next_safe_step;
 use crate::plan::{Candidate, Current, Kept, Plan};
@@ -58,24 +58,24 @@ pub(crate) fn arrange_replicated(
     evidence: &Evidence,
     replicas: usize,
 ) -> Plan {
-    let Some(board) = Board::of(&plan, experts, candidates, current, evidence, replicas) else { return plan };
-    let copies = board.copies();
+    let Some(space) = SearchSpace::of(&plan, experts, candidates, current, evidence, replicas) else { return plan };
+    let copies = space.copies();
     let now = current.iter().flat_map(|(&expert, nodes)| nodes.iter().map(move |held| (expert, held)));
-    let now = now.filter(|(_, (_, replica))| replica.precision == board.precision);
-    let now = board.kept(now.map(|(expert, (&node, _))| (expert, node)));
+    let now = now.filter(|(_, (_, replica))| replica.precision == space.precision);
+    let now = space.kept(now.map(|(expert, (&node, _))| (expert, node)));
     let planned = plan.replicas.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
-    let planned = board.kept(planned);
+    let planned = space.kept(planned);
     // Keep the current placement if it has enough replicas. The plan may have fewer, since it has no copies for speed.
-    let stay = if board.fits(&now) && board.is_enough(&now, &copies) { now } else { planned };
-    let alternatives = board.alternatives(&copies);
+    let stay = if space.fits(&now) && space.is_enough(&now, &copies) { now } else { planned };
+    let alternatives = space.alternatives(&copies);
     if alternatives.is_empty() {
         return plan;
     }
     // Compare placements with their spare replicas, since a home computes every expert that it holds, even if a host
     // would be faster.
-    let stay = board.replicated(stay);
-    let mut moves = board.worth_moving_to(alternatives, &stay).map(|moved| board.plan(&moved));
-    moves.find(|moved| is_reachable(moved, current, candidates, experts)).unwrap_or_else(|| board.plan(&stay))
+    let stay = space.replicated(stay);
+    let mut moves = space.worth_moving_to(alternatives, &stay).map(|moved| space.plan(&moved));
+    moves.find(|moved| is_reachable(moved, current, candidates, experts)).unwrap_or_else(|| space.plan(&stay))
 }
 
 /// The sub-model candidate that [`arrange`] considers for `plan` on empty nodes, whether or not it is the fastest. For benchmarks.
@@ -88,9 +88,9 @@ pub fn submodel_plan(
     candidates: &[Candidate],
     evidence: &Evidence,
 ) -> Option<Plan> {
-    let board = Board::of(plan, experts, candidates, &Current::new(), evidence, REPLICAS_DEFAULT)?;
-    let kept = board.submodels(&board.copies(), &vec![true; board.nodes.len()])?;
-    Some(board.plan(&board.replicated(kept)))
+    let space = SearchSpace::of(plan, experts, candidates, &Current::new(), evidence, REPLICAS_DEFAULT)?;
+    let kept = space.submodels(&space.copies(), &vec![true; space.nodes.len()])?;
+    Some(space.plan(&space.replicated(kept)))
 }
 
 /// Whether safe steps lead from the current replicas to the plan, assuming that every step completes.
@@ -110,7 +110,7 @@ pub(crate) fn is_reachable(plan: &Plan, current: &Current, candidates: &[Candida
 }
 
 /// The search's input, with experts and nodes as array indices.
-struct Board<'a> {
+struct SearchSpace<'a> {
     /// The precision of every replica.
     precision: Precision,
     /// The replication setting, from 1 to the number of nodes.
@@ -129,7 +129,7 @@ struct Board<'a> {
     speeds: Speeds,
 }
 
-impl<'a> Board<'a> {
+impl<'a> SearchSpace<'a> {
     /// `None` where the experts of this plan cannot be moved for speed.
     fn of(
         plan: &Plan,
@@ -149,9 +149,9 @@ impl<'a> Board<'a> {
         {
             return None;
         }
-        let board = Self::new(sizes, precision, replicas.clamp(1, hosts.len()), &hosts, current, evidence);
-        let mut places = board.experts.iter().flat_map(|layer| layer.iter().enumerate());
-        places.all(|(place, expert)| place == usize::from(expert.index)).then_some(board)
+        let space = Self::new(sizes, precision, replicas.clamp(1, hosts.len()), &hosts, current, evidence);
+        let mut places = space.experts.iter().flat_map(|layer| layer.iter().enumerate());
+        places.all(|(place, expert)| place == usize::from(expert.index)).then_some(space)
     }
 
     fn new(
@@ -170,7 +170,7 @@ impl<'a> Board<'a> {
         let bytes = |expert: &ExpertId| sizes[expert].bytes(precision).unwrap_or(0);
         // Quantized replicas may replace other versions, which needs exchange headroom.
         let exchange_bytes = if precision == Precision::Exact { 0 } else { exchange_bytes(sizes) };
-        let mut board = Self {
+        let mut space = Self {
             precision,
             replicas,
             nodes: hosts.iter().map(|candidate| candidate.node).collect(),
@@ -184,12 +184,12 @@ impl<'a> Board<'a> {
             speeds: Speeds::default(),
         };
         let has = current.iter().flat_map(|(&expert, nodes)| nodes.keys().map(move |&node| (expert, node)));
-        board.has = board.kept(has);
+        space.has = space.kept(has);
         let mut one = Held { experts: 1.0, ..Held::default() };
-        one.bytes[precision as usize] = board.mean_bytes();
-        let held = board.nodes.iter().map(|&node| (node, one)).collect();
-        board.speeds = evidence.speeds.of_held(&held);
-        board
+        one.bytes[precision as usize] = space.mean_bytes();
+        let held = space.nodes.iter().map(|&node| (node, one)).collect();
+        space.speeds = evidence.speeds.of_held(&held);
+        space
     }
 
     fn kept(&self, replicas: impl Iterator<Item = (ExpertId, NodeId)>) -> Kept {
@@ -246,7 +246,7 @@ impl<'a> Board<'a> {
             let total_s = self.total_s(&moved_s);
             let gains = stay_s.iter().zip(&moved_s).any(|(stay, moved)| *moved < stay * (1.0 - GAIN_MIN));
             let saved_s = HORIZON_S * (1.0 - total_s / stay_total_s);
-            let is_repaid = saved_s > REPAID * (self.fetch_s(&moved) - stay_fetch_s);
+            let is_repaid = saved_s > PAYBACK_FACTOR * (self.fetch_s(&moved) - stay_fetch_s);
             let lost_s: Vec<f64> = stay_s.iter().zip(&moved_s).map(|(stay, moved)| (moved - stay).max(0.0)).collect();
             let lost_s = self.total_s(&lost_s);
             let is_trade = stay_fetch_s == 0.0 && lost_s > LOSS_MAX * (stay_total_s - total_s + lost_s);
@@ -325,7 +325,7 @@ impl<'a> Board<'a> {
     /// One sub-model on each node of the region, completed with replicas. `None` without sampled tokens: synthetic ones
     /// select each layer independently, so they have no transitions to group by.
     fn submodels(&self, copies: &[Vec<usize>], region: &[bool]) -> Option<Kept> {
-        let parts = self.nodes.iter().enumerate().map(|(index, node)| Part {
+        let parts = self.nodes.iter().enumerate().map(|(index, node)| SubmodelHost {
             room_bytes: if region[index] { self.room_bytes[index] } else { 0 },
             traffic: self.evidence.traffic.get(node),
             weight: self.weights[index],
@@ -426,14 +426,14 @@ mod tests {
             let (experts, nodes, evidence) = random_mesh(seed);
             let (loss, nothing) = (ExpectedLoss::new(evidence.popularity.clone(), Vec::new()), Current::new());
             let covered = plan(&experts, &nodes, &nothing, &loss).unwrap();
-            let Some(board) = Board::of(&covered, &experts, &nodes, &nothing, &evidence, 2) else { continue };
-            let Ok(both) = <[Kept; 2]>::try_from(board.alternatives(&board.copies())) else { continue };
-            let seconds = both.each_ref().map(|kept| board.total_s(&board.token_s(kept)));
+            let Some(space) = SearchSpace::of(&covered, &experts, &nodes, &nothing, &evidence, 2) else { continue };
+            let Ok(both) = <[Kept; 2]>::try_from(space.alternatives(&space.copies())) else { continue };
+            let seconds = both.each_ref().map(|kept| space.total_s(&space.token_s(kept)));
             let faster = usize::from(seconds[1] < seconds[0]);
             if seconds[1 - faster] > seconds[faster] * 1.01 {
                 let chosen = arrange(covered, &experts, &nodes, &nothing, &evidence);
-                assert!(chosen != board.plan(&both[1 - faster]), "seed {seed}");
-                wins[faster] += usize::from(chosen == board.plan(&both[faster]));
+                assert!(chosen != space.plan(&both[1 - faster]), "seed {seed}");
+                wins[faster] += usize::from(chosen == space.plan(&both[faster]));
             }
         }
         assert!(wins[0] > 0 && wins[1] > 0, "{wins:?}");

@@ -34,13 +34,13 @@ pub(crate) struct Home<'a> {
 
 /// The initial price of an under-replicated expert as a fraction of a remote layer's time, its growth factor, and the
 /// number of rounds.
-const PRICE_FIRST: f64 = 0.0005;
-const PRICE_RISES: f64 = 2.0;
-const PRICES: usize = 18;
+const PRICE_INITIAL: f64 = 0.0005;
+const PRICE_GROWTH: f64 = 2.0;
+const PRICE_ROUNDS: usize = 18;
 /// The fraction of a remote layer's time that a layer must save to replace one that the home already holds.
-const STAYS: f64 = 0.1;
+const KEEP_BONUS: f64 = 0.1;
 /// The cost of dropping a pinned expert, in remote layers. It exceeds the highest price.
-const PINNED: f64 = 1e5;
+const PINNED_COST: f64 = 1e5;
 
 /// Chooses the experts that each home keeps, minimizing `cost`. `bytes` has each expert's size and `copies` its
 /// required replicas, of which one must be on a host; both are `[layers][experts]`. If `exclusive`, no expert is kept
@@ -57,12 +57,12 @@ pub(crate) fn spread(
     let slowest = homes.iter().flat_map(|home| home.layer_s.iter().copied()).fold(0.0, f64::max);
     let mut layers: Vec<Vec<Layer<'_>>> = homes.iter().map(|home| Layer::all(home, bytes, slowest)).collect();
     let mut best: Option<(f64, Kept)> = None;
-    let mut price = PRICE_FIRST * slowest;
+    let mut price = PRICE_INITIAL * slowest;
     let nothing = bytes.iter().map(|layer| vec![false; layer.len()]).collect::<Vec<_>>();
     let mut kept: Kept = vec![nothing; homes.len()];
     let mut held: Vec<Vec<usize>> = bytes.iter().map(|layer| vec![0; layer.len()]).collect();
     let mut hosted = held.clone();
-    for _ in 0..PRICES {
+    for _ in 0..PRICE_ROUNDS {
         for &home in &turns {
             let is_host = homes[home].is_host;
             count(&mut held, &kept[home], |held| *held -= 1);
@@ -82,7 +82,7 @@ pub(crate) fn spread(
                     };
                     price * missing as f64
                 });
-                layer.put_in_order(&bytes[at], missing.collect());
+                layer.reorder(&bytes[at], missing.collect());
             }
             kept[home] = choose(layers[home].iter().map(|layer| &layer.order), homes[home].room_bytes);
             count(&mut held, &kept[home], |held| *held += 1);
@@ -104,7 +104,7 @@ pub(crate) fn spread(
             }
             best = Some((cost, kept.clone()));
         }
-        price *= PRICE_RISES;
+        price *= PRICE_GROWTH;
     }
     best.map(|(_, kept)| kept)
 }
@@ -129,19 +129,19 @@ impl<'a> Layer<'a> {
         let each = home.routes.iter().zip(bytes).zip(&home.has);
         let layer = |((routes, bytes), has): ((&'a Vec<u16>, &Vec<u64>), &Vec<bool>)| {
             let used = LayerUse::new(routes, &home.layer_s, bytes.len());
-            let stays = STAYS * slowest / bytes.len() as f64;
+            let stays = KEEP_BONUS * slowest / bytes.len() as f64;
             let stays = has.iter().map(|has| if *has { stays } else { 0.0 }).collect();
             Self { used, stays, missing: Vec::new(), order: LayerOrder::default() }
         };
         let mut layers: Vec<Self> = each.map(layer).collect();
         let stays = layers.iter_mut().flat_map(|layer| &mut layer.stays);
         let pinned = stays.zip(home.pinned.into_iter().flatten().flatten()).filter(|(_, pinned)| **pinned);
-        pinned.for_each(|(stays, _)| *stays = PINNED * slowest);
+        pinned.for_each(|(stays, _)| *stays = PINNED_COST * slowest);
         layers
     }
 
     /// Recomputes the order if the coverage prices have changed.
-    fn put_in_order(&mut self, bytes: &[u64], missing: Vec<f64>) {
+    fn reorder(&mut self, bytes: &[u64], missing: Vec<f64>) {
         if missing != self.missing {
             let harm = missing.iter().zip(&self.stays).map(|(missing, stays)| missing + stays).collect();
             (self.order, self.missing) = (LayerOrder::new(&self.used, bytes, harm), missing);

@@ -45,7 +45,7 @@ pub(crate) struct LayerOrder {
     loss: Vec<f64>,
     bytes: Vec<u64>,
     /// The expert counts that are optimal at some price per byte, ascending.
-    corners: Vec<u16>,
+    hull_points: Vec<u16>,
 }
 
 impl LayerOrder {
@@ -60,7 +60,7 @@ impl LayerOrder {
         let per_byte: Vec<f64> = bytes.iter().map(|bytes| 1.0 / (*bytes).max(1) as f64).collect();
         let rare = |expert: usize| 1e-9 * used.most_s * tokens_of[expert].len() as f64;
         let mut worth =
-            Worth::new((0..experts).map(|expert| (harm[expert] + rare(expert)) * per_byte[expert]).collect());
+            ExpertValues::new((0..experts).map(|expert| (harm[expert] + rare(expert)) * per_byte[expert]).collect());
         let mut elsewhere = vec![0u8; routes.len() / chosen];
         let (mut order, mut loss) = (Vec::with_capacity(experts), vec![0.0]);
         let mut kept_bytes = vec![bytes.iter().sum::<u64>()];
@@ -85,8 +85,8 @@ impl LayerOrder {
         }
         loss.reverse();
         kept_bytes.reverse();
-        let corners = corners(&loss, &kept_bytes);
-        Self { order, loss, bytes: kept_bytes, corners }
+        let hull_points = hull_points(&loss, &kept_bytes);
+        Self { order, loss, bytes: kept_bytes, hull_points }
     }
 
     /// Seconds saved per byte where `more` are kept instead of `now`.
@@ -96,33 +96,33 @@ impl LayerOrder {
 }
 
 /// The vertices of the lower convex hull of loss against bytes, from no experts to the point where more save nothing.
-fn corners(loss: &[f64], bytes: &[u64]) -> Vec<u16> {
-    let mut corners: Vec<u16> = Vec::new();
+fn hull_points(loss: &[f64], bytes: &[u64]) -> Vec<u16> {
+    let mut hull_points: Vec<u16> = Vec::new();
     let gain = |from: u16, to: usize| {
         let from = usize::from(from);
         (loss[from] - loss[to]) / (bytes[to] - bytes[from]).max(1) as f64
     };
     for kept in 0..loss.len() {
-        while let [.., before, last] = corners[..]
+        while let [.., before, last] = hull_points[..]
             && gain(before, usize::from(last)) <= gain(last, kept)
         {
-            corners.pop();
+            hull_points.pop();
         }
-        if corners.last().is_none_or(|&last| gain(last, kept) > 0.0) {
-            corners.push(kept as u16);
+        if hull_points.last().is_none_or(|&last| gain(last, kept) > 0.0) {
+            hull_points.push(kept as u16);
         }
     }
-    corners
+    hull_points
 }
 
 /// Each expert's value per byte, and the minimum of each block.
-struct Worth {
+struct ExpertValues {
     /// Infinite for dropped experts.
     each: Vec<f64>,
     least: Vec<f64>,
 }
 
-impl Worth {
+impl ExpertValues {
     fn new(each: Vec<f64>) -> Self {
         let least = each.chunks(BLOCK).map(least_of).collect();
         Self { each, least }
@@ -166,7 +166,7 @@ fn least_of(values: &[f64]) -> f64 {
 pub(crate) fn choose<'a>(orders: impl Iterator<Item = &'a LayerOrder>, room_bytes: u64) -> Vec<Vec<bool>> {
     let layers: Vec<&LayerOrder> = orders.collect();
     let steps = layers.iter().enumerate().flat_map(|(layer, order)| {
-        let pairs = order.corners.windows(2).map(|pair| [pair[0], pair[1]].map(usize::from));
+        let pairs = order.hull_points.windows(2).map(|pair| [pair[0], pair[1]].map(usize::from));
         pairs.map(move |[now, more]| (order.gain(now, more), layer, more))
     });
     let mut steps: Vec<_> = steps.collect();

@@ -10,7 +10,7 @@ use coel_store::{ExpertId, NodeId, Precision, Replica};
 
 use super::arrange::{GAIN_MIN, is_reachable};
 use super::outlook::PlannerInput;
-use crate::cost::tradeoffs::{HORIZON_S, REPAID};
+use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 use crate::experts::planner::{exchange_bytes, plan_in_place};
 use crate::plan::{Candidate, Current, Plan};
 
@@ -35,7 +35,8 @@ impl PlannerInput<'_> {
         }
         let nodes: Vec<NodeId> = hosts.iter().map(|host| host.node).collect();
         let saved = 1.0 - self.outlook_of(&spread).tokens_s / self.outlook_of(&layered).tokens_s;
-        let is_repaid = HORIZON_S * saved > REPAID * (self.fetch_s(&layered, &nodes) - self.fetch_s(&spread, &nodes));
+        let is_repaid =
+            HORIZON_S * saved > PAYBACK_FACTOR * (self.fetch_s(&layered, &nodes) - self.fetch_s(&spread, &nodes));
         // If nothing has to move, a tie goes to the plan with fewer calls.
         let is_free = self.current.values().all(BTreeMap::is_empty) || layered.replicas == self.placed();
         let is_worth_it = if is_free && whole_layers(&layered) > whole_layers(&spread) {

@@ -12,7 +12,7 @@ use crate::budget::ExpertSizes;
 use crate::cost::evidence::Evidence;
 use crate::cost::predict::{Prediction, predict};
 use crate::cost::speed::{Held, Speeds};
-use crate::cost::tradeoffs::{Outlook, WORTH};
+use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::{Shortfall, held_as, plan_replicated};
 use crate::plan::{Candidate, Current, Plan, assignment};
@@ -99,19 +99,19 @@ impl PlannerInput<'_> {
         let placed = replicas.map(|replica| replica.precision).max();
         let tokens_s = |plan: &Plan| {
             let most = plan.replicas.values().flat_map(BTreeMap::values).copied().max();
-            self.outlook_of(plan).tokens_s * if most == placed { WORTH } else { 1.0 }
+            self.outlook_of(plan).tokens_s * if most == placed { LOWER_PRECISION_GAIN } else { 1.0 }
         };
-        let fewer_bits = self.at_fewer_bits().filter_map(|(_, candidates)| self.plan_for(&candidates).ok());
+        let fewer_bits = self.with_lower_precisions().filter_map(|(_, candidates)| self.plan_for(&candidates).ok());
         let first = (tokens_s(&plan), plan);
         let better = |best: (f64, Plan), plan: Plan| match tokens_s(&plan) {
-            faster if faster > WORTH * best.0 => (faster, plan),
+            faster if faster > LOWER_PRECISION_GAIN * best.0 => (faster, plan),
             _ => best,
         };
         fewer_bits.fold(first, better).1
     }
 
     /// The candidates capped at Q8, and at Q4, for each cap that is below their current maximum.
-    pub(crate) fn at_fewer_bits(&self) -> impl Iterator<Item = (Bounds, Vec<Candidate>)> {
+    pub(crate) fn with_lower_precisions(&self) -> impl Iterator<Item = (Bounds, Vec<Candidate>)> {
         let highest = self.candidates.iter().map(|candidate| candidate.accepts.highest()).max();
         let fewer =
             [Precision::Q8, Precision::Q4].into_iter().filter(move |most| highest.is_some_and(|now| now > *most));

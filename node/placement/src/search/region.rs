@@ -12,23 +12,23 @@ use coel_store::{NodeId, Preference};
 
 use super::arrange::is_reachable;
 use super::outlook::PlannerInput;
-use crate::cost::tradeoffs::{HORIZON_S, REPAID, WORTH, WORTH_BITS};
+use crate::cost::tradeoffs::{HORIZON_S, LOWER_PRECISION_GAIN, PAYBACK_FACTOR, PRECISION_SLOWDOWN_MAX};
 use crate::experts::planner::{exchange_bytes, plan_replicated};
 use crate::plan::{Candidate, Plan, fetch_bytes};
 
 /// A node may be excluded if its response time is this multiple of the next faster node's.
-const LATER: f64 = 1.25;
+const SLOW_RATIO_MIN: f64 = 1.25;
 /// The most sets of slow nodes to try excluding. Each costs as much as a full plan.
 const REGIONS_MAX: usize = 3;
-/// The factor on [`WORTH_BITS`] for a node that is already excluded, as hysteresis.
-const STAYS_OUT: f64 = 0.75;
+/// The factor on [`PRECISION_SLOWDOWN_MAX`] for a node that is already excluded, as hysteresis.
+const EXCLUDED_HYSTERESIS: f64 = 0.75;
 
 /// Response-time thresholds at the largest gaps between nodes. Nodes above a threshold are candidates for exclusion.
 pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
     let mut sorted = answers_s.to_vec();
     sorted.sort_by(f64::total_cmp);
     let gaps = sorted.windows(2).map(|pair| (pair[1] / pair[0], pair[0]));
-    let mut gaps: Vec<_> = gaps.filter(|(later, _)| *later >= LATER).collect();
+    let mut gaps: Vec<_> = gaps.filter(|(later, _)| *later >= SLOW_RATIO_MIN).collect();
     gaps.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     gaps.into_iter().take(REGIONS_MAX).map(|(_, limit)| limit)
 }
@@ -69,10 +69,10 @@ impl PlannerInput<'_> {
             let plan = self.with_whole_layers(plan, &fast);
             let plan = self.with_spares(plan, hosts.iter().copied().filter(|host| slow.contains(&host.node)));
             let needed = match self.preference {
-                Preference::Exact => WORTH_BITS,
-                Preference::Speed => WORTH,
+                Preference::Exact => PRECISION_SLOWDOWN_MAX,
+                Preference::Speed => LOWER_PRECISION_GAIN,
             };
-            let needed = if self.are_out(&slow) { (needed * STAYS_OUT).max(1.0) } else { needed };
+            let needed = if self.are_excluded(&slow) { (needed * EXCLUDED_HYSTERESIS).max(1.0) } else { needed };
             let hosts: Vec<NodeId> = nodes.iter().copied().filter(|node| !slow.contains(node)).collect();
             Some((self.outlook_of(&plan).tokens_s, needed, hosts, plan))
         });
@@ -80,14 +80,14 @@ impl PlannerInput<'_> {
         let better = regions.filter(|(tokens_s, needed, hosts, plan)| {
             let saved_s = HORIZON_S * (1.0 - now / tokens_s);
             *tokens_s > needed * now
-                && saved_s > REPAID * (self.fetch_s(plan, hosts) - self.fetch_s(&all, hosts))
+                && saved_s > PAYBACK_FACTOR * (self.fetch_s(plan, hosts) - self.fetch_s(&all, hosts))
                 && is_reachable(plan, self.current, candidates, self.experts)
         });
         better.max_by(|(a, ..), (b, ..)| a.total_cmp(b)).map_or(all, |(.., plan)| plan)
     }
 
     /// Whether the current placement already excludes these nodes: others hold all their experts at least as precisely.
-    fn are_out(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    fn are_excluded(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let best = |held: &BTreeMap<_, coel_store::Replica>, inside: bool| {
             held.iter().filter(|(node, _)| nodes.contains(node) == inside).map(|(_, replica)| replica.precision).max()
         };

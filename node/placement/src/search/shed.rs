@@ -50,7 +50,7 @@ impl Loads {
 
     /// Like [`Self::limit`], for the steps towards `plan`. A node that the plan leaves above its allowance also needs
     /// exchange headroom.
-    pub fn limit_on_the_way_to(&self, plan: &Plan, candidates: &[Candidate], experts: &ExpertSizes) -> Vec<Candidate> {
+    pub fn limit_during_steps(&self, plan: &Plan, candidates: &[Candidate], experts: &ExpertSizes) -> Vec<Candidate> {
         let mut limited = self.limit(candidates);
         for (now, full) in limited.iter_mut().zip(candidates).filter(|(now, _)| self.rooms.contains_key(&now.node)) {
             let planned = plan.bytes_on(experts, now.node);

@@ -17,7 +17,7 @@ const SWEEPS_MAX: usize = 8;
 const GAIN_MIN: f64 = 1e-9;
 
 /// A node: the memory for its sub-model, and the tokens that it decoded as a home.
-pub(crate) struct Part<'a> {
+pub(crate) struct SubmodelHost<'a> {
     /// 0 if it is to get no sub-model.
     pub room_bytes: u64,
     pub traffic: Option<&'a Traffic>,
@@ -26,13 +26,13 @@ pub(crate) struct Part<'a> {
 }
 
 /// One sub-model for each of the `parts`, for experts of these `bytes`, `[layers][experts]`. `None` if they do not fit.
-pub(crate) fn partition(parts: &[Part<'_>], bytes: &[Vec<u64>]) -> Option<Kept> {
+pub(crate) fn partition(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Option<Kept> {
     let samples = parts.iter().enumerate().filter_map(|(home, part)| {
         let traffic = part.traffic?;
         let (chosen, routes) = (traffic.experts_per_token(), traffic.routes().map(Vec::as_slice).collect());
         Some(Sample { home, weight: part.weight, chosen, routes })
     });
-    let mut search = Search { samples: samples.collect(), parts: parts.len(), bytes, owners: deal(parts, bytes)? };
+    let mut search = Partitioner { samples: samples.collect(), parts: parts.len(), bytes, owners: deal(parts, bytes)? };
     let layers = 0..bytes.len();
     let previous = |layer: usize| layer.checked_sub(1);
     let next = |layer: usize| Some(layer + 1).filter(|next| *next < bytes.len());
@@ -54,7 +54,7 @@ pub(crate) fn partition(parts: &[Part<'_>], bytes: &[Vec<u64>]) -> Option<Kept> 
 }
 
 /// Deals the experts out in proportion to memory. Returns the part of each, `[layers][experts]`.
-fn deal(parts: &[Part<'_>], bytes: &[Vec<u64>]) -> Option<Vec<Vec<usize>>> {
+fn deal(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Option<Vec<Vec<usize>>> {
     let total: u64 = bytes.iter().flatten().sum();
     let rooms: Vec<u64> = parts.iter().map(|part| part.room_bytes.min(total)).collect();
     let mut used = vec![0; parts.len()];
@@ -78,7 +78,7 @@ struct Sample<'a> {
     routes: Vec<&'a [u16]>,
 }
 
-struct Search<'a> {
+struct Partitioner<'a> {
     samples: Vec<Sample<'a>>,
     parts: usize,
     bytes: &'a [Vec<u64>],
@@ -86,7 +86,7 @@ struct Search<'a> {
     owners: Vec<Vec<usize>>,
 }
 
-impl Search<'_> {
+impl Partitioner<'_> {
     /// Swaps equally large experts of `layer` between parts until no swap gains. Returns whether any did.
     fn regroup(&mut self, layer: usize, neighbors: [Option<usize>; 2]) -> bool {
         let affinity = self.affinity(layer, neighbors);
@@ -166,8 +166,8 @@ mod tests {
         (groups, Traffic::seen(2, (0..).zip(routes).collect()))
     }
 
-    fn parts<'a>(rooms: &[u64], traffic: &'a Traffic) -> Vec<Part<'a>> {
-        rooms.iter().map(|&room_bytes| Part { room_bytes, traffic: Some(traffic), weight: 1.0 }).collect()
+    fn parts<'a>(rooms: &[u64], traffic: &'a Traffic) -> Vec<SubmodelHost<'a>> {
+        rooms.iter().map(|&room_bytes| SubmodelHost { room_bytes, traffic: Some(traffic), weight: 1.0 }).collect()
     }
 
     /// All homes have the same tokens and all experts are equally popular, so only transitions reveal the groups.

@@ -65,7 +65,7 @@ pub(super) struct Fitted {
 
 /// Bytes that a device has left for experts.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct ExpertRoom {
     /// Resident experts are also stored on disk, so this is at most `disk_bytes`.
     pub memory_bytes: u64,
     pub disk_bytes: u64,
@@ -275,12 +275,12 @@ impl<'a> Planner<'a> {
     }
 
     /// The bytes that a stage leaves for experts; `None` if it does not fit even without them.
-    pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<Room> {
+    pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<ExpertRoom> {
         let (budget, fixed_bytes) = (&self.input.devices[device], self.fixed_bytes(device, layers, trunk));
         let memory_bytes =
             budget.memory_bytes.checked_sub(fixed_bytes).filter(|_| fixed_bytes <= budget.fixed_bytes_max)?;
         let disk_bytes = budget.disk_bytes.unwrap_or(u64::MAX).checked_sub(self.layers.stored_bytes(layers, trunk))?;
-        Some(Room { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
+        Some(ExpertRoom { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
     }
 
     /// Bytes of experts that a device without a stage can hold.
@@ -292,7 +292,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether a device with this room can page experts.
-    pub fn can_page(&self, device: usize, room: Room) -> bool {
+    pub fn can_page(&self, device: usize, room: ExpertRoom) -> bool {
         let has_memory = |accepts: Bounds| room.memory_bytes >= self.paging_bytes_min[accepts.lowest() as usize];
         self.input.devices[device].pages && self.accepts[device].is_some_and(has_memory)
     }

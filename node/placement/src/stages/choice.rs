@@ -13,7 +13,7 @@ use super::capacity::{EPSILON, Level, Overflow, Planner};
 use super::contenders::{Contender, Design, Merit};
 use super::layout::StagedPlan;
 use super::timing::OWN_TRAFFIC;
-use crate::cost::tradeoffs::{Outlook, WORTH, WORTH_BITS};
+use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook, PRECISION_SLOWDOWN_MAX};
 use crate::size::Size;
 
 /// The minimum speedup for moving layers, and the minimum if only measurements have changed.
@@ -23,9 +23,9 @@ pub(crate) const SETTLED_GAIN: f64 = 1.15;
 pub(crate) const SLOWDOWN_MAX: f64 = 0.05;
 /// The decode speedup required before a node that can serve alone depends on another, which may be switched off.
 const DEPENDENCE_GAIN: f64 = 1.5;
-/// Layers do not move for a change in expected loss within this factor, nor in context within `CONTEXT_ALIKE`.
-pub(super) const LOSS_ALIKE: f64 = 1.1;
-const CONTEXT_ALIKE: f64 = 1.25;
+/// Layers do not move for a change in expected loss within this factor, nor in context within `CONTEXT_HYSTERESIS`.
+pub(super) const LOSS_HYSTERESIS: f64 = 1.1;
+const CONTEXT_HYSTERESIS: f64 = 1.25;
 
 /// Whether and how the model is split.
 #[derive(Debug, Clone, PartialEq)]
@@ -249,8 +249,9 @@ impl Planner<'_> {
         let (floor, is_free) = (self.input.context_floor, !self.has_hysteresis());
         let (context, old) = (if is_free { old.merit.context } else { old.offered_tokens }, &old.merit);
         let is_needed = context < floor || new.context >= self.input.sizes.context_wanted(floor);
-        let is_much_longer = new.context as f64 >= CONTEXT_ALIKE * context as f64;
-        let is_worth_bits = new.loss * LOSS_ALIKE < old.loss && new.request_s < WORTH_BITS * old.request_s;
+        let is_much_longer = new.context as f64 >= CONTEXT_HYSTERESIS * context as f64;
+        let is_worth_bits =
+            new.loss * LOSS_HYSTERESIS < old.loss && new.request_s < PRECISION_SLOWDOWN_MAX * old.request_s;
         let is_more_precise = !self.prefers_speed() && new.is_more_precise_than(old);
         (new.context > context && (is_free || is_needed || is_much_longer))
             || (is_more_precise && (is_free || self.is_best(new.loss) || is_worth_bits))
@@ -304,7 +305,8 @@ impl Planner<'_> {
     /// The fastest contender, or an incumbent that is within [`StageInput::gain_min`] of it.
     fn cheapest(&self, all: &[Contender], least_loss: f64) -> Option<Contender> {
         let cost_s = |one: &Contender| {
-            let bits = if self.prefers_speed() && one.merit.loss > least_loss + EPSILON { WORTH } else { 1.0 };
+            let bits =
+                if self.prefers_speed() && one.merit.loss > least_loss + EPSILON { LOWER_PRECISION_GAIN } else { 1.0 };
             one.cost_s * bits * if one.is_incumbent { 1.0 } else { one.fetching }
         };
         let cheaper = |a: &&Contender, b: &&Contender| cost_s(a).total_cmp(&cost_s(b));

@@ -10,15 +10,15 @@ use coel_store::{NodeId, Precision, Preference, Split, Stages};
 
 use super::capacity::{Fitted, Level, Overflow, Planner};
 use super::chain::Search;
-use super::ladder::{Rung, highest};
+use super::ladder::{QualityRung, highest};
 use super::levels::FILL_MAX;
 use super::replicas::Spill;
 use super::timing::{Timing, Work};
-use crate::cost::tradeoffs::{HORIZON_S, REPAID};
+use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 
 /// The relative time penalty for a chain in which no layer has its wanted replicas. Spare devices therefore replicate
 /// stages before they lengthen the chain.
-const UNREPLICATED: f64 = 1.0;
+const UNREPLICATED_PENALTY: f64 = 1.0;
 /// The most routes through the deployed stages that are considered as the chain to keep.
 const ROUTES_MAX: usize = 16;
 
@@ -101,7 +101,7 @@ impl Planner<'_> {
 
     /// The results of `search` at the highest rung that has any: with all devices, and without those whose own settings
     /// would lower precision or context. Experts leave their stage only to stay lossless, or to fit at all.
-    fn climb(&self, ladder: &[Rung], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
+    fn climb(&self, ladder: &[QualityRung], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
         let Some(lossless) = ladder.iter().position(|rung| rung.level == Level::BEST) else { return Vec::new() };
         let longest = self.reserving(ladder[ladder.len() - 1].tokens);
         let mut lengths: BTreeSet<usize> = self.devices().map(|device| longest.context(device)).collect();
@@ -112,7 +112,7 @@ impl Planner<'_> {
         for tokens_min in [0].into_iter().chain(lengths.into_iter().map(|tokens| tokens + 1)) {
             for is_strict in [false].into_iter().chain(is_mixed.then_some(true)) {
                 let at = |index: usize, overflow, most: f64| {
-                    let Rung { level: Level { trunk, fill, .. }, tokens } = ladder[index];
+                    let QualityRung { level: Level { trunk, fill, .. }, tokens } = ladder[index];
                     let level = Level { trunk, fill: fill.min(most), overflow, is_strict, tokens_min };
                     search(&self.reserving(tokens), level)
                 };
@@ -180,7 +180,7 @@ impl Planner<'_> {
         }
         let merit = self.merit(chain, &stages, &spill)?;
         Some(Contender {
-            cost_s: merit.contended_s * (1.0 + UNREPLICATED * self.unreplicated(&stages)),
+            cost_s: merit.contended_s * (1.0 + UNREPLICATED_PENALTY * self.unreplicated(&stages)),
             fetching: self.fetching(&stages),
             is_deployed: false,
             is_incumbent: false,
@@ -231,7 +231,7 @@ impl Planner<'_> {
             let tables: u64 = new.clone().map(|layer| self.layers.table_bytes(&(layer..layer + 1), stage.trunk)).sum();
             (bytes * new.count() as f64 / layers.len() as f64 + tables as f64) / input.links.fetch_bytes_s(node, &nodes)
         });
-        1.0 + REPAID * seconds.fold(0.0, f64::max) / HORIZON_S
+        1.0 + PAYBACK_FACTOR * seconds.fold(0.0, f64::max) / HORIZON_S
     }
 }
 

@@ -13,7 +13,7 @@ use crate::budget::KV_TOKENS_STEP;
 
 /// Precisions, and the context that is reserved with them.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Rung {
+pub(super) struct QualityRung {
     pub level: Level,
     pub tokens: usize,
 }
@@ -39,25 +39,25 @@ impl Planner<'_> {
     }
 
     /// The first rung of each level, up to the best level that `devices` accept. `devices` must not be empty.
-    fn steps(&self, devices: Range<usize>) -> Vec<Rung> {
+    fn steps(&self, devices: Range<usize>) -> Vec<QualityRung> {
         let (input, all, kv) = (self.input, self.all(), self.input.devices[devices.start].kv);
         let held = |device, at: Level| (self.trunk(device, &all, at.trunk), self.mix(device, &all, at.fill).bytes);
-        let mut steps = Vec::<Rung>::new();
+        let mut steps = Vec::<QualityRung>::new();
         for level in self.levels() {
             let bytes = self.layers.trunk_bytes(&all, level.trunk) + self.levels.expert_bytes(level.fill);
             let tokens = input.sizes.context_beside(bytes, kv, input.context_floor);
             let tokens = steps.last().map_or(0, |below| tokens.max(below.tokens));
             if devices.clone().all(|device| held(device, level) == held(device, Level::BEST)) {
-                steps.push(Rung { level: Level::BEST, tokens });
+                steps.push(QualityRung { level: Level::BEST, tokens });
                 break;
             }
-            steps.push(Rung { level, tokens });
+            steps.push(QualityRung { level, tokens });
         }
         steps
     }
 
     /// The rungs for chains, the lowest first. At the best precision, context grows to a quarter of the mesh's memory.
-    pub fn ladder(&self) -> Vec<Rung> {
+    pub fn ladder(&self) -> Vec<QualityRung> {
         let (input, floor) = (self.input, self.input.context_floor);
         let Some(first) = input.devices.first() else { return Vec::new() };
         let memory_bytes = input.devices.iter().map(|device| device.memory_bytes).fold(0, u64::saturating_add);
@@ -70,7 +70,7 @@ impl Planner<'_> {
         let ends = ends.chain([input.sizes.context_in(memory_bytes, first.kv, floor)]);
         let rungs = steps.iter().zip(ends).flat_map(|(&step, end)| {
             let longer = lengths.iter().filter(move |tokens| (step.tokens + 1..=end).contains(tokens));
-            [step].into_iter().chain(longer.map(move |&tokens| Rung { tokens, ..step }))
+            [step].into_iter().chain(longer.map(move |&tokens| QualityRung { tokens, ..step }))
         });
         rungs.collect()
     }
@@ -84,14 +84,14 @@ impl Planner<'_> {
             return;
         }
         let (steps, spare) = (self.steps(device..device + 1), input.sizes.largest_expert_bytes(Precision::Exact));
-        let mut fits = |Rung { level, tokens }: Rung| {
+        let mut fits = |QualityRung { level, tokens }: QualityRung| {
             self.reserve(device, tokens);
             let room = self.room(device, &all, self.fit(device, all.clone(), level)?.trunk)?;
             (self.mix(device, &all, level.fill).total_bytes() as u64 + spare <= room.memory_bytes).then_some(tokens)
         };
         let longest = highest(0..steps.len(), |index| fits(steps[index])).and_then(|(index, _)| {
             let pages = steps.get(index + 1).map_or(wanted, |next| next.tokens).div_ceil(PAGE_TOKENS);
-            highest(0..pages + 1, |pages| fits(Rung { tokens: pages * PAGE_TOKENS, ..steps[index] }))
+            highest(0..pages + 1, |pages| fits(QualityRung { tokens: pages * PAGE_TOKENS, ..steps[index] }))
         });
         self.reserve(device, longest.map_or(0, |(_, tokens)| tokens));
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, Fitted, Planner, Room, nearest};
+use super::capacity::{EPSILON, ExpertRoom, Fitted, Planner, nearest};
 use super::contenders::Chain;
 use super::levels::FILL_MAX;
 use super::timing::{Timing, Work};
@@ -41,7 +41,7 @@ pub(crate) struct Forecast {
 
 impl Planner<'_> {
     /// The expert planner's candidate for a device.
-    pub fn candidate(&self, device: usize, room: Room, may_page: bool) -> Option<Candidate> {
+    pub fn candidate(&self, device: usize, room: ExpertRoom, may_page: bool) -> Option<Candidate> {
         let pages = may_page && self.can_page(device, room);
         let page_bytes_max =
             if pages { room.disk_bytes.min(self.input.sizes.experts_bytes(Precision::Exact)) } else { 0 };
@@ -60,7 +60,7 @@ impl Planner<'_> {
 
     pub fn realize(&self, chain: &Chain) -> Option<StagedPlan> {
         let Chain { stages, len: chain_len, spill } = chain;
-        let mut held: Vec<(usize, Room, ExpertSizes)> = Vec::new();
+        let mut held: Vec<(usize, ExpertRoom, ExpertSizes)> = Vec::new();
         for Fitted { device, layers, trunk, .. } in &stages[..*chain_len] {
             let own = self.experts_in(layers).filter(|(expert, _)| !spill.hosts.contains_key(expert));
             held.push((*device, self.room(*device, layers, *trunk)?, own.map(|(&id, &sizes)| (id, sizes)).collect()));
@@ -70,7 +70,7 @@ impl Planner<'_> {
             spilled.entry(helper).or_default().insert(expert, self.input.experts[&expert]);
         }
         for (helper, experts) in spilled {
-            held.push((helper, Room { memory_bytes: self.helper_bytes(helper), disk_bytes: 0 }, experts));
+            held.push((helper, ExpertRoom { memory_bytes: self.helper_bytes(helper), disk_bytes: 0 }, experts));
         }
         let (mut plan, mut candidates) = (Plan::default(), Vec::new());
         for (device, room, experts) in held.into_iter().filter(|(.., experts)| !experts.is_empty()) {

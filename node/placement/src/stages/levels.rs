@@ -7,7 +7,7 @@
 use coel_store::Precision;
 
 use crate::budget::ModelSizes;
-use crate::experts::loss::{ASSUMED, ExpectedLoss, RungErrors, trunk_weight};
+use crate::experts::loss::{DEFAULT_LOSS, ExpectedLoss, RungErrors, trunk_weight};
 use crate::experts::upgrade::ranked_steps;
 
 /// The `fill` at which all experts are at their best precision. At 0 they are at their lowest, and at 1 at Q8.
@@ -34,7 +34,7 @@ impl Levels {
             let q8 = (0..=16).map(|step| (Precision::Q8, f64::from(step) / 16.0));
             let exact = (8..=16).map(|step| (Precision::Exact, f64::from(step) / 8.0));
             let order = [(Precision::Q4, 0.0)].into_iter().chain(q8).chain(exact).collect();
-            let sliced = [ASSUMED.q4, ASSUMED.q8, 0.0].map(f64::from);
+            let sliced = [DEFAULT_LOSS.q4, DEFAULT_LOSS.q8, 0.0].map(f64::from);
             let errors = RungErrors { experts: sliced, trunk: sliced };
             return Self { order, errors, expert_bytes, effective: Vec::new() };
         };

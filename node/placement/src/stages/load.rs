@@ -10,7 +10,7 @@ use coel_store::NodeId;
 
 use super::StageInput;
 use super::capacity::Planner;
-use super::choice::{Decision, GAIN_MIN, LOSS_ALIKE, Mode, NoChain};
+use super::choice::{Decision, GAIN_MIN, LOSS_HYSTERESIS, Mode, NoChain};
 use super::layout::StagedPlan;
 
 /// The assumed slowdown of a busy node, which has less than 40 % of its CPU left.
@@ -42,7 +42,7 @@ impl StageInput<'_> {
             .iter()
             .all(|(node, bytes)| !self.sizes.is_ladder() && 2 * bytes <= plan.experts.bytes_on(self.experts, *node));
         let relieved = planner.choose_stages().filter(|relieved| {
-            let is_as_precise = relieved.merit.loss <= full.loss * LOSS_ALIKE;
+            let is_as_precise = relieved.merit.loss <= full.loss * LOSS_HYSTERESIS;
             !may_page || (is_as_precise && relieved.merit.pages == full.pages)
         });
         plan.experts.paged_bytes.extend(short);

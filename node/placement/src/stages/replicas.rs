@@ -17,7 +17,7 @@ const SLOWER_MAX: f64 = 3.0;
 const FARTHER_MAX: f64 = 0.5;
 
 /// A deployed replica stays until it exceeds those limits by this factor.
-const STAYS: f64 = 2.0;
+const DEPLOYED_SLACK: f64 = 2.0;
 
 /// The experts that nodes without a stage hold.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -44,7 +44,10 @@ impl Planner<'_> {
                     let is_piece = chain.iter().all(|stage| stage.layers.start != layers.start)
                         || chain.iter().all(|stage| stage.layers.end != layers.end);
                     let replica = self.copy(device, layers, chain, &all);
-                    all.extend(replica.filter(|it| is_piece || self.is_useful(chain, std::slice::from_ref(it), STAYS)));
+                    all.extend(
+                        replica
+                            .filter(|it| is_piece || self.is_useful(chain, std::slice::from_ref(it), DEPLOYED_SLACK)),
+                    );
                 }
             }
             for (index, stage) in chain.iter().enumerate() {

@@ -6,7 +6,7 @@
 use coel_store::{Precision, Preference, Split, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner, Room};
+use super::capacity::{EPSILON, ExpertRoom, Fitted, Level, Overflow, Planner};
 use super::contenders::{Contender, Design, Merit};
 use super::ladder::highest;
 use super::replicas::Spill;
@@ -27,7 +27,7 @@ impl StageInput<'_> {
 
 impl Planner<'_> {
     /// The devices that hold the whole trunk, with the bytes left for experts if its precision is at most `trunk`.
-    fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, Room)> {
+    fn homes(&self, trunk: Precision) -> impl Iterator<Item = (usize, ExpertRoom)> {
         self.devices().filter_map(move |device| {
             let trunk = self.input.devices[device].whole_trunk?.min(self.trunk(device, &self.all(), trunk));
             Some((device, self.room(device, &self.all(), trunk)?))
@@ -35,9 +35,9 @@ impl Planner<'_> {
     }
 
     /// The number of copies of all experts that `homes` hold together at the lowest precision.
-    fn pooled_copies(&self, homes: impl Iterator<Item = (usize, Room)>) -> f64 {
+    fn pooled_copies(&self, homes: impl Iterator<Item = (usize, ExpertRoom)>) -> f64 {
         let spare = self.exchange_bytes + self.input.sizes.largest_expert_bytes(Precision::Exact);
-        let copies = |(device, room): (usize, Room)| {
+        let copies = |(device, room): (usize, ExpertRoom)| {
             room.memory_bytes.saturating_sub(spare) as f64 / self.mix(device, &self.all(), 0.0).total_bytes().max(1.0)
         };
         homes.filter(|(device, _)| self.can_hold(*device, &self.all())).map(copies).sum()

@@ -18,7 +18,7 @@ use crate::budget::ExpertSizes;
 /// The sample size. Larger samples did not improve plans on held-out text (docs/design/placement.md).
 const TOKENS: usize = 256;
 /// The probability that a token replaces an entry of a full sample, which thus covers about the last thousand tokens.
-const LATER: f64 = 1.0 / 4.0;
+const REPLACE_PROBABILITY: f64 = 1.0 / 4.0;
 
 /// The expert selections of sampled tokens in each layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +139,7 @@ impl RecentTraffic {
             (self.traffic, self.tokens) = (Traffic::seen(chosen, routes), 0);
         }
         let place = match self.tokens {
-            TOKENS.. if self.random.random::<f64>() >= LATER => return false,
+            TOKENS.. if self.random.random::<f64>() >= REPLACE_PROBABILITY => return false,
             TOKENS.. => self.random.random_range(0..TOKENS),
             tokens => tokens,
         };

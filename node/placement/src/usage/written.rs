@@ -9,10 +9,10 @@ use coel_store::NodeId;
 
 const HALF_LIFE: Duration = Duration::from_secs(30 * 60);
 /// A prior added to every home's token count, so that small differences do not move experts.
-const ASSUMED: f64 = 1000.0;
+const TOKENS_PRIOR: f64 = 1000.0;
 
 /// A longer gap between tokens counts as idle time. Gaps within a request are usually shorter.
-const PAUSE: Duration = Duration::from_secs(2);
+const IDLE_GAP: Duration = Duration::from_secs(2);
 
 /// A home's decoded tokens and busy time, with exponential decay.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,7 +26,7 @@ impl Written {
     /// Records a decoded token.
     pub fn note(&mut self, now: Instant) {
         let since = self.last.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
-        let (kept, seconds) = (self.kept(now), if since < PAUSE { since.as_secs_f64() } else { 0.0 });
+        let (kept, seconds) = (self.kept(now), if since < IDLE_GAP { since.as_secs_f64() } else { 0.0 });
         *self = Self { tokens: self.tokens * kept + 1.0, seconds: self.seconds * kept + seconds, last: Some(now) };
     }
 
@@ -49,7 +49,7 @@ impl Written {
 
 /// The planning weight of each of the `nodes`, from its recent tokens. The mean is 1.
 pub(crate) fn weights(nodes: &[NodeId], written: &BTreeMap<NodeId, f64>) -> Vec<f64> {
-    let tokens = |node: &NodeId| written.get(node).copied().unwrap_or(0.0) + ASSUMED;
+    let tokens = |node: &NodeId| written.get(node).copied().unwrap_or(0.0) + TOKENS_PRIOR;
     let mean = nodes.iter().map(tokens).sum::<f64>() / nodes.len().max(1) as f64;
     nodes.iter().map(|node| tokens(node) / mean).collect()
 }

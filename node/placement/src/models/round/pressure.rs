@@ -55,7 +55,7 @@ impl Round<'_> {
 
     /// Reloads a displaced model that fits the allowances and costs the others no precision. Returns whether it found
     /// one.
-    pub(super) fn bring_back(&mut self) -> bool {
+    pub(super) fn reload_displaced(&mut self) -> bool {
         let keeps_level = |(id, shares): (&ModelId, &Shares)| {
             self.tenants[id].shares.as_ref().is_none_or(|before| self.level(*id, shares) >= self.level(*id, before))
         };
