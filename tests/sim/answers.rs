@@ -109,7 +109,7 @@ impl Home {
         }
         self.checker.answered();
         if tokens != undisturbed(prompt) {
-            self.checker.violated(format!("the answer to {prompt} has other tokens than the undisturbed one"));
+            self.checker.violated(format!("prompt {prompt} was completed with wrong tokens"));
         }
     }
 

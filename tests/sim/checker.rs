@@ -197,7 +197,7 @@ impl Checker {
     /// rolled back.
     pub fn rollback_detected(&self, what: &str) {
         if !self.with(|seen| seen.may_roll_back) {
-            self.violated(format!("{what}, and every disk has kept its word"));
+            self.violated(format!("{what}, although no disk was rolled back"));
         }
     }
 
@@ -245,7 +245,7 @@ impl Seen {
         let known = self.before.entry(applied).or_default();
         for (index, earlier) in before {
             if *known.entry(index).or_insert(earlier) != earlier || index > applied.index {
-                return Err(format!("what a node had applied up to entry {index} was replaced by something else"));
+                return Err(format!("the entries that a node had applied up to {index} were overwritten"));
             }
         }
         Ok(())
@@ -288,12 +288,12 @@ impl Seen {
         for (expert, hosts) in &placement.replicas {
             for (node, replica) in hosts {
                 if !state.members.contains_key(node) {
-                    return Err(format!("a replica of {expert} is on node {node}, which is no member"));
+                    return Err(format!("a replica of {expert} is on node {node}, which is not a member"));
                 }
                 if let Some(ready) = replica.ready
                     && !self.ready_reports.contains(&(*node, *expert, ready))
                 {
-                    return Err(format!("node {node} has never said that it holds {expert} at {ready}"));
+                    return Err(format!("node {node} never reported holding {expert} at {ready}"));
                 }
             }
         }

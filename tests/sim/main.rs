@@ -104,7 +104,7 @@ fn histories() {
     for report in &found {
         println!("seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default());
     }
-    assert!(found.is_empty(), "{} of {count} histories broke a rule", found.len());
+    assert!(found.is_empty(), "{} of {count} histories violated an invariant", found.len());
     let missing: Vec<_> = Disturbance::ALL.into_iter().filter(|what| !disturbances.contains_key(what)).collect();
     assert!(count < HISTORIES || missing.is_empty(), "{missing:?} never happened");
 }
@@ -128,17 +128,17 @@ fn caught(faults: Faults, first: u64, says: &str) {
 }
 
 #[test]
-fn a_vote_that_is_not_on_the_disk_is_caught() {
+fn an_unsynced_vote_is_caught() {
     // Before the node can vote again, the others tell it the term in which it voted.
-    caught(Faults { unsynced_vote: true, ..Faults::default() }, 3, "every disk has kept its word");
+    caught(Faults { unsynced_vote: true, ..Faults::default() }, 3, "no disk was rolled back");
 }
 
 #[test]
-fn an_author_that_is_not_checked_is_caught() {
-    caught(Faults { skips_author_check: true, ..Faults::default() }, 192, "has never said");
+fn a_missing_author_check_is_caught() {
+    caught(Faults { skips_author_check: true, ..Faults::default() }, 192, "never reported holding");
 }
 
 #[test]
 fn a_reply_that_counts_twice_is_caught() {
-    caught(Faults { counts_twice: true, ..Faults::default() }, 142, "other tokens");
+    caught(Faults { counts_twice: true, ..Faults::default() }, 142, "wrong tokens");
 }

@@ -65,18 +65,18 @@ async fn newcomers_die(world: &mut World) {
 }
 
 #[test]
-fn newcomers_that_die_at_once_do_not_take_the_quorum_with_them() {
+fn joiners_that_die_at_once_do_not_cost_the_quorum() {
     hold(30, newcomers_die);
 }
 
 #[test]
-fn a_dead_learner_with_a_vote_is_caught() {
+fn promoting_a_dead_learner_is_caught() {
     let violation = caught(Faults { promotes_dead_learners: true, ..Faults::default() }, newcomers_die);
     assert!(violation.contains("cannot write"), "{violation}");
 }
 
 #[test]
-fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
+fn a_node_with_a_restored_disk_rejoins_under_a_new_id() {
     hold(30, async |world| {
         settled(world, 3).await;
         world.back_up(2);
@@ -89,7 +89,7 @@ fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
         world.sleep(10_000).await;
         world.await_convergence().await;
         if world.node_id(2) == before {
-            world.checker.violated("a node whose log went back kept its id".into());
+            world.checker.violated("a node whose log was rolled back kept its id".into());
         }
     });
 }
@@ -114,18 +114,18 @@ async fn leader_disk_restored(world: &mut World) {
 }
 
 #[test]
-fn a_leader_whose_disk_was_put_back_does_not_help_to_forget() {
+fn restoring_the_leaders_disk_loses_no_committed_entry() {
     hold(30, leader_disk_restored);
 }
 
 #[test]
-fn a_mesh_that_remembers_nothing_of_a_leader_is_caught() {
+fn ignoring_gossiped_log_progress_is_caught() {
     let violation = caught(Faults { ignores_progress: true, ..Faults::default() }, leader_disk_restored);
     assert!(violation.contains("two histories") || violation.contains("lost"), "{violation}");
 }
 
 #[test]
-fn two_nodes_whose_disks_were_put_back_wait_a_moment_for_the_third() {
+fn two_nodes_with_restored_disks_wait_for_the_third() {
     hold(30, async |world| {
         settled(world, 3).await;
         // Until all three vote.
@@ -140,7 +140,7 @@ fn two_nodes_whose_disks_were_put_back_wait_a_moment_for_the_third() {
         let standings = [0, 1, 2].map(|machine| world.log_of(machine).map(|log| *log.standing().borrow()));
         if !matches!(standings, [Some(one), Some(two), Some(third)] if one.is_lost() && two.is_lost() && third.may_vote())
         {
-            world.checker.violated(format!("the two went on without the third: {standings:?}"));
+            world.checker.violated(format!("the two restored nodes continued without the third: {standings:?}"));
         }
     });
 }
@@ -168,14 +168,14 @@ async fn write_often(world: &mut World, machine: usize, times: usize) {
 }
 
 #[test]
-fn a_log_is_not_replaced_by_the_snapshot_of_another_one() {
+fn a_diverged_snapshot_does_not_overwrite_a_log() {
     hold(30, only_voter_disk_restored);
 }
 
 #[test]
-fn a_leader_that_vouches_for_every_log_is_caught() {
+fn skipping_the_log_comparison_is_caught() {
     let violation = caught(Faults { skips_log_comparison: true, ..Faults::default() }, only_voter_disk_restored);
-    assert!(violation.contains("was replaced by something else"), "{violation}");
+    assert!(violation.contains("were overwritten"), "{violation}");
 }
 
 /// A member's data folder is copied, and the copy is started.
@@ -188,7 +188,7 @@ async fn folder_copied(world: &mut World, nodes: usize) {
 }
 
 #[test]
-fn of_two_processes_with_one_identity_one_goes_on() {
+fn exactly_one_of_two_processes_with_one_identity_survives() {
     hold(30, async |world| folder_copied(world, 3).await);
 }
 
@@ -198,7 +198,7 @@ fn the_copy_of_the_only_voter_does_not_lead_a_mesh_of_its_own() {
 }
 
 #[test]
-fn a_copy_that_goes_on_is_caught() {
+fn a_duplicate_that_keeps_running_is_caught() {
     let faults = Faults { ignores_duplicates: true, ..Faults::default() };
     caught(faults, async |world| folder_copied(world, 2).await);
 }
@@ -221,18 +221,18 @@ async fn cut_off(world: &mut World) {
 }
 
 #[test]
-fn a_node_that_was_cut_off_does_not_disturb_the_others_when_it_comes_back() {
+fn a_partitioned_node_returns_without_causing_an_election() {
     hold(30, cut_off);
 }
 
 #[test]
-fn a_node_that_asks_nobody_before_an_election_is_caught() {
+fn skipping_the_pre_vote_is_caught() {
     let violation = caught(Faults { skips_pre_vote: true, ..Faults::default() }, cut_off);
     assert!(violation.contains("when a node came back"), "{violation}");
 }
 
 #[test]
-fn a_mesh_that_lost_its_only_voter_goes_on_from_a_survivor_and_the_others_follow() {
+fn a_mesh_that_lost_its_only_voter_recovers_from_a_survivor() {
     hold(30, async |world| {
         settled(world, 3).await;
         // After a departure and a join, only one of the members votes.
@@ -252,14 +252,14 @@ fn a_mesh_that_lost_its_only_voter_goes_on_from_a_survivor_and_the_others_follow
         if let Some(&former) = others.get(1)
             && world.refusals(former) == 0
         {
-            world.checker.violated("a member of the former mesh is not refused by name".into());
+            world.checker.violated("a member of the former mesh is not rejected with OtherMesh".into());
         }
         world.await_convergence().await;
     });
 }
 
 #[test]
-fn a_mesh_that_lost_its_only_voter_is_lost_without_a_persons_word() {
+fn a_mesh_that_lost_its_only_voter_cannot_write_without_recovery() {
     let violation = caught(Faults::default(), async |world| {
         settled(world, 2).await;
         let voter = world.leading().expect("a settled mesh has a leader");
@@ -288,7 +288,7 @@ fn a_member_that_was_forgotten_comes_back_under_a_new_id() {
 }
 
 #[test]
-fn a_member_is_known_again_however_long_it_was_away() {
+fn a_member_keeps_its_id_after_a_long_absence() {
     hold(30, async |world| {
         settled(world, 3).await;
         let before = world.node_id(2);
@@ -297,7 +297,7 @@ fn a_member_is_known_again_however_long_it_was_away() {
         world.start(2);
         world.await_convergence().await;
         if world.node_id(2) != before {
-            world.checker.violated("it came back under a new id, and no disk had gone back".into());
+            world.checker.violated("it returned under a new id, although no disk was rolled back".into());
         }
     });
 }
@@ -316,12 +316,12 @@ async fn only_voter_leaves(world: &mut World) {
 }
 
 #[test]
-fn the_only_voter_takes_the_mesh_with_it_in_no_departure() {
+fn the_mesh_survives_the_departure_of_its_only_voter() {
     hold(100, only_voter_leaves);
 }
 
 #[test]
-fn a_departure_that_is_interrupted_takes_nothing_with_it() {
+fn the_mesh_survives_an_interrupted_departure() {
     hold(100, async |world| {
         settled(world, 2).await;
         let voter = world.leading().expect("a settled mesh has a leader");
@@ -336,7 +336,7 @@ fn a_departure_that_is_interrupted_takes_nothing_with_it() {
 }
 
 #[test]
-fn a_departure_that_does_not_wait_for_its_vote_is_caught() {
+fn leaving_before_the_vote_handover_is_caught() {
     let violation = caught(Faults { leaves_at_once: true, ..Faults::default() }, async |world| {
         settled(world, 2).await;
         let voter = world.leading().expect("a settled mesh has a leader");
@@ -409,7 +409,7 @@ fn a_full_disk_stops_its_node_from_leading_and_no_one_else() {
 }
 
 #[test]
-fn a_log_that_fails_where_its_disk_is_full_is_caught() {
+fn a_log_that_fails_on_a_full_disk_is_caught() {
     let violation =
         caught(Faults { fails_when_full: true, ..Faults::default() }, async |world| leader_full(world, 1).await);
     assert!(violation.contains("cannot write"), "{violation}");

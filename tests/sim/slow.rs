@@ -216,7 +216,7 @@ fn failover_on_a_lan_does_not_wait_for_slow_link_timeouts() {
 }
 
 #[test]
-fn random_histories_keep_every_rule() {
+fn random_histories_keep_every_invariant() {
     for (link, fsync) in CONDITIONS {
         for seed in crate::seeds(crate::number("COEL_SLOW_HISTORIES", 8)) {
             let report =

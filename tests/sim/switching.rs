@@ -430,7 +430,7 @@ fn a_shutdown_without_a_handover_is_caught() {
 }
 
 #[test]
-fn a_minority_that_goes_on_is_caught() {
+fn a_minority_that_commits_is_caught() {
     run(1, Faults { counts_absent_voters: true, ..Faults::default() }, async |world: &mut World| {
         let mut house = House::new(world, 3).await;
         house.run_sequentially(&[(Sleep, 2), (Crash, 0), (Crash, 1), (Return, 2)]).await;

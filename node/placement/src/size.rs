@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_write_sizes_in_many_ways() {
+    fn sizes_parse_in_many_spellings() {
         let spellings: [(u64, &[&str]); 12] = [
             (8 << 30, &["8G", "8g", "8Gi", "8GiB", "8 gib", "8\u{a0}GiB", "8\u{202f}G", "8 gibibytes", "+8G", "8.G"]),
             (8 << 30, &["\"8G\"", "'8G'\r", "“8 GiB”", "\u{feff}8G\u{200b}", "8_192M", "8 192 MiB", "8'192Mi"]),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_bytes_or_bits_a_second() {
+    fn rates_parse_as_bytes_or_bits_per_second() {
         let spellings: [(u64, &[&str]); 6] = [
             (12_500_000, &["12.5MB/s", "12,5 MB/s", "12.5MBps", "12.5mb/s", "12.5 MB / sec", "12500000/s"]),
             (12_500_000, &["100Mbit/s", "100 MBit/s", "0.1Gbit/s", "100Mbit", "100mbit", "100Mb/s", "\"100Mbps\"\r"]),

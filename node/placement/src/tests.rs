@@ -112,7 +112,7 @@ fn used(plan: &Plan, experts: &ExpertSizes, node: NodeId) -> u64 {
 }
 
 #[test]
-fn three_budgets_of_seventy_percent_hold_everything_twice_and_exactly() {
+fn three_budgets_of_seventy_percent_hold_two_exact_replicas() {
     let plan = plan(&experts(6, 24), &mesh(&[100, 100, 100]), &Current::new(), &rising(6, 24)).unwrap();
     assert_eq!((plan.replicas.len(), counts(&plan)), (144, [0, 0, 288]));
     assert!(plan.replicas.values().all(|nodes| nodes.len() == 2));
@@ -131,41 +131,41 @@ fn a_third_node_completes_the_mesh_without_a_single_move() {
 }
 
 #[test]
-fn budgets_of_half_cover_everything_and_double_the_hot() {
+fn half_budgets_cover_all_experts_and_replicate_the_hot_ones() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let plan = plan(&experts, &mesh(&[72, 72, 72]), &Current::new(), &loss).unwrap();
     assert!(plan.replicas.values().all(|nodes| !nodes.is_empty()));
     let hot = loss.popularity().hot(experts.keys().copied());
     assert!(!hot.is_empty());
     assert!(hot.iter().all(|expert| plan.replicas[expert].len() == 2));
-    assert_eq!(counts(&plan), [0, 0, 216], "what fits once exactly is exact");
+    assert_eq!(counts(&plan), [0, 0, 216], "the plan is lossless");
 }
 
 #[test]
-fn a_death_is_mended_with_what_is_left() {
+fn survivors_cover_a_failed_node() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let whole = plan(&experts, &mesh(&[100, 100, 100]), &Current::new(), &loss).unwrap();
-    let mended = plan(&experts, &mesh(&[100, 100]), &replicas_of(&whole, true), &loss).unwrap();
-    assert_eq!((mended.replicas.len(), counts(&mended)), (144, [0, 0, 200]));
+    let repaired = plan(&experts, &mesh(&[100, 100]), &replicas_of(&whole, true), &loss).unwrap();
+    assert_eq!((repaired.replicas.len(), counts(&repaired)), (144, [0, 0, 200]));
     // After a second failure the experts no longer fit at exact precision, but all are still served.
-    let last = plan(&experts, &mesh(&[100]), &replicas_of(&mended, true), &loss).unwrap();
+    let last = plan(&experts, &mesh(&[100]), &replicas_of(&repaired, true), &loss).unwrap();
     assert_eq!(held(&last, 1), 144);
     assert!(counts(&last)[1] > 0 && counts(&last)[2] > 0, "{:?}", counts(&last));
 }
 
 #[test]
-fn a_shortfall_is_named_in_bytes() {
+fn a_shortfall_reports_the_missing_bytes() {
     let error = plan(&experts(6, 24), &mesh(&[10, 10, 10]), &Current::new(), &rising(6, 24)).unwrap_err();
     // Each node keeps 9 bytes of exchange headroom, and the other 151 hold 30 experts at Q4.
     assert_eq!((error.needed_bytes, error.missing_bytes), (144 * 5, (144 - 90) * 5));
     assert!(error.to_string().contains(&error.missing_bytes.to_string()), "{error}");
     let exact = mesh_of(&[(40 * EXACT, Bounds::only(Precision::Exact)); 3]);
     let error = plan(&experts(6, 24), &exact, &Current::new(), &rising(6, 24)).unwrap_err();
-    assert_eq!(error.needed_bytes, 144 * EXACT, "of nodes that accept nothing else");
+    assert_eq!(error.needed_bytes, 144 * EXACT, "the nodes accept only exact experts");
 }
 
 #[test]
-fn disks_are_used_only_where_memories_do_not_suffice() {
+fn experts_are_paged_only_if_memory_is_insufficient() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let enough = mesh_with_disks(&[(72, 200), (72, 200)]);
     let without = mesh_with_disks(&[(72, 0), (72, 0)]);
@@ -176,13 +176,13 @@ fn disks_are_used_only_where_memories_do_not_suffice() {
     let error = plan_of(&mesh_with_disks(&[(72, 0), (71, 0)])).unwrap_err().to_string();
     assert!(error.contains("5 B is missing") && error.contains("--disk"), "{error}");
     let short = plan_of(&mesh_with_disks(&[(72, 200), (71, 0)])).unwrap();
-    assert_eq!(counts(&short), [144, 0, 0], "once each, at the least that is accepted");
-    assert_eq!(short.paged_bytes, BTreeMap::new(), "the room of an exchange takes the last one");
+    assert_eq!(counts(&short), [144, 0, 0], "one replica each, at the lowest precision");
+    assert_eq!(short.paged_bytes, BTreeMap::new(), "the last expert fits the exchange headroom");
     assert_eq!((held(&short, 1), held(&short, 2)), (73, 71));
 }
 
 #[test]
-fn the_hottest_are_in_memory_and_the_coldest_are_shared_out() {
+fn hot_experts_stay_resident_and_cold_ones_are_paged_evenly() {
     let (experts, loss) = (experts(1, 100), rising(1, 100));
     // Memory for 60 of 100. The node without a disk gets only hot experts; the others page in proportion to their
     // memory.
@@ -196,11 +196,11 @@ fn the_hottest_are_in_memory_and_the_coldest_are_shared_out() {
     // 16 and 24 experts beyond memory, less the exchange headroom.
     assert_eq!(cold.paged_bytes, BTreeMap::from([(NodeId(2), 16 * 5 - 9), (NodeId(3), 24 * 5 - 9)]));
     let again = plan(&experts, &nodes, &replicas_of(&cold, true), &loss).unwrap();
-    assert_eq!(again, cold, "and there it stays");
+    assert_eq!(again, cold, "the plan is stable");
 }
 
 #[test]
-fn a_node_that_joins_takes_its_share_of_what_is_paged_and_memory_ends_it() {
+fn joiners_share_paged_experts_until_paging_ends() {
     let (experts, loss) = (experts(1, 100), rising(1, 100));
     let alone = plan(&experts, &mesh_with_disks(&[(30, 100)]), &Current::new(), &loss).unwrap();
     assert_eq!(alone.paged_bytes[&NodeId(1)], 70 * 5 - 9);
@@ -208,7 +208,7 @@ fn a_node_that_joins_takes_its_share_of_what_is_paged_and_memory_ends_it() {
     let joined = plan(&experts, &two, &replicas_of(&alone, true), &loss).unwrap();
     assert_eq!([1, 2].map(|node| held(&joined, node)), [50, 50]);
     let mut hottest = (70..100).map(|index| ExpertId::new(0, index));
-    assert!(hottest.all(|e| joined.replicas[&e].contains_key(&NodeId(1))), "what lay in memory has moved");
+    assert!(hottest.all(|e| joined.replicas[&e].contains_key(&NodeId(1))), "a resident expert has moved");
     assert_eq!(misses(&joined, &experts, &two, &loss), (0..40).sum::<u64>());
     // A third node without a disk ends paging, and the other two fetch nothing.
     let three = mesh_with_disks(&[(30, 100), (30, 100), (40, 0)]);
@@ -222,14 +222,14 @@ fn a_node_that_joins_takes_its_share_of_what_is_paged_and_memory_ends_it() {
 }
 
 #[test]
-fn a_death_is_mended_from_disk_without_moving_what_is_left() {
+fn a_survivor_pages_the_experts_of_a_failed_node() {
     let (experts, loss) = (experts(1, 100), rising(1, 100));
     let two = mesh_with_disks(&[(60, 100), (60, 0)]);
     let whole = plan(&experts, &two, &Current::new(), &loss).unwrap();
     assert!(whole.paged_bytes.is_empty());
-    let mended = plan(&experts, &two[..1], &replicas_of(&whole, true), &loss).unwrap();
-    assert_eq!(held(&mended, 1), 100);
-    assert!(mended.paged_bytes.contains_key(&NodeId(1)));
+    let repaired = plan(&experts, &two[..1], &replicas_of(&whole, true), &loss).unwrap();
+    assert_eq!(held(&repaired, 1), 100);
+    assert!(repaired.paged_bytes.contains_key(&NodeId(1)));
     // If the disk is too small as well, the plan is partial and reports the missing bytes.
     let error = plan(&experts, &mesh_with_disks(&[(60, 90)]), &replicas_of(&whole, true), &loss).unwrap_err();
     assert_eq!((error.missing_bytes, error.available_bytes), (10 * 5, 90 * 5));
@@ -237,7 +237,7 @@ fn a_death_is_mended_from_disk_without_moving_what_is_left() {
 }
 
 #[test]
-fn spare_replicas_give_way_to_experts_nobody_holds() {
+fn spare_replicas_are_evicted_for_uncovered_experts() {
     let experts = experts(1, 4);
     let both = |precision| [1, 2].map(|node| (NodeId(node), Replica { precision, ready: Some(precision) }));
     let current = experts.keys().take(2).map(|&expert| (expert, both(Precision::Exact).into())).collect();
@@ -247,7 +247,7 @@ fn spare_replicas_give_way_to_experts_nobody_holds() {
 }
 
 #[test]
-fn nodes_hold_only_what_they_accept() {
+fn nodes_hold_only_accepted_precisions() {
     let (experts, loss) = (experts(1, 4), rising(1, 4));
     let only = Bounds::only;
     // The exact node covers everything, and the other one holds spares at Q8.
@@ -282,18 +282,18 @@ fn an_upgrade_keeps_every_expert_where_it_is() {
 }
 
 #[test]
-fn a_node_with_room_takes_over_what_others_hold_badly() {
+fn a_joiner_takes_over_experts_to_raise_their_precision() {
     let (experts, loss) = (experts(1, 16), rising(1, 16));
     let alone = plan(&experts, &mesh(&[7]), &Current::new(), &loss).unwrap();
     let joined = plan(&experts, &mesh(&[7, 8]), &replicas_of(&alone, true), &loss).unwrap();
     assert!(loss.of_plan(&joined) < loss.of_plan(&alone) / 4.0);
     assert!(held(&joined, 1) < 16 && held(&joined, 2) > 0);
     let again = plan(&experts, &mesh(&[7, 8]), &replicas_of(&joined, true), &loss).unwrap();
-    assert_eq!(again, joined, "and then it stays so");
+    assert_eq!(again, joined, "the plan is stable");
 }
 
 #[test]
-fn it_matters_little_in_which_order_nodes_come() {
+fn join_order_barely_affects_loss() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     // Memory for 0.55 and 0.5 of the exact experts, then other proportions, then a third node.
     for budgets in [&[80, 72][..], &[72, 80], &[60, 30], &[50, 90], &[60, 40, 30]] {
@@ -303,7 +303,7 @@ fn it_matters_little_in_which_order_nodes_come() {
         for count in 1..=nodes.len() {
             let arrived = plan(&experts, &nodes[..count], &current, &loss).unwrap();
             let again = plan(&experts, &nodes[..count], &replicas_of(&arrived, true), &loss).unwrap();
-            assert_eq!(again, arrived, "{budgets:?}: and there it stays");
+            assert_eq!(again, arrived, "{budgets:?}: the plan is stable");
             current = replicas_of(&arrived, true);
             let loss = loss.of_plan(&arrived);
             assert!(count < nodes.len() || loss <= at_once * 1.1, "{budgets:?}: {loss} and not {at_once}");
@@ -382,7 +382,7 @@ fn wanted(current: &Current) -> Assignment {
 }
 
 #[test]
-fn where_there_is_room_for_the_whole_model_every_home_has_it() {
+fn every_home_with_enough_memory_holds_the_whole_model() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let two = arranged(&experts, &mesh(&[200, 150]), &Current::new(), &loss);
     assert_eq!([1, 2].map(|node| held(&two, node)), [144; 2]);
@@ -392,7 +392,7 @@ fn where_there_is_room_for_the_whole_model_every_home_has_it() {
 }
 
 #[test]
-fn where_fewer_bits_are_wanted_the_room_is_used_as_well() {
+fn free_memory_is_filled_under_a_precision_cap_too() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let q4 = (60 * EXACT, Bounds::only(Precision::Q4));
     let plan = arranged(&experts, &mesh_of(&[q4; 4]), &Current::new(), &loss);
@@ -400,7 +400,7 @@ fn where_fewer_bits_are_wanted_the_room_is_used_as_well() {
 }
 
 #[test]
-fn a_home_keeps_what_its_own_tokens_need() {
+fn a_home_keeps_the_experts_that_its_tokens_select() {
     // In each layer one home needs the first half of the experts, and the other one the second.
     let (experts, loss) = (experts(4, 16), ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new()));
     let half = |first: u16| -> Traffic {
@@ -417,7 +417,7 @@ fn a_home_keeps_what_its_own_tokens_need() {
 }
 
 #[test]
-fn nobody_waits_for_a_node_that_is_slow_or_far_away() {
+fn a_slow_or_distant_node_holds_no_sole_replica() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let nodes = mesh(&[70, 70, 70, 70]);
     let last = NodeId(4);
@@ -438,7 +438,7 @@ fn nobody_waits_for_a_node_that_is_slow_or_far_away() {
 }
 
 #[test]
-fn a_slow_node_keeps_second_replicas_and_a_placement_made_so_stays() {
+fn a_slow_node_keeps_spare_replicas_and_the_plan_is_stable() {
     let (experts, loss) = (experts(6, 24), rising(6, 24));
     let nodes = mesh(&[100, 100, 100]);
     let bytes_s = (1..).map(NodeId).zip([1.0, 1.0, 0.05].map(|share| share * EXACT as f64 / 1e-3)).collect();
@@ -447,7 +447,7 @@ fn a_slow_node_keeps_second_replicas_and_a_placement_made_so_stays() {
         arrange(plan(&experts, &nodes, current, &loss).unwrap(), &experts, &nodes, current, evidence)
     };
     let plan = arranged(&Current::new(), &evidence);
-    assert!(plan.replicas.values().all(|nodes| nodes.len() >= 2), "whoever dies, every expert is there");
+    assert!(plan.replicas.values().all(|nodes| nodes.len() >= 2), "every expert survives one failure");
     assert!(plan.replicas.values().all(|nodes| nodes.keys().any(|node| *node != NodeId(3))));
     // Traffic varies slightly over time.
     let popularity =
@@ -476,7 +476,7 @@ fn check_safe_step(held: &[(u64, Option<Precision>)], planned: &[u64], expected:
 }
 
 #[test]
-fn full_nodes_exchange_what_only_they_have_and_wait_while_something_is_on_its_way() {
+fn full_nodes_swap_sole_replicas_and_wait_for_pending_transfers() {
     // Two full nodes each hold the only replica of an expert that is planned for the other.
     let experts = experts(1, 4);
     let (ready, coming) = (Some(Precision::Exact), None);
@@ -520,7 +520,7 @@ fn the_last_ready_replica_stays_until_another_is_ready() {
 }
 
 #[test]
-fn a_proposal_of_an_older_node_is_for_one_answer() {
+fn a_proposal_from_an_older_node_assumes_one_request() {
     #[derive(serde::Serialize)]
     struct Older {
         layers: usize,

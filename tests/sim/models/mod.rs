@@ -291,12 +291,17 @@ fn the_lifecycle_of_models_survives_any_fault() {
     println!("{count} histories, {virtual_s} s of virtual time in {:.1?}: {totals:?}", began.elapsed());
     let failures =
         Vec::from_iter(reports.into_iter().filter_map(|it| Some(format!("seed {}: {}", it.seed, it.violation?))));
-    assert!(failures.is_empty(), "{} of {count} histories broke a rule:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} of {count} histories violated an invariant:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
     assert!(count < HISTORIES || EXPECTED.iter().all(|what| totals.contains_key(what)), "{totals:?}");
 }
 
 #[test]
-fn rare_histories_break_no_rule() {
+fn rare_histories_keep_every_invariant() {
     for (seed, what) in [
         (4872, "pressure ends on a node whose budget has shrunk"),
         (6289, "paged experts become resident under pressure"),
@@ -311,7 +316,7 @@ fn rare_histories_break_no_rule() {
 }
 
 #[test]
-fn a_seed_of_models_replays_exactly() {
+fn a_lifecycle_seed_replays_exactly() {
     crate::seeds(4).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
 }
 

@@ -81,7 +81,7 @@ impl Run {
                 return Ok(());
             }
         }
-        Err("the mesh keeps moving".into())
+        Err("the mesh keeps changing".into())
     }
 
     pub async fn rest(&mut self) -> Result<(), String> {

@@ -127,7 +127,7 @@ fn stages_give_exact_tokens_through_any_fault() {
 }
 
 #[test]
-fn a_seed_of_stages_replays_exactly() {
+fn a_stage_seed_replays_exactly() {
     (1..=20).for_each(|seed| assert_eq!(history(seed, None).record, history(seed, None).record));
 }
 
@@ -205,7 +205,7 @@ fn windows_in_flight_keep_both_stages_busy_and_rollbacks_break_no_attempt() {
 }
 
 #[test]
-fn a_slow_stage_is_not_taken_for_dead() {
+fn a_slow_stage_causes_no_failover() {
     let mut world = replicated(false);
     world.job_time = 3 * MINUTE;
     world.ask(NodeId(4), prompt(3), 2);

@@ -263,7 +263,7 @@ impl World {
         match (self.is_running(machine), self.is_running(copy)) {
             (true, false) => self.destroy(copy),
             (false, true) => self.destroy(machine),
-            _ => self.checker.violated("of two processes with one identity none or both go on".into()),
+            _ => self.checker.violated("not exactly one of two processes with one identity survived".into()),
         }
     }
 

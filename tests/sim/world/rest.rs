@@ -86,7 +86,7 @@ impl World {
                 }
             }
             if self.simulation.elapsed() > until {
-                let what = format!("{waits_for} although nothing disturbs the mesh; {}", self.describe());
+                let what = format!("{waits_for} after all faults ended; {}", self.describe());
                 return self.checker.violated(what);
             }
             self.sleep(100).await;

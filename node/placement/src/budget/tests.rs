@@ -70,7 +70,7 @@ fn a_quantized_model_is_planned_at_its_own_size_whatever_the_bounds() {
 }
 
 #[test]
-fn a_disk_holds_what_everybody_keeps_and_room_for_an_exchange_before_experts() {
+fn disk_offer_excludes_the_trunk_and_exchange_headroom() {
     let sizes = sizes();
     assert_eq!(sizes.offered_disk(&offer(None, Precision::Q4), false), None, "no bound, and no paging");
     assert_eq!(sizes.offered_disk(&offer(Some(1000), Precision::Q4), false), Some(1000 - 10 - 300 - 160));
@@ -79,7 +79,7 @@ fn a_disk_holds_what_everybody_keeps_and_room_for_an_exchange_before_experts() {
 }
 
 #[test]
-fn a_small_disk_takes_the_trunk_at_fewer_bits() {
+fn a_small_disk_lowers_the_trunk_precision() {
     let sizes = sizes();
     let chosen = |disk: Option<u64>| sizes.trunk_precision(&limits(), disk, 1);
     // The manifest, the experts at Q4 and exchange headroom.
@@ -91,7 +91,7 @@ fn a_small_disk_takes_the_trunk_at_fewer_bits() {
 }
 
 #[test]
-fn what_the_mesh_wants_and_a_node_does_not_accept_has_no_room() {
+fn expert_capacity_follows_accepted_precisions_and_disk() {
     let sizes = sizes();
     let fixed = sizes.fixed_bytes(0, Precision::Q4);
     let exact =
@@ -106,7 +106,7 @@ fn what_the_mesh_wants_and_a_node_does_not_accept_has_no_room() {
 }
 
 #[test]
-fn offload_memory_holds_the_table_and_experts_on_their_way_before_others() {
+fn offload_memory_reserves_embeddings_and_load_buffers_first() {
     let sizes = sizes();
     let fixed = sizes.offload_fixed_bytes(Precision::Q4);
     assert_eq!(fixed, 6 * 160, "this model's trunk has no embedding table");
@@ -138,7 +138,7 @@ fn a_folder_and_the_model_registered_from_it_have_the_same_sizes() {
 }
 
 #[test]
-fn what_is_too_small_is_named_with_both_numbers_and_the_remedy() {
+fn budget_errors_name_both_sizes_and_the_remedy() {
     let sizes = sizes();
     let fixed = sizes.fixed_bytes(16, Precision::Q4);
     let memory = |memory_bytes| sizes.check_memory("tiny", &Limits { memory_bytes, ..limits() });

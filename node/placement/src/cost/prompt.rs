@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prompt_waits_for_arithmetic_and_for_what_links_carry() {
+    fn prefill_time_includes_compute_and_transfer() {
         let [a, b] = [NodeId(1), NodeId(2)];
         let mut speeds = Speeds {
             rows_s: BTreeMap::from([(a, 10.0), (b, 20.0)]),

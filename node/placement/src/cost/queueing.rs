@@ -155,7 +155,7 @@ mod tests {
     use crate::Speeds;
 
     #[test]
-    fn who_asks_waits_for_all_that_are_there_and_no_host_works_more_than_all_of_its_time() {
+    fn calls_queue_at_a_shared_host_and_utilization_is_at_most_one() {
         let [a, b, c] = [NodeId(1), NodeId(2), NodeId(3)];
         let nodes = [a, b, c];
         let speeds = Speeds {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_shared_out_as_homes_write() {
+    fn concurrency_is_spread_by_recent_tokens() {
         let nodes = [NodeId(1), NodeId(2), NodeId(3)];
         let load = Load::default().with_answers(3.0, &nodes);
         assert_eq!((load.busy.values().sum::<f64>(), load.answers(&nodes)), (3.0, 3.0));

@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn experts_take_as_long_as_each_node_holds_them_and_the_trunk_as_ever() {
+    fn held_precisions_and_paging_change_expert_time_but_not_trunk_time() {
         let [a, b, c] = [NodeId(1), NodeId(2), NodeId(3)];
         let speeds = Speeds {
             bytes_s: [(a, 100.0), (b, 100.0)].into(),
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_travels_to_a_host_once_and_shorter_where_experts_are_sliced() {
+    fn a_row_is_sent_once_per_host_and_is_smaller_for_sliced_experts() {
         let [a, b] = [NodeId(1), NodeId(2)];
         let speeds = Speeds {
             bytes_s: [(a, 10.0), (b, 10.0)].into(),
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn speeds_that_no_machine_has_are_not_believed() {
+    fn implausible_speeds_are_ignored() {
         let speed = SpeedReport { bytes_s: 9_000_000_000, sliced_bytes_s: Some([5_000_000_000; 2]), rows_s: 3 };
         let said = [
             speed,
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn what_equal_machines_measure_counts_as_equal() {
+    fn measurements_within_noise_count_as_equal() {
         let nodes = |values: [f64; 4]| (1..).map(NodeId).zip(values).collect::<BTreeMap<_, _>>();
         let us = |values: [u32; 3]| (2..).map(NodeId).zip(values).collect::<BTreeMap<_, _>>();
         let report = |round_trip_us| HomeReport { round_trip_us, ..HomeReport::default() };
@@ -505,12 +505,12 @@ mod tests {
         let way = WayReport { call_us: 900, bytes_s: Some(5000) };
         reports.insert(NodeId(4), HomeReport { ways: [(NodeId(1), way)].into(), ..reports[&NodeId(4)].clone() });
         let speeds = Speeds::measured([], &reports);
-        assert!((round_trip(&speeds, 4) - 1e-3).abs() < 1e-9, "a ping and what calls take besides");
+        assert!((round_trip(&speeds, 4) - 1e-3).abs() < 1e-9, "a ping plus the call overhead");
         assert_eq!(speeds.link_bytes_s, [((NodeId(1), NodeId(4)), 5e3)].into());
     }
 
     #[test]
-    fn rows_of_a_home_that_rounds_take_less_of_a_link() {
+    fn lower_wire_precision_shortens_transfer_time() {
         let [a, b] = [NodeId(1), NodeId(2)];
         for (wire, seconds) in [("bf16", 4.0), ("high", 1.75), ("auto:high", 1.75)] {
             let report = HomeReport { wire: wire.parse().unwrap(), ..HomeReport::default() };

@@ -228,17 +228,17 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_popularity_times_what_was_measured() {
+    fn loss_is_popularity_times_sensitivity() {
         let losses = vec![Loss { q4: 0.5, q8: 0.01 }, Loss::default(), Loss { q4: 0.1, q8: 0.2 }];
         let loss = ExpectedLoss::new(Popularity::new(vec![vec![9, 0, 3]]), vec![losses]);
         let of = |index| Precision::ALL.map(|precision| loss.of(expert(index), precision));
         assert!((of(0)[0] - 5.0).abs() < 1e-6 && (of(0)[1] - 0.1).abs() < 1e-6 && of(0)[2] == 0.0);
         assert!((of(1)[0] - 0.3).abs() < 1e-6, "nothing was routed to it: the layer's mean");
-        assert_eq!(of(2)[0], of(2)[1], "noise does not make a finer form worse");
+        assert_eq!(of(2)[0], of(2)[1], "noise does not make a higher precision worse");
     }
 
     #[test]
-    fn what_a_person_wants_comes_first_up_to_the_wanted_precision() {
+    fn preferred_experts_are_upgraded_first_up_to_their_precision() {
         let loss = || ExpectedLoss::new(Popularity::new(vec![vec![4000, 0]]), Vec::new());
         let preferring = loss().preferring(BTreeMap::from([(expert(1), Precision::Q8)]));
         let gain =
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_that_cannot_be_met_hides_no_other_gain() {
+    fn an_unmet_preference_does_not_mask_other_gains() {
         let loss = ExpectedLoss::new(Popularity::new(vec![vec![9, 9]]), Vec::new());
         let loss = loss.preferring(BTreeMap::from([(expert(0), Precision::Exact)]));
         let plan = |precisions: [Precision; 2]| {
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_was_measured_the_step_decides() {
+    fn uncalibrated_loss_follows_the_quantization_step() {
         let loss = ExpectedLoss::new(Popularity::new(Vec::new()), Vec::new());
         assert_eq!(Precision::ALL.map(|precision| loss.of(expert(7), precision)), [1.0, 1.0 / 256.0, 0.0]);
     }

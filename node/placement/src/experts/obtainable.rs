@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_left_with_its_last_holder_cannot_be_obtained() {
+    fn precisions_without_a_holder_are_unobtainable() {
         let (one, other) = (holds(&["0 base", "1 base"]), holds(&["0 refine", "2 exact"]));
         check(&[one.as_ref(), other.as_ref()], &[], [&[Q4, Q8], &[Q4], &[EXACT]]);
         // No node holds the second expert. Then one node has not listed its blobs.
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_room_would_mend_is_explained_with_its_remedy() {
+    fn unobtainable_experts_are_explained_with_a_remedy() {
         let words = |experts: &ExpertSizes, accepted: &[Precision]| {
             explain_unobtainable(&manifest(), experts, |precision| accepted.contains(&precision), accepted[0])
         };

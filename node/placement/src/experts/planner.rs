@@ -346,7 +346,7 @@ impl<'a> ExpertPlanner<'a> {
                 let highest = |node| table.choices(expert, node).last();
                 let fits = |node| highest(node).is_some_and(|to| table.may_hold(expert, node, to));
                 if let Some(node) = table.emptiest(table.nodes().filter(|&node| allowed(expert, node) && fits(node))) {
-                    let precision = highest(node).expect("seen just now");
+                    let precision = highest(node).expect("the node was chosen for this precision");
                     table.put(expert, node, precision);
                 }
             }

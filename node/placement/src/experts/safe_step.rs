@@ -179,7 +179,7 @@ mod tests {
     use crate::budget::SizeByPrecision;
 
     #[test]
-    fn what_becomes_smaller_does_not_grow_again_on_the_way() {
+    fn a_downgrading_replica_is_kept_at_its_target_precision() {
         let (expert, node) = (ExpertId::new(0, 0), NodeId(1));
         let experts = [(expert, SizeByPrecision::new([5, 9, 16].map(Some)))].into();
         let candidate = Candidate { node, expert_bytes_max: 9, page_bytes_max: 0, accepts: Bounds::AUTO };

@@ -92,7 +92,7 @@ impl<'a> Table<'a> {
 
     /// Bytes of the expert at this precision, which it must have.
     pub fn bytes(&self, expert: ExpertId, precision: Precision) -> u64 {
-        self.experts[&expert].bytes(precision).expect("asked of precisions that the expert has")
+        self.experts[&expert].bytes(precision).expect("the expert has this precision")
     }
 
     /// Bytes of the smallest expert at its lowest precision.
@@ -139,12 +139,12 @@ impl<'a> Table<'a> {
     /// Adds a replica, which must satisfy [`Self::may_hold`].
     pub fn put(&mut self, expert: ExpertId, node: NodeId, precision: Precision) {
         debug_assert!(self.may_hold(expert, node, precision));
-        *self.room.get_mut(&node).expect("only candidates hold") -= self.bytes(expert, precision);
+        *self.room.get_mut(&node).expect("the node is a candidate") -= self.bytes(expert, precision);
         self.replicas.entry(expert).or_default().insert(node, precision);
     }
 
     pub fn put_floor(&mut self, expert: ExpertId, node: NodeId) {
-        let precision = self.floor(expert, node).expect("put only where it may be held");
+        let precision = self.floor(expert, node).expect("the node accepts the expert");
         self.put(expert, node, precision);
     }
 
@@ -152,7 +152,7 @@ impl<'a> Table<'a> {
     pub fn lower_all(&mut self) {
         let all: Vec<_> = self.all().collect();
         for (expert, node, _) in all {
-            let floor = self.floor(expert, node).expect("what is held is accepted");
+            let floor = self.floor(expert, node).expect("every replica has an accepted precision");
             self.change(expert, node, floor);
         }
     }
@@ -164,7 +164,7 @@ impl<'a> Table<'a> {
 
     pub fn take(&mut self, expert: ExpertId, node: NodeId) {
         if let Some(precision) = self.replicas.get_mut(&expert).and_then(|nodes| nodes.remove(&node)) {
-            *self.room.get_mut(&node).expect("only candidates hold") += self.bytes(expert, precision);
+            *self.room.get_mut(&node).expect("the node is a candidate") += self.bytes(expert, precision);
         }
     }
 

@@ -88,7 +88,7 @@ pub(crate) fn upgrade(table: &mut Table<'_>, loss: &ExpectedLoss) {
     let mut steps: BinaryHeap<_> = table.all().filter_map(|replica| step(table, loss, replica, None)).collect();
     while let Some(best) = steps.pop() {
         let UpgradeStep { expert, node, to, .. } = best;
-        let from = table.held(expert, node).expect("a step is a replica's");
+        let from = table.held(expert, node).expect("every step belongs to a replica");
         // A step that does not fit now never will, but a smaller one may.
         let next = if table.change(expert, node, to) {
             step(table, loss, (expert, node, to), None)

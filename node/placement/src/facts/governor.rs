@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_that_keeps_returning_is_left_its_memory() {
+    fn recurring_load_backs_off_until_the_limit_stays() {
         let seen = changes(1800, |second| if second % 90.0 >= 60.0 { (100, 255, false) } else { IDLE });
         assert_eq!(seen.len(), 5, "released after 20 s and after 40 s, then no more: {seen:?}");
         assert_eq!(seen[4].1, limit(100_000));

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_back_within_an_hour_has_flipped() {
+    fn a_replica_that_returns_within_an_hour_is_a_flip() {
         let (mut flips, start) = (Flips::default(), Instant::now());
         let mut place_of = |model: u8, down: &[u64], epoch: u64, node: u64, minutes: u64| {
             let replica = Replica { precision: Precision::Exact, ready: None };
@@ -72,7 +72,7 @@ mod tests {
             flips.in_last_hour(now)
         };
         let mut place = |epoch, node, minutes| place_of(0, &[], epoch, node, minutes);
-        assert_eq!([place(1, 1, 0), place(2, 2, 1), place(2, 1, 2)], [0; 3], "the same epoch is no news");
+        assert_eq!([place(1, 1, 0), place(2, 2, 1), place(2, 1, 2)], [0; 3], "a repeated epoch is ignored");
         assert_eq!([place(3, 1, 10), place(4, 2, 11), place(5, 3, 69)], [1, 2, 2]);
         assert_eq!(place(6, 1, 100), 0, "it was given up long ago");
         assert_eq!([place_of(0, &[1], 7, 4, 101), place_of(0, &[], 8, 1, 102)], [0; 2], "it was down");

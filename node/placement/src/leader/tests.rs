@@ -104,7 +104,7 @@ impl World {
             Effect::ReconcileVoters(presence) => Some(presence),
             _ => None,
         });
-        found.expect("a leader looks after the voters")
+        found.expect("a leader reconciles the voters")
     }
 
     /// The placement proposed at time `seconds`, if any.
@@ -170,7 +170,7 @@ fn a_first_placement_covers_the_model_and_then_nothing_is_proposed() {
 }
 
 #[test]
-fn experts_follow_what_homes_need_once_a_minute() {
+fn experts_follow_traffic_at_most_once_a_minute() {
     // Full nodes have to exchange experts that nobody else holds.
     (10..16).for_each(follows);
 }
@@ -192,7 +192,7 @@ fn follows(room: u64) {
     world.settle(1);
     assert!(world.has(1, 8..16) && world.has(2, 0..8), "{room}");
     need(&mut world, [0, 8]);
-    assert_eq!(world.at(60), vec![], "a moment ago they needed others");
+    assert_eq!(world.at(60), vec![], "the previous reports are under a minute old");
     world.settle(61);
     assert!(world.has(1, 0..8) && world.has(2, 8..16), "{room}");
     assert_eq!(world.at(200), vec![]);
@@ -208,7 +208,7 @@ fn follows(room: u64) {
 }
 
 #[test]
-fn only_the_leader_acts_and_a_new_one_knows_who_was_down() {
+fn followers_emit_nothing_but_track_downtime() {
     let mut world = World::settled(&[4, 4, 4]);
     world.facts.leader = Some(NodeId(2));
     world.set(3, Liveness::Down);
@@ -221,11 +221,11 @@ fn only_the_leader_acts_and_a_new_one_knows_who_was_down() {
 }
 
 #[test]
-fn a_plan_waits_for_members_that_have_not_said_what_they_can_hold_but_not_for_ever() {
+fn planning_waits_for_offers_until_the_timeout() {
     let mut world = World::new(&[4, 4]);
     world.facts.members.get_mut(&NodeId(2)).unwrap().offer = None;
     assert_eq!((world.at(0), world.at(29)), (vec![], vec![]));
-    assert_eq!(holders(&world.proposed(30).unwrap()), BTreeSet::from([1]), "it speaks another version");
+    assert_eq!(holders(&world.proposed(30).unwrap()), BTreeSet::from([1]), "node 2 runs another version");
     world.facts.members.get_mut(&NodeId(2)).unwrap().offer =
         Some(Arc::new(offer(world.facts.model.as_ref().unwrap(), 4, false)));
     assert_eq!(holders(&world.proposed(31).unwrap()), BTreeSet::from([1, 2]));
@@ -235,7 +235,7 @@ fn a_plan_waits_for_members_that_have_not_said_what_they_can_hold_but_not_for_ev
 }
 
 #[test]
-fn a_new_leader_moves_nothing_before_it_has_heard_how_far_nodes_are() {
+fn a_new_leader_moves_nothing_until_latencies_are_reported() {
     let mut world = World::settled(&[2, 2]);
     world.leader = Leader::default();
     world.facts.reports = Arc::default();
@@ -312,12 +312,12 @@ fn a_member_on_another_release_keeps_its_vote_and_its_experts() {
 }
 
 #[test]
-fn a_mesh_without_room_says_so_and_proposes_nothing_at_first() {
+fn a_shortfall_is_reported_and_blocks_the_first_placement() {
     let mut world = World::new(&[1]);
     let effects = world.at(0);
     let [Effect::Report(LeaderReport { problem: Some(problem), .. })] = &effects[..] else { panic!("{effects:?}") };
     assert!(problem.contains("B is missing"), "{problem}");
-    assert_eq!(world.at(1), vec![], "it is said once");
+    assert_eq!(world.at(1), vec![], "it is reported once");
     // A second node adds enough memory, which clears the problem.
     let model = world.facts.model.clone().unwrap();
     let member = Member { peer: Peer(vec![2]), name: "node-2".into(), addresses: vec![], ..Member::default() };
@@ -330,21 +330,21 @@ fn a_mesh_without_room_says_so_and_proposes_nothing_at_first() {
 }
 
 #[test]
-fn who_was_admitted_and_never_comes_gets_no_vote_and_is_removed() {
+fn an_admitted_member_that_never_appears_gets_no_vote_and_is_removed() {
     let mut world = World::settled(&[4, 4, 4]);
     for node in [2, 3] {
         world.state().members.get_mut(&NodeId(node)).unwrap().awaited = true;
     }
     world.set(2, Liveness::Down);
     assert_eq!(world.presence(1).up, BTreeSet::from([NodeId(1), NodeId(3)]));
-    assert_eq!(world.presence(60).steady, BTreeSet::from([NodeId(1)]), "3 is up, and has said nothing yet");
+    assert_eq!(world.presence(60).steady, BTreeSet::from([NodeId(1)]), "node 3 is up, but still awaited");
     world.state().members.get_mut(&NodeId(3)).unwrap().awaited = false;
     assert_eq!(world.presence(61).steady, BTreeSet::from([NodeId(1), NodeId(3)]));
     let forgets = |effects: Vec<Effect>| effects.contains(&Effect::Forget(NodeId(2)));
     assert!(!forgets(world.at(590)));
     assert!(forgets(world.at(602)));
     world.set(2, Liveness::Up);
-    assert!(!forgets(world.at(603)), "it has come after all");
+    assert!(!forgets(world.at(603)), "it appeared after all");
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn a_leaving_member_hands_over_before_it_is_emptied() {
 }
 
 #[test]
-fn a_member_can_be_spared_where_the_others_have_room() {
+fn a_member_can_be_spared_if_the_others_have_the_memory() {
     let world = World::settled(&[4, 4]);
     assert_eq!(can_spare(&world.facts, NodeId(2)), Ok(()));
     let mut small = World::settled(&[1, 4]);

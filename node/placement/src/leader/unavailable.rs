@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn down_means_down_all_the_time() {
+    fn downtime_restarts_when_a_node_returns() {
         let (mut down, start) = (Since::default(), Instant::now());
         down.update(&set(&[A]), start);
         down.update(&set(&[A, B]), at(start, 3));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_holds_something_is_waited_for_and_not_for_ever() {
+    fn a_down_host_is_awaited_until_the_timeout() {
         let (mut down, start) = (Since::default(), Instant::now());
         let placement = placed(&[candidate(A, 48), candidate(B, 48)]);
         down.update(&set(&[B, C]), start);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_serves_is_covered_as_it_was_where_there_is_room() {
+    fn coverage_is_restored_at_the_same_precision_if_it_fits() {
         // C holds the two least popular experts alone; A has room for one more, and B for none.
         let exact = |nodes: &[NodeId]| -> BTreeMap<_, _> {
             let replica = Replica { precision: Precision::Exact, ready: Some(Precision::Exact) };

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_keeps_what_still_serves() {
+    fn a_takeover_keeps_loads_that_still_serve() {
         let (own, model) = (NodeId(1), ModelId([0; 32]));
         let mut record = ModelRecord { pinned: true, resident: Some(Resident::new(7, None)), ..ModelRecord::default() };
         record.deployment.stages =

@@ -174,7 +174,7 @@ impl Mesh {
     fn settle(&mut self) -> Vec<String> {
         let before = self.log.len();
         while self.step() | self.work() {
-            assert!(self.log.len() < before + 40, "the planner does not come to rest: {:?}", self.log);
+            assert!(self.log.len() < before + 40, "the planner does not converge: {:?}", self.log);
         }
         self.log[before..].to_vec()
     }
@@ -268,7 +268,7 @@ impl Mesh {
         leader.decide(&PlanFacts { leader: None, ..self.scoped(model) }, self.now);
         let later = self.now + Duration::from_secs(60);
         for round in 0.. {
-            assert!(round < 40, "the leader does not come to rest");
+            assert!(round < 40, "the leader does not converge");
             let facts = self.scoped(model);
             let decisions = leader.decide(&facts, later);
             let commands = decisions.effects.into_iter().filter_map(|effect| match effect {

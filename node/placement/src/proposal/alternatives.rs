@@ -101,7 +101,7 @@ mod tests {
     use crate::{Current, Evidence, ExpectedLoss, Load, Popularity, Speeds, Traffic};
 
     #[test]
-    fn what_memory_lacks_is_read_from_the_disk() {
+    fn predicted_speed_includes_paging() {
         let sizes = SizeByPrecision::new([None, None, Some(16 << 20)]);
         let experts: ExpertSizes = (0..8).map(|index| (ExpertId::new(0, index), sizes)).collect();
         let popularity = Popularity::new(vec![vec![99, 99, 99, 99, 0, 0, 0, 0]]);
@@ -134,12 +134,12 @@ mod tests {
             input.outlook().tokens_s
         };
         let [all, hot, few] = [8, 4, 2].map(tokens_s);
-        assert!(hot < all && all < 1.2 * hot, "the disk has what is hardly used: {all} {hot}");
-        assert!(few < all / 3.0, "half of what is used: {all} {few}");
+        assert!(hot < all && all < 1.2 * hot, "only cold experts are paged: {all} {hot}");
+        assert!(few < all / 3.0, "half of the hot experts are paged: {all} {few}");
     }
 
     #[test]
-    fn fewer_bits_are_worth_a_word_where_they_save_the_way_to_other_nodes() {
+    fn lower_precision_is_suggested_if_it_avoids_remote_calls() {
         let sizes = SizeByPrecision::new([5, 9, 16].map(|bytes| Some(bytes << 20)));
         let experts: ExpertSizes = (0..32).map(|index| (ExpertId::new(index / 8, index % 8), sizes)).collect();
         let [a, b] = [NodeId(1), NodeId(2)];
@@ -169,7 +169,11 @@ mod tests {
             let precision = input.alternatives(&now).pop().filter(|last| matches!(last.change, Change::Precision(_)));
             let faster = precision.unwrap().outlook;
             input.preference = Preference::Speed;
-            assert_eq!((input.outlook(), input.alternatives(&faster).len()), (faster, 2), "it has been done then");
+            assert_eq!(
+                (input.outlook(), input.alternatives(&faster).len()),
+                (faster, 2),
+                "preferring speed already applies it"
+            );
             faster.tokens_s / now.tokens_s
         };
         let [near, far] = [1e-6, 10e-3].map(faster);

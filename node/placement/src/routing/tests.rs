@@ -165,7 +165,7 @@ fn holders(replicas: &Assignment) -> Vec<Vec<NodeId>> {
 }
 
 #[test]
-fn a_domain_shift_exchanges_bits_at_the_same_bytes_without_moving_replicas() {
+fn a_domain_shift_changes_precisions_at_the_same_bytes_without_moving_replicas() {
     let (mut mesh, code) = (Mesh::new(MIXED), domain(1));
     let (before, ideal) = (mesh.plan(), mesh.planned(Some(&rows(&code, 100_000))));
     mesh.serve(&code, 10);

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_not_worth_waiting_for_a_node_that_is_far_away() {
+    fn a_distant_node_is_excluded_at_the_cost_of_precision() {
         let (rooms, exact, nothing) = ([20; 4], Preference::Exact, Current::new());
         let near = planned(rooms, 1e-3, &nothing, exact);
         assert!(only_last(&near.replicas) > 0);
@@ -214,7 +214,7 @@ mod tests {
             let held = |held: &BTreeMap<_, _>| held.iter().map(|(node, held)| (*node, replica(*held))).collect();
             plan.replicas.iter().map(|(expert, nodes)| (*expert, held(nodes))).collect()
         };
-        assert_eq!(planned(rooms, 50e-3, &placed(&far), exact), far, "there it stays");
+        assert_eq!(planned(rooms, 50e-3, &placed(&far), exact), far, "the plan is stable");
         let back = planned(rooms, 1e-3, &placed(&far), exact);
         assert!(only_last(&back.replicas) > 0, "the link got better");
     }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_serves_however_slow_where_the_others_do_not_hold_the_model_or_not_exactly() {
+    fn a_slow_node_stays_a_host_if_coverage_or_exactness_needs_it() {
         let needed = planned([10, 10, 10, 20], 50e-3, &Current::new(), Preference::Exact);
         assert!(only_last(&needed.replicas) > 0, "three nodes hold 90 experts at 4 bits");
         let exact = planned([26, 26, 26, 26], 50e-3, &Current::new(), Preference::Exact);

@@ -366,7 +366,7 @@ impl Mesh {
         let before = self.log.len();
         while self.step() {
             self.work();
-            assert!(self.log.len() < before + 40, "the leader does not come to rest: {:?}", self.log);
+            assert!(self.log.len() < before + 40, "the leader does not converge: {:?}", self.log);
         }
         assert_eq!(self.leader.step(&self.facts, &self.context, self.now).update, None);
         self.log[before..].to_vec()

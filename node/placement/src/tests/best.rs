@@ -90,7 +90,7 @@ impl Small {
 }
 
 #[test]
-fn plans_take_little_longer_than_the_best_one() {
+fn plans_are_close_to_the_optimum() {
     for (nodes, layers, experts, meshes) in [(2, 2, 4, 24), (3, 2, 3, 4)] {
         let ratios = (0..meshes).map(|seed| {
             let small = Small::new(nodes, layers, experts, seed);

@@ -82,7 +82,7 @@ fn third_replicas_give_way_to_second_ones() {
 }
 
 #[test]
-fn under_mixed_precision_one_replica_buys_bits_and_a_third_costs_none() {
+fn one_replica_raises_mixed_precision_and_a_third_does_not_lower_it() {
     let [one, two, three] = [1, 2, 3].map(|replicas| small(&mesh(&[30, 30, 30]), &Current::new(), replicas));
     assert_eq!([range(&one), range(&two)], [(1, 1), (1, 2)]);
     assert!(rising(6, 24).of_plan(&one) < rising(6, 24).of_plan(&two));

@@ -188,7 +188,7 @@ proptest! {
     }
 
     #[test]
-    fn everything_is_covered_if_that_can_be(mut world in worlds(true)) {
+    fn every_expert_is_covered_if_feasible(mut world in worlds(true)) {
         // With equal experts, the number that a node holds depends only on its budget.
         world.current.clear();
         let room = |c: &Candidate, bytes: u64| c.expert_bytes_max.saturating_sub(bytes);
@@ -227,7 +227,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_paged_is_the_coldest(mut world in worlds(true)) {
+    fn the_coldest_experts_are_paged(mut world in worlds(true)) {
         world.current.clear();
         world.nodes.iter_mut().for_each(|node| node.accepts = Bounds::AUTO);
         let Ok(plan) = world.plan() else { return Ok(()) };
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_live_is_taken_away_on_the_way_and_the_way_ends(
+    fn safe_steps_keep_live_replicas_and_terminate(
         world in worlds(false),
         order in prop::collection::vec(any::<prop::sample::Index>(), 400),
     ) {
@@ -296,7 +296,7 @@ proptest! {
     }
 
     #[test]
-    fn nor_where_experts_move_to_where_they_are_needed(
+    fn safe_steps_to_an_arranged_plan_keep_live_replicas_and_terminate(
         mut world in worlds(false),
         only in prop::option::of(prop::sample::select(Precision::ALL.to_vec())),
         order in prop::collection::vec(any::<prop::sample::Index>(), 800),
@@ -326,7 +326,7 @@ fn walk(mut world: World, order: Vec<prop::sample::Index>, plan: impl Fn(&World)
         // Replicas become ready in any order.
         let mut open: Vec<_> =
             world.current.values_mut().flat_map(BTreeMap::values_mut).filter(|r| !r.is_settled()).collect();
-        let Some(next) = order.next() else { panic!("it does not come to rest: {world:?}") };
+        let Some(next) = order.next() else { panic!("the steps do not converge: {world:?}") };
         if !open.is_empty() {
             let next = next.index(open.len());
             open[next].ready = Some(open[next].precision);

@@ -175,7 +175,7 @@ mod tests {
     use crate::budget::SizeByPrecision;
 
     #[test]
-    fn newer_tokens_take_the_place_of_older_ones() {
+    fn new_tokens_replace_old_ones_in_the_sample() {
         let mut recent = RecentTraffic::default();
         let token = |expert: u16| BTreeMap::from([(0, vec![expert, 9]), (2, vec![expert, 8])]);
         (0..TOKENS - 1).for_each(|_| assert!(recent.note(&token(1))));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_says_must_fit_the_model() {
+    fn peer_samples_are_validated_against_the_model() {
         let experts: ExpertSizes = [0, 2]
             .iter()
             .flat_map(|&layer| (0..4).map(move |index| (ExpertId { layer, index }, SizeByPrecision::default())))
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn assumed_tokens_choose_by_popularity_and_no_expert_twice() {
+    fn synthetic_tokens_select_distinct_experts_by_popularity() {
         let popularity = Popularity::new(vec![vec![0, 0, 30, 300]]);
         let traffic = Traffic::assumed(&popularity, (0..4).map(|index| ExpertId::new(0, index)), 2);
         let routes = traffic.routes().next().unwrap();

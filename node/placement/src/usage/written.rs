@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn homes_count_by_what_they_have_written_lately() {
+    fn homes_are_weighted_by_recent_tokens() {
         let (mut home, start) = (Written::default(), Instant::now());
         (0..8000).for_each(|_| home.note(start));
         assert_eq!([home.tokens(start), home.tokens(start + HALF_LIFE)], [8000.0, 4000.0]);

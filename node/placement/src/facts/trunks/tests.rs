@@ -59,7 +59,7 @@ fn memory_goes_to_the_trunk_and_the_experts_by_loss_per_byte() {
 }
 
 #[test]
-fn a_small_node_is_exact_where_the_mesh_has_the_memory() {
+fn a_small_node_gets_an_exact_trunk_if_the_mesh_has_the_memory() {
     assert_eq!(trunks(&[2544, 241], Bounds::AUTO), [Exact, Exact]);
     assert_eq!(trunks(&[2544, 239], Bounds::AUTO), [Exact, Q8], "an exact trunk does not fit at all");
 }
@@ -144,7 +144,7 @@ fn the_limits_of_other_members_count() {
 }
 
 #[test]
-fn a_precision_is_accepted_if_it_fits_beside_a_trunk_that_is_as_exact() {
+fn a_precision_is_accepted_if_experts_and_trunk_both_fit_at_it() {
     assert_eq!(flexible(&[1]).can_hold(&mesh(&[1400], |_, _| {}), Bounds::only(Q8)), Ok(()));
     assert!(flexible(&[1]).can_hold(&mesh(&[2500], |_, _| {}), Bounds::only(Exact)).is_err());
 }

@@ -39,7 +39,7 @@ fn a_dense_model_gets_one_empty_placement_which_no_loss_changes() {
 }
 
 #[test]
-fn speeds_follow_the_precision_at_which_each_node_holds_it() {
+fn dense_speed_follows_the_precision_of_each_node() {
     let mut world = World::of(dense(), &[0, 0]);
     let speed = SpeedReport { bytes_s: 800 * BLOCK, sliced_bytes_s: Some([500 * BLOCK, 600 * BLOCK]), rows_s: 8000 };
     for (member, trunk) in world.facts.members.values_mut().zip([Precision::Exact, Precision::Q4]) {
@@ -56,7 +56,7 @@ fn speeds_follow_the_precision_at_which_each_node_holds_it() {
 }
 
 #[test]
-fn each_machine_must_hold_all_of_it() {
+fn each_machine_must_hold_a_whole_dense_model() {
     let sizes = dense().sizes;
     let limits = |memory_bytes| Limits {
         memory_bytes,

@@ -171,7 +171,7 @@ fn an_allowance_that_the_share_fits_moves_nothing() {
 }
 
 #[test]
-fn idle_nodes_take_over_what_only_a_busy_node_holds() {
+fn idle_nodes_take_over_the_sole_replicas_of_a_busy_node() {
     for replicas in [1, 2] {
         let set = |mesh: &mut Mesh| Arc::make_mut(&mut mesh.context.extensions).replicas = Some(replicas);
         let mut mesh = Mesh::with(&[7, 7, 7], set);

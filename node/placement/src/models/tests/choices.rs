@@ -106,7 +106,7 @@ fn a_drain_waits_for_every_live_node_and_is_cancelled_with_its_reason() {
 }
 
 #[test]
-fn a_pin_cancels_a_drain_whatever_else_is_to_be_done() {
+fn a_pin_cancels_a_drain_alongside_other_changes() {
     let mut mesh = equals(1.0);
     mesh.slow.insert(NodeId(1));
     mesh.request(1, B);

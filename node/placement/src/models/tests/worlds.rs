@@ -95,7 +95,7 @@ fn check_world(seed: u64) -> (u64, u64) {
 }
 
 #[test]
-fn shares_are_enough_for_each_model_and_stay() {
+fn shares_suffice_for_each_model_and_are_stable() {
     let check = |seed| std::panic::catch_unwind(|| check_world(seed)).map_err(|_| eprintln!("that was seed {seed}"));
     let worlds: Vec<_> = crate::tests::seeds(WORLDS).chain(HARD).map(check).collect();
     assert!(worlds.iter().all(Result::is_ok));

@@ -153,7 +153,7 @@ fn the_cut_follows_speed_and_memory() {
 }
 
 #[test]
-fn a_node_that_has_worked_is_not_taken_for_slower_than_an_idle_one() {
+fn idle_nodes_are_assumed_to_slow_down_like_working_ones() {
     let mut mesh = Mesh::new(GRANITE, vec![node(8 * GB); 2]);
     let at_work = SpeedReport { bytes_s: CORE.bytes_s / 3, rows_s: CORE.rows_s / 3, ..CORE };
     mesh.report_of(1).speed = Some(at_work);

@@ -164,7 +164,7 @@ fn a_plan_names_the_node_that_slows_it_and_the_gain() {
 }
 
 #[test]
-fn a_distant_laptop_is_not_worth_a_little_precision_whenever_it_joins() {
+fn a_distant_laptop_gets_no_stage_in_either_join_order() {
     let (desktop, laptop) = (holding(GRANITE, 0.4), Node { speed: 0.2, ping_us: 200_000, ..holding(GRANITE, 0.08) });
     let mut later = Mesh::settled(GRANITE, [desktop.clone()]);
     later.start(2, laptop.clone());

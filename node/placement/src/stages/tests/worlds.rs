@@ -59,7 +59,7 @@ fn is_sound_and_stable(mesh: &mut Mesh, seed: u64, refined: &mut u64) -> bool {
 }
 
 #[test]
-fn layouts_fit_cover_the_model_and_stay() {
+fn layouts_fit_cover_the_model_and_are_stable() {
     let (mut staged, mut refined) = (0, 0);
     let seeds = crate::tests::seeds(WORLDS);
     for seed in seeds.clone() {
