@@ -79,7 +79,8 @@ fn placement(world: &World, leader: usize) -> Command {
     Command::Place { expect: state.epoch(), model: LARGE_MODEL, replicas: experts.map(|id| (id, hosts())).collect() }
 }
 
-/// A placement of [`PLACEMENT_BYTES`], whatever the encoding. It names nodes that are not members, so it is replicated and then refused.
+/// A placement of [`PLACEMENT_BYTES`], whatever the encoding. It names nodes that are not members, so it is replicated
+/// and then refused.
 fn largest_placement(world: &World, leader: usize) -> Command {
     let mut command = placement(world, leader);
     for node in 100.. {

@@ -1,7 +1,8 @@
 //! Two or three machines are shut down, sleep, crash and return, in every order and in the middle of a handover.
 //!
-//! The checker watches for a second leader in a term and for lost commands. In addition, a shutdown or a return must not cost the
-//! quorum, and the votes must be back once all machines are. `COEL_SEED` varies the timing. `COEL_SWITCHING_CASE` runs one case.
+//! The checker watches for a second leader in a term and for lost commands. In addition, a shutdown or a return must
+//! not cost the quorum, and the votes must be back once all machines are. `COEL_SEED` varies the timing.
+//! `COEL_SWITCHING_CASE` runs one case.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -7,7 +7,8 @@
 //! Invariants:
 //! - a drain is reported only when no request runs, and none starts afterwards unless the drain is cancelled;
 //! - hosting never stops under a running request, even if the log has unloaded the model without this node's report;
-//! - a request that waited for a load is served by it, however soon the next drain follows, unless that load cannot finish.
+//! - a request that waited for a load is served by it, however soon the next drain follows, unless that load cannot
+//!   finish.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Released planner inputs, superseded methods, and the deprecated names of release 4994005 that `coel-node` re-exports.
+//! Released planner inputs, superseded methods, and the deprecated names of release 4994005 that `coel-node`
+//! re-exports.
 
 pub(crate) mod facts;
 pub(crate) mod models;

@@ -85,8 +85,9 @@ pub struct Decisions {
     /// Records of the changes that the proposed placement begins, with their causes. The driver sets their epoch and
     /// time, and appends them once the log has accepted the placement. Later steps towards the same plan have none.
     pub moves: Vec<Move>,
-    /// A change of the stages to propose before the effects: a layout to prepare, to withdraw or to deploy. `moves` describes a
-    /// deployment as it does a placement. Once there is nothing to change, it is the record of the offers that were considered.
+    /// A change of the stages to propose before the effects: a layout to prepare, to withdraw or to deploy. `moves`
+    /// describes a deployment as it does a placement. Once there is nothing to change, it is the record of the offers
+    /// that were considered.
     pub update: Option<Update>,
 }
 
@@ -239,8 +240,8 @@ impl Leader {
         (unavailable, inputs)
     }
 
-    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
-    /// models, one `Leader` does these, and each loaded model has another for its placement.
+    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With
+    /// several models, one `Leader` does these, and each loaded model has another for its placement.
     pub(crate) fn decide_membership(&mut self, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
         let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up(), now);

@@ -1,12 +1,14 @@
 //! Live routing counts, blended into the popularity that chooses precisions.
 //!
-//! An expert's error scales with the square of its gate weight, and the import's sensitivity includes the gate weights of the
-//! calibration text. A live row therefore counts by its squared gate weight relative to that expert's mean at import.
+//! An expert's error scales with the square of its gate weight, and the import's sensitivity includes the gate weights
+//! of the calibration text. A live row therefore counts by its squared gate weight relative to that expert's mean at
+//! import.
 //!
-//! The log holds a [`RoutingBase`]: each expert's share of its layer's rows. Each node keeps a [`RoutingWindow`] of the requests it
-//! has served since that base was committed, and starts a new one when the base changes. The blend is a pure function of the base and
-//! its windows, so a new leader computes the same one and no request counts twice. Counts decay with traffic, not with time: an idle
-//! mesh forgets nothing. [`RoutingTracker`] decides when a blend is committed.
+//! The log holds a [`RoutingBase`]: each expert's share of its layer's rows. Each node keeps a [`RoutingWindow`] of the
+//! requests it has served since that base was committed, and starts a new one when the base changes. The blend is a
+//! pure function of the base and its windows, so a new leader computes the same one and no request counts twice. Counts
+//! decay with traffic, not with time: an idle mesh forgets nothing. [`RoutingTracker`] decides when a blend is
+//! committed.
 
 mod tracker;
 
@@ -25,7 +27,8 @@ const ONE: f64 = (1 << 24) as f64;
 const HORIZON_TOKENS: f64 = 4096.0;
 /// The weight of a longer request is capped at this many tokens.
 const REQUEST_TOKENS_MAX: f64 = 256.0;
-/// Within one request, an expert counts for at most this multiple of its current share, or an even share if that is more.
+/// Within one request, an expert counts for at most this multiple of its current share, or an even share if that is
+/// more.
 const OUTLIER_FACTOR: f64 = 4.0;
 /// The training data of a newly published adapter counts as at most this many tokens.
 const TRAINING_TOKENS_MAX: f64 = 2048.0;
@@ -55,7 +58,8 @@ struct BaseId(ModelId, u64);
 #[non_exhaustive]
 pub struct RoutingWindow {
     base: Option<BaseId>,
-    /// An exponential moving average that starts at zero, `[layers][experts]`. A layer's sum approaches [`ONE`] with traffic.
+    /// An exponential moving average that starts at zero, `[layers][experts]`. A layer's sum approaches [`ONE`] with
+    /// traffic.
     shares: Vec<Vec<u32>>,
 }
 
@@ -111,8 +115,8 @@ impl RoutingBase {
 }
 
 impl RoutingWindow {
-    /// Adds what a finished request has `routed`. A window of an earlier base is discarded first. Counts that do not have the model's
-    /// shape are ignored.
+    /// Adds what a finished request has `routed`. A window of an earlier base is discarded first. Counts that do not
+    /// have the model's shape are ignored.
     pub fn record(&mut self, base: &RoutingBase, routed: &RoutedRows, experts_per_token: usize) {
         if !same_shape(&routed.rows, &base.shares) || !same_shape(&routed.gate_energy, &base.shares) {
             return;
@@ -134,8 +138,8 @@ impl RoutingWindow {
         }
     }
 
-    /// Adds the routing of an adapter's training data, which predicts that of its requests. `tokens` has the tokens of each expert, by
-    /// layer. Layers that do not have the model's shape are ignored.
+    /// Adds the routing of an adapter's training data, which predicts that of its requests. `tokens` has the tokens of
+    /// each expert, by layer. Layers that do not have the model's shape are ignored.
     pub fn record_training(
         &mut self,
         base: &RoutingBase,
@@ -189,7 +193,8 @@ fn normalized(counts: &[Vec<u32>]) -> Vec<Vec<f64>> {
     counts.iter().map(layer).collect()
 }
 
-/// The mean squared gate weight of each expert's `rows`, smoothed with one row of the layer's mean. `None` unless all are usable.
+/// The mean squared gate weight of each expert's `rows`, smoothed with one row of the layer's mean. `None` unless all
+/// are usable.
 fn mean_gates(energy: &[Vec<f32>], rows: &[Vec<u32>]) -> Option<Vec<Vec<f64>>> {
     let layer = |(energy, rows): (&Vec<f32>, &Vec<u32>)| {
         let mean = energy.iter().copied().map(f64::from).sum::<f64>() / sum(rows);

@@ -5,8 +5,8 @@
 //! reaches. The deployed layout is one of them, and no worse one replaces it ([`choice`]). The search works on totals
 //! per layer. Only the winner's experts are planned one by one ([`layout`]).
 //!
-//! Invariants, checked over random meshes: no device exceeds its memory or disk; the stages tile all layers; a replica holds
-//! what its stage holds; the same input gives the same layout; planning again from a layout returns it.
+//! Invariants, checked over random meshes: no device exceeds its memory or disk; the stages tile all layers; a replica
+//! holds what its stage holds; the same input gives the same layout; planning again from a layout returns it.
 
 mod capacity;
 mod chain;

@@ -245,7 +245,8 @@ impl Driver {
         }
     }
 
-    /// Lists the disk and downloads pending layouts. Deletes a removed model once its hosting has stopped and the log is current.
+    /// Lists the disk and downloads pending layouts. Deletes a removed model once its hosting has stopped and the log
+    /// is current.
     async fn keep_disk(self) {
         let (node, mut listed) = (self.log.node_id(), None);
         let due = || {

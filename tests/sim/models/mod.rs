@@ -1,4 +1,5 @@
-//! The lifecycle of one to four models on default settings, under joins, leaves, sleep, crashes, budget changes and pressure.
+//! The lifecycle of one to four models on default settings, under joins, leaves, sleep, crashes, budget changes and
+//! pressure.
 //!
 //! The log, gossip, all three planners, admission and the hosting machine are the real ones. [`checks`] has the
 //! invariants that always hold, and [`rest`] those that hold once the faults stop.

@@ -1,5 +1,5 @@
-//! An engine whose rows are hashes. Each depends on every earlier row of its layer, so a wrong, missing or stale position
-//! changes all later answers.
+//! An engine whose rows are hashes. Each depends on every earlier row of its layer, so a wrong, missing or stale
+//! position changes all later answers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

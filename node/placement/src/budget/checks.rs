@@ -41,8 +41,8 @@ pub enum TooSmall {
 }
 
 impl ModelSizes {
-    /// The message for a limit that this model does not fit. For a dense model it adds that other nodes cannot help unless it
-    /// is split by layers.
+    /// The message for a limit that this model does not fit. For a dense model it adds that other nodes cannot help
+    /// unless it is split by layers.
     pub fn explain(&self, error: &TooSmall) -> String {
         let error = self.describe(error);
         match self.is_dense() {

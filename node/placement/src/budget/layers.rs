@@ -89,7 +89,8 @@ impl LayerSizes {
         self.layers[precision as usize].of(layers)
     }
 
-    /// Bytes that a stage reads for one token. It needs only a row of the embedding table, unless that is also the head.
+    /// Bytes that a stage reads for one token. It needs only a row of the embedding table, unless that is also the
+    /// head.
     pub fn read_bytes(&self, layers: &Range<usize>, precision: Precision) -> u64 {
         let tied = if self.is_head_tied { self.embeddings[precision as usize] } else { 0 };
         let head = if layers.end == self.count() { self.head[precision as usize] + tied } else { 0 };

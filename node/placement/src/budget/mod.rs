@@ -273,8 +273,8 @@ impl ModelSizes {
         sizes.with_rungs(self.rungs.clone())
     }
 
-    /// Like [`of_range`](Self::of_range), for a device that may also host experts of other layers. An empty range has no trunk
-    /// and no KV cache.
+    /// Like [`of_range`](Self::of_range), for a device that may also host experts of other layers. An empty range has
+    /// no trunk and no KV cache.
     #[must_use]
     pub fn of_host(&self, layers: Range<usize>) -> Self {
         Self { experts: self.experts.clone(), experts_per_token: self.experts_per_token, ..self.of_range(layers) }
@@ -454,7 +454,8 @@ impl ModelSizes {
         trunks.map(fit).collect()
     }
 
-    /// The precisions at which a node accepts the trunk. For a dense model, `--precision` applies unless `--trunk` narrows them.
+    /// The precisions at which a node accepts the trunk. For a dense model, `--precision` applies unless `--trunk`
+    /// narrows them.
     pub fn trunk_bounds(&self, limits: &Limits) -> Bounds {
         match self.is_dense() && limits.trunk == Bounds::AUTO {
             _ if self.exact_only.trunk => Bounds::only(Precision::Exact),

@@ -1,6 +1,7 @@
 //! Precision rules for a checkpoint that is already quantized: it is held exact, whatever the bounds.
 //!
-//! A manifest cannot depend on a node's settings, so it lists no slices of such weights and a mesh never quantizes twice.
+//! A manifest cannot depend on a node's settings, so it lists no slices of such weights and a mesh never quantizes
+//! twice.
 
 use coel_store::{Bounds, Precision};
 use coel_weights::slicing::quantized::{ExactOnly, SourceType};

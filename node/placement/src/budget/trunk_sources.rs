@@ -10,8 +10,8 @@ use coel_weights::parts::PartKind;
 
 use super::Offer;
 
-/// The highest precision at which `holders` together have the trunk of `layers`; `None` if they lack a part of it. A holder
-/// that has not listed its blobs is assumed to have all of them.
+/// The highest precision at which `holders` together have the trunk of `layers`; `None` if they lack a part of it. A
+/// holder that has not listed its blobs is assumed to have all of them.
 pub fn best_trunk(
     (model, manifest, spec): (ModelId, &Manifest, &ModelSpec),
     layers: &Range<usize>,

@@ -1,4 +1,5 @@
-//! The released inputs of one model's planner, and the entry points that take them. Each converts them to [`PlanFacts`].
+//! The released inputs of one model's planner, and the entry points that take them. Each converts them to
+//! [`PlanFacts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +49,7 @@ pub struct MeshContext {
     pub compute: BTreeMap<NodeId, u8>,
     /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
-    /// What each member offers for stages, once it has measured its devices.
+    /// Each member's stage offer, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
     /// Whether every computing member will make a stage offer, so that the leader must wait for them before planning.
     pub expects_stage_offers: bool,
@@ -175,8 +176,8 @@ impl Leader {
         self.handle_during_upgrade(facts, &BTreeSet::new(), now)
     }
 
-    /// Like [`Self::handle`], where the members in `incompatible` are running another release. `facts` lists them as down,
-    /// but they keep their votes and their experts for as long as that lasts.
+    /// Like [`Self::handle`], where the members in `incompatible` are running another release. `facts` lists them as
+    /// down, but they keep their votes and their experts for as long as that lasts.
     pub fn handle_during_upgrade(
         &mut self,
         facts: &MeshFacts,
@@ -191,8 +192,8 @@ impl Leader {
         self.decide(&facts.with(context), now)
     }
 
-    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
-    /// models, one `Leader` does these, and each loaded model has another for its placement.
+    /// Only the duties that concern members and no model: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With
+    /// several models, one `Leader` does these, and each loaded model has another for its placement.
     pub fn step_membership(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Vec<Effect> {
         self.decide_membership(&facts.with(context), now)
     }
@@ -251,7 +252,8 @@ impl RoutingBase {
 }
 
 impl RoutingTracker {
-    /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones are ignored.
+    /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones
+    /// are ignored.
     pub fn step(
         &mut self,
         facts: &MeshFacts,

@@ -81,8 +81,8 @@ impl DeviceSpeed {
 }
 
 /// Multiply-adds of one row's attention in `layer`, over `context` tokens: scores, then the weighted sum of values. A
-/// recurrent layer passes over its state three times, whatever the context. An indexer scores every block, and limits what is
-/// attended to.
+/// recurrent layer passes over its state three times, whatever the context. An indexer scores every block, and limits
+/// what is attended to.
 pub(crate) fn attention_macs(layer: &LayerSpec, context: usize) -> u64 {
     let chosen =
         layer.indexer().map_or(context, |indexer| indexer.top_k.saturating_mul(indexer.keys.block).min(context));

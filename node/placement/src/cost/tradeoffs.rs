@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// The speedup that justifies a lower precision.
 pub(crate) const LOWER_PRECISION_GAIN: f64 = 1.1;
-/// The speedup that justifies excluding a node, if other nodes must then lower some experts' precision.
+/// The slowdown up to which higher precision is preferred. Beyond it a slow node is left out, even if other nodes must
+/// then lower some experts' precision.
 pub(crate) const PRECISION_SLOWDOWN_MAX: f64 = 2.0;
 /// A move must save this multiple of its download time within `HORIZON_S` of continuous decoding.
 pub(crate) const PAYBACK_FACTOR: f64 = 1.5;

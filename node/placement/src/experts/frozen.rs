@@ -1,7 +1,7 @@
 //! The planner's input while precisions are frozen.
 //!
-//! Each expert is offered at its frozen precision only, so no plan changes it, whoever joins or leaves. If that does not fit, the
-//! planner pages experts or reports a shortfall, as it does under `coel model precision exact`.
+//! Each expert is offered at its frozen precision only, so no plan changes it, whoever joins or leaves. If that does
+//! not fit, the planner pages experts or reports a shortfall, as it does under `coel model precision exact`.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::budget::ExpertSizes;
 /// Appended to a shortfall while precisions are frozen.
 pub(crate) const REMEDY: &str = ". Precisions are frozen; `coel model precision --unfreeze` allows lower ones";
 
-/// `experts` restricted to their `frozen` precisions. An expert stays unrestricted if its precision is outside the mesh's `bounds` or
-/// no member can provide it, since it could then never be placed.
+/// `experts` restricted to their `frozen` precisions. An expert stays unrestricted if its precision is outside the
+/// mesh's `bounds` or no member can provide it, since it could then never be placed.
 pub(crate) fn restrict(
     mut experts: ExpertSizes,
     frozen: Option<&BTreeMap<ExpertId, Precision>>,

@@ -76,8 +76,8 @@ pub(crate) fn plan_replicated(
     plan_again(experts, candidates, current, loss, replicas.min(candidates.len()).max(1), MOVES_MAX)
 }
 
-/// A plan with mixed precision that keeps each expert with its host in `seed` where it fits, and does not even out the budgets.
-/// `None` if memory does not hold every expert.
+/// A plan with mixed precision that keeps each expert with its host in `seed` where it fits, and does not even out the
+/// budgets. `None` if memory does not hold every expert.
 pub(crate) fn plan_in_place(
     experts: &ExpertSizes,
     candidates: &[Candidate],
@@ -199,7 +199,8 @@ impl<'a> ExpertPlanner<'a> {
         Some(table)
     }
 
-    /// Calls `add` for second replicas, then for third ones, and so on. Stops after the first level that some expert does not reach.
+    /// Calls `add` for second replicas, then for third ones, and so on. Stops after the first level that some expert
+    /// does not reach.
     fn by_level(&self, table: &mut Table<'_>, add: impl Fn(&mut Table<'_>, usize)) {
         for level in 2..=self.replicas {
             add(table, level);

@@ -88,7 +88,7 @@ pub struct PlanFacts {
     pub compute: BTreeMap<NodeId, u8>,
     /// The bounds within which each member changes its trunk's precision. A member that is absent keeps its trunk.
     pub trunk_accepts: BTreeMap<NodeId, Bounds>,
-    /// What each member offers for stages, once it has measured its devices.
+    /// Each member's stage offer, once it has measured its devices.
     pub stage_offers: BTreeMap<NodeId, Arc<StageOffer>>,
     /// Whether every computing member will make a stage offer, so that the leader must wait for them before planning.
     pub expects_stage_offers: bool,

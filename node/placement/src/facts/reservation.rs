@@ -35,8 +35,8 @@ impl PlanFacts {
         StageInput { split, context_floor, ..StageInput::new(&model.sizes, &experts, &loss, devices) }.home_kv_tokens(0)
     }
 
-    /// The precision of this node's whole trunk. A node that can serve alone chooses it as if it were alone, unless `split` pools
-    /// the experts.
+    /// The precision of this node's whole trunk. A node that can serve alone chooses it as if it were alone, unless
+    /// `split` pools the experts.
     pub fn own_trunk(&self, limits: &Limits, split: Split, gone: &BTreeSet<NodeId>) -> Option<Precision> {
         let others = self.state.members.keys().copied().filter(|node| *node != self.node).collect();
         self.trunk_precision(limits, if split == Split::Experts { gone } else { &others })

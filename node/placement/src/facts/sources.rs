@@ -1,7 +1,7 @@
 //! Chooses the rung of a ladder that a node can load now.
 //!
-//! Plans name target rungs. A node first loads the best rung up to its target that a live member has on disk, or else the
-//! lowest one, so that serving never waits for a higher rung from the cloud.
+//! Plans name target rungs. A node first loads the best rung up to its target that a live member has on disk, or else
+//! the lowest one, so that serving never waits for a higher rung from the cloud.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! Remembers the layout from before a clean shutdown, so that a node that returns gets the weights that are on its disk.
+//! Remembers the layout from before a clean shutdown, so that a node that returns gets the weights that are on its
+//! disk.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

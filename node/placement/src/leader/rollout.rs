@@ -1,7 +1,8 @@
 //! Takes the mesh from the deployed layout to the target layout.
 //!
-//! A node whose layers change restarts its engines. If such a node serves now, the layout is prepared first: nodes download
-//! their parts while the old one still serves. Any other change is made at once, and experts move in safe steps.
+//! A node whose layers change restarts its engines. If such a node serves now, the layout is prepared first: nodes
+//! download their parts while the old one still serves. Any other change is made at once, and experts move in safe
+//! steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ use crate::facts::inputs::{ModelFacts, PlanFacts, is_serving};
 use crate::plan::Plan;
 use crate::stages::{StageInput, StagedPlan};
 
-/// Nodes get this long to download a pending layout, and a second more for every [`FETCH_BYTES_S_MIN`] of the largest part.
+/// Nodes get this long to download a pending layout, and a second more for every [`FETCH_BYTES_S_MIN`] of the largest
+/// part.
 const FETCH_WAIT: Duration = Duration::from_secs(600);
 const FETCH_BYTES_S_MIN: u64 = 10_000_000;
 /// A layout that was not downloaded in time is withdrawn, and prepared again after this long.

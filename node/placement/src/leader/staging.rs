@@ -1,7 +1,8 @@
 //! Chooses the leader's target layout, and decides when to replan.
 //!
 //! A change of budgets, members or settings is acted on at once. A change of measurements alone must gain more the more
-//! recently layers moved, because each move costs downloads and a pause. A new leader counts its election as such a move.
+//! recently layers moved, because each move costs downloads and a pause. A new leader counts its election as such a
+//! move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -171,7 +171,7 @@ fn a_first_placement_covers_the_model_and_then_nothing_is_proposed() {
 
 #[test]
 fn experts_follow_traffic_at_most_once_a_minute() {
-    // Full nodes have to exchange experts that nobody else holds.
+    // Full nodes must swap their sole replicas.
     (10..16).for_each(follows);
 }
 

@@ -23,7 +23,8 @@ pub struct Demand {
     pub ready: Option<u64>,
     /// A training run holds the model. That can last hours, so it counts as pinned.
     pub kept: bool,
-    /// Memory that each of the node's devices needs for this model beyond its ledger: a GPU's overhead, or burn's working memory.
+    /// Memory that each of the node's devices needs for this model beyond its ledger: a GPU's overhead, or burn's
+    /// working memory.
     pub scratch_bytes: u64,
     /// The part of the node's disk quota taken by last copies of the model's blobs, which cannot be evicted.
     pub disk_kept_bytes: u64,

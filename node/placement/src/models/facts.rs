@@ -156,8 +156,8 @@ impl ResidencyFacts {
         rooms.keys().filter_map(host).collect()
     }
 
-    /// The claim of `model` on `rooms`, without any demand; `None` until its sizes are known. `precisions` replace its own.
-    /// `former` are the nodes that had a share when it was last loaded.
+    /// The claim of `model` on `rooms`, without any demand; `None` until its sizes are known. `precisions` replace its
+    /// own. `former` are the nodes that had a share when it was last loaded.
     pub(super) fn tenant(
         &self,
         model: ModelId,

@@ -182,8 +182,8 @@ impl<'a> Needs<'a> {
         holds(room.memory_bytes).then(|| least(room.memory_bytes, holds))
     }
 
-    /// The smallest share with which a device of `node` holds `layers` with their `trunk`, `expert_bytes` and the context of
-    /// `level`. The whole budget if none does.
+    /// The smallest share with which a device of `node` holds `layers` with their `trunk`, `expert_bytes` and the
+    /// context of `level`. The whole budget if none does.
     pub fn share_for(
         &self,
         node: NodeId,
@@ -207,8 +207,8 @@ impl<'a> Needs<'a> {
         self.device(node, room).is_some_and(|device| self.can_take_part(&device))
     }
 
-    /// The memory that the model takes at `level` on a single device, on the node where that is least. `None` if no node
-    /// accepts its precisions.
+    /// The memory that the model takes at `level` on a single device, on the node where that is least. `None` if no
+    /// node accepts its precisions.
     pub fn memory_bytes(&self, level: Level) -> Option<u64> {
         let on = |sized: &OnNode| {
             let fixed = self.fixed_bytes(sized, &self.all(), sized.trunk[LEVELS[level].0 as usize], level);
@@ -353,8 +353,9 @@ impl<'a> Needs<'a> {
         fitting
     }
 
-    /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the two
-    /// largest at the ends, where the embeddings and the head are. With an n-gram table, it also tries them by disk.
+    /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the
+    /// two largest at the ends, where the embeddings and the head are. With an n-gram table, it also tries them by
+    /// disk.
     fn holds_stages(&self, nodes: &[DeviceShare<'_>], level: Level) -> bool {
         let count = self.layers.count();
         let mut ranked: Vec<(usize, DeviceShare<'_>)> = Vec::new();

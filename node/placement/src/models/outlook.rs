@@ -27,7 +27,8 @@ pub fn obstacle(facts: &ResidencyFacts, model: ModelId) -> Option<String> {
     matches!(why, Unloadable::Short(_)).then(|| why.to_string())
 }
 
-/// Whether the present load of `model` cannot finish, because budgets have shrunk or members have gone since it got its shares.
+/// Whether the present load of `model` cannot finish, because budgets have shrunk or members have gone since it got its
+/// shares.
 pub fn is_starved(facts: &ResidencyFacts, model: ModelId) -> bool {
     let (rooms, residency) = (facts.rooms(), facts.state.residency());
     let Some(tenant) = facts.tenant(model, &rooms, None, &BTreeSet::new()) else { return false };

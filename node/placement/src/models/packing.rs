@@ -1,7 +1,7 @@
 //! Finds the smallest shares that hold several models at given levels.
 //!
-//! A model goes whole on one node if any has room, and spans as few nodes as possible otherwise. This is bin packing, so a few
-//! orders are tried. Models stay where they are, and a newcomer avoids the memory that others use.
+//! A model goes whole on one node if any has room, and spans as few nodes as possible otherwise. This is bin packing,
+//! so a few orders are tried. Models stay where they are, and a newcomer avoids the memory that others use.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +76,8 @@ pub(super) struct Packing {
 }
 
 impl Packing {
-    /// Adds `bytes` to the share that the tenant at `index` has of `node`, and sets disk aside for its blobs at `level`.
+    /// Adds `bytes` to the share that the tenant at `index` has of `node`, and sets disk aside for its blobs at
+    /// `level`.
     pub fn grant(&mut self, index: usize, needs: &Needs<'_>, level: Level, node: NodeId, bytes: u64) {
         let Some(free) = self.free.get_mut(&node).filter(|_| bytes > 0) else { return };
         let share = self.shares[index].entry(node).or_default();

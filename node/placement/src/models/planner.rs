@@ -11,8 +11,8 @@ use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 
 /// A model whose last request ended less than this ago is busy: its client may be about to send the next one.
 pub(super) const BUSY_GAP: Duration = Duration::from_millis(100);
-/// A busy model keeps its memory for twice the time that it took to load, within these bounds. Loading then takes at most a
-/// third of the time.
+/// A busy model keeps its memory for twice the time that it took to load, within these bounds. Loading then takes at
+/// most a third of the time.
 const TURN_MIN: Duration = Duration::from_secs(1);
 const TURN_MAX: Duration = Duration::from_secs(60);
 /// Displaced models return one after another. One that has found no memory by then is loaded on its next request.

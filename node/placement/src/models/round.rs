@@ -433,8 +433,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The shares that a model keeps outside the division: on leaving nodes, which serve until they have handed their part
-    /// over, and on the absent nodes that it cannot do without.
+    /// The shares that a model keeps outside the division: on leaving nodes, which serve until they have handed their
+    /// part over, and on the absent nodes that it cannot do without.
     fn kept_shares(&self, model: ModelId) -> Shares {
         let (mut shares, down) = (self.logged_shares(model), self.facts.down());
         shares.retain(|node, _| match down.contains(node) {

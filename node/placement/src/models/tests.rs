@@ -259,8 +259,8 @@ impl Mesh {
         facts
     }
 
-    /// Lets a new leader of `model` place it, before any node has reported measurements, and checks that it serves within its
-    /// shares. Returns the precisions of its weights, and whether any are paged.
+    /// Lets a new leader of `model` place it, before any node has reported measurements, and checks that it serves
+    /// within its shares. Returns the precisions of its weights, and whether any are paged.
     #[track_caller]
     fn place(&mut self, model: ModelId) -> (BTreeSet<Precision>, bool) {
         eprintln!("placing {}", self.facts.name(model));

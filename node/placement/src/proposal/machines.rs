@@ -71,8 +71,8 @@ impl Proposal {
         whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers)
     }
 
-    /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a machine that is
-    /// too small for the whole trunk is no error.
+    /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a
+    /// machine that is too small for the whole trunk is no error.
     ///
     /// # Errors
     /// As for [`Self::for_machines`]; or why the model fits in neither way.
@@ -88,7 +88,8 @@ impl Proposal {
     }
 }
 
-/// Plans for machines that join in the order of the list, so that none of them makes the plan of the earlier ones worse.
+/// Plans for machines that join in the order of the list, so that none of them makes the plan of the earlier ones
+/// worse.
 ///
 /// # Errors
 /// As for [`Proposal::for_machines_with_stages`].

@@ -1,7 +1,7 @@
 //! Predicts prefill where every node runs all layers.
 //!
-//! Nodes measure one prefill rate on exact weights and how much faster quantized ones are. Each node's experts and trunk count
-//! at the rate of the precision that it holds them at, and attention adds its share for the typical prompt.
+//! Nodes measure one prefill rate on exact weights and how much faster quantized ones are. Each node's experts and
+//! trunk count at the rate of the precision that it holds them at, and attention adds its share for the typical prompt.
 
 use std::collections::BTreeMap;
 

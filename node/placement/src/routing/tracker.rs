@@ -1,7 +1,8 @@
 //! Decides when the leader commits blended routing counts. Pure: time is an argument.
 //!
-//! [`Update::Routing`] makes the leader replan, so it is proposed only if other precisions at the same bytes would lose clearly less.
-//! Otherwise the blend is saved now and then as an [`Update::RoutingCheckpoint`], which the planner does not read.
+//! [`Update::Routing`] makes the leader replan, so it is proposed only if other precisions at the same bytes would lose
+//! clearly less. Otherwise the blend is saved now and then as an [`Update::RoutingCheckpoint`], which the planner does
+//! not read.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ use crate::experts::upgrade::upgrade;
 use crate::facts::inputs::PlanFacts;
 use crate::plan::{Candidate, Current, Plan};
 
-/// The share of the expected loss that new precisions must save. Sampling noise stays below it (docs/design/quantization.md).
+/// The share of the expected loss that new precisions must save. Sampling noise stays below it
+/// (docs/design/quantization.md).
 const GAIN_MIN: f64 = 0.03;
 /// The shortest time between two replans.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,7 +50,8 @@ pub(super) struct Inputs<'a> {
 }
 
 impl RoutingTracker {
-    /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones are ignored.
+    /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones
+    /// are ignored.
     pub(crate) fn propose(&mut self, facts: &PlanFacts, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
         let (_, model) = facts.served().filter(|_| facts.leads())?;
         let accepts = facts.members.iter().filter_map(|(&node, member)| {
@@ -93,8 +96,8 @@ impl RoutingTracker {
 }
 
 impl Inputs<'_> {
-    /// Whether precisions chosen by the `blended` counts lose clearly less than those chosen by the planned ones. Both are chosen
-    /// here, because a placement can be suboptimal for reasons that new counts would not fix.
+    /// Whether precisions chosen by the `blended` counts lose clearly less than those chosen by the planned ones. Both
+    /// are chosen here, because a placement can be suboptimal for reasons that new counts would not fix.
     fn is_worth_replanning(&self, blended: &[Vec<u32>]) -> bool {
         let mut precisions = self.placement.replicas.values().flatten().map(|(_, replica)| replica.precision);
         if precisions.next().is_none_or(|first| precisions.all(|precision| precision == first)) {

@@ -48,8 +48,8 @@ pub fn arrange(
     arrange_replicated(plan, experts, candidates, current, evidence, REPLICAS_DEFAULT)
 }
 
-/// Like [`arrange`], for a mesh that wants this many `replicas`. With 1, no expert is held twice. With more, homes may keep
-/// additional copies in free memory.
+/// Like [`arrange`], for a mesh that wants this many `replicas`. With 1, no expert is held twice. With more, homes may
+/// keep additional copies in free memory.
 pub(crate) fn arrange_replicated(
     plan: Plan,
     experts: &ExpertSizes,
@@ -78,10 +78,11 @@ pub(crate) fn arrange_replicated(
     moves.find(|moved| is_reachable(moved, current, candidates, experts)).unwrap_or_else(|| space.plan(&stay))
 }
 
-/// The sub-model candidate that [`arrange`] considers for `plan` on empty nodes, whether or not it is the fastest. For benchmarks.
+/// The sub-model candidate that [`arrange`] considers for `plan` on empty nodes, whether or not it is the fastest. For
+/// benchmarks.
 ///
-/// `None` if `arrange` would leave `plan` as it is because of mixed precision or paging, if no home has sampled tokens, or if the
-/// partition cannot be completed with enough replicas.
+/// `None` if `arrange` would leave `plan` as it is because of mixed precision or paging, if no home has sampled tokens,
+/// or if the partition cannot be completed with enough replicas.
 pub fn submodel_plan(
     plan: &Plan,
     experts: &ExpertSizes,

@@ -1,8 +1,9 @@
 //! Gives nodes whole layers where memory forces mixed precision.
 //!
-//! The precision planner spreads every layer over all nodes, so a token makes a call in each. This deals out whole layers in
-//! proportion to memory instead, and lets the planner choose precisions from there. Layers are dealt by their expected loss,
-//! so that each node gets sensitive and robust ones alike and its spare memory buys as much as another's.
+//! The precision planner spreads every layer over all nodes, so a token makes a call in each. This deals out whole
+//! layers in proportion to memory instead, and lets the planner choose precisions from there. Layers are dealt by their
+//! expected loss, so that each node gets sensitive and robust ones alike and its spare memory buys as much as
+//! another's.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use crate::plan::{Candidate, Current, Plan};
 const LOSS_MAX: f64 = 0.1;
 
 impl PlannerInput<'_> {
-    /// `spread`, or a plan of nearly the same quality in which nodes hold whole layers, if that is faster and repays its moves.
+    /// `spread`, or a plan of nearly the same quality in which nodes hold whole layers, if that is faster and repays
+    /// its moves.
     pub(crate) fn with_whole_layers(&self, spread: Plan, candidates: &[Candidate]) -> Plan {
         let hosts: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.expert_bytes_max > 0).collect();
         let highest = hosts.iter().map(|host| host.accepts.highest()).max();

@@ -39,9 +39,9 @@ pub(crate) struct PlannerInput<'a> {
 impl PlannerInput<'_> {
     /// The most precise plan, or the fastest one if the mesh prefers speed.
     ///
-    /// A pass starts from the current placement, so it may improve on its own result. Passes repeat until a placement recurs;
-    /// otherwise the next leader would move experts although nothing changed. They end early only at a placement that safe steps
-    /// cannot reach directly, or after [`PASSES_MAX`].
+    /// A pass starts from the current placement, so it may improve on its own result. Passes repeat until a placement
+    /// recurs; otherwise the next leader would move experts although nothing changed. They end early only at a
+    /// placement that safe steps cannot reach directly, or after [`PASSES_MAX`].
     ///
     /// # Errors
     /// [`Shortfall`] if some experts cannot be placed.

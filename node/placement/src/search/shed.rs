@@ -1,15 +1,15 @@
 //! Adapts a plan to outside load on its nodes.
 //!
-//! The input is the plan for the full budgets, and it is not changed by load, so the mesh returns to it afterwards. A node
-//! that is short of memory sheds in this order, and stops as soon as the rest fits:
+//! The input is the plan for the full budgets, and it is not changed by load, so the mesh returns to it afterwards. A
+//! node that is short of memory sheds in this order, and stops as soon as the rest fits:
 //!
 //! 1. It drops spare replicas.
 //! 2. It hands experts to peers at the same precision. Peers drop their own spare replicas to make room.
 //! 3. It pages from disk.
 //! 4. The mesh lowers precision within the accepted bounds. A ladder does that before it pages.
 //!
-//! Idle peers also get a copy of each expert that only busy nodes hold. Every expert keeps a replica, even if that leaves a
-//! node above its allowance.
+//! Idle peers also get a copy of each expert that only busy nodes hold. Every expert keeps a replica, even if that
+//! leaves a node above its allowance.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +34,8 @@ pub(crate) struct Loads {
 }
 
 impl Loads {
-    /// The candidates with the memory that they have now. A node under pressure can always page, since its weights are on its
-    /// disk. Unless it was given a disk budget for paging, at least half of its share must stay in memory.
+    /// The candidates with the memory that they have now. A node under pressure can always page, since its weights are
+    /// on its disk. Unless it was given a disk budget for paging, at least half of its share must stay in memory.
     pub fn limit(&self, candidates: &[Candidate]) -> Vec<Candidate> {
         let limited = |full: &Candidate| match self.rooms.get(&full.node) {
             Some(&room) => Candidate {
@@ -273,7 +273,8 @@ impl<'a> Shedding<'a> {
         taker.map(|(node, _)| self.put(expert, node, precision)).is_some()
     }
 
-    /// Drops the node's spare replicas other than `keep` until `bytes` are free. It drops none if that would not be enough.
+    /// Drops the node's spare replicas other than `keep` until `bytes` are free. It drops none if that would not be
+    /// enough.
     fn make_room(&mut self, node: NodeId, bytes: u64, keep: ExpertId) -> bool {
         let mut missing = (self.used(node) + bytes).saturating_sub(self.room(node));
         let mut evictable = self.evictable.remove(&node).unwrap_or_default();

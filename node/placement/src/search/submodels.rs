@@ -1,12 +1,12 @@
 //! The CoEL paper's sub-models: a partition of the experts that keeps a token's path from layer to layer on one node.
 //!
-//! Owns [`partition`]. Two experts of adjacent layers are linked by the number of sampled tokens that chose both. Each node gets a
-//! share of every layer in proportion to its memory, and experts of a layer swap nodes for as long as that keeps more of those
-//! transitions within a node. A token's home counts as one more neighbor of each expert that it chose, which puts a sub-model on
-//! the node that uses it.
+//! Owns [`partition`]. Two experts of adjacent layers are linked by the number of sampled tokens that chose both. Each
+//! node gets a share of every layer in proportion to its memory, and experts of a layer swap nodes for as long as that
+//! keeps more of those transitions within a node. A token's home counts as one more neighbor of each expert that it
+//! chose, which puts a sub-model on the node that uses it.
 //!
-//! Invariants: every expert is in exactly one sub-model; each sub-model fits its node; the same input gives the same result. The
-//! result is a local optimum. Replicas and predicted speed are up to [`arrange`](super::arrange).
+//! Invariants: every expert is in exactly one sub-model; each sub-model fits its node; the same input gives the same
+//! result. The result is a local optimum. Replicas and predicted speed are up to [`arrange`](super::arrange).
 
 use crate::plan::Kept;
 use crate::usage::traffic::Traffic;
@@ -36,7 +36,8 @@ pub(crate) fn partition(parts: &[SubmodelHost<'_>], bytes: &[Vec<u64>]) -> Optio
     let layers = 0..bytes.len();
     let previous = |layer: usize| layer.checked_sub(1);
     let next = |layer: usize| Some(layer + 1).filter(|next| *next < bytes.len());
-    // The first passes look only at the side that is already grouped; the other side would pull towards the arbitrary start.
+    // The first passes look only at the side that is already grouped; the other side would pull towards the arbitrary
+    // start.
     for layer in layers.clone() {
         search.regroup(layer, [previous(layer), None]);
     }
@@ -112,7 +113,8 @@ impl Partitioner<'_> {
         }
     }
 
-    /// Transitions between each expert of `layer` and each part's experts in the `neighbors` layers, `[experts][parts]`.
+    /// Transitions between each expert of `layer` and each part's experts in the `neighbors` layers,
+    /// `[experts][parts]`.
     fn affinity(&self, layer: usize, neighbors: [Option<usize>; 2]) -> Vec<Vec<f64>> {
         let mut affinity = vec![vec![0.0; self.parts]; self.owners[layer].len()];
         let mut links = vec![0.0; self.parts];
@@ -150,7 +152,8 @@ mod tests {
     const EXPERTS: usize = 24;
     const GROUPS: usize = 3;
 
-    /// Random groups, `[layers]` of `[groups, experts]`, and tokens that choose within their own group in nine layers out of ten.
+    /// Random groups, `[layers]` of `[groups, experts]`, and tokens that choose within their own group in nine layers
+    /// out of ten.
     fn planted(seed: u64) -> (Vec<Vec<u16>>, Traffic) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut groups = vec![(0..EXPERTS as u16).collect::<Vec<_>>(); LAYERS];

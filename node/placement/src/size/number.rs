@@ -1,6 +1,7 @@
 //! Decimal numbers with the separators of any locale: `1.5`, `1,5`, `1 024`, `1_000`, `1,000,000`, `8e9`.
 
-/// Removes surrounding whitespace, invisible characters and pairs of quotes, as env files and word processors leave them.
+/// Removes surrounding whitespace, invisible characters and pairs of quotes, as env files and word processors leave
+/// them.
 pub fn unquote(text: &str) -> &str {
     const SINGLE: [char; 4] = ['\'', '‘', '’', '‚'];
     const DOUBLE: [char; 4] = ['"', '“', '”', '„'];

@@ -1,7 +1,7 @@
 //! Searches for chains of stages at one quality level: which devices, in which order, and where to cut.
 //!
-//! Subsets and orders are too many to try, so devices are ranked in a few ways and each ranking contributes its shortest
-//! prefixes that hold the model. The cut of an ordered set is found by dynamic programming.
+//! Subsets and orders are too many to try, so devices are ranked in a few ways and each ranking contributes its
+//! shortest prefixes that hold the model. The cut of an ordered set is found by dynamic programming.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -129,7 +129,8 @@ impl<'a> Search<'a> {
             let entry = planner.entries.iter().find(|(entry, _)| planner.node(*entry) == planner.node(device));
             entry.map_or(0.0, |(_, share)| *share)
         };
-        // A request saves a hop if it arrives at either end, so the ring starts at the busiest node and ends with the next.
+        // A request saves a hop if it arrives at either end, so the ring starts at the busiest node and ends with the
+        // next.
         let mut rest: Vec<usize> = set.iter().copied().collect();
         rest.sort_by(|&a, &b| share(b).total_cmp(&share(a)));
         let mut ring = vec![*rest.first()?];

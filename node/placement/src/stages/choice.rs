@@ -1,7 +1,7 @@
 //! Chooses among layouts: context and precision first, then independence from other nodes, then predicted time.
 //!
-//! The deployed layout is always a contender while it fits. No other replaces it that has less context or precision, nor one that
-//! decodes more slowly unless it has more of either.
+//! The deployed layout is always a contender while it fits. No other replaces it that has less context or precision,
+//! nor one that decodes more slowly unless it has more of either.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

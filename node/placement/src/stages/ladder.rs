@@ -1,7 +1,7 @@
 //! The quality ladder: one sequence of rungs along which neither precision nor context ever falls.
 //!
-//! Precision follows the model's [levels](super::levels). Before each step the context grows to a quarter of the memory that the
-//! step needs. That depends on the model and not on the budgets, so more memory can only reach a higher rung.
+//! Precision follows the model's [levels](super::levels). Before each step the context grows to a quarter of the memory
+//! that the step needs. That depends on the model and not on the budgets, so more memory can only reach a higher rung.
 
 use std::ops::Range;
 

@@ -1,8 +1,9 @@
 //! The order in which a model's trunk and experts gain precision, and the expected loss at each step.
 //!
-//! Slices have a fixed order, because each precision has 256 times less error than the one below. The files of a ladder are
-//! closer together, and the coldest experts are better left at the lowest one until the trunk has reached the highest. Their
-//! levels are therefore the Pareto front of bytes and expected loss. It follows the calibration, so traffic swaps no trunk.
+//! Slices have a fixed order, because each precision has 256 times less error than the one below. The files of a ladder
+//! are closer together, and the coldest experts are better left at the lowest one until the trunk has reached the
+//! highest. Their levels are therefore the Pareto front of bytes and expected loss. It follows the calibration, so
+//! traffic swaps no trunk.
 
 use coel_store::Precision;
 
@@ -78,7 +79,8 @@ impl Levels {
         each.collect()
     }
 
-    /// The levels that lose less than every smaller one. The trunk never falls along them, but the fill does where it rises.
+    /// The levels that lose less than every smaller one. The trunk never falls along them, but the fill does where it
+    /// rises.
     fn front(&self, sizes: &ModelSizes, curve: &[(f64, f64)]) -> Vec<(Precision, f64)> {
         let mut points = Vec::new();
         for (trunk, _) in sizes.rungs().iter() {

@@ -1,6 +1,7 @@
 //! Assigns the devices outside a chain to replicas of its stages, or to the experts that do not fit those stages.
 //!
-//! A replica holds exactly the precisions of the stages that it copies, so failing over to it does not change the output.
+//! A replica holds exactly the precisions of the stages that it copies, so failing over to it does not change the
+//! output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

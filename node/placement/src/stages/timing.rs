@@ -177,8 +177,8 @@ impl Planner<'_> {
         work
     }
 
-    /// The chain of `stages` that decodes fastest for requests that arrive at the device `entry`: its indices and its time. `works` has an
-    /// element for each stage.
+    /// The chain of `stages` that decodes fastest for requests that arrive at the device `entry`: its indices and its
+    /// time. `works` has an element for each stage.
     pub fn route(&self, stages: &[Fitted], works: &[Work], entry: usize) -> Option<(Vec<usize>, Timing)> {
         let mut order: Vec<usize> = (0..stages.len()).collect();
         order.sort_by_key(|&index| stages[index].layers.start);

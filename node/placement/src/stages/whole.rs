@@ -1,7 +1,7 @@
 //! Evaluates the whole mode with the cost model of stages, so that the two can be compared.
 //!
-//! A node that can serve alone holds a complete copy at its own best precision, and requests go to the most precise copies. Nodes
-//! pool their experts only under `--split experts`, or if no chain fits.
+//! A node that can serve alone holds a complete copy at its own best precision, and requests go to the most precise
+//! copies. Nodes pool their experts only under `--split experts`, or if no chain fits.
 
 use coel_store::{Precision, Preference, Split, Stages};
 
@@ -70,7 +70,8 @@ impl Planner<'_> {
         homes().next().is_some() && (self.pooled_copies(homes()) >= 2.0 || is_planned().is_ok())
     }
 
-    /// The layouts of complete copies: those in memory together, unless only one is wanted, and each that pages by itself.
+    /// The layouts of complete copies: those in memory together, unless only one is wanted, and each that pages by
+    /// itself.
     pub fn wholes(&self) -> Vec<Contender> {
         let (input, mut planner) = (self.input, self.clone());
         let homes = self.devices().filter(|&device| input.devices[device].whole_trunk.is_some());

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use coel_common::trace::RouteTrace;
 use coel_store::ExpertId;
 
-/// Routed rows per expert: `counts[layer][expert]`, counted at import on a named text (paper, Deployment: expert popularity).
+/// Routed rows per expert: `counts[layer][expert]`, counted at import on a named text (paper, Deployment: expert
+/// popularity).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Popularity {
     counts: Vec<Vec<u32>>,

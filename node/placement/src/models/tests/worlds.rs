@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 
 const WORLDS: u64 = 60;
-/// Seeds in which `--split layers` is tempted to page, and in which demand changes what can be packed.
+/// Seeds in which `--split layers` could page needlessly, and in which demand changes the feasible packings.
 const HARD: [u64; 4] = [2001, 2115, 2585, 3537];
 const SHAPES: [Shape; 5] =
     [SMALL, DENSE, TINY, Shape { is_tied: true, vocabulary: 32_000, ..DENSE }, Shape { layers: 2, ..SMALL }];
