@@ -1,4 +1,4 @@
-//! LoRA adapters in the form that kernels take, and which rows of a batch have which.
+//! LoRA adapters packed for the kernels, and their assignment to the rows of a batch.
 //!
 //! Granite's multipliers need no care here. [`scaling`](super::scaling) changes no projection's input or output, so a term is
 //! scaled exactly as its matrix is.
@@ -95,12 +95,12 @@ impl LoadedAdapter {
         self.expert(layer, expert).is_some()
     }
 
-    /// The most host memory that it takes. An engine's ledger does not include it.
+    /// An upper bound on its host memory, which an engine's ledger does not include.
     pub fn bytes(&self) -> u64 {
         low_rank::bytes(self.layers.values().flat_map(Layer::pairs))
     }
 
-    /// The most memory that a GPU takes for its copy.
+    /// An upper bound on the memory of its GPU copy.
     pub fn device_bytes(&self) -> u64 {
         self.bytes() / 3 * 2
     }
@@ -174,7 +174,7 @@ pub(crate) struct BatchAdapters {
 }
 
 impl BatchAdapters {
-    /// Appends so many rows.
+    /// Appends `rows` rows that use `adapter`.
     pub(crate) fn push(&mut self, rows: usize, adapter: &RowAdapter) {
         let (start, end) = (self.rows, self.rows + rows);
         self.rows = end;

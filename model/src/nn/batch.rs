@@ -1,9 +1,11 @@
-//! A batch of rows of several sessions on its way through the layers.
+//! The state of a multi-session batch during a forward pass.
 //!
-//! Owns [`SequenceChunk`] (tokens of one session, and the pages their keys and values lie on) and [`Batch`], plain state
-//! that [`forward`](super::forward) computes on. A batch of at most [`CHUNK_ROWS`] rows bounds buffers and frames. The
-//! invariant: a batch that is dropped has changed nothing but cache positions behind the `past` of its chunks, and
-//! state slots that are not committed. It does not know where an expert is, nor which sessions its chunks belong to.
+//! A [`SequenceChunk`] is one session's tokens with their KV pages. A [`Batch`] is the plain state that
+//! [`forward`](super::forward) operates on. Its limit of [`CHUNK_ROWS`] rows bounds buffers and frames. It knows
+//! nothing about sessions or expert placement.
+//!
+//! Invariant: dropping a batch leaves no changes except in cache positions from each chunk's `past` on, and in
+//! uncommitted state slots.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,10 +19,10 @@ use super::{
 
 pub use coel_common::CHUNK_ROWS;
 
-/// Which rows of an input logits are wanted of.
+/// The input rows for which logits are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Want {
-    /// None: the input goes on later.
+    /// No rows, as for a prefill chunk that is not the last.
     Nothing,
     /// The last: `[vocab]`.
     Last,
@@ -31,7 +33,7 @@ pub enum Want {
 }
 
 impl Want {
-    /// Of how many rows, the last ones of `rows`.
+    /// The number of trailing rows, out of `rows`, that get logits.
     pub fn of(self, rows: usize) -> usize {
         match self {
             Self::Nothing => 0,
@@ -41,44 +43,44 @@ impl Want {
     }
 }
 
-/// Tokens of one session in a batch, at the positions `past..`. No two chunks of a batch, nor of batches that overlap,
-/// may share a page.
+/// One session's tokens in a batch, at the positions `past..`. Chunks of the same batch or of concurrent batches must
+/// not share a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SequenceChunk {
     pub tokens: Vec<u32>,
-    /// Tokens of the session whose keys and values are stored already.
+    /// The number of the session's tokens that are already in the KV cache.
     pub past: usize,
-    /// Its pages, in the order of positions.
+    /// The page table, in position order.
     pub pages: Vec<u32>,
-    /// Of so many rows, the last ones, logits are wanted.
+    /// The number of trailing rows that get logits.
     pub wanted: usize,
 }
 
-/// Everything that a batch starts from.
+/// The inputs of a forward pass.
 pub(crate) struct BatchInput {
     pub(crate) chunks: Vec<SequenceChunk>,
     /// For each chunk.
     pub(crate) windows: Vec<WindowPages>,
-    /// For each chunk, the last tokens before it, as far as n-grams reach.
+    /// For each chunk, the preceding tokens that its n-grams need.
     pub(crate) history: Vec<Vec<u32>>,
     /// The residual stream `[n, residual_width]`, for layers that do not start the model.
     pub(crate) hidden: Option<Vec<f32>>,
     pub(crate) adapters: BatchAdapters,
-    /// The gate of each chunk, or nothing.
+    /// One per chunk, or empty.
     pub(crate) gates: Vec<Option<Arc<CostGate>>>,
 }
 
-/// What a batch needs or has.
+/// The reason that a forward pass returned.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// The outputs of the experts of [`Batch::routes`].
+    /// The batch needs the outputs of the experts in [`Batch::routes`].
     NeedExperts,
-    /// The batch has been through all layers: for each chunk its logits, as wanted. A trunk without the model's last layer
-    /// gives the hidden rows of the same positions.
+    /// The requested logits of each chunk. A trunk without the model's last layer returns the hidden rows of the same
+    /// positions instead.
     Logits(Vec<Vec<f32>>),
 }
 
-/// Misuse. Nothing was changed.
+/// An invalid request. No state was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("no tokens to advance by")]
@@ -101,7 +103,7 @@ pub enum DecodeError {
     Embedding { token: u32, why: ReadError },
 }
 
-/// Whether a session of `capacity` tokens, `used` of which are in use, can be advanced by `tokens`.
+/// Checks that a session with `used` of `capacity` tokens can be advanced by `tokens`.
 pub fn check_tokens(config: &ModelConfig, used: usize, capacity: usize, tokens: &[u32]) -> Result<(), DecodeError> {
     let (wanted, vocab) = (tokens.len(), config.vocab_size);
     if tokens.is_empty() {
@@ -116,38 +118,38 @@ pub fn check_tokens(config: &ModelConfig, used: usize, capacity: usize, tokens: 
     }
 }
 
-/// Rows on their way through the layers.
+/// The state of a forward pass.
 pub struct Batch {
     pub(super) chunks: Vec<SequenceChunk>,
     /// For each chunk.
     pub(super) windows: Vec<WindowPages>,
-    /// Of each row's position, for each rotary embedding of the trunk.
+    /// The angles of the rows' positions, for each rotary embedding of the trunk.
     pub(super) angles: Vec<Angles>,
     pub(crate) adapters: BatchAdapters,
-    /// The gate of each chunk, or nothing.
+    /// One per chunk, or empty.
     pub(super) gates: Vec<Option<Arc<CostGate>>>,
-    /// For each chunk, or nothing.
+    /// One per chunk, or empty.
     pub(crate) journals: Vec<Option<Journaled>>,
     pub(super) layer: usize,
     pub(crate) stream: Stream,
     /// The rows' n-gram embeddings, for each layer with a table.
     pub(super) ngrams: BTreeMap<usize, DeviceRows>,
-    /// The values of the stream's input, where they came to the host with the routes.
+    /// A host copy of the stream's input, if it was read back with the routes.
     pub(super) normed_values: Option<Vec<f32>>,
     /// Whether the host will read that input after the last layer.
     pub(crate) wants_final_rows: bool,
-    /// The layer's routes, where the device has chosen them.
+    /// The layer's routes, if they were chosen on the device.
     pub(super) on_device: Option<Routes>,
-    /// Earlier layers that the device has computed alone: their routes there, and once they are read.
+    /// The routes of earlier layers that ran entirely on the device. They move to `passed` once they are read back.
     pub(super) unread: Vec<(u16, Routes)>,
     pub(super) passed: Vec<(u16, Vec<Vec<Route>>)>,
     /// Empty until they are read from the device, and once the batch has been through all layers.
     pub(super) routes: Vec<Vec<Route>>,
-    /// What each row's expert outputs are rounded to.
+    /// The rounding step of each row's expert outputs.
     pub(super) steps: Vec<SumStep>,
     /// The largest k, if every chunk needs only its top k logits.
     pub(crate) top: Option<usize>,
-    /// For each wanted row, the tokens that its logits belong to, where the device has made shortlists.
+    /// The token ids of each requested row's logits, if the device returned shortlists.
     pub(crate) shortlists: Vec<Vec<u32>>,
 }
 
@@ -207,7 +209,7 @@ impl Batch {
         self.routes.is_empty() && self.on_device.is_none()
     }
 
-    /// The layers that the device has computed alone since the last call, with their routes.
+    /// Takes the routes of the layers that ran entirely on the device since the last call.
     pub(crate) fn take_passed(&mut self) -> Vec<(u16, Vec<Vec<Route>>)> {
         std::mem::take(&mut self.passed)
     }
@@ -217,18 +219,18 @@ impl Batch {
         self.layer as u16
     }
 
-    /// For each row the experts it awaits, ascending; nothing once the batch has been through all layers.
+    /// Each row's pending experts, ascending. Empty after the last layer.
     pub fn routes(&self) -> &[Vec<Route>] {
         &self.routes
     }
 
-    /// For each row, what its expert outputs are rounded to.
+    /// The rounding step of each row's expert outputs.
     pub(crate) fn steps(&self) -> &[SumStep] {
         &self.steps
     }
 
-    /// Takes the experts off the rows whose logits nobody wants, in the chunks for which `may` holds. In the last layer that
-    /// changes nothing: all that other rows see of them, keys and values, is stored by then.
+    /// Skips the experts of rows without requested logits, in the chunks for which `may` holds. In the last layer this
+    /// changes no result, since other rows see only their keys and values, which are already stored.
     pub(crate) fn spare_unwanted(&mut self, may: impl Fn(usize) -> bool) {
         let mut first = 0;
         for (index, chunk) in self.chunks.iter().enumerate() {
@@ -238,7 +240,7 @@ impl Batch {
         }
     }
 
-    /// The chunks, whose rows follow one another.
+    /// The chunks, in row order.
     pub fn chunks(&self) -> &[SequenceChunk] {
         &self.chunks
     }

@@ -1,8 +1,7 @@
-//! The embedding table, of which a token reads one row.
+//! The token embedding table, in memory or on disk.
 //!
-//! Owns [`Embedding`]: in memory, or left in its files, where a row costs one small read. The invariant: both give the
-//! same values. The table is not mapped in the second case, because what is read of a mapped file stays in memory that
-//! nobody counts, and a file that was cut short would end the process.
+//! Both forms give the same values. On disk, a row costs one small read. The table is then not memory-mapped, because
+//! touched pages would stay resident outside any budget, and a truncated file would crash the process.
 
 use std::{fs::File, path::PathBuf};
 
@@ -110,7 +109,7 @@ impl Stored {
 impl Region {
     fn open(place: &FileRange<'_>) -> Result<Self, ReadError> {
         let failed = |error: std::io::Error| ReadError::Io { file: place.file.to_owned(), why: error.to_string() };
-        // With readahead, a row would bring megabytes along.
+        // With readahead, each row would pull in megabytes.
         let file = page_cache::open_random(place.file).map_err(failed)?;
         Ok(Self { path: place.file.to_owned(), file, offset: place.offset })
     }

@@ -1,9 +1,8 @@
-//! The call a decoder makes for its experts, as plain values.
+//! A layer's request for expert outputs, as plain values.
 //!
-//! Owns [`ExpertCall`] and the numbering of its outputs: slots count the (row, expert) pairs row by row, each row's
-//! experts ascending. Whoever serves a call (this machine's engine, or a node that asks others) computes one f32 row
-//! per slot, and adds them up for each row of the call. The invariant: a call's slots depend on its routes alone, so a part of
-//! a call and the whole of it agree on what belongs where.
+//! Slots number the (row, expert) pairs of an [`ExpertCall`] row by row, with each row's experts ascending. The local
+//! engine or a remote host computes one f32 row per slot, and sums them per input row. Invariant: slots depend only on
+//! the routes, so the outputs of a partial call can be matched to the full call.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +11,7 @@ use super::{
     sums::{ExpertSums, SumStep},
 };
 
-/// Expert outputs wanted for the rows of one layer.
+/// A request for the expert outputs of one layer's rows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExpertCall {
     pub layer: u16,
@@ -21,11 +20,11 @@ pub struct ExpertCall {
     pub rows: Vec<f32>,
     /// For each row its routes, ascending by expert.
     pub routes: Vec<Vec<Route>>,
-    /// For each row, what its outputs are rounded to before they are added.
+    /// The step that each row's outputs are rounded to before summing.
     pub steps: Vec<SumStep>,
 }
 
-/// One (row, expert) pair: its row, its place among the outputs, and how much its output counts.
+/// One (row, expert) pair, with its output slot and gate weight.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Pair {
     pub row: u32,
@@ -54,7 +53,7 @@ impl ExpertCall {
         &self.rows[row as usize * self.hidden..][..self.hidden]
     }
 
-    /// Adds up `outputs [slots, hidden]`, weighted.
+    /// The weighted sums of `outputs [slots, hidden]`.
     pub fn sums(&self, outputs: &[f32]) -> ExpertSums {
         let mut sums = ExpertSums::new(self.steps.clone(), self.hidden);
         let pairs =

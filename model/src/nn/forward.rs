@@ -1,15 +1,14 @@
-//! What computes a batch: one layer after the other, until experts are needed.
+//! The forward pass, which runs layer by layer and yields whenever it needs experts.
 //!
-//! Owns [`ForwardContext`], the kernels, trunk and KV cache that a batch borrows while it runs:
-//! [`begin`](ForwardContext::begin) takes chunks and computes until experts are needed;
-//! [`run_experts`](ForwardContext::run_experts) computes those that are given to it;
-//! [`resume`](ForwardContext::resume) takes the outputs of all and goes on, layer by layer, until there are logits. A
-//! layer without experts is computed without stopping. Every weight is read once for all rows. Experts come in as plain
-//! values, so latency, loss and replicas are tested without a network.
+//! A [`ForwardContext`] borrows the kernels, trunk and KV cache. [`begin`](ForwardContext::begin) runs until the first
+//! MoE layer. [`run_experts`](ForwardContext::run_experts) computes local experts, and
+//! [`resume`](ForwardContext::resume) takes the outputs of all experts and continues, until there are logits. Dense
+//! layers do not yield. Each weight is read once for all rows. Expert outputs are plain values, so latency, loss and
+//! replicas can be tested without a network.
 //!
-//! Exactness lives here: a row's expert outputs are weighted and added without an order ([`sums`](super::sums)), then the
-//! shared expert, then the residual. No row's bits depend on the others of its batch. Misuse is an error
-//! that leaves everything as it was.
+//! Results are exact: a row's expert outputs are weighted and summed independently of order ([`sums`](super::sums)),
+//! then the shared expert and the residual are added. No row's bits depend on the rest of its batch. An invalid request
+//! returns an error and changes no state.
 
 use std::{iter::repeat_n, ops::Range};
 
@@ -60,7 +59,7 @@ impl ForwardContext<'_> {
         Ok((batch, step))
     }
 
-    /// Puts a batch in front of the trunk's first layer.
+    /// Prepares a batch for the trunk's first layer.
     pub(crate) fn enter(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
         self.check(&input)?;
         let BatchInput { chunks, windows, history, hidden, adapters, gates } = input;
@@ -93,7 +92,7 @@ impl ForwardContext<'_> {
         Ok(rows)
     }
 
-    /// What the layer's output will be added to, `[n, residual_width]`.
+    /// The residual stream that the layer's output will be added to, `[n, residual_width]`.
     pub(crate) fn residual(&self, batch: &Batch) -> Vec<f32> {
         self.trunk.blocks.to_host(self.kernels.download(batch.stream.residual.clone()))
     }
@@ -105,13 +104,13 @@ impl ForwardContext<'_> {
         ExpertCall { layer: batch.layer(), hidden, rows: self.rows(batch), routes, steps }
     }
 
-    /// What experts see, `[n, d]`.
+    /// The experts' input, `[n, d]`.
     pub(crate) fn rows(&self, batch: &Batch) -> Vec<f32> {
         batch.normed_rows(self.kernels)
     }
 
-    /// Computes those of the awaited experts that `held` has, and if so wanted the shared one with them. The device is
-    /// told, and not waited for.
+    /// Launches the pending experts that `held` returns, and the shared expert if `shared` is set. Does not wait for
+    /// the device.
     pub(crate) fn run_experts<'e>(
         &mut self,
         batch: &Batch,
@@ -142,14 +141,14 @@ impl ForwardContext<'_> {
         PendingOutputs { values, pairs: weighted, shared, sums }
     }
 
-    /// Takes the outputs of all awaited experts and computes on.
+    /// Takes the outputs of all pending experts and continues the pass.
     pub fn resume(&mut self, batch: &mut Batch, outputs: LayerOutputs) -> Result<Step, DecodeError> {
         let step = self.resume_queued(batch, outputs)?;
         self.read_routes(batch, None);
         Ok(step)
     }
 
-    /// The same, but routes that a device has chosen stay there.
+    /// Like [`resume`](Self::resume), but does not read back routes that were chosen on the device.
     pub(crate) fn resume_queued(&mut self, batch: &mut Batch, outputs: LayerOutputs) -> Result<Step, DecodeError> {
         if batch.routes.is_empty() {
             return Err(DecodeError::NotPending);
@@ -165,7 +164,7 @@ impl ForwardContext<'_> {
         Ok(self.compute_layers(batch))
     }
 
-    /// Layer after layer over the residual, until one needs experts or all are done. Routes that a device has chosen stay there.
+    /// Runs layers until one needs experts or all are done. Does not read back routes that were chosen on the device.
     pub(crate) fn compute_layers(&mut self, batch: &mut Batch) -> Step {
         let trunk = self.trunk;
         (batch.routes, batch.on_device, batch.normed_values) = Default::default();
@@ -185,7 +184,7 @@ impl ForwardContext<'_> {
         batch.layer < self.trunk.range().end && self.trunk.spec.layers()[batch.layer].experts().is_none()
     }
 
-    /// Takes a batch through the dense layer that it [is at](Self::is_at_dense_layer).
+    /// Runs the batch's current layer, which must be [dense](Self::is_at_dense_layer).
     pub(crate) fn compute_dense_layer(&mut self, batch: &mut Batch) {
         batch.stream = self.mix_sequences(batch);
         batch.stream = self.feed_forward(batch, None);
@@ -206,7 +205,7 @@ impl ForwardContext<'_> {
         })
     }
 
-    /// Takes the state of all recurrent layers through the journaled `positions`, from the first of `slots` to the second.
+    /// Replays the journaled `positions` in all recurrent layers, reading the first of `slots` and writing the second.
     pub(crate) fn replay(&mut self, journal: &Journal, positions: Range<usize>, slots: [u32; 2]) {
         let fused = self.trunk.blocks.fused().expect("only the tuned executor takes drafts");
         for layer in self.trunk.range() {
@@ -218,11 +217,11 @@ impl ForwardContext<'_> {
         }
     }
 
-    /// Chooses the experts of the rows: on the device where it can, and no gate bias applies.
+    /// Routes the rows, on the device if it supports that and no gate bias or cost gate applies.
     fn route(&mut self, batch: &mut Batch, experts: &Experts) {
         let (blocks, selector) = (&self.trunk.blocks, self.trunk.selector(batch.layer));
         let near = self.gate_bias.and_then(|bias| bias.of(batch.layer));
-        // A router that chooses by token has no second choice for a gate to prefer.
+        // A hashed router has no alternative experts for a gate to prefer.
         let fixed = selector.experts_of(batch.tokens());
         let is_plain = fixed.is_some() || (near.is_none() && batch.gates.iter().all(Option::is_none));
         let block =
@@ -266,7 +265,8 @@ impl ForwardContext<'_> {
         })
     }
 
-    /// After the last layer: the wanted rows of each chunk, as logits if the trunk ends the model and else as hidden rows.
+    /// The requested rows of each chunk after the last layer: logits if the trunk ends the model, otherwise hidden
+    /// rows.
     fn outputs(&mut self, batch: &mut Batch) -> Vec<Vec<f32>> {
         let Trunk { config, spec, blocks, .. } = self.trunk;
         let mut first = 0;

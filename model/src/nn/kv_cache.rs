@@ -25,7 +25,7 @@ use super::{
 /// With recurrent layers, one more table follows: the slot that the chunk reads, and the slot that it writes.
 pub(crate) type WindowPages = Vec<Vec<u32>>;
 
-/// For a chunk without slots of its own. It starts a sequence, and so reads none.
+/// The state slots of a chunk that has none of its own. It starts a sequence, so it reads no state.
 const ONLY_SLOT: [u32; 2] = [0, 0];
 
 /// An index into [`CachePlan::windows`], or `None` for the full page table.
@@ -72,10 +72,10 @@ impl Group {
 /// The device caches that a range of layers needs.
 #[derive(Debug)]
 pub(crate) struct CachePlan {
-    /// Of the full pool, which exists as page numbers even if no layer stores anything in it.
+    /// Pages in the full pool, whose page numbers exist even if no layer uses it.
     pages: usize,
     page_tokens: usize,
-    /// Of each recurrent group.
+    /// Slots in each recurrent group.
     state_slots: usize,
     windows: Vec<Window>,
     groups: Vec<Group>,

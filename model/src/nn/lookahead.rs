@@ -1,7 +1,7 @@
-//! What the routers of later layers say about rows whose current layer is not finished.
+//! Predicts the routes of later layers before the current layer has finished.
 //!
-//! Nothing here changes a result. Rows that go through the next layer's attention leave keys, values or recurrent state where the
-//! real rows will write their own before anything reads them.
+//! Lookahead changes no result. Speculative rows that run through the next layer's attention write keys, values or
+//! recurrent state, but the real rows overwrite these before anything reads them.
 
 use super::{
     batch::{Batch, SequenceChunk},
@@ -13,15 +13,15 @@ use super::{
 
 /// Router logits as [preferences](super::router::Selector::preferences), each `[n, experts]`.
 pub(crate) struct LogitsAhead {
-    /// Of the batch's own layer.
+    /// The logits of the batch's current layer.
     pub own: Vec<f32>,
-    /// Of each layer that was asked for, then of the next one after its attention if that was asked for.
+    /// The logits of each requested layer, then, if requested, those of the next layer after its attention.
     pub later: Vec<Vec<f32>>,
 }
 
 impl ForwardContext<'_> {
-    /// What the next layer with experts would choose for each row if the awaited experts had no other outputs than `known`.
-    /// Nothing if there is no such layer.
+    /// Predicts each row's routes in the next MoE layer, using only the `known` expert outputs. Empty if there is no
+    /// such layer.
     pub(crate) fn routes_ahead(&mut self, batch: &Batch, known: &LayerOutputs) -> Vec<Vec<Route>> {
         if let Some(routes) = self.fixed_routes(batch, batch.layer + 1) {
             return routes;
@@ -32,7 +32,8 @@ impl ForwardContext<'_> {
         ahead.routes
     }
 
-    /// Applies the routers of `layers` to the rows as far as they are `known`. `with_attention` needs a next layer with experts.
+    /// Applies the routers of `layers` to the residual with only the `known` outputs added. `with_attention` requires a
+    /// later MoE layer.
     pub(crate) fn logits_ahead(
         &mut self,
         batch: &Batch,
@@ -84,7 +85,7 @@ impl ForwardContext<'_> {
         Some(chosen.chunks_exact(experts.router.top_k).map(route).collect())
     }
 
-    /// Takes a copy of the batch, with `stream` as its layer's output, to the next router.
+    /// Runs a copy of the batch up to the next router, with `stream` as the current layer's output.
     fn go_ahead(&mut self, batch: &Batch, stream: Stream) -> Batch {
         let chunks = batch.chunks.iter().map(|chunk| SequenceChunk { wanted: 0, ..chunk.clone() }).collect();
         let mut ahead = Batch::new(chunks, batch.windows.clone(), batch.angles.clone(), batch.layer + 1, stream);

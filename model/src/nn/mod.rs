@@ -1,24 +1,24 @@
-//! The network: trunk, router, attention, and the way of a batch through the layers.
+//! The neural network: trunk, routers, attention and the forward pass.
 //!
-//! | room | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | [`rope`], [`router`] | angles of positions; routes of rows, in plain values |
+//! | [`rope`], [`router`] | RoPE angles; expert selection, as plain values |
 //! | `cost_gate` | routes that avoid slow expert hosts |
-//! | [`expert_call`] | what a layer asks of its experts, in plain values |
+//! | [`expert_call`] | a layer's request to its experts, as plain values |
 //! | [`embedding`], [`trunk`] | the weights that are not experts |
 //! | `ngrams` | the n-gram embeddings of a batch, read from disk |
 //! | [`adapter`] | LoRA adapters as kernels take them; the adapters of a batch's rows |
 //! | `blocks` | a layer's mixer, router and feed-forward block, for each executor |
 //! | `kv_cache`, `journal` | the caches of the layers; the inputs of recurrent layers for unverified rows |
-//! | [`batch`] | a batch of rows on its way through the layers: plain state |
-//! | [`sums`], [`outputs`] | sums of expert outputs that no order changes; outputs of a layer, as they come |
-//! | [`rounding`] | what rows and sums lose on the way between machines, if they may |
-//! | [`codec`] | rows and sums as bytes |
-//! | [`forward`] | what computes a batch: kernels, trunk and KV cache |
-//! | `on_device` | the same where a GPU routes and adds up by itself |
+//! | [`batch`] | the state of a forward pass |
+//! | [`sums`], [`outputs`] | order-independent sums of expert outputs; a layer's pending and finished outputs |
+//! | [`rounding`] | optional lossy rounding of rows and sums sent between machines |
+//! | [`codec`] | the wire encoding of rows and sums |
+//! | [`forward`] | the forward pass over kernels, trunk and KV cache |
+//! | `on_device` | routing and reduction on a GPU |
 //! | `mtp` | drafts from the multi-token prediction layer |
 //!
-//! Nothing here knows sessions, threads, or where an expert is.
+//! Nothing here knows about sessions, scheduling or expert placement.
 
 pub mod adapter;
 pub mod batch;

@@ -36,12 +36,12 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// One more page takes the drafts that reach beyond a session's last.
+    /// One extra page holds drafts that extend beyond a session's last page.
     fn plan(self, MtpSpec { extended, layer }: &MtpSpec) -> CachePlan {
         CachePlan::new(extended, *layer..layer + 1, self.pages + 1, self.page_tokens, self.precision)
     }
 
-    /// What the layer takes besides its weights.
+    /// The layer's memory, excluding its weights.
     pub(crate) fn mtp_bytes(self, spec: &MtpSpec) -> u64 {
         self.plan(spec).bytes() + FinalRows::bytes(self.pages, spec.extended.config().hidden_size)
     }
@@ -50,9 +50,9 @@ impl Pool {
 /// The layer on a device, with all its experts and its cache. It uses the trunk's output head.
 pub(crate) struct Mtp {
     layer: usize,
-    /// For a trunk that has none.
+    /// Set if the trunk has no embedding table.
     embed: Option<Embedding>,
-    /// Of the embedding and of the final row.
+    /// The norms of the embedding and of the final row.
     norms: [Vec<f32>; 2],
     projection: DeviceMatrix,
     blocks: Fused,

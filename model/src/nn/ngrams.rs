@@ -29,7 +29,7 @@ const READERS_MAX: usize = 16;
 /// Fewer tokens do not pay for starting a thread.
 const READER_TOKENS_MIN: usize = 8;
 
-/// How many tokens before a chunk the model's n-grams include.
+/// The number of tokens before a chunk that its n-grams need.
 pub(crate) fn history_tokens(spec: &ModelSpec) -> usize {
     spec.layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.order - 1)).max().unwrap_or(0)
 }

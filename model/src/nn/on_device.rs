@@ -1,8 +1,9 @@
-//! A layer's experts on a device that routes by itself.
+//! Runs an MoE layer on a device that does its own routing.
 //!
-//! Such a device computes the experts that it holds before the host knows which were chosen. Where it holds all of a layer's, the
-//! batch [passes](ForwardContext::pass) the layer, and its routes come with the next read. The invariant: every pair counts once,
-//! among the device's outputs or in the host's sums, and no bit shows in which.
+//! Such a device computes its resident experts before the host knows which were chosen. If all of a layer's experts are
+//! resident, the batch [passes](ForwardContext::pass) the layer without a round trip, and its routes arrive with the
+//! next readback. Invariant: each pair is counted once, either on the device or in the host's sums, and the result is
+//! bit-identical either way.
 
 use coel_kernels::{
     DeviceExpert, DeviceRows,
@@ -18,10 +19,10 @@ use super::{
     sums::SumStep,
 };
 
-/// Waits for a read, and gives the values that were asked for.
+/// Waits for a readback and returns its values.
 type Read = Box<dyn FnOnce(&mut Batch) -> Vec<Values>>;
 
-/// Routes and steps of the rows, from the `words` that were read.
+/// Decodes the rows' routes and rounding steps from the `words` that were read back.
 fn decode(routes: &Routes, words: &[f32]) -> (Vec<Vec<Route>>, Vec<SumStep>) {
     let rows = (0..routes.rows()).map(|row| {
         let (chosen, step) = routes.row(words, row);
@@ -36,8 +37,8 @@ impl ForwardContext<'_> {
         self.kernels.routing().expect("the device has routed these rows")
     }
 
-    /// Has the device compute the shared expert, and its pairs of the experts that it has `held`, by index. `None` where the
-    /// host has routed the rows.
+    /// Launches the shared expert and the pairs of the resident experts in `held`, by index. `None` if the host routed
+    /// the rows.
     pub(crate) fn launch(&mut self, batch: &Batch, held: &[Option<&DeviceExpert>]) -> Option<Launched> {
         let routes = batch.on_device.as_ref()?;
         let mut experts = held.to_vec();
@@ -57,8 +58,8 @@ impl ForwardContext<'_> {
         self.compute_layers(batch)
     }
 
-    /// Brings the routes that the device has chosen to the host, with the rows that experts elsewhere will need. Experts that are
-    /// `held` are launched behind the read, so the device works on while the host waits.
+    /// Reads back the device's routes, with the rows that non-resident experts will need. The experts in `held` are
+    /// queued after the readback, so the device keeps working while the host waits.
     pub(crate) fn read_routes(
         &mut self,
         batch: &mut Batch,
@@ -84,7 +85,8 @@ impl ForwardContext<'_> {
         }
     }
 
-    /// For each chunk, the `logits` of its rows' shortlists. `None` where the batch needs all, or the device makes no shortlists.
+    /// Reads back each chunk's shortlisted `logits`. `None` if the batch needs all logits, or the device has no
+    /// shortlists.
     pub(super) fn read_shortlists(&mut self, batch: &mut Batch, logits: &DeviceRows) -> Option<Vec<Vec<f32>>> {
         let shortlists = self.kernels.routing()?.shortlist(logits, batch.top?)?;
         let words = self.read_last(batch, Some(&shortlists.words))?;
@@ -114,7 +116,7 @@ impl ForwardContext<'_> {
         })
     }
 
-    /// The end of a layer, as [`finish_layer`](Self::finish_layer) says. `None` where the host has routed the rows.
+    /// The device's version of [`finish_layer`](Self::finish_layer). `None` if the host routed the rows.
     pub(super) fn finish_on_device(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Option<Stream> {
         let launched = match &outputs.launched {
             Some(launched) => launched,

@@ -1,7 +1,7 @@
-//! Outputs of the experts of a layer, as they come.
+//! Accumulates the outputs of a layer's experts.
 //!
-//! Owns [`LayerOutputs`], what the layer's experts have added up to so far, and [`PendingOutputs`], those that a device was
-//! told to compute. The invariant: the order in which outputs come changes nothing.
+//! [`LayerOutputs`] holds the sums so far, and [`PendingOutputs`] the work still queued on a device. Invariant: the
+//! order in which outputs arrive does not change the result.
 
 use coel_kernels::{DeviceRows, DynKernels};
 
@@ -10,7 +10,7 @@ use super::{
     sums::{ExpertSums, SumStep},
 };
 
-/// Outputs of the experts of a layer, as they come.
+/// The accumulated outputs of a layer's experts.
 pub struct LayerOutputs {
     pub sums: ExpertSums,
     /// The shared expert's, `[n, d]`, if it was computed with the others.
@@ -21,7 +21,7 @@ pub struct LayerOutputs {
 /// Outputs that stay on the device that has routed the rows.
 pub(crate) struct Launched {
     pub(super) outputs: DeviceOutputs,
-    /// The experts that they are of, by index.
+    /// Whether each expert, by index, is included.
     pub(super) held: Vec<bool>,
 }
 
@@ -32,7 +32,7 @@ impl Launched {
 }
 
 impl LayerOutputs {
-    /// The same without any routed expert's: at most the shared one's.
+    /// A copy with only the shared expert's output, if there is one.
     pub(crate) fn shared_alone(&self, steps: &[SumStep]) -> Self {
         Self { sums: ExpertSums::new(steps.to_vec(), self.sums.width()), shared: self.shared.clone(), launched: None }
     }
@@ -50,23 +50,23 @@ impl From<ExpertSums> for LayerOutputs {
     }
 }
 
-/// One output that a device was told to compute: whose row, and how much it counts.
+/// The row and gate weight of one pending output.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Weighted {
     pub(crate) row: u32,
     pub(crate) weight: f32,
 }
 
-/// Outputs that a device was told to compute.
+/// Expert outputs that are queued on a device.
 pub(crate) struct PendingOutputs {
-    /// A row for each of `pairs`, then perhaps the shared expert's.
+    /// One row for each of `pairs`, optionally followed by the shared expert's rows.
     pub(super) values: Option<DeviceRows>,
     pub(super) pairs: Vec<Weighted>,
     pub(super) shared: PendingShared,
     pub(super) sums: ExpertSums,
 }
 
-/// Where the shared expert's pending output is.
+/// The location of the shared expert's pending output.
 pub(super) enum PendingShared {
     None,
     AfterPairs,
@@ -74,7 +74,7 @@ pub(super) enum PendingShared {
 }
 
 impl PendingOutputs {
-    /// Waits for them.
+    /// Waits for the device and sums the outputs.
     pub(crate) fn outputs(self, kernels: &dyn DynKernels) -> LayerOutputs {
         let Self { values, pairs, shared, mut sums } = self;
         let mut values = values.map_or_else(Vec::new, |rows| kernels.download(rows));
@@ -95,7 +95,7 @@ pub(crate) fn add(sums: &mut ExpertSums, pairs: &[Weighted], values: &[f32]) {
     }
 }
 
-/// One round trip on a GPU.
+/// Downloads several tensors, in one round trip on a GPU.
 pub(super) fn download_all(kernels: &mut dyn DynKernels, all: Vec<DeviceRows>) -> Vec<Vec<f32>> {
     match kernels.routing() {
         Some(routing) => routing.read(&Vec::from_iter(&all))().iter().map(|values| values.to_vec()).collect(),

@@ -1,13 +1,12 @@
-//! Rotary position embedding: the angles.
+//! Computes the [`Angles`] of rotary position embeddings, which the kernels then apply.
 //!
-//! Owns the frequencies of a model, and makes the [`Angles`] of positions. They follow transformers in float32:
-//! inverse frequencies and angles are f32 values; sine and cosine are computed in f64 and rounded once, so that no
-//! platform's f32 functions show through. How a vector is turned by them is the kernels' business.
+//! As in transformers, inverse frequencies and angles are f32. Sine and cosine are computed in f64 and rounded once, so
+//! that results do not depend on the platform's f32 functions.
 
 use coel_kernels::angles::Angles;
 use coel_weights::config::{ModelConfig, ModelSpec, Rotary};
 
-/// The inverse frequencies of a model, and what lengthens the vectors that are turned by them.
+/// A model's inverse frequencies, and the factor that scales rotated vectors.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rope {
     inverse_frequencies: Vec<f32>,

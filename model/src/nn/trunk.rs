@@ -96,7 +96,8 @@ impl Trunk {
         self.range.end == self.spec.layers().len()
     }
 
-    /// Leaves the embedding table in its files from now on, unless the output head is the same one; whether it does.
+    /// Switches to reading embeddings from disk, unless the table is also this trunk's output head. Returns whether
+    /// they are on disk.
     pub fn embed_from_disk(&mut self) -> Result<bool, ReadError> {
         let is_head = self.config.tie_word_embeddings && self.has_head();
         if let (Some(Embedding::InMemory(weight)), false) = (&self.embed, is_head) {
@@ -112,7 +113,7 @@ impl Trunk {
         self.bytes
     }
 
-    /// How a layer's shared expert is held, and its bytes.
+    /// The precision and size in bytes of a layer's shared expert.
     pub(crate) fn shared_expert(&self, layer: u16) -> Option<(Precision, u64)> {
         self.shared(layer.into()).map(|shared| (self.precision, shared.bytes))
     }
@@ -122,7 +123,7 @@ impl Trunk {
         self.blocks.fused()?.shared(layer)
     }
 
-    /// What chooses the experts of `layer`, which has some.
+    /// The expert selector of `layer`, which must have experts.
     pub(super) fn selector(&self, layer: usize) -> &Selector {
         self.selectors[layer - self.range.start].as_ref().expect("a layer with experts")
     }

@@ -1,10 +1,10 @@
-//! What each wire precision costs one model, and which of them a KL budget allows. Pure.
+//! A model's KL divergence at each wire precision, and the precision that a KL budget allows. Pure.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use super::rounding::{AUTO_BUDGET, BadWireMode, DIVERGENCES, WireMode, WirePrecision};
 
-/// How many times [`DIVERGENCES`] an uncalibrated model is assumed to lose. Measured on Granite 3.1 1B.
+/// The factor on [`DIVERGENCES`] that is assumed for an uncalibrated model. Measured on Granite 3.1 1B.
 const UNCALIBRATED: f64 = 6.0;
 
 /// A bound on KL divergence, in nats: finite and not negative.
@@ -134,7 +134,8 @@ impl WireCosts {
         Some(costs)
     }
 
-    /// The mode of `setting`. A budget becomes the coarsest precision that keeps to it, along with every finer one.
+    /// Resolves `setting` to a mode. A budget gives the coarsest precision such that it and all finer ones are within
+    /// the budget.
     pub fn resolve(&self, setting: impl Into<WireSetting>) -> WireMode {
         let budget = match setting.into() {
             WireSetting::Mode(mode) => return mode,
@@ -144,7 +145,7 @@ impl WireCosts {
         WireMode::Auto(allowed.last().map_or(WirePrecision::Exact, |(precision, _)| *precision))
     }
 
-    /// The most that `mode` costs.
+    /// The largest divergence among the precisions that `mode` may use.
     pub fn nats(&self, mode: WireMode) -> f32 {
         let used = |precision: WirePrecision| match mode {
             WireMode::Fixed(fixed) => fixed == precision,

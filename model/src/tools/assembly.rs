@@ -1,11 +1,10 @@
-//! A checkpoint put together again from the parts that it was cut into.
+//! Plans the reassembly of a checkpoint from its parts. Pure.
 //!
-//! Owns [`Assembly`]: the weight files, their headers, and where in them each part's tensors lie. The invariant: the files hold
-//! every tensor of every part once, so whoever writes the parts there, in any order, has written the checkpoint. Nothing is read
-//! or written here.
+//! An [`Assembly`] lists the weight files, their headers and the destination of each part's tensors. Invariant: the
+//! files hold every tensor exactly once, so writing all parts in any order gives the checkpoint.
 //!
-//! Shards are cut, tensors ordered and headers spelt as transformers' `save_pretrained` does it. So where a checkpoint was saved by it,
-//! with shards of the same size, the files have the same bytes.
+//! Sharding, tensor order and headers follow transformers' `save_pretrained`, so a checkpoint that it saved with the
+//! same shard size is reproduced byte for byte.
 
 use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
 
@@ -20,9 +19,9 @@ use crate::weights::{
     parts::{Entry, Part, PartKind, TensorRange, frame},
 };
 
-/// Bytes of a shard unless told otherwise.
+/// The default shard size.
 pub const SHARD_BYTES: u64 = 5_000_000_000;
-/// The name of the file that says which shard has a tensor.
+/// The shard index, which maps tensors to files.
 pub const INDEX: &str = "model.safetensors.index.json";
 
 /// A weight file to be written: its header, then tensors.
@@ -30,19 +29,19 @@ pub const INDEX: &str = "model.safetensors.index.json";
 pub struct WeightFile {
     pub name: String,
     pub header: Vec<u8>,
-    /// With the header.
+    /// File size, including the header.
     pub bytes: u64,
 }
 
-/// Bytes of a part's exact blob, and where they lie in the checkpoint.
+/// A byte range of a part's exact blob, with its destination in the checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The first one in the blob.
+    /// Offset in the blob.
     pub start: u64,
     pub bytes: u64,
     /// Index into [`Assembly::files`].
     pub file: usize,
-    /// The first one in that file.
+    /// Offset in that file.
     pub offset: u64,
 }
 
@@ -50,9 +49,9 @@ pub struct Run {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assembly {
     pub files: Vec<WeightFile>,
-    /// Of each part, in the order in which they were given, the runs of its exact blob. Its header lies in no file.
+    /// The runs of each part's exact blob, in input order. Blob headers are not copied.
     pub runs: Vec<Vec<Run>>,
-    /// The content of [`INDEX`], where there are several files.
+    /// The content of [`INDEX`], if there are several files.
     pub index: Option<Vec<u8>>,
 }
 
@@ -62,7 +61,7 @@ impl Assembly {
         Self::of_tensors(parts, placed(parts), shard_bytes, &str::to_owned)
     }
 
-    /// The same, with experts fused again and tensors renamed if the model's family is published so.
+    /// Like [`of`](Self::of), but fuses experts and renames tensors to match the family's published checkpoints.
     pub fn as_published(spec: &ModelSpec, parts: &[Part], shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
@@ -126,7 +125,8 @@ impl Assembly {
     }
 }
 
-/// The pieces of `runs` that lie in the blob's `bytes` bytes from `start` on: which of these bytes, the file, and the offset there.
+/// Maps the blob range `start..start + bytes` through `runs`. Yields each subrange, relative to `start`, with its file
+/// and file offset.
 pub fn pieces(runs: &[Run], start: u64, bytes: usize) -> impl Iterator<Item = (Range<usize>, usize, u64)> {
     let end = start + bytes as u64;
     runs.iter().filter_map(move |run| {
@@ -136,8 +136,8 @@ pub fn pieces(runs: &[Run], start: u64, bytes: usize) -> impl Iterator<Item = (R
     })
 }
 
-/// The part that an exact blob is of which only the length is known: its tensors are those that the configuration implies, of the
-/// types that `dtype` says. `None` where such a part is not `bytes` bytes long.
+/// Infers a part from its configured tensors and `dtype`, without reading its blob. `None` unless the resulting exact
+/// blob is `bytes` long.
 pub fn expected(kind: PartKind, specs: Vec<TensorSpec>, bytes: u64, dtype: impl Fn(&str) -> DType) -> Option<Part> {
     let range = |TensorSpec { name, shape }| {
         let dtype = dtype(&name);
@@ -147,7 +147,7 @@ pub fn expected(kind: PartKind, specs: Vec<TensorSpec>, bytes: u64, dtype: impl 
     laid_out(Part { kind, tensors: specs.into_iter().map(range).collect() }, bytes)
 }
 
-/// The same for an expert whose tensors have the types of those of the expert `like`.
+/// Like [`expected`], for an expert with the same tensor types as the expert `like`.
 pub fn expected_like(spec: &ModelSpec, id: ExpertId, bytes: u64, like: &Part) -> Option<Part> {
     let names: Vec<_> = expert_tensors(spec, like.expert()?).into_iter().zip(expert_tensors(spec, id)).collect();
     // A stored name may have a suffix, for its encoding or for its scales.
@@ -180,9 +180,9 @@ struct Placed {
 
 #[derive(Clone, Copy)]
 struct Source {
-    /// Index of its part.
+    /// Index of the part.
     part: usize,
-    /// Where it begins in the part's exact blob.
+    /// Offset in the part's exact blob.
     start: u64,
     bytes: u64,
 }
@@ -235,7 +235,7 @@ fn declared(name: &str) -> Vec<usize> {
     name.split('.').map(|word| word.parse().unwrap_or_else(|_| rank(word))).collect()
 }
 
-/// Consecutive tensors that fit a shard; one that is larger than a shard has its own, and interrupts none.
+/// Packs consecutive tensors into shards. An oversized tensor gets its own shard, without closing the current one.
 fn shards(tensors: Vec<Placed>, shard_bytes: u64) -> Vec<Vec<Placed>> {
     let (mut shards, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
     for placed in tensors {
@@ -262,7 +262,7 @@ fn width(tensor: &TensorRange) -> Option<usize> {
     ["F16", "BF16", "I32", "F32", "I64"].iter().position(|wide| *wide == dtype)
 }
 
-/// The header of a weight file. It is padded to 8 bytes, where that of a blob is padded further.
+/// The header of a weight file. It is padded to 8 bytes, less than a blob's.
 fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
     let named: Vec<_> = shard.iter().map(|Placed { tensor, .. }| (rename(&tensor.name), tensor)).collect();
     let entries: Vec<_> = named.iter().map(|(name, tensor)| Entry { name, ..Entry::of(tensor) }).collect();
@@ -282,8 +282,7 @@ mod tests {
     use super::*;
     use crate::weights::{checkpoint::Checkpoint, parts::kinds, parts::parts};
 
-    /// These also store an image encoder, a prediction layer or constants. Only the weights of their text model are put
-    /// together again.
+    /// These also store an image encoder, a prediction layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[
         "deepseek-v3",
         "deepseek-v4",
@@ -422,7 +421,7 @@ mod tests {
         let assembly = Assembly::of(&parts, 16);
         let index: serde_json::Value = serde_json::from_slice(&assembly.index.unwrap()).unwrap();
         let shard = |name: &str| index["weight_map"][name].as_str().unwrap()[6..11].parse::<usize>().unwrap();
-        // The two that are larger than a shard come before the one that was being filled.
+        // The two oversized tensors come before the shard that was being filled.
         assert_eq!(names.map(shard), [1, 3, 3, 3, 2, 4, 4, 4, 4, 4, 5]);
         assert_eq!(index["metadata"]["total_size"], 116);
     }

@@ -1,9 +1,8 @@
-//! How fast a model runs on this machine.
+//! Measures prefill and decode speed on this machine.
 //!
-//! Owns [`Bench`]: rounds of prefill, decode and concurrent decode on an open [`LocalModel`], each a fresh sequence of
-//! tokens picked from a fixed seed, so that every round routes to experts as it comes and none is sampled or detokenized.
-//! Beside them [`read_gb_s`], what this machine's memory gives to plain reads, which is what decoding is measured
-//! against. It measures one round at a time and keeps no statistics: who compares engines alternates their rounds.
+//! Each round of a [`Bench`] runs a fresh sequence of seeded random tokens on a [`LocalModel`], with real routing but
+//! no sampling or detokenization. [`read_gb_s`] measures the memory bandwidth that decode is compared with. No
+//! statistics are kept here, so that callers can interleave the rounds of the engines they compare.
 
 use std::{
     hint::black_box,
@@ -28,10 +27,10 @@ use coel_weights::{
     layout::{self, ExpertId},
 };
 
-/// Tokens that a session decodes before the one that it is compared with takes over.
+/// Tokens that each of two compared sessions decodes per turn.
 const TURN_TOKENS: usize = 8;
 
-/// Rounds on one model.
+/// Runs benchmark rounds on one model.
 pub struct Bench<'a> {
     engine: &'a Engine,
     rng: ChaCha8Rng,
@@ -55,7 +54,7 @@ impl<'a> Bench<'a> {
         (0..n).map(|_| self.rng.random_range(0..vocab)).collect()
     }
 
-    /// A prompt of `n` tokens, up to its last logits: tokens per second.
+    /// Prefill speed in tokens per second, for a prompt of `n` tokens including its last logits.
     pub fn prefill(&mut self, n: usize) -> Result<f64, EngineError> {
         let tokens = self.tokens(n);
         // As in llama-bench, nothing is cached. A snapshot of recurrent state would cost one more batch.
@@ -65,8 +64,8 @@ impl<'a> Bench<'a> {
         Ok(n as f64 / start.elapsed().as_secs_f64())
     }
 
-    /// The last turn of a chat: a prompt of `n` tokens, of which all but `new` were there in the turn before. Seconds to its logits,
-    /// and what they take where nothing was there.
+    /// Prefill time in seconds for a chat turn of `n` tokens: with all but `new` in the prefix cache, and with none
+    /// cached.
     pub fn turn(&mut self, n: usize, new: usize) -> Result<[f64; 2], EngineError> {
         let (tokens, other) = (self.tokens(n), self.tokens(n));
         let run = |tokens: &[u32]| {
@@ -80,7 +79,7 @@ impl<'a> Bench<'a> {
         Ok([run(&tokens)?, cold])
     }
 
-    /// `n` tokens one after another behind `context` others: tokens per second.
+    /// Decode speed in tokens per second, for `n` tokens after a context of `context`.
     pub fn decode(&mut self, context: usize, n: usize) -> Result<f64, EngineError> {
         let (before, tokens) = (self.tokens(context), self.tokens(n));
         let mut session = self.engine().open_session(context + n)?;
@@ -120,8 +119,8 @@ impl<'a> Bench<'a> {
         Ok([0, 1].map(|side| timed as f64 / sides[side].1.as_secs_f64()))
     }
 
-    /// `requests` sequences at once, each with a prompt of `prompt` tokens and then `n` tokens one after another; the
-    /// prompts are not timed: tokens per second of all together.
+    /// Total decode speed in tokens per second of `requests` concurrent sequences. Each decodes `n` tokens after an
+    /// untimed prompt of `prompt` tokens.
     pub fn concurrent(&mut self, requests: usize, prompt: usize, n: usize) -> Result<f64, EngineError> {
         let mut sequences = Vec::new();
         for _ in 0..requests {
@@ -152,8 +151,8 @@ impl<'a> Bench<'a> {
         Ok((requests * n) as f64 / elapsed.as_secs_f64())
     }
 
-    /// Bytes of packed weights that one token alone reads: the trunk without its embedding table, and the experts of
-    /// one row in every layer.
+    /// Weight bytes read to decode one token: the trunk without its embedding table, and one row's experts in every
+    /// layer.
     pub fn bytes_per_token(&self) -> u64 {
         let trunk_bytes = self.engine().memory().trunk_bytes;
         let config = self.engine().config();
@@ -185,8 +184,8 @@ fn step_through(session: &mut Session, tokens: &[u32]) -> Result<(), EngineError
     Ok(())
 }
 
-/// What `threads` threads read of `bytes` bytes of memory that no cache holds, 10^9 bytes per second: the best of
-/// `rounds`, since anything else on the machine only takes away.
+/// Memory read bandwidth in GB/s, with `threads` threads over `bytes` bytes, which should exceed the caches. Returns
+/// the best of `rounds`, since interference only lowers it.
 pub fn read_gb_s(threads: usize, bytes: usize, rounds: usize) -> f64 {
     let memory = vec![1u64; bytes / 8];
     let share = memory.len().div_ceil(threads.max(1)).max(1);
@@ -203,7 +202,7 @@ pub fn read_gb_s(threads: usize, bytes: usize, rounds: usize) -> f64 {
     (memory.len() * 8) as f64 / best / 1e9
 }
 
-/// Reads four streams at once, as decode does. Several lanes, so that the loop waits for memory and not for itself.
+/// Reads four streams at once, as decode does. Independent accumulators keep the loop memory-bound.
 fn xor(words: &[u64]) -> u64 {
     let (mut lanes, lines) = ([0u64; 4], words.as_chunks::<8>().0);
     let band = lines.len() / 4;

@@ -1,8 +1,7 @@
-//! Three ways to check a model: against a reference made elsewhere, by perplexity, and by questions.
+//! Evaluates a [`LocalModel`] against reference outputs, by perplexity, or by question answering.
 //!
-//! Owns the exact meaning of each figure; the results are plain values with a verdict, printed by whoever asked. Each
-//! runs on a [`LocalModel`]. The invariant: a figure that cannot be computed (a reference of another shape, no text)
-//! is an error, never a pass.
+//! Results are plain values with a verdict, which the caller prints. Invariant: a metric that cannot be computed, for
+//! example from a mismatched reference or an empty text, is an error and never a pass.
 
 mod perplexity;
 mod prompts;
@@ -24,10 +23,10 @@ use coel_weights::error::LoadError;
 
 /// Rows whose logits are computed at once.
 const ROWS_AT_ONCE: usize = 64;
-/// Rows of logits that an evaluation holds at most: those of the engine, and its own. See [`LocalModel::open_for_texts`].
+/// The most logit rows that an evaluation holds: the engine's and its own. See [`LocalModel::open_for_texts`].
 pub const LOGIT_ROWS: usize = 2 * ROWS_AT_ONCE;
 
-/// Why an evaluation could not be made.
+/// A failure to run an evaluation.
 #[derive(Debug, thiserror::Error)]
 pub enum EvalError {
     #[error(transparent)]

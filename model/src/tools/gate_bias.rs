@@ -1,8 +1,8 @@
-//! How much routers may prefer near experts in each layer, where answers are to stay within a bound.
+//! Fits per-layer router biases towards near experts, within a bound on KL divergence.
 //!
-//! Owns [`fit`]. Layers differ in what a preference saves and in what it costs, so each is tried by itself; strengths are then chosen by what
-//! they save for their share of the bound, as if costs added up. What they cost together is measured on text that they were not fitted on. The
-//! invariant: what is returned was measured there to be within the bound. It does not know why an expert is near.
+//! Layers differ in what a bias saves and costs, so each is measured separately. Strengths are then chosen greedily by
+//! saving per unit of divergence, as if divergences were additive. Invariant: the result was measured to be within the
+//! bound on held-out text. The caller decides which experts are near.
 
 use std::{ops::Range, path::Path};
 
@@ -17,31 +17,31 @@ use crate::{
     },
 };
 
-/// What is tried in each layer, in standard deviations of the router's logits.
+/// The candidate strengths for each layer, in standard deviations of the router's logits.
 const STRENGTHS: [f32; 5] = [0.1, 0.2, 0.4, 0.8, 1.6];
-/// Tokens that go through the model together. Their logits are all in memory.
+/// Tokens per forward pass. All their logits are in memory at once.
 const WINDOW_TOKENS: usize = 128;
-/// Rows of logits that a fit holds at most: exact ones, biased ones, and those of the engine. See [`LocalModel::open_for_texts`].
+/// The most logit rows that a fit holds: exact, biased and the engine's. See [`LocalModel::open_for_texts`].
 pub const LOGIT_ROWS: usize = 3 * WINDOW_TOKENS;
-/// How often strengths are chosen again because together they cost more or less than one by one.
+/// The limit on rounds of refitting, which correct for divergences not being additive.
 const CORRECTIONS: usize = 4;
 
-/// Strengths by layer, and what comes of them on the half of the text that they were not fitted on.
+/// Per-layer strengths, and their effect on the held-out half of the text.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fitted {
     pub strengths: Vec<f32>,
-    /// Mean Kullback-Leibler divergence of the predictions from those of the model as it is, in nats.
+    /// Mean KL divergence from the unbiased model, in nats.
     pub kl_divergence: f64,
-    /// Layers in which a token needs an expert that is not near, on average; and without any preference.
+    /// Mean number of layers in which a token needs a remote expert. The next field is the same without a bias.
     pub remote_rounds: f64,
     pub remote_rounds_before: f64,
 }
 
-/// What some strengths do.
+/// The measured effect of one set of strengths.
 #[derive(Clone, Debug, Default)]
 struct Effect {
     kl_divergence: f64,
-    /// Share of the tokens that need an expert that is not near, by layer.
+    /// Fraction of tokens that need a remote expert, by layer.
     remote: Vec<f64>,
 }
 
@@ -51,9 +51,11 @@ impl Effect {
     }
 }
 
-/// Finds strengths that save the most where the `near` experts, `[layers][experts]`, are at hand, with a divergence of `kl_max` at most. They are
-/// fitted on the first half of the tokens, of which there are two at least, and checked on the second. The engine holds every expert; its routers
-/// prefer nothing afterwards.
+/// Finds the strengths that avoid the most remote calls, with a divergence of at most `kl_max`. `near` is
+/// `[layers][experts]`.
+///
+/// The first half of `tokens`, which must number at least two, is used for fitting and the second for validation. The
+/// engine must hold every expert. Its gate bias is cleared afterwards.
 ///
 /// # Errors
 /// The engine's.
@@ -83,7 +85,7 @@ pub fn fit_text(model: &LocalModel, file: &Path, held_percent: usize, kl_max: f6
     fit_on(&model.engine, tokens.count(), |range| tokens.read(range), &near, kl_max)
 }
 
-/// The experts of a layer that are used most, so many percent of them.
+/// Marks the most used `percent` of a layer's experts.
 fn most_used(counts: &[u64], percent: usize) -> Vec<bool> {
     let mut ranked: Vec<usize> = (0..counts.len()).collect();
     ranked.sort_by_key(|expert| std::cmp::Reverse(counts[*expert]));
@@ -142,18 +144,18 @@ fn fit_on<E: From<EngineError>>(
     Ok(fitted)
 }
 
-/// A strength in one layer.
+/// One candidate strength for one layer.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     layer: usize,
     strength: f32,
-    /// Layers that need no other node any more, a token.
+    /// Remote rounds saved per token.
     saves: f64,
-    /// Divergence.
+    /// KL divergence.
     costs: f64,
 }
 
-/// The strengths that save most for what they cost, within the bound.
+/// Greedily chooses the strengths with the best ratio of saving to cost, within `kl_max`.
 fn choose(steps: &[Step], layers: usize, kl_max: f64) -> Vec<f32> {
     let mut chosen: Vec<Option<Step>> = vec![None; layers];
     let mut left = kl_max;
@@ -170,7 +172,7 @@ fn choose(steps: &[Step], layers: usize, kl_max: f64) -> Vec<f32> {
     chosen.into_iter().map(|step| step.map_or(0.0, |step| step.strength)).collect()
 }
 
-/// What each of the `trials`, strengths by layer, does on a text.
+/// Measures each of `trials`, a set of per-layer strengths, on a range of tokens.
 fn measure<E: From<EngineError>>(
     engine: &Engine,
     tokens: &Range<usize>,

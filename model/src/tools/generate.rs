@@ -1,4 +1,4 @@
-//! Generation on one machine alone, without any node.
+//! Text generation on one machine, without a node.
 //!
 //! Runs the [generation loop](crate::generation) on a [`LocalModel`] and blocks until it ends.
 
@@ -21,20 +21,20 @@ use crate::{
     },
 };
 
-/// A finished answer.
+/// A finished completion.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Generation {
     pub text: String,
-    /// End-of-text included.
+    /// Includes the EOS token.
     pub tokens: Vec<u32>,
     pub finish: FinishReason,
     pub usage: Usage,
-    /// Kernel classes that took part besides the engine's own: the CPU's, where it computes experts that a GPU does not hold.
+    /// Kernel classes used besides the engine's own, such as the CPU's for experts offloaded from a GPU.
     pub other_classes: Vec<String>,
 }
 
 impl LocalModel {
-    /// Answers one user turn; `show` sees every step as it happens.
+    /// Generates a reply to one user message. `show` is called for every step.
     pub fn chat(
         &self,
         prompt: &str,
@@ -45,7 +45,7 @@ impl LocalModel {
         self.run(self.sequence(prompt, params)?.starting_text().chat_reply(), show)
     }
 
-    /// Continues `prompt`; `show` sees every step as it happens.
+    /// Continues `prompt`. `show` is called for every step.
     pub fn generate(
         &self,
         prompt: Vec<u32>,
@@ -60,7 +60,7 @@ impl LocalModel {
         Ok(Sequence::new(prompt, params, context, self.text.tokenizer.clone())?)
     }
 
-    /// Runs a sequence that the caller has set up; `show` sees every step as it happens.
+    /// Runs a sequence that the caller has set up. `show` is called for every step.
     pub fn run(&self, sequence: Sequence, show: impl FnMut(&Emitted)) -> Result<Generation, LocalError> {
         let mut session = self.engine.open_session(sequence.tokens_max())?;
         Ok(self.complete(&mut session, sequence, None, Speculation::off(), show)?.0)

@@ -1,10 +1,11 @@
-//! A whole model on one machine.
+//! Loads a whole model on one machine.
 //!
-//! Owns [`LocalModel`]: a model folder, its text side and an engine that holds all of it. Without a memory budget, or
-//! where everything fits it, weights are used in place. Otherwise the trunk is read into memory of this process's own,
-//! and experts stay on disk and take what is left of the budget by turns. On a GPU, experts that do
-//! not fit its budget stay in host memory, and on disk if that is too small. The invariant: what is loaded and reserved,
-//! with what the process had before, is no more than the budgets. It answers nothing by itself.
+//! A [`LocalModel`] combines an engine with the model's tokenizer and chat template. Without a memory budget, or if
+//! everything fits, weights are used in place. Otherwise the trunk is copied to anonymous memory, and experts stay on
+//! disk with the rest of the budget as their cache. Experts that do not fit a GPU's budget are offloaded to host
+//! memory, then to disk.
+//!
+//! Invariant: loaded and reserved memory, plus the process's earlier usage, stays within the budgets.
 
 mod plan;
 mod precision;
@@ -48,7 +49,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 
-/// Why a local model cannot be opened or cannot answer.
+/// A failure to open or run a local model.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
     #[error(transparent)]
@@ -94,26 +95,26 @@ pub struct LocalModel {
     pub text: TextModel,
 }
 
-/// How a local model is opened.
+/// Options for opening a local model.
 #[derive(Clone, Debug)]
 pub struct LocalOptions {
     pub device: Device,
     pub trunk: Precision,
     pub experts: Precision,
-    /// Threads that compute; 0 takes all cores.
+    /// Compute threads; 0 uses all cores.
     pub threads: usize,
     /// Tokens of KV cache. The default is one full context, or less on a GPU that has no space for it.
     pub kv_tokens: Option<usize>,
-    /// How exactly keys and values are stored.
+    /// The precision of the KV cache.
     pub kv: KvPrecision,
-    /// Bytes of memory the process may take; experts that do not fit stay on disk.
+    /// The process's memory budget in bytes. Experts that do not fit stay on disk.
     pub memory: Option<u64>,
-    /// Bytes of a GPU's memory to take; experts that do not fit lie in host memory. Then `memory` bounds that alone.
-    /// The default is the GPU's free memory.
+    /// The GPU memory budget in bytes; by default, its free memory. Experts that do not fit go to host memory. If this
+    /// is set, `memory` bounds only host memory.
     pub vram: Option<u64>,
     /// Threads that read experts from disk; 0 takes the engine's default.
     pub readers: usize,
-    /// Count for all rows how well the next layer's experts are predicted, also where none is on disk.
+    /// Measures the recall of next-layer expert prediction for all rows, even if no expert is on disk.
     pub measure_recall: bool,
 }
 
@@ -136,13 +137,13 @@ impl Default for LocalOptions {
 }
 
 impl LocalModel {
-    /// Opens a checkpoint folder and loads all of it as it is, with all cores. See [`open_with`](Self::open_with).
+    /// Loads a checkpoint at exact precision, using all cores. See [`open_with`](Self::open_with).
     pub fn open(dir: &Path, device: Device) -> Result<Self, LocalError> {
         Self::open_with(dir, &LocalOptions { device, ..LocalOptions::default() })
     }
 
-    /// Opens a model folder and loads all of it. Weights are used in place where the device computes in this memory and
-    /// the folder has them in that form; those of a checkpoint are sliced on the way.
+    /// Loads a model folder. Weights are used in place if the device computes in host memory and the folder has the
+    /// requested precision. Otherwise a checkpoint is sliced while loading.
     pub fn open_with(dir: &Path, options: &LocalOptions) -> Result<Self, LocalError> {
         Self::open_with_executor(dir, options, ExecutorKind::Tuned)
     }
@@ -175,7 +176,7 @@ impl LocalModel {
         Self::load(dir, options, executor, logit_rows, adapter, false)
     }
 
-    /// With `loads_mtp`, memory that the model leaves may hold its MTP layer.
+    /// With `loads_mtp`, also loads the MTP layer if it fits the remaining memory.
     pub(crate) fn load(
         dir: &Path,
         options: &LocalOptions,
@@ -230,7 +231,7 @@ impl LocalModel {
         Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter)), text })
     }
 
-    /// Holds one expert at another precision from now on, as `folder` has it.
+    /// Reloads one expert from `folder` at another precision.
     pub fn hold(&self, folder: &ModelFolder, id: ExpertId, precision: Precision) -> Result<(), LocalError> {
         Ok(block_on(self.engine.load_expert_tensors(id, folder.expert(id, precision)?))?)
     }
@@ -349,10 +350,10 @@ impl Loader<'_> {
         shared_bytes: u64,
     ) -> Result<Engine, LocalError> {
         let needs = self.needs(options.kv_tokens);
-        // Where everything fits the GPU, nothing is offloaded.
+        // If everything fits the GPU, nothing is offloaded.
         options.device_expert_bytes = (device_experts < needs.experts).then_some(device_experts);
         let engine = self.start(device, options)?;
-        // Drivers take memory of the process too, which --memory covers if it bounds the host alone.
+        // GPU drivers use host memory too, which counts against --memory when that bounds only the host.
         let needs = if self.options.vram.is_some() {
             Needs { process: resident_bytes() + self.reserved, ..needs }
         } else {
@@ -418,7 +419,7 @@ fn load_trunk(engine: &Engine, trunk: Tensors, embedding_on_disk: bool) -> Resul
     }
 }
 
-/// Whether weights of this precision are sliced while they are loaded, and so are nowhere on disk.
+/// Whether weights of this precision are sliced while loading, and so have no copy on disk.
 fn are_made(folder: &ModelFolder, precision: Precision) -> bool {
     precision != Precision::Exact && matches!(folder, ModelFolder::Checkpoint(_))
 }
@@ -429,8 +430,8 @@ fn check_pool(spec: &ModelSpec, tokens: usize, kv: KvPrecision) -> Result<(), Lo
     if bytes > machine { Err(LocalError::Pool { tokens, bytes, machine }) } else { Ok(()) }
 }
 
-/// Refuses what would not fit when a checkpoint is sliced on the way, before anything of it is read. Slices that are made so are
-/// nowhere on disk, so they must all have room, and with them the weights that are being sliced.
+/// Checks, before reading any weights, that slicing on load fits the budget. Such slices have no copy on disk, so all
+/// of them must fit, along with the weights being sliced.
 fn check_slicing(
     folder: &ModelFolder,
     process: u64,
@@ -441,7 +442,7 @@ fn check_slicing(
     let (config, inventory) = (folder.config(), Inventory::of(folder));
     let kv_tokens = options.kv_tokens.unwrap_or(config.max_position_embeddings);
     check_pool(folder.spec(), kv_tokens, options.kv)?;
-    // What cannot be sliced is refused, by its name, when it is.
+    // Tensors that cannot be sliced are reported by name during slicing.
     let trunk = inventory.trunk.at(options.trunk).unwrap_or_default();
     let mut least = 0;
     if are_made(folder, options.trunk) {
@@ -454,7 +455,7 @@ fn check_slicing(
             .unwrap_or(0);
         least = process + trunk + largest;
     }
-    // Beside a GPU only what does not fit the GPU has to have room.
+    // With a GPU, only the experts that do not fit on it need host memory.
     if are_made(folder, options.experts) && options.vram.is_none() {
         let whole = Needs { trunk, ..needs(folder, &Tensors::default(), process, options, executor, kv_tokens) };
         whole.fit(budget)?;
@@ -464,7 +465,7 @@ fn check_slicing(
     if least > budget { Err(LocalError::Slicing { budget, least }) } else { Ok(()) }
 }
 
-/// What the model takes, where `trunk` is loaded.
+/// The model's memory requirements with `trunk` loaded.
 fn needs(
     folder: &ModelFolder,
     trunk: &Tensors,
@@ -479,7 +480,7 @@ fn needs(
     let tied = config.tie_word_embeddings;
     let on_disk = table.filter(|table| table.bytes.is_mapped() && !tied).map_or(0, |table| table.data_bytes());
     let table = table.map_or(0, |table| table.data_bytes());
-    // An expert is read in whole pages, and may lie in three places.
+    // An expert is read in whole pages, from up to three ranges.
     let whole_pages = |bytes: u64| bytes + 3 * 2 * PAGE as u64;
     Needs {
         process,
@@ -489,7 +490,7 @@ fn needs(
         device_trunk: trunk.data_bytes() - if tied { 0 } else { table },
         kv: Footprint::of_spec(folder.spec()).kv_bytes(kv, kv_tokens),
         buffers: inventory.buffer_bytes + scratch::executor_bytes(executor, folder.spec(), kv_tokens),
-        // What cannot be held like that is refused when it is loaded.
+        // An unavailable precision is rejected during loading.
         experts: inventory.experts.at(experts).unwrap_or_default(),
         expert: inventory.expert.at(experts).filter(|bytes| *bytes > 0).map_or(0, whole_pages),
         // While one row's experts are computed, those of another batch are read.
@@ -497,7 +498,7 @@ fn needs(
     }
 }
 
-/// The same tensors in this process's own memory, but for the embedding table if it stays where it is.
+/// Copies the tensors to anonymous memory. With `but_embedding`, the embedding table stays mapped.
 fn owned(trunk: &Tensors, but_embedding: bool) -> Result<Tensors, LoadError> {
     trunk.moved(|name, bytes| {
         if but_embedding && name == layout::EMBED {
@@ -523,7 +524,7 @@ mod tests {
         let message = short.to_string();
         assert!(message.contains("--memory") && !message.contains("q4") && !message.contains("context"), "{message}");
 
-        // By turns they would fit, but what is made on the way is nowhere to be read from.
+        // Disk offload would fit, but slices made on load have no file to be read from.
         let refused = check(&q4, least).unwrap_err();
         assert!(refused.to_string().contains("coel model slice"), "{refused}");
         let LocalError::Slicing { least: whole, .. } = refused else { panic!("{refused}") };

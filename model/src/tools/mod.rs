@@ -1,4 +1,5 @@
-//! A whole model on one machine: generate, evaluate, measure, survey, synthesise, put together again; how much its routers may give way.
+//! Single-machine tools: generation, evaluation, benchmarks, calibration, synthetic models, export and gate bias
+//! fitting.
 
 pub mod assembly;
 pub mod bench;

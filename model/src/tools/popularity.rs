@@ -1,8 +1,6 @@
-//! How often each expert is chosen on a text: what placement knows before there is traffic.
+//! Counts how often each expert is chosen on a calibration text, as placement's prior before there is traffic.
 //!
-//! Owns the built-in calibration text and [`Popularity`]. The invariant: counts of a layer add up to tokens times
-//! `num_experts_per_tok`, or there are none because the layer has no experts. It says what was counted on which text,
-//! and draws no conclusion from it.
+//! Invariant: a layer's counts sum to the number of tokens times `num_experts_per_tok`. A dense layer has no counts.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,13 +15,13 @@ pub const CALIBRATION_NAME: &str = "coel-calibration-1";
 /// Plain English of several kinds, questions and answers, a play, a speech and some code.
 pub const CALIBRATION_TEXT: &str = include_str!("calibration.txt");
 
-/// Tokens counted in one go, without memory of what went before.
+/// Tokens per window. Each window starts with an empty context.
 pub const WINDOW_TOKENS: usize = 256;
 
 /// Routed (row, expert) pairs counted on a text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Popularity {
-    /// What the text is called.
+    /// The name of the text.
     pub text: String,
     pub tokens: u64,
     /// `[num_hidden_layers][num_experts]`; empty for a layer without experts.
@@ -32,7 +30,7 @@ pub struct Popularity {
 
 /// Counts the routes of `tokens`, a text called `text`, on an engine that holds every expert.
 ///
-/// Needs room for one session of at most [`WINDOW_TOKENS`].
+/// Needs KV cache for one session of at most [`WINDOW_TOKENS`].
 pub async fn route_popularity(engine: &Engine, text: &str, tokens: &[u32]) -> Result<Popularity, EngineError> {
     let config = engine.config();
     let experts = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };

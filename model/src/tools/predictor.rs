@@ -19,10 +19,10 @@ use crate::{
 
 /// The predictor that the local tools look for in a model's folder.
 pub const FILE_NAME: &str = "coel.predictor";
-/// Rows that are computed together. Few enough that the experts which count as resident follow the text.
+/// Rows per batch. Small enough that the set of resident experts tracks the text.
 const BATCH_ROWS: usize = 128;
 
-/// Where the local tools look for the predictor of a model: in its folder, or beside its GGUF file and named after it.
+/// The default path of a model's predictor: in its folder, or next to its GGUF file and named after it.
 pub fn default_file(model: &Path) -> PathBuf {
     if model.is_file() { model.with_extension(FILE_NAME) } else { model.join(FILE_NAME) }
 }
@@ -45,7 +45,7 @@ impl FromStr for PredictorChoice {
 }
 
 impl PredictorChoice {
-    /// The same file, with the trained predictor in any case.
+    /// The same file, with the mode forced to the trained predictor.
     pub fn trained(&self) -> Self {
         Self { mode: PredictorMode::Trained, file: self.file.clone() }
     }
@@ -81,12 +81,12 @@ impl PredictorChoice {
 #[non_exhaustive]
 pub struct RecallReport {
     pub tokens: usize,
-    /// The experts that a router chooses for a row, and that are predicted for `prior` and `recall`.
+    /// The number of experts that a router chooses per row, and that are predicted for `prior` and `recall`.
     pub top_k: usize,
-    /// The experts that are predicted for `recall_wide`.
+    /// The number of experts that are predicted for `recall_wide`.
     pub top_k_wide: usize,
     pub experts: usize,
-    /// Those that the model has enough layers for.
+    /// Only the horizons that the model has enough layers for.
     pub horizons: Vec<HorizonRecall>,
 }
 

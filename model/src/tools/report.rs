@@ -1,4 +1,4 @@
-//! What `coel bench --report` prints: this machine's versions, the GPU self-check, and speed.
+//! The output of `coel bench --report`: this machine's versions, the GPU self-check, and speed.
 //!
 //! A report is most useful when something is broken, so a failure becomes a part of it instead of ending it.
 

@@ -1,12 +1,14 @@
-//! What a text tells of a model's experts before there is traffic: how often each is chosen, and what its output loses
-//! at fewer bits.
+//! Calibration: measures how often each expert is chosen on a text, and its quantization error.
 //!
-//! Owns [`survey`], which takes a whole text through the model layer by layer: every window of it is a batch of its
-//! own, all of them await the experts of the same layer, and each expert is asked for once, exactly and sliced,
-//! computes its rows and goes. So weights are read once, and memory holds one layer's outputs and one expert: it does
-//! not grow with the number of layers. The invariant: the text is continued with exact outputs, so what is measured of
-//! one expert does not depend on the others' slices. [`calibrate`] also sends the first window through once
-//! for each wire precision, for fusion and for pruning, on the same read of the weights. It draws no conclusion from what it counts.
+//! [`survey`] runs the whole text layer by layer, with one batch per window. Each expert is loaded once, exact and
+//! sliced, computes its rows from all batches, and is released. Weights are thus read once, and memory holds only one
+//! layer's outputs and one expert, regardless of the number of layers.
+//!
+//! Invariant: the forward pass continues with exact outputs, so one expert's measured error does not depend on the
+//! others' slices.
+//!
+//! In the same pass over the weights, [`calibrate`] also runs the first window once for each wire precision, for fusion
+//! and for pruning. Interpreting the results is up to the caller.
 
 pub(crate) mod noise;
 mod wire;
@@ -45,15 +47,15 @@ use crate::{
 /// Four more bits divide a squared error by this.
 const Q8_GAIN: f64 = 256.0;
 
-/// What was found.
+/// Per-expert usage and quantization error.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Survey {
     /// Tokens of the text.
     pub tokens: u64,
     /// Routed rows, `[num_hidden_layers][num_experts]`; empty for a layer without experts.
     pub counts: Vec<Vec<u64>>,
-    /// In the shape of `counts`. Nothing was measured of an expert that was never chosen, that has float weights but no slices, or
-    /// where the layer's outputs are beyond numbers.
+    /// In the shape of `counts`. `None` for an expert that was never chosen, that has float weights but no slices, or
+    /// whose layer has non-finite outputs.
     pub losses: Vec<Vec<Option<Loss>>>,
 }
 
@@ -70,15 +72,15 @@ pub struct Loss {
 #[non_exhaustive]
 pub struct Calibration {
     pub survey: Survey,
-    /// What each wire precision costs the model on the first window of the text.
+    /// The KL divergence of each wire precision on the first window of the text.
     pub wire: WireCosts,
-    /// What fusion and pruning save and cost on the same window.
+    /// The savings and divergence of fusion and pruning on the same window.
     pub lossy: LossyCosts,
     /// Sum of the squared gate weights of each expert's rows, in the shape of [`Survey::counts`].
     pub gate_energy: Vec<Vec<f32>>,
 }
 
-/// Why a survey ended early.
+/// A failed or cancelled calibration.
 #[derive(Debug, thiserror::Error)]
 pub enum SurveyError {
     #[error(transparent)]
@@ -91,12 +93,12 @@ pub enum SurveyError {
     Stopped,
 }
 
-/// Where a survey gets what it needs.
+/// Supplies weights to a calibration, and receives its progress.
 pub trait SurveySource {
-    /// One expert's tensors; `None` where it has no slices. A quantized expert's slices are never asked for.
+    /// One expert's tensors; `None` if it has no slices. A quantized expert's slices are never requested.
     fn expert(&mut self, id: ExpertId, precision: Precision) -> Result<Option<Tensors>, LoadError>;
 
-    /// Told after each layer: how many are done, of how many. `false` gives the survey up.
+    /// Called after each layer with the layers done and their total. Returning `false` cancels the calibration.
     fn go_on(&mut self, done: usize, total: usize) -> bool;
 
     /// Called between short steps. It may block to let other work run.
@@ -109,11 +111,10 @@ pub trait SurveySource {
     }
 }
 
-/// Takes `tokens` through the model, with its exact trunk, on `threads` threads of this machine's CPU (0: one for each
-/// core), below the priority of everything that answers in time.
+/// Runs `tokens` through the model with its exact trunk, on `threads` low-priority CPU threads (0 for one per core).
 ///
 /// # Errors
-/// [`SurveyError`]; tokens beyond the vocabulary, tensors that are not the model's.
+/// [`SurveyError`], including for out-of-vocabulary tokens and tensors of another model.
 pub fn survey(
     config: &Arc<ModelConfig>,
     trunk: &Tensors,
@@ -138,7 +139,7 @@ pub fn survey_with_spec(
     Ok(in_background(threads, |kernels| run(kernels, spec, trunk, tokens, &mut [], source))?.survey)
 }
 
-/// A [`survey`], and what each wire precision costs the model on the first window of `tokens`.
+/// A [`survey`] that also measures the divergence of each wire precision on the first window of `tokens`.
 ///
 /// # Errors
 /// As [`survey`].
@@ -245,8 +246,8 @@ fn run(
     Ok(found)
 }
 
-/// Computes one layer's experts, one after the other, and counts and measures them. The outputs of each batch. The last batches
-/// are sent as on these `wires`, and are not counted.
+/// Computes, counts and measures one layer's experts in turn, and returns each batch's outputs. The last batches
+/// simulate `wires`, one each, and are not counted.
 fn measure(
     context: &mut ForwardContext<'_>,
     spec: &ModelSpec,
@@ -307,7 +308,7 @@ fn measure(
             false => sliced_error(Precision::Q4)?.zip(sliced_error(Precision::Q8)?),
         };
         if let Some((q4, q8)) = errors {
-            // Beside weights that overflow nothing can be measured.
+            // Overflowing weights give no valid measurement.
             let loss = Loss { q4: q4 as f32, q8: q8 as f32 };
             let is_measured = loss.q4.is_finite() && loss.q8.is_finite();
             survey.losses[usize::from(layer)][usize::from(index)] = is_measured.then_some(loss);

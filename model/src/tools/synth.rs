@@ -1,9 +1,8 @@
-//! Checkpoints of a given shape with random weights, for measuring what does not hang on what a model says.
+//! Generates checkpoints of a given shape with random weights, for benchmarks that do not depend on output quality.
 //!
-//! Owns [`SynthSpec`]: a configuration, the text files that go with it and a seed. Weights are Gaussian with the deviation
-//! models are initialised with, norms are 1, and any range of any tensor is made by itself ([`gauss`]): so a checkpoint
-//! is streamed to disk, or straight into slices, without ever being in memory. The invariant: same shape and seed,
-//! same bytes, whatever the number of layers or the way they are written.
+//! Weights are Gaussian with the model's initializer deviation, and norms are 1. Any range of a tensor can be generated
+//! independently ([`gauss`]), so a checkpoint is streamed to disk or straight into slices without being held in memory.
+//! Invariant: the same shape and seed give the same bytes, regardless of the number of layers or how they are written.
 
 use std::{
     collections::BTreeMap,
@@ -30,17 +29,17 @@ mod gauss;
 
 use gauss::Gauss;
 
-/// Shapes known by name, with the `config.json` their authors published.
+/// Built-in shapes, each with its published `config.json`.
 pub const NAMES: [&str; 1] = ["qwen1.5-moe-a2.7b"];
 
 /// Largest weight file written; larger checkpoints are sharded.
 const SHARD_BYTES_MAX: u64 = 4_000_000_000;
-/// Weights made at once.
+/// Weight bytes generated at a time.
 const PIECE_BYTES: usize = 1 << 18;
-/// Deviation where the configuration does not say what it was initialised with.
+/// The default of `initializer_range`.
 const DEVIATION: f64 = 0.02;
 
-/// Why a checkpoint was not made.
+/// A failure to generate a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum SynthError {
     #[error("'{0}' is neither a shape known by name ({names}) nor a folder with a config.json", names = NAMES.join(", "))]
@@ -58,7 +57,7 @@ pub enum SynthError {
 /// Files other than weights: name and contents.
 type Files = Vec<(String, Vec<u8>)>;
 
-/// What is to be made.
+/// The description of a synthetic checkpoint.
 #[derive(Clone, Debug)]
 pub struct SynthSpec {
     like: String,
@@ -70,8 +69,8 @@ pub struct SynthSpec {
 }
 
 impl SynthSpec {
-    /// The shape `like`: one of [`NAMES`], or that of a checkpoint folder, which then also gives the tokenizer. With
-    /// `layers` that many layers instead of its own.
+    /// `like` is one of [`NAMES`], or a checkpoint folder that also supplies the tokenizer. `layers` overrides the
+    /// number of layers.
     pub fn new(like: &str, layers: Option<usize>, seed: u64) -> Result<Self, SynthError> {
         let (mut json, files) = match NAMES.contains(&like) {
             true => (qwen(), bundled_files()),
@@ -100,7 +99,7 @@ impl SynthSpec {
         self.plan().0.iter().map(Part::data_bytes).sum()
     }
 
-    /// Writes a checkpoint folder. `progress` gets bytes of weights done, and of how many.
+    /// Writes a checkpoint folder. `progress` gets the weight bytes done and their total.
     pub fn write(&self, out: &Path, mut progress: impl FnMut(u64, u64)) -> Result<(), SynthError> {
         let named = |path: &Path, source| SynthError::Io { file: path.display().to_string(), source };
         fs::create_dir_all(out).map_err(|source| named(out, source))?;
@@ -114,7 +113,7 @@ impl SynthSpec {
             1 => "model.safetensors".to_owned(),
             count => format!("model-{:05}-of-{count:05}.safetensors", index + 1),
         };
-        // Marks the folder as begun, until `config.json` is written under this name and renamed.
+        // Marks the folder as incomplete, until `config.json` is written under this name and renamed.
         let marker = out.join("config.json.partial");
         if !marker.exists() {
             let index = (shards.len() > 1).then(|| "model.safetensors.index.json".to_owned());
@@ -151,7 +150,7 @@ impl SynthSpec {
             let index = json!({"metadata": {"total_size": total}, "weight_map": map});
             files.insert(0, ("model.safetensors.index.json".to_owned(), pretty(&index)));
         }
-        // config.json comes last: without it the folder is no checkpoint yet.
+        // config.json comes last, so that an incomplete folder is not taken for a checkpoint.
         for (name, contents) in files {
             let written = write_file(out, &name, |file| file.write_all(&contents));
             written.map_err(|source| named(&out.join(&name), source))?;
@@ -167,7 +166,7 @@ impl SynthSpec {
         Ok(write_slices(&material, out, progress)?)
     }
 
-    /// The parts, each tensor a "file" of its own, and what reads them.
+    /// The parts, with each tensor in its own virtual file, and the generator that serves those files.
     fn plan(&self) -> (Vec<Part>, Weights) {
         let dtype = self.config().dtype;
         let deviation = self.json.get("initializer_range").and_then(Value::as_f64).unwrap_or(DEVIATION);
@@ -218,7 +217,7 @@ fn special_fills(model: &ModelSpec, seed: u64) -> BTreeMap<String, Fill> {
     layers.filter_map(fill).chain(final_norm.map(|tensor| (tensor.name, Fill::Ones))).collect()
 }
 
-/// How a tensor is filled.
+/// The contents of a generated tensor.
 enum Fill {
     Ones,
     Gauss(u64),
@@ -237,7 +236,7 @@ impl Fill {
     }
 }
 
-/// Weights that are made when they are read.
+/// Generates weights as they are read.
 struct Weights {
     dtype: DType,
     gauss: Gauss,
@@ -268,7 +267,7 @@ impl ReadAt for Weights {
     }
 }
 
-/// Consecutive tensors that fit a file; one that is larger than a file has its own.
+/// Packs consecutive tensors into shards. An oversized tensor gets its own.
 fn shards(parts: Vec<Part>) -> Vec<Vec<TensorRange>> {
     let mut shards: Vec<Vec<TensorRange>> = Vec::new();
     let mut room = 0;
@@ -307,7 +306,7 @@ fn read_shape(like: &str) -> Result<(Value, Files), SynthError> {
     Ok((json, files))
 }
 
-/// Another number of layers, also where the configuration lists them.
+/// Sets the number of layers, and resizes the configuration's per-layer lists.
 fn set_layers(json: &mut Value, layers: usize) {
     json["num_hidden_layers"] = json!(layers);
     for key in ["layer_types", "mlp_layer_types", "compress_ratios"] {
@@ -326,7 +325,7 @@ fn set_layers(json: &mut Value, layers: usize) {
     }
 }
 
-/// The bundled tokenizer, in words that older readers know too.
+/// The bundled tokenizer, with a configuration that older readers also accept.
 fn bundled_files() -> Files {
     let config = json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<|im_end|>", "pad_token": "<|endoftext|>",
@@ -338,7 +337,7 @@ fn bundled_files() -> Files {
     ]
 }
 
-/// Qwen1.5-MoE-A2.7B, but for the tokens that begin and end a text: those are the bundled tokenizer's.
+/// Qwen1.5-MoE-A2.7B, with the BOS and EOS ids of the bundled tokenizer.
 fn qwen() -> Value {
     json!({
         "architectures": ["Qwen2MoeForCausalLM"], "attention_dropout": 0.0, "bos_token_id": 0, "eos_token_id": 2,

@@ -51,7 +51,7 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> EvalError {
     }
 }
 
-/// A file in `folder`, which is gone however the process ends.
+/// An anonymous file in `folder`, which is deleted even if the process crashes.
 pub(crate) fn scratch_file(folder: &Path) -> Result<File, EvalError> {
     file::temporary(folder).map_err(failed(folder))
 }
@@ -117,7 +117,7 @@ fn next_tokens(splicer: &mut Splicer, tokenizer: &Tokenizer) -> Result<Vec<u32>,
 pub(crate) struct TextTokens<'a> {
     tokenizer: &'a Tokenizer,
     files: VecDeque<&'a Path>,
-    /// Of the first of `files`, once it is open.
+    /// The reader of the first of `files`, once it is open.
     reader: Option<Reader<File>>,
     is_read: bool,
     splicer: Splicer,

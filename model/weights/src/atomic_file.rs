@@ -1,7 +1,7 @@
-//! Files that appear whole or not at all.
+//! Atomic file writes.
 //!
-//! Owns [`TemporaryFile`], which is written under a temporary name, synced, and renamed once it is complete. The
-//! invariant: a file under its final name is complete and on disk, even after a crash.
+//! A [`TemporaryFile`] is written under a temporary name, synced, then renamed. Invariant: a file under its final name
+//! is complete and durable, even after a crash.
 
 use std::{
     fs::{self, File},
@@ -74,7 +74,7 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Writes a small file, whole or not at all.
+/// Writes a small file atomically.
 pub fn write_file(dir: &Path, name: &str, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     let mut temporary = TemporaryFile::new(dir, name)?;
     write(&mut temporary)?;

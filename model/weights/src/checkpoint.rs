@@ -1,11 +1,13 @@
 //! A Hugging Face checkpoint folder or a GGUF file, opened in place.
 //!
-//! Owns [`Checkpoint`]: the configuration and the memory-mapped tensors of one `model.safetensors`, or of the shards
-//! that an index names. A tensor that the experts of a layer share is cut into one per expert; a copy of the embeddings
-//! that is stored as the output head is passed over. The invariant: an open
-//! checkpoint has exactly the tensors its configuration implies, each of the right shape and of a type the kernels read.
-//! The tokenizer and the chat template are not interpreted here; a checkpoint only says which files there are. For a
-//! GGUF file, [`gguf`] generates them and gives the tensors their names.
+//! A [`Checkpoint`] holds the configuration and the memory-mapped tensors of `model.safetensors`, or of the shards that
+//! an index lists. Fused expert tensors are split per expert, and a stored copy of a tied output head is ignored.
+//!
+//! Invariant: an open checkpoint has exactly the tensors that its configuration implies, each with the right shape and
+//! a type that the kernels support.
+//!
+//! Tokenizer and chat template files are listed but not parsed here. For a GGUF file, [`gguf`] generates them and maps
+//! the tensor names.
 
 #[cfg(test)]
 mod tests;
@@ -37,15 +39,15 @@ use crate::{
     tensors::{TensorView, Tensors},
 };
 
-/// The weight file of a checkpoint that has one.
+/// The weight file of an unsharded checkpoint.
 pub const SINGLE: &str = "model.safetensors";
-/// The file that names the weight files of a checkpoint that has several.
+/// The shard index of a sharded checkpoint.
 pub const INDEX: &str = "model.safetensors.index.json";
 
-/// What weights are in that PyTorch wrote in its old format.
+/// Weight files in PyTorch's legacy pickle format.
 const PICKLED: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
 
-/// How the file begins that Git leaves in place of a large one, until that is asked for.
+/// The first bytes of a Git LFS pointer file.
 const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
 
 /// An open checkpoint folder or GGUF file.
@@ -57,11 +59,11 @@ pub struct Checkpoint {
     tensors: Tensors,
     /// The MTP layer, if there is a usable one.
     pub(crate) mtp: Option<Tensors>,
-    /// The output head, where it is stored although it is the embeddings.
+    /// The output head, if the checkpoint stores it although it is tied to the embeddings.
     copied_head: Option<TensorView>,
     /// The stored copies of the constants that hash n-grams.
     pub(crate) hash_constants: Tensors,
-    /// The files that a GGUF file's metadata becomes; empty for a folder.
+    /// The files generated from GGUF metadata; empty for a folder.
     generated: Arc<[(String, Vec<u8>)]>,
 }
 
@@ -78,8 +80,9 @@ impl Checkpoint {
         }
     }
 
-    /// The same without a look at any weight: they need not be there yet. The caller has to compare
-    /// [`copied_head`](Self::copied_head). Of a GGUF file, the [small ranges](gguf::Header::small_ranges) are read too.
+    /// Like [`open`](Self::open), but reads no weights, so they need not be downloaded yet. The caller must compare the
+    /// tensors of [`copied_head`](Self::copied_head). For a GGUF file, the [small ranges](gguf::Header::small_ranges)
+    /// are read too.
     pub fn open_headers(dir: &Path) -> Result<Self, LoadError> {
         let dir = &hub_cache::checkpoint(folder_of(dir));
         if let Some(file) = gguf_file(dir)? {
@@ -252,12 +255,12 @@ impl Checkpoint {
         gguf::convert(&self.spec, &self.tensors, &files, &choose)
     }
 
-    /// The output head that is stored, and the embeddings, which it has to equal: the configuration ties them. Nobody needs it.
+    /// The redundant output head of a model with tied embeddings, and the embeddings that it must equal.
     pub fn copied_head(&self) -> Option<[&TensorView; 2]> {
         Some([self.copied_head.as_ref()?, self.tensors.get(layout::EMBED)?])
     }
 
-    /// What is wrong where they differ.
+    /// The error for a [`copied_head`](Self::copied_head) that differs from the embeddings.
     pub fn untied(&self) -> LoadError {
         let file = |view: Option<&TensorView>| view.map_or("?", |view| &self.tensors.sources()[view.source]).to_owned();
         LoadError::Untied { file: file(self.copied_head.as_ref()), other: file(self.tensors.get(layout::EMBED)) }
@@ -308,8 +311,8 @@ fn with_version_remedy(spec: &ModelSpec, error: LoadError) -> LoadError {
     }
 }
 
-/// The folder of the model that `path` is a file of, such as its `config.json` or one of its weight files. Any other path
-/// is returned as it is: another `.safetensors` file in that folder is not the model that would be loaded.
+/// The model folder, if `path` is one of a model's files, such as its `config.json` or a weight file. Other paths are
+/// returned unchanged: an unrelated `.safetensors` file must not load the model next to it.
 pub fn folder_of(path: &Path) -> &Path {
     let (Some(name), Some(dir)) = (path.file_name().and_then(|name| name.to_str()), path.parent()) else { return path };
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
@@ -324,7 +327,8 @@ pub fn folder_of(path: &Path) -> &Path {
     }
 }
 
-/// The GGUF file that `path` is, or that is the only model in this folder. Safetensors and their `config.json` come first.
+/// `path` if it is a GGUF file, or the only GGUF model in that folder. Safetensors with a `config.json` take
+/// precedence.
 fn gguf_file(path: &Path) -> Result<Option<PathBuf>, LoadError> {
     let is_there = |name: &str| path.join(name).symlink_metadata().is_ok();
     match path.is_dir() {
@@ -346,12 +350,12 @@ fn io_error(path: &Path, source: io::Error) -> LoadError {
     LoadError::Io { file: path.display().to_string(), source }
 }
 
-/// Why `path` cannot be followed, if it is a link. A snapshot copied from the Hub's cache without its blobs has such links.
+/// The error of a broken symlink. A snapshot copied from the Hub's cache without its blobs has such links.
 fn broken_link(path: &Path) -> Option<io::Error> {
     fs::metadata(path).err().filter(|_| path.is_symlink())
 }
 
-/// Why the `config.json` of `dir` could not be read.
+/// Builds a helpful error for a failure to read the `config.json` of `dir`.
 fn no_config(dir: &Path, source: io::Error) -> LoadError {
     let refuse = |why: String| io_error(dir, io::Error::new(source.kind(), why));
     let path = dir.join("config.json");
@@ -390,12 +394,12 @@ pub(crate) fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     ModelSpec::from_bytes(&bytes).map_err(|source| LoadError::Config { file, source })
 }
 
-/// The names of the weight files: the shards of the index in name order, or the single one. The shards need not be there, but
-/// `is_there` knows of each name whether it is. Beside a single file, an index counts only if all that it names is there: otherwise it is
-/// left from something else.
+/// The names of the weight files: the index's shards in name order, or the single file. `is_there` tests whether a file
+/// exists; the shards may be missing. If there is both a single file and an index, the index is used only if all its
+/// shards exist, and is otherwise taken to be stale.
 ///
 /// # Errors
-/// [`LoadError`] where the folder is no checkpoint, or the index names a file outside of it.
+/// [`LoadError`] if the folder is not a checkpoint, or the index names a file outside it.
 pub fn weight_files(dir: &Path, is_there: impl Fn(&str) -> bool) -> Result<Vec<String>, LoadError> {
     let is_single = is_there(SINGLE);
     if is_there(INDEX) {
@@ -439,7 +443,7 @@ fn shards(path: &Path) -> Result<Vec<String>, LoadError> {
     }
 }
 
-/// Refuses what Git left in place of a file. One that cannot be read is left to whoever reads it.
+/// Fails if the file is a Git LFS pointer. Read errors are left for the actual read to report.
 fn refuse_pointer(name: &str, path: &Path) -> Result<(), LoadError> {
     let mut beginning = [0; POINTER.len()];
     let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut beginning));
@@ -449,13 +453,13 @@ fn refuse_pointer(name: &str, path: &Path) -> Result<(), LoadError> {
     }
 }
 
-/// Whether two tensors are equal. They are as large as an embedding table, and are not kept in memory.
+/// Compares two tensors, then releases their pages, since each is as large as an embedding table.
 fn is_same(one: &TensorView, other: &TensorView) -> Result<bool, ReadError> {
     let is_same =
         (one.element, &one.shape) == (other.element, &other.shape) && one.bytes.as_slice() == other.bytes.as_slice();
     one.release();
     other.release();
-    // What is gone reads as zeros, which differ from anything.
+    // Lost pages read as zeros, which would look like a mismatch.
     one.intact()?;
     other.intact()?;
     Ok(is_same)

@@ -1,4 +1,4 @@
-//! Why weights could not be loaded.
+//! Errors from loading weights.
 
 use crate::{
     config::ConfigError,
@@ -7,7 +7,7 @@ use crate::{
     slices::{FORMAT, SliceError},
 };
 
-/// Why bytes or a checkpoint could not be loaded. Every message names the file (or blob) and the tensor.
+/// A failure to load a checkpoint or blob. Messages name the file or blob, and the tensor if there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error("{}", fault::explain(file.as_ref(), source))]

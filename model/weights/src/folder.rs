@@ -1,8 +1,8 @@
-//! A model folder, whichever form its weights have.
+//! Uniform access to a checkpoint or a sliced model folder.
 //!
-//! Owns [`ModelFolder`]: a checkpoint or a folder of slices, which gives tensors at a precision. A checkpoint gives exact
-//! tensors in place and slices them while loading otherwise; a folder of slices gives what it has. The invariant: both
-//! give the same bits at Q4 and at Q8. Nothing is loaded before it is asked for.
+//! A [`ModelFolder`] loads tensors on demand at a requested precision. A checkpoint returns exact tensors in place, and
+//! quantizes while loading for other precisions; a sliced folder returns its stored slices. Invariant: both give
+//! identical bits at Q4 and at Q8.
 
 use std::{
     path::{Path, PathBuf},
@@ -82,8 +82,8 @@ impl ModelFolder {
         }
     }
 
-    /// Checks that slices have the content that was written: nothing else would show a flipped bit. A checkpoint's weights
-    /// come without checksums and are not checked.
+    /// Verifies the checksums of slices, since nothing else would reveal a flipped bit. A checkpoint has no checksums
+    /// and is not verified.
     pub fn verify(&self, trunk: Precision, experts: Precision) -> Result<(), LoadError> {
         match self {
             Self::Checkpoint(_) => Ok(()),
@@ -107,8 +107,7 @@ impl ModelFolder {
         }
     }
 
-    /// One expert's tensors as they lie on disk, for disk offload; `None` if the folder does not have them at this precision
-    /// but makes them while loading.
+    /// One expert's file-backed tensors, for disk offload; `None` if this precision is only produced while loading.
     pub fn expert_on_disk(&self, id: ExpertId, precision: Precision) -> Result<Option<Tensors>, LoadError> {
         match self {
             Self::Checkpoint(checkpoint) => Ok((precision == Precision::Exact).then(|| checkpoint.expert(id))),

@@ -1,17 +1,18 @@
-//! Checkpoints where Hugging Face's clients keep them: `models--ORG--NAME/snapshots/COMMIT`, whose files are links into
-//! `models--ORG--NAME/blobs`.
+//! Resolves paths in the Hugging Face Hub cache.
 //!
-//! Owns how these folders are named. Nothing is read but the name of the branch that was downloaded last.
+//! A checkpoint is stored in `models--ORG--NAME/snapshots/COMMIT`, as symlinks into `models--ORG--NAME/blobs`. The only
+//! file read here is `refs/main`.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// What the folder of a repository begins with.
+/// The prefix of a repository's cache folder.
 const PREFIX: &str = "models--";
 
-/// `ORG/NAME` of the repository that `dir` is a snapshot of, or the folder of, by the name that it is given or by its own.
+/// `ORG/NAME` if `dir` is a repository's cache folder or one of its snapshots. Tries `dir` as given, then
+/// canonicalized.
 pub fn repository(dir: &Path) -> Option<String> {
     named(dir).or_else(|| named(&coel_os::path::canonicalize(dir).ok()?))
 }
@@ -22,7 +23,7 @@ fn named(dir: &Path) -> Option<String> {
     name(dir).or_else(|| name(parent?.parent()?)).filter(|name| !name.is_empty())
 }
 
-/// The checkpoint in `dir`: for the folder of a repository its snapshot, for any other folder itself.
+/// Resolves a repository's cache folder to its snapshot. Other folders are returned unchanged.
 pub fn checkpoint(dir: &Path) -> PathBuf {
     let snapshots = dir.join("snapshots");
     if dir.join("config.json").exists() || repository(dir).is_none() || !snapshots.is_dir() {
@@ -67,7 +68,7 @@ mod tests {
         fs::write(folder.join("refs/main"), "two\n").unwrap();
         assert_eq!(checkpoint(&folder), snapshot("two"));
         assert_eq!(checkpoint(&snapshot("one")), snapshot("one"));
-        // As `.` is called in there.
+        // A path that does not end in the folder's name, like `.` from inside it.
         let inside = folder.join("refs/..");
         assert_eq!(checkpoint(&inside), inside.join("snapshots/two"));
     }

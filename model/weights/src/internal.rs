@@ -24,7 +24,7 @@ pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     crate::checkpoint::read_spec(dir)
 }
 
-/// Whether the model's `config.json` is that of a multimodal model around it.
+/// Whether the model is the `text_config` of a multimodal model.
 pub fn is_wrapped(spec: &ModelSpec) -> bool {
     spec.is_wrapped
 }
@@ -51,7 +51,7 @@ pub fn mtp_tensors(checkpoint: &Checkpoint) -> Option<&Tensors> {
     checkpoint.mtp.as_ref()
 }
 
-/// The same as a part.
+/// The MTP layer's tensors as a part.
 pub fn mtp_part(checkpoint: &Checkpoint) -> Option<Part> {
     mtp_tensors(checkpoint).map(|tensors| Part::of_all(MTP_PART, tensors))
 }

@@ -1,16 +1,17 @@
-//! The instruction sets of this machine.
+//! Runtime detection of CPU instruction sets.
 //!
-//! Owns [`Isa`] and the only place that asks the CPU what it can do. The invariant: an [`Isa`] exists only for a set this
-//! machine has. Calling a function that needs the set's features is therefore sound wherever an `Isa` is at hand. A set
-//! is a bundle: AVX2 includes FMA and F16C, AVX-512 includes VNNI, NEON includes its dot products; a machine with half a
-//! bundle uses the next smaller one. What a set is used for is not known here.
+//! This is the only place that queries CPU features. Invariant: an [`Isa`] exists only for a set that this machine
+//! supports, so holding one makes it sound to call functions that need the set's features.
+//!
+//! Each set is a bundle: AVX2 includes FMA and F16C, AVX-512 includes VNNI, and NEON includes dot products. A CPU with
+//! only part of a bundle uses the next smaller set.
 
 use std::sync::OnceLock;
 
-/// The name of an instruction set. It promises nothing about this machine; an [`Isa`] does.
+/// An instruction set. Unlike an [`Isa`], it does not imply that this machine supports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// What every machine has.
+    /// No SIMD extensions required.
     Portable,
     /// AVX2, FMA, F16C.
     #[cfg(target_arch = "x86_64")]
@@ -21,10 +22,10 @@ pub enum Level {
     /// AVX-512 F, BW, DQ, VL, VNNI, and all of `Avx2`.
     #[cfg(target_arch = "x86_64")]
     Avx512,
-    /// NEON with dot products of bytes.
+    /// NEON with int8 dot products.
     #[cfg(target_arch = "aarch64")]
     Neon,
-    /// Matrix products of bytes, and all of `Neon`.
+    /// Int8 matrix multiplication, and all of `Neon`.
     #[cfg(target_arch = "aarch64")]
     I8mm,
 }
@@ -73,7 +74,7 @@ impl Isa {
         found
     }
 
-    /// Which set this is. The machine has it.
+    /// The set, which this machine is guaranteed to support.
     #[inline]
     pub const fn level(self) -> Level {
         self.0

@@ -122,7 +122,7 @@ pub fn final_norm(spec: &ModelSpec, tensors: &Tensors) -> Result<Vec<f32>, LoadE
     Ok(normalized(*role, values(tensors, tensor)?, spec.storage()))
 }
 
-/// The same for any norm of the hidden size.
+/// Like [`final_norm`], for any norm of the hidden size.
 pub(crate) fn norm(spec: &ModelSpec, name: &str, tensors: &Tensors) -> Result<Vec<f32>, LoadError> {
     let tensor = TensorSpec { name: name.into(), shape: vec![spec.config().hidden_size] };
     Ok(normalized(Role::InputNorm, values(tensors, &tensor)?, spec.storage()))
@@ -182,7 +182,7 @@ fn values(tensors: &Tensors, tensor: &TensorSpec) -> Result<Vec<f32>, LoadError>
     Ok(values)
 }
 
-/// A vector as its role describes it.
+/// Converts a stored vector to the form that its [`Role`] documents.
 fn normalized(role: Role, mut values: Vec<f32>, storage: Storage) -> Vec<f32> {
     match role {
         Role::InputNorm

@@ -1,4 +1,4 @@
-//! Which tensors a model has: their names, shapes and parts, from the configuration alone.
+//! Derives the names, shapes and parts of a model's tensors from its configuration.
 //!
 //! This is the only place that builds tensor names. `layer` has the table of a layer's tensors, which every list here derives
 //! from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a model belongs
@@ -118,11 +118,10 @@ impl LayerNames {
 pub const EMBED: &str = "model.embed_tokens.weight";
 pub const NORM: &str = "model.norm.weight";
 pub const HEAD: &str = "lm_head.weight";
-/// Of a layer: the gate that scales the shared expert's output.
+/// The suffix of a layer's gate on the shared expert's output.
 pub const SHARED_GATE: &str = "mlp.shared_expert_gate.weight";
 
-/// Whether a tensor is no weight but something that follows from the configuration, which older versions of transformers
-/// stored too.
+/// Whether a tensor is a buffer derived from the configuration, which older versions of transformers also saved.
 pub(crate) fn is_buffer(name: &str) -> bool {
     name.split('.').any(|part| part == "rotary_emb")
 }
@@ -224,7 +223,7 @@ pub fn layer(config: &ModelConfig, layer: usize) -> Vec<TensorSpec> {
     table.into_iter().map(|(_, tensor)| tensor).collect()
 }
 
-/// The same tensors in the same order, each with its role.
+/// Like [`layer()`], for any family and with each tensor's role. The order is the same.
 ///
 /// # Panics
 /// If the model has no such layer.
@@ -232,7 +231,7 @@ pub fn layer_tensors(spec: &ModelSpec, layer: usize) -> Vec<(Role, TensorSpec)> 
     layer_tensors_as(spec, layer, spec.storage())
 }
 
-/// The same as a checkpoint with the conventions `storage` would have them.
+/// Like [`layer_tensors`], for a checkpoint with the conventions `storage`.
 pub(crate) fn layer_tensors_as(spec: &ModelSpec, layer: usize, storage: Storage) -> Vec<(Role, TensorSpec)> {
     let names = LayerNames::of_family(spec.family(), layer);
     layer::table(&names, &spec.layers()[layer], spec.config(), storage)
@@ -289,7 +288,7 @@ pub fn range_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<TensorSpec> 
     tensors
 }
 
-/// The width over which queries or keys are normed, which are `projection` wide in all.
+/// The width of the QK norm for a projection of `projection` outputs.
 pub fn norm_width(config: &ModelConfig, projection: usize) -> Option<usize> {
     config.qk_norm.map(|norm| layer::norm_width(norm, config.head_dim, projection))
 }

@@ -1,26 +1,25 @@
-//! What a model is on disk and in memory: configuration, tensors, precision slices.
+//! Model weights on disk and in memory: configuration, tensors and precision slices.
 //!
-//! | room | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | [`input`] | text, JSON, paths and target folders as users deliver them |
+//! | [`input`] | user-supplied text, JSON, paths and target folders |
 //! | [`isa`] | the instruction sets of this machine |
 //! | [`memory`] | weight bytes, mapped or owned; page-aligned buffers |
 //! | [`packed`] | ggml's block types and block FP8 |
 //! | [`matrix`] | element types and matrices |
 //! | [`slices`] | the slice format: cells, constants, encoders, [`Weight`](slices::Weight) |
-//! | [`hub_cache`] | where Hugging Face's clients keep checkpoints |
+//! | [`hub_cache`] | paths in the Hugging Face Hub cache |
 //! | [`config`], [`layout`] | `config.json`, and the tensors it implies |
 //! | [`tensors`], [`gguf`] | safetensors bytes and GGUF files |
 //! | [`checkpoint`], [`parts`] | checkpoints in either format, and how they are cut into blobs |
 //! | [`layer_weights`] | a layer's tensors by role |
 //! | `mtp` | the tensors of the multi-token prediction layer |
 //! | `ngram_table` | n-gram embeddings, read from disk by row |
-//! | [`slicing`] | slices as files: written part by part, checked, read back |
-//! | [`folder`] | a model folder, whichever form its weights have |
+//! | [`slicing`] | writing, verifying and reading slice files |
+//! | [`folder`] | uniform access to a checkpoint or a sliced folder |
 //!
-//! Beside them: [`error`], why weights could not be loaded, and [`atomic_file`], files that appear whole or not at all.
-//! Arrows point upwards in this table. Deliberately absent: arithmetic on weights, devices, and any knowledge of who
-//! asks for weights.
+//! Modules depend only on those above them in this table, and on [`error`] and [`atomic_file`]. The crate does no
+//! arithmetic on weights, and knows nothing about devices or its callers.
 
 pub mod atomic_file;
 pub mod checkpoint;

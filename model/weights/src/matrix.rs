@@ -86,7 +86,7 @@ pub enum Activation {
     ClampedSilu { limit: f32 },
 }
 
-/// What is applied to the outputs of a matrix.
+/// The bias and activation applied to a matmul's output.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Epilogue {
     pub(crate) bias: Option<Arc<[f32]>>,
@@ -197,7 +197,7 @@ impl Matrix {
         self.row_bytes
     }
 
-    /// Its place in a mapped file.
+    /// The matrix's file range, if it is memory-mapped.
     pub fn place(&self) -> Option<FileRange<'_>> {
         self.bytes.place()
     }

@@ -14,7 +14,7 @@ pub const FILES: [&str; 5] =
 #[doc(hidden)]
 pub const TIKTOKEN: &str = "tiktoken.model";
 
-/// How text is cut into words for that vocabulary. Only the checkpoint's Python code states it.
+/// The pre-tokenizer regex for that vocabulary. Checkpoints state it only in their Python code.
 #[doc(hidden)]
 pub const TIKTOKEN_PATTERN: &str = concat!(
     r"\p{Han}+",

@@ -97,7 +97,7 @@ impl MtpSpec {
     }
 }
 
-/// The layer's tensors, or else a warning.
+/// Returns the layer's tensors, or logs the error as a warning.
 pub(crate) fn usable(found: Result<Option<Tensors>, LoadError>) -> Option<Tensors> {
     found.inspect_err(|error| tracing::warn!("ignoring the multi-token prediction layer: {error}")).ok()?
 }

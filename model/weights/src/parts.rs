@@ -1,10 +1,11 @@
-//! How a checkpoint is cut into parts, which other machines store as blobs.
+//! Splits a checkpoint into parts, which nodes store as blobs.
 //!
-//! Owns [`Part`]: a piece of the trunk or an expert, and where each of its tensors lies in the checkpoint's files. A
-//! part's [`header`](Part::header) followed by its tensors' bytes is an ordinary safetensors file. So one reader opens
-//! shards and blobs alike, and weights are referenced in place, never copied. The invariant: parts cover every tensor
-//! exactly once, the same checkpoint gives the same bytes on every machine, and a part can be read back from its exact
-//! blob ([`Part::of_blob`]). Nothing is hashed and no file is read here.
+//! A [`Part`] is an expert or a piece of the trunk, with the file ranges of its tensors. Its [`header`](Part::header)
+//! followed by the tensors' bytes is an ordinary safetensors file, so one reader opens both shards and blobs, and
+//! weights are referenced in place.
+//!
+//! Invariants: parts cover every tensor exactly once, a checkpoint gives the same bytes on every machine, and
+//! [`Part::of_blob`] recovers a part from its exact blob. This module neither hashes nor opens files.
 
 use std::io;
 
@@ -21,10 +22,10 @@ use crate::{
     tensors::{ElementType, HEADER_BYTES_MAX, Packing, Tensors},
 };
 
-/// Alignment of the data in a blob, bytes: mapped blobs stay aligned for vector loads.
+/// Alignment of a blob's data in bytes, so that mapped blobs are aligned for vector loads.
 const ALIGNMENT: usize = 64;
 
-/// What a part holds.
+/// The identity of a part.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PartKind {
     /// `embeddings`, `layer.N`, `head`, or `table.N.S` for a shard of the n-gram table of layer N.
@@ -44,7 +45,7 @@ impl std::fmt::Display for PartKind {
     }
 }
 
-/// One tensor of a part and where its bytes lie.
+/// One tensor of a part, with its file range.
 ///
 /// A [packed](Self::is_packed) tensor has the name that a blob stores, its logical shape, and the `dtype` F32, which says
 /// nothing about its bytes.
@@ -103,8 +104,8 @@ impl Part {
         frame(None, &self.tensors.iter().map(Entry::of).collect::<Vec<_>>())
     }
 
-    /// The part of an exact blob of `bytes` bytes, which `read` gives from an offset on. The part's tensors lie in file 0, the
-    /// blob. Only the header is read.
+    /// Parses the header of an exact blob of `bytes` bytes. `read` fills a buffer from an offset. The part's tensors
+    /// refer to the blob as file 0.
     ///
     /// # Errors
     /// [`LoadError`] if this is not the exact blob of a part, or cannot be read.
@@ -154,7 +155,7 @@ impl Part {
         };
         let tensors = metadata.offset_keys().into_iter().map(range).collect::<Option<Vec<_>>>();
         let part = tensors.map(|tensors| Self { kind, tensors });
-        // An exact blob has the header that `header` writes, to the byte. Any other spelling is not an exact blob.
+        // An exact blob's header must match the canonical one byte for byte.
         part.filter(|part| part.header() == header)
             .ok_or_else(|| malformed("it is not the header of a part's exact weights".into()))
     }

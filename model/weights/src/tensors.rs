@@ -1,8 +1,7 @@
-//! Named tensors in safetensors bytes, whether a checkpoint's shard, a peer's blob or a reference file.
+//! Parses safetensors data from a checkpoint shard, a peer's blob or a reference file.
 //!
-//! Owns [`Tensors`]: names to typed, shaped ranges of [`WeightBytes`]. The invariant: every entry lies inside its
-//! bytes and has exactly the length that its shape and type imply. One reader serves every source. Which tensors a model
-//! needs is not known here but in `layout`.
+//! [`Tensors`] maps names to typed, shaped ranges of [`WeightBytes`]. Invariant: every entry is within its bytes and
+//! has exactly the length that its shape and type imply. `layout` defines which tensors a model needs.
 //!
 //! A quantized tensor has its plain name, its logical shape and the element type F32, which it decodes to. Its bytes are
 //! packed: see [`Tensors::encoding`].
@@ -65,13 +64,13 @@ pub struct TensorView {
 }
 
 impl TensorView {
-    /// Tells the system that this process will not read the tensor again soon: see [`WeightBytes::release`].
+    /// See [`WeightBytes::release`].
     pub fn release(&self) {
         self.bytes.release();
         self.refine.iter().for_each(WeightBytes::release);
     }
 
-    /// Whether everything that was read so far of its files was there: see [`WeightBytes::intact`].
+    /// See [`WeightBytes::intact`].
     pub fn intact(&self) -> Result<(), ReadError> {
         self.bytes.intact()?;
         self.refine.as_ref().map_or(Ok(()), WeightBytes::intact)
@@ -88,7 +87,7 @@ impl TensorView {
 pub struct Tensors {
     sources: Vec<String>,
     entries: BTreeMap<String, TensorView>,
-    /// Of the entries that are quantized.
+    /// The packing of each quantized entry.
     packings: BTreeMap<String, Packing>,
     /// See [`Tensors::labelled`].
     label: Option<Precision>,
@@ -100,8 +99,8 @@ impl Tensors {
         Self::parse_pieces(&[bytes], source)
     }
 
-    /// Like [`parse`](Self::parse), for a file in consecutive pieces. The first piece has the header, and each tensor lies in
-    /// one piece. So tensors stay in the mapped files that hold them.
+    /// Like [`parse`](Self::parse), for a file in consecutive pieces, so that tensors can stay in the mapped files that
+    /// hold them. The first piece has the header, and no tensor may span two pieces.
     pub fn parse_pieces(pieces: &[WeightBytes], source: &str) -> Result<Self, LoadError> {
         Self::parse_renamed(pieces, source, |name| Some(name.to_owned()))
     }
@@ -130,7 +129,7 @@ impl Tensors {
         let start = 8 + described.len();
         let metadata: Metadata = serde_json::from_slice(described).map_err(|error| {
             let why = error.to_string();
-            // Such as a type that is newer than this reader: the file is right.
+            // For example a dtype newer than this reader. The file itself is valid.
             if why.contains("unknown variant") { LoadError::Unknown { file: file(), why } } else { header(why) }
         })?;
         let expected = (start as u64).saturating_add(metadata.data_len() as u64);
@@ -150,7 +149,7 @@ impl Tensors {
                 Dtype::F16 => ElementType::Weight(DType::F16),
                 Dtype::F32 => ElementType::Weight(DType::F32),
                 Dtype::I64 => ElementType::I64,
-                // Bytes that the metadata does not call cells are not weights.
+                // U8 tensors are accepted only if the metadata marks the file as a slice.
                 Dtype::U8 if slice.is_some_and(|slice| is_cells(&info.shape, slice)) => {
                     ElementType::Cells(slice.expect("seen just now"))
                 }
@@ -176,12 +175,12 @@ impl Tensors {
         Ok(tensors)
     }
 
-    /// No tensors yet, of files with these names.
+    /// An empty set with these source names.
     pub(crate) fn of_sources(sources: Vec<String>) -> Self {
         Self { sources, ..Self::default() }
     }
 
-    /// Adds a tensor whose bytes have the length that its shape and packing imply; a name that is taken is an error.
+    /// Adds a tensor, whose bytes must have the length that its shape and packing imply. Fails on a duplicate name.
     pub(crate) fn insert(&mut self, name: String, view: TensorView, packing: Option<Packing>) -> Result<(), LoadError> {
         if let Some(twin) = self.entries.get(&name) {
             let (file, other) = (self.sources[view.source].clone(), self.sources[twin.source].clone());
@@ -302,7 +301,7 @@ impl Tensors {
         self.packing(name)?.scales_name(name)
     }
 
-    /// How the tensor `name` is quantized; `None` for floats and slices.
+    /// The encoding of the tensor `name`; `None` for floats and slices.
     pub fn encoding(&self, name: &str) -> Option<Encoding> {
         self.packing(name)?.encoding()
     }
@@ -339,12 +338,12 @@ impl Tensors {
         self.entries.iter().filter(|(name, _)| !is_on_disk(name)).map(|(_, view)| view.data_bytes()).sum()
     }
 
-    /// Tells the system that this process will not read these tensors again soon: see [`WeightBytes::release`].
+    /// See [`WeightBytes::release`].
     pub fn release(&self) {
         self.entries.values().for_each(TensorView::release);
     }
 
-    /// Whether everything that was read so far of their files was there: see [`WeightBytes::intact`].
+    /// See [`WeightBytes::intact`].
     pub fn intact(&self) -> Result<(), ReadError> {
         self.entries.values().try_for_each(TensorView::intact)
     }
@@ -367,8 +366,8 @@ impl Tensors {
         each.chain(self.label).min().unwrap_or(Precision::Exact)
     }
 
-    /// The same tensors, whose [`precision`](Self::precision) is at most `precision`. A blob does not record which rung of a
-    /// precision ladder it belongs to, so the caller that loads it has to say. Only for coel's other crates.
+    /// Caps the reported [`precision`](Self::precision) at `precision`. A blob does not record its level in a precision
+    /// ladder, so the caller that loads it must supply that. Only for coel's other crates.
     #[doc(hidden)]
     #[must_use]
     pub fn labelled(self, precision: Precision) -> Self {
@@ -393,7 +392,7 @@ impl Tensors {
             let sliced = slice_matrix(&matrix, precision)
                 .ok_or_else(|| failed(SliceError::Columns { tensor: name.clone(), cols }))?
                 .map_err(|error| failed(SliceError::at(&name, 0, error)))?;
-            // What is made here outlives the mapping, which is all that would tell.
+            // The slices outlive the mapping, so a failed read must be detected now.
             view.bytes.intact()?;
             view.bytes.release();
             if let Some(scales) = self.scales_name(&name) {
@@ -408,8 +407,8 @@ impl Tensors {
         Ok(self)
     }
 
-    /// The same tensors in other memory: `put` takes each range of bytes, always in the same order, and returns where these
-    /// bytes are now. N-gram tables stay where they are.
+    /// Relocates the tensors. `put` gets each byte range, in a deterministic order, and returns its new location.
+    /// N-gram tables are not moved.
     pub fn moved<E>(&self, mut put: impl FnMut(&str, &WeightBytes) -> Result<WeightBytes, E>) -> Result<Self, E> {
         let mut moved = self.clone();
         for (name, view) in moved.entries.iter_mut().filter(|(name, _)| !is_on_disk(name)) {
@@ -445,7 +444,7 @@ impl Tensors {
         Ok(matrix.expect("parse() checked that bytes and shape agree"))
     }
 
-    /// The matrix `name`, `[rows, cols]`, in whichever form it is held.
+    /// The matrix `name`, `[rows, cols]`, exact or sliced as it is stored.
     pub fn weight(&self, name: &str, shape: [usize; 2]) -> Result<Weight, LoadError> {
         let view = self.entries.get(name).ok_or_else(|| self.missing(name))?;
         let ElementType::Cells(slice) = view.element else {
@@ -468,7 +467,7 @@ impl Tensors {
         sliced.map(Weight::Sliced).ok_or(LoadError::Shape { file, tensor, expected, found })
     }
 
-    /// Refuses a tensor that has not the shape `shape` or is not a weight.
+    /// Checks that a tensor is a weight of the given shape.
     pub(crate) fn check(&self, name: &str, view: &TensorView, shape: &[usize]) -> Result<DType, LoadError> {
         let ElementType::Weight(dtype) = view.element else {
             return Err(self.wrong_type(name, view, "BF16, F16 and F32"));

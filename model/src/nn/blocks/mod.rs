@@ -54,7 +54,7 @@ impl From<[DeviceRows; 2]> for Stream {
     }
 }
 
-/// What a layer's mixer needs to know about the sequences of a batch.
+/// The per-sequence inputs of a layer's mixer.
 pub(crate) struct Sequences<'a> {
     pub(crate) cache: &'a mut DeviceCache,
     /// The layer's index in `cache`.
@@ -63,7 +63,7 @@ pub(crate) struct Sequences<'a> {
     /// From [`Blocks::angles`].
     pub(crate) angles: &'a [Angles],
     pub(crate) adapted: &'a [AdaptedRows<'a>],
-    /// For each span, or nothing.
+    /// One per span, or empty.
     pub(crate) journals: &'a [Option<Journaled>],
     pub(crate) sides: Sides<'a>,
     /// The rows' n-gram embeddings, if the layer has a table.
@@ -78,7 +78,7 @@ impl Sequences<'_> {
     }
 }
 
-/// What a layer's experts have computed so far.
+/// The outputs of a layer's experts.
 pub(crate) struct ExpertResults<'a> {
     /// The weighted sum of the routed experts, `[n, d]`.
     pub(crate) routed: Vec<f32>,
@@ -86,8 +86,10 @@ pub(crate) struct ExpertResults<'a> {
     pub(crate) shared: Option<&'a [f32]>,
 }
 
-/// Layers have their index in the whole model. On the host, the residual stream is always divided by the model's
-/// `residual_multiplier`, so that engines of both executors can exchange it.
+/// An executor's implementation of a range of layers, indexed as in the whole model.
+///
+/// On the host, the residual stream is always divided by the model's `residual_multiplier`, so that engines of both
+/// executors can exchange it.
 pub(crate) trait Blocks: Send {
     /// Rotary tables for a batch with these positions.
     fn angles(&self, positions: &[usize]) -> Vec<Angles>;

@@ -6,7 +6,7 @@ use coel_weights::{checkpoint::Checkpoint, internal::mtp_tensors, layout::Expert
 use super::*;
 use crate::nn::{batch::Step, forward::ForwardContext, trunk::expert_weights_with_spec};
 
-/// The tokens of a reference that the model computes.
+/// The number of reference tokens that the main model computes.
 const KNOWN: usize = 12;
 
 /// The model's rows after its final norm.

@@ -1,5 +1,4 @@
-//! Perplexity of a text: how surprised the model is by each next token, and how far its predictions are from those of
-//! the same model held exactly.
+//! Perplexity on a text, and KL divergence from the same model at exact precision.
 
 use std::path::Path;
 
@@ -8,10 +7,10 @@ use serde::Serialize;
 use super::{EvalError, LocalModel, ROWS_AT_ONCE};
 use crate::{nn::batch::Want, serve::engine::block_on, tools::text_file::TextTokens};
 
-/// Tokens of a window unless another number is asked for.
+/// The default window length.
 pub const WINDOW_TOKENS: usize = 512;
 
-/// Perplexity and what it was measured on.
+/// The result of a perplexity evaluation.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct TextReport {
     /// Tokens of the whole file.
@@ -21,24 +20,24 @@ pub struct TextReport {
     pub window: usize,
     /// exp of the mean negative log-likelihood.
     pub perplexity: f64,
-    /// Beside the exact model, if there was one.
+    /// Set if the model was compared with the exact one.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub closeness: Option<Closeness>,
     /// Whether every figure is a finite number.
     pub passed: bool,
 }
 
-/// How close predictions are to the exact model's.
+/// Agreement with the exact model's predictions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Closeness {
     /// Mean Kullback-Leibler divergence from the exact model's distribution to this one's, in nats.
     pub kl_divergence: f64,
-    /// Share of positions with the same likeliest token.
+    /// Fraction of positions with the same top-1 token.
     pub same_top: f64,
 }
 
 impl TextReport {
-    /// The figures of several texts as of one: means over all that was predicted. `None` of none.
+    /// Combines reports, weighted by their predicted tokens. `None` if there are none.
     pub fn together(reports: &[TextReport]) -> Option<TextReport> {
         let window = reports.first()?.window;
         let sum = |of: fn(&TextReport) -> usize| reports.iter().map(of).sum::<usize>();
@@ -68,7 +67,7 @@ pub fn eval_text(model: &LocalModel, file: &Path, window: usize) -> Result<TextR
     measure(model, None, file, window)
 }
 
-/// The same, and how close each prediction is to that of `exact`: the same model, held otherwise.
+/// Like [`eval_text`], and compares each prediction with that of `exact`, the same model at reference precision.
 pub fn eval_text_against(
     model: &LocalModel,
     exact: &LocalModel,
@@ -144,7 +143,7 @@ pub(super) fn log_probability(logits: &[f32], token: u32) -> f64 {
     f64::from(logits[token as usize]) - log_total(logits)
 }
 
-/// What to take off a logit `[vocab]` to get the logarithm of its probability.
+/// The log-sum-exp of `logits` `[vocab]`.
 fn log_total(logits: &[f32]) -> f64 {
     let max = f64::from(logits.iter().copied().fold(f32::NEG_INFINITY, f32::max));
     let sum: f64 = logits.iter().map(|logit| (f64::from(*logit) - max).exp()).sum();
@@ -161,7 +160,7 @@ pub(crate) fn divergence(exact: &[f32], logits: &[f32]) -> f64 {
     each.sum()
 }
 
-/// The likeliest token, the first of equals.
+/// The argmax. Ties go to the first token.
 pub(super) fn top(logits: &[f32]) -> usize {
     (0..logits.len()).rev().max_by(|a, b| logits[*a].total_cmp(&logits[*b])).unwrap_or(0)
 }

@@ -1,7 +1,7 @@
-//! What fusion and pruning do to the predictions after a prompt, and to the bytes that the prompt sends.
+//! Measures the effect of fusion and pruning on predictions and on prefill traffic.
 //!
-//! They apply to prompts only, and a prompt's own predictions are never used. So each window of a text is cut in two, as a request is:
-//! a prompt, and a continuation that is scored. Every row sees only earlier ones.
+//! Both apply only to prompts, whose own predictions are never used. Each window of a text is therefore split like a
+//! request, into a prompt and a scored continuation. Every row sees only earlier ones.
 
 use std::path::Path;
 
@@ -31,10 +31,10 @@ pub trait RemoteExperts {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct PromptReport {
-    /// Of the continuations.
+    /// Metrics of the continuations.
     pub text: TextReport,
     pub prompt_tokens: usize,
-    /// Of the prompts' calls and replies.
+    /// Bytes of the prompts' expert calls and replies.
     pub prompt_bytes: u64,
     pub rows: ReducedRows,
 }

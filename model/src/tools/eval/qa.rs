@@ -1,4 +1,4 @@
-//! Questions with known answers: does the model say what it should, and what the reference said?
+//! Question answering, scored against true answers and a reference implementation's answers.
 
 use std::{
     io::{BufRead, Read},
@@ -14,10 +14,10 @@ use crate::{
 };
 use coel_weights::input::json;
 
-/// Longest answer, tokens.
+/// The answer length limit.
 pub const ANSWER_TOKENS_MAX: usize = 40;
 
-/// Smallest share of answers equal to the reference's that passes.
+/// The fraction of answers that must equal the reference's to pass.
 pub const REFERENCE_SHARE_MIN: f64 = 0.995;
 
 /// Longest line. The file itself may have any length.
@@ -31,15 +31,15 @@ struct Question {
     reference: Option<String>,
 }
 
-/// How the questions were answered.
+/// The result of a question-answering evaluation.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct QaReport {
     pub questions: usize,
-    /// Share of answers that are the true one.
+    /// Fraction of correct answers.
     pub accuracy: f64,
-    /// Share equal to `reference`, of the lines that have one; `null` if none has.
+    /// Fraction of answers equal to `reference`, among the lines that have one; `null` if none has.
     pub reference_equal: Option<f64>,
-    /// Whether that share is large enough, where there are references.
+    /// Whether that fraction reaches [`REFERENCE_SHARE_MIN`], if there are references.
     pub passed: bool,
 }
 
@@ -101,7 +101,7 @@ fn parse(line: &[u8]) -> Result<Option<Question>, String> {
     }
     json::parse_text(line).map(Some).map_err(|error| {
         let message = error.to_string();
-        // The parser has seen this line alone.
+        // The parser's line numbers are relative to this line.
         format!("{}; {FORM}", message.replace("line 1, column", "column").replace(", on line 1", ""))
     })
 }

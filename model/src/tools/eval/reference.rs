@@ -1,4 +1,4 @@
-//! Logits, greedy continuations and routes against those another implementation computed.
+//! Compares logits, greedy continuations and routes with those of another implementation.
 
 use std::path::Path;
 
@@ -25,15 +25,15 @@ use coel_weights::{
 /// Largest accepted error of a logit, relative to the largest reference value.
 pub const LOGIT_ERROR_MAX: f64 = 1e-3;
 
-/// How far the model is from the reference.
+/// The result of a comparison with a reference.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ReferenceReport {
-    /// Largest difference over largest reference value, whole tensor.
+    /// The largest absolute difference divided by the largest reference value, over the whole tensor.
     pub max_rel_logit_error: f64,
-    /// Continued positions with the reference's token; the input's positions do not count.
+    /// Generated positions that match the reference's token. Input positions do not count.
     pub greedy_equal: usize,
     pub greedy_total: usize,
-    /// (row, layer with experts, position) with the same set of experts; 0 of 0 without `routes`.
+    /// The number of (row, MoE layer, position) triples with the same set of experts; 0 of 0 without `routes`.
     pub routes_equal: usize,
     pub routes_total: usize,
     pub passed: bool,
@@ -42,9 +42,9 @@ pub struct ReferenceReport {
 /// The tensors of a reference file, checked against each other and the model.
 struct Reference {
     rows: usize,
-    /// Input tokens of a row.
+    /// Input tokens per row.
     input: usize,
-    /// Tokens continued.
+    /// Generated tokens per row.
     follow: usize,
     input_ids: Vec<u32>,
     /// `[rows, input, vocab]`, left in the file.
@@ -114,7 +114,8 @@ fn watch(
     Ok(advanced.logits)
 }
 
-/// How many of the tokens chosen greedily after `prompt`, which `session` holds and which gave `logits`, are those expected.
+/// Decodes greedily after `prompt`, which `session` holds and which gave `logits`. Returns the number of tokens that
+/// match `expected`.
 fn continue_greedily(
     model: &LocalModel,
     session: &mut Session,
@@ -215,7 +216,7 @@ impl Reference {
     fn logits_at(&self, position: usize, vocab: usize) -> Vec<f32> {
         let (mut values, bytes) = (vec![0.0; vocab], vocab * self.dtype.size());
         self.dtype.widen(&self.logits.as_slice()[position * bytes..][..bytes], &mut values);
-        // All of them: the system also maps pages around those that were read.
+        // Release the whole tensor, since the OS also maps pages around those that were read.
         self.logits.release();
         values
     }

@@ -13,7 +13,7 @@ const KV_SHARE_DIVISOR: u64 = 4;
 pub(super) struct Plan {
     pub kv_tokens: usize,
     pub memories: Memories,
-    /// What a GPU without memory of its own takes from the host, and so from the default budget for offload.
+    /// Host memory used by a GPU with unified memory. It reduces the default budget for offload.
     pub shared_bytes: u64,
 }
 

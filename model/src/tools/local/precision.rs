@@ -17,7 +17,7 @@ use coel_weights::{
 pub struct Resolved {
     pub trunk: Precision,
     pub experts: Precision,
-    /// What the user has to be told: that weights are quantized twice, or are not held as asked.
+    /// A warning for the user: weights are quantized twice, or the requested precision was not used.
     pub notice: Option<String>,
     /// Whether any weights are quantized twice.
     pub is_requantized: bool,

@@ -18,7 +18,7 @@ use crate::{
 /// The longest prompt, and so the KV cache that a measurement needs.
 pub(super) const KV_TOKENS: usize = 512;
 const DECODE_TOKENS_MAX: usize = 128;
-/// What one round should take, in seconds.
+/// The target duration of a round, in seconds.
 const ROUND_S: f64 = 1.0;
 
 /// Medians of three rounds.
@@ -29,10 +29,10 @@ pub(super) struct Speed {
     pub(super) decode_tok_s: f64,
     pub(super) prefill_tokens: usize,
     pub(super) prefill_tok_s: f64,
-    /// The weights that one token reads.
+    /// Weight bytes read per token.
     bytes_per_token: u64,
     pub(super) decode_gb_s: f64,
-    /// A copy on a GPU, or plain reads on the CPU.
+    /// The bandwidth of a copy on a GPU, or of plain reads on the CPU.
     pub(super) reference_gb_s: f64,
     pub(super) bandwidth_share: f64,
 }
@@ -59,11 +59,11 @@ impl Speed {
     }
 }
 
-/// The size of a round, and the median rate of three such rounds. `round` does so many items, and returns items per second. The
-/// size doubles from `least` to `most` while a round stays within [`ROUND_S`].
+/// Returns the round size and the median rate of three rounds. `round` processes the given number of items and returns
+/// items per second. The size doubles from `least` to `most` while a round stays within [`ROUND_S`].
 fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64, E>) -> Result<(usize, f64), E> {
     let mut size = least.min(most);
-    // This one compiles kernels.
+    // Warm-up, which compiles kernels.
     round(size)?;
     let mut first = round(size)?;
     while size < most && 2.0 * size as f64 / first <= ROUND_S {
@@ -75,7 +75,7 @@ fn rate<E>(least: usize, most: usize, mut round: impl FnMut(usize) -> Result<f64
     Ok((size, rates[1]))
 }
 
-/// What the memory of a selected device delivers, in GB/s.
+/// The memory bandwidth of a selected device, in GB/s.
 pub(super) fn reference_gb_s(device: Device, threads: usize) -> Result<f64, String> {
     match device.gpu() {
         // The tuned kernels copy for either executor, so that their shares can be compared.

@@ -22,7 +22,7 @@ use crate::serve::{
     setup::{EngineSetup, ExecutorKind},
 };
 
-/// How a report names the synthetic model.
+/// The synthetic model's name in reports.
 pub const NAME: &str = "synthetic: a sixth of Qwen1.5-MoE-A2.7B (4 layers), q4, 1.3 GiB";
 /// The memory that the synthetic model needs: its weights, and scratch buffers on a small card.
 pub const NEEDED_BYTES: u64 = 2 << 30;

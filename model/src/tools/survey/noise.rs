@@ -1,8 +1,9 @@
 //! Simulates quantization error in an expert that is already quantized, and so has no exact weights to compare with.
 //!
-//! Block quantization adds independent noise to each weight, with a variance proportional to the mean square of its block. The
-//! noise in `W x` then has the same variance as `W z`, where each value of `z` has a random sign and the root mean square of its
-//! block of `x`. So one more product with the packed matrix gives the noise, and no weight is decoded or copied.
+//! Block quantization adds independent noise to each weight, with a variance proportional to the mean square of its
+//! block. The noise in `W x` then has the same variance as `W z`, where each value of `z` has a random sign and the
+//! root mean square of its block of `x`. One more matmul with the packed matrix therefore gives the noise, and no
+//! weight is decoded or copied.
 
 use coel_kernels::{DynKernels, Gated};
 use coel_weights::{

@@ -1,4 +1,4 @@
-//! The rounding, fusion and pruning of a remote expert call without the call, and the divergence that they cause.
+//! Simulates the rounding, fusion and pruning of remote expert calls, and measures the resulting divergence.
 
 use bytes::BytesMut;
 use coel_kernels::DynKernels;
@@ -22,17 +22,17 @@ use crate::{
 /// Rows whose logits are held at once.
 const ROWS: usize = 32;
 
-/// The precision at which differences are measured.
+/// The precision at which difference coding is measured.
 const DIFFERENCES_AT: WirePrecision = WirePrecision::BALANCED;
 
-/// One way to send a window's calls, and what it has saved so far.
+/// One wire setting under test, with its savings so far.
 #[derive(Default)]
 pub(super) struct Trial {
     precision: WirePrecision,
     reduction: Reduction,
-    /// Of the current layer.
+    /// The current layer's reduced call.
     reduced: ReducedCall,
-    /// Prompt rows, and those of them that were not sent.
+    /// Prompt rows in total, and those that were not sent.
     rows: [u64; 2],
     /// Bytes in the plain format, and as differences.
     bytes: [usize; 2],
@@ -81,7 +81,7 @@ impl Trial {
         }
     }
 
-    /// The host's `sums` for the `call` that was sent, as `batch` gets them.
+    /// Applies the reply path to the host's `sums` for `call`, as `batch` would receive them.
     pub(super) fn receive(&mut self, call: &ExpertCall, sums: &ExpertSums, batch: &Batch) -> ExpertSums {
         if self.precision == DIFFERENCES_AT && RowFormat::for_rounded(&call.rows) == RowFormat::Rounded {
             let (width, requests, mut plain, mut coded) =

@@ -1,22 +1,22 @@
-//! Normally distributed weights that anyone can make again.
+//! Reproducible, normally distributed weights.
 //!
 //! A weight is one of 65536 equally likely quantiles of the normal distribution, picked by 16 bits of a hash of tensor
-//! and position. So any range of any tensor is made without what comes before it, and the bytes depend on the seed
-//! alone: the quantiles come from additions, multiplications and divisions, which round alike everywhere.
+//! and position, so any range can be generated independently. The bytes depend only on the seed, because the quantiles
+//! are computed with addition, multiplication and division, which round identically on all platforms.
 
 use half::{bf16, f16};
 
 use coel_weights::matrix::DType;
 
 const QUANTILES: usize = 1 << 16;
-/// Quantiles from the end for which one step of the integration is too long.
+/// The number of tail quantiles that need smaller integration steps.
 const TAIL: usize = 64;
 const TAIL_STEPS: usize = 16;
 
 /// The packed quantiles of one element type and deviation.
 pub(super) struct Gauss {
     dtype: DType,
-    /// Little-endian elements, the bytes of the type's size first.
+    /// Little-endian elements, each padded to four bytes.
     packed: Vec<[u8; 4]>,
 }
 
@@ -41,7 +41,7 @@ impl Gauss {
         let pick = |word: u64, lane: u64| &packed[usize::from((word >> (16 * lane)) as u16)][..N];
         let mut elements = out.as_chunks_mut::<N>().0;
         let mut at = first;
-        // Four elements a word, but for the ends.
+        // Each hash word gives four elements, except at the ends.
         while !elements.is_empty() && (!at.is_multiple_of(4) || elements.len() < 4) {
             elements[0].copy_from_slice(pick(word(key, at / 4), at % 4));
             (elements, at) = (&mut elements[1..], at + 1);
@@ -61,7 +61,7 @@ impl Gauss {
     }
 }
 
-/// One element, repeated.
+/// Encodes one element, padded to four bytes.
 pub(super) fn pack(dtype: DType, value: f32) -> [u8; 4] {
     match dtype {
         DType::BF16 => u32::from(bf16::from_f32(value).to_bits()).to_le_bytes(),

@@ -202,7 +202,7 @@ pub(super) fn positive(field: &'static str, value: f32) -> Result<f32, ConfigErr
     }
 }
 
-/// For `deserialize_with`: tells a key that is `null` (`Some(None)`) from a missing one (`None`).
+/// For `deserialize_with`: distinguishes a key that is `null` (`Some(None)`) from a missing one (`None`).
 pub(super) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(field: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(field).map(Some)
 }
@@ -274,7 +274,7 @@ impl Raw {
         })
     }
 
-    /// How many values of a head are rotated.
+    /// The number of rotated values per head.
     fn rotary_dim(&self, family: Family, head_dim: usize) -> Result<usize, ConfigError> {
         let RotaryKeys::Partial(default) = family.definition().dialect.rotary else { return Ok(head_dim) };
         let nested = self.rope_fields().map(|(name, fields)| rope::share(name, fields)).find_map(Result::transpose);
@@ -285,7 +285,7 @@ impl Raw {
         }
     }
 
-    /// The rotary parameters, under the name that they have. An older field that people add to a newer file wins.
+    /// The RoPE parameters with their key. The legacy `rope_scaling` comes first, since users add it to newer files.
     fn rope_fields(&self) -> impl Iterator<Item = (&'static str, &rope::Fields)> {
         let both = [("rope_scaling", &self.rope_scaling), ("rope_parameters", &self.rope_parameters)];
         both.into_iter().filter_map(|(name, fields)| Some((name, fields.as_ref().filter(|fields| !fields.is_empty())?)))
@@ -317,7 +317,7 @@ impl Raw {
         Ok(Rotary { theta: self.theta(family, nested)?, scaling })
     }
 
-    /// `rope_theta`, of which the one `nested` in the rotary parameters wins.
+    /// `rope_theta`. A value `nested` in the RoPE parameters takes precedence.
     fn theta(&self, family: Family, nested: Option<f64>) -> Result<f32, ConfigError> {
         let theta = nested.map(|theta| theta as f32).or(self.rope_theta);
         match theta.unwrap_or(family.definition().defaults.rope_theta) {

@@ -15,7 +15,7 @@ pub struct Pool {
     pub pooling: Pooling,
 }
 
-/// How the tokens of a block are combined, separately for each channel.
+/// The per-channel reduction over the tokens of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Pooling {
@@ -61,7 +61,7 @@ impl Pool {
 #[non_exhaustive]
 pub struct Indexer {
     pub heads: usize,
-    /// Makes `key[e]`. Its width is that of a query head.
+    /// Produces `key[e]`. Its width is that of a query head.
     pub keys: Pool,
     /// Counted in blocks.
     pub top_k: usize,

@@ -1,4 +1,4 @@
-//! What one decoder layer computes.
+//! Declarative description of one decoder layer.
 //!
 //! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors read
 //! these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
@@ -87,7 +87,7 @@ impl LayerSpec {
         }
     }
 
-    /// The pool whose entries are attended to, then the indexer's, as far as the layer has them.
+    /// The attended pool, then the indexer's, each if present.
     pub fn pools(&self) -> impl Iterator<Item = Pool> + use<> {
         let attended = self.compressed().and_then(|compressed| compressed.pool);
         attended.into_iter().chain(self.indexer().map(|indexer| indexer.keys))
@@ -109,7 +109,7 @@ impl LayerSpec {
         }
     }
 
-    /// How many values the layer caches for each token: a key and a value row, one latent row, or none.
+    /// Values cached per token: a key and a value row, one latent row, or none.
     pub fn cached_per_token(&self) -> usize {
         match &self.mixer {
             Mixer::Attention(attention) => 2 * attention.kv_width(),
@@ -119,7 +119,7 @@ impl LayerSpec {
         }
     }
 
-    /// How many f32 values of recurrent state the layer keeps for each sequence; 0 for attention.
+    /// The number of f32 values of recurrent state per sequence; 0 for attention.
     pub fn state_per_sequence(&self) -> usize {
         self.delta_net().map_or(0, |net| net.window_values() + net.matrix_values())
     }
@@ -387,7 +387,7 @@ pub struct Experts {
     pub width: usize,
     /// Intermediate width of the shared expert, which every token passes through.
     pub shared_width: Option<usize>,
-    /// How the shared expert joins the routed ones, if there is one.
+    /// Ignored if there is no shared expert.
     pub shared: Shared,
     /// Whether the three projections of a routed expert have biases. The router's weight multiplies the down bias too.
     pub biases: bool,
@@ -401,8 +401,8 @@ impl Experts {
     }
 }
 
-/// How the shared expert's output and the weighted sum of the routed experts make the block's output. `x` is the residual and
-/// `n` is `FeedForwardNorm(x)`.
+/// The formula that combines the shared expert's output with the weighted sum of the routed experts. `x` is the
+/// residual and `n` is `FeedForwardNorm(x)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Shared {
@@ -463,13 +463,13 @@ impl Router {
     }
 }
 
-/// How a router turns logits into scores.
+/// The function from router logits to scores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Scoring {
     /// Over all experts.
     Softmax,
-    /// Of each logit by itself.
+    /// Elementwise.
     Sigmoid,
     /// `sqrt(softplus(logit))`, with the `softplus` of [`DeltaNet`].
     SqrtSoftplus,
@@ -485,8 +485,7 @@ pub struct Groups {
     pub kept: usize,
 }
 
-/// What a layer keeps of a sequence between steps. Layers of equal kind can share a page table, even if their rows differ
-/// in width.
+/// The per-sequence cache of a layer. Layers of equal kind can share a page table, even if their rows differ in width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum CacheKind {
@@ -502,7 +501,7 @@ pub enum CacheKind {
 }
 
 impl CacheKind {
-    /// How many tokens a token attends to, itself included; `None` if there is no limit.
+    /// The attention window in tokens, including the current one; `None` if unlimited.
     pub fn window(self) -> Option<usize> {
         match self {
             Self::Full | Self::Latent | Self::Recurrent => None,

@@ -1,10 +1,11 @@
-//! `config.json`: what a checkpoint says it is.
+//! Parses and validates `config.json`.
 //!
-//! [`ModelSpec`] is the full description of a model, with a [`LayerSpec`] for each layer; each file in `families` builds one
-//! from its family's keys. [`ModelConfig`] is a flat view of it, whose field names are the checkpoint's. A feature that the
-//! decoder does not compute is refused by name, because a model computed wrongly looks like a bad model. Invariant: the
-//! decoder runs every `ModelSpec` that was parsed, all sizes in its layer specs are positive, and products of two do not
-//! overflow.
+//! [`ModelSpec`] is the full description of a model, with a [`LayerSpec`] per layer; each file in `families` builds one
+//! from its family's keys. [`ModelConfig`] is a flat view of it with the checkpoint's field names.
+//!
+//! Unsupported features are rejected by name, because a model that is computed wrongly just looks like a bad model.
+//! Invariant: the decoder can run every parsed `ModelSpec`, all sizes in its layer specs are positive, and the product
+//! of two sizes does not overflow.
 
 mod common;
 mod compressed;
@@ -50,11 +51,11 @@ const SIZE_MAX: usize = 1 << 24;
 pub enum Architecture {
     /// Qwen1.5-MoE and Qwen2-MoE: biased projections, a gated shared expert.
     Qwen2Moe,
-    /// Qwen3-MoE: each head's query and key normed.
+    /// Qwen3-MoE: per-head QK norm.
     Qwen3Moe,
     /// Mixtral: plain attention, weights of the chosen experts always normalised.
     Mixtral,
-    /// OLMoE: queries and keys normed over all heads together, perhaps clipped.
+    /// OLMoE: QK norm across all heads, with optional clipping.
     Olmoe,
 }
 
@@ -68,16 +69,16 @@ impl Architecture {
     }
 }
 
-/// Over what queries and keys are normed before they are rotated.
+/// The scope of the norm applied to queries and keys before RoPE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QkNorm {
-    /// Each head by itself: weights `[head_dim]`.
+    /// Per head, with weights `[head_dim]`.
     Head,
-    /// All heads together: weights as wide as the projection.
+    /// Across all heads, with weights as wide as the projection.
     Projection,
 }
 
-/// Why a `config.json` is refused.
+/// An invalid or unsupported `config.json`.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("config.json is not valid: {0}")]
@@ -104,36 +105,36 @@ pub struct ModelConfig {
     pub num_attention_heads: usize,
     pub num_key_value_heads: usize,
     pub head_dim: usize,
-    /// Context length, tokens; with YaRN, what that makes of it.
+    /// Context length in tokens, after any YaRN extension.
     pub max_position_embeddings: usize,
     pub rms_norm_eps: f32,
     pub rope_theta: f32,
     pub rope_scaling: RopeScaling,
-    /// In the layers of [`sliding_layers`](Self::sliding_layers) a token attends to so many, itself the last.
+    /// The attention window of the [`sliding_layers`](Self::sliding_layers) in tokens, including the current one.
     pub sliding_window: Option<usize>,
     pub sliding_layers: BTreeSet<usize>,
     /// Whether the projections to queries, keys and values have biases.
     pub qkv_bias: bool,
-    /// Whether the projection after attention has a bias too (`attention_bias`, which means all four).
+    /// Whether the output projection has a bias (`attention_bias` enables all four).
     pub o_bias: bool,
     pub qk_norm: Option<QkNorm>,
-    /// Queries, keys and values are cut to `-clip_qkv..=clip_qkv`, after the norm.
+    /// Queries, keys and values are clamped to `-clip_qkv..=clip_qkv`, after the norm.
     pub clip_qkv: Option<f32>,
     pub tie_word_embeddings: bool,
     /// Experts of a sparse layer. In a dense model this and the next two fields are 0.
     pub num_experts: usize,
     pub num_experts_per_tok: usize,
     pub moe_intermediate_size: usize,
-    /// Width of the shared expert, which computes every row; `None` for families without one.
+    /// Width of the shared expert; `None` for families without one.
     pub shared_expert_intermediate_size: Option<usize>,
     pub norm_topk_prob: bool,
-    /// Width of the feed-forward block in layers without experts; `None` where every layer has experts.
+    /// Width of the feed-forward block in dense layers; `None` if every layer has experts.
     pub intermediate_size: Option<usize>,
-    /// Layers without experts, whatever `decoder_sparse_step` says.
+    /// Dense layers, regardless of `decoder_sparse_step`.
     pub mlp_only_layers: BTreeSet<usize>,
-    /// Every so many layers, the last one has experts.
+    /// Every `decoder_sparse_step`-th layer has experts, counting from 1.
     pub decoder_sparse_step: usize,
-    /// Tokens that end a text, from `config.json`.
+    /// EOS tokens from `config.json`.
     pub eos_token_id: Vec<u32>,
     /// The element type according to the checkpoint.
     pub dtype: DType,
@@ -176,12 +177,12 @@ impl ModelConfig {
         (0..self.num_hidden_layers).filter(|layer| self.is_sparse(*layer))
     }
 
-    /// How many tokens a token of layer `layer` attends to, itself the last; `None` where that is all before it.
+    /// The attention window of `layer` in tokens, including the current one; `None` for full attention.
     pub fn window(&self, layer: usize) -> Option<usize> {
         self.sliding_window.filter(|_| self.sliding_layers.contains(&layer))
     }
 
-    /// All experts of all layers.
+    /// The number of routed experts in the model.
     pub fn experts_total(&self) -> usize {
         self.sparse_layers().count() * self.num_experts
     }
@@ -191,7 +192,7 @@ fn invalid(field: &'static str, value: impl ToString, why: &'static str) -> Conf
     ConfigError::Invalid { field, value: value.to_string(), why }
 }
 
-/// Refuses `field` if there is a `value`: callers filter out the values that are computed.
+/// Rejects `field` as unsupported if `value` is set. Callers filter out the supported values first.
 fn refuse_if(field: &'static str, value: Option<impl ToString>, supported: &'static str) -> Result<(), ConfigError> {
     value.map_or(Ok(()), |value| Err(ConfigError::Unsupported { field, value: value.to_string(), supported }))
 }

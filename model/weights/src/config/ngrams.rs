@@ -41,7 +41,7 @@ impl Ngrams {
         self.heads.len() * self.head_dim
     }
 
-    /// How many tokens back the convolution reads.
+    /// The number of earlier tokens that the convolution spans.
     pub fn reach(&self) -> usize {
         (self.conv_kernel - 1) * self.order
     }

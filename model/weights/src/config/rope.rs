@@ -1,8 +1,9 @@
-//! How rotary embeddings are stretched beyond the context that a model was trained on.
+//! Parses RoPE scaling, which extends a model's context beyond its training length.
 //!
-//! Owns [`RopeScaling`] and how checkpoints spell it: `rope_scaling` in older ones, `rope_parameters` in newer ones. Names and
-//! defaults are those of transformers. Of the two, `rope_scaling` wins there and here: people add it to a file that has the other.
-//! There the other is then ignored whole; here its `rope_theta` still counts. A form that is not computed is refused by its name.
+//! Older checkpoints use the key `rope_scaling`, newer ones `rope_parameters`. Names and defaults follow transformers.
+//! If both are present, `rope_scaling` wins, because users add it to existing files. Unlike transformers, which then
+//! ignores `rope_parameters` entirely, coel still reads its `rope_theta`. Unsupported scaling types are rejected by
+//! name.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +14,14 @@ use super::{ConfigError, Llama3, RotaryScaling, families::RotaryKeys, invalid};
 /// The fields of `rope_scaling` or `rope_parameters`.
 pub(super) type Fields = BTreeMap<String, Value>;
 
-/// How the frequencies of a model differ from those that `rope_theta` gives.
+/// Scaling of the base frequencies that `rope_theta` defines.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum RopeScaling {
     #[default]
     None,
-    /// All of them are lower by `factor`.
+    /// All frequencies are divided by `factor`.
     Linear { factor: f32 },
-    /// Those that turn often within the original context stay as they are, the slow ones are lower by the factor.
+    /// High frequencies are kept, and low ones are divided by the factor.
     Yarn(Yarn),
 }
 
@@ -30,26 +31,27 @@ pub struct Yarn {
     pub factor: f64,
     /// Scales queries and keys.
     pub attention_factor: f32,
-    /// Turns within the original context above which a frequency stays as it is, and below which all of the factor applies.
+    /// Rotations within the original context above which a frequency is unscaled. Below `beta_slow`, it is fully
+    /// scaled.
     pub beta_fast: f64,
     pub beta_slow: f64,
     pub original_max_position_embeddings: usize,
-    /// Whether the limits that follow from the betas are rounded outwards to whole frequencies.
+    /// Whether the ramp's bounds are rounded outwards to integer frequency indices.
     pub truncate: bool,
 }
 
-/// What a configuration says beside the fields of the form itself.
+/// Settings outside the RoPE parameters that affect their parsing.
 pub(super) struct Context {
     pub max_position_embeddings: usize,
-    /// Of the configuration itself, where some write it.
+    /// The top-level key, which some checkpoints use.
     pub original_max_position_embeddings: Option<usize>,
-    /// Whether the family is limited to the forms that a `ModelConfig` can describe.
+    /// Whether the family is limited to the scaling types that a `ModelConfig` can describe.
     pub standard_only: bool,
     pub keys: RotaryKeys,
 }
 
 impl Context {
-    /// The context length of training, if the configuration or the form states it.
+    /// The training context length, from the top level or else from `fields`.
     fn original(&self, name: &'static str, fields: &Fields) -> Result<Option<usize>, ConfigError> {
         let outside = self.original_max_position_embeddings.filter(|tokens| *tokens > 0);
         match (outside, given(fields, "original_max_position_embeddings")) {
@@ -63,7 +65,7 @@ impl Context {
 }
 
 impl RotaryScaling {
-    /// Reads `fields`, which stand under `name` in `config.json`.
+    /// Parses `fields`, the value of the key `name` in `config.json`.
     pub(super) fn parse(name: &'static str, fields: &Fields, context: &Context) -> Result<Self, ConfigError> {
         let refuse = |value: String, supported| Err(ConfigError::Unsupported { field: name, value, supported });
         if let Some((key, _)) = fields.iter().find(|(_, value)| value.is_object()) {
@@ -104,10 +106,10 @@ impl RotaryScaling {
         }
     }
 
-    /// The longest context that a model of `max_position_embeddings` is made for.
+    /// The context length after scaling.
     pub(super) fn context(&self, max_position_embeddings: usize) -> usize {
         match self {
-            // People add YaRN to a configuration and leave the rest of it as it was.
+            // Users add YaRN to a configuration without raising `max_position_embeddings`.
             Self::Standard(RopeScaling::Yarn(yarn)) => {
                 max_position_embeddings.max((yarn.original_max_position_embeddings as f64 * yarn.factor) as usize)
             }
@@ -185,12 +187,12 @@ pub(super) fn score_magnitude(
     Ok(some(name, fields, "mscale_all_dim")?.map_or(1.0, |all| magnitude(factor, all)))
 }
 
-/// How much longer queries and keys are for a context that is `factor` times as long.
+/// YaRN's scale on queries and keys for a context extended by `factor`.
 fn magnitude(factor: f64, mscale: f64) -> f64 {
     if factor <= 1.0 { 1.0 } else { 0.1 * mscale * factor.ln() + 1.0 }
 }
 
-/// A field that is there and not null.
+/// The field's value, unless it is missing or null.
 fn given<'a>(fields: &'a Fields, field: &str) -> Option<&'a Value> {
     fields.get(field).filter(|value| !value.is_null())
 }
@@ -199,15 +201,15 @@ fn wrong(name: &'static str, field: &str, value: &Value) -> ConfigError {
     invalid(name, format!("{field} {value}"), "it must be a positive number")
 }
 
-/// A number above 0.
+/// Reads an optional positive number.
 fn positive(name: &'static str, fields: &Fields, field: &str) -> Result<Option<f64>, ConfigError> {
     let Some(value) = given(fields, field) else { return Ok(None) };
-    // Beyond these, no f32 is left to compute with.
+    // Values outside this range are unusable in f32 arithmetic.
     let number = value.as_f64().filter(|number| (1e-6..=1e6).contains(number));
     number.map(Some).ok_or_else(|| wrong(name, field, value))
 }
 
-/// The same, where 0 means that it is not set.
+/// Like [`positive`], but 0 means unset.
 fn some(name: &'static str, fields: &Fields, field: &str) -> Result<Option<f64>, ConfigError> {
     match given(fields, field).and_then(Value::as_f64) {
         Some(0.0) => Ok(None),

@@ -14,7 +14,7 @@ pub struct Rotary {
     pub scaling: RotaryScaling,
 }
 
-/// How the frequencies differ from those that `theta` gives.
+/// Scaling of the base frequencies that `theta` defines.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum RotaryScaling {
@@ -97,7 +97,7 @@ impl Llama3 {
 /// For each pair of values, how much of YaRN's factor applies to its frequency, from 0 to 1.
 fn yarn_ramp(yarn: &Yarn, theta: f32, head_dim: usize) -> impl Fn(usize) -> f32 {
     let dim = head_dim as f64;
-    // The pair that turns so many times within the original context, as a fraction.
+    // The fractional index of the pair that makes `turns` rotations within the original context.
     let pair = |turns: f64| {
         let context = yarn.original_max_position_embeddings as f64;
         dim * (context / (turns * TAU)).ln() / (2.0 * f64::from(theta).ln())

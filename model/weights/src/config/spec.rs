@@ -80,7 +80,7 @@ impl ModelSpec {
         self.family
     }
 
-    /// What each layer computes, in order.
+    /// The layer specs, in order.
     pub fn layers(&self) -> &[LayerSpec] {
         &self.layers
     }

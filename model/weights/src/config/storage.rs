@@ -1,4 +1,4 @@
-//! How a checkpoint stores its tensors, where that differs from the form in which executors get them.
+//! Checkpoint storage conventions that differ from the form executors use.
 //!
 //! [`layout`](crate::layout) lists tensors as they are stored, and [`layer_weights`](crate::layer_weights) undoes these
 //! conventions when it loads them.
@@ -29,7 +29,7 @@ pub(crate) struct Storage {
     pub prediction_layers: usize,
 }
 
-/// How the matrices of a routed expert are stored.
+/// The storage layout of a routed expert's matrices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ExpertForm {
     /// Gate, up and down, each `[outputs, inputs]`.
@@ -37,13 +37,13 @@ pub(crate) enum ExpertForm {
     Separate,
     /// Gate and up are one matrix, in which their outputs alternate.
     Interleaved,
-    /// The same, and both matrices are `[inputs, outputs]`.
+    /// Like `Interleaved`, with both matrices `[inputs, outputs]`.
     Transposed,
     /// Like `Transposed`, but all outputs of the gate come first.
     TransposedHalves,
 }
 
-/// What `config.json` says about the file format and the number format of the weights.
+/// The file format and quantization of the weights, according to `config.json`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) enum Source {
     /// Safetensors of BF16, F16 or F32.

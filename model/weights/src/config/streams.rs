@@ -20,8 +20,8 @@ impl Streams {
     pub const COUNT_MAX: usize = 8;
 }
 
-/// How a block computes `input`, `post` and `carry`. `Norm` is the block's `InputNorm` or `FeedForwardNorm`, or the final norm.
-/// `Mix`, `Bias`, `Scale`, `Down` and `Up` are its `MixerStream*` or `FeedForwardStream*` tensors.
+/// The formulas for a block's `input`, `post` and `carry`. `Norm` is the block's `InputNorm` or `FeedForwardNorm`, or
+/// the final norm. `Mix`, `Bias`, `Scale`, `Down` and `Up` are its `MixerStream*` or `FeedForwardStream*` tensors.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Mixing {

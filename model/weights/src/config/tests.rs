@@ -173,13 +173,13 @@ fn yarns_constants_are_those_of_transformers() {
     let outside = json!({"original_max_position_embeddings": 64,
         "rope_scaling": {"rope_type": "yarn", "factor": 1.0, "original_max_position_embeddings": 32}});
     assert_eq!(yarn(outside).original_max_position_embeddings, 64);
-    // People add it to a file that names the context of the training.
+    // Users add YaRN to a file that still states the training context.
     let added = json!({"rope_scaling": {"rope_type": "yarn", "factor": 4.0}});
     let config = with(added).unwrap();
     assert_eq!((config.max_position_embeddings, config.rope_theta), (512, 10_000.0));
 }
 
-/// What another family's file holds: `sample` with its own names.
+/// Parses `sample`, adapted to the keys of another family.
 fn family(architecture: &str, changes: Value) -> Result<ModelConfig, ConfigError> {
     let mut config = json!({"architectures": [architecture], "sliding_window": null});
     let mine: &[&str] = match architecture {

@@ -1,10 +1,10 @@
-//! Which layers attend to a sliding window: the rules that families choose from.
+//! Rules that assign sliding windows to layers, shared by the families.
 
 use serde::Deserialize;
 
 use super::{CacheKind, ConfigError, common::Common, invalid};
 
-/// What `layer_types` calls a layer in which tokens attend to a window.
+/// The `layer_types` value of a sliding-window layer.
 const SLIDING: &str = "sliding_attention";
 
 #[derive(Deserialize)]
@@ -38,7 +38,7 @@ impl Common<'_> {
         Ok((0..self.num_hidden_layers).map(cache).collect())
     }
 
-    /// The same in a family that has its window in all layers or in none.
+    /// Like [`windows`](Self::windows), for a family with a window in all layers or in none.
     pub fn uniform_window(&self, width: Option<usize>) -> Result<Vec<CacheKind>, ConfigError> {
         let caches = self.windows(width, |_| true)?;
         match self.limiting(width)?.is_some() && caches.contains(&CacheKind::Full) {
@@ -47,7 +47,7 @@ impl Common<'_> {
         }
     }
 
-    /// The same in a family without windows, which refuses a `width` that would hide tokens.
+    /// Like [`windows`](Self::windows), for a family without windows. Rejects a `width` shorter than the context.
     pub fn full_attention(&self, width: Option<usize>) -> Result<Vec<CacheKind>, ConfigError> {
         let caches = self.windows(width, |_| false)?;
         match self.limiting(width)? {

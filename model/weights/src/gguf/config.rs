@@ -1,8 +1,8 @@
-//! The `config.json` of a GGUF file.
+//! Generates `config.json` from GGUF metadata.
 //!
-//! Where a file states nothing, the value is the one that llama.cpp builds in for the architecture. Optional tensors, such
-//! as biases and the output head, decide their keys by being there. The result is hashed into the model's id, so a
-//! change of keys or of their order gives every GGUF model a new id.
+//! Missing keys take llama.cpp's built-in default for the architecture. The presence of optional tensors, such as
+//! biases and the output head, sets the corresponding keys. The result is hashed into the model id, so changing the
+//! keys or their order gives every GGUF model a new id.
 
 mod deepseek;
 mod hybrid;
@@ -40,12 +40,12 @@ const ARCHITECTURES: [(&str, Describe); 18] = [
     ("glm4moe", deepseek::glm4_moe),
 ];
 
-/// How the model of this `config.json` is quantized, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if it is not.
+/// The quantization type in this `config.json`, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if unquantized.
 pub fn source_type(config: &[u8]) -> Option<String> {
     crate::config::ModelSpec::from_bytes(config).ok()?.quantization().map(str::to_owned)
 }
 
-/// The architecture of a file that is a language model which coel runs.
+/// The file's architecture. Fails unless it is a supported language model.
 pub(super) fn architecture(metadata: &Metadata) -> Result<&'static str, String> {
     let found = metadata.string("general.architecture")?;
     match (metadata.string("general.type")?, found) {
@@ -95,7 +95,7 @@ impl Config {
     }
 }
 
-/// `layer_types`, with `marked` for the layers that are.
+/// Builds `layer_types`: `marked` where `marks` is true, otherwise `full_attention`.
 fn layer_types(marks: &[bool], marked: &str) -> Value {
     marks.iter().map(|mark| if *mark { marked } else { "full_attention" }).collect()
 }

@@ -11,7 +11,7 @@ use super::{
     metadata::{Kind, Stored},
 };
 
-/// How a GGUF file begins.
+/// The first bytes of a GGUF file.
 pub(crate) const MAGIC: &[u8; 4] = b"GGUF";
 /// Longest header accepted, bytes. The largest vocabularies take about 16 MB.
 pub const HEADER_BYTES_MAX: u64 = 128 << 20;
@@ -162,9 +162,9 @@ struct Reader<'a> {
     prefix: &'a [u8],
     file_bytes: u64,
     at: usize,
-    /// The least length of the header, given the counts and lengths read so far.
+    /// A lower bound on the header's length, from the counts and lengths read so far.
     announced: u64,
-    /// What is being read, for messages.
+    /// The item being read, for error messages.
     place: String,
 }
 
@@ -194,12 +194,12 @@ impl<'a> Reader<'a> {
         Ok((tensor_count, key_count))
     }
 
-    /// Notes that the header has `bytes` more than was known.
+    /// Raises the lower bound on the header's length by `bytes`.
     fn announce(&mut self, bytes: u64) {
         self.announced = self.announced.saturating_add(bytes);
     }
 
-    /// Takes bytes whose number has just been read.
+    /// Takes bytes whose length prefix has just been read.
     fn take_new(&mut self, bytes: u64) -> Result<&'a [u8], HeaderError> {
         self.announce(bytes);
         self.take(bytes)

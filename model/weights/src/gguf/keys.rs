@@ -89,7 +89,7 @@ impl Keys<'_> {
         self.common(key, self.per_layer(key, layers)?.unwrap_or_default())
     }
 
-    /// The same for a float.
+    /// Like [`uniform`](Self::uniform), for a float.
     pub fn uniform_float(&self, key: &str) -> Result<Option<f64>, String> {
         if !self.is_array(key) {
             return self.float(key);

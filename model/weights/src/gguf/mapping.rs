@@ -1,4 +1,4 @@
-//! Which GGUF tensor holds each tensor of the layout.
+//! Maps GGUF tensors to the tensors of the layout.
 //!
 //! A tensor of the layout is a whole GGUF tensor or consecutive rows of one: the experts of a layer are stacked, and
 //! converters can fuse matrices that have the same input. Invariant: every tensor of the file is used or is

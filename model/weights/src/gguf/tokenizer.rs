@@ -14,24 +14,24 @@ use super::Metadata;
 use merges::Merge;
 use vocabulary::{Vocabulary, key};
 
-/// SentencePiece's stand-in for a space.
+/// SentencePiece's escape for a space.
 const SPACE: &str = "▁";
 const TEMPLATE: &str = "tokenizer.chat_template";
 /// The recommended sampling settings, with their names in `generation_config.json`.
 const SAMPLING: [(&str, &str); 4] =
     [("temp", "temperature"), ("top_p", "top_p"), ("min_p", "min_p"), ("penalty_repeat", "repetition_penalty")];
 
-/// What differs between the kinds of tokenizer.
+/// The components that differ between tokenizer types.
 struct Pipeline<'a> {
     normalizer: Value,
     pre_tokenizer: Value,
     decoder: Value,
     merges: Vec<Merge<'a>>,
-    /// Whether an unknown character becomes the tokens of its bytes.
+    /// Whether an unknown character is encoded as byte tokens.
     byte_fallback: bool,
-    /// Whether a word that is a token is taken whole.
+    /// Whether a word that is in the vocabulary bypasses the merges.
     ignore_merges: bool,
-    /// Whether a text begins with BOS if the metadata does not say.
+    /// The default of `add_bos_token`.
     adds_bos: bool,
 }
 

@@ -1,6 +1,6 @@
-//! Explains an I/O error by looking at the path that it is about.
+//! Explains an I/O error by inspecting its path.
 //!
-//! An errno says neither which component is at fault nor why. Errors that are not the system's keep their message.
+//! An errno says neither which component is at fault nor why. Errors that do not come from the OS keep their message.
 
 use std::{
     fs,
@@ -67,7 +67,7 @@ pub fn without_errno(message: &str) -> String {
     plain
 }
 
-/// The longest beginning of `path` that exists, if only as a link. Empty if that is the working directory.
+/// The longest prefix of `path` that exists, even as a dangling link. Empty if that is the working directory.
 pub(super) fn existing_part(path: &Path) -> PathBuf {
     // Collecting drops a trailing slash, which would make the system follow a link.
     let path: PathBuf = path.components().collect();
@@ -78,7 +78,7 @@ pub(super) fn or_current(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
-/// How a message calls `part` of `path`.
+/// The subject of a message about `part` of `path`.
 fn subject(part: &Path, path: &Path) -> String {
     if part == path { "it".into() } else { part.display().to_string() }
 }

@@ -98,7 +98,7 @@ fn wrong_value<T: DeserializeOwned>(json: &str, root: &Value) -> Option<String> 
     })
 }
 
-/// What serde calls the expected type, in the terms of JSON.
+/// Translates serde's name of an expected type into JSON terms.
 fn plain(expected: &str) -> &str {
     match expected {
         "usize" | "u64" => "a whole number of at least 0",

@@ -1,4 +1,4 @@
-//! Files and paths as users deliver them. Nothing here depends on the rest of this crate.
+//! Tolerant handling of user-supplied files and paths. Independent of the rest of this crate.
 //!
 //! An [`io::Error`](std::io::Error) from a function that takes a path already names the path and the cause.
 

@@ -1,4 +1,4 @@
-//! Turns a path as it was delivered into the path that was meant.
+//! Normalizes user-supplied paths.
 //!
 //! Shells do not expand `--data=~/x`, unit and environment files expand nothing, and `docker --env-file` keeps quotes and
 //! carriage returns. Invariant: a path that exists as it is written is never changed.
@@ -16,7 +16,7 @@ use percent_encoding::percent_decode;
 
 use super::fault::existing_part;
 
-/// What editors, Windows dialogs and web pages leave around a path, beside ASCII white space.
+/// Invisible non-ASCII characters that editors, Windows dialogs and web pages leave around a path.
 const INVISIBLE: [&str; 5] = ["\u{feff}", "\u{a0}", "\u{200b}", "\u{202a}", "\u{202c}"];
 const QUOTES: [(&str, &str); 4] = [("\"", "\""), ("'", "'"), ("“", "”"), ("‘", "’")];
 
@@ -118,7 +118,7 @@ fn from_windows(path: Vec<u8>) -> Result<Vec<u8>, PathError> {
             let mount = [b"/mnt/".as_slice(), &[drive.to_ascii_lowercase()]].concat();
             if exists(&mount) { Ok([mount, with_slashes(rest)].concat()) } else { Err(PathError::Windows) }
         }
-        // In the first, a shell has removed the backslashes.
+        // The first pattern is a drive path whose backslashes a shell has removed.
         [b'A'..=b'Z', b':', ..] | [b'\\', b'\\', ..] => Err(PathError::Windows),
         [b'.' | b'~', b'\\', ..] | [b'.', b'.', b'\\', ..] => Ok(with_slashes(&path)),
         _ => Ok(path),
@@ -130,7 +130,7 @@ fn expand(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, PathError> {
     let home = match first {
         b"~" | b"%h" => Some(variable("HOME").ok_or(PathError::NoHome)?),
         [b'~', name @ ..] => home_of(Some(name)).map(Into::into),
-        // Another specifier of systemd, or a variable of Windows.
+        // Another systemd specifier, or a Windows variable.
         [b'%', b'A'..=b'Z' | b'a'..=b'z', more @ ..] if more.is_empty() || more.contains(&b'%') => {
             return Err(PathError::Unexpanded(lossy(first)));
         }

@@ -17,7 +17,7 @@ use coel_os::{
 
 use super::fault::{at, existing_part, or_current};
 
-/// What file systems, file managers and NAS software put into an empty folder, in lower case.
+/// Lower-case names of entries that file systems, file managers and NAS software create in empty folders.
 const CLUTTER: [&str; 21] = [
     "lost+found",
     "system volume information",

@@ -78,7 +78,7 @@ impl Encoding {
 /// Decodes a text piece by piece.
 struct Decoder {
     encoding: Encoding,
-    /// What the input is, should it turn out not to be text.
+    /// The binary format that the first bytes suggest, reported if decoding fails.
     format: Option<&'static str>,
     /// The line that the next piece begins in.
     line: u64,
@@ -90,7 +90,8 @@ impl Decoder {
         Ok(Self { encoding: Encoding::detect(start)?, format, line: 1 })
     }
 
-    /// The whole characters of `bytes`, and the number of bytes that they take. The `is_last` piece must leave none.
+    /// Decodes the complete characters of `bytes`, and returns them with the bytes consumed. The last piece must be
+    /// consumed entirely.
     fn decode<'a>(&mut self, bytes: &'a [u8], is_last: bool) -> Result<(Cow<'a, str>, usize), DecodeError> {
         let (text, used, is_valid) = match self.encoding {
             Encoding::Utf8 => utf8_prefix(bytes),
@@ -110,7 +111,7 @@ impl Decoder {
     }
 }
 
-/// The valid beginning, its length in bytes, and whether the rest is at most an incomplete character.
+/// The valid prefix, its length in bytes, and whether the rest is at most an incomplete character.
 type Prefix<'a> = (Cow<'a, str>, usize, bool);
 
 fn utf8_prefix(bytes: &[u8]) -> Prefix<'_> {

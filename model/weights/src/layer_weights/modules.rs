@@ -31,7 +31,7 @@ pub fn modules(spec: &ModelSpec, layer: usize) -> Vec<(Role, TensorSpec)> {
     tensors
 }
 
-/// Where executors hold each of the [`modules`].
+/// Maps each of the [`modules`] to the executor's matrices.
 pub fn cuts(spec: &ModelSpec, layer: usize) -> Vec<Cut> {
     let of = &spec.layers()[layer];
     let arranged = arrangement(of, storage(spec, layer)).into_iter();
@@ -65,7 +65,7 @@ impl Cut {
     }
 }
 
-/// The most weights that [`LayerWeights::read`](super::LayerWeights::read) holds in copies that it has rearranged.
+/// An upper bound on the weights in the rearranged copies that [`LayerWeights::read`](super::LayerWeights::read) makes.
 pub fn rearranged_weights(spec: &ModelSpec, layer: usize) -> u64 {
     let arranged = arrangement(&spec.layers()[layer], spec.storage());
     // Keys are selected, widened and transposed.

@@ -21,8 +21,8 @@ pub(super) fn select_rows(weight: &Weight, rows: &[usize]) -> Weight {
     }
 }
 
-/// The same in one slice, whose cells have `size` bytes. In a cell, a row has 4 of every 64 bytes of nibbles, and 2 bytes
-/// of the constants that may follow them.
+/// Like [`select_rows`], for one slice whose cells have `size` bytes. In a cell, a row has 4 of every 64 bytes of
+/// nibbles, and 2 bytes of the constants that may follow them.
 fn select_lanes(cells: &[u8], size: usize, groups: usize, rows: &[usize]) -> Vec<u8> {
     let mut selected = vec![0; rows.len().div_ceil(BLOCK_ROWS) * groups * size];
     for (to, &from) in rows.iter().enumerate() {

@@ -265,7 +265,7 @@ impl Table<'_> {
     }
 }
 
-/// The width over which queries or keys are normed, which are `projection` wide in all.
+/// The width of the QK norm for a projection of `projection` outputs.
 pub(super) fn norm_width(norm: QkNorm, head_dim: usize, projection: usize) -> usize {
     match norm {
         QkNorm::Head => head_dim,

@@ -1,7 +1,7 @@
-//! What a layer uses its tensors for.
+//! Family-independent names for a layer's tensors.
 
-/// What a layer uses a tensor for. The formulas are in the documentation of [`LayerSpec`](crate::config::LayerSpec)
-/// and its parts.
+/// The function of a tensor in a layer. The formulas are in the documentation of
+/// [`LayerSpec`](crate::config::LayerSpec) and its parts.
 ///
 /// Shapes and meanings are those in which [`LayerWeights`](crate::layer_weights::LayerWeights) gives the tensors, whatever
 /// the checkpoint stores. A matrix is `[outputs, inputs]`.

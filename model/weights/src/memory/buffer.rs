@@ -1,24 +1,23 @@
-//! Memory that weights are read into.
+//! Page-aligned buffers that weights are read into.
 //!
-//! Owns [`Buffer`], anonymous memory of whole pages, and [`Buffers`], a pool of them. The invariant: the pool's buffers,
-//! lent and free, never take more than its budget. Huge pages are requested, because weights are read from end to end.
-//! What a buffer holds is not known here.
+//! A [`Buffer`] is an anonymous mapping, and [`Buffers`] is a pool of them. Invariant: the pool's lent and free buffers
+//! together stay within its budget. Huge pages are requested, because weights are read sequentially.
 
 use std::io;
 
 use coel_os::mapping::Pages;
 
-/// Alignment of buffers and of direct reads into them, bytes: a multiple of every disk's block size and, on all but a few
-/// machines, the size of a page.
+/// Alignment of buffers and of direct reads, in bytes. It is a multiple of every disk's block size, and the page size
+/// of most machines.
 pub const PAGE: usize = 4096;
 
-/// Whole pages of this process's own memory.
+/// An anonymous mapping of whole pages.
 #[derive(Debug)]
 pub struct Buffer(Pages);
 
 impl Buffer {
-    /// `bytes` zeros, which take no memory until they are written. Dropping the buffer returns all of it to the system, on
-    /// whichever thread; an allocator's arenas would keep it.
+    /// Allocates `bytes` zeros, which take no memory until written. Dropping the buffer on any thread returns all of it
+    /// to the OS, whereas an allocator's arenas would retain it.
     pub fn new(bytes: usize) -> io::Result<Self> {
         Pages::new(bytes).map(Self)
     }
@@ -32,7 +31,7 @@ impl Buffer {
         self.0.as_mut_slice()
     }
 
-    /// Its size, bytes.
+    /// Size in bytes.
     pub fn bytes(&self) -> u64 {
         self.as_slice().len() as u64
     }
@@ -58,7 +57,7 @@ impl Buffers {
         Self { budget, lent: 0, free: Vec::new() }
     }
 
-    /// A buffer of exactly `bytes`, which together with all lent buffers must be within the budget.
+    /// Lends a buffer of exactly `bytes`. The caller must keep the total of lent buffers within the budget.
     pub fn lend(&mut self, bytes: u64) -> io::Result<Buffer> {
         debug_assert!(self.lent + bytes <= self.budget, "the caller keeps within the budget");
         let found = self.free.iter().rposition(|buffer| buffer.bytes() == bytes);
@@ -84,7 +83,7 @@ impl Buffers {
         self.shrink();
     }
 
-    /// Changes the budget. Free buffers beyond it go back to the system now, lent ones when they are taken back.
+    /// Changes the budget. Excess free buffers are released now, and lent ones when they are returned.
     pub fn set_budget(&mut self, budget: u64) {
         self.budget = budget;
         self.shrink();

@@ -1,7 +1,7 @@
-//! Weight bytes, mapped or owned.
+//! Shared, immutable byte ranges that hold weights.
 //!
-//! Owns [`WeightBytes`], a shared and immutable range of memory that is mapped or owned, and [`MappedFiles`]. The
-//! invariant: the bytes never change, and slicing and cloning copy nothing. File formats, devices and the use of weights are not known here.
+//! [`WeightBytes`] are memory-mapped or owned. They never change, and slicing and cloning them copies nothing.
+//! [`MappedFiles`] detects failed reads of mapped files.
 
 use std::{
     collections::BTreeMap,
@@ -45,13 +45,13 @@ pub struct WeightBytes {
 impl WeightBytes {
     /// Maps a whole file. An empty file gives an empty range.
     ///
-    /// What can no longer be read of it reads as zeros, and [`intact`](Self::intact) names the file.
+    /// Pages that become unreadable later read as zeros, and [`intact`](Self::intact) then reports the file.
     pub fn map(path: &Path) -> io::Result<Self> {
         let Some(mapped) = MappedFile::open(path)? else { return Ok(Vec::new().into()) };
         Ok(Self { range: 0..mapped.as_slice().len(), owner: Owner::Map(Arc::new(mapped)) })
     }
 
-    /// Like [`map`](Self::map), for a file of which little will be read: the system is told not to read ahead.
+    /// Like [`map`](Self::map), with readahead disabled, for a file of which little will be read.
     pub fn map_sparsely(path: &Path) -> io::Result<Self> {
         let bytes = Self::map(path)?;
         if let Owner::Map(mapped) = &bytes.owner {
@@ -85,8 +85,8 @@ impl WeightBytes {
         self.range.is_empty()
     }
 
-    /// Tells the system that this process will not read these bytes again soon. The pages of a mapped file that hold them
-    /// (and their neighbours on those pages) leave this process's memory and come back from the file when they are read.
+    /// Advises the OS that these bytes are not needed soon. The mapped pages that hold them, including neighbouring
+    /// bytes, leave the resident set and are faulted in again on the next read.
     pub fn release(&self) {
         if let Owner::Map(mapped) = &self.owner
             && let Err(error) = mapped.release(self.range.clone())
@@ -95,8 +95,7 @@ impl WeightBytes {
         }
     }
 
-    /// A copy in this process's own memory, which the system cannot drop. Mapped bytes are then
-    /// [released](Self::release).
+    /// Copies mapped bytes to anonymous memory, which the OS cannot drop, and then [releases](Self::release) them.
     pub fn owned(&self) -> io::Result<Self> {
         if !self.is_mapped() || self.is_empty() {
             return Ok(self.clone());
@@ -108,10 +107,10 @@ impl WeightBytes {
         Ok(buffer.into())
     }
 
-    /// Whether everything that was read so far of the file that holds these bytes was there.
+    /// Checks that no read of the underlying mapped file has failed so far.
     ///
     /// # Errors
-    /// [`ReadError::Lost`] names the file: what was computed with it may be wrong.
+    /// [`ReadError::Lost`] names the file. Results computed from it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
         match &self.owner {
             Owner::Map(mapped) => intact(mapped),
@@ -119,12 +118,12 @@ impl WeightBytes {
         }
     }
 
-    /// Whether the bytes lie in a mapped file, so that the system may drop and reread them.
+    /// Whether the bytes are memory-mapped, so that the OS may drop and reread them.
     pub fn is_mapped(&self) -> bool {
         matches!(self.owner, Owner::Map(_))
     }
 
-    /// The place of these bytes in a mapped file.
+    /// The file range of these bytes, if they are memory-mapped.
     pub fn place(&self) -> Option<FileRange<'_>> {
         match &self.owner {
             Owner::Map(mapped) => {
@@ -135,7 +134,7 @@ impl WeightBytes {
     }
 }
 
-/// The mapped files that somebody computes with, each for as long as it is mapped.
+/// Weak references to the mapped files that a computation reads.
 #[derive(Default)]
 pub struct MappedFiles(BTreeMap<usize, Weak<MappedFile>>);
 
@@ -145,16 +144,16 @@ impl MappedFiles {
         if let Owner::Map(mapped) = &bytes.owner
             && let Some(index) = mapped.watch_index()
         {
-            // A number is given again only after its mapping is gone.
+            // An index is reused only after its mapping is dropped.
             self.0.insert(index, Arc::downgrade(mapped));
         }
     }
 
-    /// Whether everything that was read so far of these files was there. It is asked after every computation, and costs nothing
-    /// before the first loss.
+    /// Checks that no read of these files has failed so far. It runs after every computation, and costs nothing until
+    /// the first failure.
     ///
     /// # Errors
-    /// [`ReadError::Lost`] names a file: what was computed with it may be wrong.
+    /// [`ReadError::Lost`] names a file. Results computed from it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
         match is_any_lost() {
             true => self.0.values().filter_map(Weak::upgrade).try_for_each(|mapped| intact(&mapped)),

@@ -1,9 +1,7 @@
-//! Memory that holds weights.
+//! Memory that holds weights, regardless of their format.
 //!
-//! Owns [`WeightBytes`], a range of weight bytes in a mapped file or in memory of this process; [`Buffer`] and
-//! [`Buffers`], page-aligned memory that weights are read into; [`ReadError`], why bytes of a file cannot be read; and
-//! [`MappedFiles`], which tells of those that are gone.
-//! The meaning of the bytes is not known here.
+//! [`WeightBytes`] is a mapped or owned byte range. [`Buffer`] and [`Buffers`] provide page-aligned memory to read
+//! weights into. [`MappedFiles`] detects mapped files that became unreadable.
 
 use std::path::PathBuf;
 
@@ -15,7 +13,7 @@ pub use self::{
 mod buffer;
 mod bytes;
 
-/// Why weights cannot stay on disk or cannot be read from it.
+/// A failure to offload weights to disk or to read them from it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("tensor {tensor} is not file-backed, so it cannot be offloaded to disk")]

@@ -17,7 +17,7 @@ mod sample;
 #[cfg(test)]
 mod tests;
 
-/// How the elements of a quantized matrix are stored.
+/// The storage format of a quantized matrix.
 #[allow(non_camel_case_types)] // The names that users see on files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -47,7 +47,7 @@ pub enum Encoding {
     IQ3_S,
 }
 
-/// The facts about an encoding.
+/// One row of the table of encodings.
 struct Row {
     name: &'static str,
     ggml_type: Option<u32>,

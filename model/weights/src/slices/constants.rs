@@ -1,24 +1,24 @@
-//! The two constants of a group of weights, in sixteen bits.
+//! The scale and zero point of a weight group, packed into 16 bits.
 //!
-//! Owns [`Constants`]: a scale, and a zero point, which is the level of a weight of 0. The invariant: both, and the offsets
-//! that kernels derive from them, are exact in f32, so results do not depend on the order of operations. Bits of 0 mean a
-//! scale of 0: a group of zeros only, or a row past the matrix's last.
+//! The zero point is the level that represents a weight of 0. Invariant: scale, zero point and the offsets that kernels
+//! derive from them are exact in f32, so results do not depend on the order of operations. All-zero bits mean a scale
+//! of 0, used for groups of zeros and for padding rows.
 //!
-//! The upper nine bits are the scale, a float with five bits of exponent and four of mantissa. The lower seven bits count
-//! zero points from [`LOWEST_ZERO`] in steps of [`ZERO_STEP`]. A step is a quarter of a level more than two levels, so that
-//! a group can be aligned with the levels in four ways. `docs/slices.md` has the format to the bit.
+//! The upper nine bits are the scale, a float with five exponent bits and four mantissa bits. The lower seven index
+//! zero points from [`LOWEST_ZERO`] in steps of [`ZERO_STEP`]. A step is 2.25 levels, so a group can be aligned with
+//! the levels at four sub-level offsets. `docs/slices.md` specifies the format.
 
-/// Subtracted from the bits of an f32 before its mantissa is cut to four bits, which gives the code of a scale.
+/// Subtracted from an f32's bits, before truncating its mantissa to four bits, to get a scale code.
 const EXPONENT_BIAS: i32 = (127 - 26) << 23;
-/// Lower bits of an f32 that a scale does not have.
+/// The number of low f32 bits that a scale drops.
 const CUT: u32 = 19;
-/// The largest code of a scale; 0 is a scale of 0.
+/// The largest scale code. Code 0 is a scale of 0.
 pub(crate) const SCALE_MOST: i32 = 511;
-/// The largest number of a zero point.
+/// The largest zero point index.
 pub const ZERO_MOST: i32 = 127;
 /// Levels from one zero point to the next.
 pub(crate) const ZERO_STEP: f32 = 2.25;
-/// The level of zero point number 0.
+/// The level of zero point index 0.
 pub(crate) const LOWEST_ZERO: f32 = -16.0;
 /// The middle of the sixteen levels that share a high nibble.
 pub(crate) const MIDDLE: f32 = 7.5;
@@ -28,7 +28,7 @@ pub(crate) const MIDDLE: f32 = 7.5;
 pub struct Constants(pub u16);
 
 impl Constants {
-    /// The scale of code `scale`, at most [`SCALE_MOST`], and zero point number `zero`, at most [`ZERO_MOST`].
+    /// Packs a scale code of at most [`SCALE_MOST`] and a zero point index of at most [`ZERO_MOST`].
     #[inline]
     pub const fn new(scale: i32, zero: i32) -> Self {
         Self((scale << 7 | zero) as u16)
@@ -39,7 +39,7 @@ impl Constants {
         Self(u16::from_le_bytes(bytes))
     }
 
-    /// The code of the least scale that is at least `value`, which must not be negative; it may be beyond
+    /// The code of the smallest scale that is at least `value`, which must not be negative. It may exceed
     /// [`SCALE_MOST`].
     #[inline]
     pub const fn scale_code(value: f32) -> i32 {
@@ -61,13 +61,13 @@ impl Constants {
         LOWEST_ZERO + ZERO_STEP * (self.0 & 127) as f32
     }
 
-    /// Added to scale times level at Q8.
+    /// At Q8, a weight is `scale * level + offset`.
     #[inline]
     pub const fn offset(self) -> f32 {
         self.scale() * -self.zero()
     }
 
-    /// Added to scale times sixteen times the high nibble at Q4.
+    /// At Q4, a weight is `scale * 16 * high_nibble + middle_offset`.
     #[inline]
     pub const fn middle_offset(self) -> f32 {
         self.scale() * (MIDDLE - self.zero())
@@ -233,7 +233,7 @@ mod tests {
                     true => Constants(constants).offset(),
                     false => Constants(constants).middle_offset(),
                 });
-                // A scale of 0 may make an offset of -0.0: as a sum's addend it is 0.
+                // A scale of 0 may give an offset of -0.0, which is equivalent to 0 in a sum.
                 let plain = |values: &[f32]| bits(&values.iter().map(|value| value + 0.0).collect::<Vec<_>>());
                 let wide = sixteen.map(i32::from);
                 if has(Level::Avx2) {

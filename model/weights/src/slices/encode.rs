@@ -1,16 +1,17 @@
-//! Weights into slices, sixteen rows at a time.
+//! Quantizes weights into slices, sixteen rows at a time.
 //!
-//! Owns [`Encoder`]. There are two encoders that share no arithmetic: [`portable`] defines the format, and a fast one uses
-//! AVX2. The invariant: both give the same bytes for every input, on every machine. So every node derives the same blobs
-//! from a checkpoint, and one hash verifies them all.
+//! There are two encoders that share no arithmetic: [`portable`] defines the format, and a fast one uses AVX2.
+//! Invariant: both give the same bytes for every input on every machine, so all nodes derive the same blobs from a
+//! checkpoint and one hash verifies them.
 //!
-//! A group's constants are searched: the [`SCALES`] smallest scales that span the group, each with the zero points that
-//! place it nearest to the middle of all levels, and [`ASIDE`] more to either side. Each candidate rounds the 32 weights
-//! differently. The one with the smallest error at four and eight bits together wins, computed with the constants as
-//! kernels read them. Then `q = clamp(round_ties_even((w + s z) / s), 0, 255)` in f32, product and sum never fused; a scale
-//! of 0 gives `q = 0`. The search adds integers, whose sum does not depend on the order. A weight of -0.0 counts as 0.0, so
-//! that minimum and maximum are unique. Names of tensors are not known here: an [`EncodeError`] says where in the block,
-//! and the caller adds the name.
+//! A group's constants are found by search. The candidates are the [`SCALES`] smallest scales that span the group, each
+//! with the zero point that best centres the group and [`ASIDE`] more on either side. The candidate with the smallest
+//! combined 4-bit and 8-bit error wins, using the constants as kernels decode them. The search sums integers, so the
+//! order does not matter.
+//!
+//! Weights are then quantized as `q = clamp(round_ties_even((w + s z) / s), 0, 255)` in f32 without FMA; a scale of 0
+//! gives `q = 0`. A weight of -0.0 counts as 0.0, so that minimum and maximum are unique. An [`EncodeError`] gives the
+//! position in the block, and the caller adds the tensor's name.
 
 use std::{ops::Range, sync::OnceLock};
 
@@ -28,18 +29,19 @@ use crate::{
 mod avx2;
 mod portable;
 
-/// Steps between a group's least weight and its greatest.
+/// Fixed-point steps between a group's minimum and maximum.
 const PLACES: f32 = 65535.0;
-/// Scales that are tried: the smallest that spans the group, and the next ones.
+/// The number of candidate scales, starting from the smallest that spans the group.
 const SCALES: i32 = 4;
-/// Zero points that are tried on either side of the one that centres the group.
+/// The number of candidate zero points on each side of the one that centres the group.
 const ASIDE: i32 = 3;
 /// Weight of the squared error at eight bits. The one at four bits is 256 times as large and has weight 1.
 const EIGHT_WEIGHT: i32 = 96;
-/// A group that spans less than this, zero included, counts as zeros: the smallest scale would give it at most four levels.
+/// A group whose range, extended to include zero, is below this is encoded as zeros. The smallest scale would give it
+/// at most four levels.
 const LEAST_SPAN: f32 = 1.0 / (1 << 24) as f32;
 
-/// Why a group of weights has no slices.
+/// The reason that a group of weights cannot be quantized.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum EncodeErrorKind {
     /// An infinity or a NaN.
@@ -48,7 +50,7 @@ pub enum EncodeErrorKind {
     Range { min: f32, max: f32 },
 }
 
-/// A group of weights that has no slices, and its place in the matrix or block.
+/// A group of weights that cannot be quantized, with its position in the matrix or block.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EncodeError {
     pub row: usize,
@@ -85,7 +87,7 @@ impl Block<'_> {
 }
 
 impl Encoder {
-    /// The fastest this machine can run.
+    /// The fastest encoder that this machine supports.
     pub fn best() -> Self {
         static BEST: OnceLock<Encoder> = OnceLock::new();
         *BEST.get_or_init(|| *Self::available().last().expect("portable code is always available"))
@@ -111,7 +113,7 @@ impl Encoder {
     /// [`GROUP`]; `base` and `refine` take one cell per group.
     ///
     /// # Errors
-    /// [`EncodeError`], with rows counted from the block's first. The cells are then of no use.
+    /// [`EncodeError`], with the row relative to the block. The cells' contents are then unspecified.
     ///
     /// # Panics
     /// If the lengths do not match.
@@ -142,7 +144,7 @@ impl Encoder {
             // SAFETY: an `Isa` exists only for a set this machine has, and these sets include AVX2, FMA and F16C.
             Level::Avx2 | Level::AvxVnni | Level::Avx512 => match unsafe { avx2::encode(block, base, refine) } {
                 true => Ok(()),
-                // The fast encoder only notices a fault; the portable one says what is wrong, and where.
+                // The fast encoder only detects failure. The portable one reports the cause and position.
                 false => Err(portable::encode(block, base, refine).expect_err("both refuse the same weights")),
             },
         }
@@ -183,7 +185,7 @@ pub fn slice_matrix(matrix: &Matrix, precision: Precision) -> Option<Result<Slic
 /// Index of the first weight in `bytes` (a whole number of elements) that is not a finite number.
 pub fn first_not_finite(dtype: DType, bytes: &[u8]) -> Option<usize> {
     fn find<const N: usize>(bytes: &[u8], finite: impl Fn([u8; N]) -> bool + Copy) -> Option<usize> {
-        // Runs are tested without branches, at the speed of memory; only a run with a bad weight is searched.
+        // Test runs branch-free, at memory speed, and search only a run that has a bad weight.
         const RUN: usize = 4096;
         let elements = bytes.as_chunks::<N>().0;
         let bad = elements.chunks(RUN).position(|run| !run.iter().fold(true, |all, raw| all & finite(*raw)))?;

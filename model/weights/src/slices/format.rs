@@ -1,7 +1,4 @@
-//! The names and rules of slice files.
-//!
-//! Owns the format's version and metadata keys, [`Slice`], the rule for which tensors are sliced ([`is_sliced`]),
-//! [`PartBlobs`] (the blobs of one part as a store hands them back) and [`SliceError`]. It reads and writes nothing.
+//! Constants and rules of the slice file format: version, metadata keys, and which tensors are sliced.
 
 use std::io;
 
@@ -28,7 +25,7 @@ pub enum Slice {
 impl Slice {
     pub const ALL: [Slice; 2] = [Slice::Base, Slice::Refine];
 
-    /// The spelling in metadata and file names.
+    /// The name in metadata and file names.
     pub const fn name(self) -> &'static str {
         match self {
             Slice::Base => "base",
@@ -50,7 +47,7 @@ impl Slice {
     }
 }
 
-/// Why a part has no slices. Every message names the tensor.
+/// A failure to slice a part. Messages name the tensor or the slice.
 #[derive(Debug, thiserror::Error)]
 pub enum SliceError {
     #[error(

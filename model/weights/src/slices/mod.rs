@@ -7,19 +7,20 @@
 //! A slice is a sequence of cells, one per block of [`BLOCK_ROWS`] rows and group, with groups running fastest. Within a
 //! cell the byte at `64 j + 4 r + t` (`j < 4`, `r < 16`, `t < 4`) belongs to row `r` of the block: its low nibble to
 //! column `8 j + t` of the group, its high nibble to column `8 j + 4 + t`. In a base cell the constants of the 16 rows
-//! follow. Rows past the matrix's last are zero throughout. So sixteen rows advance together, four columns a lane, which
-//! suits the widest integer dot products of CPUs.
+//! follow. Padding rows are all zero. Sixteen rows thus advance together with four columns per lane, which suits the
+//! widest integer dot products of CPUs.
 //!
-//! | room | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | `precision` | [`Precision`] and its spelling |
+//! | `precision` | [`Precision`] and its names |
 //! | `cell` | the sizes of a cell |
 //! | [`constants`] | scale and zero point of a group in sixteen bits |
 //! | `sliced` | [`Sliced`] and [`Weight`], matrices in memory |
 //! | [`encode`] | the encoders: weights to cells |
-//! | `format` | how slices are named in files, and which tensors have any |
+//! | `format` | names in slice files, and which tensors are sliced |
 //!
-//! Arrows point upwards in this table. Nothing here knows devices. `docs/slices.md` has the format to the bit.
+//! Modules depend only on those above them in this table, and none knows about devices. `docs/slices.md` specifies the
+//! format.
 
 pub(crate) use self::format::{FORMAT_KEY, SLICE_KEY};
 pub use self::{

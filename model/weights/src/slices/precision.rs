@@ -1,8 +1,6 @@
-//! How exactly weights are held.
-//!
-//! Owns [`Precision`] and its spelling. What a precision costs or loses is not known here.
+//! Weight precisions and their names.
 
-/// How exactly a weight is held.
+/// The precision at which weights are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Precision {
     /// The base slice: 4.5 bits a weight.
@@ -16,7 +14,7 @@ pub enum Precision {
 impl Precision {
     pub const ALL: [Precision; 3] = [Precision::Q4, Precision::Q8, Precision::Exact];
 
-    /// The spelling in commands and reports.
+    /// The name in commands and reports.
     pub const fn name(self) -> &'static str {
         match self {
             Precision::Q4 => "q4",
@@ -26,7 +24,7 @@ impl Precision {
     }
 }
 
-/// A word that is not the name of a precision.
+/// An unknown precision name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a precision; write q4, q8 or exact")]
 pub struct BadPrecision(String);

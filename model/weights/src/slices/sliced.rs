@@ -1,8 +1,7 @@
-//! Matrices of weights in memory, as slices or exactly.
+//! In-memory weight matrices, sliced or exact.
 //!
-//! Owns [`Sliced`] (a matrix held as its base slice, with or without its refine slice) and [`Weight`] (a matrix in
-//! whichever form it is held). The invariant: a [`Sliced`] has exactly the bytes its shape calls for. It encodes
-//! nothing and knows no files.
+//! A [`Sliced`] matrix has a base slice and optionally a refine slice, each of exactly the length that its shape
+//! implies. A [`Weight`] is either that or an exact matrix.
 
 use super::{
     Precision,
@@ -50,7 +49,7 @@ impl Sliced {
         self.cols / GROUP
     }
 
-    /// Blocks of [`BLOCK_ROWS`] rows, the last one perhaps padded.
+    /// The number of blocks of [`BLOCK_ROWS`] rows. The last may be padded.
     #[inline]
     pub fn blocks(&self) -> usize {
         self.rows.div_ceil(BLOCK_ROWS)
@@ -100,7 +99,7 @@ impl Sliced {
     }
 }
 
-/// A matrix in whichever form it is held.
+/// An exact or sliced matrix.
 #[derive(Clone, Debug)]
 pub enum Weight {
     Exact(Matrix),
@@ -131,7 +130,7 @@ impl Weight {
         }
     }
 
-    /// How a packed matrix is stored; `None` for floats and slices.
+    /// The encoding of a packed matrix; `None` for floats and slices.
     #[inline]
     pub fn encoding(&self) -> Option<Encoding> {
         match self {
@@ -140,7 +139,7 @@ impl Weight {
         }
     }
 
-    /// What is added to the outputs when this is one of an expert's matrices: one value for each row.
+    /// The bias of an expert's matrix, with one value per row.
     #[inline]
     pub fn bias(&self) -> Option<&[f32]> {
         self.epilogue().bias.as_deref()
@@ -200,12 +199,12 @@ impl Weight {
         std::iter::once(first).chain(second)
     }
 
-    /// Whether all of it lies in mapped files.
+    /// Whether the matrix is entirely memory-mapped.
     pub fn is_mapped(&self) -> bool {
         self.memory().all(WeightBytes::is_mapped)
     }
 
-    /// Tells the system that this process will not read the matrix again soon: see [`WeightBytes::release`].
+    /// See [`WeightBytes::release`].
     pub fn release(&self) {
         self.memory().for_each(WeightBytes::release);
     }

@@ -1,9 +1,8 @@
-//! Whether files still have the content that was written: BLAKE3 checksums, and a note of verified files.
+//! Verifies files against BLAKE3 checksums, and caches the results in `verified.json` next to them.
 //!
-//! Owns [`verify`] and the note, `verified.json`, which lies beside the files. Reading gigabytes at every start would
-//! cost more than loading them. So a file that was verified once is not read again while its inode, length and time of
-//! last change stay the same; a copied, restored or rewritten file differs in one of them. The invariant: without a
-//! matching note every byte is read. The note is a convenience: where it cannot be written, files are read each time.
+//! Hashing gigabytes at every start would cost more than loading them. A verified file is therefore not read again
+//! while its inode, length and change time stay the same; copying, restoring or rewriting it changes one of them.
+//! Without a matching cache entry, every byte is read. If the cache cannot be written, files are hashed each time.
 
 use std::{
     collections::BTreeMap,
@@ -23,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use crate::{atomic_file::write_file, error::LoadError};
 
 const NOTE: &str = "verified.json";
-/// Longest note accepted.
+/// Size limit of the cache file.
 const NOTE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes read at a time: a multiple of what BLAKE3 hashes in parallel.
 const READ_BYTES: usize = 1 << 20;
 
-/// How a file looked when it was verified.
+/// A file's checksum and metadata at the time of verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Verified {
     blake3: String,
@@ -47,7 +46,7 @@ impl Verified {
 /// Verifies files of `dir`, given as (name, BLAKE3 in hexadecimal), on all cores.
 ///
 /// # Errors
-/// [`LoadError::Corrupt`] names a file with another content; [`LoadError::Io`].
+/// [`LoadError::Corrupt`] names a file whose checksum differs; [`LoadError::Io`].
 pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
     let mut noted = read_note(dir);
     let known = |name: &str, checksum: &str| {
@@ -85,7 +84,7 @@ pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// Reads one file. Returns how it looked before it was read, so that a change meanwhile is noticed the next time.
+/// Verifies one file. Returns its metadata from before the read, so that a concurrent change is noticed next time.
 fn check(dir: &Path, name: &str, checksum: &str) -> Result<Option<Verified>, LoadError> {
     let path = dir.join(name);
     let file = path.display().to_string();
@@ -107,7 +106,7 @@ pub(super) fn checksum_of_file(path: &Path) -> io::Result<String> {
     }
 }
 
-/// The note, empty if it cannot be read.
+/// Reads the cache. Any error gives an empty one.
 fn read_note(dir: &Path) -> BTreeMap<String, Verified> {
     let path = dir.join(NOTE);
     let short = fs::metadata(&path).is_ok_and(|found| found.len() <= NOTE_BYTES_MAX);

@@ -1,10 +1,11 @@
-//! Slices of a whole model into a folder, resumably.
+//! Writes the slices of a whole model into a folder, resumably.
 //!
-//! Owns [`slice_checkpoint`] and [`write_slices`], the [`SliceSink`] that is a folder, and the two files that are there
-//! until the folder is complete: `slicing.json` says what is being sliced, `slicing.sums` lists the checksums of finished
-//! files. A file is written under a temporary name, synced and renamed, and `slices.json` comes last. The invariant: a
-//! folder is complete or is not a model yet, whatever happens in between. Finished files are not written again, a folder
-//! that was begun from something else is refused, and in a complete folder only what is damaged is made again.
+//! Two files exist only until the folder is complete: `slicing.json` identifies the source, and `slicing.sums` lists
+//! the checksums of finished files. Each file is written atomically, and `slices.json` comes last, so after any
+//! interruption the folder is either complete or not recognized as a model.
+//!
+//! Finished files are not rewritten, a folder started from another source is rejected, and in a complete folder only
+//! damaged files are regenerated.
 
 use std::{
     collections::BTreeMap,
@@ -35,12 +36,12 @@ use crate::{
     tensors::Packing,
 };
 
-/// What is being sliced; there until the folder is complete.
+/// Identifies the source. Removed once the folder is complete.
 const MARKER: &str = "slicing.json";
-/// Finished files, a line for each: BLAKE3 and name; there as long.
+/// One line per finished file, with its BLAKE3 hash and name. Removed once the folder is complete.
 const CHECKSUMS: &str = "slicing.sums";
 
-/// Why a model was not sliced, or not to the end.
+/// A failure to slice a model.
 #[derive(Debug, thiserror::Error)]
 pub enum SlicingError {
     #[error(transparent)]
@@ -62,21 +63,21 @@ pub enum SlicingError {
     Other { dir: String },
 }
 
-/// What is sliced: parts, where their bytes are, and the files that go with them.
+/// The input of slicing: parts, the source of their bytes, and the model's other files.
 pub struct Material<'a, S: ?Sized> {
     pub parts: &'a [Part],
     pub source: &'a S,
     /// Files other than weights: name and contents.
     pub files: Vec<(String, Vec<u8>)>,
-    /// Identifies the material: a folder that was begun with another origin is refused.
+    /// Identifies the input. A folder that was started with another origin is rejected.
     pub origin: Value,
 }
 
-/// Slices the checkpoint `dir` into the folder `out`. `progress` gets bytes of weights done, and of how many. A quantized
-/// checkpoint is sliced with a warning if Q4 has fewer bits, and is refused otherwise.
+/// Slices the checkpoint `dir` into the folder `out`. `progress` gets the weight bytes done and their total. A
+/// quantized checkpoint is sliced with a warning if Q4 has fewer bits, and is rejected otherwise.
 ///
 /// # Errors
-/// [`SlicingError`]; after one, the same call goes on where it stopped.
+/// [`SlicingError`]. Repeating the call resumes the work.
 pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) -> Result<(), SlicingError> {
     // Open maps the weights, but only their headers are read through the mapping.
     let checkpoint = Checkpoint::open(dir)?;
@@ -105,8 +106,8 @@ pub fn slice_checkpoint(dir: &Path, out: &Path, progress: impl FnMut(u64, u64)) 
     write_slices(&Material { parts: &parts, source: &source, files, origin }, out, progress)
 }
 
-/// Slices `material` into the folder `out`, which is created if it does not exist, and mended if it holds these slices
-/// already. See [`slice_checkpoint`].
+/// Slices `material` into the folder `out`, creating it if needed. If it already holds these slices, damaged files are
+/// repaired. See [`slice_checkpoint`].
 pub fn write_slices<S: ReadAt + ?Sized>(
     material: &Material<'_, S>,
     out: &Path,
@@ -124,19 +125,19 @@ pub fn write_slices<S: ReadAt + ?Sized>(
     folder.complete(missing)
 }
 
-/// How far a folder is.
+/// The state of the output folder.
 enum Begun {
-    /// Its parts are being written, perhaps since an earlier call.
+    /// Incomplete, possibly from an earlier call.
     New,
-    /// It was complete once.
+    /// Completed earlier, but possibly damaged since.
     Complete,
 }
 
-/// Claims `out` for `material`, unless something else was begun there.
+/// Claims `out` for `material`, unless it was started from another source.
 fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<Begun, SlicingError> {
     let dir = || out.display().to_string();
     let marker = out.join(MARKER);
-    // Another version of coel may make other slices of the same origin: a folder is of one kind.
+    // Another version of coel may slice the same source differently, and a folder must not mix formats.
     let origin = json!({"format": FORMAT, "of": material.origin});
     match fs::read(&marker) {
         Ok(begun) if serde_json::from_slice::<Value>(&begun).ok().as_ref() == Some(&origin) => Ok(Begun::New),
@@ -156,26 +157,26 @@ fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<Begun, Sli
     }
 }
 
-/// A file that goes with the weights: name and contents.
+/// The name and contents of a file other than weights.
 type OtherFile = (String, Vec<u8>);
 
 /// A folder that slices are written into.
 struct FolderSink<'a> {
     out: &'a Path,
-    /// The files of each part. A checksum that is known beforehand has to come out.
+    /// The files of each part. A regenerated file must match its checksum, if one is listed.
     listed: Vec<PartFiles>,
     /// Checksums of files that were finished before, by name.
     finished: BTreeMap<String, String>,
-    /// Where checksums are noted; `None` where `slices.json` has them already.
+    /// The open `slicing.sums`; `None` if `slices.json` already has the checksums.
     notes: Option<File>,
-    /// The part that is made again whether it is kept or not, before anything else is changed.
+    /// The part that is regenerated first, even if intact, to check the source before anything is changed.
     probe: Option<usize>,
-    /// Parts that are done.
+    /// The number of finished parts.
     done: usize,
 }
 
 impl<'a> FolderSink<'a> {
-    /// A folder that is not complete yet.
+    /// Opens an incomplete folder.
     fn resume(parts: &[Part], out: &'a Path) -> Result<Self, SlicingError> {
         let listed = parts.iter().map(part_files).collect::<Result<_, _>>()?;
         let path = out.join(CHECKSUMS);
@@ -184,9 +185,9 @@ impl<'a> FolderSink<'a> {
         Ok(Self { out, listed, finished, notes: Some(notes), probe: None, done: 0 })
     }
 
-    /// A folder that was complete, and those of the `material`'s other files that it lacks. The checksums that it lists have
-    /// to come out, of one expert (or one layer of a dense model) at least, before anything is changed: so slices of
-    /// another checkpoint of this shape are left alone.
+    /// Opens a completed folder for repair, and returns the other files of `material` that it lacks. Before anything is
+    /// changed, one expert (or one layer of a dense model) must reproduce its listed checksums. This protects the
+    /// slices of another checkpoint with the same shape.
     fn mend<'m, S: ?Sized>(
         material: &'m Material<'_, S>,
         out: &'a Path,
@@ -227,7 +228,7 @@ impl<'a> FolderSink<'a> {
         Ok((Self { out, listed, finished, notes: None, probe: Some(probe), done: 0 }, missing))
     }
 
-    /// Writes what makes a folder of slices a model.
+    /// Writes the remaining files and finally `slices.json`, which marks the folder as complete.
     fn complete(self, others: Vec<&OtherFile>) -> Result<(), SlicingError> {
         let failed = |file: &Path, error| write_error(file, error, self.done, self.listed.len());
         for (name, contents) in others {
@@ -324,7 +325,7 @@ fn part_files(part: &Part) -> Result<PartFiles, SlicingError> {
     Ok(PartFiles::new(&part.kind, bytes))
 }
 
-/// The checksums that are noted of finished files, by name. A line that was cut short says nothing.
+/// The recorded checksums of finished files, by name. A truncated line matches no file.
 fn noted_checksums(path: &Path) -> io::Result<BTreeMap<String, String>> {
     match fs::read_to_string(path) {
         Ok(text) => {
@@ -336,7 +337,7 @@ fn noted_checksums(path: &Path) -> io::Result<BTreeMap<String, String>> {
     }
 }
 
-/// Whether the file has the length and the checksum that are noted of it; takes over the checksum if so.
+/// Whether the file has the expected length and its recorded checksum, which is then copied to `slice`.
 fn is_finished(out: &Path, slice: &mut SliceFile, noted: &BTreeMap<String, String>) -> bool {
     let path = out.join(&slice.file);
     let whole = fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() == slice.bytes);

@@ -1,18 +1,18 @@
-//! Slices as files: written part by part, checked, read back.
+//! Writes slice files part by part, verifies them and reads them back.
 //!
-//! | room | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | [`source`] | the weight files of a checkpoint, and what identifies their content |
+//! | [`source`] | the weight files of a checkpoint, and their identity |
 //! | [`part_slices`] | the slices of one part, as bytes |
 //! | `widened` | packed tensors, read as F32 |
 //! | `tee` | the hash of a part's exact blob, taken while the part is read |
 //! | [`writer`] | the loop that writes the slices of all parts into a [`SliceSink`](writer::SliceSink), resumably |
-//! | `checksums` | whether files still are what was written |
+//! | `checksums` | verification of files |
 //! | [`sliced_folder`] | a folder that holds a model as slices |
-//! | [`quantized`] | what precisions mean for a checkpoint that is quantized already |
-//! | `folder_sink` | such a folder, written |
+//! | [`quantized`] | precisions of an already quantized checkpoint |
+//! | `folder_sink` | the writer of a sliced folder |
 //!
-//! Arrows point upwards in this table. Nothing here knows what a precision is good for.
+//! Modules depend only on those above them in this table. None chooses a precision for a workload.
 
 mod checksums;
 mod folder_sink;

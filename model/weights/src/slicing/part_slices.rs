@@ -1,13 +1,11 @@
-//! The slices of a part as bytes.
+//! Encodes one part of a checkpoint as its base and refine blobs.
 //!
-//! Owns [`write_part`], which turns a part of a checkpoint into its base and refine blobs, and [`Piece`], a run of a
-//! part's weights that can be sliced without the rest. A slice blob is an ordinary safetensors file whose metadata says
-//! which slice it is. Matrices come first, as U8 cells, the first of them at a multiple of 64 bytes of the file; in the base
-//! blob alone every other tensor follows as the checkpoint has it.
+//! A slice blob is an ordinary safetensors file whose metadata names the slice. Matrices come first, as U8 cells
+//! starting at a multiple of 64 bytes. In the base blob, all other tensors follow unchanged. A [`Piece`] is a range of
+//! a part that can be sliced independently.
 //!
-//! The invariant: the bytes depend on nothing but the part and its weights, and their number is known beforehand. At
-//! no time are more than sixteen rows of a matrix in memory. It does not hash, and it does not know where bytes come from
-//! or go to.
+//! Invariants: the output depends only on the part and its weights, its length is known in advance, and at most sixteen
+//! rows of a matrix are in memory at a time. Hashing, sources and destinations are up to the caller.
 
 use std::{io::Write, ops::Range};
 
@@ -23,7 +21,7 @@ use crate::{
 
 /// Bytes of an unsliced tensor that are copied at once.
 const COPY_BYTES: usize = 1 << 16;
-/// Bytes of the base blob that a piece has, roughly.
+/// Approximate bytes of the base blob per piece.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Lengths of a part's blobs.
@@ -33,10 +31,10 @@ pub struct PartBytes {
     pub refine: u64,
 }
 
-/// How long the blobs of `part` will be, headers included.
+/// The lengths of the blobs of `part`, including headers.
 ///
 /// # Errors
-/// [`SliceError::Columns`], the only thing that can be wrong with a shape.
+/// [`SliceError::Columns`].
 pub fn part_bytes(part: &Part) -> Result<PartBytes, SliceError> {
     let [base, refine] = Slice::ALL.map(|slice| {
         let entries = entries(part, slice)?;
@@ -49,7 +47,7 @@ pub fn part_bytes(part: &Part) -> Result<PartBytes, SliceError> {
 /// Writes the base and the refine blob of `part`. They have exactly the lengths [`part_bytes`] gives.
 ///
 /// # Errors
-/// [`SliceError`]; what was written before it is of no use.
+/// [`SliceError`]. Any partial output must be discarded.
 pub fn write_part(
     part: &Part,
     source: &(impl ReadAt + ?Sized),
@@ -59,7 +57,7 @@ pub fn write_part(
     pieces(part)?.iter().try_for_each(|piece| piece.write(part, source, base, refine))
 }
 
-/// A run of a part's weights, and where it lies in the part's two blobs.
+/// A range of a part's weights, with its byte ranges in the two blobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     base: Range<u64>,
@@ -67,22 +65,22 @@ pub struct Piece {
     of: Run,
 }
 
-/// What a piece is made of.
+/// The content of a piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Run {
     Headers,
-    /// Rows of a matrix, from the first one of a block on.
+    /// Rows of a matrix, starting at a block boundary.
     Rows {
         tensor: usize,
         rows: Range<usize>,
     },
-    /// A tensor that is not sliced, as a whole: these are small.
+    /// A whole unsliced tensor. These are small.
     Unsliced {
         tensor: usize,
     },
 }
 
-/// The pieces of a part. In their order they give both blobs.
+/// The pieces of a part. Writing them in order gives both blobs.
 ///
 /// # Errors
 /// [`SliceError::Columns`].
@@ -115,7 +113,7 @@ pub fn pieces(part: &Part) -> Result<Vec<Piece>, SliceError> {
 }
 
 impl Piece {
-    /// Where it lies in a blob of the part.
+    /// The piece's byte range in the blob of `slice`.
     pub fn range(&self, slice: Slice) -> Range<u64> {
         match slice {
             Slice::Base => self.base.clone(),
@@ -123,10 +121,10 @@ impl Piece {
         }
     }
 
-    /// Writes what both blobs of `part` have of it.
+    /// Writes the piece's bytes of both blobs.
     ///
     /// # Errors
-    /// [`SliceError`]; what was written before it is of no use.
+    /// [`SliceError`]. Any partial output must be discarded.
     pub fn write(
         &self,
         part: &Part,
@@ -145,7 +143,7 @@ impl Piece {
     }
 }
 
-/// Checks the weights of a part of which no slices are made.
+/// Checks that the weights of a part are finite, without slicing it.
 ///
 /// # Errors
 /// [`SliceError::NotFinite`], or a source that cannot be read.
@@ -230,7 +228,7 @@ fn copy(tensor: &TensorRange, source: &(impl ReadAt + ?Sized), into: &mut impl W
     Ok(())
 }
 
-/// Refuses weights that are not finite among `bytes`, which lie `offset` bytes into `tensor`. Packed ones are not decoded.
+/// Rejects non-finite weights in `bytes`, which start `offset` bytes into `tensor`. Packed tensors are not checked.
 pub(super) fn check_finite(tensor: &TensorRange, offset: u64, bytes: &[u8]) -> Result<(), SliceError> {
     if tensor.is_packed() {
         return Ok(());

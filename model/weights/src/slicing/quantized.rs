@@ -1,7 +1,7 @@
-//! What precisions mean for a checkpoint that is quantized already.
+//! Resolves precisions for an already quantized checkpoint.
 //!
-//! Exact is the checkpoint's own values at its own size, which may be less than that of Q8 or Q4. Slices of such weights are
-//! quantized twice, so they are made only on request, and only if they are smaller.
+//! Exact means the checkpoint's own encoding, which may be smaller than Q8 or Q4. Slicing such weights quantizes them
+//! twice, so it is done only on request, and only if the slices are smaller.
 
 use crate::{config::ModelSpec, parts::Part, slices::Precision};
 
@@ -9,7 +9,7 @@ use crate::{config::ModelSpec, parts::Part, slices::Precision};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceType<'a>(&'a str);
 
-/// A precision that the source does not have.
+/// The requested precision is higher than the source's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the model's weights are {source_type}, and {asked} is more precision than they have; use them as they are (exact), \
@@ -28,7 +28,7 @@ impl<'a> SourceType<'a> {
         spec.quantization().map(Self)
     }
 
-    /// The nominal bits of a weight, which every such name begins its digits with.
+    /// The nominal bits per weight: the first digit in the type's name.
     fn bits(self) -> u32 {
         self.0.chars().find_map(|c| c.to_digit(10)).unwrap_or(8)
     }
@@ -38,7 +38,7 @@ impl<'a> SourceType<'a> {
         bits(precision).is_some_and(|bits| bits < self.bits())
     }
 
-    /// The precision at which weights of this type are held when `asked` is: exact, unless slices have fewer bits.
+    /// The precision to use for a request of `asked`: exact, unless the slices have fewer bits.
     ///
     /// # Errors
     /// [`TooPrecise`] if they have more.
@@ -49,7 +49,7 @@ impl<'a> SourceType<'a> {
         Ok(if self.exceeds(asked) { asked } else { Precision::Exact })
     }
 
-    /// The notice for slices of such weights.
+    /// The warning about requantizing these weights.
     pub fn quantized_twice(self, precision: Precision) -> String {
         format!(
             "the model's weights are {self} already, so {precision} quantizes them twice, which loses more than quantizing once; \
@@ -72,8 +72,8 @@ fn bits(precision: Precision) -> Option<u32> {
     }
 }
 
-/// Which weights of a checkpoint a mesh holds only as they are. One packed tensor decides for the whole trunk or for all
-/// experts, so that a precision always describes all of them.
+/// The weights of a checkpoint that a mesh never slices. One packed tensor decides for the whole trunk or for all
+/// experts, so that one precision always describes each group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExactOnly {

@@ -1,9 +1,10 @@
-//! A folder that holds a model as slices.
+//! Reads a folder that holds a model as slices.
 //!
-//! Owns [`SlicedFolder`] and the form of `slices.json`, which lists every part with the files of its base and refine
-//! slice. Those files lie beside it, and so do, unchanged, `config.json` and the tokenizer's files. The invariant: an open
-//! folder lists exactly the parts its configuration implies, and each file has the length listed. A part's files are
-//! mapped when the part is asked for and used in place; files of a precision that is not asked for are never touched.
+//! `slices.json` lists the base and refine file of every part. The folder also has unchanged copies of `config.json`
+//! and the tokenizer's files.
+//!
+//! Invariant: an open [`SlicedFolder`] lists exactly the parts that its configuration implies, and each file has the
+//! listed length. A part's files are mapped on demand and used in place, and only for the requested precision.
 
 use std::{
     collections::BTreeMap,
@@ -27,13 +28,13 @@ use crate::{
     tensors::Tensors,
 };
 
-/// The file whose presence makes a folder one of slices.
+/// The index file, whose presence marks a sliced folder.
 pub const SLICES: &str = "slices.json";
 
-/// Longest `slices.json` accepted: about 200 bytes for each of the most parts a model has in practice.
+/// Size limit of `slices.json`: about 200 bytes per part, for the largest practical number of parts.
 const SLICES_BYTES_MAX: u64 = 64 << 20;
 
-/// What `slices.json` says.
+/// The content of `slices.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SlicesFile {
     /// Version of the format, as in the metadata of blobs.
@@ -53,7 +54,7 @@ pub(crate) struct PartFiles {
 pub(crate) struct SliceFile {
     pub(crate) file: String,
     pub(crate) bytes: u64,
-    /// Of the file's content, in hexadecimal; missing in folders of format 1.
+    /// Content hash in hexadecimal; missing in folders of format 1.
     #[serde(default)]
     pub(crate) blake3: String,
 }
@@ -80,7 +81,7 @@ pub struct SlicedFolder {
 }
 
 impl SlicedFolder {
-    /// Whether `dir` claims to be a folder of slices.
+    /// Whether `dir` has a `slices.json`.
     pub fn is_one(dir: &Path) -> bool {
         dir.join(SLICES).is_file()
     }
@@ -100,7 +101,7 @@ impl SlicedFolder {
         if listed.format != FORMAT {
             return Err(LoadError::Format { file, found: listed.format });
         }
-        // Checked before the parts are enumerated: a few bytes of configuration can imply more than memory holds.
+        // Checked before enumerating the parts, since a tiny configuration can imply more parts than fit in memory.
         let experts = layout::experts(spec.config()).take(listed.parts.len() + 1).count();
         if experts > listed.parts.len() {
             return Err(wrong(format!("its {} parts are fewer than the model's experts", listed.parts.len())));
@@ -173,8 +174,8 @@ impl SlicedFolder {
         }
     }
 
-    /// Checks that the files of these precisions have the content that was written when the model was sliced. Files that were
-    /// verified before and have not been touched since are not read again; see [`checksums`].
+    /// Verifies the checksums of the files that these precisions need. Files that are unchanged since their last
+    /// verification are skipped; see [`checksums`].
     ///
     /// # Errors
     /// [`LoadError::Corrupt`] names the first file that differs.

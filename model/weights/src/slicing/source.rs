@@ -1,9 +1,7 @@
-//! The weight files of a checkpoint, as slicing reads them.
+//! Positioned reads from a checkpoint's weight files, with change detection.
 //!
-//! Owns [`ReadAt`], where a part's bytes come from, and [`SourceFiles`], open files together with what identifies their
-//! content: path, length and time of last change. The invariant: what is noted for these files holds only as long as
-//! all three stay the same, and [`ReadAt::check_unchanged`] notices when they do not. It does not know what was made of
-//! the files.
+//! [`SourceFiles`] identifies each file by path, length and modification time. Anything derived from the files is valid
+//! only while all three stay the same, which [`ReadAt::check_unchanged`] checks.
 
 use std::{
     fs::{File, Metadata},
@@ -16,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{input::fault, memory::WeightBytes, parts::Part, slices::FORMAT};
 
-/// Why a weight file is of no use.
+/// A weight file is unreadable or has changed.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     #[error("{}", fault::explain(path, source))]
@@ -46,7 +44,7 @@ impl ReadAt for [WeightBytes] {
     }
 }
 
-/// Opened files, read where they lie and not kept in this process's memory.
+/// Positioned reads, which keep the files out of the resident set.
 impl ReadAt for [File] {
     fn read_at(&self, file: usize, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let file = self.get(file).ok_or(io::ErrorKind::NotFound)?;
@@ -54,14 +52,14 @@ impl ReadAt for [File] {
     }
 }
 
-/// Opened weight files, and what identifies their content.
+/// Open weight files with their identities.
 #[derive(Debug)]
 pub struct SourceFiles {
     files: Vec<File>,
     identities: Vec<Identity>,
 }
 
-/// A file's content is taken for the same as long as these are.
+/// A file is assumed unchanged while these fields are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity {
     /// Canonical.
@@ -97,7 +95,7 @@ impl SourceFiles {
         Ok(opened)
     }
 
-    /// What identifies these files, as a folder of slices notes it while it is being written.
+    /// The files' identities, as recorded in an incomplete sliced folder.
     pub fn origin(&self) -> Value {
         let each = self.identities.iter().map(|file| {
             json!({"file": file.path.to_string_lossy(), "bytes": file.bytes, "modified_ns": file.modified_ns.to_string()})
@@ -105,7 +103,7 @@ impl SourceFiles {
         each.collect::<Vec<_>>().into()
     }
 
-    /// Identifies the slices of each part of these very files, in the present format.
+    /// A cache key for the slices of each part, from the files' identities and the format version.
     pub fn part_keys<'a>(&self, parts: impl IntoIterator<Item = &'a Part>) -> Vec<[u8; 32]> {
         let mut files = blake3::Hasher::new();
         files.update(FORMAT.as_bytes());

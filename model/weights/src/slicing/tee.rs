@@ -1,8 +1,7 @@
-//! The exact blob of a part, hashed while the part is read for something else.
+//! Hashes a part's exact blob while the part is read for slicing.
 //!
-//! Owns [`TeeHasher`], a source of bytes that hands on what another source gives and hashes it on the way. The invariant:
-//! the digest sees exactly the part's exact blob (its header, then its tensors in order), each byte once, in whichever
-//! order the reader asks: what comes in another order is read again at the end. Which hash it is, the caller says.
+//! Invariant: the digest sees exactly the exact blob (header, then tensors in order), each byte once, regardless of the
+//! order of reads. [`TeeHasher`] rereads out-of-order bytes at the end. The caller chooses the hash function.
 
 use std::{cell::RefCell, convert::Infallible, io};
 
@@ -12,12 +11,11 @@ use super::{
 };
 use crate::{parts::Part, slices::SliceError};
 
-/// Bytes read at once of a part that is only hashed.
+/// Read size for bytes that are only hashed.
 const READ_BYTES: usize = 1 << 20;
 
-/// A hash of bytes that come one piece after the other.
+/// An incremental hash function.
 pub trait Digest {
-    /// What identifies the bytes.
     type Output;
 
     fn update(&mut self, bytes: &[u8]);
@@ -25,7 +23,7 @@ pub trait Digest {
     fn finish(self) -> Self::Output;
 }
 
-/// No hash at all: for sinks that need none.
+/// A placeholder for sinks that need no hash.
 impl Digest for Infallible {
     type Output = Infallible;
 
@@ -38,7 +36,7 @@ impl Digest for Infallible {
     }
 }
 
-/// The digest of a part's exact blob. Weights that are not finite are refused.
+/// The digest of a part's exact blob. Fails on non-finite weights.
 pub fn digest_part<D: Digest>(
     source: &(impl ReadAt + ?Sized),
     part: &Part,
@@ -54,7 +52,7 @@ pub(super) struct TeeHasher<'a, S: ?Sized, D> {
     progress: RefCell<Progress<D>>,
 }
 
-/// How much of the exact blob is hashed.
+/// The hashed prefix of the exact blob.
 struct Progress<D> {
     digest: Option<D>,
     /// The next tensor, and how many of its bytes are hashed.
@@ -63,7 +61,7 @@ struct Progress<D> {
 }
 
 impl<'a, S: ReadAt + ?Sized, D: Digest> TeeHasher<'a, S, D> {
-    /// Without a `digest` it hands on what is read and no more.
+    /// Without a `digest`, reads are only forwarded.
     pub(super) fn new(source: &'a S, part: &'a Part, mut digest: Option<D>) -> Self {
         if let Some(digest) = &mut digest {
             digest.update(&part.header());
@@ -71,8 +69,8 @@ impl<'a, S: ReadAt + ?Sized, D: Digest> TeeHasher<'a, S, D> {
         Self { source, part, progress: RefCell::new(Progress { digest, tensor: 0, bytes: 0 }) }
     }
 
-    /// The digest of the whole exact blob. Reads what was not read in order; with `check`, refuses weights there that are
-    /// not finite.
+    /// Hashes the bytes that were not read in order, and returns the digest. With `check`, fails if those bytes hold
+    /// non-finite weights.
     pub(super) fn finish(self, check: bool) -> Result<Option<D::Output>, SliceError> {
         let mut progress = self.progress.into_inner();
         let Some(digest) = &mut progress.digest else { return Ok(None) };

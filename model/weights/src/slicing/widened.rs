@@ -33,7 +33,7 @@ pub(super) struct Widened<'a> {
     files: &'a SourceFiles,
     /// The tensor of each file that follows the checkpoint's own.
     packed: Vec<&'a TensorRange>,
-    /// The matrix that was read last, and its file. Making one may copy the whole tensor.
+    /// The most recently read matrix and its file index. Cached because building one may copy the whole tensor.
     current: RefCell<Option<(usize, Matrix)>>,
 }
 

@@ -1,10 +1,10 @@
-//! The slices of a model, written part by part, resumably.
+//! The resumable loop that slices a model part by part.
 //!
-//! Owns [`slice_parts`], the loop that every writer of slices shares: in which order parts are made, which are skipped,
-//! what counts as progress, and when the source is checked. Where slices go and how finished parts are found again is
-//! the business of a [`SliceSink`]: a folder, or a node's blob store. The invariant: a part reaches its sink's
-//! [`finish`](SliceSink::finish) only after all of it was read from files that did not change meanwhile; and memory grows
-//! neither with the parts nor with their number.
+//! [`slice_parts`] orders and skips parts, reports progress and checks the source for changes. A [`SliceSink`], such as
+//! a folder or a node's blob store, stores the slices and finds finished parts again.
+//!
+//! Invariants: a part reaches [`finish`](SliceSink::finish) only after it was read completely from unchanged files, and
+//! memory use is independent of the size and number of parts.
 
 use std::io::Write;
 
@@ -18,35 +18,35 @@ use crate::{
     slices::SliceError,
 };
 
-/// What a sink has of a part before it is sliced.
+/// The state of a part in a sink before slicing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// All of it: there is nothing to do.
+    /// Complete, so the part is skipped.
     Whole,
-    /// Slices, perhaps of other weights: [`SliceSink::belongs`] decides once the part's exact weights are hashed.
+    /// Slices exist, possibly of other weights. [`SliceSink::belongs`] decides once the exact weights are hashed.
     Slices,
     Nothing,
 }
 
-/// What was made of a part.
+/// The outcome of slicing a part.
 #[derive(Debug)]
 pub enum Made<W> {
-    /// Its base and its refine slice, written to the end.
+    /// The fully written base and refine slices.
     Slices([W; 2]),
-    /// Nothing: its slices were kept before, and belong to it.
+    /// The existing slices match the part.
     Kept,
-    /// No slices: the part is held exactly only.
+    /// The part is stored only at exact precision.
     ExactOnly,
 }
 
-/// Why a part was not made.
+/// A failure to slice one part.
 #[derive(Debug)]
 pub enum PartError<E> {
-    /// Its weights have no slices, or a slice could not be read or written.
+    /// Quantizing, reading or writing failed.
     Slice { part: PartKind, source: SliceError },
-    /// The checkpoint is not what it was.
+    /// The checkpoint changed or became unreadable.
     Source(SourceError),
-    /// The sink's own.
+    /// An error of the sink.
     Sink(E),
 }
 
@@ -56,42 +56,42 @@ impl<E> From<SourceError> for PartError<E> {
     }
 }
 
-/// What identifies the exact blob of a part to a sink.
+/// A sink's hash of a part's exact blob.
 pub type DigestOf<K> = <<K as SliceSink>::Digest as Digest>::Output;
 
-/// A destination of slices. Parts are named by their index.
+/// A destination for slices. Parts are identified by index.
 pub trait SliceSink {
-    /// Takes one slice; dropped before [`finish`](Self::finish) it leaves nothing behind.
+    /// Receives one slice. Dropping it before [`finish`](Self::finish) discards the output.
     type Writer: Write;
     /// Hashes a part's exact blob as it is read.
     type Digest: Digest;
     type Error;
 
-    /// A hash for the next part's exact blob; `None` if nobody needs it.
+    /// A hasher for the next part's exact blob; `None` if no hash is needed.
     fn digest(&self) -> Option<Self::Digest>;
 
-    /// The part to make before all others.
+    /// The part to slice first.
     fn first(&self) -> Option<usize> {
         None
     }
 
-    /// What is kept of a part. Asked once for each part, right before it would be made.
+    /// The stored state of a part. Called once per part, right before it would be sliced.
     fn kept(&mut self, index: usize) -> Result<Kept, Self::Error>;
 
-    /// Whether the slices that are kept belong to the part whose exact blob has this digest.
+    /// Whether the stored slices were made from the exact blob with this digest.
     fn belongs(&mut self, _index: usize, _exact: &DigestOf<Self>) -> bool {
         false
     }
 
-    /// Opens a part's base and refine slice; `None` if the part is to be held exactly only.
+    /// Opens writers for a part's base and refine slices; `None` to store the part only at exact precision.
     fn begin(&mut self, index: usize) -> Result<Option<[Self::Writer; 2]>, Self::Error>;
 
-    /// Whether a part that has no slices, for this reason, is held exactly instead. Otherwise it is an error.
+    /// Whether to fall back to exact precision after this slicing error, instead of failing.
     fn holds_exactly(&mut self, _index: usize, _why: &SliceError) -> bool {
         false
     }
 
-    /// Keeps a part. `exact` is there if [`digest`](Self::digest) was.
+    /// Stores a part. `exact` is set if [`digest`](Self::digest) returned a hasher.
     fn finish(
         &mut self,
         index: usize,
@@ -99,20 +99,20 @@ pub trait SliceSink {
         exact: Option<DigestOf<Self>>,
     ) -> Result<(), Self::Error>;
 
-    /// Keeps whatever `finish` has put off.
+    /// Completes any work that `finish` deferred.
     fn flush(&mut self) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Puts an error of a part, or of the sink itself, into the sink's words. What is open was dropped.
+    /// Converts an error to the sink's type. Open writers have already been dropped.
     fn fail(&mut self, error: PartError<Self::Error>) -> Self::Error;
 }
 
-/// Makes the slices of all `parts` whose bytes `source` has, except those that `sink` has already. `progress` gets bytes of
-/// weights done, and of how many; its error stops the loop between two parts.
+/// Slices all `parts` from `source`, except those that `sink` already has. `progress` gets the weight bytes done and
+/// their total; its error stops the loop between two parts.
 ///
 /// # Errors
-/// The sink's. After one, the same call goes on where it stopped, as far as the sink has kept parts.
+/// The sink's error. Repeating the call skips the parts that the sink has stored.
 pub fn slice_parts<S: ReadAt + ?Sized, K: SliceSink>(
     parts: &[Part],
     source: &S,
@@ -156,12 +156,12 @@ fn make<S: ReadAt + ?Sized, K: SliceSink>(
     if let Some([mut base, mut refine]) = sink.begin(index).map_err(PartError::Sink)? {
         match write_part(part, &reader, &mut base, &mut refine) {
             Ok(()) => made = Made::Slices([base, refine]),
-            // Slicing stopped somewhere: nobody has looked at the weights after that.
+            // Slicing stopped midway, so the remaining weights are unchecked.
             Err(why) if sink.holds_exactly(index, &why) => reader = tee(sink),
             Err(error) => return Err(failed(error)),
         }
     }
-    // Encoding looks at every weight; where nothing was encoded the hash must.
+    // Encoding checks that every weight is finite. Without it, the hashing pass must.
     let exact = reader.finish(matches!(made, Made::ExactOnly)).map_err(failed)?;
     check_unchanged(part, source)?;
     sink.finish(index, made, exact).map_err(PartError::Sink)

@@ -1,4 +1,4 @@
-//! How safetensors files hold quantized tensors.
+//! Storage of quantized tensors in safetensors files.
 //!
 //! | source | stored as |
 //! |---|---|
@@ -27,12 +27,12 @@ const MXFP4_VALUES: &str = "_blocks";
 const MXFP4_SCALES: &str = "_scales";
 const INT4_VALUES: &str = "_packed";
 const INT4_SCALES: &str = "_scale";
-/// Tells I32 from F32 in a part, which records only lengths.
+/// Distinguishes I32 from F32 in a part, which records only lengths.
 const I32_MARK: &str = "@I32";
 /// Elements of an MXFP4 or int4 block.
 const MXFP4_BLOCK: usize = 32;
 
-/// How a tensor is stored that is neither floats nor slices.
+/// The storage form of a tensor that is neither floats nor slices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Packing {
     /// ggml's blocks, which contain their scales.
@@ -44,7 +44,7 @@ pub(crate) enum Packing {
     Exponents,
     /// The bytes of `Mxfp4` in DeepSeek's names and types.
     Fp4,
-    /// The same for `Exponents`. They may scale FP8 too.
+    /// The bytes of `Exponents` in DeepSeek's names and types. They may scale FP8 too.
     E8m0,
     /// Integers from -8 to 7, plus 8, two consecutive ones in a byte.
     Int4,
@@ -96,7 +96,7 @@ impl Packing {
         Self::of_name(stored).or(by_size.map(|(_, packing)| (packing, stored)))
     }
 
-    /// What a stored name says about a tensor of bytes, and its plain name. The name of an FP8 tensor says nothing.
+    /// The packing and plain name that a stored name implies. FP8 cannot be recognized by name.
     fn of_name(stored: &str) -> Option<(Self, &str)> {
         if let Some((plain, encoding)) = stored.rsplit_once('@') {
             let encoding = Encoding::from_name(encoding).filter(|encoding| encoding.ggml_type().is_some())?;

@@ -1,4 +1,4 @@
-//! How a block gets its input from the residual, and how the output of the block before it is added.
+//! Residual connections: reading a block's input, and adding the previous block's output.
 
 use std::iter::repeat_n;
 
@@ -22,7 +22,7 @@ pub(super) enum Connection {
     Single(Norm),
     Gated(Box<Gated>),
     Mixed(Box<Mixed>),
-    /// Several streams that are not read yet, so [`Stream::input`] means nothing.
+    /// Several streams that have not been read yet, so [`Stream::input`] is invalid.
     Unread(Streams),
 }
 

@@ -1,4 +1,4 @@
-//! The second half of a layer, composed from the tuned kernels: a dense block, or a router and what joins its experts' sum.
+//! The feed-forward half of a layer on the tuned kernels: a dense block, or a router and shared expert.
 
 use std::borrow::Cow;
 
@@ -46,15 +46,15 @@ struct Sparse {
     shared: Option<SharedExpert>,
 }
 
-/// The expert that computes every row.
+/// The expert that every row passes through.
 pub(crate) struct SharedExpert {
     pub(crate) expert: DeviceExpert,
-    /// Of its weights.
+    /// The size of its weights.
     pub(crate) bytes: u64,
     join: Join,
 }
 
-/// How the shared expert's output joins the routed sum. See [`Shared`].
+/// The combination of the shared expert's output with the routed sum. See [`Shared`].
 enum Join {
     /// The gate is `[1, d]`.
     Gated(DeviceMatrix),

@@ -60,7 +60,7 @@ impl Pool {
         }
     }
 
-    /// Of the mixer's input, which the mixer computes together with its own.
+    /// The projections of the mixer's input, which the mixer computes together with its own.
     pub(super) fn projections(&self) -> impl Iterator<Item = &Projection> {
         [&self.value].into_iter().chain(&self.gate)
     }
@@ -110,7 +110,8 @@ impl Indexer {
         }
     }
 
-    /// Stores keys from the next outputs of `projected`, and returns each row's groups. `None` while every row keeps all that it sees.
+    /// Stores keys from the next outputs of `projected`, and returns each row's chosen groups. `None` while every row
+    /// can keep all its visible groups.
     pub(super) fn choose(
         &self,
         kernels: &mut dyn DynKernels,

@@ -13,7 +13,7 @@ use crate::nn::rope::{Rope, Ropes};
 
 pub(super) struct Latent {
     spec: LatentAttention,
-    /// Of the layer's input: to the queries or their compressed form, and to the compressed keys and values.
+    /// Project the layer's input to the queries or their compressed form, and to the compressed keys and values.
     inputs: [Projection; 2],
     /// From compressed queries to queries.
     query_up: Option<(Norm, Projection)>,

@@ -99,7 +99,7 @@ pub(crate) struct Fused {
     first: usize,
     layers: Vec<Layer>,
     ropes: Ropes,
-    /// Of one stream.
+    /// The width of one stream.
     width: usize,
     streams: usize,
     embedding_scale: f32,
@@ -211,7 +211,7 @@ impl Fused {
         self.block(layer).add_up(kernels, stream, outputs, others, self.after(layer))
     }
 
-    /// What reads the output of `layer`.
+    /// The connection that reads the output of `layer`.
     fn after(&self, layer: usize) -> &Connection {
         self.layers.get(layer + 1 - self.first).map_or(&self.last, |next| &next.input)
     }

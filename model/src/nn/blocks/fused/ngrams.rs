@@ -9,9 +9,9 @@ use super::{
 };
 
 pub(super) struct Ngrams {
-    /// To the keys and to the value.
+    /// The key and value projections.
     inputs: [Projection; 2],
-    /// Of the keys, of the streams and of the convolution's input.
+    /// The norms of the keys, the streams and the convolution's input.
     norms: [Norm; 3],
     convolution: DeviceVector,
     dilation: usize,

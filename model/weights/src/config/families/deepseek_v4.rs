@@ -197,7 +197,7 @@ fn entry<'a, T>(field: &'static str, list: &'a Option<Vec<T>>, layer: usize) -> 
     list.as_ref().map(|list| list.get(layer).ok_or_else(|| short(list))).transpose()
 }
 
-/// Pieces of the published names, and what transformers has for them. They are replaced in this order.
+/// Substrings of published tensor names, with their equivalents in transformers. Replaced in this order.
 const NAMES: &[[&str; 2]] = &[
     [".embed.", ".embed_tokens."],
     [".head.", ".lm_head."],

@@ -64,7 +64,7 @@ struct Keys {
     num_experts: Option<usize>,
     num_global_key_value_heads: Option<usize>,
     num_kv_shared_layers: Option<usize>,
-    /// How transformers saves `global_head_dim` and `num_global_key_value_heads`: by the index of the layer.
+    /// Per-layer sizes by layer index. transformers saves `global_head_dim` and `num_global_key_value_heads` this way.
     per_layer_config: Option<BTreeMap<String, Heads>>,
     rope_parameters: Option<BTreeMap<String, Value>>,
     rope_scaling: Option<Value>,
@@ -73,7 +73,7 @@ struct Keys {
     use_bidirectional_attention: Option<String>,
 }
 
-/// The sizes in which a layer differs from the model's.
+/// Per-layer overrides of the model's head sizes.
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Heads {

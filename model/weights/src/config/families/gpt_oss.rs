@@ -9,7 +9,7 @@ use super::{
 
 const FUSED: FusedNames = ["mlp.experts.gate_up_proj", "mlp.experts.down_proj", "mlp.router.weight"];
 
-/// What transformers assumes if `config.json` has no rotary parameters.
+/// transformers' default for a `config.json` without RoPE parameters.
 const YARN: &str =
     r#"{"rope_type": "yarn", "factor": 32.0, "truncate": false, "original_max_position_embeddings": 4096}"#;
 

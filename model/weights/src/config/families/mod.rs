@@ -1,7 +1,7 @@
 //! The model families, one file each.
 //!
-//! A family's file holds all that is particular to it: its names, its defaults, how its tensors are spelled, and a function
-//! from its `config.json` to layer specs. To add one, write that file and list it here; see `docs/models.md`.
+//! A family's file holds everything specific to it: names, defaults, tensor naming, and a function from `config.json`
+//! to layer specs. To add a family, write that file and list it here; see `docs/models.md`.
 
 mod deepseek_v3;
 mod deepseek_v4;
@@ -40,7 +40,7 @@ use super::{
 
 macro_rules! families {
     ($($variant:ident => $module:ident,)*) => {
-        /// A family of models. What a model computes is in its [`ModelSpec`](super::ModelSpec).
+        /// A model family. The computation itself is described by a [`ModelSpec`](super::ModelSpec).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum Family {
@@ -84,7 +84,7 @@ families! {
     DeepseekV4 => deepseek_v4,
 }
 
-/// What a family's file defines.
+/// Everything specific to one family.
 pub(super) struct Definition {
     /// The entry under `architectures` in `config.json`.
     pub name: &'static str,
@@ -97,7 +97,7 @@ pub(super) struct Definition {
     pub describe: fn(&Common) -> Result<Description, ConfigError>,
 }
 
-/// How a family reads the common keys, where families differ.
+/// Family-specific interpretation of the common keys.
 pub(super) struct Dialect {
     /// The architecture and the `model_type` of a multimodal model whose `text_config` is of this family.
     pub multimodal: Option<[&'static str; 2]>,
@@ -106,7 +106,7 @@ pub(super) struct Dialect {
     pub rotary: RotaryKeys,
     /// Whether GGUF files have the rows of queries and keys in [interleaved](Storage::interleaved_rotary) order.
     pub gguf_interleaves_rotary: bool,
-    /// What `layer_types` may call a layer that caches every token.
+    /// The values of `layer_types` that denote a layer which caches every token.
     pub full_attention: &'static [&'static str],
 }
 
@@ -120,7 +120,7 @@ impl Dialect {
     };
 }
 
-/// What a family's rotary parameters can say.
+/// The RoPE configurations that a family supports.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum RotaryKeys {
     /// One set for all layers, which rotate whole heads.
@@ -133,7 +133,7 @@ pub(super) enum RotaryKeys {
     ByLayerType,
 }
 
-/// What a family makes of a `config.json`.
+/// A family's interpretation of one `config.json`.
 pub(super) struct Description {
     pub layers: Vec<LayerSpec>,
     pub multipliers: Option<Multipliers>,
@@ -165,18 +165,18 @@ pub(crate) struct Spelling {
     pub shared_expert: &'static str,
     /// The gate, up and down projections of a routed expert.
     pub expert: [&'static str; 3],
-    /// How published checkpoints store the experts of a layer, if they store them fused.
+    /// The fused expert tensors of published checkpoints, if the family is published that way.
     pub published: Option<FusedNames>,
     /// Other fused forms that a checkpoint may have.
     pub fused: &'static [FusedNames],
-    /// Translates other names that checkpoints use, and keeps the layout's. `None` skips a tensor.
+    /// Maps a checkpoint's tensor name to the layout's, and leaves layout names unchanged. `None` skips the tensor.
     pub rename: Option<fn(&str) -> Option<String>>,
     /// Translates the layout's names to the published ones, where other programs read only those.
     pub export: Option<fn(&str) -> String>,
 }
 
 impl Spelling {
-    /// How transformers holds the experts of most families in memory, and saves them on request.
+    /// transformers' in-memory form of most families' experts, which it also saves on request.
     const FUSED: FusedNames = ["mlp.experts.gate_up_proj", "mlp.experts.down_proj", "mlp.gate.weight"];
 
     /// The names that most families use.

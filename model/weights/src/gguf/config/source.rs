@@ -106,7 +106,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The same where only the first values of a head may be rotated.
+    /// Like [`attention`](Self::attention), but allows partial rotation of heads.
     pub fn partial_attention(&self) -> Result<Value, String> {
         let dims = self.rotary_dim()?;
         let mut rope = self.rope(dims)?;
@@ -117,7 +117,8 @@ impl<'a> Source<'a> {
         Ok(json!({"num_key_value_heads": kv_heads, "head_dim": self.head_dim, "rope_parameters": rope}))
     }
 
-    /// The same, for a family in which `partial_rotary_factor` does not default to 1.
+    /// Like [`partial_attention`](Self::partial_attention), for a family whose `partial_rotary_factor` does not default
+    /// to 1.
     pub fn attention_with_factor(&self) -> Result<Value, String> {
         let mut attention = self.partial_attention()?;
         attention["rope_parameters"]["partial_rotary_factor"] = rotary_factor(self.rotary_dim()?, self.head_dim);

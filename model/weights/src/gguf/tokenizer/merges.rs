@@ -26,8 +26,8 @@ pub(super) fn listed<'a>(metadata: &'a Metadata, vocabulary: &Vocabulary) -> Res
     Ok(merges)
 }
 
-/// SentencePiece joins the two neighbours that make the token with the highest score, and the leftmost among equals. So every
-/// way to cut a token into two others is a merge.
+/// Derives merges from scores. SentencePiece merges the adjacent pair that forms the highest-scoring token, leftmost on
+/// a tie, so every split of a token into two others is a merge.
 pub(super) fn from_scores<'a>(metadata: &Metadata, vocabulary: &'a Vocabulary) -> Result<Vec<Merge<'a>>, String> {
     let (key, tokens) = (key("scores"), vocabulary.len());
     let scores = metadata.floats(&key)?.unwrap_or_else(|| vec![0.0; tokens]);
@@ -48,7 +48,8 @@ pub(super) fn from_scores<'a>(metadata: &Metadata, vocabulary: &'a Vocabulary) -
             return Err(format!("the {tokens} tokens imply more than {DERIVED_PER_TOKEN_MAX} merges each"));
         }
     }
-    // Among equals, the token that has grown already is the leftmost. This decides how a run of spaces is cut.
+    // On a tie, prefer the longer left token, which has already been merged and so is the leftmost. This decides how a
+    // run of spaces is split.
     merges.sort_by(|(a, (a_left, _)), (b, (b_left, _))| b.total_cmp(a).then(b_left.len().cmp(&a_left.len())));
     Ok(merges.into_iter().map(|(_, merge)| merge).collect())
 }

@@ -6,9 +6,9 @@ use crate::model_files::TIKTOKEN_PATTERN;
 pub(super) struct PreTokenizer {
     names: &'static [&'static str],
     pub patterns: &'static [&'static str],
-    /// Whether a word that is a token is taken whole.
+    /// Whether a word that is in the vocabulary bypasses the merges.
     pub ignore_merges: bool,
-    /// Whether a text begins with BOS if the metadata does not say.
+    /// The default of `add_bos_token`.
     pub adds_bos: bool,
 }
 

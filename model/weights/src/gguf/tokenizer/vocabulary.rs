@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::Metadata;
 
-/// GGUF has room for three end tokens, and converters often fill only one. These end a generation in any model that has them.
+/// Tokens that end generation in any model that has them. GGUF has keys for three end tokens, and converters often set
+/// only one.
 const END_TOKENS: [&str; 14] = [
     "</s>",
     "<eos>",

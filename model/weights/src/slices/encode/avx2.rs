@@ -20,7 +20,7 @@ use search::Groups;
 /// Vectors of a group.
 const VECTORS: usize = GROUP / 8;
 
-/// Encodes a block; `false` if a group has no slices.
+/// Encodes a block; `false` if a group cannot be quantized.
 ///
 /// # Safety
 /// The machine must have AVX2, FMA and F16C.
@@ -109,7 +109,7 @@ fn constants(
     Some((scales, offsets))
 }
 
-/// The least of `min` and the greatest of `max`.
+/// The horizontal minimum of `min` and maximum of `max`.
 #[target_feature(enable = "avx2")]
 #[inline]
 fn across(min: __m256, max: __m256) -> (f32, f32) {
@@ -138,7 +138,7 @@ fn levels(
     let level = |index: usize| {
         // SAFETY: `index` is below four, so eight floats at `8 * index` are inside the 32 of the array.
         let w = unsafe { _mm256_loadu_ps(weights.as_ptr().add(8 * index)) };
-        // Where the scale is zero this divides by it, and the mask discards what comes of that.
+        // A zero scale divides by zero here, and the mask discards the result.
         let q = _mm256_and_ps(_mm256_div_ps(_mm256_sub_ps(w, offset), scale), some);
         _mm256_cvtps_epi32(_mm256_min_ps(_mm256_max_ps(q, zero), _mm256_set1_ps(255.0)))
     };
@@ -164,7 +164,7 @@ fn levels(
     }
 }
 
-/// Zeroes the bytes of rows past the matrix's last.
+/// Zeroes the bytes of padding rows.
 fn clear(rows: usize, base: &mut [u8; BASE_CELL], refine: &mut [u8; REFINE_CELL]) {
     for j in 0..VECTORS {
         base[64 * j + 4 * rows..64 * (j + 1)].fill(0);

@@ -1,4 +1,4 @@
-//! The encoder that defines the format: one weight after the other.
+//! The scalar reference encoder, which defines the format.
 
 use super::{ASIDE, Block, EIGHT_WEIGHT, EncodeError, EncodeErrorKind, LEAST_SPAN, PLACES, SCALES};
 use crate::slices::{
@@ -77,7 +77,7 @@ fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
     Ok(best)
 }
 
-/// The weighted error at four and eight bits, where the minimum and the range of the group are `low` and `wide` levels.
+/// The weighted 4-bit and 8-bit error. `low` and `wide` are the group's minimum and range in levels.
 fn cost(places: &[u16; GROUP], low: f32, wide: f32, constants: Constants) -> f32 {
     let (at, span) = ((low + constants.zero()) * 256.0, wide * 256.0);
     let below = (-128.0 - at).max(0.0);
@@ -88,14 +88,14 @@ fn cost(places: &[u16; GROUP], low: f32, wide: f32, constants: Constants) -> f32
     (inside + outside(below) + outside(above)) * (constants.scale() * constants.scale())
 }
 
-/// The error that the extreme weight adds by lying `beyond` the reach of the last level.
+/// The clipping error of an extreme weight that is `beyond` the outermost level's rounding interval.
 fn outside(beyond: f32) -> f32 {
     beyond * (EIGHT_WEIGHT as f32 * (beyond + 512.0) + 8192.0)
 }
 
-/// Sums of the squared distances to the nearest 4-bit and 8-bit level, in 256ths of an 8-bit step, where the minimum is
-/// at `at` and the maximum at `at + span`. Levels have no end here: positions wrap, and so 16 bits of them will do, which
-/// compilers turn into the widest instructions there are.
+/// Sums of squared distances to the nearest 4-bit and 8-bit level, in 256ths of an 8-bit step, with the minimum at `at`
+/// and the maximum at `at + span`. Clipping is ignored here, so positions can wrap in 16 bits, which lets compilers use
+/// their widest vector instructions.
 fn energies(places: &[u16; GROUP], span: u16, at: i32) -> [i32; 2] {
     let at = (at + 128) as u16;
     let (mut four, mut eight) = (0, 0);

@@ -1,11 +1,11 @@
-//! The loop with a sink in memory: what is made, in which order, and what an interruption leaves.
+//! Tests of the slicing loop with an in-memory sink: output, order and resumption.
 
 use std::{cell::Cell, io};
 
 use super::*;
 use crate::{matrix::DType, memory::WeightBytes, parts::TensorRange, slices::GROUP};
 
-/// Parts of a matrix and a norm each. In the file the matrix comes last.
+/// Parts with one matrix and one norm each. In the file, the matrix comes last.
 fn parts(count: usize) -> (Vec<Part>, WeightBytes) {
     let (rows, columns) = (3, GROUP);
     let (matrix, norm) = ((rows * columns * 2) as u64, 8);
@@ -36,7 +36,7 @@ enum Failure {
     Slice(String),
 }
 
-/// What was made of a part: its slices, if any, and its exact blob.
+/// A stored part: its slices, if any, and its exact blob.
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {
     slices: Option<[Vec<u8>; 2]>,
@@ -46,7 +46,7 @@ struct Entry {
 #[derive(Default)]
 struct Memory {
     entries: Vec<Option<Entry>>,
-    /// Slices that may belong to a part, and the exact blob that they were made of.
+    /// Existing slices for a part, and the exact blob that they were made from.
     found: Option<(usize, Entry)>,
     first: Option<usize>,
     may_hold_exactly: bool,
@@ -136,7 +136,7 @@ fn every_part_is_sliced_and_its_exact_blob_hashed() {
     assert_eq!(seen, [(0, 600), (200, 600), (400, 600), (600, 600)]);
     for (index, (part, entry)) in parts.iter().zip(&sink.entries).enumerate() {
         let entry = entry.as_ref().unwrap();
-        // Slicing reads the matrix first: the exact blob has the norm first all the same.
+        // Slicing reads the matrix first, but the exact blob still starts with the norm.
         assert_eq!(entry.exact, [&part.header()[..], &bytes.as_slice()[200 * index..][..200]].concat());
         let (mut base, mut refine) = (Vec::new(), Vec::new());
         write_part(part, std::slice::from_ref(&bytes), &mut base, &mut refine).unwrap();
@@ -175,7 +175,7 @@ fn slices_that_are_kept_count_only_if_they_are_of_these_weights() {
     }
 }
 
-/// The weight `index` of part 1's matrix is `raw`.
+/// A copy of `bytes` with weight `index` of part 1's matrix set to `raw`.
 fn spoilt(bytes: &WeightBytes, index: usize, raw: u16) -> Vec<u8> {
     let mut bytes = bytes.as_slice().to_vec();
     bytes[200 + 8 + 2 * index..][..2].copy_from_slice(&raw.to_le_bytes());
@@ -198,7 +198,7 @@ fn weights_beyond_the_scales_are_held_exactly_where_the_sink_does_so() {
     let entry = sink.entries[1].as_ref().unwrap();
     assert_eq!((&entry.slices, &entry.exact[parts[1].header().len()..]), (&None, &large.as_slice()[200..]));
 
-    // Nobody encodes the weights after that, and they are looked at all the same.
+    // The remaining weights are checked although they are not encoded.
     let mut infinite = spoilt(&large, 0, 0x7180);
     infinite[200 + 8 + 2 * 70..][..2].copy_from_slice(&0x7f80u16.to_le_bytes());
     let mut sink = Memory { may_hold_exactly: true, ..Memory::new(2) };
@@ -206,7 +206,7 @@ fn weights_beyond_the_scales_are_held_exactly_where_the_sink_does_so() {
     assert!(matches!(&refused, Failure::Slice(why) if why.contains("row 2, column 6: not a finite")), "{refused:?}");
 }
 
-/// A file that is written to after so many reads.
+/// A file that changes after the given number of reads.
 struct Changing<'a>(&'a WeightBytes, Cell<usize>);
 
 impl ReadAt for Changing<'_> {

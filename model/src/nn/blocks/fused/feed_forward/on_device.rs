@@ -1,4 +1,4 @@
-//! A block with routed experts on a device that routes and adds up by itself. Nothing here waits for the device.
+//! An MoE block with routing and reduction on the device. Nothing here waits for the device.
 
 use coel_kernels::{
     DeviceExpert, DeviceRows, DynKernels,
@@ -29,8 +29,8 @@ impl FeedForward {
         self.sparse()?.shared.as_ref()
     }
 
-    /// Has the device route the rows. `None` where it lacks this router, or cannot end this kind of layer by itself. A hashed router
-    /// needs the experts `chosen` for each row, `[n, top_k]`.
+    /// Routes the rows on the device. `None` if the device does not support this router, or cannot finish this kind of
+    /// layer itself. A hashed router needs the experts `chosen` for each row, `[n, top_k]`.
     pub(crate) fn route_on(
         &self,
         kernels: &mut dyn DynKernels,
@@ -74,7 +74,8 @@ impl FeedForward {
         routing(kernels).scored_route(own.as_ref().unwrap_or(x), step_rows, router, scoring)
     }
 
-    /// Computes the shared expert, and the pairs of the experts that are `held`. Those are all of `layer`, by index.
+    /// Launches the shared expert and the pairs of resident experts. `held` has an entry for every expert of `layer`,
+    /// by index.
     pub(crate) fn launch(
         &self,
         kernels: &mut dyn DynKernels,

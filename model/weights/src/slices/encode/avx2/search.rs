@@ -1,9 +1,9 @@
-//! Constants of eight groups at once, one group a 32-bit lane.
+//! Searches the constants of eight groups at once, one group per 32-bit lane.
 //!
-//! A lane holds two neighbouring weights as 16-bit places between the group's least and greatest weight. The upper half of
-//! a place times the span is a position in 256ths of an 8-bit step, and the part of it below a step is the distance to a
-//! level. Integers may be added in any order, so only the few floats of a candidate must be computed as the portable
-//! encoder computes them.
+//! A lane holds two adjacent weights as 16-bit fixed-point values ("places") between the group's minimum and maximum.
+//! The high half of `place * span` is a position in 256ths of an 8-bit step, and its remainder modulo a step is the
+//! distance to a level. Integer sums are order-independent, so only a candidate's few floats must be computed exactly
+//! as in the portable encoder.
 
 use std::arch::x86_64::*;
 
@@ -19,13 +19,13 @@ const PAIRS: usize = GROUP / 2;
 
 /// One group of each of eight rows.
 pub(super) struct Groups {
-    /// Two places a lane.
+    /// Two places per lane.
     places: [__m256i; PAIRS],
     min: __m256,
     range: __m256,
-    /// Codes of the least scales.
+    /// Codes of the smallest scales that span the groups.
     least: __m256i,
-    /// Lanes of groups of zeros only.
+    /// Mask of the all-zero groups.
     none: __m256,
 }
 
@@ -105,8 +105,8 @@ impl Groups {
         _mm256_castps_si256(_mm256_andnot_ps(self.none, best))
     }
 
-    /// The weighted error at four and eight bits, in squares of 256ths of a scale, where minimum and range are `low` and `wide`
-    /// levels and the zero point has this number.
+    /// The weighted 4-bit and 8-bit error, in squared 256ths of a scale. `low` and `wide` are the group's minimum and
+    /// range in levels, and `number` is the zero point index.
     #[target_feature(enable = "avx2,f16c")]
     #[inline]
     fn cost(&self, low: __m256, wide: __m256, number: __m256) -> __m256 {
@@ -145,7 +145,7 @@ impl Groups {
     }
 }
 
-/// The lower half of each lane, in both halves.
+/// Broadcasts the low 16 bits of each lane to both halves.
 #[target_feature(enable = "avx2")]
 #[inline]
 fn twice(values: __m256i) -> __m256i {
