@@ -182,7 +182,7 @@ impl Model {
         let open =
             |(salt, adapter): &(u32, RowAdapter)| (engine.open_session_with(32, with(adapter)).unwrap(), tokens(*salt));
         let mut sessions: Vec<_> = sequences.iter().map(open).collect();
-        // Requests wait for the trunk, so they are all there when it is back.
+        // Requests wait for the trunk, so reloading it puts them all in one batch.
         block_on(engine.unload_trunk()).unwrap();
         let advances =
             sessions.iter_mut().map(|(session, tokens)| Box::pin(session.advance(&tokens[..PROMPT], Want::All)));

@@ -1,5 +1,5 @@
-//! Checkpoint folders as they lie in caches and downloads: whatever other engines load of them loads here, and what is
-//! refused is refused for what it is.
+//! Checkpoint folders as found in caches and downloads. Those that other engines load must load, and errors must name
+//! the real cause.
 
 use std::{fs, path::Path};
 
@@ -24,7 +24,7 @@ use crate::{
 const POINTER: &str = "version https://git-lfs.github.com/spec/v1\n\
     oid sha256:4d7a214614ab2935c943f9e0ff69d22eadbb8f32b1258daaa5e2ca24d17e2393\nsize 12345\n";
 
-/// A small checkpoint of these changes to its configuration, with tensors that `change` has edited.
+/// A small checkpoint with `changes` to its configuration, and tensors that `change` has edited.
 fn folder(changes: Value, change: impl FnOnce(&mut Vec<Stored>)) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let json = synth::config(changes);
@@ -99,12 +99,12 @@ fn an_index_wins_over_a_stray_file() {
     shard(dir.path());
     let names = |checkpoint: Checkpoint| checkpoint.weight_files().len();
     assert_eq!(names(Checkpoint::open(dir.path()).unwrap()), 2);
-    // An index that was left when the shards were joined.
+    // A stale index, left over from merging the shards.
     let joined = folder(json!({}), |_| {});
     fs::copy(dir.path().join("model.safetensors.index.json"), joined.path().join("model.safetensors.index.json"))
         .unwrap();
     assert_eq!(names(Checkpoint::open(joined.path()).unwrap()), 1);
-    // Only some of the old shards are there, or nobody can read the index.
+    // Only some of the old shards exist, or the index is unreadable.
     fs::copy(
         dir.path().join("model-00001-of-00002.safetensors"),
         joined.path().join("model-00001-of-00002.safetensors"),
@@ -183,7 +183,7 @@ fn a_tokenizer_may_have_more_tokens_than_the_model() {
     assert!(refused.contains("`<|image|>`") && refused.contains("added"), "{refused}");
 }
 
-/// A copy of the bundled checkpoint that may be spoilt.
+/// A disposable copy of the bundled checkpoint.
 fn copy() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for file in ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"] {
@@ -211,7 +211,7 @@ fn a_file_that_is_cut_while_it_is_used_is_named() {
         let error = advance(&model).unwrap_err().to_string();
         assert!(error.contains("model.safetensors") && error.contains("became shorter"), "{error}");
     }
-    // Whoever computes with other files is not concerned.
+    // An engine that reads other files is unaffected.
     advance(&other).unwrap();
 }
 

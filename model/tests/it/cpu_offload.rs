@@ -234,7 +234,7 @@ fn disk_and_cpu_offload_together() {
     assert!(stats.device.experts > 0 && stats.device.hits > 0 && stats.bytes_read > 0, "{stats:?}");
     assert_eq!(engine.memory().disk_cache_bytes_promoted, stats.device.bytes);
 
-    // Half of the experts move from disk to memory for good, and then most are dropped.
+    // Half of the experts become resident in memory, and then most are dropped.
     let ids: Vec<ExpertId> = layout::experts(checkpoint.config()).collect();
     for id in &ids[..72] {
         block_on(engine.load_expert_tensors(*id, checkpoint.expert(*id))).unwrap();

@@ -220,7 +220,7 @@ fn misuse_is_an_error_and_changes_nothing() {
     assert_eq!((step, call.layer, call.slots(), call.rows.len()), (Step::NeedExperts, 0, 4, 2 * 52));
     let wrong = DecodeError::Outputs { expected: 4, found: 3 };
     assert_eq!(whole.context().resume(&mut batch, call.sums(&[0.0; 3 * 52]).into()), Err(wrong));
-    // After all these refusals, the batch goes on as if nothing had happened.
+    // The rejected calls have not affected the batch.
     let mut step = Step::NeedExperts;
     let logits = loop {
         match step {

@@ -114,7 +114,7 @@ fn rows_that_go_ahead_leave_no_trace() {
     let cases = [(150, 12, 1), (1, 20, 2), (15, 3, 3)];
     let run = |engine: &Engine| cases.map(|(prompt, more, salt)| follow(engine, prompt, more, salt));
     let expected = run(&whole(&checkpoint));
-    // If recall is measured, the rows of prompts go ahead too, in every layer, even with everything in memory.
+    // If recall is measured, prompt rows use lookahead too, in every layer, even with everything in memory.
     for predictor in [Predictor::Off, Predictor::Attention] {
         for measure_recall in [false, true] {
             let options = || EngineOptions { predictor, measure_recall, ..EngineOptions::default() };
@@ -259,7 +259,7 @@ fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
             _ => fs::File::options().write(true).open(file(*index)).unwrap().set_len(8192).unwrap(),
         }
     }
-    // Other experts displace the spoilt ones, until none of them is in memory.
+    // Other experts evict the damaged ones from memory.
     for salt in 0..8 {
         let mut session = engine.open_session(1).unwrap();
         _ = block_on(session.advance(&[salt * 50 + 11], Want::Last));

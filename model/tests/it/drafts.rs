@@ -27,7 +27,7 @@ use crate::{
 
 const LENGTH: usize = 64;
 const PAGE_TOKENS: usize = 4;
-/// It is not among [`tokens`].
+/// A token that is not among [`tokens`].
 const WRONG: u32 = 318;
 
 fn options() -> EngineOptions {
@@ -164,7 +164,7 @@ fn drafts_survive_the_loss_of_their_pages_and_leave_a_cached_prefix() {
         }
         assert_eq!(session.take_decoded_routes().last().unwrap().len(), 40 - 21);
         drop(session);
-        // The drafts were right, but nobody said so.
+        // The drafts were right, but were never confirmed.
         let next = block_on(engine.open_session(LENGTH).unwrap().advance(&tokens, Want::Last)).unwrap();
         assert_eq!(next.cached_tokens, cached, "{name}");
         assert!(next.logits == logits[LENGTH - 1], "{name}");

@@ -49,8 +49,8 @@ use crate::{
 /// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the order of
 /// additions differs.
 const LOGIT_ERROR_MAX: f64 = 1e-5;
-/// The same with delta nets. They norm each head's output, which magnifies rounding where a query is nearly orthogonal to
-/// the keys.
+/// The limit for delta nets. They norm each head's output, which magnifies rounding where a query is nearly orthogonal
+/// to the keys.
 const RECURRENT_ERROR_MAX: f64 = 1e-4;
 
 /// The names of the checkpoints in `tests/families`.
@@ -250,7 +250,7 @@ fn sparse_attention_matches_transformers_in_a_long_context() {
     }
 }
 
-/// Shows that the comparison with transformers sees a difference: with one field read wrongly, the reference is not met.
+/// Checks that the comparison with transformers is sensitive: changing one field must make it fail.
 #[test]
 fn a_field_read_wrongly_shows() {
     let change = |name: &str, key: &str, value: Value| {
@@ -322,7 +322,7 @@ fn published_spellings_mean_the_same() {
             keys.insert("partial_rotary_factor".into(), share.clone());
         }
         keys.insert("rope_theta".into(), rope["rope_theta"].clone());
-        // What stands there is a form of scaling, or nothing.
+        // The older key holds a scaling configuration or null.
         let is_scaled = rope["rope_type"] != "default";
         let mut scaling = if is_scaled { rope } else { Value::Null };
         if let Some(scaling) = scaling.as_object_mut() {

@@ -134,7 +134,7 @@ fn slices_mean_what_they_mean_to_the_cpu() {
     }
 }
 
-/// What the device is asked for to decode a token, once its tables are there.
+/// The device's queue counts for decoding one token, after its tables are uploaded.
 pub fn counts_of_a_token(engine: &Engine) -> QueueCounts {
     let mut session = engine.open_session(2).unwrap();
     let [before, after] = [5, 17].map(|token| {
@@ -280,7 +280,7 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
 #[test]
 fn a_shortlist_gives_the_tokens_and_errors_that_all_logits_give() {
     let Some(mut kernels) = gpu() else { return };
-    // Less than a shortlist, a last block of one token, and Qwen's.
+    // Vocabularies: smaller than a shortlist, with a last block of one token, and Qwen's.
     for vocab in [7, 4097, 151_936] {
         let noise = |token: usize| (token as f32 * 12.9898).sin();
         let rows: [&dyn Fn(usize) -> f32; 7] = [

@@ -177,7 +177,7 @@ fn truncating_takes_the_state_back() {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
             let mut session = start(&case.checkpoint, options(), executor).open_session(128).unwrap();
             last(&mut session, &case.tokens[..83]);
-            // The last batch, into it, to a snapshot's page, before any snapshot, and to the start.
+            // Truncate to the last batch, into it, to a snapshot's page, before any snapshot, and to the start.
             for kept in [83, 82, 70, 40, 0] {
                 last(&mut session, &[7, 8, 9]);
                 session.truncate(kept).unwrap();
@@ -211,7 +211,7 @@ fn surviving_stages_repeat_one_step_while_a_lost_one_is_rebuilt() {
     }
 }
 
-/// A priming reads the earlier stages' rows through their prefix caches, while the request still runs there.
+/// Priming a standby reads the earlier stages' rows from their prefix caches, while the request still runs there.
 #[test]
 fn a_running_session_offers_its_last_page_to_a_standby() {
     for case in Case::all(has_state) {

@@ -34,7 +34,7 @@ fn matrix(values: &[f32]) -> Weight {
     Matrix::new(bytes.into(), DType::F32, values.len() / D, D).unwrap().into()
 }
 
-/// Routes on the device, their words, and the logits that they were made of.
+/// Routes on the device, their raw words, and the router's logits.
 fn routed(
     kernels: &mut dyn DynKernels,
     [x, residual]: [&DeviceRows; 2],
@@ -54,12 +54,12 @@ fn routes_and_steps_are_the_hosts() {
     let rng = &mut ChaCha8Rng::seed_from_u64(1);
     // A device's compiler rounds `exp` in its own way, so weights may differ in their last bits.
     let tolerance = 1e-6;
-    // Ordinary logits; some that underflow; all equal; and no numbers.
+    // Ordinary logits, underflowing ones, all equal, and NaN.
     let rows =
         [random(4 * D, 1.0, rng), random(D, 300.0, rng), vec![1e-36; D], vec![0.0; D], vec![f32::NAN; D]].concat();
     let x = kernels.upload(rows.clone(), D);
     for (experts, top_k, norm) in [(60, 3, false), (300, 8, true), (2, 2, true)] {
-        // Every expert has a twin: ties.
+        // Every expert is duplicated, to create ties.
         let router = random(experts / 2 * D, 1.0, rng).repeat(2);
         let (routes, [words, mut logits]) = routed(&mut *kernels, [&x, &x], &router, (top_k, norm));
         for (row, (logits, values)) in logits.chunks_mut(experts).zip(rows.chunks(D)).enumerate() {
@@ -83,7 +83,7 @@ fn sums_are_the_hosts_whichever_experts_the_device_holds() {
         let mut weight = || weight(precisions.next().unwrap(), D, D, rng);
         let experts: Vec<_> =
             (0..10).map(|_| kernels.expert(Gated { gate: weight(), up: weight(), down: weight() })).collect();
-        // Beside a small residual, sums pass 2^48 steps and terms are cut.
+        // With a small residual, sums exceed 2^48 steps and terms are clamped.
         let residual: Vec<f32> = (0..n).flat_map(|row| random(D, [1.0, 1e4, 1e-4, 1e-7, 1e-9][row % 5], rng)).collect();
         let mut x = random(n * D, 1.0, rng);
         x.iter_mut().skip(7 * D).take(1).for_each(|value| *value = 1e30);

@@ -1,4 +1,4 @@
-//! Counts and measurements of a survey on a text, against an engine that counts and computes independently.
+//! Calibration counts and measurements, against an engine that computes them independently.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ struct Slicing<'a> {
     layers: Vec<(usize, usize)>,
     /// Whether there are slices.
     sliced: bool,
-    /// The number of layers after which the survey is given up.
+    /// The number of layers after which the calibration is cancelled.
     patience: usize,
 }
 
@@ -82,7 +82,7 @@ fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
     assert!(source.asked.is_sorted_by_key(|(id, _)| *id), "layer by layer");
     assert_eq!(source.layers, (1..=6).map(|done| (done, 6)).collect::<Vec<_>>());
 
-    // Fewer bits lose more: four bits fewer lose some 256 times as much.
+    // Four fewer bits give about 256 times the squared error.
     let mut ratios = Vec::new();
     for (losses, counts) in found.losses.iter().zip(&found.counts) {
         for (loss, count) in losses.iter().zip(counts) {

@@ -22,7 +22,7 @@ pub struct Stored {
     pub bytes: Vec<u8>,
 }
 
-/// A configuration whose sizes divide nothing nicely; `changes` replaces keys.
+/// A configuration with deliberately awkward sizes. `changes` replaces keys.
 pub fn config(changes: Value) -> Value {
     let mut config = json!({
         "architectures": ["Qwen2MoeForCausalLM"], "vocab_size": 83, "hidden_size": 52, "head_dim": 14,

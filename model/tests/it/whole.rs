@@ -34,8 +34,7 @@ pub struct Whole {
     pub trunk: Trunk,
     pub cache: KvCache,
     page_tokens: usize,
-    /// Pages that no sequence has had yet. They are dealt from both ends, so that consecutive pages of a sequence are
-    /// rarely adjacent.
+    /// Unused pages. They are taken from both ends, so that consecutive pages of a sequence are rarely adjacent.
     pages: VecDeque<u32>,
     experts: BTreeMap<ExpertId, DeviceExpert>,
 }
@@ -91,7 +90,7 @@ impl Whole {
         Self { experts, cache, page_tokens, pages: (0..pages as u32).collect(), kernels, trunk }
     }
 
-    /// A sequence with room for `capacity` tokens and perhaps a few more.
+    /// A sequence with at least `capacity` tokens of cache.
     pub fn solo(&mut self, capacity: usize) -> Solo {
         let take = |index| if index % 2 == 0 { self.pages.pop_back() } else { self.pages.pop_front() };
         let pages = (0..capacity.div_ceil(self.page_tokens)).map(take);

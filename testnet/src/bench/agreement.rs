@@ -1,7 +1,7 @@
-//! How long agreement takes: commits, a new leader, the return of a node that was silent, a start without a leader.
+//! Measures Raft latencies: commits, failover, the return of a suspended node, and startup without a leader.
 //!
-//! Each figure is what a person waits for: a command's answer, or a node that serves. Invariant: a trial begins with a mesh that is
-//! whole, by every node's own word.
+//! Each figure is user-visible: the time until a command returns or a node serves. Every trial starts with all nodes
+//! reporting a healthy mesh.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -15,18 +15,18 @@ use crate::cluster::settle::Wanted;
 use crate::main_job::job::{Job, settle};
 use crate::progress::Progress;
 
-/// Commands whose time is taken on each node.
+/// Timed commands per node.
 const COMMITS: usize = 200;
-/// How long a node is silent: well beyond an election.
+/// Duration of a node's suspension, well beyond an election.
 const SILENCE: Duration = Duration::from_secs(60);
-/// For how long commands are given once it is back.
+/// Duration of the commands sent after it resumes.
 const AFTERWARDS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Takes every figure so many times, and prints them. The mesh has three nodes, each with room for the whole model.
+/// Measures each figure `runs` times and prints the results. The mesh has three nodes that each fit the whole model.
 ///
 /// # Errors
-/// A mesh that does not assemble, or does not become whole again.
+/// If the mesh does not assemble or does not recover.
 pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
     let mut progress = Progress::new();
     let budget = job.assemble(mesh, &mut progress).await?;
@@ -76,7 +76,7 @@ fn print(what: &str, mut times: Vec<Duration>) -> Result<()> {
     Ok(())
 }
 
-/// Has a node agree on something with the others, and says how long that took.
+/// Commits a command through a node, and returns the latency.
 async fn write(mesh: &Mesh, index: usize) -> Result<Duration> {
     let begun = Instant::now();
     let _: String = mesh.nodes()[index].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await?;
@@ -90,9 +90,9 @@ struct Trials<'a> {
 }
 
 impl Trials<'_> {
-    /// The node that leads, by the word of all.
+    /// The index of the leader, once the mesh has settled.
     async fn leader(&mut self) -> Result<usize> {
-        // Between two words another may have been elected.
+        // Leadership may change between two status queries.
         loop {
             let statuses = settle(self.mesh, self.wanted, &mut self.progress).await?;
             if let Some(leader) = statuses.iter().position(|status| status.leader == Some(status.node_id)) {

@@ -1,6 +1,7 @@
-//! What an expert call takes besides the computing, between two swarms on this machine.
+//! Measures the overhead of an expert call between two swarms on this machine, excluding compute.
 //!
-//! Invariant: calls are assigned, rounded, encoded, sent and decoded, and their sums added, as nodes do it, one after the other; the host has its answer ready.
+//! Calls run one at a time through a node's code path: assign, round, encode, send, decode and sum. The host replies
+//! with a precomputed result.
 
 use std::io::Write;
 use std::path::Path;
@@ -28,10 +29,10 @@ const EXPERTS: u16 = 4;
 const CALLS: usize = 2000;
 const HOST: NodeId = NodeId(2);
 
-/// Prints a table: how long calls of eight rows take, and how many bytes, by how exactly values travel.
+/// Prints the latency and size of eight-row calls at each wire precision.
 ///
 /// # Errors
-/// Swarms that do not start, or do not find each other.
+/// If the swarms do not start or do not connect.
 pub async fn measure(folder: &Path) -> Result<()> {
     let mut table = Table::new();
     let header = ["wire", "experts", "bytes sent", "bytes received", "header bytes", "median", "p99"];
@@ -65,13 +66,13 @@ async fn swarm(folder: &Path, name: &str) -> Result<Handle> {
     Ok(coel_gossip::start(config).await?)
 }
 
-/// Random rows, bell-shaped as real ones are.
+/// Random rows, roughly Gaussian like real ones.
 fn random_rows(count: usize) -> Vec<f32> {
     let mut random = SmallRng::seed_from_u64(count as u64);
     (0..count * HIDDEN).map(|_| (0..4).map(|_| random.random_range(-1f32..1.0)).sum()).collect()
 }
 
-/// Makes the same call again and again: what each took, and the last one's frames.
+/// Repeats one call. Returns each latency, and the last call's frames.
 async fn ask(home: Handle, host: PeerId, wire: WireMode, held: Precision) -> Result<(Vec<Duration>, [Frame; 2])> {
     let rows = random_rows(ROWS);
     let routes = vec![(0..EXPERTS).map(|expert| Route { expert, weight: 0.25 }).collect(); ROWS];
@@ -98,7 +99,7 @@ async fn ask(home: Handle, host: PeerId, wire: WireMode, held: Precision) -> Res
     }
 }
 
-/// Has the host answer every call with the sums that it has made up for the first.
+/// Makes the host reply to every call with random sums, generated once per stream.
 fn answer(host: &Handle) -> Result<()> {
     let mut incoming = host.serve(PROTOCOL, Access::Members)?;
     tokio::spawn(async move {

@@ -1,7 +1,8 @@
-//! When two machines answer sooner than one, as the planner predicts it, and as it is measured: `coel-testnet bench crossover`.
+//! Predicts and measures when two machines decode faster than one: `coel-testnet bench crossover`.
 //!
-//! For the prediction no node runs. Two machines that each have room for a part of the experts are compared with one that has room for all, and with one that reads
-//! what it lacks from its disk. Invariant: all machines of a comparison are equally fast and hold weights at 4 bits.
+//! The prediction comes from the planner, without running nodes. Two machines that each fit part of the experts are
+//! compared with one that fits all, and with one that offloads the rest to disk. All machines of a comparison are
+//! equally fast and use Q4 weights.
 
 use std::io::Write;
 use std::path::Path;
@@ -19,25 +20,25 @@ pub use crate::laboratory::miniature::Real;
 use crate::laboratory::miniature::{self, machine};
 use crate::laboratory::plot::{Plot, Series};
 
-/// How fast machines read memory: a small computer, a laptop, a desktop with fast memory, a unified one.
+/// Memory bandwidths: a small computer, a laptop, a fast desktop, and a machine with unified memory.
 const GB_S: [f64; 4] = [10.0, 30.0, 100.0, 300.0];
-/// Of the experts, what each of two machines has room for.
+/// The fraction of the experts that fits on each of two machines.
 const SHARE: f64 = 0.6;
-/// All experts, and what the planner leaves free on each node to exchange a replica.
+/// All experts, plus the headroom that the planner leaves on each node to swap a replica.
 const ALL: f64 = 1.05;
-/// Of the experts that a token needs, what a machine with so much room reads from its disk (docs/benchmarks.md), and the disk's speed.
+/// The expert cache's miss rate on a machine that fits [`SHARE`] (docs/benchmarks.md).
 const MISSES: f64 = 0.08;
 const DISK_BYTES_S: f64 = 3e9;
 const PINGS_MS: [f64; 9] = [0.0, 0.1, 0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0];
-/// Pings at which it is measured, and what links carry: a gigabit.
+/// The round-trip times that are measured, on gigabit links.
 const MEASURED_PINGS_MS: [f64; 4] = [0.2, 0.5, 1.0, 2.0];
 const LINK_BYTES_S: f64 = 117e6;
 
-/// Prints the table for the checkpoint in `model`, of which only the headers are read; writes a picture to `svg`, if given. Where it
-/// `runs` nodes, both have what was measured on a miniature, too.
+/// Prints the table for the checkpoint in `model`, reading only its headers, and writes a plot to `svg` if given. With
+/// `runs`, both also show measurements of a scaled-down mesh.
 ///
 /// # Errors
-/// A folder without a checkpoint, a picture that cannot be written; nodes that do not answer.
+/// If the folder has no checkpoint, the plot cannot be written, or nodes do not respond.
 pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()> {
     svg.map_or(Ok(()), |svg| target::check_file(svg, &[model]))?;
     let folder = ModelFolder::open(model)?;
@@ -117,7 +118,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     Ok(())
 }
 
-/// Up to which ping a token takes no longer than `limit`, between those that were tried.
+/// The largest ping at which a token takes at most `limit`, interpolated between the tested pings.
 fn crossing(found: &[(f64, f64)], limit: f64) -> Option<f64> {
     let (first, last) = (found.first()?, found.last()?);
     if first.1 > limit {

@@ -1,17 +1,17 @@
-//! The baseline for placements: experts by load alone, as DeepSeek's expert-parallelism load balancer (EPLB) places them.
+//! A placement baseline that uses only load, like DeepSeek's expert-parallelism load balancer (EPLB).
 //!
-//! Owns its two steps, [`replicate`] and [`pack`]. They assume that every link is free; the original assumes equal devices too, and here each
-//! may take another number of experts.
+//! Its two steps, [`replicate`] and [`pack`], ignore link costs. Unlike in the original, devices may differ in
+//! capacity.
 
-/// Which expert each of `slots` replicas is of: every expert once, then each further replica to the one with the greatest load a replica.
-/// No expert gets more than `most`.
+/// Assigns an expert to each of `slots` replicas: every expert once, then repeatedly the one with the highest load per
+/// replica. No expert gets more than `most`.
 pub fn replicate(load: &[f64], slots: usize, most: usize) -> Vec<usize> {
     let mut replicas = vec![1; load.len()];
     let mut experts: Vec<usize> = (0..load.len()).collect();
     while experts.len() < slots {
         let per_replica = |expert: usize| load[expert] / replicas[expert] as f64;
         let open = (0..load.len()).filter(|&expert| replicas[expert] < most);
-        // The first of equals.
+        // Ties go to the first.
         let Some(next) =
             open.reduce(|best, expert| if per_replica(expert) > per_replica(best) { expert } else { best })
         else {
@@ -23,8 +23,9 @@ pub fn replicate(load: &[f64], slots: usize, most: usize) -> Vec<usize> {
     experts
 }
 
-/// Packs items onto devices that take so many each: the heaviest first, each to the device with the least load for what it takes.
-/// Returns each device's items, in the order in which they came. `fits` may refuse a place; an item that fits nowhere is left out.
+/// Packs items onto devices with the capacities `takes`: heaviest first, each to the device with the lowest load
+/// relative to its capacity. Returns each device's items in assignment order. `fits` may reject a device; an item that
+/// fits nowhere is dropped.
 pub fn pack(load: &[f64], takes: &[usize], fits: impl Fn(&[usize], usize) -> bool) -> Vec<Vec<usize>> {
     let mut order: Vec<usize> = (0..load.len()).collect();
     order.sort_by(|&a, &b| load[b].total_cmp(&load[a]).then(a.cmp(&b)));

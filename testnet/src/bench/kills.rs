@@ -50,7 +50,7 @@ pub(crate) struct Kills {
     json: bool,
 }
 
-/// What happened in one mesh.
+/// The results of one mesh.
 #[derive(Debug, Default, Serialize)]
 struct Tally {
     replicated: bool,

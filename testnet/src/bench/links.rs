@@ -1,7 +1,7 @@
-//! What a link between two machines of [`network`] carries, and how exact its delay is.
+//! Measures the throughput and delay accuracy of an emulated [`network`] link.
 //!
-//! Every figure is that of an ordinary connection from one machine to the other. Invariant: nothing else runs meanwhile, so the figures are
-//! the relay's own limits, and scenarios that ask for more do not get it.
+//! Each figure comes from an ordinary connection between two machines. Nothing else runs meanwhile, so the figures are
+//! the relay's own limits, which no scenario can exceed.
 
 use std::io::Write;
 use std::path::Path;
@@ -16,15 +16,15 @@ use crate::network::link::Shape;
 use crate::network::{self, Host, Links, switch};
 
 const PORT: u16 = 4600;
-/// How long bytes are sent for a figure.
+/// Duration of a throughput measurement.
 const SENDING: Duration = Duration::from_secs(3);
-/// Connections for a round trip's figures.
+/// Connections per round-trip measurement.
 const ROUND_TRIPS: usize = 500;
 
-/// Prints a table: links as asked for, and as measured.
+/// Prints a table of configured and measured link properties.
 ///
 /// # Errors
-/// A system that gives no networks.
+/// If the system does not allow network namespaces.
 pub async fn measure(folder: &Path) -> Result<()> {
     let (links, hosts) = network::hosts(2, 1, folder).await?;
     let shape = |mbit_s: f64, delay_us| Shape {
@@ -57,7 +57,7 @@ pub async fn measure(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Sorted.
+/// Round-trip times, sorted.
 async fn round_trips(from: &Host) -> Result<Vec<Duration>> {
     let measure = async || {
         let mut times = Vec::new();
@@ -70,7 +70,7 @@ async fn round_trips(from: &Host) -> Result<Vec<Duration>> {
     network::visit(from.namespace(), measure).await
 }
 
-/// What one TCP connection carries, in Mbit/s, and the packets of the link that carries it.
+/// The throughput of one TCP connection in Mbit/s, and the link's packets per second.
 async fn throughput(links: &Links, hosts: &[Host]) -> Result<(f64, f64)> {
     let (listening, listens) = tokio::sync::oneshot::channel();
     let receive = async move || -> std::io::Result<f64> {

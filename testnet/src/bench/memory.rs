@@ -1,8 +1,8 @@
-//! How much memory it takes to get a model from the cloud: `coel-testnet bench memory`.
+//! Measures a node's memory use while it pulls a model: `coel-testnet bench memory`.
 //!
-//! One node pulls synthetic models of two sizes from a hub on this machine, and is watched until each is registered. What grows with the
-//! model shows between the two, so no disk has to hold the largest one. Invariants: every node begins with empty folders; only memory that
-//! belongs to the process alone counts (`RssAnon`), since pages of files go whenever somebody needs them.
+//! One node pulls synthetic models of two sizes from a local hub, and is sampled until each is registered. The result
+//! is extrapolated to a large model, which therefore need not fit on the disk. Every node starts with empty folders.
+//! Only anonymous memory (`RssAnon`) counts, since the OS can reclaim file pages.
 
 use std::io::Write;
 use std::path::Path;
@@ -22,22 +22,22 @@ use crate::system::process::Launcher;
 
 const SHAPE: &str = "qwen1.5-moe-a2.7b";
 const REPOSITORY: &str = "coel/synthetic";
-/// The model that the figure is about.
+/// The model size that the result is extrapolated to.
 const LARGE_BYTES: f64 = 60e9;
-/// How often the node is looked at.
+/// The sampling interval.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// What a pull took of the node's memory.
+/// The node's memory use during one pull.
 struct Taken {
     model_bytes: u64,
     before_bytes: u64,
     most_bytes: u64,
 }
 
-/// Takes the figure with models of so many layers, 1.1 GB each, and prints it.
+/// Measures models with these numbers of layers, at 1.1 GB per layer, and prints the result.
 ///
 /// # Errors
-/// A mesh that does not do what it is asked, or too little room on the disk: a model needs three times its bytes.
+/// If a mesh operation fails or the disk is too small. A model needs three times its size.
 pub(crate) async fn measure_with(launcher: &Launcher, folder: &Path, layers: &[u16]) -> Result<()> {
     let mut taken = Vec::new();
     for &layers in layers {
@@ -106,7 +106,7 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
     Ok(Taken { model_bytes, before_bytes, most_bytes })
 }
 
-/// Memory of a process that is no page of a file.
+/// The anonymous memory of a process.
 fn own_bytes(pid: u32) -> Result<u64> {
     Ok(coel_os::process::memory(pid).context("the node has exited")?.anonymous_bytes)
 }

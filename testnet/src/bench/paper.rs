@@ -52,7 +52,7 @@ pub(crate) struct Paper {
     json: bool,
 }
 
-/// A model, and what computes it.
+/// A model, and whether its compute is emulated.
 struct Subject {
     dir: PathBuf,
     is_emulated: bool,
@@ -67,7 +67,7 @@ struct Experiment {
     compute: &'static str,
     tokens: Vec<usize>,
     curves: [Curve; 2],
-    /// What the paper reports.
+    /// The paper's result.
     paper: &'static str,
 }
 

@@ -1,8 +1,9 @@
-//! What placements cost a token: `coel-testnet bench placement`.
+//! Compares expert placements by remote rounds per token: `coel-testnet bench placement`.
 //!
-//! Three homes with different habits and budgets, on routes that a model took through five kinds of text. Invariants: every
-//! placement has the same bytes; it is made from the first half of each text and judged by the second; one kind of text nobody has seen.
-//! No node runs: a remote round is a layer in which some expert of a token is not at its home.
+//! A remote round is a layer in which a token needs an expert that its home lacks. No node runs: three homes with
+//! different workloads and budgets are simulated on routing traces of five kinds of text. All placements use the same
+//! memory. Each is planned on the first half of each text and evaluated on the second, and one text is held out
+//! entirely.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -31,39 +32,39 @@ use rand::{Rng, SeedableRng};
 
 use crate::bench::eplb;
 
-/// What each home asks: texts and how many of their tokens.
+/// Each home's workload: texts and their token counts.
 const HABITS: [[(&str, usize); 2]; 3] =
     [[("chat", 1600), ("plays", 400)], [("code", 1600), ("chat", 400)], [("speeches", 1600), ("plays", 400)]];
 const UNSEEN: &str = "encyclopedia";
-/// Share of the experts that each home has room for, in percent.
+/// The percentage of the experts that fits on each home.
 const BUDGETS: [usize; 3] = [40, 55, 70];
-/// Tokens from which a home's habits are known.
+/// Tokens in a home's routing sample.
 const SAMPLE: usize = 256;
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// How fast a home writes whose habits change, and for how long it is followed.
+/// The decode rate of a home whose workload shifts, and the simulated duration.
 const TOKENS_S: usize = 10;
 const MINUTES: usize = 4;
-/// How much routers prefer near experts, in standard deviations of their logits, and the texts on which it is judged.
+/// Gate bias strengths in standard deviations of the router's logits, and the texts they are evaluated on.
 const GATE_BIASES: [f32; 6] = [0.0, 0.05, 0.1, 0.2, 0.4, 0.8];
 const GATE_TEXTS: [&str; 2] = ["code", UNSEEN];
-/// Divergences within which strengths are fitted layer by layer, and tokens of another text on which they are.
+/// KL bounds for fitted per-layer strengths, and the separate text they are fitted on.
 const GATE_KL: [f64; 3] = [5e-4, 1e-3, 2e-3];
 const FITTED_TEXT: &str = "chat";
 const FITTED_TOKENS: usize = 2048;
-/// Random placements, whose mean counts.
+/// The number of random placements that are averaged.
 const DRAWS: u64 = 5;
 /// Bytes of an expert; all are equal.
 const EXPERT_BYTES: u64 = 1000;
 
 /// The experts of one token, `[layers, experts per token]`.
 type Token = Vec<u16>;
-/// What each home has, by layer and index.
+/// Each home's experts, by layer and index.
 type Held = Vec<BTreeSet<(usize, u16)>>;
 
-/// Takes the figures and prints the table.
+/// Runs the comparison and prints the tables.
 ///
 /// # Errors
-/// A model that cannot be opened.
+/// If the model cannot be opened.
 pub fn measure(model: &Path) -> Result<()> {
     let traces = Traces::record(model)?;
     let planned = compare(&traces)?;
@@ -192,7 +193,7 @@ impl Traces {
         half.iter().step_by((half.len() / wanted).max(1)).take(wanted).cloned().collect()
     }
 
-    /// The same number of tokens for each expert, but no expert with the ones that it came with.
+    /// Shuffles each routing slot across tokens, which keeps expert frequencies but removes co-occurrence.
     fn shuffled(&self, tokens: &[Token]) -> Vec<Token> {
         let (mut random, mut shuffled) = (StdRng::seed_from_u64(1), tokens.to_vec());
         for slot in 0..self.layers * self.chosen {
@@ -203,7 +204,7 @@ impl Traces {
         shuffled
     }
 
-    /// Tokens as counts of pairs would tell of them: each expert is drawn by how often it came with those that the token has already.
+    /// Synthesizes tokens from pairwise counts: each expert is drawn by its co-occurrence with those already chosen.
     fn by_pairs(&self, tokens: &[Token]) -> Vec<Token> {
         let (mut random, mut drawn) = (StdRng::seed_from_u64(3), vec![Token::new(); SAMPLE]);
         for layer in 0..self.layers {
@@ -219,7 +220,7 @@ impl Traces {
                     let with = |expert: usize, other: u16| {
                         (pairs[expert][usize::from(other)] + 0.01) / (uses(usize::from(other)) + 1.0)
                     };
-                    // How likely each of those that are there brings it, over how likely it is anyway.
+                    // Naive Bayes: the expert's prior, times its lift given each chosen expert.
                     let weight = |expert: usize| match chosen.contains(&(expert as u16)) {
                         true => 0.0,
                         false => {
@@ -241,7 +242,7 @@ impl Traces {
         drawn
     }
 
-    /// Layers in which a token needs another node, on average over homes and their tokens.
+    /// Mean remote rounds per token, averaged over homes.
     fn remote_rounds(&self, held: &Held, tokens: &[Vec<Token>]) -> f64 {
         let homes = held.iter().zip(tokens).map(|(held, tokens)| {
             let rounds = |token: &Token| {
@@ -255,7 +256,8 @@ impl Traces {
         homes.sum::<f64>() / held.len() as f64
     }
 
-    /// Share of a token's steps from an expert to one of the next layer for which some node holds both. Sub-models maximize it.
+    /// The fraction of expert-to-expert transitions between adjacent layers for which one node holds both. Sub-models
+    /// maximize it.
     fn transitions_within(&self, held: &Held, tokens: &[Vec<Token>]) -> f64 {
         let holders = |layer: usize, expert: u16| {
             held.iter().fold(0u32, |mask, held| mask << 1 | u32::from(held.contains(&(layer, expert))))
@@ -272,7 +274,7 @@ impl Traces {
         within as f64 / all.max(1) as f64
     }
 
-    /// Experts that each home has room for.
+    /// Each home's capacity in experts.
     fn room(&self) -> [usize; 3] {
         BUDGETS.map(|percent| self.layers * self.experts * percent / 100)
     }
@@ -281,7 +283,7 @@ impl Traces {
         (0..self.layers).flat_map(|layer| (0..self.experts as u16).map(move |expert| (layer, expert))).collect()
     }
 
-    /// Each expert once somewhere, then whatever else there is room for.
+    /// Places each expert once at random, then fills the remaining capacity with random replicas.
     fn random(&self, seed: u64) -> Held {
         let (mut random, room) = (StdRng::seed_from_u64(seed), self.room());
         let mut held = vec![BTreeSet::new(); room.len()];
@@ -302,7 +304,7 @@ impl Traces {
         held
     }
 
-    /// Experts in order, each to the next home that has room and lacks it, until all are full.
+    /// Assigns experts in order, each to the next home that has capacity and lacks it, until all are full.
     fn round_robin(&self) -> Held {
         let room = self.room();
         let mut held: Held = vec![BTreeSet::new(); room.len()];
@@ -319,7 +321,7 @@ impl Traces {
         held
     }
 
-    /// Each layer for itself: replicas by load, packed so that loads are even.
+    /// EPLB for each layer: replicates by load, then packs to balance load.
     fn eplb(&self, tokens: &[Vec<Token>]) -> Held {
         let room = self.room();
         let mut held = vec![BTreeSet::new(); room.len()];
@@ -342,13 +344,13 @@ impl Traces {
         held
     }
 
-    /// The planner's, from tokens of each home, or from how often experts are chosen in all of them.
+    /// The planner's placement, from each home's tokens or else from overall popularity.
     fn planned(&self, tokens: Option<&[Vec<Token>]>) -> Held {
         let traffic = tokens.into_iter().flatten().zip(NODES).map(|(tokens, node)| (node, self.traffic(tokens)));
         held(&self.plan(traffic.collect(), &Current::new()))
     }
 
-    /// The planner's, where these replicas are there already.
+    /// The planner's plan, starting from the `current` replicas.
     fn plan(&self, traffic: BTreeMap<NodeId, Traffic>, current: &Current) -> Plan {
         let (covered, experts, candidates, evidence) = self.covered(traffic, current);
         arrange(covered, &experts, &candidates, current, &evidence)
@@ -404,7 +406,7 @@ impl Traces {
         (covered.expect("165 % hold everything"), experts, candidates, evidence)
     }
 
-    /// What it brings the second home, and costs its answers, if routers prefer the experts that it has.
+    /// Prints the effect of a gate bias on the second home's remote rounds and output quality.
     fn gate(&self, model: &Path, held: &Held) -> Result<()> {
         let [biased, exact] = [(); 2].map(|()| LocalModel::open(model, Device::Cpu));
         let (biased, exact) = (biased?, exact?);
@@ -453,7 +455,7 @@ impl Traces {
         Ok(())
     }
 
-    /// How many remote rounds there are over the fewest after the first two homes have swapped their habits, in words.
+    /// Describes how remote rounds compare with the best placement's after the first two homes swap workloads.
     fn swapped(&self, seen: &[Vec<Token>], later: &[Vec<Token>]) -> String {
         let swap = |tokens: &[Vec<Token>]| [tokens[1].clone(), tokens[0].clone(), tokens[2].clone()];
         let (new, judged) = (swap(seen), swap(later));
@@ -485,21 +487,21 @@ impl Traces {
         )
     }
 
-    /// What a home says to the leader, and what counts of pairs would take, in words.
+    /// Describes the size of a home's routing report to the leader, and that of pair counts instead.
     fn report_bytes(&self) -> String {
         let sizes = [(self.layers, self.experts, self.chosen), (48, 128, 8)].map(|(layers, experts, chosen)| {
             let mut random = StdRng::seed_from_u64(4);
             let routes = |_| (0..SAMPLE * chosen).map(|_| random.random_range(0..experts as u16)).collect();
             let layers_routes = (0..layers as u16).zip((0..layers).map(routes)).collect();
             let sample = cbor::to_vec(&Traffic::seen(chosen, layers_routes)).map_or(0, |bytes| bytes.len());
-            // A count of two bytes for each pair in a layer, and for each pair of two layers that follow one another.
+            // A two-byte count for each pair within a layer, and for each pair across adjacent layers.
             let pairs = 2 * (layers * experts * (experts - 1) / 2 + (layers - 1) * experts * experts);
             format!("{layers} layers of {experts}: {} KB, {} KB as pair counts", sample / 1000, pairs / 1000)
         });
         format!("Size of a home's routing report, for {}.", sizes.join("; for "))
     }
 
-    /// What a token chose, as homes note it.
+    /// A token's experts by layer, in the form that homes record.
     fn by_layer(&self, token: &Token) -> BTreeMap<u16, Vec<u16>> {
         (0..).zip(token.chunks_exact(self.chosen).map(<[u16]>::to_vec)).collect()
     }
@@ -513,7 +515,7 @@ impl Traces {
     }
 }
 
-/// What each home has in a plan.
+/// Each home's experts in a plan.
 fn held(plan: &Plan) -> Held {
     let of = |node: NodeId| {
         let held = plan.replicas.iter().filter(|(_, nodes)| nodes.contains_key(&node));
@@ -522,7 +524,7 @@ fn held(plan: &Plan) -> Held {
     NODES.map(of).to_vec()
 }
 
-/// The replicas of a plan, once they are there.
+/// A plan's replicas, all marked as ready.
 fn current(plan: &Plan) -> Current {
     let ready = |precision| Replica { precision, ready: Some(precision) };
     let each = plan.replicas.iter();

@@ -1,8 +1,8 @@
-//! What a mesh costs the cloud, and how long it takes to get a model from there: `coel-testnet bench pull`.
+//! Measures the cloud traffic and duration of a model pull: `coel-testnet bench pull`.
 //!
-//! A synthetic model lies behind a hub on this machine for each node, with a line of 200 Mbit/s each. One node pulls it alone, then four
-//! cold ones together. Invariants: every mesh begins with empty folders; the time is what a person waits for, until the model is
-//! registered, measured experts included.
+//! A synthetic model is served by one local hub per node, each limited to 200 Mbit/s. One node pulls it alone, then
+//! four cold nodes together. Every mesh starts with empty folders. The time runs until the model is registered,
+//! including calibration.
 
 use std::io::Write;
 use std::path::Path;
@@ -27,16 +27,16 @@ const CLOUD_BYTES_S: u64 = 25_000_000;
 /// 1 Gbit/s between nodes.
 const LAN: &str = "125MB/s";
 
-/// What a pull took.
+/// The cloud bytes and duration of one pull.
 struct Pulled {
     bytes: u64,
     took: Duration,
 }
 
-/// Takes both figures and prints them. `layers` sets the model's size, 150 MB each.
+/// Measures both figures and prints them. `layers` sets the model's size, at 150 MB per layer.
 ///
 /// # Errors
-/// A mesh that does not do what it is asked.
+/// If a mesh operation fails.
 pub async fn measure(mesh: &Mesh, layers: u16) -> Result<()> {
     let mut progress = Progress::new();
     progress.step("generating a model");

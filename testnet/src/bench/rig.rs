@@ -24,10 +24,10 @@ pub(super) struct Link {
 impl Link {
     /// A wired LAN.
     pub const GIGABIT: Self = Self { rtt_ms: 0.5, mbit_s: 1000.0 };
-    /// The same without a rate limit, for loading weights.
+    /// The LAN without a rate limit, for loading weights.
     pub const LOADING: Self = Self { mbit_s: f64::INFINITY, ..Self::GIGABIT };
 
-    /// Each of its directions.
+    /// The shape of one direction.
     pub fn shape(self) -> Shape {
         let delay = Duration::from_secs_f64(self.rtt_ms / 2e3);
         Shape { bytes_per_s: self.mbit_s * 125_000.0, delay, ..Shape::default() }
@@ -67,7 +67,7 @@ impl Rig {
         Ok(node)
     }
 
-    /// Makes every link like this.
+    /// Sets every link to `link`.
     pub fn connect(&self, link: Link) {
         (0..self.machines).for_each(|machine| self.reshape(machine, link.shape()));
     }

@@ -1,4 +1,4 @@
-//! How well precision follows a change of domain: `coel-testnet bench shift`.
+//! Measures how expert precisions adapt to a domain shift: `coel-testnet bench shift`.
 //!
 //! Three nodes pull a model from a local hub that counts bytes, and calibrate it on the built-in text, which is mostly prose. They then
 //! serve requests from the first half of another text. [`quality`] scores the placements before and after on its second half.
@@ -144,7 +144,8 @@ impl Shift {
         Ok(())
     }
 
-    /// A node's memory for experts: its share of all replicas, where `hot` experts are held twice, and room for one exchange.
+    /// A node's memory for experts: its share of all replicas, with `hot` experts held twice, plus headroom for one
+    /// swap.
     fn expert_bytes(&self, sizes: &ModelSizes, hot: usize) -> u64 {
         let replicas = 1.0 + hot as f64 / sizes.experts().len() as f64;
         let bytes = sizes.experts_bytes(Precision::Q4) as f64 * self.bits / 4.5 * replicas;

@@ -44,7 +44,7 @@ const ABANDONED_SHARE: f64 = 0.05;
 const FAULT_SHARE: f64 = 0.4;
 /// With this many faults, a run in which no request failed over has not tested failover.
 const FAULTS_FOR_FAILOVER: usize = 6;
-/// How much a node's memory may grow from the second quarter of the run to the last. The first fills caches.
+/// The limit on a node's memory growth from the second quarter of the run to the last. The first quarter fills caches.
 const GROWTH_BYTES_MAX: f64 = (8 << 20) as f64;
 
 #[derive(Debug, clap::Args)]
@@ -74,7 +74,7 @@ enum Fault {
     SlowLink,
 }
 
-/// What the clients share.
+/// The state shared by all clients.
 struct Workload {
     cases: Vec<Case>,
     clients: Vec<Client>,

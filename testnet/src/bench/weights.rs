@@ -1,7 +1,7 @@
-//! How fast weights travel: `coel-testnet bench weights`.
+//! Measures weight transfers between nodes: `coel-testnet bench weights`.
 //!
-//! Real nodes on one machine fetch a synthetic model from one another. Invariants: each figure is what a person waits for, the answer of
-//! `coel weights fetch`, and that means verified and on the disk; what it is compared with ran in the same run. Each reader begins with
+//! Real nodes on one machine fetch a synthetic model from one another. Each time runs until `coel weights fetch` would
+//! return, so the data is verified and on disk. Baselines are measured in the same run, and each reader starts with
 //! empty folders.
 
 use std::collections::BTreeMap;
@@ -38,11 +38,11 @@ use crate::progress::Progress;
 
 /// The model's shape: experts of 6.3 MB, so that a blob has several chunks.
 const HIDDEN: usize = 1024;
-/// What a source may send where it is shaped: 100 Mbit/s.
+/// The upload limit of a rate-limited source: 100 Mbit/s.
 const SHAPED_BYTES_S: f64 = 12.5e6;
-/// Share of the experts that readers have room for in memory: they fetch for the disk.
+/// The percentage of the experts that fits in a reader's memory. It is small, because readers fetch to disk.
 const READER_PERCENT: u64 = 4;
-/// Expert calls whose time is taken in an idle mesh, and the pause between two.
+/// Timed expert calls in an idle mesh, and the pause between them.
 const CALLS: usize = 2000;
 const CALL_PAUSE: Duration = Duration::from_millis(2);
 /// Experts in one call.
@@ -51,22 +51,22 @@ const POLL: Duration = Duration::from_millis(100);
 /// A node that is not ready by then never will be.
 const READY_LIMIT: Duration = Duration::from_secs(600);
 const ROUNDS: usize = 2;
-/// Kills of a reader, and how much of a fetch lies between two at most.
+/// Kills of a reader, and the longest time between two as a fraction of a full fetch.
 const KILLS: u32 = 50;
 const KILL_SHARE: f64 = 0.4;
-/// Spreads the points evenly, however many there are.
+/// Multiples of the golden ratio spread any number of kill points evenly.
 const GOLDEN: f64 = 0.618_034;
 
-/// Indices of the nodes. The third one is who calls experts.
+/// Node indices. Index 2 is the node that calls experts.
 const HOLDER: usize = 0;
 const READER: usize = 1;
 const SECOND: usize = 3;
 const THIRD: usize = 4;
 
-/// Takes every figure and prints the table. `layers` sets the model's size, 150 MB each.
+/// Measures every figure and prints the table. `layers` sets the model's size, at 150 MB per layer.
 ///
 /// # Errors
-/// A mesh that does not do what it is asked.
+/// If a mesh operation fails.
 pub async fn measure(mesh: &mut Mesh, layers: u16) -> Result<()> {
     let mut bench = Bench::assemble(mesh, layers).await?;
     let mut table = Table::new();
@@ -102,12 +102,12 @@ struct Bench<'a> {
     progress: Progress,
     budget: Budget,
     checkpoint: PathBuf,
-    /// Of the checkpoint.
+    /// The checkpoint's size.
     bytes: u64,
     model: String,
 }
 
-/// What a fetch did.
+/// The size and duration of one fetch.
 struct Fetched {
     bytes: u64,
     took: Duration,
@@ -120,7 +120,7 @@ impl Fetched {
 }
 
 impl<'a> Bench<'a> {
-    /// A node that has imported the model, and one that reads.
+    /// Starts a node that has imported the model, and a reader.
     async fn assemble(mesh: &'a mut Mesh, layers: u16) -> Result<Self> {
         let mut progress = Progress::new();
         progress.step("generating a model");
@@ -129,7 +129,7 @@ impl<'a> Bench<'a> {
         progress.done(&format!("a model of {:.2} GB", bytes as f64 / 1e9));
         progress.step("importing it");
         let data = mesh.create(node("holder", &budget, 100)).await?.data();
-        // A background copy would fetch what the reader is to be timed on.
+        // A background copy would prefetch the data that the reader is timed on.
         let set = mesh.launcher().coel(["model", "replicas", "1", "--data"]).arg(data).output()?;
         ensure!(set.status.success(), "cannot set the replicas: {}", String::from_utf8_lossy(&set.stderr));
         let request = Request::Import { dir: checkpoint.clone(), name: None };
@@ -155,7 +155,7 @@ impl<'a> Bench<'a> {
             status.readiness.ready && !status.placement.is_empty() && own.all(|replica| replica.ready)
         };
         let since = Instant::now();
-        // Twice: a placement may be about to change.
+        // Require several polls in a row, since the placement may be about to change.
         let mut seen = 0;
         while seen < 10 {
             self.mesh.node(index).check_alive()?;
@@ -170,7 +170,7 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// Has a node fetch the whole model to its disk.
+    /// Makes a node fetch the whole model to its disk.
     async fn fetch(&self, index: usize) -> Result<Fetched> {
         self.fetch_at(index, Selection::All, Precision::Exact, FetchFrom::Anyone).await
     }
@@ -188,7 +188,8 @@ impl<'a> Bench<'a> {
         Ok(Fetched { bytes: node.status().await?.own.bytes_fetched - before, took })
     }
 
-    /// Takes the weights from a node, which then gets its own share again, and starts it with these flags.
+    /// Restarts a node with these flags. With `emptied`, its weights are deleted first, and it fetches its own share
+    /// again.
     async fn restart(&mut self, index: usize, flags: &[&str], emptied: bool) -> Result<()> {
         let node = self.mesh.node(index);
         ensure!(node.stop().await, "{} did not stop", node.name());
@@ -222,7 +223,7 @@ impl<'a> Bench<'a> {
         ])
     }
 
-    /// What comes twice where the reader is killed in the middle of fetches. The holder counts each chunk that it has begun to send.
+    /// Bytes sent twice when the reader is killed during fetches. The holder counts every chunk that it starts to send.
     async fn killed(&mut self) -> Result<Row> {
         self.progress.step("killing a fetch");
         let (mut kills, mut needed, mut sent, mut whole) = (0, 0, 0, None);
@@ -231,7 +232,7 @@ impl<'a> Bench<'a> {
             let (missing, before) = (self.missing(READER).await?, self.sent(HOLDER).await?);
             needed += missing;
             let Some(whole) = whole else {
-                // The first one is left alone, and says how long it takes.
+                // The first fetch is not killed, and gives the baseline duration.
                 whole = Some(self.fetch(READER).await?.took);
                 sent += self.sent(HOLDER).await? - before;
                 continue;
@@ -278,7 +279,7 @@ impl<'a> Bench<'a> {
         Ok(value.context("the node does not report its sent bytes")?.trim().parse()?)
     }
 
-    /// Bytes a second of a download from a local web server, hashed and synced.
+    /// Bytes per second of a download from a local web server, including hashing and fsync.
     async fn download(&self) -> Result<f64> {
         let file = std::fs::read_dir(&self.checkpoint)?
             .filter_map(|entry| Some(entry.ok()?.path()))
@@ -306,13 +307,13 @@ impl<'a> Bench<'a> {
         Ok(std::fs::metadata(&file)?.len() as f64 / took.as_secs_f64())
     }
 
-    /// From 4 to 8 bits, against 8 bits from nothing: bytes of weights that came to the reader.
+    /// Bytes fetched for an upgrade from Q4 to Q8, relative to a fresh Q8 fetch.
     async fn upgrade(&mut self) -> Result<Row> {
         self.progress.step("from 4 to 8 bits");
         let mut came = Vec::new();
         for begins_at in [Some(Precision::Q4), None] {
             self.restart(READER, &[], true).await?;
-            // Of the others it has something already.
+            // Leave out the reader's own experts, which it already has in part.
             let status = self.mesh.nodes()[READER].status().await?;
             let others = status.placement.iter().filter(|(_, held)| held.iter().all(|one| one.node != status.node_id));
             let experts: Vec<ExpertId> = others.filter_map(|(expert, _)| expert.parse().ok()).collect();
@@ -350,7 +351,7 @@ impl<'a> Bench<'a> {
         ])
     }
 
-    /// The 99th percentile of expert calls to a node that gives its weights away, against an idle one.
+    /// The p99 latency of expert calls to a node that is uploading weights, relative to an idle one.
     async fn calls_while_serving(&mut self) -> Result<Row> {
         self.progress.step("expert calls while serving");
         self.restart(READER, &[], true).await?;
@@ -359,7 +360,7 @@ impl<'a> Bench<'a> {
         while idle.len() < CALLS {
             idle.push(caller.call().await?);
         }
-        // The reader stands for another machine.
+        // The reader represents another machine, so it must not compete for CPU.
         self.mesh.node(READER).give_way();
         let mut busy = Vec::new();
         let fetched = {
@@ -387,7 +388,7 @@ impl<'a> Bench<'a> {
         ])
     }
 
-    /// Two more nodes that have everything.
+    /// Adds two more nodes that have all weights.
     async fn add_sources(&mut self) -> Result<()> {
         self.progress.step("two more nodes fetch everything");
         for (index, name) in [(SECOND, "second"), (THIRD, "third")] {
@@ -452,7 +453,7 @@ fn node(name: &str, budget: &Budget, percent: u64) -> NodeSpec {
     NodeSpec { name: name.into(), memory_bytes, kv_tokens, ..NodeSpec::default() }
 }
 
-/// A checkpoint of random weights in `folder` with experts of 6.3 MB, and how many bytes it has.
+/// Writes a random checkpoint with 6.3 MB experts to `folder`. Returns its path and size.
 pub(crate) async fn synthesize(folder: &Path, layers: u16) -> Result<(PathBuf, u64)> {
     let shape = [("hidden_size", json!(HIDDEN)), ("moe_intermediate_size", json!(HIDDEN))];
     synthetic::checkpoint(folder, layers, &shape).await
@@ -475,7 +476,7 @@ fn spoil(blobs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The simplest web server: one file for every request.
+/// A minimal web server that returns one file for every request.
 async fn serve_file(listener: TcpListener, path: PathBuf) -> Result<()> {
     loop {
         let (mut client, _) = listener.accept().await?;
@@ -496,13 +497,13 @@ async fn serve_file(listener: TcpListener, path: PathBuf) -> Result<()> {
     }
 }
 
-/// Calls experts as a home does, one row at a time. It takes the place of a member that has stopped.
+/// Calls experts as a home does, one row at a time, using the identity of a stopped member.
 struct Caller {
-    /// The stream ends with it.
+    /// Keeps the stream open.
     _gossip: coel_gossip::Handle,
     stream: FrameStream,
     call: Call,
-    /// Of each layer, the experts that the host may have.
+    /// The experts that the host may have, by layer.
     experts: BTreeMap<u16, Vec<u16>>,
 }
 
@@ -556,7 +557,7 @@ impl Caller {
             let took = since.elapsed().as_secs_f64();
             match decode_reply(&reply, &self.call)?.0 {
                 ReplyHeader::Done { .. } => return Ok(took),
-                // The placement gave them to another node meanwhile.
+                // The placement has moved them to another node.
                 ReplyHeader::NotHeld(gone) => experts.retain(|expert| gone.iter().all(|gone| gone.index != *expert)),
                 other => bail!("the host replied {other:?}"),
             }
@@ -568,7 +569,7 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len() as f64
 }
 
-/// The 99th.
+/// The 99th percentile.
 fn percentile(seconds: &mut [f64]) -> f64 {
     seconds.sort_by(f64::total_cmp);
     seconds.get(seconds.len() * 99 / 100).copied().unwrap_or(f64::NAN)

@@ -1,7 +1,7 @@
-//! What benches have emulated machines do: answer one after the other, notice their links, hold what they are given.
+//! Helpers for benchmarks on emulated machines: send requests, shape links and force placements.
 //!
-//! Invariants: a text is asked once, since what a node has computed before costs it nothing; and machines that were given a placement are
-//! asked only once all of them have it.
+//! Each text is used only once, because a prefix cache hit would cost nothing. After a forced placement, requests start
+//! only once every node has loaded it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,18 +21,18 @@ use super::{MODEL, machines};
 use crate::cluster::mesh::Mesh;
 use crate::network::Links;
 
-/// How long nodes may take to notice how far they are from one another.
+/// Timeout for the nodes to measure their link latencies.
 const NOTICE_LIMIT: Duration = Duration::from_secs(60);
-/// How long they may take to hold what they were given.
+/// Timeout for the nodes to load a forced placement.
 const PLACE_LIMIT: Duration = Duration::from_secs(60);
 const PLACE_POLL: Duration = Duration::from_millis(10);
 
-/// A number between two, evenly by size: as many small ones as large ones.
+/// A log-uniform sample between `low` and `high`.
 pub fn between([low, high]: [f64; 2], rng: &mut SmallRng) -> f64 {
     low * (high / low).powf(rng.random::<f64>())
 }
 
-/// A mesh of these nodes, each of which is asked once. From one to another takes between so many seconds one way.
+/// A scenario with one request per node, and random one-way delays within `delay_s`.
 pub fn far_apart(seed: u64, nodes: Vec<NodeTable>, delay_s: [f64; 2], rng: &mut SmallRng) -> Scenario {
     let pairs = nodes.iter().enumerate().flat_map(|(index, a)| nodes[..index].iter().map(move |b| (a, b)));
     let links = pairs.map(|(a, b)| LinkTable {
@@ -45,19 +45,19 @@ pub fn far_apart(seed: u64, nodes: Vec<NodeTable>, delay_s: [f64; 2], rng: &mut 
     Scenario { links, seed, workload, nodes, ..Scenario::default() }
 }
 
-/// What every node is asked.
+/// The request that each node gets.
 #[derive(Debug, Clone, Copy)]
 pub struct Texts {
     pub prompt_words: usize,
     pub max_tokens: usize,
-    /// Each has texts of its own.
+    /// Each round has its own prompts.
     pub round: u64,
 }
 
-/// Asks every node once, so many at a time.
+/// Sends one request to every node, `concurrency` at a time.
 ///
 /// # Errors
-/// An answer that is not whole.
+/// If a reply is incomplete.
 pub async fn ask(scenario: &Scenario, mesh: &Mesh, texts: Texts, concurrency: usize) -> Result<Vec<Outcome>> {
     let Texts { prompt_words, max_tokens, round } = texts;
     let workload = Workload { max_tokens, prompt_words, concurrency: Some(concurrency), ..scenario.workload.clone() };
@@ -71,16 +71,16 @@ pub async fn ask(scenario: &Scenario, mesh: &Mesh, texts: Texts, concurrency: us
     }
 }
 
-/// Makes the links what the scenario says.
+/// Applies the scenario's link settings.
 pub fn reshape(scenario: &Scenario, mesh: &mut Mesh, links: &Links) {
     let stage = Stage::new(scenario, mesh, links);
     scenario.links.iter().for_each(|table| stage.reshape(table));
 }
 
-/// Waits until each node knows how far the others are.
+/// Waits until each node has measured its round-trip time to the others.
 ///
 /// # Errors
-/// Nodes that do not notice.
+/// On timeout.
 pub async fn notice_links(scenario: &Scenario, mesh: &mut Mesh) -> Result<()> {
     let begun = Instant::now();
     let delay_ms = |a: &str, b: &str| {
@@ -105,7 +105,7 @@ pub async fn notice_links(scenario: &Scenario, mesh: &mut Mesh) -> Result<()> {
 /// The epoch of the placement.
 ///
 /// # Errors
-/// A node that does not answer.
+/// If the first node does not respond.
 pub async fn epoch(mesh: &Mesh) -> Result<u64> {
     Ok(mesh.nodes()[0].status().await?.epoch)
 }
@@ -114,10 +114,10 @@ async fn statuses(mesh: &mut Mesh) -> Result<Vec<Status>> {
     mesh.statuses().await.into_iter().collect()
 }
 
-/// Has the nodes hold just these replicas, and waits until all of them do and know it.
+/// Forces this placement, and waits until every node has loaded it and sees it as ready.
 ///
 /// # Errors
-/// A refusal; nodes that do not come to hold them.
+/// If the leader rejects it, or on timeout.
 pub async fn place(mesh: &mut Mesh, replicas: &Assignment) -> Result<()> {
     let before = statuses(mesh).await?;
     let leader =

@@ -1,11 +1,11 @@
-//! What was held equal in a scenario's two runs and among its nodes, in words. Pure.
+//! Describes the controlled conditions of a scenario's two runs. Pure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::scenario::Scenario;
 
-/// What was the same for both runs and for all nodes, and what was not; `late` is how late one packet in a hundred was at least.
+/// Sentences on which conditions were equal across runs and nodes. `late` is the 99th percentile of packet lateness.
 pub fn held_equal(scenario: &Scenario, late: Duration) -> Vec<String> {
     let mut equal =
         vec!["Both runs send the same requests to the same nodes in the same order, at temperature 0.".to_owned()];
@@ -17,7 +17,7 @@ pub fn held_equal(scenario: &Scenario, late: Duration) -> Vec<String> {
     equal
 }
 
-/// How fast the nodes compute, compared with one another.
+/// Describes the nodes' relative compute speeds.
 fn speeds(scenario: &Scenario) -> Vec<String> {
     let nodes = || scenario.nodes.iter();
     let emulated = nodes().filter_map(|node| Some((&node.name, node.compute?)));

@@ -1,7 +1,7 @@
-//! How the machines of a scenario come up: coel's nodes as one mesh, or other programs in their place.
+//! Starts a scenario's machines, as one coel mesh or running other programs, and waits until they serve.
 //!
-//! Owns what each is given, and the waiting until all that are asked serve. The invariant: links have no rate limit meanwhile, so a slow
-//! one delays no scenario's beginning. They have their delay only if the planner may choose stages, which it does by latency.
+//! Links have no rate limit during startup, so that a slow link does not delay it. Their delay applies only if the
+//! planner may choose stages, which it does by latency.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -29,16 +29,16 @@ use crate::network::nat::{self, Ports};
 use crate::network::{self, Links, switch};
 use crate::progress::Progress;
 
-/// How long another program may take until it serves: it may load a large model.
+/// Startup timeout for another program, which may load a large model.
 const SERVE_LIMIT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(250);
-/// Connections whose median is a link's round trip.
+/// Connections per link, whose median is its round-trip time.
 const ROUND_TRIPS: usize = 5;
 
-/// Starts all machines, and returns their links once they can be asked.
+/// Starts all machines, and returns their links once they serve.
 ///
 /// # Errors
-/// A machine that does not come up.
+/// If a machine fails to start.
 pub async fn start(scenario: &Scenario, mesh: &mut Mesh, progress: &mut Progress) -> Result<Links> {
     start_for_load(scenario, &LoadPlan::default(), mesh, progress).await
 }
@@ -118,7 +118,7 @@ fn spec(table: &NodeTable, budget: Option<&Budget>, scenario: &Scenario) -> Node
     }
 }
 
-/// A mesh of all nodes that is ready to be asked.
+/// Joins all nodes into a mesh that is ready for requests.
 async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &mut Progress) -> Result<()> {
     let nodes = mesh.nodes().len();
     progress.step(format!("{} creates a mesh", mesh.nodes()[0].name()));
@@ -139,14 +139,14 @@ async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &m
         return Ok(());
     }
     progress.step("placing and fetching the experts");
-    // Where budgets do not hold every expert as the checkpoint has it, the mesh finds fewer bits for some.
+    // If the budgets do not fit every expert at exact precision, the mesh lowers some.
     let replicas = budget.replicas_within(mesh.nodes().iter().map(|node| node.spec().memory_bytes)).max(1);
     let statuses = settle(mesh, Wanted { nodes, experts: budget.experts, replicas }, progress).await?;
     progress.done(&format!("every expert is served by epoch {} of the placement", statuses[0].epoch));
     Ok(())
 }
 
-/// Starts the commands in coel's place, and waits until those that are asked serve.
+/// Starts the custom commands, and waits until the nodes that get requests serve.
 async fn serve(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Progress) -> Result<()> {
     progress.step("starting the nodes' commands");
     for index in 0..scenario.nodes.len() {
@@ -176,21 +176,21 @@ async fn serve(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Progress) ->
     Ok(())
 }
 
-/// Where a node is asked.
+/// The API endpoint of a node.
 ///
 /// # Errors
-/// A node that is not up.
+/// If the node is not running.
 pub fn endpoint(node: &Node, table: &NodeTable) -> Result<Endpoint> {
     let namespace = node.host().map(|host| host.namespace()).context("the node has no machine")?;
-    // A node that nobody asks may serve nothing.
+    // A node that gets no requests need not have an API.
     let api = if table.run.is_some() { table.api.clone().unwrap_or_default() } else { node.api()? };
     Ok(Endpoint { namespace, api })
 }
 
-/// The time from a connection's request to its reply, between every two nodes: by sender, then by receiver.
+/// The connection round-trip time between every two nodes: by sender, then by receiver.
 ///
 /// # Errors
-/// A machine that cannot be entered.
+/// If a network namespace cannot be entered.
 pub async fn round_trips(nodes: &[Node]) -> Result<Vec<Duration>> {
     let count = nodes.len();
     let mut visits = JoinSet::new();
@@ -216,7 +216,7 @@ pub async fn round_trips(nodes: &[Node]) -> Result<Vec<Duration>> {
     Ok(round_trips)
 }
 
-/// The median of a few.
+/// The median of [`ROUND_TRIPS`] connections.
 async fn round_trip(to: Ipv4Addr) -> Duration {
     let mut times = [Duration::ZERO; ROUND_TRIPS];
     for time in &mut times {

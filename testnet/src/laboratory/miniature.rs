@@ -1,8 +1,8 @@
-//! Two machines against one, measured on a miniature: the part of `coel-testnet bench crossover` in which nodes run.
+//! Compares two machines with one on a scaled-down model: the measured part of `coel-testnet bench crossover`.
 //!
-//! The model has fewer layers, and each is smaller, but its parts take the same shares of a token as those of Qwen3-30B-A3B do. The machines
-//! are emulated and slow, and so are their links: whatever a layer of the real model takes a real machine, takes so many times as long here, the
-//! ping, the rows on the wire and the cost of a call alike. Invariant: what is compared are tokens of the same nodes, links and texts.
+//! The model has fewer and smaller layers than Qwen3-30B-A3B, but its parts take the same fractions of a token's time.
+//! Machines and links are emulated and slowed by a common factor, which applies alike to compute, ping, transfer time
+//! and call overhead. Both sides of a comparison use the same nodes, links and texts.
 
 use std::time::Duration;
 
@@ -25,27 +25,27 @@ use crate::progress::Progress;
 use crate::system::process::Launcher;
 
 const LAYERS: u16 = 8;
-/// Gigabytes a second of the emulated machines. So a token takes some 50 ms, and what nodes really compute is little beside that.
+/// Memory bandwidth of the emulated machines. A token then takes about 50 ms, which dwarfs the nodes' real compute.
 const GB_S: f64 = 0.5;
-/// What the planner counts for a call besides the ping.
+/// The planner's estimate of a call's overhead beyond the ping.
 const CALL_S: f64 = 0.2e-3;
-/// Seconds for which a node writes before it is believed, and the tokens that are enough.
+/// The target duration of a decode measurement, and the bounds on its tokens.
 const WRITING_S: f64 = 3.0;
 const TOKENS: [f64; 2] = [8.0, 32.0];
 const PROMPT_WORDS: usize = 4;
 const KV_TOKENS: usize = 4096;
 
-/// What a layer of the real model takes of machines and links.
+/// The per-layer costs of the real model, and the real link's rate.
 #[derive(Debug, Clone, Copy)]
 pub struct Real {
     /// Bytes of the experts that a token needs in a layer.
     pub layer_bytes: f64,
-    /// Bytes of its row on the way.
+    /// Wire bytes of one row.
     pub row_bytes: f64,
     pub link_bytes_s: f64,
 }
 
-/// Tokens a second on two machines, over those on one that holds everything.
+/// The decode speed of two machines, relative to one that holds everything.
 #[derive(Debug, Clone, Copy)]
 pub struct Measured {
     pub gb_s: f64,
@@ -71,17 +71,17 @@ fn shape() -> [(&'static str, Value); 13] {
     ]
 }
 
-/// Has two machines that each have room for a `share` of the experts answer, as far from each other as each of the pings says.
+/// Measures two machines that each fit a `share` of the experts, at each speed and ping.
 ///
 /// # Errors
-/// A mesh that does not come up or does not answer.
+/// If the mesh fails to start or to respond.
 pub async fn measure(real: Real, speeds_gb_s: &[f64], pings_ms: &[f64], share: f64) -> Result<Vec<Measured>> {
     let folder = tempfile::tempdir()?;
     let (model, _) = synthetic::checkpoint(folder.path(), LAYERS, &shape()).await?;
     let sizes = ModelSizes::of_folder(&ModelFolder::open(&model)?);
     let node = |name: &str| NodeTable {
         name: name.into(),
-        // Room for all, so that one can be alone. What each is given then, the bench decides.
+        // Each fits all experts, for the single-machine baseline. The benchmark then forces the placement.
         memory: Memory::Experts(Share(1.1)),
         compute: Some(Compute { gb_s: GB_S, gflop_s: GB_S * 100.0 }),
         ..NodeTable::default()
@@ -125,7 +125,7 @@ async fn compare(
     let layer_bytes = (sizes.experts_per_token() as u64 * sizes.largest_expert_bytes(Precision::Exact)) as f64;
     let mut found = Vec::new();
     for &gb_s in speeds_gb_s {
-        // How many times as long as in reality everything takes.
+        // The slowdown relative to real machines.
         let slower = layer_bytes / GB_S / (real.layer_bytes / gb_s);
         for &ping_ms in pings_ms {
             let ping_s = slower * (ping_ms * 1e-3 + CALL_S) - CALL_S;
@@ -152,7 +152,7 @@ async fn compare(
     Ok(found)
 }
 
-/// A machine with room for this share of the experts.
+/// A machine that fits this share of the experts.
 pub(crate) fn machine(
     sizes: &ModelSizes,
     precision: Precision,
@@ -182,7 +182,7 @@ pub(crate) fn machine(
     }
 }
 
-/// Seconds of a token, on average over both homes, one asked after the other.
+/// Seconds per token, averaged over both homes, which decode one at a time.
 async fn token_s(scenario: &Scenario, mesh: &Mesh, max_tokens: usize, round: u64) -> Result<f64> {
     let answers = ask(scenario, mesh, Texts { prompt_words: PROMPT_WORDS, max_tokens, round }, 1).await?;
     let seconds = answers.iter().map(|answer| Some(1.0 / answer.tokens_per_s?)).sum::<Option<f64>>();

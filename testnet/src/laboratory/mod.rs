@@ -1,8 +1,8 @@
-//! Scenarios: a workload on real nodes, over links of any quality, while things happen to them.
+//! Runs scenarios: a workload on real nodes, over shaped links and with injected faults.
 //!
-//! Owns the order of a run. The invariant: the same requests are answered twice, first over links without limits and undisturbed, then over
-//! the scenario's links with its events; so a report always says what the difference costs. The machines are those of [`crate::network`],
-//! so other programs than coel can run in their place, over the same links.
+//! The same requests run twice: undisturbed over unlimited links, then over the scenario's links with its events. A
+//! report therefore always shows the cost of the difference. The machines are those of [`crate::network`], so programs
+//! other than coel can run over the same links.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -148,7 +148,7 @@ async fn experiment(
     Ok((report, load))
 }
 
-/// Has the nodes answer while events happen to them. Under outside load, the requests repeat until that is over.
+/// Sends the requests while the events play. Under outside load, the requests repeat until it ends.
 async fn answer(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -> Result<(Vec<Outcome>, Record)> {
     let nodes = stage.mesh.nodes().iter().zip(&stage.scenario.nodes);
     let endpoints: Vec<_> = nodes.map(|(node, table)| machines::endpoint(node, table)).collect::<Result<_>>()?;

@@ -1,9 +1,9 @@
-//! How near plans come to the best one, measured: `coel-testnet bench optimum`.
+//! Measures how close the planner's choice is to the best placement: `coel-testnet bench optimum`.
 //!
-//! Meshes so small that every plan can be placed on their nodes and measured: a model of two layers, on emulated machines with speeds, memories
-//! and links by chance. The planner says first what it would do. Invariants: all plans are judged by the same texts, so by the same routes; the
-//! best ones and the planner's are measured again, by longer texts, before they are compared. Experts are alike, and so are layers: what differs
-//! by their names alone is tried once.
+//! The meshes are small enough to measure every plan: a two-layer model on emulated machines with random speeds, memory
+//! and links. The planner chooses before any plan is measured. All plans run the same texts, and so the same routes.
+//! The best plans and the planner's are then remeasured on longer texts. Experts are interchangeable, as are layers, so
+//! plans that differ only by a permutation are tried once.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -30,29 +30,29 @@ use crate::progress::Progress;
 use crate::system::process::Launcher;
 
 const LAYERS: u16 = 2;
-/// Experts of a layer, by the number of nodes: more nodes have more plans.
+/// Experts per layer, by number of nodes. More nodes give more plans.
 const EXPERTS: [(usize, u16); 2] = [(2, 4), (3, 3)];
 const HIDDEN: usize = 768;
 const EXPERT_WIDTH: usize = 2048;
-/// Seconds that a node takes for an expert, and one way to another node, least and most.
+/// The ranges of compute time per expert and of one-way delay, in seconds.
 const EXPERT_S: [f64; 2] = [0.3e-3, 2.4e-3];
 const DELAY_S: [f64; 2] = [0.1e-3, 3e-3];
-/// Tokens of each home by which a plan is judged first, and the best ones then.
+/// Tokens per home for screening a plan, and for remeasuring the finalists.
 const FIRST_TOKENS: usize = 12;
 const LAST_TOKENS: usize = 64;
-/// Plans that are judged again.
+/// The number of plans that are remeasured.
 const FINALISTS: usize = 3;
-/// From so many tokens a home knows what it needs.
+/// Warm-up tokens, from which a home collects routing statistics.
 const LEARNT_TOKENS: usize = 300;
 const PROMPT_WORDS: usize = 4;
 
-/// A plan and the seconds of a token at all homes together.
+/// Seconds per token summed over all homes, and the plan.
 type Judged<'a> = (f64, &'a Assignment);
 
-/// Takes the figures of the meshes with these numbers, from which they follow, and prints the table.
+/// Measures one random mesh for each seed in `meshes`, and prints the table.
 ///
 /// # Errors
-/// A mesh that does not come up or does not answer.
+/// If a mesh fails to start or to respond.
 pub async fn measure(meshes: Range<u64>) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut models = BTreeMap::new();
@@ -139,7 +139,7 @@ fn room(node: &NodeTable, experts: u16) -> usize {
     (share.0 * f64::from(LAYERS * experts)) as usize
 }
 
-/// Two machines that hold the model together, and every third time three.
+/// A random mesh of two machines that hold the model together, or three for every third seed.
 fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
     let mut rng = SmallRng::seed_from_u64(seed);
     let count = if seed % 3 == 2 { 3 } else { 2 };
@@ -152,7 +152,7 @@ fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
             name: format!("node-{}", index + 1),
             // A little more, since shares of memory are whole percents.
             memory: Memory::Experts(Share((fits + 0.2) / all as f64)),
-            // Prompts are not judged.
+            // Prefill is not measured.
             compute: Some(Compute { gb_s, gflop_s: gb_s * 100.0 }),
             ..NodeTable::default()
         }
@@ -161,13 +161,13 @@ fn random(seed: u64, models: &BTreeMap<usize, (u16, PathBuf)>) -> Scenario {
     Scenario { model: Some(model.clone()), ..far_apart(seed, nodes, DELAY_S, &mut rng) }
 }
 
-/// What came of a mesh, in seconds of a token at all homes together.
+/// The results of one mesh, in seconds per token summed over all homes.
 struct Found {
     plans: usize,
     chosen_s: f64,
-    /// Of the plans with as many replicas as the chosen one.
+    /// The best among the plans with as many replicas as the chosen one.
     best_s: f64,
-    /// Of all.
+    /// The best among all measured plans.
     any_s: f64,
 }
 
@@ -185,7 +185,7 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     let rooms: Vec<_> = scenario.nodes.iter().map(|node| room(node, experts)).collect();
     let replicas = |plan: &Assignment| plan.values().map(BTreeMap::len).sum::<usize>();
     let wanted = replicas(&proposal.replicas);
-    // Of three nodes there are too many plans with fewer.
+    // With three nodes, there are too many plans with fewer replicas.
     let least = if nodes.len() == 2 { 0 } else { wanted };
     let plans = plans(experts, &nodes, &rooms, least);
     let name = describe(&proposal.replicas, &nodes);
@@ -221,14 +221,15 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     Ok(Found { plans: plans.len(), chosen_s, best_s: best.0, any_s: any.0.min(best.0) })
 }
 
-/// Seconds of a token at all homes together, with this plan.
+/// Seconds per token with this plan, summed over all homes.
 async fn token_s(scenario: &Scenario, mesh: &mut Mesh, plan: &Assignment, texts: Texts) -> Result<f64> {
     place(mesh, plan).await?;
     let answers = ask(scenario, mesh, texts, 1).await?;
     answers.iter().map(|answer| Some(1.0 / answer.tokens_per_s?)).sum::<Option<f64>>().context("an answer of one token")
 }
 
-/// For each layer, who holds its experts: `ab` is one that both have. Plans that differ by names alone have one description.
+/// The holders of each layer's experts, such as `ab` for one that two nodes have. Permutations of a plan get the same
+/// description.
 fn describe(plan: &Assignment, nodes: &[NodeId]) -> String {
     let holders = |held: &BTreeMap<NodeId, Precision>| {
         nodes
@@ -249,9 +250,9 @@ fn describe(plan: &Assignment, nodes: &[NodeId]) -> String {
     layers.join(" | ")
 }
 
-/// Every plan that fits and has each expert and so many replicas, once of those that differ by names alone.
+/// Every plan, up to permutation, that fits, covers each expert and has at least `least` replicas.
 fn plans(experts: u16, nodes: &[NodeId], rooms: &[usize], least: usize) -> Vec<Assignment> {
-    // A set of holders is a number, of which each bit is a node. In a layer they ascend, and so do layers.
+    // A set of holders is a bitmask of nodes. Masks ascend within a layer, and so do the layers.
     let holders: Vec<u32> = (1..1 << nodes.len()).collect();
     let layers = ascending(&holders, experts.into());
     let fits = |plan: &Vec<Vec<u32>>| {
@@ -271,7 +272,7 @@ fn plans(experts: u16, nodes: &[NodeId], rooms: &[usize], least: usize) -> Vec<A
     ascending(&layers, LAYERS.into()).into_iter().filter(fits).map(assign).collect()
 }
 
-/// Every choice of so many of the values, with repetition, in their order.
+/// All combinations of `count` values with repetition, each in the order of `values`.
 fn ascending<T: Clone>(values: &[T], count: usize) -> Vec<Vec<T>> {
     if count == 0 {
         return vec![Vec::new()];

@@ -28,31 +28,31 @@ const COLOURS: [RGBColor; 7] = [
 /// As many as there are colours.
 pub const SERIES_MAX: usize = COLOURS.len();
 
-/// Values that belong together. Where several have a name, they have one colour.
+/// A data series. Series with the same name share a colour.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Series {
     pub name: String,
     pub points: Vec<(f64, f64)>,
-    /// Joined by a line, or each for itself.
+    /// Whether the points are joined by a line.
     pub is_line: bool,
 }
 
 impl Series {
-    /// Of all values.
+    /// The sum of the y values.
     pub fn sum(&self) -> f64 {
         self.points.iter().map(|(_, y)| y).sum()
     }
 }
 
-/// A picture.
+/// A chart.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plot {
     pub title: String,
-    /// What the axes show.
+    /// The axis labels.
     pub x: String,
     pub y: String,
     pub series: Vec<Series>,
-    /// When something happened, and what.
+    /// Events, as (time, label).
     pub marks: Vec<(f64, String)>,
 }
 
@@ -86,7 +86,7 @@ fn axis_end(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 impl Plot {
-    /// The picture as a file's text.
+    /// The plot as SVG text.
     pub fn svg(&self) -> String {
         stack(std::slice::from_ref(self))
     }

@@ -1,8 +1,8 @@
-//! How well `coel plan` predicts the speed of answers: `coel-testnet bench predictions`.
+//! Measures the accuracy of `coel plan`'s speed predictions: `coel-testnet bench predictions`.
 //!
-//! Random meshes of emulated machines, each with a speed and a memory of its own, over links with delays of their own. Each node first says
-//! how fast it will answer, and is asked then. Invariants: what is predicted was said before it was measured; as many nodes are asked at a time
-//! as the prediction has it; a placement that changes meanwhile does not count.
+//! It runs random meshes of emulated machines that differ in speed, memory and link delay. Each prediction is recorded
+//! before its measurement, which uses the concurrency that the prediction assumed. A measurement during which the
+//! placement changes is discarded.
 
 use std::io::Write;
 use std::ops::Range;
@@ -24,22 +24,22 @@ use crate::cluster::mesh::Mesh;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
 
-/// Tokens of the answer that is measured, and of those before it, from which a home learns what it needs.
+/// Tokens of the measured reply, and of the warm-up from which a home collects routing statistics.
 const MEASURED_TOKENS: usize = 64;
 const LEARNT_TOKENS: usize = 300;
-/// Gigabytes a second of the slowest and the fastest machine: a hundredth of real ones, as the bundled model is to a real one.
+/// The range of memory bandwidths: a hundredth of real ones, to match the bundled model's scale.
 const GB_S: [f64; 2] = [0.1, 1.0];
-/// One way, in seconds.
+/// The range of one-way delays.
 const DELAY_S: [f64; 2] = [0.1e-3, 5e-3];
-/// Each node is asked so many times, and the median counts.
+/// Measurements per node, of which the median counts.
 const ROUNDS: usize = 3;
-/// Measurements that a changing placement may spoil.
+/// The limit on attempts, since a placement change invalidates one.
 const TRIES: usize = 4;
 
-/// Words of the prompt that is measured: some 300 tokens.
+/// Words of the measured prompt: about 300 tokens.
 const PROMPT_WORDS: usize = 200;
 
-/// One home's speed, in tokens a second.
+/// One home's speed, in tokens per second.
 #[derive(Clone, Copy)]
 struct Found {
     predicted: f64,
@@ -47,17 +47,17 @@ struct Found {
 }
 
 impl Found {
-    /// By how much the prediction was too high.
+    /// The relative error, positive if the prediction was too high.
     fn error(&self) -> f64 {
         self.predicted / self.measured - 1.0
     }
 }
 
-/// Takes the figures of the meshes with these numbers, from which they follow, and prints the table. Their nodes are asked one after the other,
-/// or all at once.
+/// Measures one random mesh for each seed in `meshes`, and prints the table. With `at_once`, all nodes get their
+/// requests concurrently.
 ///
 /// # Errors
-/// A mesh that does not come up or does not answer.
+/// If a mesh fails to start or to respond.
 pub async fn measure(meshes: Range<u64>, at_once: bool) -> Result<()> {
     let mut progress = Progress::new();
     let (mut table, mut errors) = (Table::new(), [Vec::new(), Vec::new()]);
@@ -115,7 +115,7 @@ fn random(seed: u64) -> Scenario {
     far_apart(seed, nodes, DELAY_S, &mut rng)
 }
 
-/// Experts of each node, and how fast it answers and takes a prompt.
+/// Each node's number of experts, and its decode and prefill speeds.
 async fn predict_and_ask(
     scenario: &Scenario,
     at_once: bool,
@@ -168,19 +168,19 @@ async fn predict_and_ask(
     bail!("mesh {}: the placement does not stabilize", scenario.seed)
 }
 
-/// How fast the prompt of this answer was taken.
+/// The prefill speed of this request.
 fn prompt_tokens_s(answer: &Outcome) -> Option<f64> {
     answer.prompt_tokens.zip(answer.first_token_s).map(|(tokens, seconds)| tokens as f64 / seconds)
 }
 
-/// Zero where nothing was measured.
+/// Zero if there are no values.
 fn median(measured: impl Iterator<Item = f64>) -> f64 {
     let mut measured: Vec<f64> = measured.collect();
     measured.sort_by(f64::total_cmp);
     measured.get(measured.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// What each node holds now, and what the planner makes of that for so many answers at a time.
+/// The planner's prediction for each node under the current placement, with `answers` concurrent requests.
 async fn plan(scenario: &Scenario, answers: usize, mesh: &Mesh) -> Result<Vec<Share>> {
     let request = Request::Plan { trace: None, answers: Some(answers as f64) };
     let Proposal { homes, .. } = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;

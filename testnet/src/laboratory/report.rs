@@ -1,7 +1,6 @@
-//! What came of a scenario: one document, as JSON for programs, and as tables and plots for people.
+//! Builds a scenario's report as JSON, tables and plots, and checks its expectations. Pure.
 //!
-//! Owns the document's shape, its figures, and the judgement of what was expected. The invariant: whatever is compared stands beside what
-//! was held equal. It is pure: everything in it was measured by others.
+//! Every report lists the conditions that were held equal in its comparison.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,31 +17,31 @@ use super::workload::Outcome;
 use super::writes::Agreement;
 use crate::network::link::Shape;
 
-/// Rows of the table of links; the document has all.
+/// Rows of the links table. The JSON document has all links.
 const LINKS_SHOWN: usize = 12;
 
 /// The document of `--json`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Report {
-    /// What the scenario shows.
+    /// The scenario's description.
     pub about: String,
     pub seed: u64,
-    /// What was the same for all that is compared, and what was not.
+    /// The conditions that were held equal, and those that were not.
     pub equal: Vec<String>,
     /// Every direction between two nodes, as it was in the disturbed run.
     pub links: Vec<LinkReport>,
     /// The workload over links without limits, and without events.
     pub undisturbed: Summary,
-    /// The same over the scenario's links, with its events.
+    /// The workload over the scenario's links, with its events.
     pub disturbed: Summary,
     pub events: Vec<Happened>,
-    /// Layers in which the last answers would need another node.
+    /// Remote rounds per token for the second half of the requests.
     pub remote_rounds: Option<RemoteRounds>,
-    /// What became of the commands that the nodes were given to agree on.
+    /// The outcome of the log writes, if the workload has any.
     pub agreement: Option<Agreement>,
-    /// What was asked in the disturbed run.
+    /// The requests of the disturbed run.
     pub answers: Vec<Outcome>,
-    /// Whatever was expected and does not hold, in words.
+    /// Descriptions of the unmet expectations.
     pub failures: Vec<String>,
 }
 
@@ -51,18 +50,18 @@ pub struct Report {
 pub struct LinkReport {
     pub from: String,
     pub to: String,
-    /// As it was shaped at first; `null` for no limit.
+    /// The initial rate limit; `null` for none.
     pub rate_bytes_s: Option<f64>,
     pub delay_s: f64,
     pub jitter_s: f64,
     pub loss: f64,
-    /// Median time from a connection's request to its reply, there and back, before anything was asked.
+    /// Median connection round-trip time, before any request.
     pub round_trip_s: f64,
-    /// The most that it carried in a quarter of a second, in bytes a second.
+    /// Peak throughput over a quarter of a second.
     pub busiest_bytes_s: f64,
     pub bytes: u64,
     pub packets_lost: u64,
-    /// Packets that found too many waiting.
+    /// Packets dropped because the queue was full.
     pub packets_dropped: u64,
 }
 
@@ -74,19 +73,19 @@ pub struct Summary {
     pub first_token_s_median: Option<f64>,
     pub first_token_s_p95: Option<f64>,
     pub tokens_per_s_median: Option<f64>,
-    /// 95 % of the answers were faster.
+    /// The 5th percentile of decode speed.
     pub tokens_per_s_p5: Option<f64>,
-    /// The longest time that an answer stood still.
+    /// The longest stall within a reply.
     pub pause_s_max: Option<f64>,
 }
 
-/// What was measured.
+/// The raw measurements of both runs.
 #[derive(Debug)]
 pub struct Measured {
     pub equal: Vec<String>,
-    /// Each direction's, by sender, then by receiver, as the disturbed run began.
+    /// Each link's shape at the start of the disturbed run: by sender, then by receiver.
     pub shapes: Vec<Shape>,
-    /// Likewise.
+    /// In the order of `shapes`.
     pub round_trips: Vec<Duration>,
     pub undisturbed: Vec<Outcome>,
     pub disturbed: Vec<Outcome>,
@@ -152,7 +151,7 @@ impl Report {
         table(["link", "rate", "delay + jitter", "loss", "round trip", "peak", "transferred", "lost + dropped"], rows)
     }
 
-    /// Both runs.
+    /// The summaries of both runs.
     fn answers_table(&self) -> Table {
         let rows = [("undisturbed", self.undisturbed), ("disturbed", self.disturbed)].map(|(run, summary)| {
             let figure = |value: Option<f64>, show: fn(f64) -> String| value.map_or_else(|| "-".into(), show);
@@ -216,7 +215,7 @@ fn links(scenario: &Scenario, measured: &Measured) -> Vec<LinkReport> {
     links.collect()
 }
 
-/// What a link carried between every two samples: when, in seconds, and how much, in bytes a second.
+/// A link's throughput between consecutive samples, as (seconds, bytes per second).
 fn rates(samples: &[Sample], link: usize) -> impl Iterator<Item = (f64, f64)> {
     samples.windows(2).map(move |pair| {
         let seconds = (pair[1].at - pair[0].at).as_secs_f64();
@@ -225,7 +224,7 @@ fn rates(samples: &[Sample], link: usize) -> impl Iterator<Item = (f64, f64)> {
     })
 }
 
-/// What the links carried over time. A link that carried next to nothing is left out.
+/// Throughput over time of the busiest links. Idle links are left out.
 pub fn links_plot(scenario: &Scenario, record: &Record) -> Plot {
     let names: Vec<_> = scenario.nodes.iter().map(|node| &node.name).collect();
     let series = (0..names.len() * names.len()).map(|link| Series {
@@ -240,7 +239,7 @@ pub fn links_plot(scenario: &Scenario, record: &Record) -> Plot {
     Plot { title: "link throughput".into(), x: "s".into(), y: "Mbit/s".into(), series, marks: marks(record) }
 }
 
-/// How fast each answer came, by the time at which it was asked.
+/// Each request's decode speed, by the time it was sent.
 pub fn answers_plot(undisturbed: &[Outcome], disturbed: &[Outcome], record: &Record) -> Plot {
     let series = [("undisturbed", undisturbed), ("disturbed", disturbed)].map(|(name, outcomes)| Series {
         name: name.into(),
@@ -277,7 +276,7 @@ impl Summary {
     }
 }
 
-/// The value that this share of the values does not exceed.
+/// The nearest-rank quantile at `share`.
 pub(crate) fn quantile(values: &[f64], share: f64) -> Option<f64> {
     let mut values = values.to_vec();
     values.sort_by(f64::total_cmp);
@@ -285,7 +284,7 @@ pub(crate) fn quantile(values: &[f64], share: f64) -> Option<f64> {
     values.get(index.saturating_sub(1)).copied()
 }
 
-/// Everything that was expected and does not hold.
+/// The unmet expectations.
 fn failures(expect: &Expect, undisturbed: &[Outcome], disturbed: &[Outcome]) -> Vec<String> {
     let mut failures = Vec::new();
     let errors: Vec<_> = undisturbed.iter().chain(disturbed).filter_map(|outcome| outcome.error.as_deref()).collect();

@@ -1,7 +1,8 @@
-//! How near a placement is to the best one for what homes are asked now.
+//! Compares the current placement with the best one for the homes' recent traffic.
 //!
-//! Owns [`RemoteRounds`]. The second half of a scenario's answers goes through the model once more, which tells the experts that each home
-//! needed. What is placed is judged by these, and so is what the planner would place had it seen them all and nothing been placed before.
+//! The second half of a scenario's replies is run through the model again, to find the experts that each home needed.
+//! These routes score both the current placement and the one that the planner would make from scratch, knowing all of
+//! them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,20 +25,20 @@ use super::scenario::Scenario;
 use super::workload::{Outcome, Prompt, Request, is_second_half};
 use crate::cluster::mesh::Mesh;
 
-/// How long experts may take to follow what homes need, once the last answer is there.
+/// The time that the placement gets to converge after the last reply.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(70);
 
-/// Layers in which a token needs another node, on average over homes.
+/// Layers per token that need another node, averaged over homes.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct RemoteRounds {
-    /// With what is placed.
+    /// With the current placement.
     pub placed: f64,
     /// With the best placement that the planner finds.
     pub fewest: f64,
 }
 
 impl RemoteRounds {
-    /// How many times the fewest.
+    /// The ratio of `placed` to `fewest`, at least 1.
     pub fn over_fewest(self) -> f64 {
         if self.placed <= self.fewest { 1.0 } else { self.placed / self.fewest }
     }
@@ -55,11 +56,11 @@ impl fmt::Display for RemoteRounds {
     }
 }
 
-/// Judges what is placed by the second half of the answers, once that needs at most `wanted` times the fewest remote rounds, or after a
-/// while.
+/// Scores the placement on the second half of the replies. Waits until it needs at most `wanted` times the fewest
+/// remote rounds, or until [`FOLLOW_LIMIT`].
 ///
 /// # Errors
-/// A model that cannot be opened; a node that does not answer.
+/// If the model cannot be opened or a node does not respond.
 pub async fn judge(
     scenario: &Scenario,
     mesh: &mut Mesh,
@@ -74,7 +75,7 @@ pub async fn judge(
         (request.node, prompt.clone(), answer.text.clone())
     });
     let (texts, folder) = (texts.collect(), model.clone());
-    // An engine of its own blocks the thread that asks it.
+    // A local engine blocks the calling thread.
     let routes = tokio::task::spawn_blocking(move || routes(&folder, texts)).await??;
 
     let status = mesh.nodes()[0].status().await?;
@@ -127,7 +128,7 @@ pub async fn judge(
     }
 }
 
-/// Layers in which a token needs an expert that its home does not keep, on average.
+/// The mean number of layers per token that need an expert which the home lacks.
 fn remote_rounds(trace: &RouteTrace, keeps: impl Fn(ExpertId) -> bool) -> f64 {
     let chosen = trace.experts.chunks_exact(trace.num_experts_per_tok.max(1)).zip(trace.layers.iter().cycle());
     let is_remote =
@@ -135,7 +136,7 @@ fn remote_rounds(trace: &RouteTrace, keeps: impl Fn(ExpertId) -> bool) -> f64 {
     chosen.filter(is_remote).count() as f64 / trace.tokens().max(1) as f64
 }
 
-/// The experts that the tokens of each home's answers choose.
+/// The routes of each home's reply tokens.
 fn routes(model: &std::path::Path, texts: Vec<(usize, String, String)>) -> Result<BTreeMap<usize, RouteTrace>> {
     let local = LocalModel::open(model, Device::Cpu)?;
     let mut routes = BTreeMap::<usize, RouteTrace>::new();

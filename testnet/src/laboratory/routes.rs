@@ -36,7 +36,7 @@ pub struct Work {
 }
 
 impl Work {
-    /// Counts the node's rows at both times, and says what is not as expected.
+    /// Counts the node's rows at both times, and describes any unmet expectation.
     async fn watch(self, client: Client, begun: Instant) -> Option<String> {
         let rows_at = async |at: Duration| {
             tokio::time::sleep_until((begun + at).into()).await;
@@ -93,7 +93,7 @@ impl RoutePlan {
     }
 }
 
-/// The current route of each node that is asked and answers, in words. There are none with `--split experts`.
+/// Describes the current route of each responding node that gets requests. There are none with `--split experts`.
 pub async fn describe(scenario: &Scenario, mesh: &Mesh) -> Vec<String> {
     let mut routes = Vec::new();
     for index in scenario.asked().into_iter().filter(|_| mesh.launcher().split() != Split::Experts) {

@@ -1,7 +1,6 @@
-//! What a laboratory is to do: one TOML file.
+//! The scenario file: its TOML schema, defaults and validation.
 //!
-//! Owns the file's shape, its defaults, and the checks. The invariant: a [`Scenario`] that was read names only nodes that it has, so
-//! whatever runs it looks nothing up in vain. It starts nothing.
+//! Invariant: a validated [`Scenario`] refers only to nodes that it defines, so lookups by name cannot fail.
 
 use std::path::{Path, PathBuf};
 
@@ -21,24 +20,24 @@ const NODES_MAX: usize = 32;
 /// The size of the kernel's default CPU set.
 const CORES_MAX: u64 = 1024;
 
-/// A whole file.
+/// A scenario file.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// What it shows, in a sentence.
+    /// A one-sentence description.
     #[serde(default)]
     pub about: String,
-    /// Checkpoint folder; the bundled model where there is none.
+    /// Checkpoint folder; the bundled model by default.
     pub model: Option<PathBuf>,
-    /// All that happens by chance follows from it.
+    /// Seeds all randomness.
     #[serde(default)]
     pub seed: u64,
-    /// The machines; the first one begins the mesh and imports the model.
+    /// The machines. The first creates the mesh and imports the model.
     pub nodes: Vec<NodeTable>,
-    /// What their links are like. Of two tables that cover a link, the later one counts.
+    /// Link settings. If two tables cover a link, the later one wins.
     #[serde(default)]
     pub links: Vec<LinkTable>,
-    /// What happens to them while they are asked.
+    /// Faults and other changes during the disturbed run.
     #[serde(default)]
     pub events: Vec<Event>,
     #[serde(default)]
@@ -59,23 +58,23 @@ pub struct NodeTable {
     pub device: Option<String>,
     /// Its `--quality`.
     pub quality: Option<String>,
-    /// A disk of its own, of this size, which an event can fill.
+    /// Gives it a separate disk of this size, which an event can fill.
     #[serde(default, deserialize_with = "size")]
     pub disk: Option<Size>,
-    /// The cores that it may use; all where none is named.
+    /// The cores that it may use; all if empty.
     #[serde(default, deserialize_with = "cores")]
     pub cores: Vec<usize>,
-    /// Share of the time in which it may run.
+    /// The fraction of the time that it may run.
     #[serde(default)]
     pub speed: Share,
-    /// It is behind a NAT, at a home of its own: nobody can connect to it. The first node cannot be.
+    /// Puts it behind its own NAT, which blocks inbound connections. Not allowed for the first node.
     #[serde(default)]
     pub behind_nat: bool,
-    /// It takes the time that a machine of this speed would, and computes next to nothing.
+    /// Emulates the timing of a machine of this speed, with almost no real compute.
     pub compute: Option<Compute>,
-    /// A shell command that runs there instead of coel. `{NAME}` stands for the address of a node.
+    /// A shell command to run instead of coel. `{NAME}` expands to a node's address.
     pub run: Option<String>,
-    /// Where that command serves OpenAI's API on its own machine, as in `http://127.0.0.1:8080`.
+    /// The local URL of that command's OpenAI API, such as `http://127.0.0.1:8080`.
     pub api: Option<String>,
 }
 
@@ -83,13 +82,13 @@ pub struct NodeTable {
 #[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Compute {
-    /// Gigabytes of weights that it reads in a second.
+    /// Memory bandwidth in GB/s.
     pub gb_s: f64,
-    /// Billions of operations that it does in a second.
+    /// Compute in GFLOP/s.
     pub gflop_s: f64,
 }
 
-/// What some links are like. What is not given stays as it was.
+/// Settings for a set of links. Omitted settings stay unchanged.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LinkTable {
@@ -99,20 +98,20 @@ pub struct LinkTable {
     pub from: Option<String>,
     /// Only the links to this node.
     pub to: Option<String>,
-    /// How much it carries.
+    /// The bandwidth limit.
     #[serde(default, deserialize_with = "rate")]
     pub rate: Option<Rate>,
-    /// How long a packet travels, one way.
+    /// The one-way delay.
     pub delay: Option<Time>,
-    /// How much longer it may travel, by chance.
+    /// The maximum random extra delay.
     pub jitter: Option<Time>,
-    /// How many packets are lost.
+    /// The packet loss rate.
     pub loss: Option<Share>,
-    /// How long a packet waits for the wire before it is dropped.
+    /// The longest queueing delay before a packet is dropped.
     pub queue: Option<Time>,
 }
 
-/// Something that happens, once.
+/// A timed action.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "Table")]
 pub struct Event {
@@ -121,66 +120,66 @@ pub struct Event {
     pub action: Action,
 }
 
-/// What happens.
+/// A fault or other change.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 pub enum Action {
     /// The node's process is killed.
     Kill(String),
-    /// The node is asked to stop.
+    /// The node is stopped gracefully.
     Stop(String),
     /// A node that was killed or stopped starts again.
     Start(String),
-    /// The node may run in this share of the time; at `0%` it is silent and keeps its connections.
+    /// The node is throttled to this fraction of the time. At `0%` it is suspended and keeps its connections.
     Speed { node: String, share: Share },
-    /// These nodes and the others do not reach each other any more. Nobody is cut off by an empty list.
+    /// These nodes are partitioned from the rest. An empty list heals the partition.
     CutOff(Vec<String>),
     /// Some links change.
     Links(LinkTable),
     /// One bit of the weights on the node's disk flips.
     FlipBit(String),
-    /// The node's machine loses power: what was not written to its disk may be gone.
+    /// The node's machine loses power, so unsynced writes may be lost.
     PowerCut(String),
-    /// The node's data folder is noted as it is, as for a backup.
+    /// The node's data folder is backed up.
     SaveDisk(String),
-    /// The node is killed, and its data folder is what was noted last.
+    /// The node is killed, and its data folder is restored from the last backup.
     PutBackDisk(String),
-    /// The node is killed, and the second half of its log is gone.
+    /// The node is killed, and the second half of its log is deleted.
     TruncateLog(String),
-    /// The node joins anew, by an invite of another one.
+    /// The node rejoins with an invite from another node.
     Join(String),
-    /// A copy of the node's data folder is made, and a second process started on it.
+    /// The node's data folder is copied, and a second process is started on the copy.
     CopyFolder(String),
     /// The node's disk is full.
     FillDisk(String),
-    /// It has room again.
+    /// The node's disk has free space again.
     FreeDisk(String),
 }
 
-/// What the nodes are asked.
+/// The requests sent to the nodes.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Workload {
-    /// Where prompts come from, in turn: `chat`, `code`, `encyclopedia`, `plays`, `speeches`; or a file of text to continue, or one of
-    /// questions (`.jsonl`, each line with a `question`).
+    /// Prompt sources, used in turn: `chat`, `code`, `encyclopedia`, `plays`, `speeches`, a text file to continue, or a
+    /// `.jsonl` file with a `question` on each line.
     pub domains: Vec<String>,
-    /// Where those of the second half come from, if not from the same.
+    /// The sources for the second half of the requests, if they differ.
     pub shift_to: Vec<String>,
-    /// How many.
+    /// The number of requests.
     pub requests: usize,
-    /// The nodes that are asked, in turn; all where none is named.
+    /// The nodes that get requests, in turn; all if empty.
     pub ask: Vec<String>,
-    /// Requests at the same time [default: 1, unless `arrivals_per_s` is given].
+    /// Concurrent requests [default: 1, unless `arrivals_per_s` is given].
     pub concurrency: Option<usize>,
-    /// Requests come by chance (Poisson), so many a second on average, however many are still being answered.
+    /// The mean rate of open-loop Poisson arrivals.
     pub arrivals_per_s: Option<f64>,
-    /// Length of a text that is to be continued.
+    /// The length of a prompt taken from a text.
     pub prompt_words: usize,
-    /// Longest answer.
+    /// The reply length limit.
     #[serde(deserialize_with = "tokens")]
     pub max_tokens: usize,
-    /// Commands that the nodes are given to agree on, so many a second, in turn, while things happen to them. In the end every one that was
-    /// acknowledged must be in the log of every node.
+    /// The rate of log writes during the events, sent to the nodes in turn. Every acknowledged write must end up in
+    /// every node's log.
     pub writes_per_s: Option<f64>,
 }
 
@@ -200,21 +199,22 @@ impl Default for Workload {
     }
 }
 
-/// What must hold in the end.
+/// The conditions for the scenario to pass.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Expect {
-    /// At most so many requests without a whole answer.
+    /// The most requests that may fail.
     pub errors: usize,
-    /// Every answer is that of the undisturbed run.
+    /// Every reply must equal that of the undisturbed run.
     pub same_answers: bool,
-    /// 95 % of the answers begin within this time.
+    /// The limit on the 95th percentile of time to first token.
     pub first_token: Option<Time>,
-    /// Half of the answers come at least this fast, in tokens a second.
+    /// The minimum median decode speed.
     pub tokens_per_s: Option<f64>,
-    /// No answer stands still for longer between two pieces of its text.
+    /// The limit on the gap between two chunks of a reply.
     pub pause: Option<Time>,
-    /// In the end, the answers of the second half would need other nodes in at most so many times the layers of the best placement.
+    /// The limit on the final placement's remote rounds for the second half of the requests, as a multiple of the best
+    /// placement's.
     pub remote_rounds: Option<f64>,
 }
 
@@ -241,7 +241,8 @@ fn cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Er
     Ok(ranges.into_iter().flatten().flatten().map(|core| core as usize).collect())
 }
 
-/// A path of a scenario in `folder`. It may have Windows' backslashes, some of which TOML has read as escapes.
+/// Resolves a scenario's path against `folder`. It may have Windows backslashes, some of which TOML has read as
+/// escapes.
 fn resolve(folder: &Path, written: &str) -> Result<PathBuf> {
     let escapes =
         [('\\', "/"), ('\t', "/t"), ('\n', "/n"), ('\r', "/r"), ('\x08', "/b"), ('\x0c', "/f"), ('\x1b', "/e")];
@@ -295,14 +296,14 @@ pub(super) fn text_of(path: &Path) -> Result<String> {
 }
 
 impl LinkTable {
-    /// Whether it speaks of the link from one node to another.
+    /// Whether this table applies to the link from one node to another.
     pub fn covers(&self, from: &str, to: &str) -> bool {
         let is = |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|wanted| wanted == name);
         let among = |names: &[String; 2]| names.iter().any(|name| name == from) && names.iter().any(|name| name == to);
         is(&self.from, from) && is(&self.to, to) && self.between.as_ref().is_none_or(among)
     }
 
-    /// The link's shape with what this table says.
+    /// `shape` with this table's settings applied.
     pub fn over(&self, shape: Shape) -> Shape {
         let or = |time: Option<Time>, before| time.map_or(before, |time| time.0);
         Shape {
@@ -314,7 +315,7 @@ impl LinkTable {
         }
     }
 
-    /// Whom it speaks of, and what it changes, in words.
+    /// Describes the affected links and the changes.
     pub fn describe(&self) -> String {
         let ends = match (&self.between, &self.from, &self.to) {
             (Some([a, b]), ..) => format!("between {a} and {b}"),
@@ -337,12 +338,12 @@ impl LinkTable {
 }
 
 impl Action {
-    /// Whether the node's data folder becomes another one.
+    /// Whether this action replaces the node's data folder.
     fn replaces_disk_of(&self, name: &str) -> bool {
         matches!(self, Self::PowerCut(node) | Self::PutBackDisk(node) if node == name)
     }
 
-    /// The nodes it speaks of.
+    /// The nodes that this action names.
     fn names(&self) -> Vec<&String> {
         match self {
             Self::Kill(node) | Self::Stop(node) | Self::Start(node) | Self::Speed { node, .. } => vec![node],
@@ -376,12 +377,12 @@ impl Scenario {
         Ok(())
     }
 
-    /// The place of a node in the list.
+    /// The index of a node.
     pub fn index(&self, name: &str) -> usize {
         self.nodes.iter().position(|node| node.name == name).expect("names were checked")
     }
 
-    /// Whether a power cut awaits a node.
+    /// Whether any event cuts this node's power.
     pub fn loses_power(&self, name: &str) -> bool {
         self.events.iter().any(|event| matches!(&event.action, Action::PowerCut(node) if node == name))
     }
@@ -465,7 +466,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// What is put back was saved before.
+    /// Checks that every restore follows a backup.
     fn check_put_back(&self) -> Result<()> {
         for event in &self.events {
             let Action::PutBackDisk(name) = &event.action else { continue };
@@ -519,7 +520,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// The nodes that are asked, in turn.
+    /// The nodes that get requests, in order.
     pub fn asked(&self) -> Vec<usize> {
         let Workload { ask, requests, .. } = &self.workload;
         match (requests, ask.is_empty()) {

@@ -1,4 +1,4 @@
-//! `same_answers` for nodes that are not batch-invariant: two replies to one request may part at a near-tie.
+//! `same_answers` for nodes that are not batch-invariant: two replies to one request may diverge at a near-tie.
 
 use anyhow::Result;
 
@@ -14,7 +14,7 @@ pub const NOTE: &str = "The nodes compute with burn, which is not batch-invarian
 /// The first pair of replies that differ without a near-tie to explain it, as a failure. This blocks while it computes.
 ///
 /// # Errors
-/// A model that cannot be opened.
+/// If the model cannot be opened.
 pub fn unexplained(
     scenario: &Scenario,
     requests: &[Request],

@@ -1,8 +1,6 @@
-//! What happens to the nodes while they are asked.
+//! Plays a scenario's events, throttles slowed nodes and samples link traffic, independently of the workload.
 //!
-//! Owns the order of events, the share of the time in which each node runs, and the record of what the links carried. The invariant: an
-//! event happens no earlier than its time, and events of one time happen in the order of the file. What the nodes are asked, it does not
-//! know.
+//! Invariant: an event never happens before its time, and simultaneous events happen in file order.
 
 use std::time::{Duration, Instant};
 
@@ -25,18 +23,18 @@ use crate::network::Links;
 use crate::network::link::Shape;
 use crate::network::switch::Traffic;
 
-/// A slowed node runs for a part of each such slice: long for the system's clock, short for a person.
+/// The duty cycle period of a throttled node: long for the OS timer, but short for a user.
 const SLICE: Duration = Duration::from_millis(20);
-/// Where a node's data folder is kept that was saved.
+/// The folder for the backup of a node's data folder.
 const SAVED: &str = "saved";
-/// An invite is used at once.
+/// Ample, since an invite is used at once.
 const INVITE_TTL_S: u64 = 600;
-/// How long one may take.
+/// Timeout for issuing an invite.
 const INVITE_LIMIT: Duration = Duration::from_secs(30);
-/// How often the links' traffic is noted.
+/// The sampling interval of link traffic.
 const SAMPLE: Duration = Duration::from_millis(250);
 
-/// What the links were given to carry up to a moment.
+/// Cumulative link traffic at one moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
     pub at: Duration,
@@ -51,40 +49,40 @@ pub struct Happened {
     pub what: String,
 }
 
-/// What a run left behind.
+/// The events and traffic samples of a run.
 #[derive(Debug, Default)]
 pub struct Record {
     pub events: Vec<Happened>,
     pub samples: Vec<Sample>,
 }
 
-/// The machines of a scenario, and its hands on them.
+/// Controls the machines and links of a running scenario.
 pub struct Stage<'a> {
     pub scenario: &'a Scenario,
     pub mesh: &'a mut Mesh,
     pub links: &'a Links,
     /// Outside load during the next run.
     pub load: Option<LoadDriver>,
-    /// Share of the time in which each node may run.
+    /// The fraction of the time that each node may run.
     speeds: Vec<f64>,
     suspended: Vec<bool>,
-    /// What a disk loses by chance.
+    /// Decides which unsynced writes a power cut loses.
     rng: SmallRng,
 }
 
 impl<'a> Stage<'a> {
-    /// Every node as the scenario has it in the beginning.
+    /// Starts with each node at its configured speed.
     pub fn new(scenario: &'a Scenario, mesh: &'a mut Mesh, links: &'a Links) -> Self {
         let speeds = scenario.nodes.iter().map(|node| node.speed.0).collect();
         let (suspended, rng) = (vec![false; scenario.nodes.len()], SmallRng::seed_from_u64(scenario.seed));
         Self { scenario, mesh, links, load: None, speeds, suspended, rng }
     }
 
-    /// Has the events happen, from now on, until the last one has and the work is done. `is_over` is set once all events and all
+    /// Plays the events, timed from now, until they and `work` have finished. `is_over` is set once all events and all
     /// outside load are over.
     ///
     /// # Errors
-    /// An event that could not happen.
+    /// If an event cannot be applied.
     pub async fn play<T>(
         &mut self,
         events: &[Event],
@@ -120,7 +118,7 @@ impl<'a> Stage<'a> {
         Ok(record)
     }
 
-    /// Suspends and resumes slowed nodes; returns for how long that is right.
+    /// Suspends and resumes throttled nodes. Returns the time until the next change.
     fn keep_pace(&mut self, elapsed: Duration) -> Duration {
         let mut next = Duration::MAX;
         for index in 0..self.speeds.len() {
@@ -143,7 +141,7 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// What each link is like now, by sender, then by receiver.
+    /// The current shape of each link: by sender, then by receiver.
     pub fn shapes(&self) -> Vec<Shape> {
         let (mut switch, nodes) = (self.links.lock(), self.scenario.nodes.len());
         (0..nodes * nodes).map(|link| switch.link(link / nodes, link % nodes).shape()).collect()
@@ -162,7 +160,7 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// A power cut later on leaves a node's disk as it is now, or newer.
+    /// Marks the node's disk contents as durable, so that a later power cut loses only newer writes.
     fn settle(&self, name: &str) -> Result<()> {
         if self.scenario.loses_power(name) {
             Disk::of(self.mesh.nodes()[self.scenario.index(name)].folder())?.settle()?;
@@ -170,7 +168,7 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    /// Does it, and says what was done.
+    /// Applies an action and returns its description.
     async fn happen(&mut self, action: &Action) -> Result<String> {
         let index = |name: &str| self.scenario.index(name);
         Ok(match action {
@@ -251,7 +249,7 @@ impl<'a> Stage<'a> {
                     (0..self.scenario.nodes.len()).find(|other| *other != index && self.mesh.node(*other).is_running());
                 let host = host.with_context(|| format!("{name} cannot join: no other node runs"))?;
                 let request = Request::Invite { uses: 1, ttl_s: INVITE_TTL_S };
-                // One that is suspended would not answer.
+                // A suspended node would not respond.
                 self.resume_all();
                 let invite = self.mesh.nodes()[host].ask::<String>(&request, |_, _, _| ());
                 let invite = tokio::time::timeout(INVITE_LIMIT, invite).await;
@@ -283,13 +281,13 @@ impl<'a> Stage<'a> {
 }
 
 impl Drop for Stage<'_> {
-    /// A run may end in the middle, and only nodes that run can stop in order.
+    /// A run may end midway, and a suspended node cannot shut down gracefully.
     fn drop(&mut self) {
         self.resume_all();
     }
 }
 
-/// Whether a node that may run in this share of the time runs at this moment, and for how long that stays so.
+/// Whether a node throttled to `share` is running at this moment, and the time until that changes.
 fn pace(share: f64, elapsed: Duration) -> (bool, Duration) {
     if share <= 0.0 || share >= 1.0 {
         return (share > 0.0, Duration::MAX);

@@ -1,10 +1,10 @@
-//! Values as people write them in a scenario: times, shares, and a node's memory. A text that is none says what to write instead.
+//! Parsers for a scenario's durations, percentages and memory sizes. Errors show the expected form.
 
 use std::time::Duration;
 
 use coel_node::config::{Size, spelling};
 
-/// Reads a type from the text of any single value, so that `at = 5` is answered like `at = "5"`.
+/// Deserializes a type from the text of any scalar, so that `at = 5` is handled like `at = "5"`.
 macro_rules! deserialize_from_text {
     ($($type:ty),*) => {$(
         impl<'de> serde::Deserialize<'de> for $type {
@@ -18,7 +18,7 @@ pub(super) use deserialize_from_text;
 
 deserialize_from_text!(Time, Share, Memory);
 
-/// A time, as people write it: `20ms`, `1.5s`.
+/// A duration, such as `20ms` or `1.5s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub Duration);
 
@@ -30,7 +30,7 @@ impl TryFrom<String> for Time {
     }
 }
 
-/// A part of a whole, as people write it: `12.5%`. The default is all of it.
+/// A fraction, written as a percentage such as `12.5%`. The default is 100%.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Share(pub f64);
 
@@ -54,7 +54,7 @@ impl TryFrom<String> for Share {
 /// A node's memory for the model.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Memory {
-    /// So much.
+    /// A size in bytes.
     Bytes(Size),
     /// Enough for everything but the experts, and for this share of them.
     Experts(Share),

@@ -1,8 +1,7 @@
-//! What the nodes are asked, and what came of it.
+//! Generates a scenario's requests from a seed, sends them and records the outcomes.
 //!
-//! Owns the list of requests, which follows from a seed, and the asking. The invariant: two runs of one workload ask the same nodes the
-//! same things in the same order, so their answers can be compared one by one. Requests are made on the machine that answers them, as by a
-//! person who sits there.
+//! Invariant: two runs of a workload send the same requests to the same nodes in the same order, so replies can be
+//! compared pairwise. Each request is sent from its node's own machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use crate::ask;
 use crate::network;
 use coel_model::weights::input;
 
-/// Where prompts come from.
+/// A source of prompts.
 #[derive(Debug)]
 pub enum Domain {
     Questions(Vec<String>),
@@ -33,7 +32,7 @@ impl Domain {
     /// A domain of the bundled model, or a file.
     ///
     /// # Errors
-    /// No such domain or file; a file without prompts.
+    /// If the domain or file does not exist, or has no prompts.
     pub fn read(name: &str) -> Result<Self> {
         let golden = crate::bundled_model().join("golden");
         let path = match name {
@@ -66,7 +65,7 @@ impl Domain {
         Ok(domain)
     }
 
-    /// The same of all `names`.
+    /// Reads each of `names`.
     fn read_all(names: &[String]) -> Result<Vec<Self>> {
         names.iter().map(|name| Self::read(name)).collect()
     }
@@ -82,17 +81,17 @@ impl Domain {
     }
 }
 
-/// What one request says.
+/// A chat question, or a text to continue.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Prompt {
     Question(String),
     Text(String),
 }
 
-/// Something to ask of a node.
+/// A scheduled request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Request {
-    /// Not before this time since the beginning.
+    /// The earliest send time, from the start of the run.
     pub at: Duration,
     pub node: usize,
     pub prompt: Prompt,
@@ -101,7 +100,7 @@ pub struct Request {
 /// The requests of a workload, in order: nodes and domains take turns.
 ///
 /// # Errors
-/// A domain that cannot be read.
+/// If a domain cannot be read.
 pub fn requests(workload: &Workload, asked: &[usize], rng: &mut impl Rng) -> Result<Vec<Request>> {
     let mut at = Duration::ZERO;
     let (first, then) = (Domain::read_all(&workload.domains)?, Domain::read_all(&workload.shift_to)?);
@@ -123,7 +122,7 @@ pub fn is_second_half(index: usize, requests: usize) -> bool {
     2 * index >= requests
 }
 
-/// Where a node is asked.
+/// A node's API address.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     /// The network namespace of its machine.
@@ -132,12 +131,12 @@ pub struct Endpoint {
     pub api: String,
 }
 
-/// What came of a request.
+/// The result of a request.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Outcome {
-    /// When it was asked, since the beginning.
+    /// The send time, from the start of the run.
     pub at_s: f64,
-    /// Which node was asked.
+    /// The index of the entry node.
     pub node: usize,
     /// Tokens of the prompt.
     pub prompt_tokens: Option<u64>,
@@ -145,10 +144,10 @@ pub struct Outcome {
     pub first_token_s: Option<f64>,
     /// Tokens after the first, per second since the first.
     pub tokens_per_s: Option<f64>,
-    /// The longest time between two pieces of its text.
+    /// The longest gap between two chunks of text.
     pub pause_s: Option<f64>,
     pub text: String,
-    /// Why there is no whole answer.
+    /// Set if the reply is missing or incomplete.
     pub error: Option<String>,
 }
 
@@ -159,10 +158,10 @@ impl Outcome {
     }
 }
 
-/// Asks everything, each at its time, and waits for all answers.
+/// Sends each request at its time, and waits for all replies.
 ///
 /// # Errors
-/// A machine that cannot be entered. What a node does is an [`Outcome`].
+/// If a network namespace cannot be entered. A node's failure is reported in its [`Outcome`].
 pub async fn ask(
     requests: Vec<Request>,
     endpoints: Vec<Endpoint>,

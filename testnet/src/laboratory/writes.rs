@@ -1,7 +1,7 @@
-//! Commands that nodes agree on while things happen to them, and whether what was acknowledged is kept.
+//! Writes to the replicated log during a scenario, and checks that acknowledged writes survive.
 //!
-//! Owns [`Writes`], the load, and [`Agreement`], what came of it. The commands are invites: each that a node has given out must be in the
-//! log of every node in the end. Invariant: logs are read from the disk, once no process has them.
+//! The writes are invites: each one that a node issues must end up in every node's log. Logs are read from disk after
+//! their processes have exited.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,33 +21,33 @@ use crate::cluster::mesh::Mesh;
 use crate::cluster::node::Node;
 use crate::faults::disk;
 
-/// Most commands: the state keeps 1024 invites.
+/// The limit on writes, since the state keeps 1024 invites.
 const WRITES_MAX: usize = 1000;
-/// Invites that are still good when the logs are read.
+/// Long enough that invites are still valid when the logs are read.
 const TTL_S: u64 = 86_400;
-/// How long the nodes may take to agree on the same once nothing happens any more.
+/// Timeout for the logs to converge after the last event.
 const PATIENCE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(250);
-/// How often in a row they have to say the same.
+/// Consecutive polls in which the nodes must agree.
 const ROUNDS: u32 = 8;
 
-/// What became of the commands.
+/// The outcome of the writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Agreement {
-    /// Commands that were given to a node.
+    /// Commands sent to a node.
     pub given: usize,
-    /// Of these, the ones that were acknowledged.
+    /// Commands that were acknowledged.
     pub acknowledged: usize,
-    /// Of these, the ones that some node does not have in the end.
+    /// Acknowledged commands that are missing from some node's log.
     pub lost: usize,
-    /// Why the nodes' logs are not one, if they are not.
+    /// Set if the logs did not converge.
     pub disagreement: Option<String>,
-    /// Nodes of whose identity two processes run.
+    /// Nodes whose identity is used by two running processes.
     pub twice: Vec<String>,
 }
 
 impl Agreement {
-    /// What must not be.
+    /// The violated guarantees.
     pub fn failures(&self) -> Vec<String> {
         let lost = (self.lost > 0).then(|| format!("{} acknowledged commands are lost", self.lost));
         let twice = self.twice.iter().map(|name| format!("two processes run as {name}"));
@@ -69,7 +69,7 @@ struct Count {
     acknowledged: BTreeSet<TokenHash>,
 }
 
-/// Commands given to nodes in turn, until it ends.
+/// A background load of commands, sent to the nodes in turn.
 #[derive(Debug)]
 pub struct Writes {
     count: Arc<Mutex<Count>>,
@@ -77,7 +77,7 @@ pub struct Writes {
 }
 
 impl Writes {
-    /// Gives the nodes so many commands a second.
+    /// Starts sending `per_s` commands per second.
     pub fn begin(nodes: &[Node], per_s: f64) -> Self {
         let count = Arc::<Mutex<Count>>::default();
         let folders: Vec<PathBuf> = nodes.iter().map(Node::data).collect();
@@ -96,10 +96,11 @@ impl Writes {
         Self { count, tasks }
     }
 
-    /// Stops, and waits until the first `nodes` of the mesh have one log. They do not run afterwards.
+    /// Stops writing, waits until the logs of the first `nodes` nodes converge, then kills those nodes and checks their
+    /// logs.
     ///
     /// # Errors
-    /// A log that cannot be read.
+    /// If a log cannot be read.
     pub async fn end(mut self, mesh: &mut Mesh, nodes: usize) -> Result<Agreement> {
         self.tasks.shutdown().await;
         let disagreement = agree(mesh, nodes).await;
@@ -133,7 +134,7 @@ async fn write(data: PathBuf, count: Arc<Mutex<Count>>) {
     }
 }
 
-/// Waits until the nodes have one log; says why not if they do not come to that.
+/// Waits until the nodes' logs converge. Returns the reason if they do not.
 async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
     let (begun, mut rounds) = (Instant::now(), 0);
     while rounds < ROUNDS {
@@ -154,7 +155,7 @@ async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
     None
 }
 
-/// What keeps these nodes from being one mesh with one log.
+/// Describes the first difference between these nodes' states, or a node without a leader.
 fn disagreement(statuses: &[Status]) -> Option<String> {
     let first = statuses.first()?;
     if let Some(lost) = statuses.iter().find(|status| status.leader.is_none()) {
@@ -165,7 +166,7 @@ fn disagreement(statuses: &[Status]) -> Option<String> {
     Some(format!("{} is at entry {}, and {} at {}", first.name, first.applied, other.name, other.applied))
 }
 
-/// The invites in the log of a node that does not run. Reading a log goes on from a crash, so a copy is read.
+/// The invites in a stopped node's log. Opening a log runs crash recovery, which modifies it, so a copy is read.
 async fn invites(data: &Path) -> Result<BTreeSet<TokenHash>> {
     let copy = tempfile::tempdir()?;
     disk::copy_folder(&data.join("log"), &copy.path().join("log"))?;

@@ -11,7 +11,7 @@ use coel_node::config::Size;
 use crate::system::linux;
 pub(super) use crate::system::linux::cpu_s;
 
-/// Of disk and of memory, for what no budget counts.
+/// Disk and memory reserved for usage outside any budget.
 const MARGIN_BYTES: u64 = 1 << 30;
 
 pub(super) fn check_disk(folder: &Path, bytes: u64) -> Result<()> {

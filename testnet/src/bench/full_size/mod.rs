@@ -154,7 +154,7 @@ impl FullSize {
         self.parts.is_empty() || self.parts.contains(&part)
     }
 
-    /// Adds the part's tables to `reports`, where they outlast an error.
+    /// Adds the part's tables to `reports`, so that they survive an error.
     async fn measure(&self, part: Part, rounds: &Rounds, reports: &mut Vec<Report>) -> Result<()> {
         let temporary = tempfile::tempdir()?;
         let shape = |args: String| Shape::new(&self.python, self.keep.as_deref().unwrap_or(temporary.path()), args);

@@ -19,7 +19,7 @@ use crate::cluster::node::{Node, NodeSpec, Start};
 use crate::cluster::steps;
 use crate::system::process::{Launcher, Process};
 
-/// How often a mesh that does not serve yet is asked why.
+/// The interval of progress reports while the mesh is not ready.
 const REPORT_PERIOD: Duration = Duration::from_secs(10);
 const IDLE_SAMPLE: Duration = Duration::from_secs(10);
 

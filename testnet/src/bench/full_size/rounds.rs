@@ -179,7 +179,8 @@ impl Rounds {
         Ok(())
     }
 
-    /// What a mesh spends until its first token on three models, given with their expert counts in ascending order.
+    /// Measures CPU time and memory until the first token, on three models given with their expert counts in ascending
+    /// order.
     pub async fn experts(&self, models: &[(usize, Setup)], report: &mut Report) -> Result<()> {
         let cost = |experts: usize| format!("CPU per expert at {experts}, ms");
         report.compare(&cost(models[2].0), COEL, &cost(models[0].0));

@@ -1,4 +1,4 @@
-//! What both engines get in a round: the model, the cores, the state of the page cache, and a folder for logs.
+//! The conditions that both engines share in a round: model, cores, page cache state and log folder.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use coel_node::config::Size;
 use super::machine;
 use crate::bench::rig::two_cores;
 
-/// A step that takes longer hangs. The longest is the prefill of a long context.
+/// A longer step counts as hung. The longest is the prefill of a long context.
 pub(super) const STEP_LIMIT: Duration = Duration::from_secs(3600);
 pub(super) const POLL: Duration = Duration::from_millis(50);
 
@@ -26,7 +26,7 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    /// The same, with its logs in a subfolder.
+    /// A copy that logs to a subfolder.
     pub fn below(&self, name: &str) -> Self {
         Self { logs: self.logs.join(name), ..self.clone() }
     }

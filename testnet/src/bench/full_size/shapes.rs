@@ -16,7 +16,7 @@ const SCRIPT: &str = include_str!("../../../../model/scripts/random_gguf.py");
 /// A file that may not be written yet.
 pub(super) struct Shape<'a> {
     pub path: PathBuf,
-    /// Of its tensors.
+    /// The size of its tensors.
     pub bytes: u64,
     python: &'a Path,
     folder: &'a Path,

@@ -7,7 +7,7 @@ pub(super) const MACHINES: [(&str, u64); 3] = [("desktop", 12 << 30), ("laptop",
 pub(super) const DESKTOP: usize = 0;
 const LAPTOP: usize = 1;
 const OLD_LAPTOP: usize = 2;
-/// How many times as slowly as the desktop the laptops compute.
+/// The laptops' slowdown relative to the desktop.
 pub(super) const SLOWDOWN: u32 = 4;
 pub(super) const HOURS: Range<u8> = 6..24;
 

@@ -17,7 +17,7 @@ pub(super) const ALONE: &str = "desktop alone";
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Sample {
     pub hour: u8,
-    /// Where it was sent.
+    /// The entry node's machine.
     pub machine: &'static str,
     pub model: String,
     /// Whether the hour's event happened during the reply. Ratios leave such a request out.

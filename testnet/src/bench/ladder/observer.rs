@@ -28,7 +28,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(300);
 #[derive(Clone)]
 pub(super) struct Sample {
     pub at_s: f64,
-    /// What a request to the first node would be computed with; `None` while it would wait.
+    /// The rungs that a request to the first node would use; `None` while it would have to wait.
     pub mix: Option<Mix>,
     /// Totals since the start.
     pub cloud_bytes: u64,
@@ -43,7 +43,7 @@ pub(super) struct Observer<'a> {
     pub hub: &'a Hub,
     pub samples: Vec<Sample>,
     start: Instant,
-    /// What each node has sent to peers. One that has left keeps its last figure.
+    /// Bytes that each node has sent to peers. A node that has left keeps its last figure.
     peer_bytes: BTreeMap<usize, u64>,
     ever_used: BTreeSet<(usize, usize)>,
 }
@@ -161,7 +161,7 @@ impl<'a> Observer<'a> {
     }
 }
 
-/// What the mesh has yet to finish.
+/// The first thing that the mesh has yet to finish.
 fn waits_for(status: &FullStatus) -> Option<String> {
     let deployment = &status.extra.deployment;
     let replicas = status.placement.values().flatten().filter(|replica| !replica.ready).count();

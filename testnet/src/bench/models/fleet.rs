@@ -20,7 +20,7 @@ use crate::system::process::Launcher;
 
 const NODES: usize = 3;
 const KV_TOKENS: usize = 1024;
-/// The mesh is at rest once no node's memory has changed in this many looks.
+/// The mesh counts as idle once no node's memory has changed for this many polls.
 const QUIET_LOOKS: u32 = 4;
 const LOOK: Duration = Duration::from_millis(100);
 

@@ -1,4 +1,4 @@
-//! What sharing a mesh costs its models: `coel-testnet bench models`.
+//! Measures the cost of sharing a mesh among several models: `coel-testnet bench models`.
 //!
 //! The models are imported once, and every mesh starts from a copy of that data folder. Each figure alternates between its
 //! two setups, because a machine's speed drifts within seconds.

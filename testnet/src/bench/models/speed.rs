@@ -17,7 +17,7 @@ const PROMPT_TOKENS: usize = 8;
 const DECODE_TOKENS: usize = 32;
 /// Replies that are timed in each half of a round.
 const DECODE_SAMPLES: usize = 4;
-/// How often a starting node is asked. This much is added to a cold start at most.
+/// The polling interval for a starting node, and so the most that polling adds to a cold start.
 const ASK_EVERY: Duration = Duration::from_millis(2);
 
 /// The first model's decode speed.
@@ -26,7 +26,7 @@ pub(super) struct Decode {
     pub model: String,
     pub beside_idle_tokens_s: Samples,
     pub alone_tokens_s: Samples,
-    /// Of each round.
+    /// The ratio of each round.
     pub ratio: Samples,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct FirstToken {
     pub unloaded_s: Samples,
     /// From the start of the process of a node that has only this model.
     pub cold_start_s: Samples,
-    /// Of the medians.
+    /// The ratio of the medians.
     pub ratio: Option<f64>,
 }
 

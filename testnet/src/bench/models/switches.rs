@@ -34,17 +34,17 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 /// Failures beyond this many are counted and not described.
 const FAILURES_SHOWN: usize = 10;
 
-/// What happened while the models took turns.
+/// The results of the switching test.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Switches {
     pub switches: u32,
     pub seconds: f64,
     pub requests: usize,
-    /// Refused, broken off, or different from the first reply to the same prompt.
+    /// Requests that were rejected, interrupted, or differed from the first reply to the same prompt.
     pub failed: usize,
-    /// Looks at one node's ledger and resident memory.
+    /// Samples of one node's ledger and resident memory.
     pub samples: usize,
-    /// Those in which the ledger was above the budget, or resident memory had peaked above it and the usual slack.
+    /// Samples in which the ledger exceeded the budget, or peak resident memory exceeded it plus the usual slack.
     pub overruns: usize,
     budget_bytes: u64,
     peak_ledger_bytes: u64,
@@ -103,7 +103,7 @@ impl Switches {
         }
     }
 
-    /// Looks at every node's memory, and returns the first node's metric `loads`.
+    /// Samples every node's memory, and returns the first node's metric `loads`.
     async fn sample(&mut self, fleet: &mut Fleet, clients: &[Client], loads: &str) -> Result<f64> {
         let mut first = None;
         for (index, client) in clients.iter().enumerate() {

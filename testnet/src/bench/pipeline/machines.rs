@@ -98,7 +98,7 @@ impl Machines {
         NodeSpec { cores: vec![self.cores[machine.min(1)]], ..spec }
     }
 
-    /// Has nodes join the second mesh until it has this many.
+    /// Adds nodes to the second mesh until it has `nodes`.
     pub async fn grow(&mut self, nodes: usize) -> Result<()> {
         let from = self.two.mesh.nodes().len();
         for machine in from..nodes {

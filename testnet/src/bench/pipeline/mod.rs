@@ -40,7 +40,7 @@ const DECODE_TOKENS: usize = 32;
 const BATCH_REQUESTS: usize = 16;
 /// Enough for a long prompt and its reply, or for the concurrent requests.
 const KV_TOKENS: usize = 2560;
-/// How often the link's round trip is measured while coel runs.
+/// The interval of round-trip probes while coel runs.
 const PROBE_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Debug, clap::Args)]

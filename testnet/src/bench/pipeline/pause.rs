@@ -17,7 +17,7 @@ use crate::progress::Progress;
 const TOKENS_BEFORE: usize = 16;
 /// The pause is the longest gap among this many tokens after the kill.
 const TOKENS_AFTER: usize = 8;
-/// How many positions a standby that has caught up may still lack.
+/// The largest lag, in positions, at which a standby counts as caught up.
 const STANDBY_LAG: usize = 48;
 
 /// Adds a replica of each stage, and kills the remote stage of a long request `rounds` times for each value of `--standby`.

@@ -33,7 +33,7 @@ pub(super) struct Evaluator {
     slices: BTreeMap<(ExpertId, Precision), Tensors>,
 }
 
-/// How close three placements are to the exact model: before a shift, after it, and the reference.
+/// The divergence from the exact model of three placements: before a shift, after it, and the reference.
 pub(super) struct Scores {
     /// Mean KL divergence of each, in nats.
     pub kl: [f64; 3],
@@ -55,7 +55,7 @@ impl Evaluator {
         Ok(self.exact.text.tokenizer.encode(text, false)?)
     }
 
-    /// How many experts get a second replica after an import.
+    /// The number of experts that get a second replica after an import.
     pub fn hot_experts(&self) -> Result<usize> {
         let trace = block_on(RouteTrace::record(&self.exact.engine, &self.encode(CALIBRATION_TEXT)?))?;
         Ok(Popularity::of_trace(&trace).hot(self.sizes().experts().keys().copied()).len())

@@ -1,4 +1,4 @@
-//! What `bench speculation` measures, and the figures that follow from it. Pure.
+//! The measurements of `bench speculation`, and the figures derived from them. Pure.
 
 use std::collections::BTreeMap;
 use std::fmt;

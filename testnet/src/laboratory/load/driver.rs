@@ -23,7 +23,7 @@ use crate::system::process::{Process, describe};
 
 /// Statuses that wait for the next step: a few from each node of a large mesh.
 const QUEUED_MAX: usize = 128;
-/// How long a run continues after the mesh has recovered, so that the plot shows it.
+/// Extra run time after the mesh has recovered, so that the plot shows it.
 const TAIL_S: f64 = 3.0;
 
 enum Phase {

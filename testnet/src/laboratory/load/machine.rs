@@ -22,7 +22,7 @@ const SPARE_BYTES_MIN: u64 = 32 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     pub total_bytes: u64,
-    /// What is free while the node uses its whole budget and nothing else runs.
+    /// Free memory while the node uses its whole budget and nothing else runs.
     pub spare_bytes: u64,
     /// The competing process.
     pub competitor: Option<u32>,

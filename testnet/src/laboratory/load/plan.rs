@@ -31,9 +31,9 @@ pub struct LoadPlan {
     pub shedding: BTreeSet<usize>,
     /// In the order of their starts.
     pub episodes: Vec<Episode>,
-    /// How soon a node must have made room for a memory load.
+    /// The deadline for a node to free memory for a memory load.
     pub memory_returned: Option<Time>,
-    /// How soon after a load the former precision and replicas must be back.
+    /// The deadline after a load for the former precision and replicas to be restored.
     pub restored: Option<Time>,
     pub routes: RoutePlan,
 }

@@ -1,4 +1,4 @@
-//! How the mesh reacted to each outside load, and whether that meets the scenario's expectations. Pure.
+//! Summarizes the mesh's reaction to each outside load, and checks the scenario's expectations. Pure.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What the nodes report while a scenario has outside load.
+//! Records the nodes' statuses during a scenario with outside load.
 //!
 //! Each node is polled by its own task, so a starved node does not delay the observations of the others.
 
@@ -36,7 +36,7 @@ pub struct Member {
     pub compute_headroom: Option<f64>,
 }
 
-/// What the mesh serves.
+/// A summary of the experts that the mesh serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Holdings {
     /// Experts by the precision of their best replica.
@@ -59,9 +59,9 @@ impl Holdings {
 #[derive(Debug, Default)]
 pub struct Trace {
     pub observations: Vec<Observation>,
-    /// The node whose observations stand for the mesh.
+    /// The node whose observations represent the mesh.
     pub witness: usize,
-    /// What the mesh served before any load.
+    /// The holdings before any load.
     pub baseline: Holdings,
     /// Resident memory of each loaded node.
     pub rss_bytes: BTreeMap<usize, Vec<(f64, u64)>>,
@@ -102,7 +102,7 @@ impl Observation {
     }
 }
 
-/// Sends the status of the node on `data`, and when it arrived, until nobody receives it.
+/// Sends the status of the node on `data` with its arrival time, until the receiver is dropped.
 pub async fn poll(observer: usize, data: PathBuf, statuses: mpsc::Sender<(Instant, usize, FullStatus)>) {
     let mut period = tokio::time::interval(POLL);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
