@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_host_is_given_up_before_a_fast_one() {
+    fn slowest_host_is_avoided_first() {
         let costs = [0.0, 0.001, 0.05, 0.001, 0.0, 0.0];
         assert_eq!(experts(costs, 10.0), [0, 1, 2], "0.15 squared, times 10, is more than 49 ms");
         assert_eq!(experts(costs, 1.0), [0, 1, 3], "the fast host stays");
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_the_routers() {
+    fn gate_keeps_router_weights() {
         for (normalize, expected) in [(false, [0.4, 0.25, 0.1]), (true, [0.4, 0.25, 0.1].map(|weight| weight / 0.75))] {
             let found = routes([0.0, 0.0, 1.0, 0.0, 0.0, 0.0], 0.0, normalize);
             assert!(

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_call_knows_where_its_outputs_belong() {
+    fn retain_returns_the_original_slots() {
         let mut part = call();
         assert_eq!(part.retain(|expert| expert != 4), [0, 3]);
         assert_eq!(part.routes.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);

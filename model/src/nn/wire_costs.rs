@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_allows_a_sensitive_model_less() {
+    fn a_sensitive_model_gets_a_finer_wire_precision() {
         let (robust, sensitive) = ([2e-5, 5e-5, 3e-4, 6e-3], [2e-4, 6e-4, 2.8e-3, 3e-2]);
         assert_eq!(resolved(robust, "auto"), ("auto:int6".into(), 3e-4));
         assert_eq!(resolved(sensitive, "auto"), ("auto:int8".into(), 6e-4));

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_of_one_file_is_put_together_to_the_byte() {
+    fn single_file_checkpoint_is_reassembled_byte_for_byte() {
         let quantized = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quantized");
         for dir in checkpoints().into_iter().chain(["deepseek-v4-fp4", "kimi-k2-int4"].map(|name| quantized.join(name)))
         {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn tensors_come_in_the_order_of_the_modules_and_fill_one_shard_after_the_other() {
+    fn shards_are_filled_in_module_order() {
         let tensor = |name: &str, bytes| TensorRange {
             name: name.into(),
             dtype: DType::BF16,
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_is_elsewhere_is_known_by_its_length() {
+    fn remote_part_is_inferred_from_its_length() {
         let dir = checkpoints().pop().unwrap();
         let checkpoint = Checkpoint::open(&dir).unwrap();
         for (part, (kind, specs)) in parts(&checkpoint).into_iter().zip(kinds(checkpoint.config())) {

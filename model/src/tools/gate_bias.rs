@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bound_goes_to_layers_that_save_most_for_it() {
+    fn kl_budget_goes_to_the_most_cost_effective_layers() {
         let step = |layer, strength, saves, costs| Step { layer, strength, saves, costs };
         let steps = [
             step(0, 0.1, 0.2, 1.0),

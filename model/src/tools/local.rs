@@ -514,7 +514,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sliced_on_the_way_is_refused_before_it_is_read() {
+    fn slicing_on_load_checks_the_budget_before_reading() {
         let folder = ModelFolder::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture")).unwrap();
         let options = |trunk, experts| LocalOptions { trunk, experts, kv_tokens: Some(512), ..LocalOptions::default() };
         let check = |options: &LocalOptions, budget| check_slicing(&folder, 1000, options, ExecutorKind::Tuned, budget);

@@ -214,7 +214,7 @@ mod tests {
     use crate::tools::popularity::CALIBRATION_TEXT;
 
     #[test]
-    fn files_saved_anywhere_have_the_tokens_of_their_text() {
+    fn tokens_do_not_depend_on_file_encoding() {
         let definition = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture/tokenizer.json")).unwrap();
         let tokenizer = Tokenizer::from_bytes(&definition, None).unwrap();
         let text = CALIBRATION_TEXT.repeat(70_000 / CALIBRATION_TEXT.len() + 1);

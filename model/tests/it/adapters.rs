@@ -374,7 +374,7 @@ fn a_row_has_the_same_bits_alone_in_a_mixed_batch_and_with_remote_experts() {
 }
 
 #[test]
-fn experts_on_disk_get_their_terms() {
+fn adapters_apply_to_experts_on_disk() {
     let model = Model::open(MIXED);
     // About three of the eight experts of a layer.
     let on_disk =

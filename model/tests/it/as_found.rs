@@ -69,7 +69,7 @@ fn a_tied_head_may_be_stored_if_it_is_the_embeddings() {
 }
 
 #[test]
-fn buffers_that_follow_from_the_configuration_are_passed_over() {
+fn derived_buffers_are_ignored() {
     let dir = folder(json!({}), |tensors| {
         let buffer = |name: &str, dtype, bytes| Stored { name: name.into(), dtype, shape: vec![7], bytes };
         tensors.push(buffer("model.layers.0.self_attn.rotary_emb.inv_freq", Dtype::F32, vec![0; 28]));
@@ -121,7 +121,7 @@ fn an_index_wins_over_a_stray_file() {
 }
 
 #[test]
-fn pointers_of_git_lfs_are_called_what_they_are() {
+fn git_lfs_pointers_are_reported() {
     for name in ["model.safetensors", "tokenizer.json", "config.json", "model.safetensors.index.json"] {
         let dir = folder(json!({}), |_| {});
         if name.contains("index") {
@@ -133,7 +133,7 @@ fn pointers_of_git_lfs_are_called_what_they_are() {
 }
 
 #[test]
-fn pickled_weights_are_not_looked_for_in_vain() {
+fn pickled_weights_are_reported() {
     let dir = folder(json!({}), |_| {});
     fs::rename(dir.path().join("model.safetensors"), dir.path().join("pytorch_model.bin")).unwrap();
     check_refused(dir.path(), &["pytorch_model.bin", "safetensors"]);
@@ -198,7 +198,7 @@ fn cut(dir: &Path) {
 }
 
 #[test]
-fn a_file_that_is_cut_while_it_is_used_is_named() {
+fn file_truncated_during_use_is_reported() {
     let dir = copy();
     let [model, other] = [dir.path(), &fixture()].map(|dir| LocalModel::open(dir, Device::Cpu).unwrap());
     let advance = |model: &LocalModel| {
@@ -216,7 +216,7 @@ fn a_file_that_is_cut_while_it_is_used_is_named() {
 }
 
 #[test]
-fn slices_are_not_made_of_a_file_that_is_gone() {
+fn slicing_a_truncated_file_fails() {
     let dir = copy();
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
     cut(dir.path());

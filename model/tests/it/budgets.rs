@@ -28,7 +28,7 @@ fn logits(engine: &Engine) -> Vec<f32> {
 }
 
 #[test]
-fn experts_go_to_disk_and_come_back_and_the_bits_stay() {
+fn moving_experts_to_disk_and_back_is_bit_exact() {
     let checkpoint = checkpoint();
     let engine = start(&checkpoint);
     let expected = logits(&engine);

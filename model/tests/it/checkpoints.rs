@@ -104,7 +104,7 @@ fn broken_files_are_named() {
 }
 
 #[test]
-fn the_bundled_configuration_in_older_words() {
+fn bundled_configuration_parses_with_legacy_keys() {
     let text = fs::read_to_string(fixture().join("config.json")).unwrap();
     let today = ModelConfig::parse(&text).unwrap();
     let mut config: Value = serde_json::from_str(&text).unwrap();

@@ -48,7 +48,7 @@ fn logits_in_pieces(whole: &mut Whole, tokens: &[u32], cuts: &[usize]) -> Vec<f3
 }
 
 #[test]
-fn a_rows_bits_do_not_hang_on_the_batch() {
+fn rows_are_batch_invariant() {
     let mut whole = Whole::new(CpuKernels::default(), &checkpoint());
     let tokens = tokens(64, 4096);
     let all = bits(&logits_in_pieces(&mut whole, &tokens, &[64]));
@@ -58,7 +58,7 @@ fn a_rows_bits_do_not_hang_on_the_batch() {
 }
 
 #[test]
-fn a_long_prompt_is_split_without_a_trace() {
+fn chunked_prefill_is_bit_exact() {
     let mut whole = Whole::new(CpuKernels::default(), &checkpoint());
     let tokens = tokens(600, 4096);
     let mut solo = whole.solo(600);
@@ -111,7 +111,7 @@ fn check_computed_together(make: impl Fn() -> Box<dyn DynKernels>, checkpoint: &
 }
 
 #[test]
-fn sessions_together_get_what_they_would_alone() {
+fn batched_sessions_match_solo_runs() {
     check_computed_together(|| Box::new(CpuKernels::default()), &checkpoint(), &[1, 7, 32, 100]);
     let normed = json!({"architectures": ["Qwen3MoeForCausalLM"], "mlp_only_layers": [0], "intermediate_size": 61});
     let clipped = json!({"architectures": ["OlmoeForCausalLM"], "intermediate_size": 61, "clip_qkv": 0.8});
@@ -175,7 +175,7 @@ fn kernel_classes_agree_on_every_shape_of_model() {
 }
 
 #[test]
-fn dense_layers_ask_for_nothing() {
+fn dense_layers_make_no_expert_calls() {
     let changes = json!({"num_hidden_layers": 5, "decoder_sparse_step": 2, "intermediate_size": 61});
     let (_dir, checkpoint) = synthetic(changes, DType::BF16);
     let mut whole = Whole::new(CpuKernels::default(), &checkpoint);
@@ -238,7 +238,7 @@ fn misuse_is_an_error_and_changes_nothing() {
 }
 
 #[test]
-fn going_back_gives_the_bits_of_never_having_gone() {
+fn rollback_is_bit_exact() {
     let (_dir, checkpoint) = synthetic(json!({}), DType::BF16);
     let mut whole = Whole::with_pages(Box::new(CpuKernels::default()), &checkpoint, 3);
     let mut solo = whole.solo(8);

@@ -108,7 +108,7 @@ fn any_budget_gives_the_same_bits() {
 }
 
 #[test]
-fn rows_that_go_ahead_leave_no_trace() {
+fn lookahead_changes_no_result() {
     let checkpoint = checkpoint();
     // Pages have 16 tokens: some sessions begin a page, others continue in the middle of one.
     let cases = [(150, 12, 1), (1, 20, 2), (15, 3, 3)];
@@ -173,7 +173,7 @@ fn sessions_that_wait_for_the_disk_do_not_disturb_each_other() {
 }
 
 #[test]
-fn a_call_of_a_peer_waits_for_the_disk_too() {
+fn peer_calls_wait_for_disk_reads() {
     let checkpoint = checkpoint();
     let rows: Vec<f32> = (0..4 * 256).map(|index| (index % 13) as f32 / 16.0 - 0.4).collect();
     let calls: Vec<(u16, Vec<u32>)> = (0..12).map(|expert| (expert * 2, vec![u32::from(expert) % 4])).collect();

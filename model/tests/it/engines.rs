@@ -151,7 +151,7 @@ fn the_ledger_counts_what_is_loaded() {
 }
 
 #[test]
-fn a_peers_expert_call_is_checked_and_its_rows_do_not_hang_on_each_other() {
+fn peer_expert_calls_are_validated_and_batch_invariant() {
     let (_dir, checkpoint) = small();
     let engine = start(&checkpoint, 8);
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
@@ -193,7 +193,7 @@ fn a_peers_expert_call_is_checked_and_its_rows_do_not_hang_on_each_other() {
 }
 
 #[test]
-fn blobs_that_are_not_what_they_claim_are_refused() {
+fn mismatched_blobs_are_refused() {
     let (_dir, checkpoint) = small();
     let engine = start(&checkpoint, 8);
     let id = ExpertId { layer: 0, index: 0 };

@@ -252,7 +252,7 @@ fn sparse_attention_matches_transformers_in_a_long_context() {
 
 /// Checks that the comparison with transformers is sensitive: changing one field must make it fail.
 #[test]
-fn a_field_read_wrongly_shows() {
+fn a_changed_field_fails_the_reference_check() {
     let change = |name: &str, key: &str, value: Value| {
         let dir = with_field(name, key, value);
         let model = LocalModel::open(dir.path(), Device::Cpu).unwrap();
@@ -342,7 +342,7 @@ fn published_spellings_mean_the_same() {
 }
 
 #[test]
-fn whatever_counts_experts_counts_those_there_are() {
+fn expert_counts_agree_everywhere() {
     for name in FAMILIES.iter() {
         let checkpoint = open(name);
         let config = checkpoint.config();

@@ -92,7 +92,7 @@ fn a_sliced_folder_gives_what_slicing_while_loading_gives() {
 }
 
 #[test]
-fn the_bundled_model_speaks_at_every_precision() {
+fn the_bundled_model_generates_at_every_precision() {
     let out = tempfile::tempdir().unwrap();
     slice_checkpoint(&fixture(), out.path(), |_, _| {}).unwrap();
     let refused = LocalModel::open(out.path(), Device::Cpu).err().unwrap();
@@ -134,7 +134,7 @@ impl ReadAt for Failing<'_> {
 }
 
 #[test]
-fn slicing_goes_on_where_it_stopped() {
+fn slicing_resumes_after_an_interruption() {
     let (from, whole, out) = (small(5), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     slice_checkpoint(from.path(), whole.path(), |_, _| {}).unwrap();
     let checkpoint = Checkpoint::open(from.path()).unwrap();
@@ -171,7 +171,7 @@ fn slicing_goes_on_where_it_stopped() {
 }
 
 #[test]
-fn what_is_damaged_of_a_complete_folder_is_made_again() {
+fn damaged_files_of_a_complete_folder_are_regenerated() {
     let (from, whole, out) = (small(5), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     for out in [&whole, &out] {
         slice_checkpoint(from.path(), out.path(), |_, _| {}).unwrap();
@@ -286,7 +286,7 @@ fn damaged_folders_are_named() {
 }
 
 #[test]
-fn what_cannot_be_sliced_is_refused_when_loading_too() {
+fn unsliceable_tensors_are_refused_on_load() {
     let dir = tempfile::tempdir().unwrap();
     synth::write_checkpoint(dir.path(), &synth::config(json!({})), DType::BF16, 1);
     let folder = ModelFolder::open(dir.path()).unwrap();
@@ -368,7 +368,7 @@ fn the_named_shape_is_the_published_one() {
 }
 
 #[test]
-fn an_inventory_counts_what_an_engine_would() {
+fn inventory_matches_engine_accounting() {
     let folder = ModelFolder::Checkpoint(checkpoint());
     let inventory = Inventory::of(&folder);
     assert_eq!((inventory.experts_total, inventory.expert.exact), (144, 3 * 96 * 256 * 2));
@@ -397,7 +397,7 @@ fn an_inventory_counts_what_an_engine_would() {
 }
 
 #[test]
-fn words_for_precisions() {
+fn precision_names_parse() {
     for precision in Precision::ALL {
         assert_eq!(precision.name().parse(), Ok(precision));
     }

@@ -115,7 +115,7 @@ fn the_newer_families_match_transformers() {
 
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
-fn slices_mean_what_they_mean_to_the_cpu() {
+fn sliced_weights_match_the_cpu() {
     if gpu().is_none() {
         return;
     }
@@ -167,7 +167,7 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
 }
 
 #[test]
-fn layers_that_stay_on_the_device_have_the_bits_and_routes_of_those_that_the_host_adds_up() {
+fn device_and_host_reduction_give_the_same_bits_and_routes() {
     let Some(kernels) = gpu() else { return };
     let mut stepwise = whole::Whole::with_pages(kernels, &whole::checkpoint(), 32);
     let engine = LocalModel::open(&whole::fixture(), device()).unwrap().engine;

@@ -172,7 +172,7 @@ fn a_failed_step_can_be_retried() {
 }
 
 #[test]
-fn truncating_takes_the_state_back() {
+fn truncating_rolls_back_the_state() {
     for case in Case::new_families() {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
             let mut session = start(&case.checkpoint, options(), executor).open_session(128).unwrap();

@@ -49,7 +49,7 @@ fn routed(
 }
 
 #[test]
-fn routes_and_steps_are_the_hosts() {
+fn routes_and_steps_match_the_host() {
     let Some(mut kernels) = gpu() else { return };
     let rng = &mut ChaCha8Rng::seed_from_u64(1);
     // A device's compiler rounds `exp` in its own way, so weights may differ in their last bits.
@@ -75,7 +75,7 @@ fn routes_and_steps_are_the_hosts() {
 }
 
 #[test]
-fn sums_are_the_hosts_whichever_experts_the_device_holds() {
+fn sums_match_the_host_for_any_resident_experts() {
     let rng = &mut ChaCha8Rng::seed_from_u64(2);
     for (tensor_cores, n) in [(TensorCores::Off, 1), (TensorCores::Off, 19), (TensorCores::Emulated, 45)] {
         let Some(mut kernels) = gpu_with(tensor_cores) else { return };

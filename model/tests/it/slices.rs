@@ -96,7 +96,7 @@ proptest! {
     }
 
     #[test]
-    fn the_first_weight_that_is_no_number_is_found(
+    fn the_first_non_finite_weight_is_found(
         dtype in prop_oneof![Just(DType::BF16), Just(DType::F16), Just(DType::F32)],
         count in 1usize..9000,
         at in 0usize..9000,
@@ -136,7 +136,7 @@ fn check_distance(sliced: &Sliced, dtype: DType, bytes: &[u8]) {
 }
 
 #[test]
-fn faults_say_what_and_where() {
+fn encode_errors_give_cause_and_position() {
     let (rows, cols) = (5, 96);
     let mut values: Vec<f32> = (0..rows * cols).map(|index| (index as f32).sin()).collect();
     values[3 * cols + 70] = f32::NAN;
@@ -275,7 +275,7 @@ fn a_third_implementation_wrote_the_same_bytes() {
 }
 
 #[test]
-fn what_cannot_be_sliced_is_named() {
+fn slice_errors_name_the_tensor() {
     let file = golden("exact.safetensors");
     let part = part_of(&file);
     let check = |part: &Part, file: &[u8], words: &[&str]| {
@@ -305,7 +305,7 @@ fn what_cannot_be_sliced_is_named() {
 }
 
 #[test]
-fn a_strangers_slices_are_refused_not_trusted() {
+fn malformed_slices_are_refused() {
     let (base, refine) = (golden("base.safetensors"), golden("refine.safetensors"));
     let check = |main: Vec<u8>, refine: Option<Vec<u8>>, words: &[&str]| {
         let blobs = PartBlobs { main: main.into(), refine: refine.map(WeightBytes::from) };

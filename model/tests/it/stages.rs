@@ -203,7 +203,7 @@ fn only_the_stage_that_lost_its_pages_computes_them_again() {
 }
 
 #[test]
-fn a_later_stage_caches_rows_by_what_computed_its_input() {
+fn a_later_stage_keys_its_cache_by_lineage() {
     let checkpoint = open("mixtral");
     let (chain, prompt) = (Chain::new(&checkpoint, &[1], 256), tokens(41, 1));
     let (exact, rows) = chain.prefill(&prompt);

@@ -116,7 +116,7 @@ fn models_with_several_streams_are_calibrated_on_the_routes_of_an_engine() {
 }
 
 #[test]
-fn what_is_found_depends_on_nothing_but_model_and_text() {
+fn calibration_is_deterministic() {
     let checkpoint = checkpoint();
     let tokens = &tokens(&checkpoint)[..300];
     let one = run(&mut Slicing::of(&checkpoint), tokens, 1).unwrap();
@@ -161,7 +161,7 @@ impl SurveySource for Exactly<'_> {
 }
 
 #[test]
-fn a_weight_beyond_slices_leaves_nothing_measured_that_is_no_number() {
+fn overflowing_weights_give_no_non_finite_loss() {
     let whole = checkpoint();
     let tokens = &tokens(&whole)[..300];
     let counts = run(&mut Slicing::of(&whole), tokens, 2).unwrap().counts;
@@ -186,7 +186,7 @@ fn a_weight_beyond_slices_leaves_nothing_measured_that_is_no_number() {
 }
 
 #[test]
-fn a_survey_can_be_given_up() {
+fn calibration_can_be_cancelled() {
     let checkpoint = checkpoint();
     let mut source = Slicing { patience: 2, ..Slicing::of(&checkpoint) };
     let ended = run(&mut source, &tokens(&checkpoint), 1);
@@ -198,7 +198,7 @@ fn a_survey_can_be_given_up() {
 }
 
 #[test]
-fn a_calibration_surveys_alike_and_finds_the_cost_of_each_wire_precision() {
+fn calibrate_matches_survey_and_measures_wire_costs() {
     let checkpoint = checkpoint();
     let tokens = &tokens(&checkpoint)[..300];
     let Calibration { survey: found, wire: costs, lossy, .. } =

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_called_by_its_repository() {
+    fn a_snapshot_is_named_after_its_repository() {
         let named = |dir: &str| named(Path::new(dir));
         let hub = "/home/me/.cache/huggingface/hub/models--Qwen--Qwen1.5-MoE-A2.7B";
         assert_eq!(
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_a_repository_stands_for_its_snapshot() {
+    fn a_repository_folder_resolves_to_its_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("models--org--name");
         let snapshot = |commit: &str| folder.join("snapshots").join(commit);

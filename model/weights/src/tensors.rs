@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_strangers_bytes_are_refused_not_trusted() {
+    fn malformed_files_are_refused() {
         check_refused(vec![1, 2, 3].into(), &["truncated", "8 bytes"]);
         check_refused(u64::MAX.to_le_bytes().to_vec().into(), &["malformed"]);
         check_refused(100u64.to_le_bytes().to_vec().into(), &["truncated"]);

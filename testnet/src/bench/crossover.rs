@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_crossing_lies_between_what_was_tried() {
+    fn crossover_is_interpolated() {
         assert_eq!(crossing(&[(0.0, 1.0), (4.0, 2.0), (8.0, 4.0)], 3.0), Some(6.0));
         assert_eq!(crossing(&[(0.0, 1.0), (4.0, 2.0)], 0.5), None);
         assert_eq!(crossing(&[(0.0, 1.0), (4.0, 2.0)], 3.0), Some(4.0), "as far as was tried");

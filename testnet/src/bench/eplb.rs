@@ -48,7 +48,7 @@ mod tests {
 
     /// The example that DeepSeek published: 12 experts in 4 groups, 16 replicas, 2 nodes of 4 devices each.
     #[test]
-    fn the_published_example_comes_out() {
+    fn matches_the_published_example() {
         let layers = [
             [90, 132, 40, 61, 104, 165, 39, 4, 73, 56, 183, 86],
             [20, 107, 104, 64, 19, 197, 187, 157, 172, 86, 16, 27],

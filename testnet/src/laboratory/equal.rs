@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_makes_nodes_unequal_is_told() {
+    fn speed_differences_are_reported() {
         for (nodes, told) in [
             ("{ name = 'a' }, { name = 'b', cores = [1] }", "The nodes share"),
             ("{ name = 'a', cores = [0, 1] }, { name = 'b', cores = [1] }", "The nodes share"),

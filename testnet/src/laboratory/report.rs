@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_hold_is_told() {
+    fn unmet_expectations_are_reported() {
         let broken = Outcome { error: Some("it broke".into()), ..Outcome::default() };
         let good = [outcome("a", 0.1, 20.0), outcome("b", 0.2, 10.0)];
         let strict = Expect {
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_values_that_were_seen() {
+    fn quantiles_use_the_nearest_rank() {
         let values: Vec<_> = (1..=100).rev().map(f64::from).collect();
         assert_eq!(
             [0.05, 0.5, 0.95, 1.0].map(|share| quantile(&values, share)),

@@ -545,14 +545,14 @@ mod tests {
     const TWO: &str = "nodes = [{ name = 'a' }, { name = 'b' }]\n";
 
     #[test]
-    fn a_line_is_a_scenario() {
+    fn a_minimal_scenario_uses_defaults() {
         let scenario = parse(TWO).unwrap();
         assert_eq!((scenario.asked(), scenario.workload.requests, scenario.expect.errors), (vec![0, 1], 12, 0));
         assert_eq!(scenario.nodes[0].memory, Memory::Experts(Share(0.7)));
     }
 
     #[test]
-    fn values_are_written_as_people_do() {
+    fn values_parse_with_units() {
         let scenario = parse(
             "model = 'model'
             nodes = [{ name = 'a', memory = '12GiB' }, { name = 'b', speed = '50%' }]
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scenarios_that_come_along_are_right() {
+    fn bundled_scenarios_are_valid() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
         let files = std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
         let files: Vec<_> =
@@ -634,7 +634,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_what_to_do() {
+    fn errors_suggest_a_fix() {
         let mistakes: [(&str, &[&str]); 27] = [
             ("[[workload]]", &["line 2", "single brackets"]),
             ("[[events]]\nat = '1s'\nkill = 7", &["line 2", "kill: expected text in quotes, not `7`"]),
@@ -673,7 +673,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_have_names_and_run_alike() {
+    fn invalid_node_lists_are_refused() {
         for (nodes, named) in [
             ("", "1 to 32"),
             ("{ name = 'a b' }", "letters"),

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_lost_or_there_twice_is_a_failure() {
+    fn lost_writes_and_duplicate_nodes_are_failures() {
         let whole = Agreement { given: 9, acknowledged: 7, ..Agreement::default() };
         assert_eq!(whole.failures(), Vec::<String>::new());
         assert!(whole.to_string().contains("acknowledged 7, of which none"));

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn divergence_is_that_of_the_distributions() {
+    fn kl_divergence_matches_a_known_value() {
         // Probabilities 1/2, 1/4, 1/4 against 1/4, 1/2, 1/4: 1/2 ln 2 - 1/4 ln 2.
         let logits = |p: [f32; 3]| p.map(|p| p.ln() + 5.0);
         let (p, q) = (logits([0.5, 0.25, 0.25]), logits([0.25, 0.5, 0.25]));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn several_texts_count_by_what_was_predicted_of_each() {
+    fn combined_reports_are_weighted_by_predicted_tokens() {
         let report = |predicted, nats: f64, kl_divergence| TextReport {
             tokens: predicted + 1,
             predicted,

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_context_gives_way_to_experts_and_then_to_the_trunk() {
+    fn default_context_shrinks_to_fit_experts_then_trunk() {
         let with = |left| plan(FIXED + left, LocalOptions::default());
         assert_eq!(with(32_768 + EXPERTS), two(32_768, EXPERTS, None));
         assert_eq!(with(16_384 + EXPERTS), two(16_384, EXPERTS, None));

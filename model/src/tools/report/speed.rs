@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_are_as_long_as_the_device_does_in_a_second() {
+    fn round_size_scales_to_one_second() {
         let size = |items_s: f64, most| rate(16, most, |_| Ok::<_, ()>(items_s)).unwrap().0;
         assert_eq!(
             [size(0.5, 512), size(100.0, 512), size(1e6, 512), size(1e6, 100), size(1e6, 8)],

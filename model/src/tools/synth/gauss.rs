@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn any_range_is_made_alone() {
+    fn any_range_can_be_generated_independently() {
         for dtype in [DType::BF16, DType::F16, DType::F32] {
             let gauss = Gauss::new(dtype, 0.02);
             let mut whole = vec![0; 100 * dtype.size()];

@@ -46,7 +46,7 @@ fn check_refused(changes: Value, words: &[&str]) {
 }
 
 #[test]
-fn what_is_not_computed_is_refused_by_name() {
+fn unsupported_features_are_refused_by_name() {
     check_refused(json!({"architectures": ["GPT2LMHeadModel"]}), &["GPT2LMHeadModel", "Qwen2MoeForCausalLM"]);
     check_refused(json!({"layer_types": ["full_attention", "linear_attention"]}), &["layer_types", "linear_attention"]);
     check_refused(json!({"rope_scaling": {"type": "dynamic", "factor": 2.0}}), &["rope_scaling", "dynamic", "yarn"]);
@@ -62,7 +62,7 @@ fn what_is_not_computed_is_refused_by_name() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_name() {
+fn invalid_values_are_refused_by_name() {
     check_refused(json!({"mlp_only_layers": [0, 1], "intermediate_size": 8}), &["mlp_only_layers", "no layer"]);
     check_refused(json!({"decoder_sparse_step": 3, "intermediate_size": 8}), &["decoder_sparse_step", "no layer"]);
     check_refused(json!({"decoder_sparse_step": 0, "intermediate_size": 8}), &["decoder_sparse_step"]);
@@ -85,7 +85,7 @@ fn what_cannot_be_is_refused_by_name() {
 }
 
 #[test]
-fn fields_without_effect_are_passed_over() {
+fn irrelevant_fields_are_ignored() {
     let plain = with(json!({})).unwrap();
     assert_eq!(with(json!({"partial_rotary_factor": 0.25})).unwrap(), plain);
     assert_eq!(with(json!({"layer_types": ["full_attention"]})).unwrap(), plain);
@@ -109,7 +109,7 @@ fn qwens_window_has_a_default_and_null_is_none() {
 }
 
 #[test]
-fn no_list_is_made_of_as_many_layers_as_a_stranger_names() {
+fn a_huge_layer_count_is_refused_before_allocation() {
     let changes = json!({"num_hidden_layers": 1u64 << 60, "intermediate_size": 8, "sliding_window": 9});
     let error = family("MixtralForCausalLM", changes).unwrap_err().to_string();
     assert!(error.contains("num_hidden_layers"), "{error}");
@@ -224,7 +224,7 @@ fn each_family_reads_its_own_fields() {
 }
 
 #[test]
-fn what_a_family_lacks_or_uses_is_named_in_its_words() {
+fn errors_use_the_familys_own_keys() {
     #[track_caller]
     fn check(architecture: &str, changes: Value, words: &[&str]) {
         let message = family(architecture, changes).unwrap_err().to_string();

@@ -164,7 +164,7 @@ fn an_inconsistent_file_names_its_tensor() {
 }
 
 #[test]
-fn what_is_not_computed_is_refused_by_name() {
+fn unsupported_features_are_refused_by_name() {
     let set =
         |key: &'static str, value: &'static str| move |writer: &mut Writer| _ = writer.metadata.insert(key, value);
     check_change_refused(

@@ -176,7 +176,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn paths_are_read_as_they_were_meant() {
+    fn paths_are_normalized() {
         for text in [
             "~/my data",
             "$HOME/my data",
@@ -215,7 +215,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn what_cannot_be_resolved_is_refused() {
+    fn unresolvable_paths_are_refused() {
         for (text, error) in [
             ("", PathError::Empty),
             ("\"\"\r", PathError::Empty),

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clutter_is_known_in_any_case() {
+    fn clutter_matching_ignores_case() {
         for name in ["lost+found", ".DS_Store", "._model", "System Volume Information", ".Trash-1000", "$Recycle.Bin"] {
             assert!(is_clutter(name), "{name}");
         }

@@ -64,7 +64,7 @@ fn the_view_of_a_plain_family_lists_the_tensors_of_its_specs() {
 }
 
 #[test]
-fn a_range_has_its_layers_and_the_ends_that_it_touches() {
+fn a_range_includes_embeddings_and_head_only_at_the_ends() {
     let parts = |tied: bool, layers| {
         let tensors = range_tensors(&small(Family::Llama, json!({"tie_word_embeddings": tied})), layers);
         let mut parts: Vec<String> = tensors

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_stay_inside() {
+    fn slicing_is_bounds_checked() {
         let bytes = WeightBytes::from(vec![1, 2, 3, 4]);
         let inner = bytes.slice(1..3).unwrap();
         assert_eq!(inner.as_slice(), [2, 3]);
@@ -213,7 +213,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_mapped_file_that_became_shorter_is_named_and_ends_nothing() {
+    fn a_truncated_mapped_file_is_reported_without_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         let [path, other] = ["weights", "other"].map(|name| dir.path().join(name));
         let [bytes, whole] = [&path, &other].map(|path| {

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_the_scales_there_are() {
+    fn scale_codes_round_trip() {
         assert_eq!((Constants::default().scale(), Constants(127).scale()), (0.0, 0.0));
         assert_eq!(Constants::new(26 << 4, 0).scale(), 1.0);
         assert_eq!(Constants::new((27 << 4) + 8, 0).scale(), 3.0);
@@ -194,7 +194,7 @@ mod tests {
 
     #[cfg(target_arch = "x86_64")]
     #[test]
-    fn vectors_read_what_one_reads() {
+    fn simd_decoding_matches_scalar() {
         use std::arch::x86_64::*;
 
         use crate::isa::{Isa, Level};

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_of_another_checksum_does_not_count() {
+    fn a_cache_entry_for_another_checksum_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("a"), b"bytes").unwrap();
         let checksum = checksum_of_file(&dir.path().join("a")).unwrap();

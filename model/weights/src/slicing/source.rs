@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_written_to_is_not_the_one_that_was_opened() {
+    fn a_modified_source_file_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weights");
         std::fs::write(&path, b"weights").unwrap();

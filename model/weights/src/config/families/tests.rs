@@ -224,7 +224,7 @@ fn qwen3_vl_in_int4_has_separate_experts() {
 }
 
 #[test]
-fn what_is_not_computed_is_refused_by_name() {
+fn unsupported_features_are_refused_by_name() {
     let fp8 = |key: &str, value: Value| json!({"quantization_config": {"quant_method": "fp8", key: value}});
     let hash = json!({"multipliers": [1, 3, 5], "offsets": [0, 5], "sizes": [5, 7], "rows": 11, "separator": 0});
     for (config, keys, words) in [

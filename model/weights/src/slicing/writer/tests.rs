@@ -145,7 +145,7 @@ fn every_part_is_sliced_and_its_exact_blob_hashed() {
 }
 
 #[test]
-fn an_interrupted_run_goes_on_with_what_is_missing() {
+fn an_interrupted_run_resumes_with_the_missing_parts() {
     let (parts, bytes) = parts(4);
     let (mut whole, mut sink) = (Memory::new(4), Memory::new(4));
     run(&parts, &bytes, &mut whole).unwrap();
@@ -161,7 +161,7 @@ fn an_interrupted_run_goes_on_with_what_is_missing() {
 }
 
 #[test]
-fn slices_that_are_kept_count_only_if_they_are_of_these_weights() {
+fn stored_slices_are_reused_only_for_the_same_weights() {
     let (parts, bytes) = parts(2);
     let mut whole = Memory::new(2);
     run(&parts, &bytes, &mut whole).unwrap();
@@ -183,7 +183,7 @@ fn spoilt(bytes: &WeightBytes, index: usize, raw: u16) -> Vec<u8> {
 }
 
 #[test]
-fn weights_beyond_the_scales_are_held_exactly_where_the_sink_does_so() {
+fn out_of_range_weights_stay_exact_if_the_sink_allows() {
     let (parts, bytes) = parts(2);
     let large = WeightBytes::from(spoilt(&bytes, 0, 0x7180)); // 2^100
     let mut sink = Memory::new(2);
