@@ -27,7 +27,7 @@ impl ForwardContext<'_> {
             return routes;
         }
         let stream = self.finish_layer(batch, known);
-        let mut ahead = self.go_ahead(batch, stream);
+        let mut ahead = self.run_to_next_router(batch, stream);
         self.read_routes(&mut ahead, None);
         ahead.routes
     }
@@ -56,7 +56,7 @@ impl ForwardContext<'_> {
                 logits.push((layer, scores));
             }
             if with_attention {
-                let ahead = self.go_ahead(batch, known);
+                let ahead = self.run_to_next_router(batch, known);
                 logits.push((ahead.layer, blocks.scores(self.kernels, ahead.layer, &ahead.stream)));
             }
         }
@@ -86,7 +86,7 @@ impl ForwardContext<'_> {
     }
 
     /// Runs a copy of the batch up to the next router, with `stream` as the current layer's output.
-    fn go_ahead(&mut self, batch: &Batch, stream: Stream) -> Batch {
+    fn run_to_next_router(&mut self, batch: &Batch, stream: Stream) -> Batch {
         let chunks = batch.chunks.iter().map(|chunk| SequenceChunk { wanted: 0, ..chunk.clone() }).collect();
         let mut ahead = Batch::new(chunks, batch.windows.clone(), batch.angles.clone(), batch.layer + 1, stream);
         (ahead.adapters, ahead.journals) = (batch.adapters.clone(), batch.journals.clone());

@@ -362,7 +362,7 @@ impl Loader<'_> {
         let unbounded = HostFit { disk_cache: None, embedding_on_disk: false };
         let HostFit { disk_cache, embedding_on_disk } = match host {
             Some(budget) => needs.fit_host(budget, device_experts)?,
-            None if are_made(self.folder, self.options.experts) => unbounded,
+            None if is_sliced_on_load(self.folder, self.options.experts) => unbounded,
             None => needs
                 .fit_host((memory_bytes() / 4 * 3).saturating_sub(shared_bytes), device_experts)
                 .or_else(|short| needs.fit_host(short.least, device_experts))?,
@@ -420,7 +420,7 @@ fn load_trunk(engine: &Engine, trunk: Tensors, embedding_on_disk: bool) -> Resul
 }
 
 /// Whether weights of this precision are sliced while loading, and so have no copy on disk.
-fn are_made(folder: &ModelFolder, precision: Precision) -> bool {
+fn is_sliced_on_load(folder: &ModelFolder, precision: Precision) -> bool {
     precision != Precision::Exact && matches!(folder, ModelFolder::Checkpoint(_))
 }
 
@@ -445,7 +445,7 @@ fn check_slicing(
     // Tensors that cannot be sliced are reported by name during slicing.
     let trunk = inventory.trunk.at(options.trunk).unwrap_or_default();
     let mut least = 0;
-    if are_made(folder, options.trunk) {
+    if is_sliced_on_load(folder, options.trunk) {
         let largest = folder
             .trunk(Precision::Exact)?
             .iter()
@@ -456,7 +456,7 @@ fn check_slicing(
         least = process + trunk + largest;
     }
     // With a GPU, only the experts that do not fit on it need host memory.
-    if are_made(folder, options.experts) && options.vram.is_none() {
+    if is_sliced_on_load(folder, options.experts) && options.vram.is_none() {
         let whole = Needs { trunk, ..needs(folder, &Tensors::default(), process, options, executor, kv_tokens) };
         whole.fit(budget)?;
         least =
@@ -498,10 +498,10 @@ fn needs(
     }
 }
 
-/// Copies the tensors to anonymous memory. With `but_embedding`, the embedding table stays mapped.
-fn owned(trunk: &Tensors, but_embedding: bool) -> Result<Tensors, LoadError> {
+/// Copies the tensors to anonymous memory. With `skip_embedding`, the embedding table stays mapped.
+fn owned(trunk: &Tensors, skip_embedding: bool) -> Result<Tensors, LoadError> {
     trunk.moved(|name, bytes| {
-        if but_embedding && name == layout::EMBED {
+        if skip_embedding && name == layout::EMBED {
             return Ok(bytes.clone());
         }
         let file = || bytes.place().map_or(name.to_owned(), |place| place.file.display().to_string());

@@ -270,13 +270,13 @@ impl ReadAt for Weights {
 /// Packs consecutive tensors into shards. An oversized tensor gets its own.
 fn shards(parts: Vec<Part>) -> Vec<Vec<TensorRange>> {
     let mut shards: Vec<Vec<TensorRange>> = Vec::new();
-    let mut room = 0;
+    let mut free_bytes = 0;
     for tensor in parts.into_iter().flat_map(|part| part.tensors) {
-        if tensor.bytes > room || shards.is_empty() {
+        if tensor.bytes > free_bytes || shards.is_empty() {
             shards.push(Vec::new());
-            room = SHARD_BYTES_MAX;
+            free_bytes = SHARD_BYTES_MAX;
         }
-        room = room.saturating_sub(tensor.bytes);
+        free_bytes = free_bytes.saturating_sub(tensor.bytes);
         shards.last_mut().expect("pushed above").push(tensor);
     }
     shards

@@ -251,9 +251,9 @@ fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
     let (_, routes) = block_on(session.advance_watched(&[7], Want::Last)).unwrap();
     drop(session);
     let used: Vec<u16> = routes[2][0].iter().map(|route| route.expert).collect();
-    let spoilt = (0..24).filter(|index| !used.contains(index)).collect::<Vec<_>>();
-    let kept: Vec<Vec<u8>> = spoilt.iter().map(|index| fs::read(file(*index)).unwrap()).collect();
-    for (turn, index) in spoilt.iter().enumerate() {
+    let damaged = (0..24).filter(|index| !used.contains(index)).collect::<Vec<_>>();
+    let kept: Vec<Vec<u8>> = damaged.iter().map(|index| fs::read(file(*index)).unwrap()).collect();
+    for (turn, index) in damaged.iter().enumerate() {
         match turn % 2 {
             0 => fs::remove_file(file(*index)).unwrap(),
             _ => fs::File::options().write(true).open(file(*index)).unwrap().set_len(8192).unwrap(),
@@ -267,7 +267,7 @@ fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
     let mut session = engine.open_session(40).unwrap();
     let error = block_on(session.advance(&tokens(40, 1), Want::Last)).unwrap_err();
     let EngineError::Offload(OffloadError::Read { id, why }) = &error else { panic!("{error}") };
-    assert!(id.layer == 2 && spoilt.contains(&id.index), "{error}");
+    assert!(id.layer == 2 && damaged.contains(&id.index), "{error}");
     assert!(matches!(why, ReadError::Io { .. } | ReadError::Truncated { .. }), "{error}");
     let name = format!("layer.2.expert.{}.base.safetensors", id.index);
     assert!(error.to_string().contains(&name), "{error}");
@@ -276,7 +276,7 @@ fn a_missing_file_ends_the_requests_that_need_it_and_is_named() {
     let mut session = engine.open_session(1).unwrap();
     block_on(session.advance(&[7], Want::Last)).expect("it needs none of them");
     drop(session);
-    for (index, bytes) in spoilt.iter().zip(kept) {
+    for (index, bytes) in damaged.iter().zip(kept) {
         fs::write(file(*index), bytes).unwrap();
     }
     assert!(follow(&engine, 40, 2, 1) == expected, "they are read again once they are back");

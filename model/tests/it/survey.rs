@@ -31,12 +31,12 @@ struct Slicing<'a> {
     /// Whether there are slices.
     sliced: bool,
     /// The number of layers after which the calibration is cancelled.
-    patience: usize,
+    cancel_after: usize,
 }
 
 impl<'a> Slicing<'a> {
     fn of(checkpoint: &'a Checkpoint) -> Self {
-        Self { checkpoint, asked: Vec::new(), layers: Vec::new(), sliced: true, patience: usize::MAX }
+        Self { checkpoint, asked: Vec::new(), layers: Vec::new(), sliced: true, cancel_after: usize::MAX }
     }
 }
 
@@ -51,7 +51,7 @@ impl SurveySource for Slicing<'_> {
 
     fn go_on(&mut self, done: usize, total: usize) -> bool {
         self.layers.push((done, total));
-        done < self.patience
+        done < self.cancel_after
     }
 }
 
@@ -188,7 +188,7 @@ fn overflowing_weights_give_no_non_finite_loss() {
 #[test]
 fn calibration_can_be_cancelled() {
     let checkpoint = checkpoint();
-    let mut source = Slicing { patience: 2, ..Slicing::of(&checkpoint) };
+    let mut source = Slicing { cancel_after: 2, ..Slicing::of(&checkpoint) };
     let ended = run(&mut source, &tokens(&checkpoint), 1);
     assert!(matches!(ended, Err(SurveyError::Stopped)));
     assert_eq!(source.asked.iter().map(|(id, _)| id.layer).max(), Some(1));

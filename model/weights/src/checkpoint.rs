@@ -48,7 +48,7 @@ pub const INDEX: &str = "model.safetensors.index.json";
 const PICKLED: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
 
 /// The first bytes of a Git LFS pointer file.
-const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
+const LFS_POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
 
 /// An open checkpoint folder or GGUF file.
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ impl Checkpoint {
         let spec = read_spec(dir)?;
         let config = spec.config();
         for (name, path) in files_beside(dir) {
-            refuse_pointer(&name, &path)?;
+            reject_lfs_pointer(&name, &path)?;
         }
         for path in FILES.map(|name| dir.join(name)) {
             if let Some(error) = broken_link(&path) {
@@ -106,7 +106,7 @@ impl Checkpoint {
         for name in &names {
             let path = dir.join(name);
             let file = path.display().to_string();
-            refuse_pointer(name, &path)?;
+            reject_lfs_pointer(name, &path)?;
             let bytes = WeightBytes::map(&path).map_err(|source| match source.kind() {
                 io::ErrorKind::NotFound if !path.is_symlink() => LoadError::NoShard { file: file.clone() },
                 _ => LoadError::Io { file: file.clone(), source },
@@ -147,7 +147,7 @@ impl Checkpoint {
     fn open_gguf(path: &Path) -> Result<Self, LoadError> {
         let weight_files = gguf::shard_paths(path);
         let map = |shard: &PathBuf| {
-            refuse_pointer(&shard.file_name().unwrap_or_default().to_string_lossy(), shard)?;
+            reject_lfs_pointer(&shard.file_name().unwrap_or_default().to_string_lossy(), shard)?;
             let file = shard.display().to_string();
             match WeightBytes::map(shard) {
                 Ok(bytes) => Ok((file, bytes)),
@@ -389,7 +389,7 @@ fn no_config(dir: &Path, source: io::Error) -> LoadError {
 pub(crate) fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     let path = dir.join("config.json");
     let file = path.display().to_string();
-    refuse_pointer("config.json", &path)?;
+    reject_lfs_pointer("config.json", &path)?;
     let bytes = fs::read(&path).map_err(|source| no_config(dir, source))?;
     ModelSpec::from_bytes(&bytes).map_err(|source| LoadError::Config { file, source })
 }
@@ -421,7 +421,7 @@ pub fn weight_files(dir: &Path, is_there: impl Fn(&str) -> bool) -> Result<Vec<S
 /// The files that an index names.
 fn shards(path: &Path) -> Result<Vec<String>, LoadError> {
     let file = path.display().to_string();
-    refuse_pointer(INDEX, path)?;
+    reject_lfs_pointer(INDEX, path)?;
     let bytes = fs::read(path).map_err(|source| io_error(path, source))?;
     let malformed = |why: String| LoadError::Index { file: file.clone(), why };
     let index: Value = json::parse(&bytes).map_err(|error| malformed(error.to_string()))?;
@@ -444,10 +444,10 @@ fn shards(path: &Path) -> Result<Vec<String>, LoadError> {
 }
 
 /// Fails if the file is a Git LFS pointer. Read errors are left for the actual read to report.
-fn refuse_pointer(name: &str, path: &Path) -> Result<(), LoadError> {
-    let mut beginning = [0; POINTER.len()];
+fn reject_lfs_pointer(name: &str, path: &Path) -> Result<(), LoadError> {
+    let mut beginning = [0; LFS_POINTER.len()];
     let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut beginning));
-    match read.is_ok() && beginning == POINTER {
+    match read.is_ok() && beginning == LFS_POINTER {
         true => Err(LoadError::Pointer { file: path.display().to_string(), name: name.to_owned() }),
         false => Ok(()),
     }

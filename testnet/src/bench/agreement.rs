@@ -18,9 +18,9 @@ use crate::progress::Progress;
 /// Timed commands per node.
 const COMMITS: usize = 200;
 /// Duration of a node's suspension, well beyond an election.
-const SILENCE: Duration = Duration::from_secs(60);
+const SUSPENSION: Duration = Duration::from_secs(60);
 /// Duration of the commands sent after it resumes.
-const AFTERWARDS: Duration = Duration::from_secs(5);
+const AFTER_RESUME: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 
 /// Measures each figure `runs` times and prints the results. The mesh has three nodes that each fit the whole model.
@@ -56,7 +56,7 @@ pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
             times.push(trials.longest_write_at_return(leads).await?);
         }
         let who = if leads { "the former leader" } else { "a follower" };
-        print(&format!("longest commit while {who} returns after {} s", SILENCE.as_secs()), times)?;
+        print(&format!("longest commit while {who} returns after {} s", SUSPENSION.as_secs()), times)?;
     }
     Ok(())
 }
@@ -129,11 +129,11 @@ impl Trials<'_> {
         let leader = self.leader().await?;
         let (silent, writer) = if leads { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
         self.mesh.node(silent).suspend();
-        tokio::time::sleep(SILENCE).await;
+        tokio::time::sleep(SUSPENSION).await;
         write(self.mesh, writer).await?;
         self.mesh.node(silent).resume();
         let (back, mut longest) = (Instant::now(), Duration::ZERO);
-        while back.elapsed() < AFTERWARDS {
+        while back.elapsed() < AFTER_RESUME {
             longest = longest.max(write(self.mesh, writer).await?);
         }
         if longest.is_zero() {

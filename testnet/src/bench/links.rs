@@ -17,7 +17,7 @@ use crate::network::{self, Host, Links, switch};
 
 const PORT: u16 = 4600;
 /// Duration of a throughput measurement.
-const SENDING: Duration = Duration::from_secs(3);
+const SEND_DURATION: Duration = Duration::from_secs(3);
 /// Connections per round-trip measurement.
 const ROUND_TRIPS: usize = 500;
 
@@ -91,7 +91,7 @@ async fn throughput(links: &Links, hosts: &[Host]) -> Result<(f64, f64)> {
     let send = async || -> std::io::Result<f64> {
         let mut stream = TcpStream::connect((switch::address(1), PORT)).await?;
         let (buffer, begun) = (vec![0; 1 << 18], Instant::now());
-        while begun.elapsed() < SENDING {
+        while begun.elapsed() < SEND_DURATION {
             stream.write_all(&buffer).await?;
         }
         Ok(begun.elapsed().as_secs_f64())

@@ -25,7 +25,7 @@ const REPOSITORY: &str = "coel/synthetic";
 /// The model size that the result is extrapolated to.
 const LARGE_BYTES: f64 = 60e9;
 /// The sampling interval.
-const GLANCE: Duration = Duration::from_millis(20);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The node's memory use during one pull.
 struct Taken {
@@ -85,7 +85,7 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
         ..NodeSpec::default()
     });
     let pid = node.await?.pid().context("the node has exited")?;
-    let before_bytes = own_bytes(pid)?;
+    let before_bytes = anonymous_bytes(pid)?;
     let mut most_bytes = before_bytes;
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
     {
@@ -96,7 +96,7 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
             tokio::select! {
                 biased;
                 pulled = &mut pulling => break drop(pulled?),
-                () = tokio::time::sleep(GLANCE) => most_bytes = most_bytes.max(own_bytes(pid)?),
+                () = tokio::time::sleep(SAMPLE_INTERVAL) => most_bytes = most_bytes.max(anonymous_bytes(pid)?),
             }
         }
     }
@@ -107,6 +107,6 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
 }
 
 /// The anonymous memory of a process.
-fn own_bytes(pid: u32) -> Result<u64> {
+fn anonymous_bytes(pid: u32) -> Result<u64> {
     Ok(coel_os::process::memory(pid).context("the node has exited")?.anonymous_bytes)
 }

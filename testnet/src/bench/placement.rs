@@ -33,7 +33,7 @@ use rand::{Rng, SeedableRng};
 use crate::bench::eplb;
 
 /// Each home's workload: texts and their token counts.
-const HABITS: [[(&str, usize); 2]; 3] =
+const WORKLOADS: [[(&str, usize); 2]; 3] =
     [[("chat", 1600), ("plays", 400)], [("code", 1600), ("chat", 400)], [("speeches", 1600), ("plays", 400)]];
 const UNSEEN: &str = "encyclopedia";
 /// The percentage of the experts that fits on each home.
@@ -89,12 +89,12 @@ pub fn measure_traces(folder: &Path) -> Result<()> {
 
 /// Prints the table of placements. Returns the one that coel plans from sampled tokens.
 fn compare(traces: &Traces) -> Result<Held> {
-    let habits = |of: &dyn Fn(&str, usize) -> Vec<Token>| -> Vec<Vec<Token>> {
-        HABITS.iter().map(|parts| parts.iter().flat_map(|&(text, tokens)| of(text, tokens)).collect()).collect()
+    let workloads = |of: &dyn Fn(&str, usize) -> Vec<Token>| -> Vec<Vec<Token>> {
+        WORKLOADS.iter().map(|parts| parts.iter().flat_map(|&(text, tokens)| of(text, tokens)).collect()).collect()
     };
-    let seen = habits(&|text, tokens| traces.half(text, false, tokens));
-    let later = habits(&|text, tokens| traces.half(text, true, tokens));
-    let unseen = vec![traces.half(UNSEEN, true, usize::MAX); HABITS.len()];
+    let seen = workloads(&|text, tokens| traces.half(text, false, tokens));
+    let later = workloads(&|text, tokens| traces.half(text, true, tokens));
+    let unseen = vec![traces.half(UNSEEN, true, usize::MAX); WORKLOADS.len()];
     let shuffled: Vec<_> = seen.iter().map(|tokens| traces.shuffled(tokens)).collect();
 
     let paired: Vec<_> = seen.iter().map(|tokens| traces.by_pairs(tokens)).collect();
@@ -165,7 +165,7 @@ impl Traces {
     /// Gets the trace of each text by its name.
     fn collect(trace_of: impl Fn(&str) -> Result<RouteTrace>) -> Result<Self> {
         let mut traces = Self { layers: 0, experts: 0, chosen: 0, tokens: BTreeMap::new() };
-        for text in HABITS.iter().flatten().map(|(text, _)| *text).chain([UNSEEN]).collect::<BTreeSet<_>>() {
+        for text in WORKLOADS.iter().flatten().map(|(text, _)| *text).chain([UNSEEN]).collect::<BTreeSet<_>>() {
             let trace = trace_of(text)?;
             let shape = (trace.layers.len(), trace.num_experts, trace.num_experts_per_tok);
             ensure!(
@@ -275,7 +275,7 @@ impl Traces {
     }
 
     /// Each home's capacity in experts.
-    fn room(&self) -> [usize; 3] {
+    fn capacity(&self) -> [usize; 3] {
         BUDGETS.map(|percent| self.layers * self.experts * percent / 100)
     }
 
@@ -285,18 +285,18 @@ impl Traces {
 
     /// Places each expert once at random, then fills the remaining capacity with random replicas.
     fn random(&self, seed: u64) -> Held {
-        let (mut random, room) = (StdRng::seed_from_u64(seed), self.room());
-        let mut held = vec![BTreeSet::new(); room.len()];
+        let (mut random, capacity) = (StdRng::seed_from_u64(seed), self.capacity());
+        let mut held = vec![BTreeSet::new(); capacity.len()];
         let mut all = self.all();
         all.shuffle(&mut random);
         for expert in &all {
-            let free: Vec<usize> = (0..room.len()).filter(|&home| held[home].len() < room[home]).collect();
+            let free: Vec<usize> = (0..capacity.len()).filter(|&home| held[home].len() < capacity[home]).collect();
             held[free[random.random_range(0..free.len())]].insert(*expert);
         }
-        for (held, room) in held.iter_mut().zip(room) {
+        for (held, capacity) in held.iter_mut().zip(capacity) {
             all.shuffle(&mut random);
             for expert in &all {
-                if held.len() < room {
+                if held.len() < capacity {
                     held.insert(*expert);
                 }
             }
@@ -306,13 +306,13 @@ impl Traces {
 
     /// Assigns experts in order, each to the next home that has capacity and lacks it, until all are full.
     fn round_robin(&self) -> Held {
-        let room = self.room();
-        let mut held: Held = vec![BTreeSet::new(); room.len()];
+        let capacity = self.capacity();
+        let mut held: Held = vec![BTreeSet::new(); capacity.len()];
         let mut next = 0;
-        for expert in self.all().into_iter().cycle().take(self.layers * self.experts * room.len()) {
-            let open = (0..room.len()).map(|step| (next + step) % room.len());
+        for expert in self.all().into_iter().cycle().take(self.layers * self.experts * capacity.len()) {
+            let open = (0..capacity.len()).map(|step| (next + step) % capacity.len());
             if let Some(home) =
-                open.into_iter().find(|&home| held[home].len() < room[home] && !held[home].contains(&expert))
+                open.into_iter().find(|&home| held[home].len() < capacity[home] && !held[home].contains(&expert))
             {
                 held[home].insert(expert);
                 next = home + 1;
@@ -323,15 +323,15 @@ impl Traces {
 
     /// EPLB for each layer: replicates by load, then packs to balance load.
     fn eplb(&self, tokens: &[Vec<Token>]) -> Held {
-        let room = self.room();
-        let mut held = vec![BTreeSet::new(); room.len()];
+        let capacity = self.capacity();
+        let mut held = vec![BTreeSet::new(); capacity.len()];
         for layer in 0..self.layers {
             let mut load = vec![0.0; self.experts];
             for token in tokens.iter().flatten() {
                 token[layer * self.chosen..][..self.chosen].iter().for_each(|&expert| load[usize::from(expert)] += 1.0);
             }
-            let takes = room.map(|room| room * (layer + 1) / self.layers - room * layer / self.layers);
-            let replicas = eplb::replicate(&load, takes.iter().sum(), room.len());
+            let takes = capacity.map(|capacity| capacity * (layer + 1) / self.layers - capacity * layer / self.layers);
+            let replicas = eplb::replicate(&load, takes.iter().sum(), capacity.len());
             let count = |expert: usize| replicas.iter().filter(|other| **other == expert).count() as f64;
             let shares: Vec<f64> = replicas.iter().map(|&expert| load[expert] / count(expert)).collect();
             let packs = eplb::pack(&shares, &takes, |pack, replica| {
@@ -377,9 +377,9 @@ impl Traces {
                 (ExpertId::new(layer as u16, index), SizeByPrecision::new([None, None, Some(EXPERT_BYTES)]))
             })
             .collect();
-        let candidates = NODES.iter().zip(self.room()).map(|(&node, room)| Candidate {
+        let candidates = NODES.iter().zip(self.capacity()).map(|(&node, capacity)| Candidate {
             node,
-            expert_bytes_max: room as u64 * EXPERT_BYTES,
+            expert_bytes_max: capacity as u64 * EXPERT_BYTES,
             page_bytes_max: 0,
             accepts: Bounds::AUTO,
         });

@@ -37,7 +37,7 @@ const CLIENTS: u64 = 4;
 /// Together they are several times the KV cache, so the prefix cache both hits and evicts.
 const CASES: usize = 48;
 /// The mean time between a client's requests, which keeps the machine mostly idle.
-const THINKING: Duration = Duration::from_millis(1500);
+const THINK_TIME: Duration = Duration::from_millis(1500);
 /// The share of requests whose client disconnects during the reply.
 const ABANDONED_SHARE: f64 = 0.05;
 /// A fault lasts for up to this share of the period.
@@ -248,7 +248,7 @@ impl Workload {
         let mut tally = Tally::default();
         while Instant::now() < self.ends {
             let _ =
-                tokio::time::timeout(THINKING.mul_f64(2.0 * rng.random::<f64>()), self.before_fault.notified()).await;
+                tokio::time::timeout(THINK_TIME.mul_f64(2.0 * rng.random::<f64>()), self.before_fault.notified()).await;
             let (node, case) = (rng.random_range(0..NODES), &self.cases[rng.random_range(0..CASES)]);
             let before = self.disturbances[node].load(Ordering::SeqCst);
             let mut reply = self.clients[node].start(case.body.clone());

@@ -77,7 +77,7 @@ pub async fn measure(mesh: &mut Mesh, layers: u16) -> Result<()> {
         table.add_row(row);
     }
     bench.add_sources().await?;
-    for row in [bench.derived().await?, bench.shaped().await?, bench.stalled_and_lying().await?] {
+    for row in [bench.derived().await?, bench.shaped().await?, bench.stalled_and_corrupt().await?] {
         table.add_row(row);
     }
     for column in table.column_iter_mut().skip(1).take(2) {
@@ -420,12 +420,12 @@ impl<'a> Bench<'a> {
     }
 
     /// One of three sources is stopped and one has a wrong byte in every blob.
-    async fn stalled_and_lying(&mut self) -> Result<Row> {
+    async fn stalled_and_corrupt(&mut self) -> Result<Row> {
         self.progress.step("three healthy sources, then one stalled and one corrupt");
         self.restart(READER, &[], true).await?;
-        let honest = self.fetch(READER).await?;
+        let healthy = self.fetch(READER).await?;
         self.mesh.node(THIRD).stop().await;
-        spoil(&self.mesh.nodes()[THIRD].data().join("blobs"))?;
+        corrupt_blobs(&self.mesh.nodes()[THIRD].data().join("blobs"))?;
         self.mesh.node(THIRD).start(&Start::Again).await?;
         self.ready(THIRD).await?;
         self.restart(READER, &[], true).await?;
@@ -441,9 +441,9 @@ impl<'a> Bench<'a> {
         self.progress.done("one source stalled and one sent corrupt data");
         Ok([
             "one stalled and one corrupt source, time relative to three healthy ones".into(),
-            format!("{:.2}x", honest.rate() / fetched.rate()),
+            format!("{:.2}x", healthy.rate() / fetched.rate()),
             "1.50x".into(),
-            format!("{:.0} and {:.0} MB/s, not shaped", fetched.rate() / 1e6, honest.rate() / 1e6),
+            format!("{:.0} and {:.0} MB/s, not shaped", fetched.rate() / 1e6, healthy.rate() / 1e6),
         ])
     }
 }
@@ -460,7 +460,7 @@ pub(crate) async fn synthesize(folder: &Path, layers: u16) -> Result<(PathBuf, u
 }
 
 /// Flips a bit in the middle of every large blob.
-fn spoil(blobs: &Path) -> Result<()> {
+fn corrupt_blobs(blobs: &Path) -> Result<()> {
     use coel_os::file::FileExt;
     for folder in std::fs::read_dir(blobs)? {
         for blob in std::fs::read_dir(folder?.path())? {

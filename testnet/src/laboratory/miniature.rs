@@ -30,7 +30,7 @@ const GB_S: f64 = 0.5;
 /// The planner's estimate of a call's overhead beyond the ping.
 const CALL_S: f64 = 0.2e-3;
 /// The target duration of a decode measurement, and the bounds on its tokens.
-const WRITING_S: f64 = 3.0;
+const DECODE_S: f64 = 3.0;
 const TOKENS: [f64; 2] = [8.0, 32.0];
 const PROMPT_WORDS: usize = 4;
 const KV_TOKENS: usize = 4096;
@@ -138,7 +138,7 @@ async fn compare(
             place(mesh, &plan.replicas).await?;
             reshape(&Scenario { links: vec![shape(ping_s / 2.0, link_bytes_s)], ..scenario.clone() }, mesh, &links);
             round += 1;
-            let tokens = (WRITING_S * plan.outlook.tokens_s).clamp(TOKENS[0], TOKENS[1]) as usize;
+            let tokens = (DECODE_S * plan.outlook.tokens_s).clamp(TOKENS[0], TOKENS[1]) as usize;
             let together_s = token_s(scenario, mesh, tokens, round).await?;
             progress.done(&format!(
                 "{gb_s} GB/s, {ping_ms} ms: {:.2} times the decode speed of one machine; {:.1} tokens/s here, {:.1} predicted",

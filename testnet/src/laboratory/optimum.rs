@@ -43,7 +43,7 @@ const LAST_TOKENS: usize = 64;
 /// The number of plans that are remeasured.
 const FINALISTS: usize = 3;
 /// Warm-up tokens, from which a home collects routing statistics.
-const LEARNT_TOKENS: usize = 300;
+const WARM_UP_TOKENS: usize = 300;
 const PROMPT_WORDS: usize = 4;
 
 /// Seconds per token summed over all homes, and the plan.
@@ -101,7 +101,7 @@ pub async fn measure(meshes: Range<u64>) -> Result<()> {
                 node.compute.map_or_else(String::new, |speed| format!("{:.1}", expert_bytes() / speed.gb_s / 1e6))
             }),
             pings.collect::<Vec<_>>().join(" "),
-            each(&|node| room(node, experts).to_string()),
+            each(&|node| capacity(node, experts).to_string()),
             plans.to_string(),
             ms(chosen_s),
             ms(best_s),
@@ -134,7 +134,7 @@ fn expert_bytes() -> f64 {
 }
 
 /// Experts that fit a node.
-fn room(node: &NodeTable, experts: u16) -> usize {
+fn capacity(node: &NodeTable, experts: u16) -> usize {
     let Memory::Experts(share) = node.memory else { return 0 };
     (share.0 * f64::from(LAYERS * experts)) as usize
 }
@@ -175,19 +175,19 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     let links = machines::start(scenario, mesh, progress).await?;
     let texts = |max_tokens, round| Texts { prompt_words: PROMPT_WORDS, max_tokens, round };
     progress.step("each node decodes, to collect routing statistics");
-    ask(scenario, mesh, texts(LEARNT_TOKENS, 0), scenario.nodes.len()).await?;
+    ask(scenario, mesh, texts(WARM_UP_TOKENS, 0), scenario.nodes.len()).await?;
     reshape(scenario, mesh, &links);
     notice_links(scenario, mesh).await?;
     ask(scenario, mesh, texts(FIRST_TOKENS, 1), 1).await?;
     let proposal: Proposal = mesh.nodes()[0].ask(&Request::Plan { trace: None, answers: None }, |_, _, _| ()).await?;
     let statuses: Vec<_> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
     let nodes: Vec<_> = statuses.iter().map(|status| status.node_id).collect();
-    let rooms: Vec<_> = scenario.nodes.iter().map(|node| room(node, experts)).collect();
+    let capacities: Vec<_> = scenario.nodes.iter().map(|node| capacity(node, experts)).collect();
     let replicas = |plan: &Assignment| plan.values().map(BTreeMap::len).sum::<usize>();
     let wanted = replicas(&proposal.replicas);
     // With three nodes, there are too many plans with fewer replicas.
     let least = if nodes.len() == 2 { 0 } else { wanted };
-    let plans = plans(experts, &nodes, &rooms, least);
+    let plans = plans(experts, &nodes, &capacities, least);
     let name = describe(&proposal.replicas, &nodes);
     let chosen =
         plans.iter().find(|plan| describe(plan, &nodes) == name).with_context(|| format!("{name} is not a plan"))?;
@@ -251,14 +251,14 @@ fn describe(plan: &Assignment, nodes: &[NodeId]) -> String {
 }
 
 /// Every plan, up to permutation, that fits, covers each expert and has at least `least` replicas.
-fn plans(experts: u16, nodes: &[NodeId], rooms: &[usize], least: usize) -> Vec<Assignment> {
+fn plans(experts: u16, nodes: &[NodeId], capacities: &[usize], least: usize) -> Vec<Assignment> {
     // A set of holders is a bitmask of nodes. Masks ascend within a layer, and so do the layers.
     let holders: Vec<u32> = (1..1 << nodes.len()).collect();
     let layers = ascending(&holders, experts.into());
     let fits = |plan: &Vec<Vec<u32>>| {
         let used = |node: usize| plan.iter().flatten().filter(|held| **held >> node & 1 == 1).count();
         let used: Vec<_> = (0..nodes.len()).map(used).collect();
-        used.iter().zip(rooms).all(|(used, room)| used <= room) && used.iter().sum::<usize>() >= least
+        used.iter().zip(capacities).all(|(used, capacity)| used <= capacity) && used.iter().sum::<usize>() >= least
     };
     let assign = |plan: Vec<Vec<u32>>| {
         let layers =
@@ -293,10 +293,10 @@ mod tests {
     #[test]
     fn every_plan_is_tried_once() {
         let nodes = [NodeId(1), NodeId(2)];
-        for (rooms, least, count) in [([4, 4], 0, 3), ([5, 4], 0, 9), ([5, 4], 9, 4), ([7, 7], 0, 91)] {
-            let plans = plans(4, &nodes, &rooms, least);
+        for (capacities, least, count) in [([4, 4], 0, 3), ([5, 4], 0, 9), ([5, 4], 9, 4), ([7, 7], 0, 91)] {
+            let plans = plans(4, &nodes, &capacities, least);
             let names: BTreeSet<_> = plans.iter().map(|plan| describe(plan, &nodes)).collect();
-            assert_eq!((plans.len(), names.len()), (count, count), "{rooms:?}");
+            assert_eq!((plans.len(), names.len()), (count, count), "{capacities:?}");
             assert!(plans.iter().all(|plan| plan.len() == 8 && plan.values().all(|held| !held.is_empty())));
         }
         let nodes = [1, 2, 3].map(NodeId);

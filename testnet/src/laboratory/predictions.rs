@@ -26,7 +26,7 @@ use crate::system::process::Launcher;
 
 /// Tokens of the measured reply, and of the warm-up from which a home collects routing statistics.
 const MEASURED_TOKENS: usize = 64;
-const LEARNT_TOKENS: usize = 300;
+const WARM_UP_TOKENS: usize = 300;
 /// The range of memory bandwidths: a hundredth of real ones, to match the bundled model's scale.
 const GB_S: [f64; 2] = [0.1, 1.0];
 /// The range of one-way delays.
@@ -126,7 +126,7 @@ async fn predict_and_ask(
     progress.step("each node decodes, to collect routing statistics");
     let nodes = scenario.nodes.len();
     let texts = |max_tokens, round| Texts { prompt_words: PROMPT_WORDS, max_tokens, round };
-    ask(scenario, mesh, texts(LEARNT_TOKENS, 0), nodes).await?;
+    ask(scenario, mesh, texts(WARM_UP_TOKENS, 0), nodes).await?;
     reshape(scenario, mesh, &links);
     notice_links(scenario, mesh).await?;
     let answers = if at_once { scenario.nodes.len() } else { 1 };

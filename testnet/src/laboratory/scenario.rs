@@ -453,7 +453,7 @@ impl Scenario {
                 );
             }
         }
-        self.check_put_back()?;
+        self.check_restores()?;
         for event in &self.events {
             if let Action::FillDisk(name) | Action::FreeDisk(name) = &event.action
                 && self.nodes[self.index(name)].disk.is_none()
@@ -467,7 +467,7 @@ impl Scenario {
     }
 
     /// Checks that every restore follows a backup.
-    fn check_put_back(&self) -> Result<()> {
+    fn check_restores(&self) -> Result<()> {
         for event in &self.events {
             let Action::PutBackDisk(name) = &event.action else { continue };
             let saved = |other: &&Event| matches!(&other.action, Action::SaveDisk(node) if node == name);

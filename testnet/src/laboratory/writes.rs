@@ -26,7 +26,7 @@ const WRITES_MAX: usize = 1000;
 /// Long enough that invites are still valid when the logs are read.
 const TTL_S: u64 = 86_400;
 /// Timeout for the logs to converge after the last event.
-const PATIENCE: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(250);
 /// Consecutive polls in which the nodes must agree.
 const ROUNDS: u32 = 8;
@@ -147,8 +147,8 @@ async fn agree(mesh: &mut Mesh, nodes: usize) -> Option<String> {
             Err(error) => Some(format!("{error:#}")),
         };
         rounds = if differs.is_none() { rounds + 1 } else { 0 };
-        if let Some(differs) = differs.filter(|_| begun.elapsed() > PATIENCE) {
-            return Some(format!("the nodes have no common log after {} s: {differs}", PATIENCE.as_secs()));
+        if let Some(differs) = differs.filter(|_| begun.elapsed() > CONVERGENCE_TIMEOUT) {
+            return Some(format!("the nodes have no common log after {} s: {differs}", CONVERGENCE_TIMEOUT.as_secs()));
         }
         tokio::time::sleep(POLL).await;
     }

@@ -5,7 +5,7 @@
 //! checkpoint and one hash verifies them.
 //!
 //! A group's constants are found by search. The candidates are the [`SCALES`] smallest scales that span the group, each
-//! with the zero point that best centres the group and [`ASIDE`] more on either side. The candidate with the smallest
+//! with the zero point that best centres the group and [`ZERO_SEARCH_RADIUS`] more on either side. The candidate with the smallest
 //! combined 4-bit and 8-bit error wins, using the constants as kernels decode them. The search sums integers, so the
 //! order does not matter.
 //!
@@ -34,12 +34,12 @@ const PLACES: f32 = 65535.0;
 /// The number of candidate scales, starting from the smallest that spans the group.
 const SCALES: i32 = 4;
 /// The number of candidate zero points on each side of the one that centres the group.
-const ASIDE: i32 = 3;
+const ZERO_SEARCH_RADIUS: i32 = 3;
 /// Weight of the squared error at eight bits. The one at four bits is 256 times as large and has weight 1.
 const EIGHT_WEIGHT: i32 = 96;
 /// A group whose range, extended to include zero, is below this is encoded as zeros. The smallest scale would give it
 /// at most four levels.
-const LEAST_SPAN: f32 = 1.0 / (1 << 24) as f32;
+const SPAN_MIN: f32 = 1.0 / (1 << 24) as f32;
 
 /// The reason that a group of weights cannot be quantized.
 #[derive(Clone, Copy, Debug, PartialEq)]

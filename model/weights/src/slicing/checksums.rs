@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{atomic_file::write_file, error::LoadError};
 
-const NOTE: &str = "verified.json";
+const CACHE_FILE: &str = "verified.json";
 /// Size limit of the cache file.
-const NOTE_BYTES_MAX: u64 = 64 << 20;
+const CACHE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes read at a time: a multiple of what BLAKE3 hashes in parallel.
 const READ_BYTES: usize = 1 << 20;
 
@@ -48,7 +48,7 @@ impl Verified {
 /// # Errors
 /// [`LoadError::Corrupt`] names a file whose checksum differs; [`LoadError::Io`].
 pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
-    let mut noted = read_note(dir);
+    let mut noted = read_cache(dir);
     let known = |name: &str, checksum: &str| {
         noted.get(name).is_some_and(|seen| Verified::now(&dir.join(name), checksum).is_ok_and(|now| now == *seen))
     };
@@ -78,7 +78,7 @@ pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
     let seen = found.into_inner().unwrap_or_else(PoisonError::into_inner)?;
     noted.extend(seen.into_iter().filter_map(|(name, seen)| Some((name, seen?))));
     let note = serde_json::to_vec(&noted).expect("strings and numbers");
-    if let Err(error) = write_file(dir, NOTE, |file| file.write_all(&note)) {
+    if let Err(error) = write_file(dir, CACHE_FILE, |file| file.write_all(&note)) {
         tracing::debug!(%error, "the note of verified files cannot be written; they are read again at the next start");
     }
     Ok(())
@@ -107,9 +107,9 @@ pub(super) fn checksum_of_file(path: &Path) -> io::Result<String> {
 }
 
 /// Reads the cache. Any error gives an empty one.
-fn read_note(dir: &Path) -> BTreeMap<String, Verified> {
-    let path = dir.join(NOTE);
-    let short = fs::metadata(&path).is_ok_and(|found| found.len() <= NOTE_BYTES_MAX);
+fn read_cache(dir: &Path) -> BTreeMap<String, Verified> {
+    let path = dir.join(CACHE_FILE);
+    let short = fs::metadata(&path).is_ok_and(|found| found.len() <= CACHE_BYTES_MAX);
     let text = if short { fs::read(&path).ok() } else { None };
     text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
 }
@@ -126,7 +126,7 @@ mod tests {
         let checksum = checksum_of_file(&path).unwrap();
         let check = || verify(dir.path(), vec![("a", &checksum)]);
         check().unwrap();
-        assert!(dir.path().join(NOTE).is_file());
+        assert!(dir.path().join(CACHE_FILE).is_file());
         check().unwrap();
         let mut bytes = fs::read(&path).unwrap();
         bytes[READ_BYTES] ^= 1;

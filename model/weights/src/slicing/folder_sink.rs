@@ -115,8 +115,8 @@ pub fn write_slices<S: ReadAt + ?Sized>(
 ) -> Result<(), SlicingError> {
     fs::create_dir_all(out).map_err(io_error(out))?;
     let (mut folder, missing) = match begin(material, out)? {
-        Begun::New => (FolderSink::resume(material.parts, out)?, material.files.iter().collect()),
-        Begun::Complete => FolderSink::mend(material, out)?,
+        FolderState::New => (FolderSink::resume(material.parts, out)?, material.files.iter().collect()),
+        FolderState::Complete => FolderSink::repair(material, out)?,
     };
     slice_parts(material.parts, material.source, &mut folder, |done, total| {
         progress(done, total);
@@ -126,7 +126,7 @@ pub fn write_slices<S: ReadAt + ?Sized>(
 }
 
 /// The state of the output folder.
-enum Begun {
+enum FolderState {
     /// Incomplete, possibly from an earlier call.
     New,
     /// Completed earlier, but possibly damaged since.
@@ -134,16 +134,16 @@ enum Begun {
 }
 
 /// Claims `out` for `material`, unless it was started from another source.
-fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<Begun, SlicingError> {
+fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<FolderState, SlicingError> {
     let dir = || out.display().to_string();
     let marker = out.join(MARKER);
     // Another version of coel may slice the same source differently, and a folder must not mix formats.
     let origin = json!({"format": FORMAT, "of": material.origin});
     match fs::read(&marker) {
-        Ok(begun) if serde_json::from_slice::<Value>(&begun).ok().as_ref() == Some(&origin) => Ok(Begun::New),
+        Ok(begun) if serde_json::from_slice::<Value>(&begun).ok().as_ref() == Some(&origin) => Ok(FolderState::New),
         Ok(_) => Err(SlicingError::Other { dir: dir() }),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&marker)(error)),
-        Err(_) if out.join(SLICES).exists() => Ok(Begun::Complete),
+        Err(_) if out.join(SLICES).exists() => Ok(FolderState::Complete),
         Err(_) if out.join("config.json").exists() => Err(SlicingError::Occupied { dir: dir() }),
         Err(_) => {
             for (name, contents) in &material.files {
@@ -152,7 +152,7 @@ fn begin<S: ?Sized>(material: &Material<'_, S>, out: &Path) -> Result<Begun, Sli
             }
             write_file(out, MARKER, |file| file.write_all(origin.to_string().as_bytes()))
                 .map_err(|error| write_error(&marker, error, 0, material.parts.len()))?;
-            Ok(Begun::New)
+            Ok(FolderState::New)
         }
     }
 }
@@ -168,7 +168,7 @@ struct FolderSink<'a> {
     /// Checksums of files that were finished before, by name.
     finished: BTreeMap<String, String>,
     /// The open `slicing.sums`; `None` if `slices.json` already has the checksums.
-    notes: Option<File>,
+    checksum_log: Option<File>,
     /// The part that is regenerated first, even if intact, to check the source before anything is changed.
     probe: Option<usize>,
     /// The number of finished parts.
@@ -180,15 +180,15 @@ impl<'a> FolderSink<'a> {
     fn resume(parts: &[Part], out: &'a Path) -> Result<Self, SlicingError> {
         let listed = parts.iter().map(part_files).collect::<Result<_, _>>()?;
         let path = out.join(CHECKSUMS);
-        let finished = noted_checksums(&path).map_err(io_error(&path))?;
-        let notes = File::options().append(true).create(true).open(&path).map_err(io_error(&path))?;
-        Ok(Self { out, listed, finished, notes: Some(notes), probe: None, done: 0 })
+        let finished = recorded_checksums(&path).map_err(io_error(&path))?;
+        let checksum_log = File::options().append(true).create(true).open(&path).map_err(io_error(&path))?;
+        Ok(Self { out, listed, finished, checksum_log: Some(checksum_log), probe: None, done: 0 })
     }
 
     /// Opens a completed folder for repair, and returns the other files of `material` that it lacks. Before anything is
     /// changed, one expert (or one layer of a dense model) must reproduce its listed checksums. This protects the
     /// slices of another checkpoint with the same shape.
-    fn mend<'m, S: ?Sized>(
+    fn repair<'m, S: ?Sized>(
         material: &'m Material<'_, S>,
         out: &'a Path,
     ) -> Result<(Self, Vec<&'m OtherFile>), SlicingError> {
@@ -225,7 +225,7 @@ impl<'a> FolderSink<'a> {
         // Experts come last. Embeddings would not do, because fine-tuning often leaves them unchanged.
         let in_layer = |part: &Part| part.kind.to_string().starts_with("layer.");
         let probe = material.parts.iter().rposition(in_layer).unwrap_or_default();
-        Ok((Self { out, listed, finished, notes: None, probe: Some(probe), done: 0 }, missing))
+        Ok((Self { out, listed, finished, checksum_log: None, probe: Some(probe), done: 0 }, missing))
     }
 
     /// Writes the remaining files and finally `slices.json`, which marks the folder as complete.
@@ -235,7 +235,7 @@ impl<'a> FolderSink<'a> {
             let written = write_file(self.out, name, |file| file.write_all(contents));
             written.map_err(|error| failed(&self.out.join(name), error))?;
         }
-        if self.notes.is_none() {
+        if self.checksum_log.is_none() {
             return Ok(());
         }
         let slices = SlicesFile { format: FORMAT.to_owned(), parts: self.listed.clone() };
@@ -297,9 +297,9 @@ impl SliceSink for FolderSink<'_> {
             let kept = file.keep(&self.out.join(&slice.file));
             slice.blake3 = kept.map_err(|error| self.failed(&slice.file, error))?;
         }
-        if let Some(notes) = &mut self.notes {
+        if let Some(checksum_log) = &mut self.checksum_log {
             let note = [&files.base, &files.refine].map(|slice| format!("{} {}\n", slice.blake3, slice.file));
-            let noted = notes.write_all(note.concat().as_bytes());
+            let noted = checksum_log.write_all(note.concat().as_bytes());
             noted.map_err(|error| self.failed(CHECKSUMS, error))?;
         }
         self.listed[index] = files;
@@ -326,7 +326,7 @@ fn part_files(part: &Part) -> Result<PartFiles, SlicingError> {
 }
 
 /// The recorded checksums of finished files, by name. A truncated line matches no file.
-fn noted_checksums(path: &Path) -> io::Result<BTreeMap<String, String>> {
+fn recorded_checksums(path: &Path) -> io::Result<BTreeMap<String, String>> {
     match fs::read_to_string(path) {
         Ok(text) => {
             let lines = text.lines().filter_map(|line| line.split_once(' '));

@@ -21,8 +21,8 @@ use crate::system::process::Launcher;
 const NODES: usize = 3;
 const KV_TOKENS: usize = 1024;
 /// The mesh counts as idle once no node's memory has changed for this many polls.
-const QUIET_LOOKS: u32 = 4;
-const LOOK: Duration = Duration::from_millis(100);
+const QUIET_POLLS: u32 = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One of the models.
 pub(super) struct Model {
@@ -208,8 +208,8 @@ impl Fleet {
     /// Waits until no node loads or frees anything.
     pub async fn rest(&mut self) -> Result<()> {
         let (deadline, mut last, mut quiet) = (Instant::now() + STEP_LIMIT, Vec::new(), 0);
-        while quiet < QUIET_LOOKS {
-            tokio::time::sleep(LOOK).await;
+        while quiet < QUIET_POLLS {
+            tokio::time::sleep(POLL_INTERVAL).await;
             let (mut now, mut is_busy) = (Vec::new(), false);
             for node in 0..NODES {
                 self.mesh.node(node).check_alive()?;

@@ -1,6 +1,6 @@
 //! The scalar reference encoder, which defines the format.
 
-use super::{ASIDE, Block, EIGHT_WEIGHT, EncodeError, EncodeErrorKind, LEAST_SPAN, PLACES, SCALES};
+use super::{Block, EIGHT_WEIGHT, EncodeError, EncodeErrorKind, PLACES, SCALES, SPAN_MIN, ZERO_SEARCH_RADIUS};
 use crate::slices::{
     BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL,
     constants::{Constants, LOWEST_ZERO, SCALE_MOST, ZERO_MOST, ZERO_STEP},
@@ -47,7 +47,7 @@ fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
         max = if w > max { w } else { max };
     }
     let span = max.max(0.0) - min.min(0.0);
-    if span < LEAST_SPAN {
+    if span < SPAN_MIN {
         return Ok(Constants::default());
     }
     let least = Constants::scale_code(span / 256.0);
@@ -65,7 +65,7 @@ fn constants(weights: &[f32; GROUP]) -> Result<Constants, EncodeErrorKind> {
         let s = Constants::new(scale, 0).scale();
         let (low, wide) = (min / s, range / s);
         let middle = (((255.0 - wide) * 0.5 - low - LOWEST_ZERO) / ZERO_STEP).round_ties_even();
-        for aside in -ASIDE..=ASIDE {
+        for aside in -ZERO_SEARCH_RADIUS..=ZERO_SEARCH_RADIUS {
             let zero = (middle + aside as f32).clamp(0.0, ZERO_MOST as f32) as i32;
             let constants = Constants::new(scale, zero);
             let cost = cost(&places, low, wide, constants);

@@ -176,7 +176,7 @@ fn stored_slices_are_reused_only_for_the_same_weights() {
 }
 
 /// A copy of `bytes` with weight `index` of part 1's matrix set to `raw`.
-fn spoilt(bytes: &WeightBytes, index: usize, raw: u16) -> Vec<u8> {
+fn with_weight(bytes: &WeightBytes, index: usize, raw: u16) -> Vec<u8> {
     let mut bytes = bytes.as_slice().to_vec();
     bytes[200 + 8 + 2 * index..][..2].copy_from_slice(&raw.to_le_bytes());
     bytes
@@ -185,7 +185,7 @@ fn spoilt(bytes: &WeightBytes, index: usize, raw: u16) -> Vec<u8> {
 #[test]
 fn out_of_range_weights_stay_exact_if_the_sink_allows() {
     let (parts, bytes) = parts(2);
-    let large = WeightBytes::from(spoilt(&bytes, 0, 0x7180)); // 2^100
+    let large = WeightBytes::from(with_weight(&bytes, 0, 0x7180)); // 2^100
     let mut sink = Memory::new(2);
     let refused = run(&parts, &large, &mut sink).unwrap_err();
     assert!(
@@ -199,7 +199,7 @@ fn out_of_range_weights_stay_exact_if_the_sink_allows() {
     assert_eq!((&entry.slices, &entry.exact[parts[1].header().len()..]), (&None, &large.as_slice()[200..]));
 
     // The remaining weights are checked although they are not encoded.
-    let mut infinite = spoilt(&large, 0, 0x7180);
+    let mut infinite = with_weight(&large, 0, 0x7180);
     infinite[200 + 8 + 2 * 70..][..2].copy_from_slice(&0x7f80u16.to_le_bytes());
     let mut sink = Memory { may_hold_exactly: true, ..Memory::new(2) };
     let refused = run(&parts, &infinite.into(), &mut sink).unwrap_err();

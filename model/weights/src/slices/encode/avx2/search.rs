@@ -11,7 +11,7 @@ use super::VECTORS;
 use crate::slices::{
     GROUP,
     constants::{self, LOWEST_ZERO, SCALE_MOST, ZERO_MOST, ZERO_STEP},
-    encode::{ASIDE, EIGHT_WEIGHT, LEAST_SPAN, PLACES, SCALES},
+    encode::{EIGHT_WEIGHT, PLACES, SCALES, SPAN_MIN, ZERO_SEARCH_RADIUS},
 };
 
 /// Pairs of weights of a group.
@@ -36,7 +36,7 @@ impl Groups {
         let zero = _mm256_setzero_ps();
         let range = _mm256_sub_ps(max, min);
         let span = _mm256_sub_ps(_mm256_max_ps(max, zero), _mm256_min_ps(min, zero));
-        let none = _mm256_cmp_ps::<_CMP_LT_OQ>(span, _mm256_set1_ps(LEAST_SPAN));
+        let none = _mm256_cmp_ps::<_CMP_LT_OQ>(span, _mm256_set1_ps(SPAN_MIN));
         let least = constants::Avx2::scale_code(_mm256_mul_ps(span, _mm256_set1_ps(1.0 / 256.0)));
         if _mm256_movemask_epi8(_mm256_cmpgt_epi32(least, _mm256_set1_epi32(SCALE_MOST))) != 0 {
             return None;
@@ -91,7 +91,7 @@ impl Groups {
             let middle = _mm256_div_ps(middle, splat(ZERO_STEP));
             let middle = _mm256_round_ps::<{ _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC }>(middle);
             let squared = _mm256_mul_ps(s, s);
-            for aside in -ASIDE..=ASIDE {
+            for aside in -ZERO_SEARCH_RADIUS..=ZERO_SEARCH_RADIUS {
                 let zero = _mm256_add_ps(middle, splat(aside as f32));
                 let zero = _mm256_min_ps(_mm256_max_ps(zero, _mm256_setzero_ps()), splat(ZERO_MOST as f32));
                 let found = _mm256_or_si256(upper, _mm256_cvtps_epi32(zero));
