@@ -89,15 +89,15 @@ pub enum DecodeError {
     Token { token: u32, vocab: usize },
     #[error("{wanted} more tokens do not fit: {used} of the {capacity} reserved are in use")]
     CacheFull { used: usize, wanted: usize, capacity: usize },
-    #[error("{rows} rows at once, at most {CHUNK_ROWS} are computed together")]
+    #[error("a batch of {rows} rows exceeds the limit of {CHUNK_ROWS}")]
     Rows { rows: usize },
     #[error("page {page} does not exist; the cache has {pages} pages")]
     Page { page: u32, pages: usize },
-    #[error("no experts are awaited")]
+    #[error("the batch is not waiting for experts")]
     NotPending,
     #[error("{found} expert outputs given, {expected} needed")]
     Outputs { expected: usize, found: usize },
-    #[error("cannot go back to {wanted} tokens: only {used} are in use")]
+    #[error("cannot truncate to {wanted} tokens: only {used} are in use")]
     Truncate { wanted: usize, used: usize },
     #[error("the embedding of token {token} cannot be read: {why}")]
     Embedding { token: u32, why: ReadError },

@@ -64,9 +64,7 @@ pub enum LocalError {
     TooSmall(#[from] TooSmall),
     #[error(transparent)]
     DeviceTooSmall(#[from] DeviceTooSmall),
-    #[error(
-        "memory of a GPU was bounded (--vram), but the model is computed on the CPU; name a GPU with --device, or leave it out"
-    )]
+    #[error("--vram is set, but the model is computed on the CPU; name a GPU with --device, or leave it out")]
     NoDevice,
     #[error(
         "a KV cache of {tokens} tokens takes {}, and this process may take {}; ask for fewer tokens",
@@ -74,8 +72,8 @@ pub enum LocalError {
     )]
     Pool { tokens: usize, bytes: u64, machine: u64 },
     #[error(
-        "not all experts fit into {} of memory, and those of a checkpoint can be read from disk only as they \
-         are there; slice it first (coel model slice), or compute with --precision exact",
+        "not all experts fit into {} of memory, and a checkpoint's experts can be offloaded to disk only at \
+         exact precision; slice it first (coel model slice), or compute with --precision exact",
         rounded_down(.budget)
     )]
     NotSliced { budget: u64 },

@@ -89,7 +89,7 @@ pub enum SurveyError {
     Read(#[from] ReadError),
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("given up")]
+    #[error("calibration was cancelled")]
     Stopped,
 }
 

@@ -171,7 +171,7 @@ impl<'a> TextTokens<'a> {
             SpliceError::Encode(error) => TextError::from(error).into(),
             SpliceError::NoCut => EvalError::Input {
                 file: path.display().to_string(),
-                why: "this tokenizer cannot take it piece by piece; split it into files of 10 KB".into(),
+                why: "this tokenizer cannot process it incrementally; split it into files of 10 KB".into(),
             },
         })
     }

@@ -166,7 +166,7 @@ fn slicing_resumes_after_an_interruption() {
 
     let other = tempfile::tempdir().unwrap();
     fs::write(other.path().join("slicing.json"), "\"b\"").unwrap();
-    check_names(slice_checkpoint(from.path(), other.path(), |_, _| {}).unwrap_err(), &["something else"]);
+    check_names(slice_checkpoint(from.path(), other.path(), |_, _| {}).unwrap_err(), &["another source"]);
     check_names(slice_checkpoint(from.path(), from.path(), |_, _| {}).unwrap_err(), &["holds another model already"]);
 }
 

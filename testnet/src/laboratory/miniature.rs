@@ -186,5 +186,5 @@ pub(crate) fn machine(
 async fn token_s(scenario: &Scenario, mesh: &Mesh, max_tokens: usize, round: u64) -> Result<f64> {
     let answers = ask(scenario, mesh, Texts { prompt_words: PROMPT_WORDS, max_tokens, round }, 1).await?;
     let seconds = answers.iter().map(|answer| Some(1.0 / answer.tokens_per_s?)).sum::<Option<f64>>();
-    Ok(seconds.context("an answer of one token")? / answers.len() as f64)
+    Ok(seconds.context("a reply was too short to time")? / answers.len() as f64)
 }

@@ -225,7 +225,11 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
 async fn token_s(scenario: &Scenario, mesh: &mut Mesh, plan: &Assignment, texts: Texts) -> Result<f64> {
     place(mesh, plan).await?;
     let answers = ask(scenario, mesh, texts, 1).await?;
-    answers.iter().map(|answer| Some(1.0 / answer.tokens_per_s?)).sum::<Option<f64>>().context("an answer of one token")
+    answers
+        .iter()
+        .map(|answer| Some(1.0 / answer.tokens_per_s?))
+        .sum::<Option<f64>>()
+        .context("a reply was too short to time")
 }
 
 /// The holders of each layer's experts, such as `ab` for one that two nodes have. Permutations of a plan get the same

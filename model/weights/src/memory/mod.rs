@@ -20,7 +20,7 @@ pub enum ReadError {
     NotInAFile { tensor: String },
     #[error("{file}: {why}", file = file.display())]
     Io { file: PathBuf, why: String },
-    #[error("{file}: truncated: bytes up to {expected} are wanted, it has {found}; fetch it again", file = file.display())]
+    #[error("{file}: truncated: expected at least {expected} bytes, found {found}; fetch it again", file = file.display())]
     Truncated { file: PathBuf, expected: u64, found: u64 },
     #[error("{file} can no longer be read: it became shorter, or its disk or network share is gone. Bring it back and start again", file = file.display())]
     Lost { file: PathBuf },

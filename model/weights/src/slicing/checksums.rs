@@ -79,7 +79,7 @@ pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
     noted.extend(seen.into_iter().filter_map(|(name, seen)| Some((name, seen?))));
     let note = serde_json::to_vec(&noted).expect("strings and numbers");
     if let Err(error) = write_file(dir, CACHE_FILE, |file| file.write_all(&note)) {
-        tracing::debug!(%error, "the note of verified files cannot be written; they are read again at the next start");
+        tracing::debug!(%error, "cannot write {CACHE_FILE}; files will be verified again at the next start");
     }
     Ok(())
 }

@@ -59,7 +59,9 @@ pub enum SlicingError {
     Full { file: String, done: usize, total: usize },
     #[error("{dir} holds another model already; name a folder that does not exist yet, or remove this one")]
     Occupied { dir: String },
-    #[error("{dir} was begun from something else (see {MARKER} there); name another folder, or remove this one")]
+    #[error(
+        "{dir} holds unfinished slices of another source (see {MARKER} there); name another folder, or remove this one"
+    )]
     Other { dir: String },
 }
 

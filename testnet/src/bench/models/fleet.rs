@@ -223,7 +223,7 @@ impl Fleet {
             quiet = if is_busy || now != last { 0 } else { quiet + 1 };
             last = now;
             if Instant::now() > deadline {
-                bail!("the mesh does not come to rest\n{}", self.mesh.last_words().await);
+                bail!("the mesh did not become idle\n{}", self.mesh.last_words().await);
             }
         }
         Ok(())
