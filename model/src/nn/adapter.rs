@@ -1,7 +1,7 @@
 //! LoRA adapters packed for the kernels, and their assignment to the rows of a batch.
 //!
-//! Granite's multipliers need no care here. [`scaling`](super::scaling) changes no projection's input or output, so a term is
-//! scaled exactly as its matrix is.
+//! Granite's multipliers need no care here. [`scaling`](super::scaling) changes no projection's input or output, so a
+//! term is scaled exactly as its matrix is.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,8 +46,8 @@ struct Layer {
 impl LoadedAdapter {
     /// Checks `adapter` against the model and copies its weights.
     ///
-    /// `version` keys the prefix cache, so adapters with different weights must have different versions. Use the hash of the
-    /// manifest.
+    /// `version` keys the prefix cache, so adapters with different weights must have different versions. Use the hash
+    /// of the manifest.
     pub fn new(spec: &ModelSpec, adapter: &Adapter, version: [u8; 32]) -> Result<Self, AdapterError> {
         adapter.check(spec)?;
         let layers = adapter.layers.range(..spec.layers().len());
@@ -232,8 +232,8 @@ impl BatchAdapters {
     }
 }
 
-/// Divides `0..rows` by their terms for a dense block or shared expert. The parts are ascending, and there is only one if no row
-/// has terms.
+/// Divides `0..rows` by their terms for a dense block or shared expert. The parts are ascending, and there is only one
+/// if no row has terms.
 pub(super) fn block_rows<'a>(rows: usize, adapted: &[AdaptedRows<'a>]) -> Vec<(Vec<u32>, Option<&'a GatedPairs>)> {
     let (mut parts, mut next) = (Vec::new(), 0);
     for (run, pairs) in adapted.iter().filter(|(_, pairs)| pairs.block.is_some()) {

@@ -1,13 +1,15 @@
 //! A gate that trades routing weight against the time spent waiting for expert hosts. Pure.
 //!
-//! A layer's calls run in parallel, so a row waits for its slowest host. Avoiding a host therefore pays only if the row gives up
-//! every expert that is at least as slow. The gate does that when the time saved exceeds the price of the displaced weight.
+//! A layer's calls run in parallel, so a row waits for its slowest host. Avoiding a host therefore pays only if the row
+//! gives up every expert that is at least as slow. The gate does that when the time saved exceeds the price of the
+//! displaced weight.
 
 use std::hash::{Hash, Hasher};
 
 use super::router::{Route, Selector};
 
-/// The seconds that a row waits for each expert, `[layers][experts]`. Local experts cost 0, and a dense layer has no entries.
+/// The seconds that a row waits for each expert, `[layers][experts]`. Local experts cost 0, and a dense layer has no
+/// entries.
 pub type ExpertCosts = Vec<Vec<f32>>;
 
 /// A routing policy for one node. It changes the output.
@@ -32,7 +34,8 @@ impl CostGate {
         Self { costs, prices }
     }
 
-    /// The routes of one row, ascending. The likeliest expert is always kept, and weights are the router's. Overwrites `logits`.
+    /// The routes of one row, ascending. The likeliest expert is always kept, and weights are the router's. Overwrites
+    /// `logits`.
     pub(crate) fn route(&self, layer: usize, logits: &mut [f32], selector: &Selector) -> Vec<Route> {
         let routes = selector.route(logits);
         let Some(Shortcut { limit, .. }) = self.shortcut(layer, &routes) else { return routes };

@@ -1,7 +1,8 @@
 //! The inputs of recurrent layers for rows that may be rolled back.
 //!
-//! Recurrent state cannot be truncated, and a slot for each draft would take too much memory. The state after any journaled row is
-//! instead rebuilt from the committed slot. That runs only the recurrence, reads no weight matrix, and gives the same bits.
+//! Recurrent state cannot be truncated, and a slot for each draft would take too much memory. The state after any
+//! journaled row is instead rebuilt from the committed slot. That runs only the recurrence, reads no weight matrix, and
+//! gives the same bits.
 
 use std::{
     array,
@@ -51,8 +52,8 @@ pub(super) struct Extended {
     pub(super) own_rows: Option<Vec<(usize, usize)>>,
 }
 
-/// Records the `inputs` of the chunks that have `journals`, and adds their earlier rows. Those stay in the journal, so the batch can
-/// be dropped or repeated after any layer.
+/// Records the `inputs` of the chunks that have `journals`, and adds their earlier rows. Those stay in the journal, so
+/// the batch can be dropped or repeated after any layer.
 pub(super) fn extend(
     kernels: &mut dyn DynKernels,
     layer: usize,

@@ -1,8 +1,8 @@
 //! The caches of a range of layers on a device.
 //!
 //! Layers with the same kind of cache and shape share one [`DeviceCache`], and so do their side caches. A session
-//! has one full page table, one for each window, and two slots for recurrent layers. Which session has which is decided in
-//! [`serve`](crate::serve).
+//! has one full page table, one for each window, and two slots for recurrent layers. Which session has which is decided
+//! in [`serve`](crate::serve).
 
 use std::{borrow::Cow, ops::Range};
 
@@ -20,7 +20,8 @@ use super::{
     window::Window,
 };
 
-/// A chunk's page table for each of [`CachePlan::windows`]. Entries before the window are placeholders, which attention never reads.
+/// A chunk's page table for each of [`CachePlan::windows`]. Entries before the window are placeholders, which attention
+/// never reads.
 ///
 /// With recurrent layers, one more table follows: the slot that the chunk reads, and the slot that it writes.
 pub(crate) type WindowPages = Vec<Vec<u32>>;
@@ -93,8 +94,8 @@ fn intern<T: PartialEq>(items: &mut Vec<T>, item: T) -> usize {
 }
 
 impl CachePlan {
-    /// Layers with full or latent attention get `pages` pages, those with a window [fewer](Window::pool_pages), and recurrent
-    /// layers the [slots](StateSlots) that go with that.
+    /// Layers with full or latent attention get `pages` pages, those with a window [fewer](Window::pool_pages), and
+    /// recurrent layers the [slots](StateSlots) that go with that.
     pub(crate) fn new(
         spec: &ModelSpec,
         layers: Range<usize>,
@@ -182,7 +183,8 @@ pub struct KvCache {
 }
 
 impl KvCache {
-    /// An empty cache of `pages` pages, all reserved now. Every layer uses [`SequenceChunk::pages`], with or without a window.
+    /// An empty cache of `pages` pages, all reserved now. Every layer uses [`SequenceChunk::pages`], with or without a
+    /// window.
     ///
     /// It serves only models whose layers all have the attention that `config` describes. Others need an
     /// [`Engine`](crate::serve::engine::Engine).
@@ -207,8 +209,8 @@ impl KvCache {
         Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(pages, page_tokens, 0) })
     }
 
-    /// An unrounded cache for a model of any family, and for a batch of one chunk that has a whole sequence of at most `tokens`
-    /// on page 0.
+    /// An unrounded cache for a model of any family, and for a batch of one chunk that has a whole sequence of at most
+    /// `tokens` on page 0.
     pub(crate) fn for_one_chunk(kernels: &dyn DynKernels, spec: &ModelSpec, tokens: usize) -> Self {
         Self::with_plan(kernels, CachePlan::empty(1, tokens, 1).with_layers(spec.layers(), KvPrecision::F32, false))
     }
@@ -253,8 +255,8 @@ impl KvCache {
         }
     }
 
-    /// Lends `work` the main and side caches of `layer`, with the spans of `chunks`. In a recurrent layer's main cache, a span's
-    /// two pages are the slot to read, unless `past` is 0, and the slot to write.
+    /// Lends `work` the main and side caches of `layer`, with the spans of `chunks`. In a recurrent layer's main cache,
+    /// a span's two pages are the slot to read, unless `past` is 0, and the slot to write.
     pub(super) fn with_layer<T>(
         &mut self,
         layer: usize,

@@ -1,8 +1,8 @@
 //! Drafts tokens with a model's multi-token prediction (MTP) layer.
 //!
-//! The layer's input at a position is that position's token and the model's final row of the position before. It depends on no
-//! later token, so the layer's cache uses the model's page numbers, and is shared and rolled back with them. Nothing here
-//! changes a result of the model: a missing or stale row only makes drafts worse.
+//! The layer's input at a position is that position's token and the model's final row of the position before. It
+//! depends on no later token, so the layer's cache uses the model's page numbers, and is shared and rolled back with
+//! them. Nothing here changes a result of the model: a missing or stale row only makes drafts worse.
 
 mod final_rows;
 #[cfg(test)]
@@ -116,7 +116,8 @@ impl Mtp {
         }
     }
 
-    /// The likeliest tokens after `token`, each with its probability. `token` follows `held` positions, which are on `pages`.
+    /// The likeliest tokens after `token`, each with its probability. `token` follows `held` positions, which are on
+    /// `pages`.
     pub(crate) fn propose(
         &mut self,
         kernels: &mut dyn DynKernels,
@@ -186,7 +187,8 @@ impl Mtp {
         Some(self.blocks.feed_forward(kernels, self.layer, stream, experts, &[]))
     }
 
-    /// The layer's input, from the chunks' tokens and the final row `before` each. `None` if an embedding cannot be read.
+    /// The layer's input, from the chunks' tokens and the final row `before` each. `None` if an embedding cannot be
+    /// read.
     fn enter(
         &self,
         kernels: &mut dyn DynKernels,

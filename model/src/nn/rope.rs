@@ -68,7 +68,8 @@ impl Ropes {
 mod tests {
     use super::*;
 
-    /// Qwen3-30B-A3B with the YaRN that its model card recommends, as transformers 5.27 computes it (`_compute_yarn_parameters`).
+    /// Qwen3-30B-A3B with the YaRN that its model card recommends, as transformers 5.27 computes it
+    /// (`_compute_yarn_parameters`).
     #[test]
     fn yarns_frequencies_are_those_of_transformers() {
         let config = r#"{"architectures": ["Qwen3MoeForCausalLM"], "vocab_size": 151936, "hidden_size": 2048, "num_hidden_layers": 48,

@@ -1,8 +1,8 @@
 //! Granite's multipliers, folded into constants that every device's kernels already take.
 //!
-//! The residual stream is held divided by `residual_multiplier`, so block outputs are added as they are. RMS norm ignores that
-//! factor once its epsilon is divided by the factor's square. Attention's scale goes into the rotary tables, which multiply
-//! queries and keys alike, and the scale of logits into the final norm's weights.
+//! The residual stream is held divided by `residual_multiplier`, so block outputs are added as they are. RMS norm
+//! ignores that factor once its epsilon is divided by the factor's square. Attention's scale goes into the rotary
+//! tables, which multiply queries and keys alike, and the scale of logits into the final norm's weights.
 
 use coel_weights::config::ModelSpec;
 

@@ -1,7 +1,7 @@
 //! The weights of a range of layers, except routed experts, on a device.
 //!
-//! A [`Trunk`] has every tensor that its layers' specs imply, in the right shape, and no others. The embedding table stays on the
-//! host and is read row by row, and n-gram tables stay on disk.
+//! A [`Trunk`] has every tensor that its layers' specs imply, in the right shape, and no others. The embedding table
+//! stays on the host and is read row by row, and n-gram tables stay on disk.
 
 use std::{collections::BTreeSet, io, ops::Range, sync::Arc};
 
@@ -145,7 +145,8 @@ pub fn expert_weights(config: &ModelConfig, id: ExpertId, tensors: &Tensors) -> 
     gated(tensors, LayerNames::new(config, usize::from(id.layer)).expert(config, id.index))
 }
 
-/// Like [`expert_weights`], for a model of any family. Weights that are stored in another order than kernels read are copied.
+/// Like [`expert_weights`], for a model of any family. Weights that are stored in another order than kernels read are
+/// copied.
 pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
     let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;

@@ -151,8 +151,8 @@ impl LocalModel {
         Self::open_adapted(dir, options, executor, None, None)
     }
 
-    /// Like [`open_with_executor`](Self::open_with_executor), for a tool that reads text files and holds `logit_rows` rows of
-    /// logits. The memory for both is taken off the budget. The KV cache is at most one context long.
+    /// Like [`open_with_executor`](Self::open_with_executor), for a tool that reads text files and holds `logit_rows`
+    /// rows of logits. The memory for both is taken off the budget. The KV cache is at most one context long.
     pub fn open_for_texts(
         dir: &Path,
         options: &LocalOptions,
@@ -162,8 +162,9 @@ impl LocalModel {
         Self::open_adapted(dir, options, executor, Some(logit_rows), None)
     }
 
-    /// Like [`open_with_executor`](Self::open_with_executor) or, given `logit_rows`, like [`open_for_texts`](Self::open_for_texts).
-    /// All sessions of the model use `adapter`, whose memory counts against the budgets.
+    /// Like [`open_with_executor`](Self::open_with_executor) or, given `logit_rows`, like
+    /// [`open_for_texts`](Self::open_for_texts). All sessions of the model use `adapter`, whose memory counts against
+    /// the budgets.
     pub fn open_adapted(
         dir: &Path,
         options: &LocalOptions,

@@ -50,8 +50,8 @@ impl PredictorChoice {
         Self { mode: PredictorMode::Trained, file: self.file.clone() }
     }
 
-    /// Selects this predictor for a model that was opened from `dir`. Without a file, the folder's own is used if it has one.
-    /// Returns the file that was loaded.
+    /// Selects this predictor for a model that was opened from `dir`. Without a file, the folder's own is used if it
+    /// has one. Returns the file that was loaded.
     ///
     /// # Errors
     /// If the named file cannot be used. The folder's file only causes a warning.
@@ -102,9 +102,9 @@ pub struct HorizonRecall {
     pub recall_wide: f64,
 }
 
-/// Measures recall on up to `tokens_max` tokens of `files`. The predictor learns from them unless it is frozen; each row is
-/// counted before it is learned from. The model must have been opened with `measure_recall` and the trained predictor.
-/// `progress` gets the number of tokens so far.
+/// Measures recall on up to `tokens_max` tokens of `files`. The predictor learns from them unless it is frozen; each
+/// row is counted before it is learned from. The model must have been opened with `measure_recall` and the trained
+/// predictor. `progress` gets the number of tokens so far.
 ///
 /// # Errors
 /// [`EvalError`], also if there is no text or the predictor does not fit the memory budget.
@@ -117,8 +117,8 @@ pub fn run_texts(
     run_windows(model, files, tokens_max, progress, |_| ())
 }
 
-/// Like [`run_texts`], but leaves the predictor with the mean of its weights after each window. The latest weights follow the
-/// topic of the last passage, and can be worse than none on another.
+/// Like [`run_texts`], but leaves the predictor with the mean of its weights after each window. The latest weights
+/// follow the topic of the last passage, and can be worse than none on another.
 ///
 /// # Errors
 /// Those of [`run_texts`].

@@ -59,8 +59,8 @@ pub struct Survey {
     pub losses: Vec<Vec<Option<Loss>>>,
 }
 
-/// Squared error of an expert's weighted output relative to the energy of that output and of the row it is added to, mean
-/// over the expert's rows. For an expert that is already quantized, the weight errors of the slices are simulated.
+/// Squared error of an expert's weighted output relative to the energy of that output and of the row it is added to,
+/// mean over the expert's rows. For an expert that is already quantized, the weight errors of the slices are simulated.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Loss {
     pub q4: f32,
@@ -182,7 +182,8 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
     })
 }
 
-/// A dense model is not run, since it has nothing to measure. Wire costs are assumed unless there are experts, tokens, and `wires` is [`Trial::all`].
+/// A dense model is not run, since it has nothing to measure. Wire costs are assumed unless there are experts, tokens,
+/// and `wires` is [`Trial::all`].
 fn run(
     kernels: &mut dyn DynKernels,
     spec: &ModelSpec,
@@ -353,8 +354,8 @@ fn energy(row: &[f32]) -> f64 {
 
 /// Mean relative squared difference of two outputs `[n, d]`. `targets` has each row's gate weight and residual energy.
 ///
-/// Each row is normalized separately, as the next RMS norm does. An attention sink has millions of times the energy of other rows,
-/// so dividing by a layer's mean energy would hide the error of every layer that carries one.
+/// Each row is normalized separately, as the next RMS norm does. An attention sink has millions of times the energy of
+/// other rows, so dividing by a layer's mean energy would hide the error of every layer that carries one.
 fn error(exact: &[f32], other: &[f32], targets: &[(f32, f64)], d: usize) -> f64 {
     let rows = exact.chunks_exact(d).zip(other.chunks_exact(d)).zip(targets);
     let each = rows.map(|((exact, other), (weight, residual))| {

@@ -89,8 +89,8 @@ impl Rereadable {
     }
 }
 
-/// Fails if `prompt` is far too long for the model's context, without the memory that tokenizing all of it would take. Generation
-/// checks the exact length.
+/// Fails if `prompt` is far too long for the model's context, without the memory that tokenizing all of it would take.
+/// Generation checks the exact length.
 pub fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
     let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
     let (mut splicer, mut tokens) = (Splicer::new(Cuts::FILE), 0);

@@ -72,8 +72,8 @@ pub(crate) fn record_windows<'a>(
     }
 }
 
-/// Writes the trace of `files` to `out`, as [`RouteTrace::write`] would, without holding it in memory. Returns the number of tokens.
-/// `out` is not touched before all text has been traced.
+/// Writes the trace of `files` to `out`, as [`RouteTrace::write`] would, without holding it in memory. Returns the
+/// number of tokens. `out` is not touched before all text has been traced.
 ///
 /// # Errors
 /// [`EvalError`], also if there is no text.

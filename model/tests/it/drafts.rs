@@ -71,7 +71,8 @@ impl Reference {
         Self { name: name.into(), tokens, logits, routed: engine.take_routed_rows().rows }
     }
 
-    /// Decodes the text in rounds of several windows, with right drafts and then wrong ones. Returns the number of rows sent.
+    /// Decodes the text in rounds of several windows, with right drafts and then wrong ones. Returns the number of rows
+    /// sent.
     fn decode(&self, engines: &[Engine], seed: u64) -> u64 {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut sessions: Vec<_> = engines.iter().map(|engine| engine.open_stage(100, seed).unwrap()).collect();

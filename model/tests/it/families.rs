@@ -46,8 +46,8 @@ use crate::{
     whole::Whole,
 };
 
-/// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the order of
-/// additions differs.
+/// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the
+/// order of additions differs.
 const LOGIT_ERROR_MAX: f64 = 1e-5;
 /// The limit for delta nets. They norm each head's output, which magnifies rounding where a query is nearly orthogonal
 /// to the keys.
@@ -227,7 +227,8 @@ fn burn_keeps_the_groups_and_ngrams_of_sessions_apart() {
     }
 }
 
-/// The prompt has more groups than one block of keys holds, its chunks end inside groups, and windows reuse their pages.
+/// The prompt has more groups than one block of keys holds, its chunks end inside groups, and windows reuse their
+/// pages.
 #[test]
 fn sparse_attention_matches_transformers_in_a_long_context() {
     const CONTEXT: usize = 2304;

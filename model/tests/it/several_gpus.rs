@@ -1,4 +1,5 @@
-//! Two GPUs in one process: `cuda:0` and `cuda:1` if there are two, as on the CUDA mock, or else two software Vulkan devices.
+//! Two GPUs in one process: `cuda:0` and `cuda:1` if there are two, as on the CUDA mock, or else two software Vulkan
+//! devices.
 
 mod lavapipe;
 
@@ -34,7 +35,8 @@ use crate::whole;
 /// Set in a child process that has two software devices.
 const IS_CHILD: &str = "COEL_TEST_HAS_TWO_LAVAPIPES";
 
-/// Two devices, or `None` once `test` has passed in a child process that has them. Vulkan lists its drivers once per process.
+/// Two devices, or `None` once `test` has passed in a child process that has them. Vulkan lists its drivers once per
+/// process.
 fn two_devices(test: &str) -> Option<[Device; 2]> {
     if env::var_os(IS_CHILD).is_some() {
         return Some([0, 1].map(Device::Vulkan));

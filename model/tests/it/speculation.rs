@@ -229,8 +229,8 @@ fn form(random: &mut impl Rng) -> Form {
     }
 }
 
-/// In turn: a request on one engine, one on two stages with a grammar, and one on two stages that fail. Each prompt begins with the
-/// previous request's tokens on the same engines, so it reads what that left in the prefix cache.
+/// In turn: a request on one engine, one on two stages with a grammar, and one on two stages that fail. Each prompt
+/// begins with the previous request's tokens on the same engines, so it reads what that left in the prefix cache.
 fn check_families(requests: usize) {
     let folders = fs::read_dir(family("")).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     let mut folders: Vec<_> = folders.collect();

@@ -234,7 +234,7 @@ impl Checkpoint {
         !self.generated.is_empty()
     }
 
-    /// How the source is quantized, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if all its tensors are floats.
+    /// The source's quantization type, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if all its tensors are floats.
     pub fn source_type(&self) -> Option<String> {
         self.spec.quantization().filter(|_| self.tensors.is_packed()).map(str::to_owned)
     }

@@ -41,7 +41,8 @@ pub fn hash_constants(checkpoint: &Checkpoint) -> &Tensors {
     &checkpoint.hash_constants
 }
 
-/// Checks the n-gram hash that a checkpoint stores against its configuration, which [`Checkpoint::open_headers`] does not.
+/// Checks the n-gram hash that a checkpoint stores against its configuration, which [`Checkpoint::open_headers`] does
+/// not.
 pub fn check_hash_constants(checkpoint: &Checkpoint, stored: &Tensors) -> Result<(), LoadError> {
     crate::ngram_table::check_constants(checkpoint.spec(), stored)
 }

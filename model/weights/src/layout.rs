@@ -1,8 +1,8 @@
 //! Derives the names, shapes and parts of a model's tensors from its configuration.
 //!
-//! This is the only place that builds tensor names. `layer` has the table of a layer's tensors, which every list here derives
-//! from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a model belongs
-//! to exactly one part, and [`experts`] lists exactly the experts that exist.
+//! This is the only place that builds tensor names. `layer` has the table of a layer's tensors, which every list here
+//! derives from, and a family's file supplies the parts of names in which it differs. The invariant: every tensor of a
+//! model belongs to exactly one part, and [`experts`] lists exactly the experts that exist.
 //!
 //! Tensors are listed as checkpoints store them. The functions that name a layer's or an expert's tensors from a
 //! [`ModelConfig`] are right only for what it describes; use those that take a [`ModelSpec`] for any family.
@@ -126,8 +126,8 @@ pub(crate) fn is_buffer(name: &str) -> bool {
     name.split('.').any(|part| part == "rotary_emb")
 }
 
-/// The name that the layout has for a tensor of a checkpoint; `None` for one that is not part of the text model. Those are
-/// vision and audio encoders and the layers for multi-token prediction.
+/// The name that the layout has for a tensor of a checkpoint; `None` for one that is not part of the text model. Those
+/// are vision and audio encoders and the layers for multi-token prediction.
 pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     const OTHER_MODELS: [&str; 8] = [
         "mtp",
@@ -184,8 +184,8 @@ pub(crate) fn fused(spec: &ModelSpec, layer: usize) -> impl Iterator<Item = (Ten
     published.iter().chain(*fused).flat_map(move |spelling| fused_as(spec, layer, *spelling))
 }
 
-/// The fused tensors of a family that is published with them, each with its pieces in order; none for other families, and
-/// none for a GGUF file, whose gate and up projections may differ in type.
+/// The fused tensors of a family that is published with them, each with its pieces in order; none for other families,
+/// and none for a GGUF file, whose gate and up projections may differ in type.
 pub fn published_fused(spec: &ModelSpec) -> impl Iterator<Item = (TensorSpec, impl Iterator<Item = TensorSpec>)> {
     let published = spec.family().spelling().published.filter(|_| !spec.is_gguf());
     published
@@ -269,8 +269,9 @@ pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
     tensors
 }
 
-/// The tensors needed to run `layers`, except those of routed experts. A range that starts the model needs the embedding
-/// table. One that ends it needs the final norm and the output head, which is the embedding table if the two are tied.
+/// The tensors needed to run `layers`, except those of routed experts. A range that starts the model needs the
+/// embedding table. One that ends it needs the final norm and the output head, which is the embedding table if the two
+/// are tied.
 ///
 /// # Panics
 /// If the range extends past the last layer.

@@ -70,8 +70,8 @@ impl fmt::Display for DType {
     }
 }
 
-/// The activation of a gated feed-forward block, carried by its gate matrix. It combines the outputs `g` of the gate and
-/// `u` of the up projection, both after their biases.
+/// The activation of a gated feed-forward block, carried by its gate matrix. It combines the outputs `g` of the gate
+/// and `u` of the up projection, both after their biases.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub enum Activation {
@@ -167,7 +167,7 @@ impl Matrix {
         }
     }
 
-    /// How a packed matrix is stored; `None` for floats.
+    /// The encoding of a packed matrix; `None` for floats.
     #[inline]
     pub fn encoding(&self) -> Option<Encoding> {
         match self.elements {

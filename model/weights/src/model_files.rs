@@ -44,8 +44,9 @@ pub fn template_name(file: &str) -> Option<&str> {
     (is_plain && !coel_os::path::is_reserved(name)).then_some(name)
 }
 
-/// The files of `dir` that belong to a model beside its weights, as (name, path): [`FILES`], a `tiktoken.model` if that is
-/// the tokenizer, then the extra files. A name may begin with [`TEMPLATE_DIR`], so create its parent before writing a copy.
+/// The files of `dir` that belong to a model beside its weights, as (name, path): [`FILES`], a `tiktoken.model` if that
+/// is the tokenizer, then the extra files. A name may begin with [`TEMPLATE_DIR`], so create its parent before writing
+/// a copy.
 pub fn files_beside(dir: &Path) -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(dir.join(TEMPLATE_DIR)).into_iter().flatten().flatten();
     let templates = entries.filter_map(|entry| Some(format!("{TEMPLATE_DIR}/{}", entry.file_name().to_str()?)));

@@ -1,7 +1,8 @@
 //! The tensors of a model's first multi-token prediction (MTP) layer.
 //!
-//! The layer is described as one more layer of the model, with a final norm of its own, so the code for ordinary layers reads
-//! it. It is optional: it is in none of the model's parts, and a checkpoint whose MTP layer is unusable still opens.
+//! The layer is described as one more layer of the model, with a final norm of its own, so the code for ordinary layers
+//! reads it. It is optional: it is in none of the model's parts, and a checkpoint whose MTP layer is unusable still
+//! opens.
 
 use crate::{
     config::ModelSpec,

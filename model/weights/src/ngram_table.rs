@@ -1,7 +1,7 @@
 //! N-gram tables, which are too large to load and are read one row at a time.
 //!
-//! Rows are read with positioned reads. Touching them through the mapping would read ahead, and would add their pages to
-//! the memory of the process.
+//! Rows are read with positioned reads. Touching them through the mapping would read ahead, and would add their pages
+//! to the memory of the process.
 
 use std::{collections::BTreeMap, fs::File, io, sync::Arc};
 
@@ -34,7 +34,8 @@ impl NgramTable {
     /// Opens the table of `layer`, if it has one, without reading a row.
     ///
     /// # Errors
-    /// [`LoadError`] names the first shard that is missing or has the wrong shape or type, or a file that cannot be opened.
+    /// [`LoadError`] names the first shard that is missing or has the wrong shape or type, or a file that cannot be
+    /// opened.
     pub fn read(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Option<Self>, LoadError> {
         let Some(ngrams) = spec.layers()[layer].ngrams.clone() else { return Ok(None) };
         let (mut files, mut shards) = (BTreeMap::new(), Vec::new());

@@ -47,8 +47,8 @@ impl std::fmt::Display for PartKind {
 
 /// One tensor of a part, with its file range.
 ///
-/// A [packed](Self::is_packed) tensor has the name that a blob stores, its logical shape, and the `dtype` F32, which says
-/// nothing about its bytes.
+/// A [packed](Self::is_packed) tensor has the name that a blob stores, its logical shape, and the `dtype` F32, which
+/// says nothing about its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorRange {
     pub name: String,
@@ -67,7 +67,7 @@ impl TensorRange {
         self.packing().is_some()
     }
 
-    /// How the tensor is quantized; `None` for floats and for scales.
+    /// The tensor's encoding; `None` for floats and for scales.
     pub fn encoding(&self) -> Option<Encoding> {
         self.packing()?.0.encoding()
     }

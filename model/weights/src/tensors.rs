@@ -3,8 +3,8 @@
 //! [`Tensors`] maps names to typed, shaped ranges of [`WeightBytes`]. Invariant: every entry is within its bytes and
 //! has exactly the length that its shape and type imply. `layout` defines which tensors a model needs.
 //!
-//! A quantized tensor has its plain name, its logical shape and the element type F32, which it decodes to. Its bytes are
-//! packed: see [`Tensors::encoding`].
+//! A quantized tensor has its plain name, its logical shape and the element type F32, which it decodes to. Its bytes
+//! are packed: see [`Tensors::encoding`].
 
 mod packing;
 
@@ -200,8 +200,8 @@ impl Tensors {
         }
     }
 
-    /// Joins the cells of a base slice, `self`, with the cells of its refine slice. Both must have the same tensors of cells,
-    /// with the same shapes.
+    /// Joins the cells of a base slice, `self`, with the cells of its refine slice. Both must have the same tensors of
+    /// cells, with the same shapes.
     pub fn with_refine(mut self, refine: Tensors) -> Result<Self, LoadError> {
         let (base, file) = (self.sources.join(", "), refine.sources.join(", "));
         let mismatch = |why: String| LoadError::Refine { file: file.clone(), base: base.clone(), why };
@@ -239,7 +239,8 @@ impl Tensors {
         Ok(all)
     }
 
-    /// Replaces the tensor `whole`, if present, by the `pieces` that it consists of, in order. Its scales are cut with it.
+    /// Replaces the tensor `whole`, if present, by the `pieces` that it consists of, in order. Its scales are cut with
+    /// it.
     pub(crate) fn cut(&mut self, whole: &TensorSpec, pieces: Pieces<'_>) -> Result<(), LoadError> {
         let Some(view) = self.entries.get(&whole.name) else { return Ok(()) };
         self.check(&whole.name, view, &whole.shape)?;
@@ -374,8 +375,9 @@ impl Tensors {
         Self { label: Some(precision), ..self }
     }
 
-    /// These tensors with their matrices sliced in memory; at [`Precision::Exact`], unchanged. Tensors that are sliced already
-    /// stay as they are, and quantized ones are quantized a second time. Mapped matrices are released once they are read.
+    /// These tensors with their matrices sliced in memory; at [`Precision::Exact`], unchanged. Tensors that are sliced
+    /// already stay as they are, and quantized ones are quantized a second time. Mapped matrices are released once they
+    /// are read.
     pub fn sliced(mut self, precision: Precision) -> Result<Self, LoadError> {
         if precision == Precision::Exact {
             return Ok(self);
@@ -431,7 +433,8 @@ impl Tensors {
         kept
     }
 
-    /// The weight `name` with the given shape. The last dimension is the matrix's columns, and the others make its rows.
+    /// The weight `name` with the given shape. The last dimension is the matrix's columns, and the others make its
+    /// rows.
     pub fn matrix(&self, name: &str, shape: &[usize]) -> Result<Matrix, LoadError> {
         let view = self.entries.get(name).ok_or_else(|| self.missing(name))?;
         let dtype = self.check(name, view, shape)?;

@@ -1,7 +1,8 @@
 //! Kills nodes of a pipeline at random points of requests: `coel-testnet bench kills`.
 //!
-//! Two meshes run side by side, one with a replica of each stage and one without. Each has an entry-only node. After every
-//! kill the reply must equal that of one node, log-probabilities included, and every KV page and session must be free.
+//! Two meshes run side by side, one with a replica of each stage and one without. Each has an entry-only node. After
+//! every kill the reply must equal that of one node, log-probabilities included, and every KV page and session must be
+//! free.
 
 use std::time::{Duration, Instant};
 

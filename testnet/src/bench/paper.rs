@@ -1,7 +1,7 @@
 //! The two experiments of the CoEL paper's evaluation, with plots: `coel-testnet bench paper`.
 //!
-//! Each of `n` servers has memory for one of `n` stages. Three servers are always emulated, so that two cores are enough, and
-//! so are the two that they are compared with.
+//! Each of `n` servers has memory for one of `n` stages. Three servers are always emulated, so that two cores are
+//! enough, and so are the two that they are compared with.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,8 @@ const FIXED_TOKENS: usize = 128;
 const KV_TOKENS: usize = 2304;
 /// Layers of the emulated model, which is otherwise shaped like the bundled one. Both 2 and 3 divide it.
 const LAYERS: u16 = 12;
-/// 1,200 MB/s and 7,000 MFLOP/s. A token then takes about 18 ms to decode and 3 ms to prefill, as on one core with a model of 1B.
+/// 1,200 MB/s and 7,000 MFLOP/s. A token then takes about 18 ms to decode and 3 ms to prefill, as on one core with a
+/// model of 1B.
 const EMULATED: &str = "emulated:1200:7000";
 const REPLY_LIMIT: Duration = Duration::from_secs(3600);
 

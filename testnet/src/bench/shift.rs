@@ -1,7 +1,8 @@
 //! Measures how expert precisions adapt to a domain shift: `coel-testnet bench shift`.
 //!
-//! Three nodes pull a model from a local hub that counts bytes, and calibrate it on the built-in text, which is mostly prose. They then
-//! serve requests from the first half of another text. [`quality`] scores the placements before and after on its second half.
+//! Three nodes pull a model from a local hub that counts bytes, and calibrate it on the built-in text, which is mostly
+//! prose. They then serve requests from the first half of another text. [`quality`] scores the placements before and
+//! after on its second half.
 
 pub(super) mod quality;
 

@@ -1,7 +1,7 @@
 //! Four nodes serve concurrent clients through one fault after another: `coel-testnet bench soak`.
 //!
-//! Every reply must equal that of one node, and only a node that is itself killed, suspended or cut off may fail a request.
-//! The first node and a node on its route are never killed, so that a leak has time to show in their memory.
+//! Every reply must equal that of one node, and only a node that is itself killed, suspended or cut off may fail a
+//! request. The first node and a node on its route are never killed, so that a leak has time to show in their memory.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -78,8 +78,8 @@ enum Fault {
 struct Workload {
     cases: Vec<Case>,
     clients: Vec<Client>,
-    /// For each node, a count that is odd from the start of a fault on it until the mesh has recovered. A slow link does
-    /// not count, because it excuses no error.
+    /// For each node, a count that is odd from the start of a fault on it until the mesh has recovered. A slow link
+    /// does not count, because it excuses no error.
     disturbances: [AtomicU64; NODES],
     /// Ends the clients' pauses, so that a fault finds requests in flight.
     before_fault: Notify,

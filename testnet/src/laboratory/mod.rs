@@ -48,8 +48,8 @@ pub(crate) const MODEL: &str = "model";
 /// The shortest time for one pass of a repeated workload, so that a dead node is not asked in a tight loop.
 const PASS_MIN: Duration = Duration::from_millis(250);
 
-/// Runs a scenario in an empty mesh, with outside load during the disturbed run. Plots are written to the folder `plots`, if
-/// there is one. Expectations that do not hold are in the report.
+/// Runs a scenario in an empty mesh, with outside load during the disturbed run. Plots are written to the folder
+/// `plots`, if there is one. Expectations that do not hold are in the report.
 pub(crate) async fn run_with_load(
     scenario: &Scenario,
     load: &LoadPlan,

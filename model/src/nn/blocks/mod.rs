@@ -1,7 +1,7 @@
 //! The blocks of a range of layers on a device, for either executor.
 //!
-//! [`Fused`] composes them from the tuned kernels. [`Interpreted`] delegates to the decoder of kernels that interpret layer specs
-//! themselves. Routed experts are not included: their weighted sum is an input.
+//! [`Fused`] composes them from the tuned kernels. [`Interpreted`] delegates to the decoder of kernels that interpret
+//! layer specs themselves. Routed experts are not included: their weighted sum is an input.
 
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceWork, DynKernels,
@@ -41,8 +41,8 @@ pub(crate) fn gated(
 pub(crate) struct Stream {
     /// `[n, residual_width]`. Only this crosses the boundary of a range of layers.
     pub(crate) residual: DeviceRows,
-    /// The input of the experts after [`Blocks::mix`], and of [`Blocks::logits`] after the model's last layer. Elsewhere, its
-    /// meaning is up to the executor.
+    /// The input of the experts after [`Blocks::mix`], and of [`Blocks::logits`] after the model's last layer.
+    /// Elsewhere, its meaning is up to the executor.
     pub(crate) input: DeviceRows,
     /// With several streams, the weights with which the next block's output joins them.
     pub(crate) gates: Option<DeviceRows>,

@@ -6,7 +6,8 @@ use crate::budget::{
     gpu::{GpuMemory, KV_TOKENS_USUAL, shorter_contexts},
 };
 
-/// A default context beyond [`KV_TOKENS_USUAL`] may take this fraction of what the trunk leaves, at the cost of experts.
+/// A default context beyond [`KV_TOKENS_USUAL`] may take this fraction of what the trunk leaves, at the cost of
+/// experts.
 const KV_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,12 @@
-//! Two software Vulkan devices for a child process. The loader makes one device of each driver manifest, so it gets two copies
-//! of lavapipe's.
+//! Two software Vulkan devices for a child process. The loader makes one device of each driver manifest, so it gets two
+//! copies of lavapipe's.
 
 use std::{env, fs, path::Path};
 
 const MANIFESTS: &str = "/usr/share/vulkan/icd.d";
 
-/// The environment in which `vulkan:0` and `vulkan:1` are software devices, for as long as `folder` exists. `None` if lavapipe
-/// is not installed, unless `COEL_REQUIRE_VULKAN` demands it.
+/// The environment in which `vulkan:0` and `vulkan:1` are software devices, for as long as `folder` exists. `None` if
+/// lavapipe is not installed, unless `COEL_REQUIRE_VULKAN` demands it.
 pub fn twice(folder: &Path) -> Option<Vec<(String, String)>> {
     let names = [format!("lvp_icd.{}.json", env::consts::ARCH), "lvp_icd.json".into()];
     let Some(manifest) = names.iter().find_map(|name| fs::read(Path::new(MANIFESTS).join(name)).ok()) else {

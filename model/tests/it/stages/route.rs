@@ -1,4 +1,5 @@
-//! Drives one sequence through a chain of engines, as an entry node does. The unit tests of the worker include this file too.
+//! Drives one sequence through a chain of engines, as an entry node does. The unit tests of the worker include this
+//! file too.
 
 use std::ops::Range;
 

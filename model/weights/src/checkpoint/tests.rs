@@ -189,7 +189,8 @@ fn unknown_experts_are_refused() {
     }
 }
 
-/// The first two rows of an expert's matrix of 4-bit codes `at % 15`, stored as `values` and `scales` with these suffixes.
+/// The first two rows of an expert's matrix of 4-bit codes `at % 15`, stored as `values` and `scales` with these
+/// suffixes.
 fn nibbles(values: (&str, &'static str, usize), scales: (&str, &'static str, &[u8])) -> Result<Vec<f32>, LoadError> {
     let (mut draft, name) = (with_routes("I64", 8, [1, 2]), "model.layers.0.mlp.experts.1.w2.weight");
     draft.config["quantization_config"] = json!({"quant_method": "fp8"});

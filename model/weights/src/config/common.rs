@@ -256,7 +256,8 @@ impl Raw {
             None if hidden_size.is_multiple_of(heads) => hidden_size / heads,
             None => return Err(invalid("num_attention_heads", heads, "without head_dim it must divide hidden_size")),
         };
-        // transformers cannot load a model whose default does not divide its heads; such a model has one per query head.
+        // transformers cannot load a model whose default does not divide its heads; such a model has one per query
+        // head.
         let usual = default.num_key_value_heads.filter(|kv_heads| heads.is_multiple_of(*kv_heads));
         let kv_heads = size("num_key_value_heads", self.num_key_value_heads.unwrap_or(usual).unwrap_or(heads))?;
         if !heads.is_multiple_of(kv_heads) {

@@ -5,8 +5,8 @@ use super::Rotary;
 /// Turns each block of `block` consecutive tokens into one entry of `width` values. Entry `e` covers the tokens from
 /// `e * block`, so the token at position `t` sees `(t + 1) / block` entries.
 ///
-/// An entry is `Norm(pooled)`, rotated like a key of the layer at position `e * block`. `Value`, `Gate`, `Bias` and `Norm` are
-/// the layer's `Pool*` or `IndexPool*` tensors, and `x` is the mixer's input.
+/// An entry is `Norm(pooled)`, rotated like a key of the layer at position `e * block`. `Value`, `Gate`, `Bias` and
+/// `Norm` are the layer's `Pool*` or `IndexPool*` tensors, and `x` is the mixer's input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pool {
@@ -23,8 +23,8 @@ pub enum Pooling {
     Mean,
     /// The sum of `Value x[t]`, weighted by the softmax over `t` of `Gate x[t] + Bias[t % block]`.
     Softmax,
-    /// Like `Softmax` with projections of `2 * width` values. One softmax spans the first halves of the previous block, if
-    /// there is one, and the second halves of the entry's own block.
+    /// Like `Softmax` with projections of `2 * width` values. One softmax spans the first halves of the previous block,
+    /// if there is one, and the second halves of the entry's own block.
     Overlapping,
 }
 
@@ -67,8 +67,8 @@ pub struct Indexer {
     pub top_k: usize,
 }
 
-/// Attention over a window of recent tokens and over pooled entries of all tokens. One row is both key and value for all
-/// heads. For the normed input `x` of a token:
+/// Attention over a window of recent tokens and over pooled entries of all tokens. One row is both key and value for
+/// all heads. For the normed input `x` of a token:
 ///
 /// ```text
 /// r        = QueryNorm(QueryDown x)
@@ -79,8 +79,8 @@ pub struct Indexer {
 /// out      = Output concat(OutputDown[g] concat(mixed[h] of group g))
 /// ```
 ///
-/// `rotate` turns the last `rope_dim` values in adjacent pairs, `2i` with `2i + 1`. `unrotate` turns them back by the query's
-/// position. Sinks work as in [`Attention`](super::Attention), and all norms use the layer's epsilon.
+/// `rotate` turns the last `rope_dim` values in adjacent pairs, `2i` with `2i + 1`. `unrotate` turns them back by the
+/// query's position. Sinks work as in [`Attention`](super::Attention), and all norms use the layer's epsilon.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct CompressedAttention {

@@ -1,18 +1,18 @@
 //! Declarative description of one decoder layer.
 //!
-//! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors read
-//! these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
+//! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors
+//! read these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
 
 use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Rotary, Streams};
 
 /// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`.
 ///
 /// The formulas in this file name tensors by their [`Role`](crate::layout::Role), in the form that
-/// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a norm is
-/// `rms(v) * weight`.
+/// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a
+/// norm is `rms(v) * weight`.
 ///
-/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] one after the other. That is
-/// also what crosses the boundary of a range of layers.
+/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] one after the other. That
+/// is also what crosses the boundary of a range of layers.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct LayerSpec {
@@ -193,18 +193,19 @@ pub struct Attention {
     /// The first `rotary_dim` values of each query and key head are rotated, value `i` with value `i + rotary_dim / 2`.
     /// The rest pass unchanged, without [`Rotary::magnitude`]. Even, and at most `head_dim`.
     pub rotary_dim: usize,
-    /// Whether the heads' output is multiplied, value by value, by `sigmoid(AttentionGate x)` before the output projection.
-    /// `x` is the normed input from which queries are projected.
+    /// Whether the heads' output is multiplied, value by value, by `sigmoid(AttentionGate x)` before the output
+    /// projection. `x` is the normed input from which queries are projected.
     pub output_gate: bool,
-    /// Whether the softmax of head `h` has one more logit, `Sinks[h]`, whose value row is zero. It is not scaled as scores
-    /// are.
+    /// Whether the softmax of head `h` has one more logit, `Sinks[h]`, whose value row is zero. It is not scaled as
+    /// scores are.
     pub sinks: bool,
     /// Whether each value head is replaced by its `rms`, without a weight, before it is cached.
     pub value_norm: bool,
     /// Whether the layer has no value projection, and values start as the key projection's output before its norm and
     /// rotation. Keys and values differ after those steps, so both are cached.
     pub value_from_key: bool,
-    /// With an indexer, a token attends only to the tokens of the chosen blocks and to those after the last complete block.
+    /// With an indexer, a token attends only to the tokens of the chosen blocks and to those after the last complete
+    /// block.
     pub indexer: Option<Indexer>,
 }
 
@@ -324,8 +325,8 @@ pub struct DeltaNet {
     pub value_dim: usize,
     /// Tokens that the convolution reads, the current one included.
     pub conv_kernel: usize,
-    /// Whether value heads cycle through the key heads (0, 1, 0, 1), as in GGUF files, instead of being grouped by key head
-    /// (0, 0, 1, 1). Only [`key_head`](Self::key_head) depends on it.
+    /// Whether value heads cycle through the key heads (0, 1, 0, 1), as in GGUF files, instead of being grouped by key
+    /// head (0, 0, 1, 1). Only [`key_head`](Self::key_head) depends on it.
     pub tiled_values: bool,
     /// Whether `DeltaGate x` passes through a sigmoid in place of `silu`.
     pub sigmoid_gate: bool,
@@ -410,9 +411,9 @@ pub enum Shared {
     Gated,
     /// `routed(n) + shared(n)`.
     Added,
-    /// Two branches with norms of their own: `SharedOutputNorm(shared(n)) + RoutedOutputNorm(routed(RoutedNorm(x)))`. The
-    /// router reads `RouterNorm(x)`, not the experts' input. The routed sum is normed, so its absolute size says nothing
-    /// about the precision that it needs.
+    /// Two branches with norms of their own: `SharedOutputNorm(shared(n)) + RoutedOutputNorm(routed(RoutedNorm(x)))`.
+    /// The router reads `RouterNorm(x)`, not the experts' input. The routed sum is normed, so its absolute size says
+    /// nothing about the precision that it needs.
     Normed,
 }
 
@@ -441,8 +442,8 @@ pub struct Router {
     pub scale: f32,
     /// Whether the layer has `ExpertScales`.
     pub expert_scales: bool,
-    /// Whether `chosen` is the token's row of `TokenExperts`, whatever the scores. The layer then has no `SelectionBias`.
-    /// The weights of an expert that the row repeats add up.
+    /// Whether `chosen` is the token's row of `TokenExperts`, whatever the scores. The layer then has no
+    /// `SelectionBias`. The weights of an expert that the row repeats add up.
     pub hashed: bool,
 }
 
@@ -495,8 +496,8 @@ pub enum CacheKind {
     Window(usize),
     /// One row of [`LatentAttention::row_width`] values for every token, paged like `Full`.
     Latent,
-    /// [`LayerSpec::state_per_sequence`] values, whatever the length. Unlike pages, they cannot be truncated to an earlier
-    /// position.
+    /// [`LayerSpec::state_per_sequence`] values, whatever the length. Unlike pages, they cannot be truncated to an
+    /// earlier position.
     Recurrent,
 }
 

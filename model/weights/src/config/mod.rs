@@ -95,7 +95,8 @@ pub enum ConfigError {
 
 /// Shape and constants of a model, named as in the checkpoint (where families differ, as in Qwen's).
 ///
-/// This fully describes the [`Architecture`]s. For any other [`Family`] it is a [view](ModelSpec::config) of the shapes.
+/// This fully describes the [`Architecture`]s. For any other [`Family`] it is a [view](ModelSpec::config) of the
+/// shapes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ModelConfig {
     pub architecture: Architecture,
@@ -141,7 +142,8 @@ pub struct ModelConfig {
 }
 
 impl ModelConfig {
-    /// Reads and validates the text of a `config.json` of one of the [`Architecture`]s. [`ModelSpec::parse`] reads every family.
+    /// Reads and validates the text of a `config.json` of one of the [`Architecture`]s. [`ModelSpec::parse`] reads
+    /// every family.
     pub fn parse(json: &str) -> Result<Self, ConfigError> {
         let spec = ModelSpec::parse(json)?;
         match spec.family().is_architecture() {

@@ -83,8 +83,8 @@ impl Keys {
         })
     }
 
-    /// The heads of all tables have consecutive primes as their sizes. Multipliers are odd, and small enough that a token
-    /// times one fits in 63 bits.
+    /// The heads of all tables have consecutive primes as their sizes. Multipliers are odd, and small enough that a
+    /// token times one fits in 63 bits.
     fn derive(&self, common: &Common, index: usize, order: usize, heads: usize) -> Result<Hash, ConfigError> {
         let base = self.ngram_vocab_size_base.unwrap_or(20_000_000);
         let base = within("ngram_vocab_size_base", base, 1..=1 << 28, "it must be between 1 and 2^28")? as u64;

@@ -1,6 +1,7 @@
 //! The frequencies of rotary position embeddings.
 //!
-//! They are computed in f32 in the order that transformers uses, because an error in a frequency grows with the position.
+//! They are computed in f32 in the order that transformers uses, because an error in a frequency grows with the
+//! position.
 
 use std::{f64::consts::TAU, sync::Arc};
 
@@ -30,8 +31,8 @@ pub enum RotaryScaling {
     },
 }
 
-/// Llama 3.1's scaling. A frequency that turns more than `high_freq_factor` times within the original context is kept, one
-/// that turns less than `low_freq_factor` times is divided by `factor`, and those in between are interpolated.
+/// Llama 3.1's scaling. A frequency that turns more than `high_freq_factor` times within the original context is kept,
+/// one that turns less than `low_freq_factor` times is divided by `factor`, and those in between are interpolated.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Llama3 {

@@ -1,8 +1,8 @@
 //! The full description of a model.
 //!
-//! [`ModelConfig`] is exhaustive and cannot grow without breaking callers, so new properties go into [`ModelSpec`], whose fields
-//! are private. Invariant: a `ModelConfig` that omits part of what its model computes has a NaN `rms_norm_eps`, so it cannot be
-//! mistaken for a complete description.
+//! [`ModelConfig`] is exhaustive and cannot grow without breaking callers, so new properties go into [`ModelSpec`],
+//! whose fields are private. Invariant: a `ModelConfig` that omits part of what its model computes has a NaN
+//! `rms_norm_eps`, so it cannot be mistaken for a complete description.
 
 use std::sync::Arc;
 
@@ -87,10 +87,10 @@ impl ModelSpec {
 
     /// The model as a [`ModelConfig`].
     ///
-    /// For a family that is not an [`Architecture`](super::Architecture), this is only a view of the vocabulary, the hidden
-    /// size, the layers and their experts. Its `rms_norm_eps` is NaN, and no trunk can be loaded with it. Take the sizes of
-    /// attention from [`layers`](Self::layers), and tensor names from the functions of [`layout`](crate::layout) that take a
-    /// spec.
+    /// For a family that is not an [`Architecture`](super::Architecture), this is only a view of the vocabulary, the
+    /// hidden size, the layers and their experts. Its `rms_norm_eps` is NaN, and no trunk can be loaded with it. Take
+    /// the sizes of attention from [`layers`](Self::layers), and tensor names from the functions of
+    /// [`layout`](crate::layout) that take a spec.
     pub fn config(&self) -> &Arc<ModelConfig> {
         &self.config
     }
@@ -135,8 +135,8 @@ impl ModelSpec {
         self.source.is_gguf()
     }
 
-    /// False if the experts are stored in a form that is never [sliced](crate::slices::is_sliced), as in the safetensors
-    /// of gpt-oss and Qwen3-VL.
+    /// False if the experts are stored in a form that is never [sliced](crate::slices::is_sliced), as in the
+    /// safetensors of gpt-oss and Qwen3-VL.
     pub fn has_sliceable_experts(&self) -> bool {
         self.storage.experts == ExpertForm::Separate
     }
@@ -164,8 +164,8 @@ impl ModelSpec {
 
 impl PartialEq for ModelSpec {
     fn eq(&self, other: &Self) -> bool {
-        // NaN differs from itself, so the epsilon is compared by its bits. The layers of an incomplete spec hold that NaN
-        // too, and follow from its view.
+        // NaN differs from itself, so the epsilon is compared by its bits. The layers of an incomplete spec hold that
+        // NaN too, and follow from its view.
         let key = |spec: &Self| {
             let Self {
                 family,

@@ -1,7 +1,7 @@
 //! Several residual streams per token (hyper-connections).
 
-/// A residual `X` of `count` streams of `hidden_size` values, stored one after the other. Each stream starts as the token's
-/// embedding. A block reads one `input` row from the streams, and its `output` is written to all of them:
+/// A residual `X` of `count` streams of `hidden_size` values, stored one after the other. Each stream starts as the
+/// token's embedding. A block reads one `input` row from the streams, and its `output` is written to all of them:
 ///
 /// ```text
 /// X[j] = post[j] * output + sum over i of carry[i][j] * X[i]

@@ -1,7 +1,7 @@
 //! Converts a safetensors checkpoint to GGUF, so that tests need no external converter.
 //!
-//! It handles what the bundled model and the older families need. The mapping of real files is tested against files from
-//! llama.cpp's converter, not against this one.
+//! It handles what the bundled model and the older families need. The mapping of real files is tested against files
+//! from llama.cpp's converter, not against this one.
 
 use half::f16;
 use serde_json::Value;

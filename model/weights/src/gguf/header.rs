@@ -1,8 +1,8 @@
 //! The header of a GGUF file: metadata and the table of tensors.
 //!
 //! Reads versions 2 and 3, little-endian. Invariant: every tensor of a parsed [`Header`] is inside the file, is a whole
-//! number of blocks per row, and overlaps no other. Every count is checked against the bytes that remain before anything
-//! is allocated for it.
+//! number of blocks per row, and overlaps no other. Every count is checked against the bytes that remain before
+//! anything is allocated for it.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -76,7 +76,8 @@ impl Header {
     /// Parses the header of a file of `file_bytes` bytes that begins with `prefix`.
     ///
     /// # Errors
-    /// [`HeaderError::Incomplete`] if more of the file is needed. Otherwise the message names the key or tensor at fault.
+    /// [`HeaderError::Incomplete`] if more of the file is needed. Otherwise the message names the key or tensor at
+    /// fault.
     pub fn parse(prefix: &[u8], file_bytes: u64) -> Result<Self, HeaderError> {
         let mut reader = Reader::new(prefix, file_bytes);
         let (tensor_count, key_count) = reader.counts()?;

@@ -22,8 +22,8 @@ use crate::{
     tensors::{ElementType, Packing, TensorView, Tensors},
 };
 
-/// The tensors of `spec` under the layout's names, in place. Layers from `spec`'s last up to `blocks` are for multi-token
-/// prediction, and are skipped.
+/// The tensors of `spec` under the layout's names, in place. Layers from `spec`'s last up to `blocks` are for
+/// multi-token prediction, and are skipped.
 pub(super) fn tensors(
     spec: &ModelSpec,
     architecture: &str,

@@ -1,7 +1,7 @@
 //! The key-value metadata of a GGUF file.
 //!
-//! Writers disagree about the width of numbers, so the getters accept any integer type for an integer and any number for
-//! a float. A key of another type is an error that names it.
+//! Writers disagree about the width of numbers, so the getters accept any integer type for an integer and any number
+//! for a float. A key of another type is an error that names it.
 
 use std::collections::BTreeMap;
 

@@ -67,7 +67,8 @@ fn check_vocabulary(metadata: &Metadata, rows: usize) -> Result<(), String> {
     }
 }
 
-/// Checks that `file`, a whole GGUF file in memory, is a model that [`Checkpoint`](crate::checkpoint::Checkpoint) opens.
+/// Checks that `file`, a whole GGUF file in memory, is a model that [`Checkpoint`](crate::checkpoint::Checkpoint)
+/// opens.
 pub fn check(file: Vec<u8>) -> Result<(), LoadError> {
     Model::read(&[("GGUF file".to_owned(), file.into())]).map(drop)
 }

@@ -1,7 +1,7 @@
 //! Translates the header of a file from Ollama's converters into llama.cpp's conventions. No weight changes.
 //!
-//! The differences are those in Ollama's `llama/compat` and `convert`. Invariant: a header that can be read as it is stays
-//! untouched, so its model keeps its id.
+//! The differences are those in Ollama's `llama/compat` and `convert`. Invariant: a header that can be read as it is
+//! stays untouched, so its model keeps its id.
 
 use serde_json::json;
 
@@ -15,7 +15,8 @@ const PRE_TOKENIZER: &str = "tokenizer.ggml.pre";
 const TOKENS: &str = "tokenizer.ggml.tokens";
 /// Only Ollama writes this key.
 const END_IDS: &str = "tokenizer.ggml.eos_token_ids";
-/// Prefixes of the vision and audio towers, their projectors and the draft head, which Ollama keeps in the model's file.
+/// Prefixes of the vision and audio towers, their projectors and the draft head, which Ollama keeps in the model's
+/// file.
 const UNUSED: [&str; 5] = ["v.", "a.", "mm.", "model.vision_tower.", "mtp."];
 
 struct Family {
@@ -70,8 +71,8 @@ pub(super) fn translates(architecture: &str) -> bool {
     FAMILIES.iter().any(|family| family.architecture.0 == architecture)
 }
 
-/// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template: the result is
-/// then a `chat_template.json`, which is not part of the model's id.
+/// Rewrites the header if it is Ollama's. Ollama renders prompts in Go, so its files may lack a chat template: the
+/// result is then a `chat_template.json`, which is not part of the model's id.
 pub(super) fn translate(metadata: &mut Metadata, table: &mut Table) -> Result<Option<Vec<u8>>, String> {
     let found = metadata.string(ARCHITECTURE)?.unwrap_or_default();
     let Some(family) = FAMILIES.iter().find(|one| one.architecture.0 == found || one.architecture.1 == found) else {

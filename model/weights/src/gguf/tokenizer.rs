@@ -1,7 +1,7 @@
 //! Builds a model's tokenizer files from GGUF metadata.
 //!
-//! The tokenizer gives the ids that llama.cpp gives for the same file. The files depend on the metadata alone and are part of
-//! the model's id, so a change to their bytes changes the id of every GGUF model.
+//! The tokenizer gives the ids that llama.cpp gives for the same file. The files depend on the metadata alone and are
+//! part of the model's id, so a change to their bytes changes the id of every GGUF model.
 
 mod merges;
 mod pre_tokenizers;
@@ -55,8 +55,8 @@ struct Bpe<'a> {
     merges: Vec<Merge<'a>>,
 }
 
-/// `tokenizer.json`, `tokenizer_config.json` with the chat templates, and `generation_config.json`. None if the metadata has no
-/// tokenizer.
+/// `tokenizer.json`, `tokenizer_config.json` with the chat templates, and `generation_config.json`. None if the
+/// metadata has no tokenizer.
 pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>, String> {
     let Some(model) = metadata.string(&key("model"))?.filter(|model| !["none", "no_vocab"].contains(model)) else {
         return Ok(Vec::new());

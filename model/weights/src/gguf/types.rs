@@ -46,8 +46,8 @@ const FILE_TYPES: [(u32, &str); 18] = [
     (38, "MXFP4"),
 ];
 
-/// The values that name a file only if it has a tensor with a codebook. `llama-quantize` substitutes other types where rows
-/// are not whole blocks. Such a file is named after its commonest type, and that name is part of the model's id.
+/// The values that name a file only if it has a tensor with a codebook. `llama-quantize` substitutes other types where
+/// rows are not whole blocks. Such a file is named after its commonest type, and that name is part of the model's id.
 const CODEBOOK_FILE_TYPES: [(u32, &str); 10] = [
     (19, "IQ2_XXS"),
     (20, "IQ2_XS"),

@@ -49,8 +49,8 @@ impl Writer {
         fs::write(path, self.to_bytes())
     }
 
-    /// Writes `STEM-00001-of-0000N.gguf` and the other shards into `dir`. As in llama.cpp's files, only the first has the
-    /// model's metadata.
+    /// Writes `STEM-00001-of-0000N.gguf` and the other shards into `dir`. As in llama.cpp's files, only the first has
+    /// the model's metadata.
     pub fn write_split(&self, dir: &Path, stem: &str, shards: u16) -> io::Result<Vec<PathBuf>> {
         let start = |shard: u16| self.tensors.len() * usize::from(shard) / usize::from(shards);
         let write = |shard: u16| {

@@ -1,7 +1,7 @@
 //! Normalizes user-supplied paths.
 //!
-//! Shells do not expand `--data=~/x`, unit and environment files expand nothing, and `docker --env-file` keeps quotes and
-//! carriage returns. Invariant: a path that exists as it is written is never changed.
+//! Shells do not expand `--data=~/x`, unit and environment files expand nothing, and `docker --env-file` keeps quotes
+//! and carriage returns. Invariant: a path that exists as it is written is never changed.
 
 use std::{
     ffi::{OsStr, OsString},

@@ -100,7 +100,8 @@ pub fn create_file(path: &Path) -> io::Result<File> {
     parent.map_or(Ok(()), fs::create_dir_all).and_then(|()| file::create(path)).map_err(at(path))
 }
 
-/// Checks that writing `contents` to `path` would destroy nothing. As with [`std::fs`], the error does not name the path.
+/// Checks that writing `contents` to `path` would destroy nothing. As with [`std::fs`], the error does not name the
+/// path.
 pub fn check_replaceable(path: &Path, contents: &[u8]) -> io::Result<()> {
     match fs::metadata(path) {
         Ok(found) if found.len() == contents.len() as u64 && fs::read(path)? == contents => Ok(()),

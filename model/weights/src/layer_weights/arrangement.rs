@@ -5,8 +5,8 @@ use crate::{
     layout::Role,
 };
 
-/// For each matrix that is not used as it is stored: the stored role, the role that it gives, and the stored rows that it
-/// has, in order. `KeyValueUp`, part of which is transposed, is not listed.
+/// For each matrix that is not used as it is stored: the stored role, the role that it gives, and the stored rows that
+/// it has, in order. `KeyValueUp`, part of which is transposed, is not listed.
 pub(crate) fn arrangement(layer: &LayerSpec, storage: Storage) -> Vec<(Role, Role, Vec<usize>)> {
     let mut list = Vec::new();
     match layer.mixer {
@@ -59,7 +59,8 @@ fn of_each_head(heads: usize, width: usize, rows: impl Iterator<Item = usize> + 
     (0..heads).flat_map(|head| rows.clone().map(move |row| head * width + row)).collect()
 }
 
-/// The order that moves the first row of every rotary pair to the first half. A head has `plain` rows, then `rotated` ones.
+/// The order that moves the first row of every rotary pair to the first half. A head has `plain` rows, then `rotated`
+/// ones.
 fn half_split(heads: usize, plain: usize, rotated: usize) -> Vec<usize> {
     let width = plain + rotated;
     of_each_head(heads, width, (0..plain).chain((plain..width).step_by(2)).chain((plain + 1..width).step_by(2)))

@@ -1,5 +1,5 @@
-//! A layer's matrices as transformers has them, whatever the checkpoint stores. Adapters update these, so that one adapter
-//! fits both the safetensors and the GGUF files of a model.
+//! A layer's matrices as transformers has them, whatever the checkpoint stores. Adapters update these, so that one
+//! adapter fits both the safetensors and the GGUF files of a model.
 
 use super::arrangement::arrangement;
 use crate::{

@@ -3,8 +3,8 @@
 /// The function of a tensor in a layer. The formulas are in the documentation of
 /// [`LayerSpec`](crate::config::LayerSpec) and its parts.
 ///
-/// Shapes and meanings are those in which [`LayerWeights`](crate::layer_weights::LayerWeights) gives the tensors, whatever
-/// the checkpoint stores. A matrix is `[outputs, inputs]`.
+/// Shapes and meanings are those in which [`LayerWeights`](crate::layer_weights::LayerWeights) gives the tensors,
+/// whatever the checkpoint stores. A matrix is `[outputs, inputs]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Role {

@@ -1,7 +1,7 @@
 //! The codebooks of the IQ1, IQ2 and IQ3 types.
 //!
-//! The entries are part of the file format. They come from llama.cpp's `ggml/src/ggml-common.h`, copyright (c) 2023-2026
-//! The ggml authors, under the MIT license (`LICENSE-ggml` in this crate).
+//! The entries are part of the file format. They come from llama.cpp's `ggml/src/ggml-common.h`, copyright (c)
+//! 2023-2026 The ggml authors, under the MIT license (`LICENSE-ggml` in this crate).
 //!
 //! An entry picks one of a few levels for each of its columns. Read as numbers with one digit per column, the first
 //! column lowest, a codebook's entries ascend. It is therefore stored as a bitmap of those numbers.

@@ -34,7 +34,8 @@ pub enum Encoding {
     Q6_K,
     IQ4_NL,
     IQ4_XS,
-    /// In ggml's layout: an E8M0 scale, then 16 bytes with columns `j` and `j + 16` in the low and high nibble of byte `j`.
+    /// In ggml's layout: an E8M0 scale, then 16 bytes with columns `j` and `j + 16` in the low and high nibble of byte
+    /// `j`.
     MXFP4,
     /// One E4M3 byte per element. The matrix holds its [`BlockScales`] separately.
     FP8,

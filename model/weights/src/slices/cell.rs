@@ -13,7 +13,8 @@ pub const BASE_CELL: usize = NIBBLES + 2 * BLOCK_ROWS;
 /// Bytes of a cell of the refine slice: nibbles.
 pub const REFINE_CELL: usize = NIBBLES;
 
-/// Number of cells of a `[rows, cols]` matrix; `None` if `cols` is not a multiple of [`GROUP`] or the product overflows.
+/// Number of cells of a `[rows, cols]` matrix; `None` if `cols` is not a multiple of [`GROUP`] or the product
+/// overflows.
 pub fn cells(rows: usize, cols: usize) -> Option<usize> {
     cols.is_multiple_of(GROUP).then(|| rows.div_ceil(BLOCK_ROWS).checked_mul(cols / GROUP))?
 }

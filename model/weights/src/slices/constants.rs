@@ -239,7 +239,8 @@ mod tests {
                 if has(Level::Avx2) {
                     for half in [0, 8] {
                         let eight = wide[half..half + 8].try_into().unwrap();
-                        // SAFETY: an `Isa` exists only for a set this machine has, and larger sets include smaller ones.
+                        // SAFETY: an `Isa` exists only for a set this machine has, and larger sets include smaller
+                        // ones.
                         let found = unsafe { avx2(eight, refined) };
                         assert_eq!(bits(&found.0), bits(&scales[half..half + 8]));
                         assert_eq!(plain(&found.1), plain(&offsets[half..half + 8]));

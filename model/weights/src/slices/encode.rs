@@ -5,9 +5,9 @@
 //! checkpoint and one hash verifies them.
 //!
 //! A group's constants are found by search. The candidates are the [`SCALES`] smallest scales that span the group, each
-//! with the zero point that best centres the group and [`ZERO_SEARCH_RADIUS`] more on either side. The candidate with the smallest
-//! combined 4-bit and 8-bit error wins, using the constants as kernels decode them. The search sums integers, so the
-//! order does not matter.
+//! with the zero point that best centres the group and [`ZERO_SEARCH_RADIUS`] more on either side. The candidate with
+//! the smallest combined 4-bit and 8-bit error wins, using the constants as kernels decode them. The search sums
+//! integers, so the order does not matter.
 //!
 //! Weights are then quantized as `q = clamp(round_ties_even((w + s z) / s), 0, 255)` in f32 without FMA; a scale of 0
 //! gives `q = 0`. A weight of -0.0 counts as 0.0, so that minimum and maximum are unique. An [`EncodeError`] gives the

@@ -86,7 +86,8 @@ impl SliceError {
 }
 
 /// Whether a tensor is sliced: every matrix except small ones that decide routes, a delta net's decay or the mixing of
-/// streams, those that are transposed or cut into heads when they are loaded, and lookup tables other than the embeddings.
+/// streams, those that are transposed or cut into heads when they are loaded, and lookup tables other than the
+/// embeddings.
 pub fn is_sliced(name: &str, shape: &[usize]) -> bool {
     const EXACT: &[&str] = &[
         "gate.weight",

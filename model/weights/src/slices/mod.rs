@@ -1,11 +1,11 @@
 //! Precision slices: a matrix as nested 4-bit layers, in the order the kernels read.
 //!
 //! Weights are grouped by [`GROUP`] along the input dimension. Each group has a scale `s` and a zero point `z`
-//! ([`constants`]), and each weight a byte `q`. Q8 reads `s*(q - z)`, Q4 reads `s*(16*(q >> 4) + 7.5 - z)`. The base slice
-//! has the high nibbles with `s` and `z` (4.5 bits a weight), the refine slice the low nibbles (4 bits).
+//! ([`constants`]), and each weight a byte `q`. Q8 reads `s*(q - z)`, Q4 reads `s*(16*(q >> 4) + 7.5 - z)`. The base
+//! slice has the high nibbles with `s` and `z` (4.5 bits a weight), the refine slice the low nibbles (4 bits).
 //!
-//! A slice is a sequence of cells, one per block of [`BLOCK_ROWS`] rows and group, with groups running fastest. Within a
-//! cell the byte at `64 j + 4 r + t` (`j < 4`, `r < 16`, `t < 4`) belongs to row `r` of the block: its low nibble to
+//! A slice is a sequence of cells, one per block of [`BLOCK_ROWS`] rows and group, with groups running fastest. Within
+//! a cell the byte at `64 j + 4 r + t` (`j < 4`, `r < 16`, `t < 4`) belongs to row `r` of the block: its low nibble to
 //! column `8 j + t` of the group, its high nibble to column `8 j + 4 + t`. In a base cell the constants of the 16 rows
 //! follow. Padding rows are all zero. Sixteen rows thus advance together with four columns per lane, which suits the
 //! widest integer dot products of CPUs.

@@ -284,7 +284,8 @@ impl Tensors {
     }
 
     /// Int4's scales as the F16 of Q4_0. BF16 converts exactly from 2^-17 on; smaller scales change by at most 2^-25.
-    /// One above 65504 becomes infinite. No value is refused here, because an expert on disk is checked without being read.
+    /// One above 65504 becomes infinite. No value is refused here, because an expert on disk is checked without being
+    /// read.
     fn half_scales(&self, scales: &Scales) -> Result<Vec<[u8; 2]>, LoadError> {
         Ok(Vec::<f16>::from_f32_slice(&self.floats(&scales.name)?.1).into_iter().map(f16::to_le_bytes).collect())
     }
@@ -296,8 +297,8 @@ fn decoded<const N: usize>(bytes: &[u8], [rows, cols]: [usize; 2], decode: fn([u
     Matrix::new(floats.into(), DType::F32, rows, cols)
 }
 
-/// Names the first tensor that a file of `file_bytes` bytes, whose data begins at `start`, does not hold in full. `None` if
-/// it holds them all, or has no quantized tensor: such files are reported as [`LoadError::Length`].
+/// Names the first tensor that a file of `file_bytes` bytes, whose data begins at `start`, does not hold in full.
+/// `None` if it holds them all, or has no quantized tensor: such files are reported as [`LoadError::Length`].
 pub(super) fn truncation(metadata: &Metadata, start: u64, file_bytes: u64) -> Option<String> {
     let tensors = metadata.tensors();
     tensors.iter().find(|(name, info)| Packing::of_stored(name, info.dtype, &info.shape).is_some())?;

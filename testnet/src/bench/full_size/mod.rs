@@ -1,6 +1,7 @@
 //! Models of real size on default settings, beside llama.cpp: `coel-testnet bench full-size`.
 //!
-//! This file gives each part its model and machines, and `rounds` measures it. A part that fails does not stop the others.
+//! This file gives each part its model and machines, and `rounds` measures it. A part that fails does not stop the
+//! others.
 
 mod llama;
 mod machine;

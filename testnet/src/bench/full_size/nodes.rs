@@ -136,7 +136,8 @@ impl Nodes {
         Ok(tokens as f64 / reply.first_token_s())
     }
 
-    /// Tokens per second over this many steps after `prompt`. `sampling` is an object with further fields of the request.
+    /// Tokens per second over this many steps after `prompt`. `sampling` is an object with further fields of the
+    /// request.
     pub async fn decode(&self, prompt: &[u32], steps: usize, sampling: Value) -> Result<f64> {
         let reply = self.complete(prompt, steps + 1, sampling).await?;
         Ok(steps as f64 / (reply.last_token_s() - reply.first_token_s()))

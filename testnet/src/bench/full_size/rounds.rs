@@ -149,7 +149,8 @@ impl Rounds {
         Ok(())
     }
 
-    /// Decode on one machine after `context` tokens. Each engine loads and prefills once, and is stopped while the other runs.
+    /// Decode on one machine after `context` tokens. Each engine loads and prefills once, and is stopped while the
+    /// other runs.
     pub async fn alone(&self, setup: &Setup, context: usize, report: &mut Report) -> Result<()> {
         let mut llama = None;
         if let Some(programs) = &self.llama {

@@ -1,4 +1,5 @@
-//! The `household` scenario: a desktop and two laptops on default settings over a compressed day, beside the desktop alone.
+//! The `household` scenario: a desktop and two laptops on default settings over a compressed day, beside the desktop
+//! alone.
 //!
 //! It is code and not a scenario file because it has two models and a second mesh. Nothing waits for the mesh to settle
 //! after an event: a machine gets requests as soon as it is on.
@@ -58,8 +59,8 @@ fn sources(args: &Run) -> Vec<(&'static str, PathBuf)> {
     }
 }
 
-/// Downloads the models into the Hugging Face cache, because the emulated network has no route to the Hub. Call it before
-/// any other thread starts.
+/// Downloads the models into the Hugging Face cache, because the emulated network has no route to the Hub. Call it
+/// before any other thread starts.
 pub(crate) fn download(args: &Run) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
     for (_, source) in sources(args) {
@@ -99,7 +100,8 @@ struct Household {
 }
 
 impl Household {
-    /// Imports the models, and starts the desktop and its copy on the first core. The laptops and the links share the second.
+    /// Imports the models, and starts the desktop and its copy on the first core. The laptops and the links share the
+    /// second.
     async fn start(args: &Run, launcher: &Launcher, progress: &mut Progress) -> Result<Self> {
         let cores = two_cores()?;
         let mut models = Vec::new();

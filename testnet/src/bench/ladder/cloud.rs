@@ -20,8 +20,8 @@ pub(super) fn judge(failures: &[String], repeated_bytes: u64, hub_requests: usiz
     Ok(())
 }
 
-/// Fails a run whose bits per weight did not follow the machines, or that downloaded what it did not use. `bits` are those when
-/// first served, on two nodes, after the join and after the leave.
+/// Fails a run whose bits per weight did not follow the machines, or that downloaded what it did not use. `bits` are
+/// those when first served, on two nodes, after the join and after the leave.
 pub(super) fn judge_rungs(bits: [f64; 4], overhead: f64) -> Result<()> {
     let [first, two, three, last] = bits;
     ensure!(first < two && two < three && last < three, "bits per weight did not follow the memory: {bits:.2?}");
@@ -29,8 +29,8 @@ pub(super) fn judge_rungs(bits: [f64; 4], overhead: f64) -> Result<()> {
     Ok(())
 }
 
-/// The bytes of weights in `requests` that some node had downloaded before. The requests are those after the pull, so the mesh
-/// starts with the lowest rung.
+/// The bytes of weights in `requests` that some node had downloaded before. The requests are those after the pull, so
+/// the mesh starts with the lowest rung.
 pub(super) fn repeated_bytes(files: &Files, requests: &[Request]) -> u64 {
     let each = files.rungs.iter().enumerate().map(|(index, rung)| {
         let name = rung.path.file_name().unwrap_or_default().to_string_lossy();

@@ -1,7 +1,7 @@
 //! A precision ladder on real nodes: `coel-testnet bench ladder`.
 //!
-//! The nodes pull a folder's GGUF files from a local hub that counts bytes. [`observer`] records the rungs that they serve, and
-//! [`quality`] scores those afterwards in this process.
+//! The nodes pull a folder's GGUF files from a local hub that counts bytes. [`observer`] records the rungs that they
+//! serve, and [`quality`] scores those afterwards in this process.
 
 mod cloud;
 mod files;

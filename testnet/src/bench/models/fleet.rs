@@ -48,7 +48,8 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Imports the models into a folder below `keep` or else `scratch`, unless they are there. Starts no node of the mesh.
+    /// Imports the models into a folder below `keep` or else `scratch`, unless they are there. Starts no node of the
+    /// mesh.
     pub async fn start(
         launcher: Launcher,
         given: &[PathBuf],
@@ -162,7 +163,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// A stopped node that has only `model`, and no peers. It has the first node's identity, so the two cannot run at once.
+    /// A stopped node that has only `model`, and no peers. It has the first node's identity, so the two cannot run at
+    /// once.
     pub async fn lone_node(&self, model: usize) -> Result<Mesh> {
         let mut mesh = Mesh::new(self.mesh.launcher().clone())?;
         let node = mesh.add(self.spec(0, self.roomy_bytes()))?;

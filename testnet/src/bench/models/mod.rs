@@ -1,7 +1,7 @@
 //! Measures the cost of sharing a mesh among several models: `coel-testnet bench models`.
 //!
-//! The models are imported once, and every mesh starts from a copy of that data folder. Each figure alternates between its
-//! two setups, because a machine's speed drifts within seconds.
+//! The models are imported once, and every mesh starts from a copy of that data folder. Each figure alternates between
+//! its two setups, because a machine's speed drifts within seconds.
 
 mod fleet;
 mod speed;

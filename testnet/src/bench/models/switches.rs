@@ -1,7 +1,7 @@
 //! Clients of every model on every node, in a mesh that the largest model fills.
 //!
-//! A switch is a load or an eviction of the largest model. Precisions are fixed, so each reply must equal the first one to the
-//! same prompt, wherever its model runs by then.
+//! A switch is a load or an eviction of the largest model. Precisions are fixed, so each reply must equal the first one
+//! to the same prompt, wherever its model runs by then.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

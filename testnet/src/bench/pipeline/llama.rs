@@ -79,7 +79,8 @@ impl Llama {
         })?
     }
 
-    /// One `llama-bench` process loads the model over a fast link and runs all tests. The link changes as it announces each.
+    /// One `llama-bench` process loads the model over a fast link and runs all tests. The link changes as it announces
+    /// each.
     async fn run(&self, machines: &Machines, tests: &[Test], flags: &[String]) -> Result<Vec<(Test, f64)>> {
         let mut command = Command::new(&self.programs.bench);
         command.arg("-m").arg(&self.gguf).args(flags);

@@ -1,7 +1,7 @@
 //! One machine against two over three links, with llama.cpp's RPC backend beside coel: `coel-testnet bench pipeline`.
 //!
-//! A machine is a network namespace and one core. Both meshes run throughout, and each round measures every setup once, in
-//! the reverse order of the round before. A figure is the median of its rounds.
+//! A machine is a network namespace and one core. Both meshes run throughout, and each round measures every setup once,
+//! in the reverse order of the round before. A figure is the median of its rounds.
 
 mod llama;
 pub(super) mod machines;
@@ -34,7 +34,8 @@ const SETUPS: [Option<Link>; 4] =
 const SHORT_PROMPT_TOKENS: usize = 4;
 const PROMPT_TOKENS: usize = 512;
 const OUTPUT_TOKENS: usize = 64;
-/// Decode is measured in short samples, each next to one of one machine, because a machine's speed drifts within seconds.
+/// Decode is measured in short samples, each next to one of one machine, because a machine's speed drifts within
+/// seconds.
 const DECODE_PAIRS: usize = 4;
 const DECODE_TOKENS: usize = 32;
 const BATCH_REQUESTS: usize = 16;

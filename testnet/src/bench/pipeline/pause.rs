@@ -13,14 +13,16 @@ use crate::cluster::node::Start;
 use crate::cluster::stages::{self, Goal};
 use crate::progress::Progress;
 
-/// The stage is killed after this many tokens of the reply, or after the first multiple at which a standby has caught up.
+/// The stage is killed after this many tokens of the reply, or after the first multiple at which a standby has caught
+/// up.
 const TOKENS_BEFORE: usize = 16;
 /// The pause is the longest gap among this many tokens after the kill.
 const TOKENS_AFTER: usize = 8;
 /// The largest lag, in positions, at which a standby counts as caught up.
 const STANDBY_LAG: usize = 48;
 
-/// Adds a replica of each stage, and kills the remote stage of a long request `rounds` times for each value of `--standby`.
+/// Adds a replica of each stage, and kills the remote stage of a long request `rounds` times for each value of
+/// `--standby`.
 pub(super) async fn measure(
     mut machines: Machines,
     rounds: u8,

@@ -37,7 +37,8 @@ pub(super) struct Evaluator {
 pub(super) struct Scores {
     /// Mean KL divergence of each, in nats.
     pub kl: [f64; 3],
-    /// The share of the gap between the first and the reference that the second closes, and its standard error. `None` without a gap.
+    /// The share of the gap between the first and the reference that the second closes, and its standard error. `None`
+    /// without a gap.
     pub gap_closed: Option<(f64, f64)>,
 }
 

@@ -1,7 +1,7 @@
 //! Decode with and without speculation: `coel-testnet bench speculation`.
 //!
-//! The meshes of `bench pipeline` run twice, once for each setting. The two samples of a ratio are taken one after the other, in an
-//! order that alternates between rounds, because a machine's speed drifts.
+//! The meshes of `bench pipeline` run twice, once for each setting. The two samples of a ratio are taken one after the
+//! other, in an order that alternates between rounds, because a machine's speed drifts.
 
 mod llama;
 mod results;
@@ -99,8 +99,8 @@ impl Speculation {
         setups
     }
 
-    /// The meshes without and with speculation. A cut follows noisy startup measurements, and a few layers change throughput by
-    /// more than speculation may. So the older mesh is replaced until both have the same cut.
+    /// The meshes without and with speculation. A cut follows noisy startup measurements, and a few layers change
+    /// throughput by more than speculation may. So the older mesh is replaced until both have the same cut.
     async fn start(
         &self,
         launcher: &Launcher,
@@ -202,8 +202,8 @@ fn tokens(reply: &Transcript) -> u64 {
     reply.usage["completion_tokens"].as_u64().unwrap_or(0)
 }
 
-/// The text and token count of each reply, in an order that does not depend on timing. Asking for the tokens themselves would
-/// add the cost of `logprobs` to every row.
+/// The text and token count of each reply, in an order that does not depend on timing. Asking for the tokens themselves
+/// would add the cost of `logprobs` to every row.
 fn outputs(replies: &[Transcript]) -> Vec<(String, u64)> {
     let mut outputs: Vec<_> = replies.iter().map(|reply| (reply.text.clone(), tokens(reply))).collect();
     outputs.sort();

@@ -1,7 +1,8 @@
-//! The keys of a scenario file that describe outside load, and those of its [`RoutePlan`]. Pure, apart from reading the file.
+//! The keys of a scenario file that describe outside load, and those of its [`RoutePlan`]. Pure, apart from reading the
+//! file.
 //!
-//! [`Scenario`] is a released, exhaustive type. These keys are therefore taken out of the document first, and the rest is
-//! parsed as a `Scenario`, with its line numbers intact.
+//! [`Scenario`] is a released, exhaustive type. These keys are therefore taken out of the document first, and the rest
+//! is parsed as a `Scenario`, with its line numbers intact.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

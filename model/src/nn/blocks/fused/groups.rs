@@ -65,8 +65,8 @@ impl Pool {
         [&self.value].into_iter().chain(&self.gate)
     }
 
-    /// Stores the next outputs of `projected` in `inputs`, and the rows of the groups that they complete in `pooled`, which it
-    /// returns.
+    /// Stores the next outputs of `projected` in `inputs`, and the rows of the groups that they complete in `pooled`,
+    /// which it returns.
     pub(super) fn append<'a>(
         &self,
         kernels: &mut dyn DynKernels,
@@ -90,7 +90,8 @@ impl Pool {
     }
 }
 
-/// Chooses the groups that a row attends to. It leaves out the constant factors of scores, which do not change their order.
+/// Chooses the groups that a row attends to. It leaves out the constant factors of scores, which do not change their
+/// order.
 pub(super) struct Indexer {
     pub(super) keys: Pool,
     query: Projection,

@@ -1,7 +1,7 @@
 //! Layer specs composed from the tuned kernels.
 //!
-//! Each residual addition is fused with the norm that follows it, so a layer ends by applying the next layer's first norm, or by
-//! reading several streams for it. All matrices stay packed.
+//! Each residual addition is fused with the norm that follows it, so a layer ends by applying the next layer's first
+//! norm, or by reading several streams for it. All matrices stay packed.
 
 use std::{io, iter::repeat_n, ops::Range};
 

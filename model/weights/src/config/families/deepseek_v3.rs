@@ -1,5 +1,5 @@
-//! DeepSeek-V3 and R1: latent attention, a few dense layers, then experts with a grouped sigmoid router and a shared expert.
-//! GLM's families use its experts and its attention with other defaults.
+//! DeepSeek-V3 and R1: latent attention, a few dense layers, then experts with a grouped sigmoid router and a shared
+//! expert. GLM's families use its experts and its attention with other defaults.
 
 use serde::Deserialize;
 
@@ -130,7 +130,8 @@ struct SparseKeys {
     topk_method: Option<String>,
 }
 
-/// The feed-forward block of each layer. `dense` says which layers have no experts, in place of `first_k_dense_replace`.
+/// The feed-forward block of each layer. `dense` says which layers have no experts, in place of
+/// `first_k_dense_replace`.
 pub(super) fn feed_forwards(
     common: &Common,
     default: SparseDefaults,
@@ -183,7 +184,8 @@ fn groups(experts: &Experts, count: usize, kept: usize) -> Result<Option<Groups>
     Ok(Some(Groups { count, kept }))
 }
 
-/// Published checkpoints end with layers for multi-token prediction, even those whose configuration does not count them.
+/// Published checkpoints end with layers for multi-token prediction, even those whose configuration does not count
+/// them.
 pub(super) fn storage(common: &Common) -> Result<Storage, ConfigError> {
     #[derive(Deserialize)]
     struct Keys {

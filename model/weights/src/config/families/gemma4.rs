@@ -1,5 +1,5 @@
-//! Gemma 4: windowed and full attention with different head sizes, a dense block beside the experts, and a norm after every
-//! block. The E2B and E4B models, which have per-layer embeddings and reuse earlier layers' caches, are refused.
+//! Gemma 4: windowed and full attention with different head sizes, a dense block beside the experts, and a norm after
+//! every block. The E2B and E4B models, which have per-layer embeddings and reuse earlier layers' caches, are refused.
 
 use std::collections::BTreeMap;
 

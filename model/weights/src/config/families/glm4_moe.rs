@@ -1,4 +1,5 @@
-//! GLM-4.5, GLM-4.5-Air and GLM-4.6: DeepSeek-V3's experts after grouped-query attention that rotates half of each head.
+//! GLM-4.5, GLM-4.5-Air and GLM-4.6: DeepSeek-V3's experts after grouped-query attention that rotates half of each
+//! head.
 
 use serde::Deserialize;
 

@@ -1,4 +1,5 @@
-//! Qwen1.5, Qwen2 and Qwen2.5: dense layers with biased queries, keys and values, and an optional window in the last layers.
+//! Qwen1.5, Qwen2 and Qwen2.5: dense layers with biased queries, keys and values, and an optional window in the last
+//! layers.
 
 use serde::Deserialize;
 

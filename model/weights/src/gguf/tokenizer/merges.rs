@@ -3,7 +3,8 @@
 use super::Metadata;
 use super::vocabulary::{Vocabulary, key};
 
-/// Longer tokens get no merges from scores, which would take quadratic time. SentencePiece's have 16 characters by default.
+/// Longer tokens get no merges from scores, which would take quadratic time. SentencePiece's have 16 characters by
+/// default.
 const SCORED_BYTES_MAX: usize = 256;
 /// Bounds the memory of derived merges. Published vocabularies have about two per token.
 const DERIVED_PER_TOKEN_MAX: usize = 16;

@@ -151,7 +151,8 @@ impl<'a> Vocabulary<'a> {
         self.ids.get(text).is_some_and(|id| *id < self.model_len && !self.is_control(*id))
     }
 
-    /// The `added_tokens` of `tokenizer.json`. Readers number those beyond the model by position, so none of them is skipped.
+    /// The `added_tokens` of `tokenizer.json`. Readers number those beyond the model by position, so none of them is
+    /// skipped.
     pub fn added_tokens(&self) -> Vec<Value> {
         let added = self.tokens.iter().enumerate();
         let added =

@@ -1,8 +1,8 @@
 //! The encoder for x86 with AVX2 and F16C: sixteen rows of a group together.
 //!
-//! It rounds as the portable encoder does, in the same order: subtraction and division are IEEE's, nothing is fused, and
-//! clamping before rounding equals clamping after it because both ends are integers. [`search`] finds the constants, with
-//! integers except for a few floats of each group.
+//! It rounds as the portable encoder does, in the same order: subtraction and division are IEEE's, nothing is fused,
+//! and clamping before rounding equals clamping after it because both ends are integers. [`search`] finds the
+//! constants, with integers except for a few floats of each group.
 
 use std::arch::x86_64::*;
 
@@ -93,8 +93,8 @@ fn constants(
     let (mut scales, mut offsets) = ([0.0f32; BLOCK_ROWS], [0.0f32; BLOCK_ROWS]);
     for half in 0..2 {
         let at = 8 * half;
-        // SAFETY: `at` is 0 or 8: eight of sixteen elements each, and the cell has sixteen constants of two bytes after its
-        // nibbles. This function enables what `of`, `best` and `read` need.
+        // SAFETY: `at` is 0 or 8: eight of sixteen elements each, and the cell has sixteen constants of two bytes after
+        // its nibbles. This function enables what `of`, `best` and `read` need.
         unsafe {
             let (min, max) = (_mm256_loadu_ps(mins.as_ptr().add(at)), _mm256_loadu_ps(maxs.as_ptr().add(at)));
             let eight = weights[at..at + 8].try_into().expect("half of sixteen");

@@ -95,7 +95,8 @@ impl FeedForward {
         DeviceOutputs { routed, shared }
     }
 
-    /// The residual stream after the layer, as `next` reads it. `others` are the sums of the experts that were not held.
+    /// The residual stream after the layer, as `next` reads it. `others` are the sums of the experts that were not
+    /// held.
     pub(in super::super) fn add_up(
         &self,
         kernels: &mut dyn DynKernels,

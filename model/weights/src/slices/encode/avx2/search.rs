@@ -126,8 +126,8 @@ impl Groups {
         _mm256_add_ps(_mm256_add_ps(_mm256_cvtepi32_ps(inside), outside(below)), outside(above))
     }
 
-    /// Squared distances to 4-bit levels and [`EIGHT_WEIGHT`] times those to 8-bit levels, where the minimum is at `at` (less half
-    /// a step) and the maximum `span` further.
+    /// Squared distances to 4-bit levels and [`EIGHT_WEIGHT`] times those to 8-bit levels, where the minimum is at `at`
+    /// (less half a step) and the maximum `span` further.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn both(&self, span: __m256i, at: __m256i) -> __m256i {
