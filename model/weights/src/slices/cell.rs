@@ -1,6 +1,4 @@
-//! The sizes of a cell, the unit that slices are made of.
-//!
-//! Owns the constants of the layout that the parent module describes. It holds no bytes.
+//! The sizes of a cell, the storage unit of a slice. The parent module describes the layout.
 
 /// Consecutive weights of a row that share a scale and a zero point.
 pub const GROUP: usize = 32;

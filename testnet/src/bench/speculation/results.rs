@@ -22,7 +22,7 @@ const OVER_OFF: [&[(f64, f64)]; 4] = [
     &[(4.0, 7.0), (1.8, 2.3), (1.25, 1.5), NO_LOSS],
     &[],
 ];
-/// The same for two machines on a LAN over one, both speculating.
+/// The targets for two machines on a LAN over one, both speculating.
 const OVER_ONE: [(f64, f64); 2] = [(1.25, 1.5), (1.0, 1.2)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
