@@ -1,9 +1,9 @@
-//! Slices that others ask for and that do not lie here, made of exact weights that do.
+//! Computes slices on demand from local exact weights, for peers that request a slice this node does not store.
 //!
-//! Owns [`Deriver`] and its thread. Invariants: what it gives away is what the manifest says, checked before it leaves; one thread of the
-//! lowest priority makes all of it, so calls and answers go first; memory does not grow with a part. Weights are sliced once for both
-//! slices, and once for readers that come together. Nothing is written: a node whose disk is full of exact weights is the very one that is
-//! asked. Who asks, and how fast they may be served, is not known here.
+//! Every chunk is verified against the manifest before it is sent. One lowest-priority thread does all the work, so
+//! inference goes first, and memory use is independent of the part's size. One pass yields both slices, and a cache
+//! shares them between concurrent readers. Nothing is written to disk, which the exact weights may already fill. Access
+//! control and rate limits are left to the caller.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,12 +24,12 @@ use tracing::warn;
 
 use super::exact::ExactBlob;
 
-/// Pieces of slices that are kept for the next question: those of a few experts.
+/// Capacity of the cache of sliced pieces: enough for a few experts.
 const KEPT_BYTES: usize = 32 << 20;
-/// How long they are kept when nobody asks.
+/// Idle time after which the cache is dropped.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// A slice, and the exact weights that it is made of.
+/// A slice and the exact blob that it is derived from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Derived {
     part: PartKind,
@@ -39,7 +39,7 @@ pub struct Derived {
 }
 
 impl Derived {
-    /// The slice that is this blob, if it is one.
+    /// Looks up `blob` among the manifest's derivable slices.
     pub fn find(manifest: &Manifest, blob: &BlobId) -> Option<Self> {
         if !Nesting::of(manifest).derives() {
             return None;
@@ -58,13 +58,13 @@ impl Derived {
         expert.or_else(|| trunk.find_map(|part| of(&part.slices, &|| PartKind::Trunk { name: part.name.clone() })))
     }
 
-    /// The exact weights.
+    /// The id of the exact blob.
     pub fn exact(&self) -> BlobId {
         self.exact.id
     }
 }
 
-/// Why a chunk was not made.
+/// A failure to derive a chunk.
 #[derive(Debug, thiserror::Error)]
 pub enum DeriveError {
     #[error(transparent)]
@@ -85,7 +85,7 @@ struct Question {
     reply: oneshot::Sender<Result<Bytes, DeriveError>>,
 }
 
-/// Makes chunks of slices. Cloning is cheap; all clones share the threads, which end with the last of them.
+/// Derives chunks of slices. Clones are cheap and share the threads, which exit when the last is dropped.
 #[derive(Clone)]
 pub struct Deriver {
     background: Sender<Question>,
@@ -94,7 +94,7 @@ pub struct Deriver {
 }
 
 impl Deriver {
-    /// A thread that reads `blobs`.
+    /// Starts the worker thread.
     pub fn start(blobs: Arc<Blobs>) -> Self {
         Self { background: spawn(blobs, false), foreground: None }
     }
@@ -105,7 +105,8 @@ impl Deriver {
         Self { foreground: Some((spawn(blobs.clone(), true), foreground)), ..Self::start(blobs) }
     }
 
-    /// A chunk of a slice whose exact weights lie here. Whoever asks waits for one answer at a time.
+    /// Derives one chunk of a slice from local exact weights. The queue is unbounded, so each caller should have only
+    /// one request in flight.
     ///
     /// # Errors
     /// [`DeriveError`].
@@ -137,7 +138,7 @@ fn answer(blobs: &Blobs, asked: &Receiver<Question>, is_foreground: bool) {
         let received = asked.recv_timeout(kept);
         kept = if received.is_ok() { KEPT } else { Duration::MAX };
         match received {
-            // Who has hung up meanwhile needs no answer.
+            // Skip cancelled requests.
             Ok(question) if question.reply.is_closed() => {}
             Ok(Question { wanted, chunk, reply }) => {
                 give_way(1, || !is_foreground && !reply.is_closed());
@@ -156,11 +157,11 @@ fn answer(blobs: &Blobs, asked: &Receiver<Question>, is_foreground: bool) {
 /// The base and the refine slice of a piece.
 type Made = [Vec<u8>; 2];
 
-/// The part that is being sliced, and what was made last.
+/// The open part and a cache of recently sliced pieces.
 #[derive(Default)]
 struct Workshop {
     open: Option<Open>,
-    /// By exact blob and piece, the latest at the end.
+    /// Keyed by exact blob and piece index, most recently used last.
     made: VecDeque<((BlobId, usize), Made)>,
 }
 
@@ -201,11 +202,11 @@ impl Workshop {
             }
         }
         self.open = Some(open);
-        // Damaged weights give other slices, and so does another version of the format.
+        // Corrupt weights or a different format version cause a mismatch.
         if entry.chunk_matches(chunk, &bytes) { Ok(bytes.into()) } else { Err(DeriveError::Other) }
     }
 
-    /// Both slices of a piece.
+    /// Returns both slices of a piece, from the cache if possible.
     fn piece(&mut self, open: &Open, index: usize) -> Result<&Made, DeriveError> {
         let key = (open.exact, index);
         let made = match self.made.iter().position(|(known, _)| *known == key).and_then(|at| self.made.remove(at)) {
@@ -240,7 +241,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A part of the trunk that has several chunks, and a small expert, with what their slices are. Only exact weights lie in `blobs`.
+    /// Builds a multi-chunk trunk part and a small expert, and returns their manifest and slices. Only the exact
+    /// weights are stored in `blobs`.
     pub fn model(blobs: &Blobs) -> (Manifest, Vec<[Vec<u8>; 2]>) {
         let mut manifest = Manifest {
             format: FORMAT,
@@ -293,7 +295,7 @@ pub(super) mod tests {
             let id = BlobId::of(content);
             let wanted = Derived::find(&manifest, &id).unwrap();
             assert!(blobs.has(&wanted.exact()) && !blobs.has(&id));
-            // The last first: nobody has to ask in order.
+            // Chunks may be requested in any order.
             for (chunk, expected) in content.chunks(CHUNK_BYTES).enumerate().rev() {
                 let made = deriver.chunk(wanted.clone(), chunk as u32).await.unwrap();
                 assert!(made == expected, "chunk {chunk} of {wanted:?}");
@@ -317,7 +319,7 @@ pub(super) mod tests {
         let path = dir.path().join("blobs").join(&exact[..2]).join(&exact);
         let whole = std::fs::read(&path).unwrap();
         let mut spoilt = whole.clone();
-        // In the exponent of a weight in the middle.
+        // Flip an exponent bit of a weight in the middle.
         spoilt[(whole.len() / 2) | 1] ^= 0x40;
         std::fs::write(&path, spoilt).unwrap();
         assert!(deriver.chunk(wanted.clone(), 0).await.is_err());

@@ -1,8 +1,8 @@
-//! Carries out what the [`Schedule`] decides: asks sources, checks what comes, and writes it.
+//! Drives the [`Schedule`]: requests chunks, verifies them and writes them to disk.
 //!
-//! Owns [`Downloads`], one task for the whole node, so that all who want blobs share the sources' windows. Invariants: only chunks
-//! that match the manifest are written; a blob's file has one writer at a time, on a thread that may block; while one blob is made
-//! durable others arrive. It does not know why a blob is wanted.
+//! One [`Downloads`] task runs per node, so all callers share each source's request window. Only chunks that match the
+//! manifest are written. Each blob's file has one writer at a time, on a blocking thread, and downloads continue while
+//! finished blobs are synced. The task does not know why a blob is needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,26 +23,26 @@ use super::watch::DownloadWatch;
 use super::wire::Ask;
 use coel_base::metrics::Metrics;
 
-/// How often silent sources are looked for, and callers that have gone.
+/// Interval between checks for stalled sources and cancelled callers.
 const TICK: Duration = Duration::from_millis(100);
-/// How long a blob is fetched for nobody: a caller may go and come back with the next placement.
+/// Time that a download continues without a waiter, because the next placement may request it again.
 const LEFT: Duration = Duration::from_secs(2);
-/// An unused stream is ended: it holds a place at its source.
+/// Idle time after which a link is closed, to free its stream slots at the source.
 const IDLE: Duration = Duration::from_secs(20);
 
-/// Work on small files goes to one thread until it concerns this many bytes.
+/// Small disk operations are batched onto one thread up to this many bytes.
 const GROUP_BYTES: u64 = 4 << 20;
 
 type DiskWork = Box<dyn FnOnce() -> FromDisk + Send + Sync>;
 
-/// Why a blob did not come.
+/// The cause of a failed download.
 #[derive(Debug, Clone)]
 pub(super) enum Failure {
     Sources(Vec<(String, SourceFault)>),
     Store(Arc<BlobError>),
 }
 
-/// Somebody wants a blob.
+/// A caller's request for a blob.
 pub(super) struct Order {
     pub what: String,
     pub entry: BlobEntry,
@@ -51,31 +51,31 @@ pub(super) struct Order {
     pub reply: oneshot::Sender<Result<(), Failure>>,
 }
 
-/// What threads that write say.
+/// The result of a disk operation.
 enum FromDisk {
     Opened { blob: BlobId, partial: Result<Partial, BlobError> },
     Wrote { blob: BlobId, partial: Partial, chunks: Vec<(u32, u64, Result<(), BlobError>)> },
     Finished(Vec<(BlobId, Result<(), Arc<BlobError>>)>),
 }
 
-/// A blob on its way.
+/// A download in progress.
 struct Job {
     what: String,
     entry: Arc<BlobEntry>,
     replies: Vec<oneshot::Sender<Result<(), Failure>>>,
     sources: Vec<(Source, Likelihood)>,
     priority: Priority,
-    /// The file, while no thread has it.
+    /// The partial file; `None` while a disk thread owns it.
     partial: Option<Partial>,
-    /// The schedule knows the blob.
+    /// Whether the blob is in the schedule.
     scheduled: bool,
-    /// Since when nobody waits for it.
+    /// The time when the last waiter left.
     left: Option<Instant>,
-    /// Chunks that wait for the file.
+    /// Received chunks that are not written yet.
     arrived: Vec<(u32, Bytes)>,
 }
 
-/// The task that fetches.
+/// The node's download task.
 pub struct Downloads {
     gossip: Handle,
     blobs: Arc<Blobs>,
@@ -84,7 +84,7 @@ pub struct Downloads {
     cloud: Arc<dyn ChunkReader>,
     schedule: Schedule,
     jobs: BTreeMap<BlobId, Job>,
-    /// Blobs of which every chunk is written. While some are made durable others gather, and go together.
+    /// Fully written blobs, collected for the next batched sync.
     complete: Vec<Partial>,
     is_finishing: bool,
     links: BTreeMap<Source, Link>,
@@ -93,7 +93,7 @@ pub struct Downloads {
     orders: UnboundedReceiver<Order>,
     answers: (UnboundedSender<FromLink>, UnboundedReceiver<FromLink>),
     disk: (UnboundedSender<Vec<FromDisk>>, UnboundedReceiver<Vec<FromDisk>>),
-    /// Work that has no thread yet, and its bytes.
+    /// Disk operations that are not dispatched yet, and their total bytes.
     group: (Vec<DiskWork>, u64),
 }
 
@@ -126,7 +126,7 @@ impl Downloads {
         }
     }
 
-    /// Fetches until the node stops.
+    /// Runs until the node stops.
     pub async fn run(mut self) {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -147,7 +147,7 @@ impl Downloads {
             self.step();
             let (group, _) = std::mem::take(&mut self.group);
             self.on_disk(group);
-            // One half is synced while the other arrives. The next tick takes a smaller group.
+            // Sync one half while the other downloads. Smaller batches wait for the next tick.
             if 2 * self.complete.len() >= self.jobs.len() {
                 self.finish();
             }
@@ -164,7 +164,7 @@ impl Downloads {
             job.priority = job.priority.min(priority);
             job.sources.extend(sources);
             if job.scheduled {
-                // Its chunks are known there already.
+                // The schedule already tracks the missing chunks.
                 let (sources, priority) = (job.sources.clone(), job.priority);
                 self.schedule.want(
                     Instant::now(),
@@ -180,7 +180,7 @@ impl Downloads {
         self.jobs.insert(blob, job);
     }
 
-    /// Looks for what is here of a blob, after a pause.
+    /// Opens or resumes the blob's partial file after `pause`.
     fn open(&mut self, entry: Arc<BlobEntry>, pause: Duration) {
         let (blobs, bytes) = (self.blobs.clone(), entry.bytes);
         let open: DiskWork = Box::new(move || {
@@ -199,7 +199,7 @@ impl Downloads {
         }
     }
 
-    /// Work on files, off the async threads.
+    /// Runs disk operations on a blocking thread.
     fn on_disk(&self, group: Vec<DiskWork>) {
         if !group.is_empty() {
             let said = self.disk.0.clone();
@@ -233,7 +233,7 @@ impl Downloads {
         }
     }
 
-    /// Has a thread check and write what has arrived, unless one is at it.
+    /// Queues received chunks to be verified and written, unless a write is in progress.
     fn write(&mut self, blob: BlobId) {
         let Some(job) = self.jobs.get_mut(&blob).filter(|job| !job.arrived.is_empty()) else { return };
         let Some(mut partial) = job.partial.take() else { return };
@@ -257,9 +257,9 @@ impl Downloads {
                 (job.partial, job.scheduled) = (Some(partial), true);
                 self.schedule.want(Instant::now(), blob, want);
             }
-            // It came by another way in the meantime: made here, or imported.
+            // The blob was sliced locally or imported in the meantime.
             FromDisk::Opened { blob, partial: Err(BlobError::Held { .. }) } => self.end(blob, Ok(())),
-            // It is just being made here.
+            // Another local writer has the blob. Retry later.
             FromDisk::Opened { blob, partial: Err(BlobError::Busy { .. }) } => {
                 let Some(job) = self.jobs.get(&blob) else { return };
                 self.open(job.entry.clone(), TICK);
@@ -293,7 +293,7 @@ impl Downloads {
         }
     }
 
-    /// Names a source that sent a wrong chunk, and tells it.
+    /// Distrusts the source of a corrupt chunk, reports it and notifies it.
     fn blame(&mut self, blob: BlobId, chunk: u32, bytes: u64, error: &BlobError) {
         self.metrics.bytes_wasted.inc_by(bytes);
         let Some((source, was_trusted)) = self.schedule.lied(Instant::now(), blob, chunk, format!("chunk {chunk}"))
@@ -317,7 +317,7 @@ impl Downloads {
         self.names.get(&source).cloned().unwrap_or_else(|| format!("{source:?}"))
     }
 
-    /// Carries out what is to be done now.
+    /// Steps the schedule and executes its effects.
     fn step(&mut self) {
         for effect in self.schedule.step(Instant::now()) {
             match effect {
@@ -339,7 +339,7 @@ impl Downloads {
         }
     }
 
-    /// Has a thread make complete blobs durable, unless one is at it.
+    /// Starts syncing the complete blobs, unless a sync is in progress.
     fn finish(&mut self) {
         if !self.is_finishing && !self.complete.is_empty() {
             self.is_finishing = true;
@@ -348,7 +348,7 @@ impl Downloads {
         }
     }
 
-    /// The link to a source; a new one where there is none.
+    /// Returns the link to `source`, creating it if needed.
     fn link(&mut self, source: Source) -> &mut Link {
         self.links.entry(source).or_insert_with(|| {
             self.links_made += 1;
@@ -360,17 +360,17 @@ impl Downloads {
         })
     }
 
-    /// Tells everybody who waits for a blob. What has arrived of it stays on the disk.
+    /// Ends a download and notifies its waiters. Received chunks stay on disk.
     fn end(&mut self, blob: BlobId, outcome: Result<(), Failure>) {
         let Some(job) = self.jobs.remove(&blob) else { return };
-        // The file is free before anybody hears of it, and may begin anew.
+        // Release the file first, so that a waiter can retry immediately.
         drop(job.partial);
         for reply in job.replies {
             let _ = reply.send(outcome.clone());
         }
     }
 
-    /// Ends what nobody waits for any more, and streams that are not used.
+    /// Cancels abandoned downloads and closes idle links.
     fn sweep(&mut self) {
         self.finish();
         let mut left = Vec::new();
@@ -378,7 +378,7 @@ impl Downloads {
             job.replies.retain(|reply| !reply.is_closed());
             let since = job.replies.is_empty().then(|| job.left.unwrap_or_else(Instant::now));
             job.left = since;
-            // A file that a thread writes to is not taken away.
+            // Never cancel while a disk thread owns the file.
             if since.is_some_and(|since| since.elapsed() > LEFT) && job.partial.is_some() {
                 left.push(*blob);
             }

@@ -1,6 +1,6 @@
-//! Blobs that lie here, read in place: as slicing reads an exact one, and as tensors.
+//! Reads local blobs in place, as input for slicing or as memory-mapped tensors.
 //!
-//! Owns [`ExactBlob`] and [`mapped_tensors`]. The bytes are not verified: the caller has just done so, or checks what comes out.
+//! Reads are not verified: the caller must verify the blob first or check the output.
 
 use std::cell::RefCell;
 use std::time::UNIX_EPOCH;
@@ -20,7 +20,7 @@ pub struct ExactBlob {
 }
 
 impl ExactBlob {
-    /// Opens a blob that is held.
+    /// Opens a local blob.
     ///
     /// # Errors
     /// [`BlobError`].
@@ -28,10 +28,10 @@ impl ExactBlob {
         Ok(Self { reader: RefCell::new(blobs.reader(entry)?), bytes: entry.bytes })
     }
 
-    /// The part that it holds, whose tensors lie in file 0, the blob.
+    /// Parses the blob's header. The returned part refers to the blob as file 0.
     ///
     /// # Errors
-    /// [`LoadError`] if this is no exact blob.
+    /// [`LoadError`] if this is not an exact blob.
     pub fn part(&self, kind: PartKind) -> Result<Part, LoadError> {
         Part::of_blob(kind, self.bytes, |offset, into| self.read_at(0, offset, into))
     }
@@ -43,10 +43,10 @@ impl ReadAt for ExactBlob {
     }
 }
 
-/// The tensors of a blob where they lie in files: none of them is in memory. Messages call it `what`.
+/// Memory-maps a blob's tensors without loading them. `what` names the blob in errors.
 ///
 /// # Errors
-/// In words, where the files are gone or are no blob of weights.
+/// A message if the files are missing or are not a weight blob.
 pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
     let segments = blobs.lies_in(entry).map_err(|error| error.to_string())?;
     let pieces = segments.into_iter().map(mapped).collect::<Result<Vec<_>, _>>()?;
@@ -76,7 +76,7 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
         return Ok(());
     }
     blobs.verify(entry)?;
-    // Without the note, as on a full disk, the next load only takes longer.
+    // If recording fails, as on a full disk, the next load just verifies again.
     let _ = blobs.note_checked(&[(entry.id, true)]);
     Ok(())
 }

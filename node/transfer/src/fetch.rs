@@ -1,4 +1,5 @@
-//! Gets whole blobs: from this node's disk, or from sources. Of a copy that was damaged on disk only the bad chunks are fetched again.
+//! Obtains whole blobs from the local disk or from sources. A corrupt local copy is repaired by fetching only its bad
+//! chunks.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,20 +27,21 @@ pub use crate::compat::in_fetch::*;
 use coel_base::metrics::Metrics;
 use coel_base::system::run_blocking;
 
-/// Longest wait for one chunk: 1 MiB over the slowest link worth having (about 300 kbit/s).
+/// Timeout for one chunk: 1 MiB at the slowest supported rate, about 300 kbit/s.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
-/// Longest time in which a member reads a blob through: the largest, from a slow disk.
+/// Timeout for a peer to verify a blob, sized for the largest blob on a slow disk.
 const READING_DEADLINE: Duration = Duration::from_secs(180);
 
-/// Pause until another node that wanted to read the cloud has given way.
+/// Delay before polling again while a competing cloud claim is unresolved.
 const GIVE_WAY: Duration = Duration::from_millis(50);
 
-/// Parts of a model to fetch at once: many small ones, so that others arrive while some are made durable.
+/// Maximum parts of a model to fetch concurrently. It is high so that small parts keep arriving while others are
+/// synced.
 pub const FETCHES_MAX: usize = 64;
-/// Chunks of a manifest that are asked for at once.
+/// Maximum chunk requests in flight for a manifest.
 const MANIFEST_WINDOW: u32 = 8;
 
-/// Gets blobs from sources into the store. Cloning is cheap; all clones share one [`Downloads`].
+/// Downloads blobs into the store. Clones are cheap and share one [`Downloads`].
 #[derive(Clone)]
 pub struct Fetcher {
     gossip: Handle,
@@ -47,18 +49,18 @@ pub struct Fetcher {
     metrics: Arc<Metrics>,
     orders: UnboundedSender<Order>,
     watch: Arc<DownloadWatch>,
-    /// Blobs that were found damaged here and have not been replaced yet, with what was wrong: the damaged copy is removed to make
-    /// room for a good one, and the reason must outlive it.
+    /// Damaged local blobs that await repair, with the cause. The cause is kept here because the damaged copy is
+    /// removed to make room for a good one.
     damaged: Arc<Mutex<BTreeMap<BlobId, String>>>,
 }
 
-/// Why a blob could not be obtained. Retryable, unless [`is_lasting`](Self::is_lasting) says otherwise.
+/// A failure to obtain a blob. Retryable unless [`is_lasting`](Self::is_lasting).
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FetchError {
     /// None of the sources could deliver it.
     #[error("{what} could not be fetched: {}", list_tried(.tried))]
     NoSource { blob: BlobId, what: String, tried: Vec<(String, SourceFault)> },
-    /// The copy here is damaged, and no source could deliver a good one.
+    /// The local copy is damaged, and no source could replace it.
     #[error("{what} on this node's disk cannot be used ({fault}), and no peer could replace it: {}", list_tried(.tried))]
     Lost { blob: BlobId, what: String, fault: String, tried: Vec<(String, SourceFault)> },
     /// It could not be stored or read.
@@ -76,7 +78,7 @@ fn list_tried(tried: &[(String, SourceFault)]) -> String {
 }
 
 impl FetchError {
-    /// The blob that did not come, where its sources were at fault.
+    /// The blob that no source delivered; `None` for a local storage error.
     pub fn blob(&self) -> Option<BlobId> {
         match self {
             Self::NoSource { blob, .. } | Self::Lost { blob, .. } => Some(*blob),
@@ -84,7 +86,7 @@ impl FetchError {
         }
     }
 
-    /// Whether waiting is unlikely to mend it: a source or this node's disk is damaged.
+    /// Whether a retry is unlikely to help, because a source or the local disk is damaged.
     pub fn is_lasting(&self) -> bool {
         match self {
             Self::NoSource { tried, .. } => tried.iter().any(|(_, fault)| matches!(fault, SourceFault::Corrupt(_))),
@@ -94,7 +96,7 @@ impl FetchError {
 }
 
 impl Fetcher {
-    /// A fetcher into `blobs`, and the task that has to run for it. `cloud` is read where a blob's sources name it.
+    /// Creates a fetcher and its download task, which the caller must run. `cloud` serves the cloud sources.
     pub fn new(
         gossip: Handle,
         blobs: Arc<Blobs>,
@@ -107,7 +109,7 @@ impl Fetcher {
         (Self { gossip, blobs, metrics, orders, watch, damaged: Arc::default() }, downloads)
     }
 
-    /// How much has arrived of what is on its way, and which sources sent wrong bytes.
+    /// Download progress and distrusted sources.
     pub fn watch(&self) -> &DownloadWatch {
         &self.watch
     }
@@ -125,8 +127,10 @@ impl Fetcher {
         read.ok_or_else(|| self.lost(what, entry, Vec::new()))
     }
 
-    /// What `read` makes of the blob as it lies here; `None` if it does not, or is damaged: then it counts as one that is still arriving,
-    /// of which only the bad chunks are missing. What lies in a checkpoint stays in the index: the checkpoint may come back.
+    /// Applies `read` to the local copy. Returns `None` if it is missing or damaged.
+    ///
+    /// A damaged blob becomes a partial download that lacks only the bad chunks. A blob that references a checkpoint
+    /// stays indexed, because the checkpoint may be restored.
     ///
     /// # Errors
     /// [`FetchError::Store`].
@@ -137,7 +141,7 @@ impl Fetcher {
         read: fn(&Blobs, &BlobEntry) -> Result<T, BlobError>,
     ) -> Result<Option<T>, FetchError> {
         let store = |source: BlobError| FetchError::Store { what: what.into(), source: source.into() };
-        // Held by the index, whatever has become of the file.
+        // Check only the index here, so that `read` reports a missing file as damage.
         if self.blobs.bytes(&entry.id).is_err() {
             return Ok(None);
         }
@@ -146,19 +150,19 @@ impl Fetcher {
             Ok(found) => Ok(Some(found)),
             Err(fault) if !fault.is_damage() => Err(store(fault)),
             Err(fault) if fault.is_source_changed() => {
-                // Once, not with every try.
+                // Warn only on the first attempt.
                 if self.damaged().insert(entry.id, fault.to_string()).is_none() {
                     warn!(what, %fault, "asking peers");
                 }
                 Ok(None)
             }
             Err(fault) => {
-                // Later tries find only that its file is not where it should be.
+                // Keep the first cause: later attempts see only a missing file.
                 if let Entry::Vacant(first) = self.damaged().entry(entry.id) {
                     warn!(what, %fault, "a stored blob is damaged; replacing the damaged parts");
                     first.insert(fault.to_string());
                 }
-                // One whose file is gone may just be arriving.
+                // If the file is missing, a download may already be in progress.
                 if !fault.is_gone() {
                     let (blobs, id) = (self.blobs.clone(), entry.id);
                     run_blocking(move || blobs.set_back(&id)).await.map_err(store)?;
@@ -168,8 +172,8 @@ impl Fetcher {
         }
     }
 
-    /// Gets a blob that does not lie here from `sources` to the disk. Others may want it at the same time: it comes once. Dropping the
-    /// future gives it up.
+    /// Downloads a missing blob from `sources` to disk. Concurrent callers share one download. Dropping the future
+    /// cancels this caller's request.
     ///
     /// # Errors
     /// [`FetchError`]; verified chunks are kept for the next try.
@@ -188,7 +192,7 @@ impl Fetcher {
         }
         let (reply, outcome) = oneshot::channel();
         let order = Order { what: what.into(), entry: entry.clone(), sources: sources.into(), priority, reply };
-        // Where the task has ended, the node is ending.
+        // Sending fails only during shutdown.
         let _ = self.orders.send(order);
         match outcome.await {
             Ok(Ok(())) => {
@@ -201,8 +205,8 @@ impl Fetcher {
         }
     }
 
-    /// Whether the blob lies here, as far as is known of it. What lies in a checkpoint and was found changed is read again, to see
-    /// whether it is what it was by now. Reads files: not from async threads.
+    /// Whether the blob is stored locally and not known to be damaged. A blob marked as damaged is verified again, in
+    /// case its checkpoint was restored. Blocks on file I/O.
     pub fn has(&self, entry: &BlobEntry) -> bool {
         let is_there = self.blobs.bytes(&entry.id).is_ok_and(|bytes| bytes == entry.bytes) && self.blobs.has(&entry.id);
         match if is_there { Ok(()) } else { self.blobs.lies_in(entry).map(drop) } {
@@ -223,7 +227,7 @@ impl Fetcher {
         }
     }
 
-    /// Notes that the blob lies here undamaged, wherever it is from. Returns whether it had been damaged.
+    /// Records that the local copy is intact. Returns whether it was marked as damaged.
     pub fn note_repaired(&self, entry: &BlobEntry) -> bool {
         let repaired = self.damaged().remove(&entry.id).is_some();
         self.metrics.blobs_repaired.inc_by(u64::from(repaired));
@@ -236,19 +240,19 @@ impl Fetcher {
         self.damaged().remove(blob);
     }
 
-    /// This node.
+    /// This node's peer id.
     pub fn peer(&self) -> PeerId {
         self.gossip.local_peer_id()
     }
 
-    /// The blobs here that were not checked since they were found damaged, or since the index was made anew. Reads the index: not from async
-    /// threads.
+    /// The local blobs that have not been verified since they were found damaged or the index was rebuilt. Blocks on
+    /// the index.
     pub fn unchecked(&self) -> Vec<BlobId> {
         let held = self.blobs.list().unwrap_or_default().into_iter().map(|(id, _)| id);
         held.filter(|id| self.blobs.verified_ms(id).is_none()).collect()
     }
 
-    /// Notes that a blob was just found to be what it should be.
+    /// Records that a blob has just been verified.
     pub async fn note_whole(&self, blob: BlobId) {
         let blobs = self.blobs.clone();
         if let Err(error) = run_blocking(move || blobs.note_checked(&[(blob, true)])).await {
@@ -256,12 +260,12 @@ impl Fetcher {
         }
     }
 
-    /// Whether the blob should lie here: it does, or did until it was found damaged. Looks at the index: not from async threads.
+    /// Whether the blob is indexed or awaits repair. Blocks on the index.
     pub fn is_expected(&self, id: &BlobId) -> bool {
         self.blobs.bytes(id).is_ok() || self.damaged().contains_key(id)
     }
 
-    /// What lies here of a model: whether that is every blob, and which blobs of the experts. Looks at files: not from async threads.
+    /// Returns whether all of a model's blobs are stored locally, and which expert blobs are. Blocks on file I/O.
     pub fn inventory(&self, model: ModelId, manifest: &Manifest) -> (bool, Option<Holdings>) {
         let all = manifest.blobs().all(|blob| self.blobs.has(&blob.id));
         // Another rung can stand in for one whose file was moved, so a ladder lists only what can be read.
@@ -272,7 +276,7 @@ impl Fetcher {
 
     fn lost(&self, what: &str, entry: &BlobEntry, mut tried: Vec<(String, SourceFault)>) -> FetchError {
         let what = what.to_owned();
-        // The same fault in the same words each time.
+        // Sort so that repeated failures give the same message.
         tried.sort_by(|(a, _), (b, _)| a.cmp(b));
         let damage = self.damaged().get(&entry.id).cloned();
         match damage {
@@ -285,7 +289,7 @@ impl Fetcher {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gets a manifest, of which only hash and length are known, and keeps it. Returns its bytes.
+    /// Fetches, stores and returns a manifest, given only its hash and length.
     ///
     /// # Errors
     /// [`FetchError`], also for a length beyond [`MANIFEST_BYTES_MAX`].
@@ -301,7 +305,7 @@ impl Fetcher {
                 Ok(received) => {
                     let (blobs, copy) = (self.blobs.clone(), received.clone());
                     return match run_blocking(move || blobs.put(&copy)).await {
-                        // Busy: somebody else got it too, and is just keeping it.
+                        // `Busy` means that a concurrent fetch is storing the same manifest.
                         Ok(_) | Err(BlobError::Busy { .. }) => Ok(received),
                         Err(source) => Err(FetchError::Store { what, source: source.into() }),
                     };
@@ -311,7 +315,7 @@ impl Fetcher {
         Err(FetchError::NoSource { blob: id, what, tried })
     }
 
-    /// Those of the blobs that a member has undamaged: it reads them through now. Who does not answer has none.
+    /// Asks a peer to hash `blobs` now, and returns those that it confirms. A blob without a reply counts as missing.
     pub async fn verified_by(&self, peer: PeerId, blobs: &[BlobId]) -> BTreeSet<BlobId> {
         let mut verified = BTreeSet::new();
         let Ok(mut stream) = self.gossip.open(peer, PROTOCOL).await else { return verified };
@@ -334,7 +338,7 @@ impl Fetcher {
         blobs.iter().zip(said).filter(|(_, said)| *said == HELD).map(|(blob, _)| *blob).collect()
     }
 
-    /// What a member says of each blob; nothing where it does not answer.
+    /// Queries a peer for each blob's status byte. Returns an empty list if the query fails.
     async fn said_by(&self, peer: PeerId, blobs: &[BlobId]) -> Vec<u8> {
         let asking = async {
             let mut stream = self.gossip.open(peer, PROTOCOL).await.ok()?;
@@ -350,7 +354,8 @@ impl Fetcher {
         timeout(CHUNK_DEADLINE, asking).await.ok().flatten().unwrap_or_default()
     }
 
-    /// The right to read a blob from the cloud. `None` while one of the `others` reads it, or is about to and comes first.
+    /// Claims the right to download a blob from the cloud. Returns `None` if one of `others` is downloading it, or has
+    /// a competing claim that wins the tie-break.
     pub async fn claim_cloud(&self, blob: BlobId, others: &[PeerId]) -> Option<CloudClaim> {
         let claim = CloudClaim::new(&self.watch, blob);
         let rank = |peer: PeerId| *blake3::hash(&[&blob.0[..], &peer.to_bytes()].concat()).as_bytes();
@@ -359,7 +364,7 @@ impl Fetcher {
             let asked = others.iter().map(|&peer| async move { (peer, self.said_by(peer, &[blob]).await) });
             let said = join_all(asked).await;
             let who_says = |what: u8| said.iter().filter(move |(_, said)| said[..] == [what]).map(|(peer, _)| *peer);
-            // The cloud is there in case that node fails.
+            // A peer has the blob, so the cloud is only a fallback.
             if who_says(HELD).next().is_some() {
                 return Some(claim);
             }
@@ -370,12 +375,13 @@ impl Fetcher {
                 claim.begin();
                 return Some(claim);
             }
-            // They give way in a moment, or have just begun.
+            // The competing nodes will soon withdraw or start reading.
             sleep(GIVE_WAY).await;
         }
     }
 
-    /// All of a blob of which only the hash is known, verified but not stored. `bytes` decides how many chunks are requested.
+    /// Fetches a blob from one peer and verifies its overall hash, without storing it. `bytes` determines how many
+    /// chunks are requested.
     ///
     /// # Errors
     /// [`SourceFault`], also if `bytes` exceeds `bytes_max`.

@@ -1,14 +1,14 @@
-//! Weights between nodes: verified blobs over a stream protocol of their own, apart from expert calls.
+//! Transfers verified weight blobs between nodes, over a stream protocol separate from expert calls.
 //!
-//! [`fetch`] gets whole blobs for the rest of the node. Behind it, [`schedule`] (pure) decides which chunk to ask of which source,
-//! [`downloads`] carries that out over one [`link`] to each source, and [`watch`] shows how far it is. [`serve`] sends chunks to
-//! members, when [`uploads`] lets them go; [`derive`] makes slices of exact weights for them. [`wire`] is the protocol, and [`sources`] says what a source is.
-//! [`exact`] reads exact weights for slicing.
+//! [`fetch`] is the download API. Behind it, [`schedule`] (pure) assigns chunks to [`sources`], [`downloads`] sends the
+//! requests over one [`link`] per source, and [`watch`] reports progress. [`serve`] sends chunks to members, throttled
+//! by [`uploads`], and [`derive`] computes slices for them on demand from the weights that [`exact`] reads. [`wire`]
+//! defines the protocol.
 //!
-//! The crate knows nothing of the mesh: callers name the sources of each blob and say who may be served.
+//! The crate is independent of the mesh: callers list each blob's sources and decide which peers may be served.
 //!
-//! Invariants: a byte that does not match its chunk's hash in the manifest is neither kept nor used, and the error names who
-//! sent it; what was received and verified is never asked for again, across restarts too.
+//! Invariants: a chunk that does not match its hash in the manifest is never stored or used, and the error names its
+//! sender. A verified chunk is never requested again, even after a restart.
 
 // These macros panic if the write fails.
 #![warn(clippy::print_stdout, clippy::print_stderr)]

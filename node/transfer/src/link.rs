@@ -1,10 +1,10 @@
-//! The way to one source: carries questions there and answers back.
+//! Carries chunk requests and replies between this node and one source.
 //!
-//! Owns [`Link`]. Invariant: every chunk that was asked for has one answer, unless the link breaks, which is the last that is heard of
-//! it. It does not know which chunk to ask for, or whether an answer is right.
+//! Every chunk request gets one reply, unless the link breaks, which is its final event. A link neither schedules nor
+//! verifies chunks.
 //!
-//! A link to a peer has several streams. Yamux lets 256 KiB of a stream be on their way, and more only over a long wire: where the round
-//! trip is short and the machines are busy, one stream leaves the wire idle.
+//! A peer link uses several streams. Yamux's window is 256 KiB per stream and grows only with a long round trip, so
+//! between nearby, busy machines one stream cannot saturate the network.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -24,21 +24,21 @@ use tokio::time::timeout;
 use super::sources::{Place, Source, SourceFault};
 use super::wire::{Ask, ChunkReply, PROTOCOL, decode, request, shortened};
 
-/// Longest wait for a question to leave: it is short, and its receiver always reads.
+/// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
 const SEND_DEADLINE: Duration = Duration::from_secs(60);
-/// Streams to a peer, and after how many questions the others are used besides the first.
+/// Streams per peer, and the number of initial requests that use only the first stream.
 const LANES: usize = 4;
 const ONE_LANE: usize = 8;
-/// Chunks that are read from the cloud at once.
+/// Maximum concurrent chunk reads per cloud link.
 const CLOUD_READS: usize = 8;
 
-/// Reads chunks from places in the cloud.
+/// Reads chunks from cloud locations.
 pub trait ChunkReader: Send + Sync {
-    /// The bytes of a chunk, not checked yet, or `None` where such blobs do not lie there; or why they cannot be had, in words.
+    /// Returns the unverified chunk, `None` if the location does not have the blob, or an error message.
     fn read(&self, place: Place, entry: &BlobEntry, chunk: u32) -> BoxFuture<'static, Result<Option<Bytes>, String>>;
 }
 
-/// For a node that knows no cloud.
+/// A reader for nodes without cloud access.
 pub struct NoCloud;
 
 impl ChunkReader for NoCloud {
@@ -47,7 +47,7 @@ impl ChunkReader for NoCloud {
     }
 }
 
-/// What a source says.
+/// An event from a source.
 #[derive(Debug)]
 pub(super) enum Answer {
     Chunk {
@@ -55,20 +55,20 @@ pub(super) enum Answer {
         chunk: u32,
         bytes: Bytes,
     },
-    /// It does not come from there, for this reason.
+    /// The source cannot supply this chunk.
     Lacks {
         blob: BlobId,
         chunk: u32,
         fault: SourceFault,
     },
-    /// Nothing more will come. `is_final`: neither over another link.
+    /// The link failed. `is_final` means that reconnecting would not help.
     Broke {
         why: String,
         is_final: bool,
     },
 }
 
-/// An answer, and over which link it came.
+/// An event, tagged with the link that produced it.
 #[derive(Debug)]
 pub(super) struct FromLink {
     pub source: Source,
@@ -77,21 +77,21 @@ pub(super) struct FromLink {
     pub answer: Answer,
 }
 
-/// What is asked, and the blob that it is about.
+/// A request and its blob's entry.
 type Question = (Ask, Arc<BlobEntry>);
 
-/// The way to a source. Dropping it ends its streams.
+/// A connection to one source. Dropping it closes its streams.
 pub(super) struct Link {
-    /// Tells it from earlier ones of the same source.
+    /// Distinguishes this link from earlier links to the same source.
     pub number: u64,
-    /// When it was last asked for something.
+    /// The time of the last request.
     pub used: Instant,
     asked: usize,
     lanes: Vec<(UnboundedSender<Question>, AbortHandle)>,
 }
 
 impl Link {
-    /// Begins a link to a peer. Streams are opened as they are needed.
+    /// Creates a link to a peer. Streams are opened lazily.
     pub fn to_peer(number: u64, gossip: &Handle, peer: PeerId, answers: &UnboundedSender<FromLink>) -> Self {
         let lanes = (0..LANES).map(|_| {
             let (asks, mut asked) = unbounded_channel::<Question>();
@@ -112,7 +112,7 @@ impl Link {
         Self { number, used: Instant::now(), asked: 0, lanes: lanes.collect() }
     }
 
-    /// Begins a link to a place in the cloud, which reads some chunks at once.
+    /// Creates a link to a cloud location, which reads several chunks concurrently.
     pub fn to_cloud(
         number: u64,
         place: Place,
@@ -142,10 +142,10 @@ impl Link {
         Self { number, used: Instant::now(), asked: 0, lanes: vec![(asks, task.abort_handle())] }
     }
 
-    /// Passes a question on. What a link that has ended was asked is answered by its last word.
+    /// Queues a request. If the link has failed, its `Broke` event stands in for the reply.
     pub fn ask(&mut self, ask: Ask, entry: &Arc<BlobEntry>) {
         self.used = Instant::now();
-        // A slow source answers one question after the other: then something arrives sooner.
+        // Start on one stream: a slow source then finishes the first chunk sooner.
         let lane = if self.asked < ONE_LANE { 0 } else { self.asked % self.lanes.len() };
         self.asked += 1;
         let _ = self.lanes[lane].0.send((ask, entry.clone()));
@@ -170,7 +170,8 @@ impl Report {
     }
 }
 
-/// Until the stream breaks: why, and whether another one would too. `None` once nobody asks any more.
+/// Exchanges requests and replies until the stream fails, and returns the reason and whether it is final. Returns
+/// `None` if the link was dropped.
 async fn converse(
     mut stream: FrameStream,
     first: Question,

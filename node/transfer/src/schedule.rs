@@ -1,11 +1,13 @@
-//! Which chunk to ask of which source, and when a source is given up. Pure: it takes the time and says what to do.
+//! Assigns chunk requests to sources and decides when to give up on a source.
 //!
-//! Owns [`Schedule`]: the blobs that are wanted, and for each source what it owes and how fast it is. Invariants: every chunk that has
-//! not arrived is owed by a source or open to be asked; a chunk is asked twice only while one who owes it is late, or once nothing else
-//! is left to ask for; what is on its way, and what waits for the disk, is bounded in bytes, for each source and in all. It does not know
-//! streams, files or hashes: whoever drives it says what arrived, and whether it was right.
+//! [`Schedule`] is a pure state machine. It tracks the wanted blobs and each source's outstanding requests and
+//! throughput. The driver handles streams, files and hashes, and reports the results. Invariants:
 //!
-//! A source answers in any order, but roughly in that in which it was asked.
+//! - Every missing chunk is either requested from a source or open for assignment.
+//! - A chunk is requested twice only if its source is late or no other work remains (endgame mode).
+//! - Bytes in flight or waiting for the disk are bounded, per source and in total.
+//!
+//! Replies may arrive in any order, but the estimates assume roughly the order of the requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,78 +16,79 @@ use coel_store::{BlobId, CHUNK_BYTES};
 
 use super::sources::{Likelihood, Priority, Source, SourceFault};
 
-/// Chunks asked of a source that has not shown yet how fast it is.
+/// Initial window, used until a source's throughput is measured.
 const FIRST_CHUNKS: u64 = 4;
-/// Least that is on its way from a fast source, so that neither disk nor wire waits for the other.
+/// Minimum window of a fast source, so that network and disk transfers overlap.
 const WINDOW_CHUNKS_MIN: u64 = 8;
-/// Seconds of a slow source's work that are asked ahead: little, since others may finish it sooner.
+/// Window of a slow source, in seconds of transfer. It is short because other sources may finish the work sooner.
 const AHEAD_S: f64 = 0.5;
-/// Most that is asked of one source, and waits for the disk.
+/// Limit on one source's bytes in flight or waiting for the disk.
 const SOURCE_BYTES_MAX: u64 = 24 << 20;
-/// Most that is asked of all sources that deliver, and waits for the disk.
+/// The same limit across all sources, excluding the requests to late ones.
 const BYTES_MAX: u64 = 48 << 20;
-/// Least wait for a chunk that makes asking twice for it worthwhile.
+/// Minimum expected wait that justifies a duplicate request.
 const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
-/// How much of a source's past remains with each chunk.
+/// Per-chunk decay factor of the throughput estimate.
 const RATE_KEPT: f64 = 0.8;
-/// A source is late once it takes this many times as long as it should.
+/// A source is late after this multiple of its expected time per chunk.
 const LATE_FACTOR: f64 = 4.0;
-/// Silence that never makes a source late, and silence that always does.
+/// Lower and upper bounds on the silence after which a source is late.
 const LATE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
-/// Silence that makes a source late which has delivered nothing yet.
+/// Silence after which a source that has delivered nothing yet is late.
 const FIRST_LATE: Duration = Duration::from_secs(3);
-/// Silence after which a source is given up, even if there is no other. A node that was stopped for 40 s goes on.
+/// Silence after which a peer is abandoned, even if it is the only source. Tolerates a node that is suspended for 40 s.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
-/// The same for the cloud, which may ask for some minutes of patience. Its reader gives up by itself, and says why.
+/// The same for the cloud, whose rate limits can impose waits of minutes. The cloud reader normally times out first,
+/// with a better error.
 const CLOUD_SILENCE_MAX: Duration = Duration::from_secs(400);
 /// Silence of a peer that has a blob after which the cloud is asked instead, if requests are waiting for the blob.
 const CLOUD_AFTER: Duration = Duration::from_secs(30);
-/// Streams that may break one after the other before a source is given up.
+/// Consecutive stream failures after which a source is abandoned.
 const BREAKS_MAX: u32 = 3;
-/// Pause before the next stream; it doubles with each break.
+/// Base delay before reconnecting; it doubles with each failure.
 const REST: Duration = Duration::from_millis(250);
-/// How long a source that sent a wrong byte is asked only for what nobody else can deliver.
+/// Time for which a source that sent a corrupt chunk is used only as a last resort.
 pub const DISTRUST: Duration = Duration::from_secs(600);
-/// How long it is not asked again for the blob that was wrong: it was told, and may have repaired it.
+/// Time that a source gets to repair a corrupt blob before it is asked for that blob again.
 const REPAIR: Duration = Duration::from_secs(30);
 
 /// A blob to be fetched.
 #[derive(Debug, Clone)]
 pub struct Want {
-    /// Its length.
+    /// Size in bytes.
     pub bytes: u64,
-    /// The chunks that are not here.
+    /// Indices of the chunks to fetch.
     pub missing: Vec<u32>,
-    /// Who may have it.
+    /// Candidate sources.
     pub sources: Vec<(Source, Likelihood)>,
-    /// How much hangs on it.
+    /// Download priority.
     pub priority: Priority,
 }
 
-/// What is to be done.
+/// An action for the driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Ask for a chunk.
+    /// Request a chunk.
     Ask { source: Source, blob: BlobId, chunk: u32 },
-    /// End the stream: nothing that was asked there is awaited any more.
+    /// Close the link: none of its outstanding requests is needed.
     HangUp { source: Source },
-    /// Every chunk is on the disk. The blob is not wanted any more.
+    /// Every chunk is written. The blob has left the schedule.
     Complete { blob: BlobId },
-    /// No source is left. The blob is not wanted any more.
+    /// All sources failed. The blob has left the schedule.
     Fail { blob: BlobId, tried: Vec<(Source, SourceFault)> },
 }
 
-/// Decides what to ask of whom.
+/// The chunk scheduler.
 #[derive(Debug, Default)]
 pub struct Schedule {
     blobs: BTreeMap<BlobId, Wanted>,
     links: BTreeMap<Source, Link>,
-    /// Chunks that are being checked and written, with who sent them and their bytes.
+    /// Chunks that are being verified and written, with their source and size.
     storing: BTreeMap<(BlobId, u32), (Source, u64)>,
-    /// Until when a source is not asked for a blob of which it sent a wrong chunk.
+    /// Sources that are banned for a blob after a corrupt chunk, with the ban's expiry.
     lies: BTreeMap<(Source, BlobId), (Instant, SourceFault)>,
     wants: u64,
-    /// Who is asked first of equals: each in turn.
+    /// Round-robin offset among equally ranked sources.
     turn: usize,
     effects: Vec<Effect>,
 }
@@ -94,11 +97,11 @@ pub struct Schedule {
 struct Wanted {
     bytes: u64,
     priority: Priority,
-    /// Which want it was.
+    /// Sequence number, for first-come ordering.
     order: u64,
     /// Chunks that have not arrived.
     missing: BTreeSet<u32>,
-    /// Of these, those to be asked of somebody.
+    /// The missing chunks that are open for assignment.
     open: BTreeSet<u32>,
     sources: BTreeMap<Source, Likelihood>,
     tried: Vec<(Source, SourceFault)>,
@@ -124,18 +127,19 @@ struct Owed {
     asked: Instant,
 }
 
-/// One source, and what passes between it and this node.
+/// Outstanding requests and statistics of one source.
 #[derive(Debug)]
 struct Link {
     owed: VecDeque<Owed>,
     heard: Instant,
-    /// Whether what it owes was opened to others.
+    /// Whether its outstanding chunks were reopened to other sources.
     lent: bool,
-    /// Bytes and seconds of its last chunks, decayed alike: a burst that waited in a buffer cannot inflate the rate for long.
+    /// Exponentially decayed sums of bytes and seconds. Using the ratio of the sums keeps a buffered burst from
+    /// inflating the rate for long.
     rate: (f64, f64),
-    /// Least time from a question to its answer.
+    /// Minimum observed request latency.
     least: Option<Duration>,
-    /// Streams that broke since it delivered something.
+    /// Stream failures since the last reply.
     breaks: u32,
     rests_until: Instant,
     distrusted_until: Option<Instant>,
@@ -163,7 +167,7 @@ impl Link {
         self.owed.iter().map(|owed| owed.bytes).sum()
     }
 
-    /// Twice what the wire holds at its bandwidth and round trip.
+    /// The request window: twice the bandwidth-delay product, within limits.
     fn window_bytes(&self) -> u64 {
         let chunk = CHUNK_BYTES as u64;
         let Some((rate, least)) = self.bytes_per_s().zip(self.least) else {
@@ -173,19 +177,19 @@ impl Link {
         ((2.0 * rate * least.as_secs_f64()) as u64).clamp(ahead, SOURCE_BYTES_MAX)
     }
 
-    /// Time that a chunk takes behind `ahead_bytes` that were asked before it.
+    /// Expected latency of a chunk that is queued behind `ahead_bytes`.
     fn expected(&self, ahead_bytes: u64) -> Option<Duration> {
         let (rate, least) = self.bytes_per_s().zip(self.least)?;
         let transfer = (ahead_bytes + CHUNK_BYTES as u64) as f64 / rate.max(1.0);
         Some(least + Duration::try_from_secs_f64(transfer).unwrap_or(SILENCE_MAX))
     }
 
-    /// For how long it has owed something in silence.
+    /// Time without a reply while requests are outstanding.
     fn silence(&self, now: Instant) -> Duration {
         self.owed.front().map_or(Duration::ZERO, |owed| now.saturating_duration_since(self.heard.max(owed.asked)))
     }
 
-    /// The silence that makes it late.
+    /// The silence after which the source is late.
     fn patience(&self) -> Duration {
         self.expected(0).map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE.0, LATE.1))
     }
@@ -202,30 +206,30 @@ impl Link {
         self.owed.iter().any(|owed| (owed.blob, owed.chunk) == (blob, chunk))
     }
 
-    /// It owes this no more.
+    /// Removes and returns an outstanding request.
     fn pay(&mut self, blob: BlobId, chunk: u32) -> Option<Owed> {
         let at = self.owed.iter().position(|owed| (owed.blob, owed.chunk) == (blob, chunk))?;
         self.owed.remove(at)
     }
 }
 
-/// Who is asked first; of one rank, all who can.
+/// Source preference, best first. Sources of equal rank are used in parallel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// It has the blob, as far as is known.
+    /// Known to have the blob.
     Holder,
-    /// It has to make it first.
+    /// Must derive the slice first.
     Maker,
-    /// It may have it.
+    /// May have the blob.
     Member,
-    /// Only for what no peer has.
+    /// Used only if no peer has the blob.
     Cloud,
-    /// It sent a wrong byte a while ago.
+    /// Recently sent a corrupt chunk.
     Distrusted,
 }
 
 impl Schedule {
-    /// Begins to fetch a blob. One that is wanted already keeps what has arrived, and may gain sources and priority.
+    /// Adds a blob. If it is already scheduled, keeps its progress, merges the sources and takes the higher priority.
     pub fn want(&mut self, now: Instant, blob: BlobId, want: Want) {
         if self.is_idle() {
             self.hang_up();
@@ -250,20 +254,20 @@ impl Schedule {
             }
             wanted.sources.insert(source, likelihood);
             let link = self.links.entry(source).or_insert_with(|| Link::new(now));
-            // One more try for a source that was given up.
+            // Give an abandoned source one more attempt.
             link.breaks = link.breaks.min(BREAKS_MAX - 1);
         }
         self.complete(blob);
     }
 
-    /// Nobody wants the blob any more.
+    /// Cancels a blob's download.
     pub fn forget(&mut self, blob: BlobId) {
         self.blobs.remove(&blob);
         self.storing.retain(|(of, _), _| *of != blob);
         self.hang_up();
     }
 
-    /// Ends streams on which nothing is awaited any more: what is still to come there would hold up what is asked next.
+    /// Closes links whose outstanding requests are all obsolete, because their replies would delay new requests.
     fn hang_up(&mut self) {
         for (source, link) in self.links.iter_mut().filter(|(_, link)| !link.owed.is_empty()) {
             let is_awaited =
@@ -276,17 +280,17 @@ impl Schedule {
         }
     }
 
-    /// Whether nothing is wanted.
+    /// Whether no blob is scheduled.
     pub fn is_idle(&self) -> bool {
         self.blobs.is_empty()
     }
 
-    /// A source sent a chunk that it owed. Returns whether that is to be checked and written.
+    /// Records a received chunk. Returns whether it is still needed and should be verified and written.
     pub fn arrived(&mut self, now: Instant, source: Source, blob: BlobId, chunk: u32) -> bool {
         let Some(link) = self.links.get_mut(&source) else { return false };
         let mut since = link.silence(now);
         if link.bytes_per_s().is_some() {
-            // A node that was stopped for a while is not slow from then on.
+            // Cap the sample so that one stall does not ruin the throughput estimate.
             since = since.min(link.patience());
         }
         let Some(Owed { bytes, asked, .. }) = link.pay(blob, chunk) else { return false };
@@ -307,7 +311,7 @@ impl Schedule {
         is_news
     }
 
-    /// A late source delivers again: what it owes need not be asked of others, unless it was.
+    /// Closes a recovered source's outstanding chunks to other sources. Duplicates that were already requested remain.
     fn take_back(&mut self, source: Source) {
         let owed: Vec<_> = self.links[&source].owed.iter().map(|owed| (owed.blob, owed.chunk)).collect();
         for (blob, chunk) in owed {
@@ -317,13 +321,13 @@ impl Schedule {
         }
     }
 
-    /// A chunk that arrived was right and is written.
+    /// Records that a chunk was verified and written.
     pub fn stored(&mut self, blob: BlobId, chunk: u32) {
         self.storing.remove(&(blob, chunk));
         self.complete(blob);
     }
 
-    /// A chunk that arrived was wrong. Returns who sent it, and whether that source was trusted until now.
+    /// Records that a chunk failed verification. Returns its source, and whether that source was trusted until now.
     pub fn lied(&mut self, now: Instant, blob: BlobId, chunk: u32, what: String) -> Option<(Source, bool)> {
         let (source, _) = self.storing.remove(&(blob, chunk))?;
         let fault = SourceFault::Corrupt(what);
@@ -343,7 +347,7 @@ impl Schedule {
         self.storing.range((blob, 0)..=(blob, u32::MAX)).next().is_some()
     }
 
-    /// Ends a blob of which everything is on the disk.
+    /// Completes the blob if all its chunks are written.
     fn complete(&mut self, blob: BlobId) {
         if self.blobs.get(&blob).is_some_and(|wanted| wanted.missing.is_empty()) && !self.is_storing(blob) {
             self.blobs.remove(&blob);
@@ -351,7 +355,7 @@ impl Schedule {
         }
     }
 
-    /// A source does not have a chunk that it owed, for this reason.
+    /// Records that a source cannot supply a requested chunk, and stops using it for that blob.
     pub fn lacks(&mut self, now: Instant, source: Source, (blob, chunk): (BlobId, u32), fault: SourceFault) {
         let Some(link) = self.links.get_mut(&source) else { return };
         (link.heard, link.breaks) = (now, 0);
@@ -362,10 +366,11 @@ impl Schedule {
         }
     }
 
-    /// A source cannot be reached, or its stream ended: what it owes will not come. `is_final`: another stream would end alike.
+    /// Records a failed connection or stream, and reopens its outstanding chunks. `is_final` means that reconnecting
+    /// would not help.
     pub fn broke(&mut self, now: Instant, source: Source, why: &str, is_final: bool) {
         let Some(link) = self.links.get_mut(&source) else { return };
-        // Whoever reads the cloud has tried again for a minute by itself.
+        // The cloud reader has already retried for a minute.
         let is_final = is_final || matches!(source, Source::Cloud(_)) && link.least.is_none();
         link.breaks = if is_final { BREAKS_MAX } else { link.breaks + 1 };
         link.rests_until = now + REST * 2u32.pow(link.breaks.min(8));
@@ -383,7 +388,7 @@ impl Schedule {
         }
     }
 
-    /// Lets others be asked for what a source owes.
+    /// Reopens a source's outstanding chunks to other sources.
     fn lend(&mut self, source: Source) {
         let Some(link) = self.links.get_mut(&source) else { return };
         link.lent = true;
@@ -399,10 +404,10 @@ impl Schedule {
         }
     }
 
-    /// What is to be done now. To be called after every event, and a few times a second while anything is wanted.
+    /// Returns the pending effects. Call it after every event, and a few times a second unless the schedule is idle.
     pub fn step(&mut self, now: Instant) -> Vec<Effect> {
         self.judge(now);
-        // One chunk each in turn, so that all begin at once.
+        // Assign one chunk per source per round, so that all sources start at once.
         loop {
             let mut sources: Vec<_> = self.links.keys().copied().filter(|source| self.may_ask(now, *source)).collect();
             let first = self.turn.checked_rem(sources.len()).unwrap_or(0);
@@ -422,7 +427,7 @@ impl Schedule {
         std::mem::take(&mut self.effects)
     }
 
-    /// Opens what late sources owe to others, and gives up those that have been silent for too long.
+    /// Reopens the chunks of late sources, and abandons sources that have timed out.
     fn judge(&mut self, now: Instant) {
         let late: Vec<_> = self.links.iter().filter(|(_, link)| link.is_late(now)).map(|(source, _)| *source).collect();
         for source in late {
@@ -449,7 +454,6 @@ impl Schedule {
             && owed + storing(None) < BYTES_MAX
     }
 
-    /// How early a source is asked for a blob.
     fn rank(&self, now: Instant, source: Source, likelihood: Likelihood) -> Rank {
         match likelihood {
             _ if self.links[&source].is_distrusted(now) => Rank::Distrusted,
@@ -460,7 +464,7 @@ impl Schedule {
         }
     }
 
-    /// Whether no better source of the blob can be asked instead of this one.
+    /// Whether `source` has the best rank among the blob's usable sources.
     fn is_first_choice(&self, now: Instant, source: Source, wanted: &Wanted) -> bool {
         let Some(likelihood) = wanted.sources.get(&source) else { return false };
         let own = self.rank(now, source, *likelihood);
@@ -475,7 +479,7 @@ impl Schedule {
         !wanted.sources.iter().any(better)
     }
 
-    /// The chunk to ask of a source: of the most urgent blob, then of the rarest, then in the order of the file.
+    /// Picks the next chunk for a source: by priority, then rarest first, then by blob age and file order.
     fn next_of(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
         let link = &self.links[&source];
         let holders = |wanted: &Wanted| {
@@ -493,7 +497,7 @@ impl Schedule {
         open.min().map(|(_, next)| next).or_else(|| self.duplicate_of(now, source))
     }
 
-    /// At the end: a chunk that somebody else owes, if this source would be much faster.
+    /// Endgame mode: picks a chunk that is outstanding at another source, if this idle source would be much faster.
     fn duplicate_of(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
         let link = &self.links[&source];
         if !link.owed.is_empty() {
@@ -504,7 +508,7 @@ impl Schedule {
         for (other, owing) in self.links.iter().filter(|(other, _)| **other != source) {
             let mut ahead = 0;
             for owed in &owing.owed {
-                // Who has been silent for a while will be for as long again.
+                // Assume that a silence lasts as long again.
                 let (expected, silence) = (owing.expected(ahead).unwrap_or_default(), owing.silence(now));
                 let remaining = expected.saturating_sub(silence).max(silence);
                 ahead += owed.bytes;
@@ -535,7 +539,7 @@ impl Schedule {
         self.effects.push(Effect::Ask { source, blob, chunk });
     }
 
-    /// Ends what nobody is left to ask for.
+    /// Fails the blobs that have no source left.
     fn fail_hopeless(&mut self) {
         let is_hopeless = |blob: BlobId, wanted: &Wanted| {
             wanted.sources.is_empty() && !wanted.missing.is_empty() && !self.is_storing(blob)

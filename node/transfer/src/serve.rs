@@ -1,4 +1,4 @@
-//! Sends members the chunks of blobs that are held here, or of slices that can be made here, and hears from them which are damaged.
+//! Serves stored blobs and derived slices to members, and receives their corruption reports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use super::wire::{Ask, ChunkReply, HELD, asked, blobs_asked, encode, shortened};
 use coel_base::metrics::Metrics;
 use coel_base::system::{run_blocking, trim_heap};
 
-/// Streams served at once: a few of every member that fetches, and few enough to bound the memory of their chunks.
+/// Maximum concurrent streams: a few per downloading member, while bounding the memory of chunk buffers.
 pub(super) const STREAMS_MAX: usize = 64;
-/// How long a stream keeps its place while nobody asks, or while a chunk does not get away: some links need a minute for one.
+/// Timeout for receiving a request or sending a reply. Slow links need a minute per chunk.
 pub(super) const PATIENCE: Duration = Duration::from_secs(180);
 
 /// After so long without an upload, the memory of chunk buffers is returned to the system.
@@ -28,22 +28,23 @@ const UPLOADS_IDLE: Duration = Duration::from_millis(200);
 /// Finds a slice of a known model by its blob.
 pub type FindSlice = dyn Fn(&BlobId) -> Option<Derived> + Send + Sync;
 
-/// What serving needs of its node.
+/// The node's components that the server uses.
 #[derive(Clone)]
 pub struct ServeHandles {
     /// Weights on disk.
     pub blobs: Arc<Blobs>,
-    /// Makes slices that do not lie there.
+    /// Computes slices that are not stored.
     pub deriver: Deriver,
-    /// Which of them could be made.
+    /// Looks up derivable slices.
     pub find: Arc<FindSlice>,
-    /// What is on its way here.
+    /// Provides this node's cloud claims and peer id.
     pub fetcher: Fetcher,
-    /// When a chunk may leave.
+    /// Throttles outgoing chunks.
     pub uploads: Uploads,
-    /// Blobs that a peer found damaged. What does not fit the queue is told again by the next who finds it.
+    /// Receives blobs that are suspected to be corrupt. Reports are dropped when the queue is full; the next reader
+    /// repeats them.
     pub damaged: mpsc::Sender<BlobId>,
-    /// What this node counts.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
@@ -52,13 +53,13 @@ pub async fn serve(incoming: Incoming, handles: ServeHandles) {
     serve_within(PATIENCE, incoming, handles).await;
 }
 
-/// The same with another [`PATIENCE`].
+/// Like [`serve`], with a timeout other than [`PATIENCE`].
 pub(super) async fn serve_within(patience: Duration, mut incoming: Incoming, handles: ServeHandles) {
     let places = Arc::new(Semaphore::new(STREAMS_MAX));
     let (sent, uploads) = watch::channel(());
     tokio::spawn(trim_after(uploads));
     while let Some((peer, stream)) = incoming.next().await {
-        // A stream beyond the bound is dropped; its owner tries another source.
+        // Drop streams over the limit. The peer tries another source.
         let Ok(place) = places.clone().try_acquire_owned() else {
             continue;
         };
@@ -107,7 +108,8 @@ async fn answer(
             Ok(Ask::Verify { blob }) => {
                 let blobs = handles.blobs.clone();
                 handles.uploads.give_way().await;
-                // First, so that it does not go between the look and the answer. Of two nodes that drop the same, the higher may.
+                // Promise first, so that the blob is not deleted between the check and the reply. If two nodes want to
+                // drop the same blob, the higher peer id may.
                 blobs.promise(&blob, handles.fetcher.peer() < peer);
                 let verified = run_blocking(move || blobs.check(&blob)).await;
                 if let Ok(false) = verified {
@@ -136,7 +138,7 @@ async fn send(stream: &mut FrameStream, frame: &Frame, patience: Duration) -> Re
     sent.map_err(|error| error.to_string())
 }
 
-/// The answer to a question for a chunk.
+/// Builds the reply to a chunk request.
 async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -> Frame {
     match read(blob, chunk, handles).await {
         Ok(Some(payload)) => encode(&ChunkReply::Chunk(chunk), payload),
@@ -149,7 +151,8 @@ async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -
     }
 }
 
-/// A chunk: from the disk, or made of exact weights there; `None` where neither is possible. An error names the blob at fault.
+/// Reads a chunk from disk or derives it from exact weights. Returns `None` if neither is available. An error includes
+/// the id of the faulty blob.
 async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option<Bytes>, (BlobId, String)> {
     let blobs = handles.blobs.clone();
     match run_blocking(move || blobs.read_chunk(&blob, chunk)).await {

@@ -1,72 +1,72 @@
-//! Where a blob may be had: from peers, or from the cloud. Pure.
+//! Blob sources, download priorities and source failures.
 
 use std::fmt;
 
 use coel_gossip::PeerId;
 use coel_store::NodeId;
 
-/// Whom to ask.
+/// A peer or cloud location that a blob can be fetched from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Source {
     /// A member.
     Peer(PeerId),
-    /// A place in the cloud.
+    /// A cloud location.
     Cloud(Place),
 }
 
-/// A place in the cloud that has blobs of a model, by a number that this process gave it.
+/// A process-local id of a cloud location that has a model's blobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place(pub u32);
 
 impl Place {
-    /// Where the models that have the blob came from.
+    /// The location that the blob's model was imported from.
     pub const ORIGIN: Self = Self(0);
 }
 
 /// A source of one blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlobSource {
-    /// Whom to ask.
+    /// The peer or cloud location.
     pub source: Source,
     /// Its name, for messages.
     pub name: String,
-    /// Whether it has the blob.
+    /// The evidence that it has the blob.
     pub likelihood: Likelihood,
 }
 
-/// How likely a source has a blob; the likeliest first.
+/// The likelihood that a source has a blob, highest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Likelihood {
-    /// It serves what the blob is part of, or says that the blob lies on its disk.
+    /// It serves the blob's part, or advertises the blob.
     Serves,
     /// It has every blob of the model.
     Complete,
-    /// It has exact weights, and makes the slice that is asked for.
+    /// It has the exact weights and can derive the slice.
     Derives,
-    /// It is there; what it has is not known.
+    /// It is reachable, but its holdings are unknown.
     Unknown,
-    /// It has everything, at a price.
+    /// It has every blob, but downloads may cost money.
     Cloud,
 }
 
-/// How long a node stays the one that reads something from the cloud for all.
+/// Period after which the designated cloud reader rotates.
 const TURN_MS: u64 = 5 * 60 * 1000;
 
-/// Of the nodes that lack `what`, the one that gets it from the cloud; the others get it from that one. In case it cannot, it is another
-/// one's turn after a while.
+/// Picks, by rendezvous hashing, the one node among `lacking` that downloads `what` from the cloud. The others fetch it
+/// from that node. The choice rotates in case that node fails.
 pub fn reads_cloud(what: &str, lacking: impl IntoIterator<Item = NodeId>, now_ms: u64) -> Option<NodeId> {
     let rank = |node: &NodeId| *blake3::hash(format!("{what}\0{node}\0{}", now_ms / TURN_MS).as_bytes()).as_bytes();
     lacking.into_iter().min_by_key(rank)
 }
 
-/// How much hangs on a blob; the most urgent first.
+/// Download priority, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Nobody serves what it is part of, or this node cannot serve at all without it.
+    /// No node serves the blob's part, or this node cannot serve anything without it.
     Unserved,
-    /// This node was assigned it.
+    /// The placement assigns it to this node.
     Placed,
-    /// What it is part of is served here already, at another precision.
+    /// A precision upgrade of a part that this node already serves.
     Finer,
 }
 
@@ -78,16 +78,16 @@ impl Priority {
     }
 }
 
-/// What was wrong with one source.
+/// The reason why a source did not deliver a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SourceFault {
-    /// It does not have it.
+    /// It does not have the blob.
     NotHeld,
     /// It should have it, but cannot read it.
     Unreadable(String),
-    /// What it sent does not match the manifest.
+    /// Its data does not match the manifest.
     Corrupt(String),
-    /// It did not answer, or broke off.
+    /// It timed out or the connection failed.
     Unreachable(String),
 }
 

@@ -1,5 +1,5 @@
-//! Fetches between real sockets and real files, some of them from peers that mean no good. Time is measured by nobody: limits only guard
-//! against hanging.
+//! Transfers over real sockets and files, including from misbehaving peers. No test measures time: timeouts only guard
+//! against hangs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,15 +25,15 @@ use coel_base::metrics::Metrics;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// A node as far as weights go.
+/// A node with only the weight transfer components.
 struct Node {
     gossip: Handle,
     blobs: Arc<Blobs>,
     metrics: Arc<Metrics>,
-    /// What peers complained of.
+    /// Blobs that were reported as corrupt.
     damaged: Option<mpsc::Receiver<BlobId>>,
     folder: TempDir,
-    /// The slices that it knows.
+    /// Looks up the slices that it can derive.
     find: Arc<FindSlice>,
     fetcher: OnceLock<Fetcher>,
 }
@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    /// Serves what it holds.
+    /// Starts serving its blobs.
     fn serve(&mut self, bytes_per_s: Option<u64>) {
         self.serve_within(PATIENCE, bytes_per_s);
     }
@@ -80,7 +80,7 @@ impl Node {
         tokio::spawn(serve_within(patience, incoming, handles));
     }
 
-    /// Does with each stream what `misbehave` does.
+    /// Handles each incoming stream with `misbehave`.
     fn misbehave<F: Future<Output = ()> + Send + 'static>(&self, misbehave: fn(FrameStream) -> F) {
         let mut incoming = self.gossip.serve(PROTOCOL, Access::Members).unwrap();
         tokio::spawn(async move {
@@ -137,14 +137,14 @@ async fn fetch(fetcher: &Fetcher, entry: &BlobEntry, sources: &[BlobSource]) -> 
     timeout(LIMIT, fetcher.replace("a blob", entry, sources, Priority::Placed)).await.expect("it hangs")
 }
 
-/// Takes questions and answers none.
+/// Accepts requests and never replies.
 async fn say_nothing(mut stream: FrameStream) {
     while let Ok(Some(_)) = stream.recv().await {
         sleep(LIMIT).await;
     }
 }
 
-/// Sends something else.
+/// Replies with corrupt chunks.
 async fn lie(mut stream: FrameStream) {
     while let Ok(Some(frame)) = stream.recv().await {
         if let Ok(Ask::Chunk { chunk, .. }) = asked(&frame) {
@@ -163,7 +163,7 @@ async fn a_blob_comes_from_all_who_have_it_and_each_byte_once() {
     let content = content(40);
     let entry = one.blobs.put(&content).unwrap();
     two.blobs.put(&content).unwrap();
-    // So slow that neither can do it alone before the other has begun.
+    // Limit the rate so that neither finishes before the other starts.
     one.serve(Some(40 << 20));
     two.serve(Some(40 << 20));
     let fetcher = home.fetcher();
@@ -253,7 +253,7 @@ async fn one_of_the_nodes_that_lack_a_blob_reads_it_from_the_cloud() {
         assert!(claim(&two, &one, blob).await.is_none(), "whoever began goes on");
     }
     claims.clear();
-    // At the same moment, neither both nor none.
+    // Exactly one of two simultaneous claims succeeds.
     for blob in blobs {
         let (first, second) = tokio::join!(claim(&one, &two, blob), claim(&two, &one, blob));
         assert!(first.is_some() != second.is_some());
@@ -275,7 +275,7 @@ async fn an_only_source_with_a_flipped_bit_is_told_and_the_rest_is_kept() {
     assert!(error.to_string().contains("chunk 3"), "{error}");
     let told = timeout(LIMIT, holder.damaged.as_mut().unwrap().recv()).await.expect("it hears of it");
     assert_eq!(told, Some(entry.id));
-    // What was right is not fetched again, wherever the rest comes from.
+    // Verified chunks are not fetched again, even from another source.
     let mut other = Node::new().await;
     acquaint(&[&holder, &home, &other]);
     other.blobs.put(&content).unwrap();
@@ -301,7 +301,7 @@ async fn of_a_damaged_blob_only_the_bad_chunks_come_again() {
     home.blobs.verify(&entry).unwrap();
     assert_eq!(home.metrics.bytes_fetched.get(), 2 * CHUNK_BYTES as u64);
     assert_eq!(home.metrics.blobs_repaired.get(), 1);
-    // One that was cut short under the running node loses its end only, one that was deleted everything.
+    // A truncated blob needs only its tail again, and a deleted one needs everything.
     let file = std::fs::File::options().write(true).open(home.path(&entry)).unwrap();
     file.set_len(4 * CHUNK_BYTES as u64).unwrap();
     assert!(fetcher.held("a blob", &entry, Blobs::verify).await.unwrap().is_none());
@@ -402,7 +402,7 @@ async fn who_has_exact_weights_gives_their_slices_and_no_more_bytes_than_these()
     }
     assert_eq!(home.metrics.bytes_fetched.get(), wanted[0].bytes + wanted[1].bytes);
 
-    // Damaged weights give nothing, and whoever has them hears of it.
+    // Corrupt exact weights yield no slice, and their holder gets a damage report.
     holder.flip(&expert.exact, 0);
     let error = fetch(&fetcher, &expert.base.unwrap(), &sources).await.unwrap_err();
     assert!(error.to_string().contains("holder cannot read its copy ("), "{error}");

@@ -1,8 +1,8 @@
-//! When the next chunk may leave: within `--upload-limit`, and after the expert calls that are being computed.
+//! Throttles chunk uploads to `--upload-limit` and gives expert calls priority over them.
 //!
-//! Owns [`Uploads`], shared by the streams that serve weights and those that serve calls. A call takes a moment and somebody's token
-//! waits for it; a chunk may wait. But not for ever: a node that always computes still gives its weights away, more slowly. While calls
-//! come, one chunk leaves at a time, so that the next call finds little before it.
+//! [`Uploads`] is shared by the streams that serve weights and those that serve calls. Calls are short and delay a
+//! token, so chunks wait for them. The wait is bounded, so a busy node still uploads, more slowly. While calls keep
+//! coming, chunks are sent one at a time so that little data is queued ahead of the next call.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 
-/// Longest wait of a chunk for calls.
+/// Maximum time that a chunk waits for running calls.
 const YIELD_MAX: Duration = Duration::from_millis(50);
-/// Longest wait for another chunk that leaves: its receiver may be slow, or not read at all.
+/// Maximum wait for another chunk's upload, whose receiver may be slow or stalled.
 const TURN_MAX: Duration = Duration::from_secs(1);
-/// For how long after a call the next one is expected.
+/// Time after a call during which more calls are expected.
 const LATELY: Duration = Duration::from_secs(1);
 
-/// What leaves this node. Cloning is cheap; all clones are the same node's.
+/// The node's upload throttle. Clones are cheap and share their state.
 #[derive(Debug, Clone)]
 pub struct Uploads(Arc<Inner>);
 
@@ -25,7 +25,7 @@ pub struct Uploads(Arc<Inner>);
 struct Inner {
     pace: Option<Mutex<Pace>>,
     calls: watch::Sender<Calls>,
-    /// The right to send a chunk while somebody's tokens pass through here.
+    /// Serializes uploads while this node is serving calls.
     one: Semaphore,
 }
 
@@ -37,19 +37,19 @@ struct Calls {
 }
 
 impl Uploads {
-    /// At most `bytes_per_s`, if that is given.
+    /// Creates a throttle with an optional rate limit.
     pub fn new(bytes_per_s: Option<u64>) -> Self {
         let pace = bytes_per_s.map(|rate| Mutex::new(Pace { bytes_per_s: rate, next: Instant::now() }));
         Self(Arc::new(Inner { pace, calls: watch::Sender::default(), one: Semaphore::new(1) }))
     }
 
-    /// An expert call is computed until the guard is dropped.
+    /// Marks an expert call as running until the guard is dropped.
     pub fn yield_to_call(&self) -> CallGuard<'_> {
         self.0.calls.send_modify(|calls| calls.underway += 1);
         CallGuard(self)
     }
 
-    /// Waits until a chunk of so many bytes may leave. What this returns is held while it is sent.
+    /// Waits until a chunk of `bytes` may be sent. Hold the returned permit while sending.
     pub async fn turn(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         if let Some(pace) = &self.0.pace {
             let wait = pace.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now(), bytes);
@@ -64,14 +64,14 @@ impl Uploads {
         turn
     }
 
-    /// Waits while calls are computed, but not for ever.
+    /// Waits for running calls to finish, with a timeout.
     pub async fn give_way(&self) {
         let mut calls = self.0.calls.subscribe();
         let _ = timeout(YIELD_MAX, calls.wait_for(|calls| calls.underway == 0)).await;
     }
 }
 
-/// Makes chunks wait.
+/// Delays uploads while it is alive.
 #[must_use]
 pub struct CallGuard<'a>(&'a Uploads);
 
@@ -84,16 +84,16 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// Spreads bytes over time. Pure.
+/// A rate limiter that allows no bursts.
 #[derive(Debug)]
 struct Pace {
     bytes_per_s: u64,
-    /// When what has left so far has taken its time.
+    /// The earliest time for the next send.
     next: Instant,
 }
 
 impl Pace {
-    /// Takes the bytes, and says how long they have to wait.
+    /// Reserves `bytes` and returns the delay before they may be sent.
     fn take(&mut self, now: Instant, bytes: usize) -> Duration {
         let begins = self.next.max(now);
         self.next = begins + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s.max(1) as f64);

@@ -1,6 +1,6 @@
-//! What others may know of downloads: how much of each blob has arrived, which sources sent wrong bytes, and what is read from the cloud.
+//! Shared download state: progress per blob, distrusted sources and cloud claims.
 //!
-//! Owns [`DownloadWatch`]. The task that fetches writes it; status, progress and other nodes read it.
+//! The download task writes it. Status and progress reports and peers' status queries read it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,17 +14,17 @@ use super::wire::{READ, WANTED};
 /// A source that sent bytes which do not match the manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Distrusted {
-    /// Its name.
+    /// The source's name.
     pub name: String,
-    /// It is a place in the cloud, not a node.
+    /// Whether the source is a cloud location rather than a peer.
     pub is_cloud: bool,
-    /// What was wrong last.
+    /// A description of the last blob that it corrupted.
     pub what: String,
-    /// When.
+    /// The time of that failure.
     pub at: Instant,
 }
 
-/// Written by the task that fetches.
+/// A view of the node's downloads, updated by the download task.
 #[derive(Debug, Default)]
 pub struct DownloadWatch(Mutex<Seen>);
 
@@ -32,11 +32,11 @@ pub struct DownloadWatch(Mutex<Seen>);
 struct Seen {
     arrived: BTreeMap<BlobId, u64>,
     distrusted: BTreeMap<String, Distrusted>,
-    /// What this node says of blobs that it reads from the cloud, or is about to.
+    /// [`WANTED`] or [`READ`] for each blob that this node has claimed.
     claims: BTreeMap<BlobId, u8>,
 }
 
-/// This node reads a blob from the cloud, or is about to, until this is dropped.
+/// Tells peers that this node is downloading a blob from the cloud, or intends to. Dropping it releases the claim.
 pub struct CloudClaim {
     watch: Arc<DownloadWatch>,
     blob: BlobId,
@@ -68,7 +68,7 @@ impl DownloadWatch {
         self.seen().arrived.insert(blob, bytes);
     }
 
-    /// A blob was dropped: what had come of it does not count any more.
+    /// Clears the progress of a deleted blob.
     pub fn forget(&self, blob: &BlobId) {
         self.seen().arrived.remove(blob);
     }
@@ -77,17 +77,17 @@ impl DownloadWatch {
         self.seen().distrusted.insert(name.clone(), Distrusted { name, is_cloud, what, at: Instant::now() });
     }
 
-    /// What this node says of a blob that does not lie here.
+    /// The status byte of a blob that is not stored locally.
     pub(super) fn claim(&self, blob: &BlobId) -> u8 {
         self.seen().claims.get(blob).copied().unwrap_or(0)
     }
 
-    /// Verified bytes of a blob that came since the node started, or is on its way.
+    /// Verified bytes of a blob whose download began since the node started.
     pub fn arrived(&self, blob: &BlobId) -> Option<u64> {
         self.seen().arrived.get(blob).copied()
     }
 
-    /// The sources that are asked only for what nobody else can deliver.
+    /// The sources that are currently used only as a last resort.
     pub fn distrusted(&self) -> Vec<Distrusted> {
         let mut seen = self.seen();
         seen.distrusted.retain(|_, source| source.at.elapsed() < DISTRUST);

@@ -1,4 +1,4 @@
-//! The weight stream: each request for a chunk has one answer, in order; a requester may send many before the first answer. Pure.
+//! Wire format of the weight protocol. Requests may be pipelined, and each chunk request gets one reply, in order.
 
 pub use crate::compat::in_wire::*;
 use bytes::Bytes;
@@ -6,105 +6,106 @@ use coel_gossip::{Frame, Protocol};
 use coel_store::{BlobId, CHUNK_BYTES, cbor};
 use serde::{Deserialize, Serialize};
 
-/// The protocol version in every request; another one is refused by number.
+/// The protocol version, sent in every request. Other versions are rejected.
 pub const VERSION: u32 = 5;
 /// A frame carries one chunk of at most 1 MiB and a small header.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/weights", (1 << 20) + 4096);
 const HEADER_BYTES_MAX: usize = 1024;
 
-/// The blob lies here.
+/// Blob status: stored on this node.
 pub const HELD: u8 = 1;
-/// This node is about to read it from the cloud, unless another one does.
+/// Blob status: this node intends to download it from the cloud, unless another node does.
 pub const WANTED: u8 = 2;
-/// This node reads it from the cloud.
+/// Blob status: this node is downloading it from the cloud.
 pub const READ: u8 = 3;
 
-/// What one node asks of another.
+/// The header of a request frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// [`VERSION`].
     pub version: u32,
-    /// What it is about.
+    /// The operation.
     pub ask: Ask,
 }
 
-/// What a request is about.
+/// The operation that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// Send this chunk.
+    /// Requests one chunk.
     Chunk { blob: BlobId, chunk: u32 },
-    /// This chunk, which you sent, does not match the manifest: look at your copy. Has no answer.
+    /// Reports that a received chunk does not match the manifest, so that the sender verifies its copy. Has no reply.
     Damaged { blob: BlobId, chunk: u32 },
-    /// What is with you of the blobs in the payload?
+    /// Queries the status of the blobs whose ids are in the payload.
     Held,
-    /// Read this blob through: do you have all of it undamaged?
+    /// Asks the peer to hash the whole blob and confirm that it is intact.
     Verify { blob: BlobId },
 }
 
-/// The answer to a request.
+/// The header of a reply frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkReply {
     /// The payload is this chunk.
     Chunk(u32),
-    /// The blob, or this part of it, is not here.
+    /// The blob or chunk is not stored on this node.
     NotHeld,
-    /// It should be here, but cannot be read: why.
+    /// The blob is indexed but cannot be read, for the given reason.
     Unreadable(String),
-    /// For each blob of the request the payload has a byte: [`HELD`], [`WANTED`], [`READ`], or 0.
+    /// The payload has one status byte per queried blob: [`HELD`], [`WANTED`], [`READ`], or 0.
     Held,
-    /// The blob was read through, and is what it should be.
+    /// The blob's hash is correct.
     Verified,
-    /// The request is at fault.
+    /// The request is invalid.
     Refused(String),
 }
 
-/// As much of an error as a header has room for: the file at fault comes after the blob's hash and some words.
+/// Truncates an error to fit in a header. The limit is generous because the file's path comes after the blob's hash and
+/// other text.
 pub fn shortened(error: &str) -> String {
     error[..error.floor_char_boundary(HEADER_BYTES_MAX - 64)].to_owned()
 }
 
-/// The version alone, which is read first: what follows may be in another form.
+/// Only the version. It is decoded first because the other fields may differ between versions.
 #[derive(Deserialize)]
 struct Head {
     version: u32,
 }
 
-/// A header as a frame.
+/// Builds a frame with a CBOR header.
 pub fn encode(header: &impl Serialize, payload: Bytes) -> Frame {
     Frame { header: cbor::to_vec(header).expect("headers are plain data").into(), payload }
 }
 
-/// A request as a frame.
+/// Encodes a request without a payload.
 pub fn request(ask: Ask) -> Frame {
     encode(&Request { version: VERSION, ask }, Bytes::new())
 }
 
-/// The most blobs that one request may be about.
+/// Maximum number of blobs in one status query.
 pub const BLOBS_MAX: usize = CHUNK_BYTES / size_of::<BlobId>();
 
-/// Asks what is with a member of some blobs: at most [`BLOBS_MAX`].
+/// Encodes a status query for at most [`BLOBS_MAX`] blobs.
 pub fn ask_held(blobs: &[BlobId]) -> Frame {
     let ids: Vec<u8> = blobs.iter().flat_map(|blob| blob.0).collect();
     encode(&Request { version: VERSION, ask: Ask::Held }, ids.into())
 }
 
-/// The blobs that such a request is about.
+/// Decodes the blob ids of a status query.
 pub fn blobs_asked(frame: &Frame) -> Vec<BlobId> {
     frame.payload.as_chunks().0.iter().copied().map(BlobId).collect()
 }
 
-/// A frame's header.
+/// Decodes a frame's header.
 ///
 /// # Errors
-/// In words, when it is none.
+/// A message if the header is malformed.
 pub fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String> {
     cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(|error| format!("malformed header: {error}"))
 }
 
-/// What a frame asks.
+/// Decodes a request and checks its version.
 ///
 /// # Errors
-/// In words, for the one who asked.
+/// A message to send back to the requester.
 pub fn asked(frame: &Frame) -> Result<Ask, String> {
     let Head { version } = decode(frame)?;
     if version != VERSION {
@@ -126,7 +127,7 @@ mod tests {
         assert_eq!(asked(&request(ask.clone())), Ok(ask.clone()));
         let newer = encode(&Request { version: 7, ask }, Bytes::new());
         assert!(asked(&newer).unwrap_err().contains("version 7; this node uses version 5"));
-        // Whatever else it says.
+        // Even if the other fields differ.
         #[derive(Serialize)]
         struct Older {
             version: u32,
@@ -176,7 +177,7 @@ mod tests {
         ]
     }
 
-    /// A change of a valid header.
+    /// A corruption applied to a valid header.
     #[derive(Debug, Clone)]
     enum Mutation {
         Flip(Index, u8),

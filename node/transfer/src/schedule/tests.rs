@@ -8,16 +8,16 @@ const MS: Duration = Duration::from_millis(1);
 /// 100 Mbit/s.
 const LAN: f64 = 12.5e6;
 
-/// What a simulated source does with what it is asked.
+/// The behaviour of a simulated source.
 #[derive(Debug, Clone)]
 struct Peer {
     bytes_per_s: f64,
     round_trip: Duration,
-    /// From when until when it neither sends nor reads.
+    /// The interval during which it is suspended.
     stopped: (Duration, Duration),
-    /// It is gone from then on.
+    /// The time at which it dies.
     killed: Option<Duration>,
-    /// Every chunk from this one on is wrong.
+    /// Index of the first corrupt chunk. All later ones are corrupt too.
     lies_from: Option<u32>,
     holds: bool,
 }
@@ -29,10 +29,10 @@ impl Peer {
     }
 }
 
-/// What a source was asked, with the time from which on it can be sent, and how many bytes of the first are sent.
+/// A source's queued requests, each with its earliest send time, and the bytes of the first that are already sent.
 type Asked = (VecDeque<(Duration, BlobId, u32)>, f64);
 
-/// Links in virtual time, a millisecond at a step, and a disk.
+/// Simulates links and a disk in virtual time, in steps of 1 ms.
 struct Simulation {
     schedule: Schedule,
     start: Instant,
@@ -81,7 +81,7 @@ impl Simulation {
         self.start + self.passed
     }
 
-    /// The source whose peer is as asked.
+    /// Finds the source whose peer matches the predicate.
     fn source(&self, wanted: impl Fn(&Peer) -> bool) -> Source {
         *self.peers.iter().find(|(_, peer)| wanted(peer)).unwrap().0
     }
@@ -97,7 +97,7 @@ impl Simulation {
         self.schedule.want(self.now(), blob(number), want);
     }
 
-    /// One millisecond.
+    /// Advances by 1 ms.
     fn tick(&mut self) {
         self.passed += MS;
         let now = self.now();
@@ -142,7 +142,7 @@ impl Simulation {
         self.pending_max = self.pending_max.max(owed + self.disk.len() as u64 * CHUNK);
     }
 
-    /// What a source can send in a millisecond.
+    /// Delivers 1 ms worth of a source's data.
     fn send(&mut self, source: Source, peer: &Peer) {
         let (queue, sent) = self.asked.get_mut(&source).unwrap();
         *sent += peer.bytes_per_s / 1e3;
@@ -170,7 +170,7 @@ impl Simulation {
         *sent = 0.0;
     }
 
-    /// Runs until nothing is wanted, and returns the seconds that took.
+    /// Runs until the schedule is idle, and returns the elapsed seconds.
     #[track_caller]
     fn run(&mut self) -> f64 {
         let before = self.passed;
@@ -198,7 +198,7 @@ impl Simulation {
 
 #[test]
 fn one_source_is_kept_busy_over_a_long_wire() {
-    // 1 Gbit/s and 80 ms: 10 MB are on the wire.
+    // 1 Gbit/s and 80 ms: the bandwidth-delay product is 10 MB.
     let mut far = Simulation::new(&[Peer { round_trip: 80 * MS, ..Peer::at(125e6) }]);
     let took = far.fetch(1000);
     let ideal = 1000.0 * CHUNK as f64 / 125e6;
@@ -244,7 +244,7 @@ fn a_source_that_sends_a_byte_a_second_costs_no_more_than_one_that_sends_nothing
     let took = two.fetch(100);
     let ideal = 100.0 * CHUNK as f64 / LAN;
     assert!(took < ideal * 1.05, "{took} s instead of {ideal} s");
-    // Alone it is given up: no chunk ever comes whole.
+    // As the only source it times out, because no chunk ever completes.
     let mut only = Simulation::new(&[Peer::at(1.0)]);
     only.want(1, 3);
     let took = only.run();
@@ -301,7 +301,7 @@ fn a_source_that_cannot_be_reached_is_given_up_after_a_few_tries() {
     only.run();
     let fault = SourceFault::Unreachable("killed".into());
     assert_eq!(only.failed[0].1, [(only.source(|_| true), fault)]);
-    // When it is back it is asked again at once.
+    // After it recovers, it is used again immediately.
     only.peers.values_mut().for_each(|peer| peer.killed = None);
     only.want(2, 3);
     only.run();
@@ -336,7 +336,7 @@ fn the_only_source_is_asked_for_what_it_did_not_lie_about() {
     only.run();
     assert_eq!((only.complete.len(), only.failed.len()), (1, 1));
     assert!(matches!(only.failed[0].1[..], [(_, SourceFault::Corrupt(_))]), "{:?}", only.failed);
-    // It was told. Until it may have repaired the blob it is not asked again for that one.
+    // The source is not asked for that blob again until it has had time to repair it.
     let asked = only.asks.clone();
     only.want(1, 6);
     only.run();
@@ -360,7 +360,7 @@ fn who_may_have_it_is_asked_after_who_has_it_and_the_cloud_last() {
     mesh.want_of(1, 20, vec![(holder, has), (other, may), (cloud, costs)], Priority::Placed);
     mesh.run();
     assert_eq!(mesh.asks, BTreeMap::from([(holder, 20)]));
-    // Nobody is known to have it: the other member is asked, and then the cloud.
+    // With no known holder, the other member is tried before the cloud.
     mesh.want_of(2, 20, vec![(other, may), (cloud, costs)], Priority::Placed);
     mesh.run();
     assert_eq!((mesh.complete.len(), mesh.asks[&cloud]), (2, 20));
@@ -433,7 +433,7 @@ fn what_nobody_wants_any_more_is_not_asked_for() {
     let asked = only.asks.clone();
     only.run();
     assert_eq!((only.asks.clone(), only.complete.len()), (asked, 0));
-    // A blob of which everything is here is complete at once.
+    // A blob with no missing chunks completes immediately.
     only.want(2, 0);
     only.run();
     assert_eq!(only.complete, [blob(2)]);
@@ -441,7 +441,7 @@ fn what_nobody_wants_any_more_is_not_asked_for() {
 
 #[test]
 fn a_fetch_that_was_given_up_does_not_hold_up_the_next() {
-    // A chunk takes 10 s, and others are on their way behind it.
+    // Each chunk takes 10 s, and more are queued behind it.
     let mut only = Simulation::new(&[Peer::at(CHUNK as f64 / 10.0)]);
     only.want(1, 4);
     (0..3000).for_each(|_| only.tick());
@@ -451,7 +451,7 @@ fn a_fetch_that_was_given_up_does_not_hold_up_the_next() {
     only.want(3, 4);
     (0..3000).for_each(|_| only.tick());
     only.schedule.forget(blob(3));
-    // Longer than any source may be silent.
+    // Longer than the silence timeout.
     only.passed += 2 * SILENCE_MAX;
     only.want(4, 1);
     assert!(only.run() < 10.1);
