@@ -1,10 +1,10 @@
-//! Why there is no log, or no log any more.
+//! Errors from opening or running the log.
 
 use super::raft::sled_log::StoreError;
 use crate::disk::{DiskError, OpenError};
 use std::path::PathBuf;
 
-/// Why there is no log.
+/// A failure to open or run the log.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// The database does not open, for example because another process has it.
@@ -22,7 +22,7 @@ pub enum LogError {
         /// The data folder.
         path: PathBuf,
     },
-    /// The log is that of a newcomer which had heard nothing yet, so no mesh can go on from it.
+    /// The log belongs to a new member that has received no entries, so it cannot seed a recovery.
     #[error(
         "the log in {path} has no members yet, so there is nothing to recover from; join a mesh (coel join INVITE)"
     )]
@@ -30,13 +30,13 @@ pub enum LogError {
         /// The data folder.
         path: PathBuf,
     },
-    /// The log is not what was written.
+    /// The log is corrupt.
     #[error(transparent)]
     Damaged(#[from] Box<DamagedLog>),
-    /// The times contradict each other.
+    /// The timing settings are inconsistent.
     #[error("the log's timing is invalid: {0}")]
     Timing(String),
-    /// The log stopped, for good.
+    /// The log has stopped permanently.
     #[error("the placement log stopped: {0}; check the disk, then restart the node")]
     Fatal(String),
 }
@@ -50,8 +50,7 @@ impl From<StoreError> for LogError {
     }
 }
 
-/// A log that is not what was written, so that its node cannot go on as the member that it was. The advice never costs more than is
-/// lost already: it deletes nothing.
+/// A corrupt log, whose node cannot continue under its id. The advice in the message never deletes data.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "{damage}. This node cannot continue as {member}. Keep the data folder: the weights in it are not affected. If \
@@ -62,12 +61,12 @@ impl From<StoreError> for LogError {
      stored here with `coel model restore --name NAME`"
 )]
 pub struct DamagedLog {
-    /// Which file, and what is wrong with it.
+    /// The file and its fault.
     pub damage: OpenError,
-    /// Which node it was, as far as that is known.
+    /// The node and mesh, if known.
     pub member: String,
     /// The log's folder.
     pub log: PathBuf,
-    /// Where joining anew keeps it.
+    /// The path that the log is moved to when the node rejoins.
     pub kept: PathBuf,
 }

@@ -1,8 +1,11 @@
-//! What a log tells of itself while it runs: who leads, who votes, and why it has failed.
+//! Derives the leader, the voters and any fatal error from Raft's metrics, and publishes them.
 //!
-//! Owns [`follow`]. Invariants: a voter counts until a change without it is agreed on; nobody leads by a log that is full, or that votes
-//! alone and has lost what others have; and who follows a log that has failed is told why, but not that it was closed: the node goes on
-//! serving what was placed.
+//! Invariants:
+//!
+//! - A voter counts until its removal is committed.
+//! - This node is not reported as the leader while its disk is full, or if it is the sole voter and was rolled back.
+//! - After a failure, subscribers get the cause but their channels stay open, so the node keeps serving the last
+//!   placement.
 
 use super::raft::links::Links;
 use super::raft::published::Published;
@@ -20,32 +23,32 @@ use std::slice;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
-/// What there is to follow, from the log's start to its end.
+/// The inputs of [`follow`].
 pub(super) struct Sources {
     pub metrics: watch::Receiver<Metrics>,
     pub full: watch::Receiver<Option<FullDisk>>,
     pub standing: watch::Receiver<Standing>,
     pub timing: Timing,
     pub links: Arc<Mutex<Links>>,
-    /// Those whose votes count at the start.
+    /// The voters at startup.
     pub voters: BTreeSet<NodeId>,
-    /// Those of the last completed change, at the start.
+    /// The voters of the last completed membership change, at startup.
     pub settled_voters: BTreeSet<NodeId>,
-    /// Where the state is published.
+    /// The replicated state's channels.
     pub published: Published,
 }
 
-/// What is told.
+/// The channels that [`follow`] publishes on.
 pub(super) struct Followed {
     pub leader: watch::Receiver<Option<NodeId>>,
     pub voters: watch::Receiver<BTreeSet<NodeId>>,
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
     pub admitted_by: watch::Receiver<BTreeMap<NodeId, u64>>,
-    /// Why the log has failed, if it has.
+    /// The cause of a fatal error, if any.
     pub fault: watch::Receiver<Option<String>>,
 }
 
-/// Tells it until the log stops.
+/// Spawns a task that updates the channels until the log stops.
 pub(super) fn follow(sources: Sources) -> Followed {
     let Sources { mut metrics, mut full, mut standing, timing, links, voters, settled_voters, published } = sources;
     let (leader, voters, fault) = (watch::Sender::new(None), watch::Sender::new(voters), watch::Sender::new(None));
@@ -98,7 +101,7 @@ pub(super) fn follow(sources: Sources) -> Followed {
     followed
 }
 
-/// Those whose votes count, where these did before. As long as a change is not agreed on, both do.
+/// The current voters. While a membership change is uncommitted, those in `before` count too.
 fn voters_now(before: &BTreeSet<NodeId>, metrics: &Metrics) -> BTreeSet<NodeId> {
     let mut now: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
     if *metrics.membership_config.log_id() > metrics.last_applied {
@@ -122,7 +125,8 @@ fn known_leader(metrics: &Metrics, timing: Timing, links: &Mutex<Links>) -> Opti
     (metrics.state == ServerState::Leader && heard).then_some(leader)
 }
 
-/// Why the consensus library has ended, by its last word; `None` if it was asked to. It says nothing when it panics.
+/// The cause of openraft's exit, from its last metrics; `None` after a clean shutdown. A panic leaves no error in the
+/// metrics.
 fn failure(last: &Metrics) -> Option<String> {
     match &last.running_state {
         Err(Fatal::Stopped) => None,

@@ -1,6 +1,6 @@
-//! The log's calls for fuzzers and their tests, which see no more of them than bytes.
+//! Byte-level entry points and seed inputs for fuzzing the log's decoders.
 //!
-//! Owns nothing. Invariant: what a function accepts was checked as [`calls`](super::calls) checks it.
+//! Accepted input has passed the same checks as in [`calls`](super::calls).
 
 use openraft::CommittedLeaderId;
 use openraft::entry::RaftEntry;
@@ -19,7 +19,7 @@ use crate::state::extensions::{
 use crate::state::mesh::MeshState;
 use crate::state::{Member, Model, ModelDetails};
 
-/// Whether a member's call is sound.
+/// Whether the bytes are a valid request.
 pub fn accepts_call(bytes: &[u8]) -> bool {
     let Ok(Envelope { request, .. }) = Envelope::decode(bytes) else { return false };
     match &request {
@@ -29,17 +29,17 @@ pub fn accepts_call(bytes: &[u8]) -> bool {
     }
 }
 
-/// Whether a member's reply is one.
+/// Whether the bytes are a valid reply.
 pub fn accepts_reply(bytes: &[u8]) -> bool {
     RpcReply::decode(bytes).is_ok()
 }
 
-/// Whether a leader's snapshot is one.
+/// Whether the bytes are a valid snapshot.
 pub fn accepts_snapshot(bytes: &[u8]) -> bool {
     state_machine::contents(bytes, None).is_ok()
 }
 
-/// Some calls.
+/// Sample requests.
 pub fn calls() -> Vec<Vec<u8>> {
     let place = |index| LogId::new(CommittedLeaderId::new(1, NodeId(1)), index);
     let vote = Vote::new_committed(1, NodeId(1));
@@ -136,7 +136,7 @@ fn sample_details() -> ModelDetails {
     }
 }
 
-/// Some replies.
+/// Sample replies.
 pub fn replies() -> Vec<Vec<u8>> {
     [
         RpcReply::PreVote(true),
@@ -148,7 +148,7 @@ pub fn replies() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// Some snapshots. The corpus has those of earlier formats.
+/// Sample snapshots. Those of earlier formats are in the corpus.
 pub fn snapshots() -> Vec<Vec<u8>> {
     let (id, members) = (ModelId([1; 32]), [1, 2].map(|node| (NodeId(node), Member::default())).into());
     let model = Model { name: "1".into(), popularity: vec![vec![1, 2]], ..Model::default() };

@@ -1,7 +1,7 @@
-//! The handle on this node's log: opening, proposing, following, closing.
+//! The public handle for opening, proposing to, watching and closing this node's log.
 //!
-//! Futures are boxed. An async function is compiled in the crate that awaits it, and with it all of the consensus library that
-//! it reaches.
+//! Futures are boxed because an async function is compiled in the crate that awaits it, along with all the openraft
+//! code that it reaches.
 
 use super::calls::admission;
 use super::calls::admission_cache::AdmissionCache;
@@ -45,7 +45,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long the creator of a mesh waits until it leads. It is alone, so only a stalled disk takes this long.
+/// Timeout for a new mesh's creator to become leader. It is alone, so only a stalled disk takes this long.
 const CREATE_PATIENCE: Duration = Duration::from_secs(60);
 /// How long a shutdown waits for the last reader of the database.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
@@ -82,7 +82,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Creates a mesh whose first log is that in `disk`, which is empty.
+    /// Creates a mesh on the empty `disk`.
     pub(crate) async fn create_on(
         disk: Disk,
         me: MemberInfo,
@@ -103,7 +103,7 @@ impl Log {
         }
     }
 
-    /// Opens the log of a folder that belongs to a member already.
+    /// Opens the log of an existing member.
     pub fn open(
         dir: impl AsRef<Path>,
         transport: Arc<dyn Transport>,
@@ -117,10 +117,10 @@ impl Log {
         Self::start(disk, log, identity, false, transport, timing).await
     }
 
-    /// The node, and the mesh, that the data folder `dir` belongs to.
+    /// The node id and mesh id stored in the data folder `dir`.
     ///
     /// # Errors
-    /// [`LogError`]: where it belongs to none, is in use, is damaged, or cannot be read.
+    /// [`LogError`] if the folder belongs to no mesh, or is in use, corrupt or unreadable.
     pub fn membership(dir: impl AsRef<Path>) -> BoxFuture<'static, Result<(NodeId, MeshId), LogError>> {
         let dir = dir.as_ref().to_owned();
         async move {
@@ -132,7 +132,7 @@ impl Log {
         .boxed()
     }
 
-    /// Whether the node that the data folder `dir` belongs to is the only member of its mesh, as far as it knows.
+    /// Whether the log in the data folder `dir` lists its own node as the only member.
     ///
     /// # Errors
     /// Those of [`Self::membership`].
@@ -148,18 +148,17 @@ impl Log {
         .boxed()
     }
 
-    /// Makes the data folder `dir` one that belongs to no mesh, and keeps its log, damaged or not, under another name, which is
-    /// returned.
+    /// Archives the log, even a corrupt one, so that `dir` belongs to no mesh. Returns the log's new path.
     ///
     /// # Errors
-    /// [`LogError`]; the log is at one of the two places then, as it was.
+    /// [`LogError`]. The log is then unchanged, at either the old or the new path.
     pub fn set_aside(dir: impl AsRef<Path>) -> BoxFuture<'static, Result<PathBuf, LogError>> {
         let dir = dir.as_ref().to_owned();
         async move { folder::set_aside(&dir).await }.boxed()
     }
 
-    /// Creates the empty log of a node that a member has just admitted as `node` of `mesh`. It fills as soon as the
-    /// leader knows the node.
+    /// Creates an empty log for a node that was just admitted as `node` of `mesh`. Replication starts once the leader
+    /// adds the node.
     pub fn join(
         dir: impl AsRef<Path>,
         node: NodeId,
@@ -184,7 +183,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Joins a mesh with the log in `disk`, which is empty.
+    /// Joins a mesh on the empty `disk`.
     pub(crate) async fn join_on(
         disk: Disk,
         identity: Identity,
@@ -210,7 +209,7 @@ impl Log {
         let history = Arc::default();
         let (machine, published) = StateMachine::open(disk.clone(), Arc::clone(&history), timing.digests_kept)?;
         let recollection = Recollection::new(store.clone(), creates, history)?;
-        // The consensus library stops for good where a write fails.
+        // Wait for space, because openraft stops permanently if a write fails.
         disk.when_full(WhenFull::Wait);
         let full = disk.full();
         let links = Arc::new(Mutex::new(Links::new(timing)));
@@ -332,35 +331,36 @@ impl Log {
         self.0.raft.metrics().borrow().current_term
     }
 
-    /// Whether this node's log is what it was, as far as the others remember.
+    /// The result of rollback detection for this node's log.
     pub fn standing(&self) -> watch::Receiver<Standing> {
         self.0.recollection.standing()
     }
 
-    /// The members whose logs have parted from this node's, each with the index of an entry up to which they differ.
+    /// The members whose logs have diverged from this node's, each with an index at which the digests differ.
     pub fn parted(&self) -> watch::Receiver<BTreeMap<NodeId, u64>> {
         self.0.recollection.parted()
     }
 
-    /// Why the log has failed, if it has. Nothing is agreed with this node until it is started again; its state stays as it is.
+    /// The log's fatal error, if any. The state is then frozen, and this node takes no part in consensus until it
+    /// restarts.
     pub fn fault(&self) -> Option<String> {
         self.0.fault.borrow().clone()
     }
 
-    /// Why this node's log takes no writes for now. It goes on by itself once there is room.
+    /// The full disk that is blocking the log's writes, if any. The log resumes when space is freed.
     pub fn full_disk(&self) -> Option<FullDisk> {
         self.0.full_disk()
     }
 
-    /// How far this node's log has got, for the others to remember.
+    /// This node's progress, which other members record for rollback detection.
     pub fn progress(&self) -> Progress {
         self.0.recollection.progress(&self.0)
     }
 
-    /// Takes note of how far the log of the member `node` has got, as it says.
+    /// Records the progress that member `node` reports.
     pub fn heard(&self, node: NodeId, progress: Progress) {
         self.0.recollection.heard(&self.0, node, progress);
-        // Another member may be ahead in a history that the mesh has lost.
+        // Trust only the leader: another member may be ahead on a diverged history.
         if *self.leader().borrow() == Some(node) {
             lock(&self.0.timeline).note(progress.applied.index, runtime::now());
         }
@@ -372,12 +372,13 @@ impl Log {
         lock(&self.0.timeline).lag(applied, runtime::now())
     }
 
-    /// The leader, while this node has not heard it for longer than it should take. It may be busy, or gone.
+    /// The leader, while its heartbeat is overdue. It may be busy or down.
     pub fn missed_leader(&self) -> watch::Receiver<Option<NodeId>> {
         self.0.elections.missed()
     }
 
-    /// Says that the process of `node` is gone. If it leads, another leader is elected at once instead of after a silence.
+    /// Reports that the process of `node` has exited. If it is the leader, an election starts without waiting for the
+    /// timeout.
     pub fn suspect(&self, node: NodeId) {
         let leader = self.0.raft.metrics().borrow().current_leader;
         if leader == Some(node) && node != self.node_id() {
@@ -385,13 +386,13 @@ impl Log {
         }
     }
 
-    /// Waits until this node's vote does not count any more, after it has left or was readmitted. A voter that stops before could take
-    /// the quorum with it.
+    /// Waits until this node, having left or been readmitted, is no longer a voter. Stopping earlier could cost the
+    /// mesh its quorum.
     pub fn vote_passed_on(&self) -> BoxFuture<'_, ()> {
         recall::vote_passed_on(&self.0).boxed()
     }
 
-    /// The members whose votes count; those of before and after, while a change of voters is not agreed on.
+    /// The voters. During an uncommitted membership change, this includes both the old and the new ones.
     pub fn voters(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.0.voters.clone()
     }
@@ -401,22 +402,22 @@ impl Log {
         self.0.settled_voters.borrow().clone()
     }
 
-    /// The groups of voters of which each needs a majority, as this node's log has them: two while they are being changed.
+    /// The voter sets that each need a majority, according to this node's log: two during joint consensus.
     pub fn electorates(&self) -> Vec<BTreeSet<NodeId>> {
         self.0.raft.metrics().borrow().membership_config.membership().get_joint_config().clone()
     }
 
-    /// The other members, and those that have left and whose votes still count.
+    /// The other members, including former members that are still voters.
     pub fn peers(&self) -> BTreeMap<NodeId, Peer> {
         self.0.others()
     }
 
-    /// Puts a command of this node's into the log and returns its outcome. Forwards it where another node leads, and
-    /// tries again through changes of leader, for at most `deadline`.
+    /// Proposes a command and returns its outcome. Forwards it to the leader if needed, and retries across leader
+    /// changes for at most `deadline`.
     ///
     /// # Errors
-    /// [`ProposeError`]. A refusal is an outcome, not an error. After an error the command may still happen; commands are
-    /// harmless when repeated.
+    /// [`ProposeError`]. A refusal is an outcome, not an error. After an error the command may still be committed, and
+    /// repeating it is safe.
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         async move {
             let model = match command {
@@ -466,21 +467,20 @@ impl Log {
         .boxed()
     }
 
-    /// Answers an rpc, whatever its bytes are. `from` is the identity that the sender has proved on its connection: it
-    /// becomes the author of what it proposes.
+    /// Handles an RPC, which may be malformed. `from` is the sender's authenticated identity, and becomes the author of
+    /// its proposals.
     pub fn handle(&self, from: Peer, rpc: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async move { serve::handle(&self.0, &from, &rpc).await.encode() }.boxed()
     }
 
-    /// Whether `peer` is a member, as far as this node can find out: by its own copy of the state or, since that may be
-    /// behind, by the word of a member it knows.
+    /// Whether `peer` is a member, according to the local state or, since that may be stale, to another member.
     pub fn admits<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, bool> {
         admission::admits(&self.0, peer).boxed()
     }
 
-    /// Brings the consensus group in line with the members: replicates to newcomers, promotes learners that are steady and
-    /// have caught up, replaces lost voters where others can take over, removes nodes that left. A call makes at most a few
-    /// steps; call it now and then. It does nothing on a node that does not lead.
+    /// Moves the Raft group towards the member list: adds new members as learners, promotes steady learners that have
+    /// caught up, replaces lost voters if possible, and removes former members. Each call makes only a few changes, so
+    /// call it periodically. It does nothing on a follower.
     ///
     /// # Errors
     /// [`LogError::Fatal`] if the log has stopped.
@@ -496,7 +496,8 @@ impl Log {
         self.0.attendance.down.send_if_modified(|known| std::mem::replace(known, down.clone()) != *down);
     }
 
-    /// The voters that answer within this time, this node among them if it is one. Up to 4 s are added if a link turns out to be slower.
+    /// The voters that respond within the timeout, including this node if it is one. Up to 4 s are added if a link
+    /// turns out to be slower.
     pub fn answering_voters(&self, patience: Duration) -> BoxFuture<'_, BTreeSet<NodeId>> {
         async move {
             let voters = self.0.voters.borrow().clone();
@@ -505,8 +506,7 @@ impl Log {
         .boxed()
     }
 
-    /// Stops the log and closes its files; returns when they are free for another process. Other handles on this log are
-    /// useless afterwards.
+    /// Stops the log, and returns once another process can open its files. Other handles become unusable.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         self.stop().boxed()
     }

@@ -1,4 +1,4 @@
-//! When each log index was first known to be applied somewhere, to tell how long a member has been behind. Pure.
+//! Measures replication lag by recording when each log index was first known to be applied.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! This node as a member of its mesh: what the log's parts share.
+//! The state that the log's tasks and RPC handlers share.
 
 use super::calls::admission_cache::AdmissionCache;
 use super::lag::Timeline;
@@ -25,7 +25,7 @@ use std::slice;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
-/// The consensus group's member on this node.
+/// This node's Raft instance and its associated state.
 pub(super) struct LocalMember {
     pub raft: Raft<TypeConfig>,
     /// Taken at shutdown.
@@ -43,9 +43,9 @@ pub(super) struct LocalMember {
     pub settled_voters: watch::Receiver<BTreeSet<NodeId>>,
     /// For each member, the earliest log index at which this process knows it to have been one.
     pub admitted_by: watch::Receiver<BTreeMap<NodeId, u64>>,
-    /// Why the log has failed, if it has.
+    /// The cause of a fatal error, if any.
     pub fault: watch::Receiver<Option<String>>,
-    /// Who was there when this node last looked at the voters as their leader.
+    /// The members' liveness at the last reconciliation.
     pub presence: Mutex<Presence>,
     /// Held while a member leaves under this leader.
     pub departure: tokio::sync::Mutex<()>,
@@ -55,12 +55,12 @@ pub(super) struct LocalMember {
     pub admissions: AdmissionCache,
     pub elections: Arc<Elections>,
     pub recollection: Recollection,
-    /// Why this node's log takes no writes for now.
+    /// The full disk that is blocking writes, if any.
     pub full: watch::Receiver<Option<FullDisk>>,
 }
 
 impl LocalMember {
-    /// The network identity of a member, by the consensus group or by the state.
+    /// A member's network identity, from the Raft membership or else the replicated state.
     pub fn peer_of(&self, node: NodeId) -> Option<Peer> {
         let grouped = {
             let metrics = self.raft.metrics();
@@ -70,7 +70,7 @@ impl LocalMember {
         grouped.or_else(|| self.state.borrow().members.get(&node).map(|member| member.peer.clone()))
     }
 
-    /// The other nodes, by the consensus group and by the state.
+    /// The other nodes in the Raft membership or the replicated state.
     pub fn others(&self) -> BTreeMap<NodeId, Peer> {
         let mut others = self.electors().peers;
         let state = Arc::clone(&self.state.borrow());
@@ -79,7 +79,7 @@ impl LocalMember {
         others
     }
 
-    /// Who votes, as far as this node knows.
+    /// This node's view of the voter configuration.
     pub fn electors(&self) -> Electors {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -95,13 +95,13 @@ impl LocalMember {
         self.raft.metrics().borrow().running_state.is_err() || self.fault.borrow().is_some()
     }
 
-    /// Whether this node agrees on every entry by itself.
+    /// Whether this node is the sole voter.
     pub fn votes_alone(&self) -> bool {
         votes_alone(self.identity.node, slice::from_ref(&self.voters.borrow()))
     }
 
-    /// Whether a leader that votes so, and names these entries, contradicts what this node has applied. A former leader may: it is told who
-    /// has followed.
+    /// Whether the entries that a leader names conflict with entries applied here, and records the conflict. A stale
+    /// leader is exempt, so that Raft can tell it of the newer term.
     pub fn is_contradicted(
         &self,
         vote: &Vote,
@@ -126,13 +126,13 @@ impl LocalMember {
         found.is_some()
     }
 
-    /// Why this node's log takes no writes for now. The consensus library waits meanwhile: it sends nothing, and what it is told it
-    /// keeps in a queue without bound.
+    /// The full disk that is blocking writes, if any. openraft is stalled meanwhile: it sends nothing, and queues
+    /// incoming requests without bound.
     pub fn full_disk(&self) -> Option<FullDisk> {
         self.full.borrow().clone()
     }
 
-    /// Resolves when the log begins to wait for room.
+    /// Resolves when the disk becomes full.
     pub async fn fills(&self) -> FullDisk {
         let mut full = self.full.clone();
         loop {
@@ -145,13 +145,13 @@ impl LocalMember {
         }
     }
 
-    /// The end of this node's log; the outer `None` if it cannot be read.
+    /// The last log id. The outer `None` means that it cannot be read.
     pub fn last_log_id(&self) -> Option<Option<LogId>> {
         let disk = lock(&self.disk).clone()?;
         SledLog::last_in(disk).ok()
     }
 
-    /// Whether the node was a member, and is none any more.
+    /// Whether `node` is a former member.
     pub fn has_let_go(&self, node: NodeId) -> bool {
         let state = self.state.borrow();
         node.0 < state.next_node_id && !state.members.contains_key(&node)
@@ -162,7 +162,7 @@ impl LocalMember {
         self.state.borrow().node_of(peer).is_some()
     }
 
-    /// Whether the consensus group still counts on this peer, member or not.
+    /// Whether the peer is in the Raft group, even if it is no longer a member.
     pub fn replicates_with(&self, peer: &Peer) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -170,7 +170,7 @@ impl LocalMember {
         group.any(|(_, node)| node.peer == *peer)
     }
 
-    /// Whether the consensus group waits for this peer's vote, member or not.
+    /// Whether the peer is a Raft voter, even if it is no longer a member.
     pub fn has_voter(&self, peer: &Peer) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();

@@ -1,25 +1,27 @@
 //! The placement log: Raft (openraft) over sled, driven by a handle.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
-//! | [`handle`] | [`Log`]: opening, proposing, following, closing |
-//! | [`follow`] | what the log tells of itself: leader, voters, faults |
-//! | [`lag`] | how long a member has been behind |
-//! | [`local`] | this node as a member, shared by all rooms |
-//! | [`raft`] | what the consensus library runs on: types, storage, clock, calls |
-//! | [`calls`] | what members ask of this node's log, and a command's way to the leader |
-//! | [`voting`] | who votes, and when a node stands for election |
-//! | [`rollback`] | whether this node's log is still what it was |
-//! | [`folder`] | whose the log's folder is; a new mesh from what one member has; the same on simulated disks |
-//! | [`timing`], [`error`], [`fuzzing`] | clocks and counts; faults; calls as a fuzzer makes them |
+//! | [`handle`] | [`Log`], the public API |
+//! | [`follow`] | publishes the leader, the voters and fatal errors |
+//! | [`lag`] | replication lag |
+//! | [`local`] | state shared by the other modules |
+//! | [`raft`] | openraft's types, storage, runtime and network |
+//! | [`calls`] | incoming RPCs and proposal forwarding |
+//! | [`voting`] | voter selection and elections |
+//! | [`rollback`] | detects a log that was rolled back or has diverged |
+//! | [`folder`] | the log's folder, recovery, and logs on simulated disks |
+//! | [`timing`], [`error`], [`fuzzing`] | timeouts and limits, errors, fuzzer entry points |
 //!
-//! Invariants: nothing is acknowledged before it is on this node's disk, and on a majority's; a node answers only members
-//! of its own mesh; an entry's author is the member whose authenticated connection brought it; a mesh begins only by
-//! [`Log::create`], or goes on by a person's [`Recovery`]; and a folder belongs to one member of one mesh until a person recovers
-//! that mesh or sets its log aside.
+//! Invariants:
 //!
-//! The log does not know what a connection is, or which members are up: the caller says so where it matters
-//! ([`Log::reconcile`]).
+//! - A write is acknowledged only once it is durable on this node and on a majority.
+//! - A node serves only members of its own mesh.
+//! - An entry's author is the member whose authenticated connection submitted it.
+//! - A mesh is created only by [`Log::create`] or by an operator's [`Recovery`].
+//! - A folder belongs to one member of one mesh until the operator recovers that mesh or archives the log.
+//!
+//! The log does not manage connections or detect failures. The caller supplies liveness ([`Log::reconcile`]).
 
 mod calls;
 mod error;

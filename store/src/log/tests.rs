@@ -1,4 +1,4 @@
-//! The log without a network: openraft's own suite for the store under it, power cuts, and what it tells of itself.
+//! Single-node tests of the log: openraft's storage suite, power cuts, corruption, replay and published status.
 
 mod damage;
 mod follow;

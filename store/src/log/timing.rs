@@ -1,5 +1,5 @@
-//! The log's clocks and counts. The defaults are for machines that are busy computing; openraft's own are for a rack of
-//! idle servers.
+//! The log's timeouts and retention limits. The defaults suit machines under heavy load, whereas openraft's assume idle
+//! servers.
 
 use super::error::LogError;
 use super::rollback::history::History;
@@ -7,23 +7,23 @@ use openraft::SnapshotPolicy;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The log's clocks and counts.
+/// The log's timeouts and retention limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Period of the leader's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Shortest silence after which a voter stands for election; above `heartbeat_ms`.
+    /// Minimum election timeout. Must exceed `heartbeat_ms`.
     pub election_min_ms: u64,
-    /// Longest such silence; above `election_min_ms`.
+    /// Maximum election timeout. Must exceed `election_min_ms`.
     pub election_max_ms: u64,
     /// How long one snapshot chunk may take, in addition to its transfer time.
     pub snapshot_chunk_ms: u64,
     /// A snapshot is taken, and the log before it dropped, after this many entries.
     pub snapshot_after: u64,
-    /// Entries kept behind a snapshot, for members that are a little late.
+    /// Entries kept before a snapshot, for members that lag slightly.
     pub entries_kept: u64,
-    /// Entries whose digests are kept, 4,096 at most: so far back a member can tell whether the log of another is a
-    /// part of its own. Of one that was away for longer, the others remember where it was.
+    /// Number of entry digests kept for comparing logs, at most 4,096. A member that is further behind is compared with
+    /// the digests recorded at its last known position.
     pub digests_kept: usize,
 }
 
@@ -55,12 +55,13 @@ impl Timing {
         Duration::from_millis(self.election_max_ms)
     }
 
-    /// For how long after it heard a leader a node votes for no other: a dead leader is not replaced sooner.
+    /// The leader lease: after hearing a leader, a node grants no other vote for this long. It is the minimum failover
+    /// time.
     pub(crate) fn lease_ms(&self) -> u64 {
         (2 * self.heartbeat_ms).max(self.election_min_ms / 3)
     }
 
-    /// The consensus library's configuration, if the values make sense together.
+    /// Validates the settings and builds openraft's configuration.
     pub(crate) fn config(&self) -> Result<Arc<openraft::Config>, LogError> {
         let Self { heartbeat_ms, election_min_ms, election_max_ms, .. } = *self;
         if !(heartbeat_ms < election_min_ms && election_min_ms < election_max_ms) {
@@ -71,14 +72,14 @@ impl Timing {
         let config = openraft::Config {
             cluster_name: "coel".into(),
             heartbeat_interval: self.heartbeat_ms,
-            // `election` decides when to stand. The first of these is unused, the second is the lease.
+            // `election` triggers elections. openraft's minimum timeout is unused, and its maximum is the lease.
             enable_elect: false,
             election_timeout_min: self.lease_ms() - 1,
             election_timeout_max: self.lease_ms(),
             install_snapshot_timeout: self.snapshot_chunk_ms,
             max_payload_entries: 64,
-            // A member further behind gets the snapshot. More than the entries kept, or a snapshot
-            // would not help it.
+            // A member further behind gets the snapshot. The threshold must exceed the entries kept, or a snapshot
+            // would not help.
             replication_lag_threshold: self.snapshot_after + self.entries_kept,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             snapshot_max_chunk_size: 1 << 20,

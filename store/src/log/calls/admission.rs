@@ -1,11 +1,10 @@
-//! Admission: whether a peer counts as a member, although this node's copy of the log may be behind.
+//! Decides whether a peer is a member, even if this node's copy of the log is stale.
 //!
-//! Membership is what the log says. A node that was away while the mesh changed may meet a leader it has never heard of;
-//! refusing it would shut this node out for good. So an unknown peer is admitted on the word of a member that this node
-//! knows, and that word holds for a few seconds. A node that has just joined, whose state is still empty, admits any peer
-//! that knows the mesh's id.
+//! After an absence, a node may be contacted by a leader that it does not know, and rejecting it would lock the node
+//! out permanently. An unknown peer is therefore admitted if a known member vouches for it, and the result is cached
+//! for a few seconds. A node that has just joined and has no state yet admits any peer that knows the mesh id.
 //!
-//! Invariant: the same stranger causes one round of questions at a time.
+//! Invariant: each unknown peer triggers at most one round of queries at a time.
 
 use crate::ids::{NodeId, Peer};
 use crate::log::Log;
@@ -17,18 +16,19 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long the members have to answer.
+/// Timeout for the members' replies to a membership query.
 const WORD_PATIENCE: Duration = Duration::from_secs(2);
 
 pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
-    // One that is no member any more may vote still, and must be able to pass its vote on. A learner is to hear that it is none.
+    // A removed member may still be a voter, and must be able to hand over its vote. A removed learner is refused, so
+    // that it learns of its removal.
     if local.knows(peer) || local.has_voter(peer) || local.is_empty() {
         return true;
     }
     if let Some(word) = local.admissions.word(peer, runtime::now()) {
         return word;
     }
-    // Until the answer is in, the same stranger causes no second round of questions.
+    // Cache a rejection first, so that this peer triggers no second round while the query runs.
     local.admissions.remember(peer, runtime::now(), false);
     let witnesses: Vec<(NodeId, Peer)> = {
         let state = local.state.borrow();
@@ -57,7 +57,7 @@ pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
 pub fn stranded_by_leaving(log: &Log, up: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let (local, state, own) = (&log.0, log.0.state.borrow().clone(), log.node_id());
     let staying = state.members.iter().filter(|(node, member)| **node != own && !member.leaving).map(|(node, _)| *node);
-    // Ids are in the order of admission, so whoever knows a member also knows those before it.
+    // Ids are assigned in admission order, so a node that knows a member also knows all earlier ones.
     let Some(witness) = staying.clone().find(|node| up.contains(node)).filter(|node| *node > own) else {
         return Vec::new();
     };

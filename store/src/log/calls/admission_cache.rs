@@ -1,6 +1,6 @@
-//! What members said about peers that this node's own state does not list.
+//! Caches the results of membership queries about peers that the local state does not list.
 //!
-//! Invariant: the words are bounded in number and in age. The cache does not know who gave them.
+//! Entries are bounded in number and age.
 
 use crate::ids::Peer;
 use crate::sync::lock;
@@ -8,18 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// How long a word about a stranger holds, for or against.
+/// Lifetime of a cached result, positive or negative.
 const WORD_HOLDS: Duration = Duration::from_secs(2);
-/// Most strangers remembered; beyond that all are forgotten. A mesh adds a handful of nodes within the seconds for which a
-/// word holds.
+/// Capacity of the cache, which is cleared when full. A mesh adds only a few nodes within one entry's lifetime.
 const STRANGERS_MAX: usize = 64;
 
-/// Words about strangers, each with the time it was given.
+/// Query results by peer, with their timestamps.
 #[derive(Default)]
 pub(in crate::log) struct AdmissionCache(Mutex<BTreeMap<Peer, (Instant, bool)>>);
 
 impl AdmissionCache {
-    /// The word about a peer, unless it is too old.
+    /// The cached result for a peer, unless it has expired.
     pub fn word(&self, peer: &Peer, now: Instant) -> Option<bool> {
         let words = lock(&self.0);
         words.get(peer).filter(|(given, _)| now.duration_since(*given) < WORD_HOLDS).map(|(_, word)| *word)

@@ -1,11 +1,11 @@
-//! What members ask of this node's log, and a command's way to the leader.
+//! Incoming RPCs, membership checks and the forwarding of proposals to the leader.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
-//! | [`serve`] | whom this node answers, and what |
-//! | [`admission`], [`admission_cache`] | whether a stranger has become a member meanwhile, and the words heard about it |
-//! | [`probe`] | which members respond right now |
-//! | [`propose`] | a command's way to the leader and back; the author of an entry |
+//! | [`serve`] | authorizes and dispatches incoming RPCs |
+//! | [`admission`], [`admission_cache`] | check whether an unknown peer has joined, and cache the result |
+//! | [`probe`] | finds the members that respond now |
+//! | [`propose`] | routes a command to the leader, which records its author |
 
 pub mod admission;
 pub mod admission_cache;

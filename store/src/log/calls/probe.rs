@@ -1,7 +1,7 @@
 //! Finds out which members respond right now.
 //!
-//! The caller's timeout rests on a round-trip estimate that can be minutes old. So the wait is extended when the log's own traffic shows
-//! that a link is slower, and only then: dead members are still detected within the timeout.
+//! The caller's timeout is based on a round-trip estimate that can be minutes old. The wait is extended only if the
+//! log's own traffic shows that a link is slower, so dead members are still detected within the timeout.
 
 use crate::ids::NodeId;
 use crate::log::local::LocalMember;
@@ -14,10 +14,10 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// By then gossip has judged a silent member.
+/// Maximum extension of the timeout. By then gossip has declared a silent member down.
 const EXTENSION_MAX: Duration = Duration::from_secs(4);
 
-/// The replies of those of `nodes` that respond. This node always does.
+/// Probes `nodes` and returns the replies. This node always counts as responding.
 pub(in crate::log) async fn roll_call(
     local: &LocalMember,
     nodes: &BTreeSet<NodeId>,
@@ -46,7 +46,7 @@ pub(in crate::log) async fn roll_call(
                     // A refusal shows only that the node runs.
                     answered
                         .insert(node, if let RpcReply::Present(reply) = reply { reply } else { RollReply::default() });
-                    // The others may be as far away, and need a new stream.
+                    // The others may have the same latency, and also need to open a stream.
                     until = until.max(started + 2 * (runtime::now() - started));
                 }
             }

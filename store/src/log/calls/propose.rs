@@ -1,8 +1,7 @@
-//! A command's way into the log: directly where this node leads, else through the leader, again and again until the
-//! deadline.
+//! Proposes commands, directly on the leader or by forwarding, and retries until a deadline.
 //!
-//! Invariant: the leader stamps the author of an entry. Its own commands are its own; a forwarded one is the word of the
-//! member whose authenticated connection brought it, by the members that the log itself lists.
+//! Invariant: the leader sets each entry's author. For a forwarded command, that is the member that the replicated
+//! state lists for the authenticated connection.
 
 use crate::cbor;
 use crate::disk::FullDisk;
@@ -24,19 +23,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::MutexGuard;
 
-/// Pause before another attempt, so that an election is not disturbed by a hail of proposals.
+/// Delay between attempts, so that retries do not disturb an election.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a member may take to say who leads.
+/// Timeout for asking an arbitrary member for the leader.
 const ASK_PATIENCE: Duration = Duration::from_secs(1);
 /// Longest time for which a forwarded command may occupy the leader.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Room for what an entry holds beside its command: the log id and the author.
+/// Bytes reserved in an entry for the log id and the author.
 const ENTRY_OVERHEAD: usize = 256;
 
-/// Starts the failure that a leader with a full disk replies with.
+/// Prefix of the error that a leader with a full disk returns.
 const LEADER_IS_FULL: &str = "its log accepts no writes: ";
 
-/// Why a command has no outcome. Only [`ProposeError::Fatal`] is final; the others may be retried.
+/// A proposal that produced no outcome. All errors except [`ProposeError::Fatal`] are retryable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// No majority of the voters is up, as far as this node can see.
@@ -47,20 +46,20 @@ pub enum ProposeError {
     Unreachable {
         /// The leader.
         leader: NodeId,
-        /// What the transport said.
+        /// The transport's error.
         why: String,
     },
-    /// The leader took the command but could not commit it in time. It may still happen.
+    /// The leader accepted the command but did not commit it in time. It may still be committed.
     #[error(
         "a majority of the mesh's voters did not agree within {} ms (the change may still take effect); `coel \
          status` shows which nodes are up",
         waited.as_millis()
     )]
     TimedOut {
-        /// How long.
+        /// The time waited.
         waited: Duration,
     },
-    /// This node's log takes no writes, and no other node is known to lead. It goes on by itself once there is room.
+    /// This node's disk is full, and no other leader is known. The log resumes when space is freed.
     #[error("this node's log accepts no writes now (the change may still take effect): {0}")]
     Full(FullDisk),
     /// The log of this node stopped.
@@ -74,11 +73,11 @@ enum Attempt {
     Failed(ProposeError),
     /// A failure that neither a retry nor an election resolves soon.
     Hopeless(ProposeError),
-    /// The node that was asked names another leader, or none.
+    /// The node is not the leader. It may name another one.
     Elsewhere(Option<(NodeId, Peer)>),
 }
 
-/// A refusal if the operation is longer than an entry may be.
+/// Refuses an operation that exceeds the entry size limit.
 fn too_long(operation: &Operation) -> Option<Outcome> {
     let bytes = cbor::to_vec(operation).map_or(usize::MAX, |bytes| bytes.len());
     let limit = ENTRY_BYTES_MAX - ENTRY_OVERHEAD;
@@ -86,8 +85,8 @@ fn too_long(operation: &Operation) -> Option<Outcome> {
     (bytes > limit).then_some(Outcome::Refused(refusal))
 }
 
-/// A refusal if a member is to be forgotten that this leader hears, or that leads, whatever the proposer believes. Who is up is not in
-/// the state, so the log itself cannot refuse it.
+/// Refuses to forget the leader or a member that it sees as up. Liveness is not replicated, so the state machine cannot
+/// make this check.
 fn still_up(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
     let is_up = |node: &NodeId| *node == local.identity.node || lock(&local.presence).up.contains(node);
     match operation {
@@ -96,7 +95,7 @@ fn still_up(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
     }
 }
 
-/// A refusal if the last member that is up and could vote is to leave.
+/// Refuses a departure that would leave no quorum of live members.
 fn needed(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
     match operation {
         Operation::Command(Command::Leave { node } | Command::Kick { node }) if !can_spare(local, *node) => {
@@ -106,7 +105,7 @@ fn needed(local: &LocalMember, operation: &Operation) -> Option<Outcome> {
     }
 }
 
-/// One member leaves after the other: of two at once, each would count on the other to stay.
+/// Serializes departures: two concurrent ones would each rely on the other member staying.
 async fn departure<'a>(local: &'a LocalMember, operation: &Operation) -> Option<MutexGuard<'a, ()>> {
     match operation {
         Operation::Command(Command::Leave { .. } | Command::Kick { .. }) => Some(local.departure.lock().await),
@@ -116,13 +115,13 @@ async fn departure<'a>(local: &'a LocalMember, operation: &Operation) -> Option<
 
 fn can_spare(local: &LocalMember, node: NodeId) -> bool {
     let state = Arc::clone(&local.state.borrow());
-    // Who is leaving too may be gone before this one is.
+    // Exclude members that are also leaving, since they may go first.
     let stays = state.members.iter().filter(|(other, member)| **other == node || !member.leaving);
     let members: BTreeSet<NodeId> = stays.map(|(other, _)| *other).collect();
     let mut presence = lock(&local.presence).clone();
     presence.up.insert(local.identity.node);
     let group = Group::of(&local.raft.metrics().borrow());
-    // The log itself refuses a stranger, and the last member.
+    // The state machine itself refuses to remove a non-member or the last member.
     !members.contains(&node) || state.members.len() == 1 || group.can_spare(node, &members, &presence)
 }
 
@@ -138,7 +137,7 @@ pub(in crate::log) async fn propose(
     let until = started + deadline;
     let mut leader = local.leader.clone();
     let mut hint: Option<(NodeId, Peer)> = None;
-    // A member that was asked because nobody knows the leader, and that has not answered yet.
+    // A random member to try when the leader is unknown.
     let mut guess: Option<(NodeId, Peer)> = None;
     let mut previous = None;
     loop {
@@ -170,8 +169,8 @@ pub(in crate::log) async fn propose(
                 return Err(error);
             }
             Attempt::Failed(error) => {
-                // No leader speaks to a node that is a member under another id by now, and the one that it knew may be gone. Any member
-                // knows who leads.
+                // No leader contacts a node that has been readmitted under a new id, and its last known leader may be
+                // gone. Any member can name the current one.
                 guess = any(local.others()).filter(|_| local.recollection.is_lost());
                 error
             }
@@ -180,7 +179,7 @@ pub(in crate::log) async fn propose(
                 ProposeError::NoLeader
             }
         };
-        // Another attempt would have no time for an answer.
+        // No time is left for another attempt.
         if runtime::now() + PAUSE >= until {
             return Err(match (failure, previous) {
                 (ProposeError::TimedOut { .. }, _) => ProposeError::TimedOut { waited: runtime::now() - started },
@@ -221,7 +220,7 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
         biased;
         written = timeout_at(until, local.raft.client_write(proposal)) => written,
         full = local.fills() => return Attempt::Failed(ProposeError::Full(full)),
-        // A former leader gets no answer for an entry that its successor's snapshot replaces.
+        // A deposed leader gets no response for an entry that its successor's snapshot replaces.
         () = replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
     match written {
@@ -233,8 +232,8 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
 }
 
 async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Operation, until: Instant) -> Attempt {
-    // A leader that died delays a proposer no longer than the election of another takes. A large command gets its transfer time on top,
-    // unless another leader is known by then.
+    // Limit the delay from a dead leader to the duration of an election. A large command also gets its transfer time,
+    // unless a new leader is known by then.
     let election = local.timing.election_max() * 2;
     let transfer = transfer_time(cbor::to_vec(operation).map_or(0, |bytes| bytes.len()));
     let patience = until.saturating_duration_since(runtime::now()).min(election + transfer);
@@ -269,7 +268,7 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
     }
 }
 
-/// Serves a command that the member `from` forwarded to this node as its leader.
+/// Handles a command that member `from` forwarded to this node as the leader.
 pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, operation: Operation, wait_ms: u64) -> RpcReply {
     let leader = *local.leader.borrow();
     if let (None, Some(full)) = (leader, local.full_disk()) {
@@ -278,7 +277,7 @@ pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, operation: 
     if leader != Some(local.identity.node) {
         return RpcReply::NotLeader(leader.and_then(|node| Some((node, local.peer_of(node)?))));
     }
-    // Another member's word admits a stranger to the conversation, but gives it no voice: that is the log's alone.
+    // A peer that was only vouched for may send RPCs, but an author must be in the replicated state.
     let Some(author) = local.state.borrow().node_of(from) else {
         return RpcReply::Refused(RpcRefusal::NotAMember(local.identity.mesh));
     };

@@ -1,8 +1,8 @@
-//! Incoming rpcs: whom this node answers, and what.
+//! Authorizes and dispatches incoming RPCs.
 //!
-//! Invariant: only members are answered, as [`super::admission`] finds out. There are two exceptions: a leader that left
-//! still replicates until the group has let go of it, because otherwise nobody could learn that it left; and one that has left is
-//! told whether its vote still counts. The sender's identity is the one that the transport has authenticated.
+//! The sender is the identity that the transport authenticated. Only members are served, as [`super::admission`]
+//! determines, with two exceptions. A leader that has left may replicate until it is removed from the Raft group, or
+//! nobody would learn that it left. A former member may ask whether it is still a voter.
 
 use super::admission::admits;
 use super::propose::accept;
@@ -22,7 +22,7 @@ use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest};
 use std::time::Duration;
 
-/// How long a leader has to say whether its snapshot goes on from what is here.
+/// Timeout for asking the leader whether its snapshot extends this node's log.
 const COMPARE_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(in crate::log) async fn handle(local: &LocalMember, from: &Peer, rpc: &[u8]) -> RpcReply {
@@ -44,12 +44,12 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
     if to != ours.node {
         return Err(RpcRefusal::OtherNode { got: to, ours: ours.node });
     }
-    // Whether a witness is a member must not be asked of others in turn: the questions would go round in circles.
+    // Membership queries are authorized locally. Querying others in turn could loop.
     let admitted = match request {
         RpcRequest::Knows(_) => local.knows(from),
         RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
         RpcRequest::Propose { .. } | RpcRequest::Update { .. } => admits(local, from).await,
-        // One that has left asks whether its vote still counts.
+        // A former member asks whether it is still a voter.
         RpcRequest::Recall(node) if local.has_let_go(node) => true,
         _ => local.replicates_with(from) || admits(local, from).await,
     };
@@ -88,7 +88,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         return failed(full);
     }
     match request {
-        // A vote that it gave before may be forgotten.
+        // After a rollback, this node may have forgotten an earlier vote.
         RpcRequest::Vote(_) if !local.recollection.may_vote() => not_yet(),
         RpcRequest::Append(request) if !local.recollection.may_follow(local, request.vote.leader_id.term) => not_yet(),
         RpcRequest::Append(request) if is_contradicted(local, &request) => parted(),
@@ -127,7 +127,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
             RpcReply::PreVote(full.is_none() && local.recollection.may_vote() && local.elections.grants(local, last))
         }
         RpcRequest::Recall(node) => {
-            // One after the other: readers of the state and of the metrics must not wait for each other.
+            // Borrow one at a time, so that readers of the state and of the metrics cannot block each other.
             let durable = local.recollection.of(local, node);
             let known_as = local.state.borrow().node_of(from);
             let votes = local.voters.borrow().contains(&node);
@@ -151,7 +151,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
     }
 }
 
-/// A node whose log may have gone back does not know what it has voted for.
+/// The reply of a node that has not ruled out a rollback, and so cannot trust its stored vote.
 fn not_yet() -> RpcReply {
     RpcReply::Failed("this node does not know yet what it has voted for".into())
 }
@@ -161,13 +161,13 @@ fn is_contradicted(local: &LocalMember, request: &AppendEntriesRequest<TypeConfi
     local.is_contradicted(&request.vote, named, request.leader_commit)
 }
 
-/// What this node has applied is never replaced: the consensus library takes that for impossible, and panics.
+/// The reply to a leader whose log has diverged. Applied entries must never be replaced: openraft panics if they are.
 fn parted() -> RpcReply {
     RpcReply::Failed("this node has applied other entries".into())
 }
 
-/// Whether the log of the leader that has sent a snapshot goes on from what this node has applied. Nothing in the snapshot's place in the log
-/// tells that, and what it replaces is gone; so the leader is asked.
+/// Whether the leader's snapshot extends the entries that this node has applied. The snapshot's log id cannot show
+/// that, and installing it is irreversible, so this asks the leader.
 async fn goes_on(local: &LocalMember, from: &Peer, chunk: &Chunk) -> bool {
     let (applied, leader) = (local.state.borrow().applied, chunk.vote().leader_id.node_id);
     if applied == Applied::default() || chunk.covers().is_none_or(|covered| covered.index <= applied.index) {
@@ -176,7 +176,7 @@ async fn goes_on(local: &LocalMember, from: &Peer, chunk: &Chunk) -> bool {
     let question = call(&*local.transport, local.identity.mesh, leader, from.clone(), RpcRequest::Compare(applied));
     match timeout(COMPARE_PATIENCE, question).await {
         Ok(Ok(RpcReply::Compared(found))) => local.recollection.may_replace(local, leader, applied, found),
-        // The leader sends it again.
+        // The leader will resend the snapshot.
         _ => false,
     }
 }
@@ -186,7 +186,7 @@ async fn install(local: &LocalMember, chunk: Chunk) -> RpcReply {
     let vote = request.vote;
     match local.raft.install_snapshot(request).await {
         Ok(response) => {
-            // A former leader's is answered with a later vote.
+            // A stale leader gets a higher vote in the response.
             if response.vote == vote {
                 local.elections.leader_heard(local);
             }

@@ -1,12 +1,12 @@
-//! The log's folder inside a node's data folder: whose it is, and how it comes and goes.
+//! Creates, opens and archives the log's folder inside a node's data folder.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
-//! | [`recover`] | a new mesh from what one member has, by a person's word |
-//! | [`simulated`] | a log without a folder, on a simulated disk |
+//! | [`recover`] | creates a new mesh from one member's log, at the operator's request |
+//! | [`simulated`] | runs a log on a simulated disk |
 //!
-//! Invariants: a folder belongs to a member from the moment its marker is written; no log with entries is deleted here, only kept under
-//! another name.
+//! Invariants: a folder belongs to a member once its marker file is written. A log with entries is never deleted, only
+//! renamed.
 
 pub mod recover;
 pub mod simulated;
@@ -24,7 +24,7 @@ pub fn log_dir(dir: &Path) -> PathBuf {
     dir.join("log")
 }
 
-/// Written last when a folder becomes a member's.
+/// The marker file, which is written last when a folder joins a mesh.
 fn marker(dir: &Path) -> PathBuf {
     log_dir(dir).join("member")
 }
@@ -33,7 +33,8 @@ pub fn io_error(path: &Path) -> impl Fn(std::io::Error) -> LogError + '_ {
     move |error| OpenError::of_system(path, &error).into()
 }
 
-/// A file in the folder `log` that no log has. The data folder may be one of the user's, with a `log` of its own.
+/// Finds a file in `log` that is not part of a database. The user may have chosen a data folder with an unrelated `log`
+/// folder.
 fn foreign_file(log: &Path) -> Result<Option<String>, LogError> {
     const OWN: [&str; 8] = ["blobs", "conf", "db", "durable", "member.tmp", "room.tmp", ".DS_Store", "Thumbs.db"];
     let entries = fs::read_dir(log).map_err(io_error(log))?.flatten();
@@ -41,7 +42,8 @@ fn foreign_file(log: &Path) -> Result<Option<String>, LogError> {
     Ok(names.find(|name| !OWN.contains(&name.as_str()) && !name.starts_with("snap.") && !name.starts_with("._")))
 }
 
-/// Prepares an empty log folder. What an unfinished attempt left is removed; a log that says something is kept, though it has lost its marker.
+/// Prepares an empty log folder. Leftovers of an unfinished attempt are deleted, but a log with entries and no marker
+/// is archived.
 pub fn open_fresh(dir: &Path) -> Result<Disk, LogError> {
     let path = log_dir(dir);
     if exists(dir) {
@@ -80,10 +82,10 @@ pub fn exists(dir: &Path) -> bool {
     marker(dir).exists()
 }
 
-/// Opens the log of the data folder `dir`, which belongs to a mesh, and reads all of it once.
+/// Opens a member's log in the data folder `dir` and checks all of it.
 ///
 /// # Errors
-/// [`LogError::Damaged`] where it is not what was written, and the others.
+/// [`LogError::Damaged`] if the log is corrupt, or another [`LogError`].
 pub async fn open_member(dir: &Path) -> Result<(Disk, SledLog, Identity), LogError> {
     if !exists(dir) {
         return Err(LogError::NotAMember { path: dir.into() });
@@ -109,7 +111,7 @@ pub async fn open_member(dir: &Path) -> Result<(Disk, SledLog, Identity), LogErr
     }
 }
 
-/// What the log of the data folder `dir` being damaged means.
+/// Builds the error for a corrupt log in the data folder `dir`.
 fn damaged(dir: &Path, damage: OpenError) -> LogError {
     let said = fs::read_to_string(marker(dir)).ok().filter(|said| said.len() < 100);
     let damaged = DamagedLog {
@@ -121,7 +123,7 @@ fn damaged(dir: &Path, damage: OpenError) -> LogError {
     Box::new(damaged).into()
 }
 
-/// Closes a database; its files are free when this returns.
+/// Closes a database. Its files are released when this returns.
 pub async fn close(disk: Disk) {
     // Closing waits for the writer thread.
     if let Ok(closed) = tokio::task::spawn_blocking(move || disk.closed()).await {
@@ -129,7 +131,7 @@ pub async fn close(disk: Disk) {
     }
 }
 
-/// Where the log of a former mesh is kept: a name in `dir` that is free.
+/// An unused path in `dir` for archiving the log of a former mesh.
 pub fn kept_log(dir: &Path, mesh: MeshId) -> PathBuf {
     free_name(dir, &format!("log-of-{mesh}"))
 }
@@ -140,10 +142,10 @@ fn free_name(dir: &Path, name: &str) -> PathBuf {
     free.next().expect("some number is free")
 }
 
-/// Makes `dir` a folder that belongs to no mesh, and keeps the log it had, damaged or not, under another name, which is returned.
+/// Archives the log, even a corrupt one, so that `dir` belongs to no mesh. Returns the log's new path.
 ///
 /// # Errors
-/// [`LogError`]; the log is at one of the two places then, as it was.
+/// [`LogError`]. The log is then unchanged, at either the old or the new path.
 pub async fn set_aside(dir: &Path) -> Result<PathBuf, LogError> {
     let kept = match open_member(dir).await {
         Ok((disk, log, identity)) => {

@@ -1,11 +1,10 @@
-//! A mesh that has lost the majority of its voters goes on from what one member has.
+//! Recovers a mesh that has lost its quorum, from one member's log.
 //!
-//! Owns [`Recovery`]. No vote can decide this: it is a person's word. The survivor becomes the only voter of a new mesh, under a
-//! new id, so that no member of the former mesh is heard any more: two halves of a mesh that were both recovered stay two
-//! meshes. The survivor's whole log counts, entries included that it never knew to be committed: one of them may
-//! have been acknowledged.
+//! Only the operator can start a [`Recovery`]. The survivor becomes the sole voter of a mesh with a new id. This fences
+//! off the former members, and two halves that were both recovered stay separate. The survivor's whole log is applied,
+//! including entries not known to be committed, because they may have been acknowledged.
 //!
-//! Invariant: the folder holds the former mesh or the new one, whole, after a crash at any point.
+//! Invariant: after a crash at any point, the folder holds either the complete former mesh or the complete new one.
 
 use super::{close, io_error, kept_log, log_dir, mark, open_member};
 use crate::disk::{Disk, WriteBatch, sync_folder};
@@ -22,23 +21,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A member's log, opened to begin a new mesh from it. The node must not run.
+/// A member's log, opened for recovery. The node must not be running.
 pub struct Recovery {
     dir: PathBuf,
     disk: Disk,
     survivor: Survivor,
 }
 
-/// What a member's log has to go on from.
+/// The state that a member's log provides for a recovery.
 pub(crate) struct Survivor {
     identity: Identity,
     state: MeshState,
-    /// The last term that it knows of.
+    /// The highest known term.
     term: u64,
     last: LogEnd,
 }
 
-/// Where a log ends. Of two logs of one mesh, the greater one has everything that was agreed on as far as either can tell.
+/// The position of a log's last entry. Of two logs of one mesh, the greater has every entry that either knows to be
+/// committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogEnd {
     /// The term of the last entry.
@@ -48,12 +48,13 @@ pub struct LogEnd {
 }
 
 impl Survivor {
-    /// Reads the log in `disk`; `None` if it knows of no member. This node may be none any more: it has left, and nobody else is left.
+    /// Replays the log in `disk`. Returns `None` if it has no members. This node need not be one: it may have left,
+    /// with no other log surviving.
     pub fn of(disk: &Disk, log: &SledLog, identity: Identity) -> Result<Option<Self>, StoreError> {
         let (mut state, covered) = snapshot(disk)?;
         for entry in log.all_entries()? {
             if Some(entry.log_id) > covered {
-                // A refused entry changes nothing, and nobody waits for its outcome.
+                // A refused entry changes nothing, and no proposer is waiting.
                 let _ = apply_entry(&mut state, &entry);
             }
         }
@@ -69,7 +70,7 @@ impl Survivor {
         self.state.members.keys().eq([&self.identity.node])
     }
 
-    /// Makes the log in `disk` that of the only voter of the new `mesh`, which is called `peer` from now on.
+    /// Rewrites the log in `disk` so that this node, with identity `peer`, is the sole voter of the new `mesh`.
     pub async fn begin(self, disk: &Disk, log: &SledLog, mesh: MeshId, peer: Peer) -> Result<Identity, StoreError> {
         let Self { identity, state: mut next, term, last } = self;
         next.recover(identity.node, peer, mesh);
@@ -77,7 +78,7 @@ impl Survivor {
         next.applied = next.applied.then(at.index, &mesh.0, &[]);
         let identity = Identity { mesh, ..identity };
         let mut batch = WriteBatch::default();
-        // Nobody follows with a log of the former mesh.
+        // The history starts empty, because no follower has a log of the former mesh.
         let bytes = snapshot_bytes(&next, &History::default())?;
         replace(disk, &mut batch, &snapshot_meta(at, &next), &bytes)?;
         log.restart(&mut batch, identity, Vote::new(term + 2, identity.node), at)?;
@@ -90,7 +91,7 @@ impl Recovery {
     /// Reads the log in the data folder `dir`. Changes nothing.
     ///
     /// # Errors
-    /// [`LogError`]: where the folder belongs to no mesh, is in use, cannot be read, or has nothing to go on from.
+    /// [`LogError`] if the folder belongs to no mesh, is in use, is unreadable, or has an empty log.
     pub async fn open(dir: &Path) -> Result<Self, LogError> {
         let (disk, log, identity) = open_member(dir).await?;
         let survivor = Survivor::of(&disk, &log, identity)?;
@@ -108,16 +109,16 @@ impl Recovery {
         self.survivor.last
     }
 
-    /// What this node knows of the mesh that is to be recovered.
+    /// The state of the former mesh, according to this log.
     pub fn state(&self) -> &MeshState {
         &self.survivor.state
     }
 
-    /// Keeps a copy of the former log beside it, and makes the folder that of the only voter of a new mesh, whose id it returns. `peer` is
-    /// the identity that the folder has now.
+    /// Backs up the log, makes this node the sole voter of a new mesh, and returns that mesh's id. `peer` is the
+    /// folder's current identity.
     ///
     /// # Errors
-    /// [`LogError`]; the folder holds the former mesh or the new one then, whole.
+    /// [`LogError`]. The folder then holds either the complete former mesh or the complete new one.
     pub async fn commit(self, peer: Peer) -> Result<MeshId, LogError> {
         let Self { dir, disk, survivor } = self;
         let mesh = MeshId(rand::random());
@@ -133,7 +134,7 @@ impl Recovery {
     }
 }
 
-/// A snapshot that ends at `at`, of a mesh whose members all vote.
+/// Metadata of a snapshot that ends at `at`, with every member as a voter.
 fn snapshot_meta(at: LogId, state: &MeshState) -> SnapshotMeta {
     let voters: BTreeSet<NodeId> = state.members.keys().copied().collect();
     let nodes = state.members.iter().map(|(node, member)| (*node, RaftNode { peer: member.peer.clone() }));
@@ -145,7 +146,8 @@ fn snapshot_meta(at: LogId, state: &MeshState) -> SnapshotMeta {
     }
 }
 
-/// Copies the log in the data folder `dir`, which is that of `mesh`. The copy is whole, and on the disk, when it has its name.
+/// Backs up the log of `mesh` in the data folder `dir`. The copy gets its final name only once it is complete and
+/// durable.
 fn keep_copy(dir: &Path, mesh: MeshId) -> Result<(), LogError> {
     let kept = kept_log(dir, mesh);
     let partial = kept.with_extension("partial");
@@ -157,7 +159,7 @@ fn keep_copy(dir: &Path, mesh: MeshId) -> Result<(), LogError> {
     sync_folder(dir).map_err(io_error(dir))
 }
 
-/// Copies the files of a folder, and of those in it, to the disk.
+/// Copies a folder recursively and syncs the copy.
 fn copy_folder(from: &Path, to: &Path) -> Result<(), LogError> {
     fs::create_dir_all(to).map_err(io_error(to))?;
     for entry in fs::read_dir(from).map_err(io_error(from))? {

@@ -14,7 +14,7 @@ use rand::Rng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// [`Log::create`] on a disk that is empty.
+/// [`Log::create`] on an empty simulated disk.
 ///
 /// # Errors
 /// [`LogError`].
@@ -27,7 +27,7 @@ pub async fn create(
     Log::create_on(disk.disk(), me, transport, timing).await
 }
 
-/// [`Log::join`] on a disk that is empty.
+/// [`Log::join`] on an empty simulated disk.
 ///
 /// # Errors
 /// [`LogError`].
@@ -42,7 +42,7 @@ pub async fn join(
     Log::join_on(disk.disk(), Identity { node, mesh }, members, transport, timing).await
 }
 
-/// [`Log::open`] of the log on a disk; `None` if it belongs to no member.
+/// [`Log::open`] on a simulated disk. Returns `None` if the log has no identity.
 ///
 /// # Errors
 /// [`LogError`].
@@ -57,7 +57,7 @@ pub async fn open(
     Log::start(disk, log, identity, false, transport, timing).await.map(Some)
 }
 
-/// What `coel recover` does to the log on a disk; `None` if it has nothing to go on from. No process may be using the disk.
+/// `coel recover` on a simulated disk, which must not be in use. Returns `None` if the log is empty.
 ///
 /// # Errors
 /// [`LogError`].

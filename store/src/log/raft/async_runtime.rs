@@ -1,4 +1,4 @@
-//! The consensus library's runtime: [`crate::runtime`], in the library's terms.
+//! Adapts [`crate::runtime`] to openraft's `AsyncRuntime`.
 //!
 //! openraft cancels an append after one heartbeat interval and a vote after the minimum election timeout, and neither limit can be
 //! configured separately. A call wrapped in [`without_timeout`] is exempt; all other timeouts apply as usual.
@@ -14,7 +14,8 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A sleep this long is the pause between calls to an unreachable member, which may be off for days.
+/// Sleeps at least this long are backoffs for an unreachable member, which may be off for days, so they use the coarse
+/// timer.
 const BACKOFF_MIN: Duration = Duration::from_millis(400);
 
 thread_local! {
@@ -56,7 +57,7 @@ impl<F: Future> Future for Timeout<F> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LogRuntime;
 
-/// A time of [`runtime::now`].
+/// An instant on the clock of [`runtime::now`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(std::time::Instant);
 
@@ -109,7 +110,7 @@ impl AsyncRuntime for LogRuntime {
     type Instant = Instant;
     type TimeoutError = Elapsed;
     type Timeout<R, F: Future<Output = R> + Send> = Timeout<F>;
-    // Decides nothing: the library stands for election when it is told to, and its other times have no range.
+    // Does not affect determinism: elections are triggered explicitly, and openraft's timeout range has one value.
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type OneshotSender<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiver<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;

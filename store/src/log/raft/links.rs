@@ -17,7 +17,7 @@ const LARGE_BYTES: usize = 16 << 10;
 /// The transfer time allowed doubles with each abandoned large call, at most this often: down to 1 KiB/s.
 const DOUBLINGS_MAX: u32 = 4;
 
-/// What a call carries.
+/// The type of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::log) enum Kind {
     Append,
@@ -36,7 +36,7 @@ pub(in crate::log) struct Call {
     appends: u64,
 }
 
-/// Why a call is not waited for any longer.
+/// The reason for abandoning a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::log) enum Abandoned {
     #[error("the log is shutting down")]

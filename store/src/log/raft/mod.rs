@@ -1,17 +1,17 @@
-//! What the consensus library runs on: its types, its storage, its clock, and its calls to other members.
+//! Implements openraft's traits: types, storage, runtime and network.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
-//! | [`types`] | which node, entry and vote it is given |
+//! | [`types`] | node, entry and vote types |
 //! | [`sled_log`] | log and vote on disk |
 //! | [`state_machine`] | the replicated state and its snapshots |
-//! | [`published`] | the channels that carry it, and the views that are derived from it |
-//! | [`network`], [`rpc`] | the messages' way out, and their bytes |
+//! | [`published`], [`shown`] | channels for the state and its derived views |
+//! | [`network`], [`rpc`] | outgoing RPCs and the wire format |
 //! | [`links`], [`heartbeats`] | call deadlines, and heartbeats during slow calls |
-//! | [`async_runtime`] | its tasks and clock |
+//! | [`async_runtime`] | tasks and clock |
 //! | [`inline_details`] | model details in entries and snapshots of format 2 |
 //!
-//! The room knows neither who may call this node, nor when to vote.
+//! Authorization and election timing are decided elsewhere.
 
 pub mod async_runtime;
 pub mod heartbeats;

@@ -1,7 +1,7 @@
-//! The way out: the consensus library's calls over the node's [`Transport`].
+//! Sends openraft's RPCs over the node's [`Transport`].
 //!
-//! The module puts a call into its envelope and translates a reply for the library: a member that cannot be reached, or
-//! that answers nonsense, is given a pause. It does not know what a connection is.
+//! Wraps each request in an envelope and translates the reply. An unreachable member or an invalid reply makes openraft
+//! back off.
 //!
 //! A call lasts until its reply arrives or [`Links`] abandons it, regardless of openraft's timeouts. openraft therefore sees each reply as
 //! the result of the request that caused it.
@@ -31,13 +31,13 @@ use std::time::Duration;
 #[error("{0}")]
 pub struct Unreachable(pub String);
 
-/// How bytes get to another member and the reply back; the node crate implements it.
+/// Request-reply transport between members, implemented by the node crate.
 ///
-/// The future may be dropped at any moment, because the log has timeouts of its own. A late or repeated reply must not be
-/// taken for the reply to another call. `to` is the identity that the other side must have proved.
+/// The future may be dropped at any time, because the log has its own timeouts. A late or duplicate reply must not be
+/// matched to another call. The remote side must authenticate as `to`.
 pub trait Transport: Send + Sync + 'static {
-    /// Hands `rpc` to [`Log::handle`](crate::Log::handle) of member `target`, together with this node's proven identity,
-    /// and returns what that returns. Both are at most [`RPC_BYTES_MAX`](crate::RPC_BYTES_MAX) bytes.
+    /// Passes `rpc` and this node's authenticated identity to [`Log::handle`](crate::Log::handle) on member `target`,
+    /// and returns the reply. Both are at most [`RPC_BYTES_MAX`](crate::RPC_BYTES_MAX) bytes.
     fn call(&self, to: Peer, target: NodeId, rpc: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>>;
 }
 
@@ -92,7 +92,7 @@ impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
     }
 }
 
-/// Refuses a reply to one of our votes that cannot be true.
+/// Rejects a reply whose term is implausibly far ahead of ours.
 fn check(theirs: &Vote, ours: &Vote) -> Result<(), Unreachable> {
     check_vote(theirs, ours.leader_id.term).map_err(|error| Unreachable(error.to_string()))
 }

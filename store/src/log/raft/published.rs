@@ -1,7 +1,7 @@
 //! The channels on which the state machine publishes, and the views that are derived from each new state.
 //!
-//! Invariant: a state goes to the log itself, then to each model's views, to those of the whole, and last to other readers. So
-//! whoever is woken by one of these never finds an older version in those before it.
+//! Invariant: each state is published to the log itself, then to per-model views, then to whole-mesh views, and last to
+//! other readers. A reader woken by one channel therefore never sees an older state in an earlier one.
 
 use crate::ids::ModelId;
 use crate::state::mesh::MeshState;
@@ -39,7 +39,7 @@ impl View for Part {
 }
 
 struct Views {
-    /// What a new view starts from.
+    /// The initial state for new views.
     latest: Arc<MeshState>,
     all: BTreeMap<(Option<ModelId>, TypeId), Arc<dyn View>>,
 }
@@ -87,7 +87,7 @@ impl Published {
         Subscription { state: self.state.subscribe(), views: Arc::downgrade(&self.views) }
     }
 
-    /// Resolves when nobody follows the state.
+    /// Resolves when the state has no subscribers.
     pub async fn closed(&self) {
         self.state.closed().await;
     }

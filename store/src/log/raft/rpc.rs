@@ -1,10 +1,10 @@
-//! The messages of the placement log, as bytes: what `Transport::call` carries and `Log::handle` answers.
+//! Wire format of the log's RPCs, which `Transport::call` carries and `Log::handle` serves.
 //!
-//! A request is one version byte and an [`RpcRequest`] in its envelope, in CBOR. The envelope names the mesh and the node
-//! it is meant for, so that a call that reached the wrong process is refused by name. A reply is a version byte and an
-//! [`RpcReply`]. A proposal names no author: the receiver knows who sent it.
+//! A request is a version byte and a CBOR envelope around an [`RpcRequest`]. The envelope names the target mesh and
+//! node, so a misdirected call gets a specific refusal. A reply is a version byte and an [`RpcReply`]. Proposals carry
+//! no author, because the receiver authenticates the sender.
 //!
-//! Invariant: decoding is total. The length is checked first; then every fault is a typed error.
+//! Invariant: decoding never panics. The length is checked first, and every fault is a typed error.
 
 use super::types::TypeConfig;
 use crate::cbor::{self, CborError};
@@ -33,7 +33,7 @@ const VERSION: u8 = 16;
 /// The first byte of every call and reply.
 pub const RPC_VERSION: u8 = VERSION;
 
-/// A request in its envelope. It travels as an array: names would be a quarter of a heartbeat.
+/// A request with its addressee. Encoded as an array, because field names would make up a quarter of a heartbeat.
 #[derive(Debug)]
 pub(crate) struct Envelope {
     pub mesh: MeshId,
@@ -42,14 +42,14 @@ pub(crate) struct Envelope {
     pub request: RpcRequest,
 }
 
-/// What one member asks of another. The names of the variants are on the wire.
+/// A request between members. Variant names are part of the wire format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RpcRequest {
     Vote(VoteRequest<NodeId>),
     #[serde(rename = "A")]
     Append(#[serde(with = "append")] AppendEntriesRequest<TypeConfig>),
     Snapshot(Chunk),
-    /// To the leader: put this into the log as the sender's word, and reply with its outcome.
+    /// Asks the leader to commit a command with the sender as author, and to return the outcome.
     Propose {
         command: Command,
         /// How long the proposer will wait.
@@ -60,23 +60,23 @@ pub(crate) enum RpcRequest {
         update: Update,
         wait_ms: u64,
     },
-    /// Would you vote for the sender, whose log ends here?
+    /// Asks whether the receiver would vote for the sender, whose log ends at `last`.
     PreVote {
         last: Option<LogId<NodeId>>,
     },
-    /// How far do you remember the sender's log to have got, that of this node?
+    /// Asks for the progress that the receiver has recorded for this node id, to detect a rollback.
     Recall(NodeId),
-    /// The sender has applied this, and is to replace it by your snapshot. Is it a part of your log?
+    /// Asks the leader whether its log contains this applied prefix, before the sender installs its snapshot.
     Compare(Applied),
-    /// Is this peer a member? Asked by a node that was away while members joined.
+    /// Asks whether a peer is a member. Sent by a node that may have missed joins.
     Knows(Peer),
-    /// Are you there, and will you stay?
+    /// Probes whether the receiver is up and will keep running.
     RollCall,
     /// To the leader: the sender is shutting down. Move the votes if the quorum depends on it.
     Release,
 }
 
-/// What a member says of itself in a roll call.
+/// A member's status in a roll call.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RollReply {
     /// Its log accepts writes and has not been rolled back.
@@ -85,7 +85,7 @@ pub(crate) struct RollReply {
     pub is_stopping: bool,
     /// Its term, if it leads.
     pub led_term: Option<u64>,
-    /// For how long it has seen the caller off.
+    /// Seconds for which it has seen the caller offline.
     pub missed_s: u32,
 }
 
@@ -95,7 +95,8 @@ impl RollReply {
     }
 }
 
-/// Appends: openraft's request as it is, or without entries as a [`Heartbeat`](append::Heartbeat), which is most of what an idle mesh says.
+/// Encodes an append in openraft's format or, without entries, as a compact [`Heartbeat`](append::Heartbeat), which is
+/// most of an idle mesh's traffic.
 mod append {
     use super::{AppendEntriesRequest, LogId, NodeId, TypeConfig, Vote};
     use openraft::CommittedLeaderId;
@@ -107,7 +108,7 @@ mod append {
     /// Term, leader and index of an entry.
     type Place = (u64, NodeId, u64);
 
-    /// Term and leader, the last entry that the receiver has, and the last one that is committed if that is another: an array without names.
+    /// An array of the term, the leader, `prev_log_id`, and `leader_commit` if that differs from `prev_log_id`.
     #[derive(Serialize, Deserialize)]
     pub struct Heartbeat(
         u64,
@@ -212,7 +213,7 @@ impl From<Chunk> for InstallSnapshotRequest<TypeConfig> {
     }
 }
 
-/// What a member answers. The names of the variants are on the wire.
+/// A reply between members. Variant names are part of the wire format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RpcReply {
     Vote(VoteResponse<NodeId>),
@@ -223,9 +224,9 @@ pub(crate) enum RpcReply {
         expect: SnapshotSegmentId,
         got: SnapshotSegmentId,
     },
-    /// Whether the node would.
+    /// Whether the node would grant its vote.
     PreVote(bool),
-    /// So far.
+    /// The recorded progress of the requested node.
     Recalls(Memory),
     Compared(Comparison),
     Outcome(Outcome),
@@ -237,13 +238,13 @@ pub(crate) enum RpcReply {
     /// Whether the caller may stop now.
     Released(bool),
     Refused(RpcRefusal),
-    /// The leader has put it into its log, but no majority agreed in time.
+    /// The leader appended the entry, but did not commit it in time.
     NotAgreed,
-    /// The asked node cannot serve its log any more.
+    /// The receiver's log cannot serve the request.
     Failed(String),
 }
 
-/// Why a request was not served.
+/// The reason for rejecting a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RpcRefusal {
     /// Not decodable.
@@ -252,17 +253,17 @@ pub enum RpcRefusal {
     /// Another version of the protocol.
     #[error("protocol version {got} is not supported here, only {known}; run the same release on all nodes")]
     Version {
-        /// What the request has.
+        /// The request's version.
         got: u8,
-        /// What this node speaks.
+        /// This node's version.
         known: u8,
     },
     /// Another mesh.
     #[error("the request is for mesh {got}, this node belongs to mesh {ours}")]
     OtherMesh {
-        /// What the request names.
+        /// The mesh that the request names.
         got: MeshId,
-        /// Where this node belongs.
+        /// This node's mesh.
         ours: MeshId,
     },
     /// Another node.
@@ -273,10 +274,10 @@ pub enum RpcRefusal {
         /// This node.
         ours: NodeId,
     },
-    /// The sender is no member.
+    /// The sender is not a member.
     #[error("the sender is not a member of mesh {0}; join it first (coel join INVITE)")]
     NotAMember(MeshId),
-    /// The request makes no sense.
+    /// The request violates the protocol.
     #[error("{0}")]
     Nonsense(String),
 }
@@ -321,8 +322,8 @@ impl RpcReply {
     }
 }
 
-/// Refuses entries that do not follow each other, or do not follow what they claim to follow. The consensus library takes
-/// both for granted, so a peer must not be able to break them.
+/// Rejects entries that are not contiguous with each other and with `prev_log_id`. openraft assumes both, so a peer
+/// must not be able to violate them.
 pub(crate) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), RpcRefusal> {
     let mut before: Option<LogId<NodeId>> = request.prev_log_id;
     for entry in &request.entries {
@@ -339,10 +340,11 @@ pub(crate) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result
     Ok(())
 }
 
-/// Most terms by which a member may be ahead of another. One that votes alone skips up to 2^24 at each start, and there are 2^64.
+/// Maximum plausible difference between two members' terms. A sole voter skips up to 2^24 of the 2^64 terms at each
+/// start.
 const TERMS_AHEAD_MAX: u64 = 1 << 48;
 
-/// Refuses a vote of a term that no elections lead to from the `known` one: after the last possible term there could be no leader any more.
+/// Rejects a term that is implausibly far beyond `known`. Exhausting the terms would prevent any further election.
 pub(crate) fn check_vote(vote: &Vote<NodeId>, known: u64) -> Result<(), RpcRefusal> {
     let term = vote.leader_id.term;
     if term > known.saturating_add(TERMS_AHEAD_MAX) {

@@ -1,10 +1,11 @@
 //! The Raft log and vote on disk: openraft's `RaftLogStorage` over [`Disk`].
 //!
-//! Keys: `L` and the index (8 bytes, big-endian) for entries; `Mv` the vote, `Mc` the committed and `Mp` the last purged
-//! log id, `Mi` this node's identity, `Mo` how far the other members had got, `Mw` who they were when it joined. All writes go through the disk's one writer, in order. A vote is returned, and an
-//! append called back, only when it is durable.
+//! Entries have the key `L` plus the big-endian 8-byte index. `Mv` is the vote, `Mc` the committed and `Mp` the last
+//! purged log id, `Mi` this node's identity, `Mo` the other members' progress, and `Mw` the members at join time. All
+//! writes go through the disk's single writer, in order. Votes and appends are acknowledged only once they are durable.
 //!
-//! Invariant: the stored indices have no hole, and the last entry is whole (checked when a member's log is opened).
+//! Invariant: the indices are contiguous and the last entry is complete. Both are checked when a member's log is
+//! opened.
 
 use super::types::{Entry, LogId, StorageError, StorageIOError, TypeConfig, Vote};
 use crate::cbor;
@@ -39,9 +40,9 @@ const SHARED: &[u8] = b"Mg";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
 const WELCOMED_BY: &[u8] = b"Mw";
-/// For how long the other members were off.
+/// The other members' offline times.
 pub(in crate::log) const ABSENCES: &[u8] = b"Ma";
-/// As many members as there can be, a little over 2 KiB each.
+/// Enough for the largest mesh, at a little over 2 KiB per member.
 const OTHERS_BYTES_MAX: usize = 4 << 20;
 
 /// The member, and its mesh, that a folder belongs to.
@@ -62,7 +63,7 @@ fn index_of(key: &[u8]) -> Option<u64> {
 /// The first key after every entry.
 const ENTRIES_END: &[u8] = b"M";
 
-/// What the disk gave back is not what was written.
+/// A disk error or corrupt stored data.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
     #[error(transparent)]
@@ -85,7 +86,7 @@ impl StoreError {
     }
 }
 
-/// Whether the log in `disk` says anything.
+/// Whether the log in `disk` has any entries.
 pub(in crate::log) fn has_entries(disk: &Disk) -> bool {
     disk.keys(&entry_key(0), ENTRIES_END).next().is_some()
 }
@@ -94,12 +95,12 @@ pub(in crate::log) fn has_entries(disk: &Disk) -> bool {
 #[derive(Clone)]
 pub(crate) struct SledLog {
     disk: Disk,
-    /// What is on the disk for good: it may be less than what can be read.
+    /// The synced term and index, which may lag behind what is readable.
     durable: Arc<Mutex<Durable>>,
 }
 
 impl SledLog {
-    /// Opens the log in `disk`. An entry whose end never reached the disk was never acknowledged, and is dropped here.
+    /// Opens the log in `disk`. Torn entries at the end were never acknowledged, and are dropped.
     pub async fn open(disk: Disk) -> Result<Self, StoreError> {
         let log = Self { disk, durable: Arc::default() };
         let mut torn = Vec::new();
@@ -122,12 +123,12 @@ impl SledLog {
         Ok(log)
     }
 
-    /// How far the other members had got, as far as this node remembers.
+    /// Loads the other members' recorded progress.
     pub fn known(&self) -> Result<Known, StoreError> {
         Ok(Known { durable: self.of_members(OTHERS)?, shared: self.of_members(SHARED)? })
     }
 
-    /// Remembers how far the other members had got. Nobody waits for it to be on the disk.
+    /// Saves the other members' progress without waiting for the sync.
     pub async fn save_known(&self, known: &Known) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(OTHERS, &cbor::to_vec(&known.durable)?);
@@ -135,26 +136,26 @@ impl SledLog {
         Ok(self.disk.write_then(batch, Box::new(|_| ())).await?)
     }
 
-    /// What this node has been told of its log, if that is not what it was.
+    /// The stored result of rollback detection, if the log was found invalid.
     pub fn lost(&self) -> Result<Option<Standing>, StoreError> {
         self.meta(LOST)
     }
 
-    /// Remembers it for as long as there is this log: who told it may not be there next time. Returns when it is on the disk.
+    /// Durably marks the log as invalid, because the member that detected this may be down at the next start.
     pub async fn save_lost(&self, standing: Standing) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(LOST, &cbor::to_vec(&standing)?);
         Ok(self.disk.write(batch).await?)
     }
 
-    /// A record that says something of each member.
+    /// Reads a record that is keyed by member.
     fn of_members<T: DeserializeOwned>(&self, key: &[u8]) -> Result<BTreeMap<NodeId, T>, StoreError> {
         let bytes = self.disk.get(key)?;
         Ok(bytes.map(|bytes| cbor::from_slice(&bytes, OTHERS_BYTES_MAX)).transpose()?.unwrap_or_default())
     }
 
-    /// Gives up the leadership that a node may have had when it ended. The consensus library would take it up again in the same term,
-    /// asking nobody.
+    /// Gives up any leadership from before the restart. Otherwise openraft would resume it in the same term without an
+    /// election.
     pub async fn resign(&mut self) -> Result<(), StoreError> {
         let Some(mut vote) = self.meta::<Vote>(VOTE)?.filter(|vote| vote.committed) else { return Ok(()) };
         let node = vote.leader_id.node_id;
@@ -173,7 +174,7 @@ impl SledLog {
         Ok(())
     }
 
-    /// How far this node's log has got on the disk, as that changes.
+    /// A shared, live view of the synced term and index.
     pub fn durable(&self) -> Arc<Mutex<Durable>> {
         Arc::clone(&self.durable)
     }
@@ -183,7 +184,7 @@ impl SledLog {
         self.meta(IDENTITY)
     }
 
-    /// Makes the log that of `identity`, which these members have let in.
+    /// Initializes the log with its identity and the members at join time.
     pub async fn begin(&self, identity: Identity, members: &BTreeMap<NodeId, Peer>) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(IDENTITY, &cbor::to_vec(&identity)?);
@@ -191,7 +192,7 @@ impl SledLog {
         Ok(self.disk.write(batch).await?)
     }
 
-    /// The members when this node was admitted, itself included or not.
+    /// The members at join time, which may include this node.
     pub fn welcomed_by(&self) -> Result<BTreeMap<NodeId, Peer>, StoreError> {
         self.of_members(WELCOMED_BY)
     }
@@ -228,12 +229,12 @@ impl SledLog {
         Some(Self { disk, durable: Arc::default() }.entry(index).ok()?.0.log_id)
     }
 
-    /// The stored vote and the last log id, which is that of a snapshot where there is no entry.
+    /// The stored vote and the last log id. With no entries, that is the last purged id.
     pub fn end(&self) -> Result<(Option<Vote>, Option<LogId>), StoreError> {
         Ok((self.meta(VOTE)?, self.log_state()?.last_log_id))
     }
 
-    /// Adds to `batch` that this log belongs to `identity` and begins after `at`, where a snapshot ends.
+    /// Adds writes to `batch` that reset the log to `identity`, with no entries after the snapshot at `at`.
     pub fn restart(&self, batch: &mut WriteBatch, identity: Identity, vote: Vote, at: LogId) -> Result<(), StoreError> {
         batch.remove_range(&entry_key(0), ENTRIES_END);
         batch.remove_range(LOST, LOST_END);

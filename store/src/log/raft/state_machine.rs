@@ -1,11 +1,11 @@
 //! The replicated state as openraft's state machine.
 //!
-//! The state lives in memory and is published after every applied batch. On disk there is the last snapshot and the log
-//! after it: a restarted node loads the one and applies the other up to what it knew to be committed, so nothing but the
-//! log itself is written per command.
+//! The state is kept in memory and published after every applied batch. The disk holds the last snapshot and the log
+//! after it. A restarted node loads the snapshot and replays the log up to the stored commit index, so a command needs
+//! no write besides its log entry.
 //!
-//! Invariants: the published state is exactly the state after `applied`.
-//! A snapshot on disk is whole: its record names the slot of its bytes, and both become durable together.
+//! Invariants: the published state is exactly the state after `applied`. A snapshot's record and bytes become durable
+//! atomically.
 //!
 //! The digest covers each entry's id and stored bytes, and nothing that this build encodes. It is zero until the first entry
 //! of format 2, which a leader writes when it is elected: earlier releases computed no digest, or one that cannot be
@@ -39,7 +39,7 @@ pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 const RECORD: &[u8] = b"Ms";
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// Where the current snapshot is and what it covers.
+/// The current snapshot's metadata and storage slot.
 #[derive(Clone, Serialize, Deserialize)]
 struct SnapshotRecord {
     meta: SnapshotMeta,
@@ -62,8 +62,8 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// The state machine as of the last snapshot in `disk`, and the channel on which it publishes its state. What it applies is noted in
-    /// `history`, up to so many digests.
+    /// Loads the last snapshot in `disk`, and returns the state machine and its output channels. The last
+    /// `digests_kept` digests are recorded in `history`.
     pub fn open(
         disk: Disk,
         history: Arc<std::sync::Mutex<History>>,
@@ -98,8 +98,7 @@ fn load(disk: &Disk) -> Result<Option<(SnapshotRecord, Vec<u8>)>, StoreError> {
     Ok(Some((record, bytes)))
 }
 
-/// Replaces the snapshot on disk, unless a newer one is there; returns when it is durable. `saving` keeps a snapshot that
-/// is being built apart from one that is being installed.
+/// Durably replaces the stored snapshot, unless that is newer. `saving` serializes building and installing.
 async fn save(disk: &Disk, saving: &Mutex<()>, meta: &SnapshotMeta, bytes: &[u8]) -> Result<(), StoreError> {
     let _alone = saving.lock().await;
     let old = load(disk)?.map(|(record, _)| record);
@@ -111,7 +110,7 @@ async fn save(disk: &Disk, saving: &Mutex<()>, meta: &SnapshotMeta, bytes: &[u8]
     Ok(disk.write(batch).await?)
 }
 
-/// Adds to `batch` that this is the snapshot.
+/// Adds the writes that replace the snapshot to `batch`.
 pub(in crate::log) fn replace(
     disk: &Disk,
     batch: &mut WriteBatch,
@@ -131,7 +130,7 @@ pub(in crate::log) fn snapshot(disk: &Disk) -> Result<(MeshState, Option<LogId>)
     Ok((contents(&bytes, record.meta.last_log_id)?.0, record.meta.last_log_id))
 }
 
-/// A snapshot's bytes: the state, and the last entries that led to it.
+/// Encodes a snapshot: the format, the state and the recent digests.
 pub(in crate::log) fn snapshot_bytes(state: &MeshState, history: &History) -> Result<Vec<u8>, CborError> {
     cbor::to_vec(&(SNAPSHOT_FORMAT, state, history))
 }
@@ -170,7 +169,7 @@ fn format_1_contents(bytes: &[u8], index: u64) -> Option<(MeshState, History)> {
     Some((upgrade(state, StoredExtensions::default()), history))
 }
 
-/// The step of one entry.
+/// Applies one entry and advances the digest.
 pub(in crate::log) fn apply_entry(state: &mut MeshState, entry: &Entry) -> EntryOutcome {
     let outcome = match &entry.payload {
         Payload::Normal(command) => {
@@ -279,7 +278,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = SnapshotMeta {
             last_log_id: self.applied,
             last_membership: self.membership.clone(),
-            // Equal logs give equal bytes, so what a snapshot covers names it.
+            // Equal logs give equal bytes, so the last log id identifies the snapshot.
             snapshot_id: applied,
         };
         let build = async {
@@ -309,7 +308,7 @@ mod tests {
         LogId::new(CommittedLeaderId::new(2, NodeId(1)), index)
     }
 
-    /// An entry as it is read from a disk that holds this one field beside the id.
+    /// Decodes an entry that was stored with only its id and this field.
     fn stored(index: u64, field: &str, value: Value) -> Entry {
         let fields = BTreeMap::from([("log_id", serde_cbor::value::to_value(log_id(index)).unwrap()), (field, value)]);
         cbor::from_slice(&cbor::to_vec(&fields).unwrap(), usize::MAX).unwrap()

@@ -1,4 +1,4 @@
-//! The consensus library, told about our types: proposals in, outcomes out, members by `NodeId`.
+//! openraft's type configuration and the format of log entries.
 //!
 //! Invariant: an [`Entry`] is encoded once, by the leader that creates it. Every member stores and forwards those bytes
 //! unchanged, so the log's digest can cover them whatever build reads them. Entries of format 1 have no such bytes.
@@ -20,18 +20,18 @@ use std::io::Cursor;
 /// [`Payload::Update`], and stores a model's details inside the model. Format 1 also has `payload` and `author` in place of `body`.
 pub const ENTRY_FORMAT: u32 = 6;
 
-/// What came of an entry. Only an update yields an error.
+/// The result of applying an entry. Only an update yields an error.
 pub type EntryOutcome = Result<Outcome, UpdateRefusal>;
 
-/// What the consensus group keeps per member: enough to call it. Names and addresses are in the replicated state; this
-/// copy is needed before that state has reached a newcomer.
+/// A member's record in the Raft membership. Names and addresses are in the replicated state, but a new member needs
+/// this identity before it has that state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftNode {
     /// Its network identity.
     pub peer: Peer,
 }
 
-/// What a member can propose.
+/// A change that a member can propose.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Operation {
     /// A change of the state.
@@ -40,12 +40,12 @@ pub enum Operation {
     Update(Update),
 }
 
-/// An operation with its author, on its way into the log.
+/// An operation and its author, before it becomes an entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The member whose word it is.
+    /// The proposing member.
     pub author: NodeId,
-    /// Its word.
+    /// The proposed change.
     pub operation: Operation,
 }
 
@@ -53,7 +53,7 @@ pub struct Proposal {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "StoredEntry", into = "StoredEntry")]
 pub struct Entry {
-    /// Its place, and the leader that put it there.
+    /// Its term, leader and index.
     pub log_id: LogId,
     /// Its content.
     pub payload: Payload,
@@ -112,7 +112,7 @@ fn decode_body(body: &[u8]) -> Result<(Payload, Option<NodeId>), CborError> {
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Payload {
-    /// Nothing: a new leader begins its term with it.
+    /// The no-op with which a leader begins its term.
     Blank,
     /// A command to the state.
     Normal(Command),
@@ -134,7 +134,7 @@ impl Entry {
         self.body.as_ref().map(|body| body.as_slice())
     }
 
-    /// Who stands behind the command, if the entry says so.
+    /// The command's author and the leader that appended it, if the entry has an author.
     pub fn origin(&self) -> Option<Origin> {
         Some(Origin { author: self.author?, leader: self.log_id.leader_id.node_id })
     }

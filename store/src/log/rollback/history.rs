@@ -1,26 +1,26 @@
-//! Digests of the entries that a node applied last, by which two logs are compared. Pure.
+//! Digests of recently applied entries, used to compare two logs.
 
 use crate::state::Applied;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// What a node finds when it looks for a part of the log in its own.
+/// The result of looking up another node's digest in this node's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Comparison {
-    /// It has applied the same.
+    /// The digests match.
     Same,
-    /// It has applied something else.
+    /// The digests differ.
     Other,
-    /// It has not got so far, or does not know any more.
+    /// The index is not applied yet, or too old.
     Unknown,
 }
 
-/// The last entries that this node has applied, without a gap. They are a part of every snapshot, so whoever installs one knows them too.
+/// The digests of the most recently applied entries, without gaps. Every snapshot includes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Packed", into = "Packed")]
 pub(crate) struct History(VecDeque<Applied>);
 
-/// A history as it is written: the index of its first entry, and all digests in a row.
+/// The encoded form of a history: the first index and the concatenated digests.
 #[derive(Serialize, Deserialize)]
 struct Packed {
     first: u64,
@@ -47,16 +47,16 @@ impl TryFrom<Packed> for History {
 }
 
 impl History {
-    /// Most entries, 16 bytes each.
+    /// Maximum length. Each digest takes 16 bytes.
     pub const MAX: usize = 4096;
 
-    /// Adds the next entry, and forgets the first ones beyond so many.
+    /// Appends an entry and keeps only the last `kept`.
     pub fn push(&mut self, applied: Applied, kept: usize) {
         self.0.push_back(applied);
         self.0.drain(..self.0.len().saturating_sub(kept));
     }
 
-    /// So many entries up to this one, which is among them.
+    /// The last `count` entries up to and including `index`.
     pub fn until(&self, index: u64, count: usize) -> Self {
         let known = self.0.iter().rev().skip_while(|entry| entry.index > index).take(count);
         Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
@@ -73,7 +73,7 @@ impl History {
         }
     }
 
-    /// Looks for what another node has applied.
+    /// Compares another node's last applied entry with this history.
     pub fn compare(&self, other: Applied) -> Comparison {
         let first = self.0.front().map_or(0, |first| first.index);
         let own = other.index.checked_sub(first).and_then(|at| self.0.get(at as usize));

@@ -1,11 +1,12 @@
-//! Whether this node's log is still what it was: a disk can be put back to an earlier state, and only the other members can tell.
+//! Detects that this node's log was rolled back, for example by restoring a backup, which only other members can
+//! notice.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
 //! | [`history`] | digests of the last applied entries (pure) |
-//! | [`standing`] | what follows from what the others remember, and have applied (pure) |
-//! | [`others`] | what this node remembers of the other members (pure) |
-//! | [`recall`] | asks them, and remembers theirs |
+//! | [`standing`] | derives a verdict from the other members' records (pure) |
+//! | [`others`] | this node's records of the other members (pure) |
+//! | [`recall`] | queries the other members and persists the records |
 
 pub mod history;
 pub mod others;

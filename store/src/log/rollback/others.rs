@@ -1,4 +1,4 @@
-//! What this node remembers of the other members' logs. Pure, and bounded for each member.
+//! Records the other members' log progress, in bounded space per member.
 
 use super::history::{Comparison, History};
 use super::standing::{Durable, Progress, Standing};
@@ -7,41 +7,41 @@ use crate::log::voting::voters::majority;
 use crate::state::Applied;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Entries that are remembered of what each member shares with this node. A member that lost power comes back with a few less than it had.
+/// Digests kept up to each member's reported index. After a power cut, a member may restart a few entries behind it.
 const SHARED_MAX: usize = 64;
 /// Later entries that are remembered too. A member may apply them and crash before it reports that.
 const UNREPORTED_MAX: usize = 64;
 
-/// What this node knows of the others' progress.
+/// This node's records of the other members' progress.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Others {
     known: Known,
-    /// What members say that they have applied, until this node has too.
+    /// Each member's reported applied entry, kept until this node has applied it too.
     said: BTreeMap<NodeId, Applied>,
     parted: BTreeMap<NodeId, u64>,
 }
 
-/// What is kept on the disk of that.
+/// The persistent part of [`Others`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
-    /// How far they have got for good.
+    /// Each member's highest reported durable term and index.
     pub durable: BTreeMap<NodeId, Durable>,
-    /// The last entries that they and this node have applied: by these a member is known again, however long it was away.
+    /// The last digests that each member shares with this node. They validate its log after an absence of any length.
     pub shared: BTreeMap<NodeId, History>,
 }
 
 impl Others {
-    /// What was remembered before.
+    /// Resumes from stored records.
     pub fn new(known: Known) -> Self {
         Self { known, ..Self::default() }
     }
 
-    /// What is to be kept.
+    /// The records to persist.
     pub fn known(&self) -> &Known {
         &self.known
     }
 
-    /// Takes note of what a member says. Whether it has parted from this node is news, and returned, once.
+    /// Records a member's progress. Returns `true` the first time that its log is found to have diverged.
     pub fn heard(&mut self, node: NodeId, progress: Progress, history: &History) -> bool {
         let known = self.known.durable.entry(node).or_default();
         *known = known.max(progress.durable);
@@ -50,7 +50,7 @@ impl Others {
         history.compare(progress.applied) == Comparison::Other && self.has_parted(node, progress.applied.index)
     }
 
-    /// Takes note of what the members have in common with this node, which has applied more meanwhile.
+    /// Updates the shared digests after this node has applied more entries.
     pub fn share(&mut self, history: &History) {
         self.said.retain(|node, applied| {
             let is_shared = *applied != Applied::default() && history.compare(*applied) == Comparison::Same;
@@ -64,23 +64,23 @@ impl Others {
         }
     }
 
-    /// Looks for what a member has applied in what it had in common with this node.
+    /// Compares a member's last applied entry with the digests that it shared with this node.
     pub fn compare(&self, node: NodeId, theirs: Applied) -> Comparison {
         self.known.shared.get(&node).map_or(Comparison::Unknown, |shared| shared.compare(theirs))
     }
 
-    /// Takes note that a member has another entry. Whether that is news.
+    /// Marks a member as diverged at `index`. Returns whether it was not marked yet.
     pub fn has_parted(&mut self, node: NodeId, index: u64) -> bool {
         self.parted.insert(node, index).is_none()
     }
 
-    /// What is remembered of a member.
+    /// A member's highest reported durable term and index.
     pub fn of(&self, node: NodeId) -> Durable {
         self.known.durable.get(&node).copied().unwrap_or_default()
     }
 
-    /// What follows from that, where these vote (two sets while they are being changed): a majority is right. One that votes alone is
-    /// none: it has agreed on everything, so it is the one that has lost what another member has.
+    /// Declares this node diverged if a majority of any voter set disagrees with it. A sole voter is not such a
+    /// majority: it committed every entry, so a mismatch means that it was rolled back itself.
     pub fn standing(&self, voters: &[BTreeSet<NodeId>]) -> Option<Standing> {
         let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.parted.contains_key(node)).count();
         let is_odd = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));
@@ -88,12 +88,12 @@ impl Others {
         is_odd.then_some(Standing::Parted { index })
     }
 
-    /// The members that have parted from this node, each with an entry up to which they differ.
+    /// The diverged members, each with an index at which the digests differ.
     pub fn parted(&self) -> &BTreeMap<NodeId, u64> {
         &self.parted
     }
 
-    /// Forgets all but these.
+    /// Drops the records of non-members.
     pub fn retain(&mut self, members: impl Fn(&NodeId) -> bool) {
         self.known.durable.retain(|node, _| members(node));
         self.known.shared.retain(|node, _| members(node));

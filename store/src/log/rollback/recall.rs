@@ -1,6 +1,6 @@
-//! Asks the members what they remember of this node's log, and remembers theirs.
+//! Drives rollback detection: queries the members' records of this node, and persists this node's records of them.
 //!
-//! Owns [`Recollection`]. Decisions are in [`super::standing`].
+//! The decisions are in [`super::standing`].
 
 use super::history::{Comparison, History};
 use super::others::{Known, Others};
@@ -20,17 +20,17 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long voters that start together wait for one that has not started. Until then a mesh takes no writes if all its nodes were off.
+/// Time that starting voters wait for an absent one. After a full restart, the mesh accepts no writes until then.
 const STARTING: Duration = Duration::from_secs(5);
-/// Pause before those that have not answered are asked again, until this node may vote, and from then on.
+/// Delay between query rounds before this node may vote, and afterwards.
 const AGAIN: Duration = Duration::from_millis(100);
 const LATER: Duration = Duration::from_secs(2);
 
-/// Pause between two looks at what is to be kept of the others.
+/// Interval between saves of the other members' progress.
 const SAVED_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a member has to answer, after asking has gone on for `elapsed`. Short at first, so that a dead member delays a start little;
-/// then long enough to open a stream on a slow link.
+/// The reply timeout after querying for `elapsed`. It starts short, so that a dead member barely delays startup, and
+/// grows enough to open a stream on a slow link.
 fn reply_timeout(elapsed: Duration) -> Duration {
     Duration::from_secs(match elapsed.as_secs() {
         0 => 1,
@@ -39,9 +39,9 @@ fn reply_timeout(elapsed: Duration) -> Duration {
     })
 }
 
-/// What this node and the others remember of one another.
+/// This node's rollback detector.
 pub(in crate::log) struct Recollection {
-    /// Given up at shutdown, when the database is closed.
+    /// Dropped at shutdown, so that the database can close.
     store: Mutex<Option<SledLog>>,
     durable: Arc<Mutex<Durable>>,
     recall: Mutex<Recall>,
@@ -52,8 +52,8 @@ pub(in crate::log) struct Recollection {
 }
 
 impl Recollection {
-    /// A node that has just opened its log. Only that of a mesh which it has just created cannot have gone back. An empty one can: the node
-    /// may have been admitted before.
+    /// Creates the detector for a newly opened log. Only the log of a mesh that was just created is confirmed at once.
+    /// An empty log is not, because the node may have been admitted before.
     pub fn new(store: SledLog, creates: bool, history: Arc<Mutex<History>>) -> Result<Self, StoreError> {
         let standing = if creates { Standing::Confirmed } else { store.lost()?.unwrap_or(Standing::Unconfirmed) };
         let others = Others::new(store.known()?);
@@ -68,7 +68,7 @@ impl Recollection {
         })
     }
 
-    /// Lets the database be closed.
+    /// Releases the database.
     pub fn close(&self) {
         lock(&self.store).take();
     }
@@ -94,12 +94,12 @@ impl Recollection {
         }
     }
 
-    /// Whether this node can be a member no more under the id that it has.
+    /// Whether this log is invalid, so that the node must rejoin under a new id.
     pub fn is_lost(&self) -> bool {
         self.standing.borrow().is_lost()
     }
 
-    /// Takes note of how far a member says that it has got.
+    /// Records a member's reported progress.
     pub fn heard(&self, local: &LocalMember, node: NodeId, progress: Progress) {
         let is_news = {
             let (mut others, history) = (lock(&self.others), lock(&self.history));
@@ -112,9 +112,9 @@ impl Recollection {
         self.compare(local, is_news.then_some((node, progress.applied.index)));
     }
 
-    /// A leader has another entry than this node at an index that this node has applied. Nothing here is replaced by it.
+    /// Records that a leader's entry conflicts with one that this node has applied. The applied entry is kept.
     pub fn contradicted(&self, local: &LocalMember, leader: NodeId, Contradiction { index, is_agreed }: Contradiction) {
-        // Who votes alone takes everything for agreed on.
+        // If this node knows of only one voter, the leader's commit index proves nothing.
         if is_agreed && local.voters.borrow().len() > 1 {
             self.lose(Standing::Parted { index });
         }
@@ -122,10 +122,10 @@ impl Recollection {
         self.compare(local, is_news.then_some((leader, index)));
     }
 
-    /// A member asks whether this node has applied the same, before it takes a snapshot for more of it.
+    /// Handles a member's check, before it installs a snapshot, that its applied entries are in this node's log.
     pub fn compared(&self, local: &LocalMember, from: &Peer, theirs: Applied) -> Comparison {
         let node = local.state.borrow().node_of(from);
-        // The history must not be held while others are looked at.
+        // Release the history lock before locking `others`.
         let found = lock(&self.history).compare(theirs);
         let found = match (found, node) {
             (Comparison::Unknown, Some(node)) => lock(&self.others).compare(node, theirs),
@@ -137,7 +137,7 @@ impl Recollection {
         found
     }
 
-    /// Whether the snapshot of a leader may replace what this node has applied, where the leader has `found` this in its own log.
+    /// Whether a leader's snapshot may replace the applied entries, given the leader's comparison `found`.
     pub fn may_replace(&self, local: &LocalMember, leader: NodeId, applied: Applied, found: Comparison) -> bool {
         let index = applied.index;
         match found {
@@ -148,7 +148,7 @@ impl Recollection {
         found == Comparison::Same
     }
 
-    /// Looks at who has parted from this node, after news of it.
+    /// Publishes the diverged members, and checks whether they are a majority.
     fn compare(&self, local: &LocalMember, news: Option<(NodeId, u64)>) {
         if let Some((node, index)) = news {
             tracing::error!(%node, index, "the log of another member has diverged from this node's");
@@ -167,13 +167,13 @@ impl Recollection {
         }
     }
 
-    /// How far this node remembers another to have got.
+    /// The highest durable progress known for `node`.
     pub fn of(&self, local: &LocalMember, node: NodeId) -> Durable {
         let remembered = lock(&self.others).of(node);
         let metrics = local.raft.metrics();
         let metrics = metrics.borrow();
         let matched = metrics.replication.as_ref().and_then(|matched| matched.get(&node).copied().flatten());
-        // What is not agreed on yet may have been replaced under another leader.
+        // Uncommitted entries may have been replaced under another leader.
         let index = matched.index().min(metrics.last_applied.index()).unwrap_or(0);
         remembered.max(Durable { term: 0, index })
     }
@@ -183,7 +183,7 @@ impl Recollection {
         lock(&self.durable).term
     }
 
-    /// How far this node has got.
+    /// This node's progress, for gossip.
     pub fn progress(&self, local: &LocalMember) -> Progress {
         let applied: Applied = local.published.state.borrow().applied;
         let durable = *lock(&self.durable);
@@ -192,7 +192,7 @@ impl Recollection {
 
     fn lose(&self, standing: Standing) {
         self.standing.send_if_modified(|now| {
-            // The first reason counts.
+            // Keep the first cause.
             let news = !now.is_lost();
             if news {
                 *now = standing;
@@ -222,7 +222,7 @@ impl Recollection {
     }
 }
 
-/// Keeps on the disk that this node's log is not what it was, as soon as it has been told.
+/// Persists the verdict as soon as this log is found to be invalid.
 pub(in crate::log) async fn remember_loss(member: Weak<LocalMember>) {
     let Some(mut standing) = member.upgrade().map(|local| local.recollection.standing()) else { return };
     let Ok(lost) = standing.wait_for(|standing| standing.is_lost()).await.map(|lost| *lost) else { return };
@@ -234,7 +234,8 @@ pub(in crate::log) async fn remember_loss(member: Weak<LocalMember>) {
     }
 }
 
-/// Keeps on the disk what is remembered of the others, so that a mesh whose nodes all start at once remembers too; until the log stops.
+/// Periodically persists the other members' progress, so that rollbacks are detected even after all nodes restart at
+/// once.
 pub(in crate::log) async fn remember(member: Weak<LocalMember>) {
     let mut saved = Known::default();
     loop {
@@ -258,7 +259,7 @@ pub(in crate::log) async fn remember(member: Weak<LocalMember>) {
     }
 }
 
-/// Asks until every member has answered, or the log stops.
+/// Queries the members until all have replied or the log stops.
 pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
     let started = runtime::now();
     loop {
@@ -318,8 +319,8 @@ async fn ask(local: &LocalMember, nodes: BTreeMap<NodeId, Peer>, limit: Duration
     }
 }
 
-/// Waits until this node's vote does not count any more, after it has left or was admitted anew. If it stopped before, it could take
-/// the quorum with it. It may not hear of it itself, since nobody sends it the log any more; so it asks.
+/// Waits until this node, having left or been readmitted, is no longer a voter. Stopping earlier could cost the mesh
+/// its quorum. It polls the others, because the log may no longer be replicated to it.
 pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
     let (node, started) = (local.identity.node, runtime::now());
     loop {
@@ -331,11 +332,11 @@ pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
             let question = call(&*local.transport, local.identity.mesh, other, peer, RpcRequest::Recall(node));
             match timeout(reply_timeout(runtime::now() - started), question).await {
                 Ok(Ok(RpcReply::Recalls(memory))) => memory.has_let_go(node, own),
-                // Who refuses to answer may not know it yet.
+                // A member that refuses the query may not have seen the change yet.
                 _ => false,
             }
         });
-        // Another one that has left may wait for the same, and know no more than this node.
+        // One confirmation is enough. Another former member may be waiting too, with equally stale state.
         if asked.collect::<FuturesUnordered<_>>().any(std::future::ready).await {
             return;
         }

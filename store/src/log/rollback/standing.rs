@@ -1,12 +1,11 @@
-//! Whether this node's log is still what it was: pure.
+//! Decides whether this node's log was rolled back or has diverged. Pure.
 //!
-//! A disk can be put back to an earlier state, from a backup or a snapshot of a virtual machine. Its node has then acknowledged
-//! entries that it does not have any more, and given votes that it does not know of. If it voted now, the mesh could forget
-//! what it has agreed on. Nobody but the other members can tell. So each member remembers how far the others had got
-//! ([`Progress`], as they gossip it), and a node that starts asks them before it votes.
+//! Restoring a backup or a VM snapshot makes a node forget entries that it acknowledged and votes that it cast. If it
+//! then voted, the mesh could lose committed entries. Only other members can detect this, so each records the
+//! [`Progress`] that the others gossip, and a starting node queries them before it votes.
 //!
-//! Owns [`Standing`] and [`Recall`], what the others remember of this node. Invariants: a node votes only once a majority of the
-//! voters has told what it remembers of it, and none remembers more than is there; what a node has applied is never replaced.
+//! Invariants: a node votes only after a majority of the voters has replied and none has recorded more progress than
+//! its log has. Applied entries are never replaced.
 
 use crate::ids::{NodeId, Peer};
 use crate::log::voting::voters::majority;
@@ -14,61 +13,62 @@ use crate::state::Applied;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How far a node says that it has got.
+/// The log progress that a node reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// What it has for good.
+    /// The progress that is on its disk.
     pub durable: Durable,
-    /// What it has applied. That may be more: an entry that a majority has is applied before this node's own disk has it.
+    /// The last applied entry. It may be ahead of `durable`, because a committed entry can be applied before the local
+    /// sync finishes.
     pub applied: Applied,
 }
 
-/// What a node has for good: neither number ever goes back on a disk that keeps its word.
+/// Durable term and commit index. Both are monotonic unless the disk loses synced writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Durable {
-    /// The term it has voted in, on its disk.
+    /// The term of the stored vote.
     pub term: u64,
-    /// The index of an entry that the mesh has agreed on, and that is on its disk. Entries that are not agreed on may be replaced.
+    /// The index of a committed entry that is on disk. Uncommitted entries do not count, because they may be replaced.
     pub index: u64,
 }
 
 impl Durable {
-    /// What is known from both.
+    /// The component-wise maximum.
     pub fn max(self, other: Self) -> Self {
         Self { term: self.term.max(other.term), index: self.index.max(other.index) }
     }
 
-    /// Whether a node that had got so far cannot be one that is at `now`.
+    /// Whether the term or the index exceeds that of `now`, which implies a rollback.
     pub fn is_beyond(self, now: Self) -> bool {
         self.term > now.term || self.index > now.index
     }
 }
 
-/// Whether this node's log is what it was.
+/// The result of rollback detection for this node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// This node has not heard yet what the others remember of it. It does not vote.
+    /// Too few members have replied so far. The node does not vote.
     Unconfirmed,
-    /// As far as the others remember, it is.
+    /// The log is consistent with the other members' records.
     Confirmed,
-    /// It lacks what this node once had.
+    /// The log was rolled back, for example by restoring a backup.
     WentBack {
-        /// What another member remembers.
+        /// The progress that another member recorded.
         remembered: Durable,
-        /// What is there.
+        /// The progress found on disk.
         found: Durable,
     },
-    /// This node is a member under another id, and this log counts no more.
+    /// The node was readmitted under another id, so this log is obsolete.
     Replaced {
-        /// Its id now.
+        /// The new id.
         by: NodeId,
     },
-    /// The log of a majority of the voters is another one.
+    /// The log has diverged from that of a majority of the voters.
     Parted {
-        /// The index of an entry up to which they differ.
+        /// An index at which the digests differ.
         index: u64,
     },
-    /// The others have gone so far on that none can say whether this log is a part of theirs.
+    /// The log is too old for the others to check it against their digests.
     Outdated {
         /// The index of its last entry.
         index: u64,
@@ -81,71 +81,73 @@ impl Standing {
         self == Self::Confirmed
     }
 
-    /// Whether this node can be a member no more under the id that it has.
+    /// Whether the log is invalid, so that the node must rejoin under a new id.
     pub fn is_lost(self) -> bool {
         !matches!(self, Self::Unconfirmed | Self::Confirmed)
     }
 }
 
-/// Who votes, as far as a node knows: two sets while they are being changed.
+/// A node's view of the voter configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Electors {
-    /// The first entry that may say otherwise. That is the one that says so, as long as it is not agreed on.
+    /// The first log index at which the configuration could differ. For an uncommitted configuration, that is its own
+    /// entry.
     pub index: u64,
-    /// The voters.
+    /// The voters: two sets during joint consensus.
     pub voters: Vec<BTreeSet<NodeId>>,
-    /// How they are called.
+    /// The network identities of the Raft group's nodes.
     pub peers: BTreeMap<NodeId, Peer>,
 }
 
-/// What a member answers when it is asked what it remembers.
+/// A member's reply to a rollback query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Memory {
-    /// How far it remembers the log of the node to have got that was asked about.
+    /// The progress that it recorded for the queried node.
     pub durable: Durable,
-    /// Which node it takes the asking peer for, if for a member.
+    /// The caller's current node id, if the caller is a member.
     pub known_as: Option<NodeId>,
-    /// Whether the vote of the node that was asked about counts.
+    /// Whether the queried node is a voter.
     pub votes: bool,
-    /// Whether the one that answers may vote. If not, its own disk may have been put back.
+    /// Whether the responder may vote. If not, it may have been rolled back itself.
     pub may_vote: bool,
-    /// Who votes.
+    /// The responder's view of the voters.
     pub electors: Electors,
 }
 
 impl Memory {
-    /// Whether the vote of `node` counts no more, which is no member any more and knows of `own`. That is agreed on then, so one word
-    /// is enough. Who has not got further than the node itself may not know yet that it votes.
+    /// Whether this reply proves that the former member `node`, whose own view is `own`, is no longer a voter. The
+    /// removal is then committed, so one reply suffices. The responder must be ahead of `node`, or it might not yet
+    /// know that `node` became a voter.
     pub(in crate::log) fn has_let_go(&self, node: NodeId, own: &Electors) -> bool {
         let is_elector = self.electors.voters.iter().any(|voters| voters.contains(&node));
         !self.votes && !is_elector && self.known_as != Some(node) && self.electors.index > own.index
     }
 }
 
-/// What the others remember of this node.
+/// The replies collected by this node's rollback query.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Recall {
-    /// The members when this node was admitted: whom it asks as long as it knows no voters.
+    /// The members at join time. They are queried while no voters are known.
     welcomed_by: BTreeMap<NodeId, Peer>,
-    /// Every member that runs has had the time to answer.
+    /// Whether every running member has had time to reply.
     asked: bool,
-    /// So had those that are starting.
+    /// Whether members that are still starting have had time too.
     waited: bool,
-    /// Who has answered, and whether it may vote.
+    /// The members that replied, and whether each may vote.
     answered: BTreeMap<NodeId, bool>,
     electors: Electors,
-    /// The latest term that others remember this node to have voted in.
+    /// The highest term that the others recorded for this node.
     term: u64,
     lost: Option<Standing>,
 }
 
 impl Recall {
-    /// What is known when a node starts that these members have let in.
+    /// Starts a query, given the members at join time.
     pub fn new(welcomed_by: BTreeMap<NodeId, Peer>) -> Self {
         Self { welcomed_by, ..Self::default() }
     }
 
-    /// A member has told what it remembers of `node`, which is this one. Now its log has got to `found`.
+    /// Records a member's reply about this node, `node`, whose log is at `found`.
     pub fn answer(&mut self, from: NodeId, node: NodeId, found: Durable, memory: Memory) {
         let Memory { durable: remembered, known_as, electors, may_vote, .. } = memory;
         self.answered.insert(from, may_vote);
@@ -157,8 +159,8 @@ impl Recall {
         self.lost = replaced.or(self.lost).or(went_back);
     }
 
-    /// Who votes may have changed since this node heard of it last. A majority of the voters of then knows who votes now, or knows
-    /// those that voted next; so the latest word counts.
+    /// Adopts a newer voter configuration. A majority of each configuration knows a later one, so following the newest
+    /// reply leads to the current voters.
     pub fn learn(&mut self, electors: Electors) {
         let is_newer = electors.index > self.electors.index || self.electors.voters.is_empty();
         if is_newer && !electors.voters.is_empty() {
@@ -166,7 +168,8 @@ impl Recall {
         }
     }
 
-    /// Those that are still to be asked, of the members and of the voters, but `node`: who was starting may know more now.
+    /// The members and voters, other than `node`, that remain to be queried. This includes those that replied while
+    /// unconfirmed, since they may know more now.
     pub fn open(&self, node: NodeId, members: BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
         let known = if self.electors.voters.is_empty() { &self.welcomed_by } else { &self.electors.peers };
         let mut open = known.clone();
@@ -175,24 +178,26 @@ impl Recall {
         open
     }
 
-    /// Those that are open are asked, once more.
+    /// Marks the start of a query round.
     pub fn ask(&mut self) {
         self.asked = false;
     }
 
-    /// All have been asked; who has not answered does not run.
+    /// Marks the end of a query round. Members that did not reply count as down.
     pub fn asked(&mut self) {
         self.asked = true;
     }
 
-    /// Who has not answered by now is not starting either.
+    /// Marks the end of the grace period for members that are starting.
     pub fn waited(&mut self) {
         self.waited = true;
     }
 
-    /// Whether a majority of the voters has told `node` what it remembers, and the others had the time to: one of them may remember more. So a
-    /// node that votes alone needs nobody's word, but asks first all the same. Where a whole mesh starts, the disks of a majority may have been
-    /// put back together, so its word counts only once the others had the time to start too.
+    /// Whether a majority of the voters has replied and the round is over. The round must finish, even for a sole
+    /// voter, because any member may have recorded more progress.
+    ///
+    /// When a whole mesh starts, a majority may have been rolled back together. A majority of unconfirmed voters
+    /// therefore counts only after the grace period.
     fn has_quorum(&self, node: NodeId) -> bool {
         let is_majority = |voters: &BTreeSet<NodeId>| {
             let of = |counts: fn(bool) -> bool| {
@@ -207,7 +212,7 @@ impl Recall {
         self.asked && !voters.is_empty() && voters.iter().all(is_majority)
     }
 
-    /// What follows for `node`.
+    /// The current verdict for `node`.
     pub fn standing(&self, node: NodeId) -> Standing {
         match self.lost {
             Some(lost) => lost,
@@ -216,38 +221,38 @@ impl Recall {
         }
     }
 
-    /// Whether `node` may acknowledge entries of a leader of this term. One that has forgotten a later term, in which it voted for another,
-    /// would give a majority to a leader that is none any more.
+    /// Whether `node` may acknowledge entries from a leader of `term`. If it has forgotten a vote in a later term,
+    /// doing so could give a deposed leader a majority.
     pub fn may_follow(&self, node: NodeId, term: u64) -> bool {
         let nobody_to_ask = self.electors.voters.is_empty() && self.welcomed_by.is_empty();
         nobody_to_ask || (self.has_quorum(node) && term >= self.term)
     }
 }
 
-/// What follows for a node that votes alone and has `found`, where another member has applied `theirs`, which is news to it or not. It has
-/// agreed on every entry by itself, so it has lost what is there and not here; however late it hears of it.
+/// The verdict for a sole voter at `found`, given that another member has applied `theirs`. `is_news` means that this
+/// entry was just found to conflict. A sole voter committed every entry itself, so any entry that it lacks proves a
+/// rollback, however late it is reported.
 pub(in crate::log) fn standing_alone(found: Durable, theirs: Applied, is_news: bool) -> Option<Standing> {
     (is_news || theirs.index > found.index).then_some(Standing::Parted { index: theirs.index })
 }
 
-/// Whether `node` agrees on every entry by itself.
+/// Whether `node` is the sole voter.
 pub(in crate::log) fn votes_alone(node: NodeId, voters: &[BTreeSet<NodeId>]) -> bool {
     !voters.is_empty() && voters.iter().all(|voters| voters.len() == 1 && voters.contains(&node))
 }
 
-/// What a leader's message says of entries that this node has applied, if it says something else: its log, or this node's, is not what
-/// it was.
+/// A conflict between a leader's entry and one that this node has applied. One of the two logs was rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::log) struct Contradiction {
-    /// The first entry on which they differ.
+    /// The first conflicting index.
     pub index: u64,
-    /// Whether the leader takes its own for agreed on.
+    /// Whether the leader considers its entry committed.
     pub is_agreed: bool,
 }
 
 impl Contradiction {
-    /// Looks for one in the entries that a leader names, of which those up to `committed` are agreed on. `own` tells what this node has
-    /// applied at an index, if it knows.
+    /// Finds the first conflict among the entries that a leader names. `committed` is the leader's commit index, and
+    /// `own` returns the entry applied here at an index, if known.
     pub fn find<E: PartialEq>(
         named: impl IntoIterator<Item = (u64, E)>,
         committed: Option<u64>,
@@ -270,7 +275,7 @@ pub(super) mod tests {
 
     const FOUND: Durable = Durable { term: 3, index: 40 };
 
-    /// A node that knows that these vote.
+    /// A finished query round with these voter sets.
     fn recall(voters: &[&[u64]]) -> Recall {
         let mut recall = Recall::default();
         recall.learn(electors(7, voters));
@@ -308,7 +313,7 @@ pub(super) mod tests {
         recall.asked();
         check(&recall, Standing::Confirmed);
         assert_eq!(open(&recall), set(&[3, 4]));
-        // A late word counts too.
+        // A late reply counts too.
         let remembered = Durable { term: 3, index: 41 };
         says(&mut recall, 3, remembered);
         check(&recall, Standing::WentBack { remembered, found: FOUND });
@@ -327,7 +332,7 @@ pub(super) mod tests {
         check(&one_is_gone, Standing::Confirmed);
         hears(&mut all, 3);
         check(&all, Standing::Confirmed);
-        // One that may vote has had its answers.
+        // A member that may vote has finished its own query.
         let mut joined = recall(&[&[1, 2, 3]]);
         hears(&mut joined, 2);
         assert!(joined.open(NodeId(1), BTreeMap::new()).contains_key(&NodeId(2)), "it may know more soon");
@@ -386,14 +391,14 @@ pub(super) mod tests {
         newcomer.asked();
         check(&newcomer, Standing::Confirmed);
         assert!(newcomer.may_follow(NodeId(1), 9));
-        // Its id had a log before.
+        // A member recorded an earlier log under this id.
         newcomer.answer(NodeId(3), NodeId(1), Durable::default(), told(FOUND));
         check(&newcomer, Standing::WentBack { remembered: FOUND, found: Durable::default() });
     }
 
     #[test]
     fn a_change_of_voters_that_others_never_agreed_on_keeps_nobody_waiting() {
-        // Entry 7 names nodes that are gone; the others have agreed on another entry 7.
+        // Entry 7 names nodes that are gone, and the others committed a different entry 7.
         let mut left = recall(&[&[1, 8, 9]]);
         let memory = Memory { may_vote: true, electors: electors(8, &[&[1, 2, 3]]), ..Memory::default() };
         left.answer(NodeId(2), NodeId(1), FOUND, memory);

@@ -1,5 +1,4 @@
-//! Damage to the database's files, as a failing disk or a careless copy does it: it is found and named when the log is opened, or
-//! it has cost nothing.
+//! Corrupts the database's files. Each corruption must be reported when the log is opened, or lose no data.
 
 use super::power_cut::{PAGE, check, entry, freeze, live, thaw};
 use crate::disk::{Disk, OpenError};
@@ -61,6 +60,6 @@ async fn no_damage_loses_in_silence_what_was_acknowledged() {
             Err(other) => panic!("{what}: {other}"),
         }
     }
-    // Most of the large file is free space, and sled does without the first bytes of `conf`.
+    // Most of the large file is free space, and sled does not need the first bytes of `conf`.
     assert!(found > 100 && harmless > 0, "{found} found, {harmless} harmless");
 }

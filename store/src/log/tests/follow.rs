@@ -1,4 +1,4 @@
-//! What a log tells of itself: after a start in the middle of a change, and when the consensus library fails.
+//! The published status after a restart during a membership change, and after a panic in openraft.
 
 use crate::disk::Disk;
 use crate::ids::{MeshId, NodeId, Peer};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// No other node is there.
+/// A transport that reaches no node.
 struct Nobody;
 
 impl Transport for Nobody {
@@ -28,7 +28,8 @@ fn set(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// The voters that count and the settled ones, in a log of these `configurations` that is agreed on up to this index.
+/// Starts a log with these `configurations`, committed up to index `agreed`, and returns its current and settled
+/// voters.
 async fn voters(configurations: &[&[&[u64]]], agreed: usize) -> [BTreeSet<NodeId>; 2] {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::open(&dir.path().join("log"), None).unwrap();
@@ -44,7 +45,7 @@ async fn voters(configurations: &[&[&[u64]]], agreed: usize) -> [BTreeSet<NodeId
     store.blocking_append(entries.clone()).await.unwrap();
     store.save_committed(Some(entries[agreed].log_id)).await.unwrap();
     let log = Log::start(disk, store, identity, false, Arc::new(Nobody), Timing::default()).await.unwrap();
-    // Once it has stopped, it has published all that it would.
+    // After the shutdown, no further update can arrive.
     log.clone().shutdown().await;
     log.voters().wait_for(|_| false).await.unwrap_err();
     [log.voters().borrow().clone(), log.settled_voters()]

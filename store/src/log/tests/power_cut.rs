@@ -1,8 +1,7 @@
-//! Power cuts: what was acknowledged is there again, whatever else the disk had got to.
+//! Checks that acknowledged writes survive a power cut.
 //!
-//! The files are copied where a power cut would freeze them: right after an fdatasync (nothing
-//! later has reached the disk), and torn, with any part of the later writes on the disk and the
-//! rest lost. A store opened from the copy must hold everything acknowledged up to that fdatasync.
+//! A cut is simulated by copying the files right after an fdatasync, either as they are or torn, with a random subset
+//! of the later writes. The copy must contain everything that was acknowledged up to that fdatasync.
 
 use crate::disk::{Disk, SyncFile, WriteBatch};
 use crate::ids::NodeId;
@@ -18,21 +17,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// The unit in which a disk writes a page or loses it.
+/// The unit of atomic disk writes.
 pub(super) const PAGE: usize = 4096;
 
 fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term, NodeId(1)), index)
 }
 
-/// An entry of about `bytes` bytes, which names itself.
+/// An entry of about `bytes` bytes that contains its own term and index.
 pub(super) fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let name = format!("{term}/{index}/{}", "x".repeat(bytes));
     let command = Command::Readdress { node: NodeId(index), name, addresses: vec![] };
     Entry::new(log_id(term, index), Payload::Normal(command), Some(NodeId(index)))
 }
 
-/// The files of a database as they are now: name and content.
+/// A copy of a database's files, as names and contents.
 pub(super) type Files = Vec<(PathBuf, Vec<u8>)>;
 
 pub(super) fn freeze(path: &Path) -> Files {
@@ -55,7 +54,7 @@ pub(super) fn thaw(files: &Files) -> tempfile::TempDir {
     dir
 }
 
-/// What a cut leaves when, after `synced`, some pages of `later` reached the disk and others not.
+/// Simulates a torn write: `synced` plus a random subset of the pages of `later`.
 fn tear(synced: &Files, later: &Files, rng: &mut StdRng) -> Files {
     let share = rng.random_range(0.0..1.0);
     let old = |name: &PathBuf| synced.iter().find(|(other, _)| other == name).map(|(_, bytes)| bytes.as_slice());
@@ -63,7 +62,7 @@ fn tear(synced: &Files, later: &Files, rng: &mut StdRng) -> Files {
     for (name, new) in later {
         let old = old(name).unwrap_or_default();
         if name == Path::new("durable") {
-            // It may know of an fdatasync between the two states, which this cut does as if there was none.
+            // The later mark may record an intermediate fdatasync, which this cut pretends did not happen.
             torn.push((name.clone(), old.to_vec()));
             continue;
         }
@@ -84,7 +83,7 @@ fn tear(synced: &Files, later: &Files, rng: &mut StdRng) -> Files {
     torn
 }
 
-/// What was acknowledged.
+/// The acknowledged writes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Known {
     vote: Option<Vote>,
@@ -105,7 +104,7 @@ pub(super) async fn check(files: &Files, known: &Known, what: &str) {
     let (mut machine, _) = StateMachine::open(disk.clone(), Default::default(), 100).unwrap();
     let snapshot = machine.applied_state().await.unwrap().0;
     assert!(snapshot >= known.snapshot, "{what}: snapshot {snapshot:?}");
-    // Entries may be gone only where a later purge got through, which needs the snapshot.
+    // Entries may be missing only after a purge, which requires a snapshot.
     let purged = state.last_purged_log_id;
     assert!(snapshot >= purged, "{what}: purged {purged:?} beyond snapshot {snapshot:?}");
     for entry in &known.entries {
@@ -137,7 +136,7 @@ pub(super) async fn live(disk: Disk, steps: u64, rng: &mut StdRng, mut between: 
                 known.vote = Some(vote);
             }
             5 if next > 3 => {
-                // A conflicting tail is dropped; from here on nobody counts on it.
+                // Truncate a conflicting tail. Those entries need not survive any more.
                 next -= 2;
                 known.entries.retain(|entry| entry.log_id.index < next);
                 between(&known);
@@ -216,7 +215,7 @@ async fn everything_acknowledged_survives_a_torn_cut() {
         let mut before: Option<(Files, Known)> = None;
         let mut tearing = StdRng::seed_from_u64(seed + 1000);
         live(disk, 32, &mut rng, |known| {
-            // Between the last step's fdatasync and this one's lie the writes that may be torn.
+            // The writes between the previous fdatasync and this one may be torn.
             let now = synced.lock().unwrap().clone();
             if let Some((old, acknowledged)) = before.take() {
                 cuts.push((tear(&old, &now, &mut tearing), acknowledged));
@@ -256,7 +255,7 @@ async fn a_failed_fdatasync_is_never_forgotten() {
     };
     disk.write(one(1)).await.unwrap();
     for value in 2..5 {
-        // The call would succeed again, but what it would vouch for is not known any more.
+        // A later fdatasync would succeed, but cannot prove that the earlier writes are durable.
         let error = disk.write(one(value)).await.unwrap_err().to_string();
         assert!(error.contains("lost a page"), "{error}");
     }

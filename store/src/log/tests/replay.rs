@@ -1,4 +1,5 @@
-//! Seeded histories of every kind of entry. They give what release 8d6fda7 gave, from any snapshot, and in every view.
+//! Replays seeded histories with every kind of entry. The results must match release 8d6fda7, from any snapshot and in
+//! every view.
 
 use crate::internal::MeshState;
 use crate::log::raft::state_machine::{apply_entry, contents, snapshot_bytes};

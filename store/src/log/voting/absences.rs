@@ -1,33 +1,33 @@
-//! For how long each member was off while this node ran. Pure; time is an argument.
+//! Tracks how long each member was offline while this node ran. Pure; time is an argument.
 //!
-//! Of two members, the one that has seen the other off for longer is the one that is usually on. This needs no wall clock, and
-//! a partition counts against both alike.
+//! Of two members, the one that has seen the other offline for longer is the more available. This needs no wall clock,
+//! and a partition counts equally against both.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// An absence counts half after this node has run for this long, so that a change of habits shows within days.
+/// Half-life of an absence, in this node's uptime, so that a new usage pattern shows within days.
 const HALF_LIFE: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Gossip takes about this long to find a member again, so a smaller difference says nothing.
+/// Gossip takes about this long to rediscover a member, so a smaller difference is noise.
 const MARGIN_S: u64 = 10;
 
-/// How much of the time before it joined counts against a newcomer: more than a few reboots, and less than a night.
+/// Maximum initial absence of a new member: more than a few reboots, and less than a night.
 const HEAD_START_MAX_S: f64 = 3600.0;
 
-/// What one node has seen of the others.
+/// The decayed offline time of each other member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Absences {
     seconds: BTreeMap<NodeId, f64>,
-    /// For how long this node has run, up to the limit.
+    /// This node's uptime, capped at [`HEAD_START_MAX_S`].
     head_start_s: f64,
     /// The last member to have joined. Ids only grow.
     newest: NodeId,
 }
 
 impl Absences {
-    /// Takes note of a member that joined after this node, in the order of ids. Returns whether it is new.
+    /// Adds a member that joined after this node. Call it in id order. Returns whether the member is new.
     pub fn admit(&mut self, node: NodeId) -> bool {
         let is_new = node > self.newest;
         if is_new {

@@ -1,4 +1,4 @@
-//! What this node knows of who is on, and what it says of itself in a roll call.
+//! Tracks the members' availability and answers roll calls.
 //!
 //! Drives [`Absences`] and keeps them on disk. They only guide the choice of voters, so losing them is harmless.
 
@@ -23,7 +23,8 @@ const STEP: Duration = Duration::from_secs(10);
 const SAVE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(in crate::log) struct Attendance {
-    /// Set before a stopping node asks anyone. Of two that stop at once, at least one therefore knows of the other.
+    /// Set before a stopping node sends any request, so that of two nodes stopping at once, at least one sees the
+    /// other's flag.
     pub is_stopping: AtomicBool,
     pub down: watch::Sender<BTreeSet<NodeId>>,
     pub absences: Mutex<Absences>,
@@ -70,7 +71,7 @@ pub(in crate::log) async fn count(member: Weak<LocalMember>) {
     }
 }
 
-/// Returns whether there were any.
+/// Adds new members to the absences, and returns whether there were any.
 fn admit_newcomers(local: &LocalMember) -> bool {
     let state = local.state.borrow().clone();
     let mut absences = lock(&local.attendance.absences);

@@ -1,7 +1,7 @@
 //! The leader's changes to the consensus group. [`super::voters`] decides them.
 //!
-//! Invariant: a roll call and the change that rests on it happen under one lock, which also guards the release of a stopping node.
-//! So no vote goes to a node that has been told that it may stop.
+//! Invariant: a roll call and the change based on it happen under one lock, which also guards the release of a stopping
+//! node. A node that was allowed to stop is therefore never made a voter.
 
 use super::voters::{Change, Group, Presence, majority};
 use crate::ids::NodeId;
@@ -24,7 +24,7 @@ pub(super) const ROLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a sole voter compares absences with the others. No event can replace this: a node may not notice that it slept.
 const COMPARE_PERIOD: Duration = Duration::from_secs(5);
 
-/// What the leader remembers between changes.
+/// The leader's state between changes.
 #[derive(Default)]
 pub(in crate::log) struct Changes {
     compared: Option<Instant>,
@@ -37,7 +37,7 @@ pub(in crate::log) async fn reconcile(local: &LocalMember, mut presence: Presenc
     presence.up.insert(own);
     presence.steady.insert(own);
     let mut changes = local.changes.lock().await;
-    // Newcomers, voters, leavers: after one change of each kind another look at the world is due.
+    // At most one change of each kind (add, set voters, remove), after which `presence` may be stale.
     for _ in 0..3 {
         let members: BTreeSet<NodeId> = local.state.borrow().members.keys().copied().collect();
         if *local.leader.borrow() != Some(own) || members.is_empty() {
@@ -63,7 +63,7 @@ pub(in crate::log) async fn reconcile(local: &LocalMember, mut presence: Presenc
 }
 
 impl Changes {
-    /// The change that passes this node's sole vote to a member that is on more, if there is one.
+    /// The change that passes this node's sole vote to a more available member, if there is one.
     async fn pass_vote(&mut self, local: &LocalMember, group: &Group, presence: &Presence) -> Option<Change> {
         let others = &group.eligible(&lasting_members(local), presence) - &group.voters;
         if others.is_empty() || self.compared.is_some_and(|at| runtime::now() < at + COMPARE_PERIOD) {
@@ -86,8 +86,8 @@ pub(super) fn lasting_members(local: &LocalMember) -> BTreeSet<NodeId> {
     lasting.map(|(node, _)| *node).collect()
 }
 
-/// A node that keeps `target` from being chosen now: it is silent or stopping, and would be promoted or is needed for a majority.
-/// A change counts on the new voters from its first entry on.
+/// Finds a silent or stopping node in `target` that would be promoted or is needed for its majority. A change depends
+/// on the new voters from its first entry.
 async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<NodeId> {
     let voting = local.voters.borrow().clone();
     let mut roll = roll_call(local, target, ROLL_TIMEOUT).await;

@@ -1,25 +1,23 @@
-//! The choice of voters, pure, and the leader's next step towards it.
+//! Chooses the voters and the leader's next membership change. Pure.
 //!
-//! Every member replicates the log; an odd number of them vote. The choice prefers stability: a voter keeps its vote
-//! unless it is lost and a member that is there can take over. So two members have one voter, three have three, and from
-//! five members on there are five. Where two of five are lost and nobody can take over, the other three vote: they can
-//! lose one more.
+//! Every member replicates the log, and an odd number vote: one of two members, three of three or four, and five of
+//! five or more. A voter is replaced only if it is lost and a live member can take over. If two of five are lost and
+//! cannot be replaced, the set shrinks to the other three, which tolerates one more failure.
 //!
-//! Invariants: a vote is given only to a member that has caught up and, except in a [`Handover`], has been up for a while; and no
-//! change is begun unless a majority of the voters that it leads to is up.
+//! Invariants: a member is promoted only if it has caught up and, except in a [`Handover`], has been up for a while. A
+//! change starts only if a majority of the new voters is up.
 
 use crate::ids::NodeId;
 use crate::log::raft::types::Metrics;
 use openraft::LogIdOptionExt;
 use std::collections::BTreeSet;
 
-/// Most voters; each write waits for a majority of them.
+/// Maximum number of voters. Each write waits for a majority of them.
 pub const VOTERS_MAX: usize = 5;
-/// A learner at most this many entries behind the leader has caught up. A quorum would have to wait for the vote of one
-/// that has not.
+/// A learner within this many entries of the leader has caught up. Promoting one that lags more could stall the quorum.
 const LAG_MAX: u64 = 20;
 
-/// Which members are there, as the leader sees them.
+/// The members' liveness, as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
     /// Members that answer now.
@@ -30,20 +28,21 @@ pub struct Presence {
     pub lost: BTreeSet<NodeId>,
 }
 
-/// A majority of so many voters.
+/// The quorum size for this number of voters.
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// How many of so many members vote while all are there.
+/// The number of voters when all `members` are up.
 pub fn voters_among(members: usize) -> usize {
     let most = members.min(VOTERS_MAX);
     if most.is_multiple_of(2) { most.saturating_sub(1) } else { most }
 }
 
-/// The voters to have, of the members that may vote: an odd number, at most five. Preferred in this order: not lost, voting
-/// already, up; lower ids first. Of these sets the one that can lose the most voters beside the lost ones, and of equal ones
-/// the largest.
+/// Chooses an odd number of voters, at most five, from `eligible`.
+///
+/// Candidates are ranked by: not lost, already a voter, up, lowest id. The set has the size that tolerates the most
+/// further failures, and the larger size on a tie.
 pub fn voters(eligible: &BTreeSet<NodeId>, current: &BTreeSet<NodeId>, presence: &Presence) -> BTreeSet<NodeId> {
     let Presence { up, lost, .. } = presence;
     let mut ranked: Vec<NodeId> = eligible.iter().copied().collect();
@@ -55,25 +54,25 @@ pub fn voters(eligible: &BTreeSet<NodeId>, current: &BTreeSet<NodeId>, presence:
     ranked.into_iter().collect()
 }
 
-/// One change of the consensus group at a time, in this order.
+/// A change to the Raft group. Changes are made one at a time, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// Replicate to these members.
     AddLearners(BTreeSet<NodeId>),
-    /// Let exactly these vote.
+    /// Replace the voter set.
     SetVoters(BTreeSet<NodeId>),
-    /// Forget these; they are members no more.
+    /// Remove these former members.
     Remove(BTreeSet<NodeId>),
 }
 
-/// What the leader knows about the consensus group.
+/// The leader's view of the Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
     /// Everyone the log is replicated to.
     pub nodes: BTreeSet<NodeId>,
-    /// Everyone whose vote counts, in a joint configuration of both halves.
+    /// The voters, from both halves of a joint configuration.
     pub voters: BTreeSet<NodeId>,
-    /// A change of voters was begun and not finished.
+    /// Whether a joint configuration is in effect.
     pub joint: bool,
     /// Learners that have (nearly) the whole log.
     pub caught_up: BTreeSet<NodeId>,
@@ -93,7 +92,7 @@ impl Group {
         }
     }
 
-    /// Whether the other `members` can go on without `node`: a majority of those that vote then is up.
+    /// Whether the voters chosen without `node` would have a live majority.
     pub fn can_spare(&self, node: NodeId, members: &BTreeSet<NodeId>, presence: &Presence) -> bool {
         let mut eligible = self.eligible(members, presence);
         eligible.remove(&node);
@@ -101,7 +100,7 @@ impl Group {
         !next.is_empty() && next.intersection(&presence.up).count() >= majority(next.len())
     }
 
-    /// The members that may vote: those that do, and those that have been up for a while and have the log.
+    /// The current voters, and the steady members that have caught up.
     pub fn eligible(&self, members: &BTreeSet<NodeId>, presence: &Presence) -> BTreeSet<NodeId> {
         let able = |node: &&NodeId| {
             self.voters.contains(node) || (self.caught_up.contains(node) && presence.steady.contains(node))
@@ -109,7 +108,7 @@ impl Group {
         members.iter().filter(able).copied().collect()
     }
 
-    /// The next change towards `members`, or none if all is as it should be, or nothing can be done about it now.
+    /// The next change towards `members`; `None` if none is needed or possible now.
     pub fn next(&self, members: &BTreeSet<NodeId>, presence: &Presence) -> Option<Change> {
         let new: BTreeSet<NodeId> = members.difference(&self.nodes).copied().collect();
         if !new.is_empty() {
@@ -126,7 +125,7 @@ impl Group {
     }
 }
 
-/// Who is there while some members shut down.
+/// The members' availability during a shutdown.
 #[derive(Debug)]
 pub(crate) struct Turnout {
     /// The voters: two sets during a change.
@@ -141,10 +140,10 @@ pub(crate) struct Turnout {
     pub ready: BTreeSet<NodeId>,
 }
 
-/// What has to happen before members shut down.
+/// The step required before members shut down.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Handover {
-    /// The quorum is safe or lost already, or nobody stays.
+    /// No handover: the quorum is safe or already lost, or no member stays.
     Skip,
     /// A change has to commit, or a successor to catch up.
     Wait,
@@ -181,7 +180,7 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    /// Members of which `lost` are lost, and all others have been up for long.
+    /// All of `members` are steadily up, except `lost`.
     fn without(members: &[u64], lost: &[u64]) -> Presence {
         let (members, lost) = (set(members), set(lost));
         let up: BTreeSet<_> = members.difference(&lost).copied().collect();
@@ -329,7 +328,7 @@ mod tests {
             prop_assert!(chosen.len() <= VOTERS_MAX);
             prop_assert_eq!(chosen.len() % 2, usize::from(!members.is_empty()));
             prop_assert_eq!(&voters(&members, &chosen, &presence), &chosen, "asking again changes nothing");
-            // A voter that is not lost gives way only to other voters that are not.
+            // A live voter is dropped only in favour of other live voters.
             let gave_way = current.iter().any(|n| members.contains(n) && !lost.contains(n) && !chosen.contains(n));
             if gave_way {
                 prop_assert!(chosen.iter().all(|n| current.contains(n) && !lost.contains(n)));
