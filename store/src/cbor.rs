@@ -1,24 +1,24 @@
-//! CBOR in and out: the only module of this crate that knows the encoder.
+//! CBOR encoding and decoding.
 //!
-//! serde_cbor is no longer maintained, so it stays behind three functions. Invariant: a stranger's bytes never panic, never
-//! allocate more than their own length justifies, and never pass with something left over. The length is compared with the
-//! caller's limit before anything is decoded; the decoder itself bounds nesting (128 deep).
+//! serde_cbor is unmaintained, so it is confined to these three functions. Untrusted input never causes a panic or an
+//! allocation out of proportion to its length, and trailing bytes are rejected. The length limit is checked before
+//! decoding, and the decoder limits nesting to 128 levels.
 //!
-//! Encoding is deterministic for the types of this project: structs in field order, maps of `BTreeMap` in key order, every
-//! length definite. Hashes of encoded values rely on that.
+//! Encoding is deterministic for this project's types: structs in field order, `BTreeMap`s in key order, and definite
+//! lengths. Hashes of encoded values rely on that.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Why bytes are not the value that was asked for, or a value cannot be written.
+/// A failure to decode or encode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CborError {
-    /// Refused by length, before decoding.
+    /// The input exceeds the length limit.
     #[error("{bytes} bytes are more than the {limit} allowed here")]
     TooLong {
-        /// How long the input is.
+        /// The input's length.
         bytes: usize,
-        /// How long it may be.
+        /// The limit.
         limit: usize,
     },
     /// Not the expected value, or not CBOR at all.
@@ -39,7 +39,7 @@ pub fn to_writer<T: Serialize + ?Sized>(to: impl std::io::Write, value: &T) -> R
     serde_cbor::to_writer(to, &value).map_err(|error| CborError::Unencodable(error.to_string()))
 }
 
-/// The value that exactly these bytes encode; `limit` is the most bytes to accept.
+/// Decodes a value from exactly these bytes, of which at most `limit` are accepted.
 pub fn from_slice<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, CborError> {
     if bytes.len() > limit {
         return Err(CborError::TooLong { bytes: bytes.len(), limit });
@@ -49,7 +49,8 @@ pub fn from_slice<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, 
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, erased_serde::Error> {
     let mut decoder = serde_cbor::Deserializer::from_slice(bytes);
-    // The decoder is compiled once, not once for each type and each of its fields: that took two thirds of this crate's build.
+    // Type erasure compiles the decoder once. Monomorphizing it per type and field took two thirds of this crate's
+    // build time.
     let value = erased_serde::deserialize(&mut <dyn erased_serde::Deserializer>::erase(&mut decoder))?;
     decoder.end().map_err(serde::de::Error::custom)?;
     Ok(value)

@@ -1,18 +1,18 @@
-//! Which weight blobs are on a node's disk.
+//! A bitmap of the weight blobs on a node's disk, for gossip.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{BlobId, ModelId};
 use crate::manifest::{Manifest, Slice, Slices};
 
-/// Longest list that is gossiped: 65,536 experts. Two fit an advert. A model of more experts is taken to be obtainable everywhere.
+/// Maximum bitmap size: 65,536 experts, so that two fit in an advert. A larger model is assumed to be available
+/// everywhere.
 const BITS_BYTES_MAX: usize = 24 << 10;
 const SLICES: [Slice; 3] = [Slice::Exact, Slice::Base, Slice::Refine];
 
-/// What a node has of a model's experts and trunk on its disk.
+/// The expert and trunk blobs of one model that a node stores.
 ///
-/// A blob that was found damaged counts as held: nobody gave it up, so it is a fault to report by name and no reason to plan
-/// without it.
+/// A damaged blob still counts. It was not evicted, so it should be reported as a fault rather than change the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
     model: ModelId,
@@ -25,7 +25,7 @@ pub struct Holdings {
 }
 
 impl Holdings {
-    /// The holdings of a node that `has` these blobs; `None` where the list would be too long to gossip.
+    /// Builds the bitmap from `has`. Returns `None` if it would be too large to gossip.
     pub fn of(model: ModelId, manifest: &Manifest, has: impl Fn(&BlobId) -> bool) -> Option<Self> {
         (SLICES.len() * manifest.experts.len() <= 8 * BITS_BYTES_MAX).then(|| Self {
             model,

@@ -1,17 +1,15 @@
-//! Ids, as plain values: of nodes (`NodeId`, `Peer`, `MeshId`), of content (`ModelId`, `BlobId`, `ExpertId`), of versions
-//! (`Epoch`).
+//! Id types for nodes (`NodeId`, `Peer`, `MeshId`), content (`ModelId`, `BlobId`, `ExpertId`) and versions (`Epoch`).
 //!
-//! Every byte-array id has one spelling for people (lower-case hex) and one for the disk and the wire (a CBOR byte string);
-//! a human-readable serializer gets the first. Integers are wrapped because a node, an epoch and a layer swap silently.
-//!
-//! The module does not know what a peer's bytes mean: the node crate turns them into a network identity.
+//! Byte-array ids are lower-case hex in text and human-readable formats, and CBOR byte strings on disk and on the wire.
+//! Integer ids are newtypes so that they cannot be mixed up. A peer's bytes are opaque here: the node crate interprets
+//! them.
 
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
-/// A member of the mesh, as its log numbers it: allocated by the log, never reused.
+/// A member's id, allocated by the log and never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
@@ -28,7 +26,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The version of a placement; it only grows. Zero is "nothing placed yet".
+/// The monotonic version of a placement. Zero means that nothing is placed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
@@ -46,15 +44,15 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// A text that does not spell an id.
+/// A failure to parse an id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" is not a valid {what}: {expected}")]
 pub struct ParseIdError {
-    /// Which id was wanted.
+    /// The kind of id.
     pub what: &'static str,
-    /// What was given (cut to 80 characters).
+    /// The input, truncated to 80 characters.
     pub text: String,
-    /// What it should look like.
+    /// The expected format.
     pub expected: String,
 }
 
@@ -75,7 +73,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// The bytes that `text` spells in hex (either case), if it does.
+/// Decodes hex in either case.
 pub(crate) fn unhex(text: &str) -> Option<Vec<u8>> {
     let digit = |c: u8| char::from(c).to_digit(16).map(|d| d as u8);
     let text = text.as_bytes();
@@ -85,7 +83,7 @@ pub(crate) fn unhex(text: &str) -> Option<Vec<u8>> {
     text.chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
 }
 
-/// Accepts a byte string, or hex from a format made for people.
+/// Accepts a byte string, or hex from a human-readable format.
 struct BytesVisitor;
 
 impl Visitor<'_> for BytesVisitor {
@@ -171,7 +169,7 @@ macro_rules! bytes_id {
 }
 
 bytes_id!(
-    /// One mesh, drawn at random when it is created.
+    /// A mesh's id, chosen at random when it is created.
     MeshId,
     16
 );
@@ -233,7 +231,7 @@ impl<'de> Deserialize<'de> for Peer {
     }
 }
 
-/// One routed expert, written `layer.index` for people and packed into one integer otherwise.
+/// A routed expert, written as `layer.index` in text and packed into one integer in binary formats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExpertId {
     /// The decoder layer.

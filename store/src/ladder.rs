@@ -290,7 +290,7 @@ impl Ladder {
         batches.collect()
     }
 
-    /// About what it takes in a snapshot.
+    /// Its approximate size in a snapshot.
     pub(crate) fn encoded_bytes(&self) -> usize {
         let entries = self.rungs.iter().flat_map(Rung::entries).map(|(_, entry)| encoded_bytes(entry));
         entries.chain(self.rungs.iter().map(|rung| 5 * rung.lengths.len())).sum()
@@ -310,7 +310,7 @@ pub struct RungSummary {
 // Errors are finite.
 impl Eq for RungSummary {}
 
-/// What a model's precision slots stand for. The default is a model without a ladder.
+/// The rungs that fill a model's precision slots. The default is a model without a ladder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rungs(Arc<[RungSummary]>);
 

@@ -1,20 +1,20 @@
-//! What a model consists of, by content: the document whose hash is the model's id.
+//! The manifest: a model's list of blobs, whose hash is the model's id.
 //!
-//! A manifest lists every blob (the files that describe the model, and the slices of every part of the trunk and of every
-//! expert) with its length and one value per 1 MiB chunk ([`tree`]), so that a chunk from any peer, or from this disk, can be checked
-//! by itself. The id is enough to check the manifest, and the manifest to check every byte.
+//! It lists the metadata files and the slices of every trunk part and expert, each with its length and one hash per 1
+//! MiB chunk ([`tree`]). The id verifies the manifest, and the manifest verifies each chunk independently, from any
+//! peer or from disk.
 //!
-//! Invariant: a decoded manifest is sound. Its sizes add up, every blob has the hashes that its length calls for, names are
-//! names and not paths, no expert is listed twice, a refine slice comes with its base, and encoding it again gives the same
-//! bytes.
+//! Invariant: a decoded manifest is valid. Each blob has the right number of hashes for its length, names are not
+//! paths, no expert is listed twice, base and refine slices come in pairs, and encoding it again gives the same bytes.
 //!
-//! A new model is identified by its [source](Manifest::source), and the manifest with its slices is attached through the log.
+//! A new model is identified by its [source](Manifest::source), and the manifest with its slices is attached through
+//! the log.
 //!
-//! Format 3 differs only in its chunk values, which are plain hashes and do not add up to the blob's id. It is read as it
-//! is, because converting it would change the model's id.
+//! Format 3 differs only in its chunk values, which are plain hashes and do not combine to the blob's id. It is not
+//! converted, because that would change the model's id.
 //!
-//! The module does not know what the bytes of a blob mean. A model's name and what was measured on it are not part of a
-//! manifest: two machines that import the same checkpoint must come to the same id.
+//! Blob contents are opaque here. A model's name and calibration are left out, so that two machines that import the
+//! same checkpoint get the same id.
 
 use crate::cbor::{self, CborError};
 use crate::ids::{BlobId, ExpertId, ModelId};
@@ -44,14 +44,14 @@ pub const BLOB_BYTES_MAX: u64 = 1 << 38;
 /// Longest name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Everything a model consists of.
+/// The list of a model's blobs and their hashes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// [`FORMAT`], or that of the release that imported the model.
     pub format: u32,
     /// The architecture as its configuration names it.
     pub architecture: String,
-    /// `config.json`, `tokenizer.json` and what else describes the model.
+    /// Metadata files such as `config.json` and `tokenizer.json`.
     pub files: Vec<FileEntry>,
     /// The weights outside the experts, in parts.
     pub trunk: Vec<PartEntry>,
@@ -59,7 +59,7 @@ pub struct Manifest {
     pub experts: BTreeMap<ExpertId, Slices>,
 }
 
-/// A file of the model, kept whole.
+/// A metadata file, stored as one blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
     /// Its name, without any folder.
@@ -71,7 +71,7 @@ pub struct FileEntry {
 /// A part of the trunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartEntry {
-    /// What the part is called.
+    /// The part's name.
     pub name: String,
     /// Its content.
     pub slices: Slices,
@@ -80,11 +80,11 @@ pub struct PartEntry {
 /// One of the blobs that an expert or a part of the trunk has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slice {
-    /// As in the checkpoint.
+    /// The checkpoint's own weights.
     Exact,
-    /// The first 4 bits.
+    /// The first 4 bits of each weight.
     Base,
-    /// 4 more.
+    /// The next 4 bits of each weight.
     Refine,
 }
 
@@ -102,21 +102,21 @@ impl Slice {
 /// The slices of one expert, or of one part of the trunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slices {
-    /// As in the checkpoint.
+    /// The checkpoint's own weights.
     pub exact: BlobEntry,
-    /// The first 4 bits of each weight. Absent where the weights have no slices.
+    /// The first 4 bits of each weight. Absent if the part is not sliced.
     pub base: Option<BlobEntry>,
-    /// 4 more bits of each; comes with the base.
+    /// The next 4 bits. Present exactly when `base` is.
     pub refine: Option<BlobEntry>,
 }
 
 impl Slices {
-    /// Slices of weights that are only there exactly.
+    /// A part with only exact weights.
     pub fn exact_only(exact: BlobEntry) -> Self {
         Self { exact, base: None, refine: None }
     }
 
-    /// The blobs that make up this precision, the base before its refine slice; `None` where there is no such precision.
+    /// The blobs that make up this precision, base first; `None` if the part lacks it.
     pub fn at(&self, precision: Precision) -> Option<Vec<(Slice, &BlobEntry)>> {
         match precision {
             Precision::Q4 => Some(vec![(Slice::Base, self.base.as_ref()?)]),
@@ -130,7 +130,7 @@ impl Slices {
         Some(self.at(precision)?.into_iter().map(|(_, blob)| blob.bytes).sum())
     }
 
-    /// This precision, or exact where there is no other, and its bytes.
+    /// `precision` if the part has it and otherwise `Exact`, with its size in bytes.
     pub fn nearest(&self, precision: Precision) -> (Precision, u64) {
         match self.bytes(precision) {
             Some(bytes) => (precision, bytes),
@@ -144,14 +144,14 @@ impl Slices {
     }
 }
 
-/// One blob: its id, its length, and the hashes that check it piece by piece.
+/// A blob's id, length and chunk hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobEntry {
     /// The hash of the whole content.
     pub id: BlobId,
     /// Its length in bytes.
     pub bytes: u64,
-    /// The value of each chunk, in order. On the wire one byte string of 32 bytes each.
+    /// The hash of each chunk, in order. Encoded as one concatenated byte string.
     #[serde(with = "hashes")]
     pub chunks: Vec<ChunkValue>,
 }
@@ -174,7 +174,7 @@ mod hashes {
     }
 }
 
-/// Why bytes are not a manifest.
+/// A failure to decode or validate a manifest.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
     /// Too long, or not CBOR of this shape.
@@ -185,20 +185,20 @@ pub enum ManifestError {
         "manifest format {0} is not supported, only {OLDEST_FORMAT} to {FORMAT}; run the release that made it, or import the model into a new mesh"
     )]
     Format(u32),
-    /// The bytes are not the model that was asked for.
+    /// The manifest's hash is not the requested model id.
     #[error("the manifest is of model {got}, not {wanted}; fetch it again")]
     OtherModel {
-        /// Whose it should be.
+        /// The requested id.
         wanted: ModelId,
-        /// Whose it is.
+        /// The actual hash.
         got: ModelId,
     },
-    /// A part contradicts another one.
+    /// The manifest is inconsistent.
     #[error("the manifest is unsound: {0}")]
     Unsound(String),
 }
 
-/// How many chunks a blob of `bytes` bytes has.
+/// The number of chunks in a blob of this size.
 pub fn chunk_count(bytes: u64) -> u64 {
     bytes.div_ceil(CHUNK_BYTES as u64)
 }
@@ -236,7 +236,7 @@ impl BlobEntry {
         (self.id, self.bytes) == (other.id, other.bytes)
     }
 
-    /// Refuses an entry whose parts contradict each other.
+    /// Checks that the chunk hashes match the length and combine to the id.
     pub fn check(&self) -> Result<(), ManifestError> {
         self.check_shape()?;
         let got = tree::root(self.bytes, &self.chunks);
@@ -267,24 +267,24 @@ impl BlobEntry {
     }
 }
 
-/// Computes a blob's entry while its content streams by.
+/// Computes a blob's entry incrementally.
 #[derive(Default)]
 pub struct BlobHasher {
-    /// Of the chunk that has begun.
+    /// The hasher of the current chunk.
     chunk: blake3::Hasher,
     bytes: u64,
     chunks: Vec<ChunkValue>,
-    /// The hash of the first chunk alone: the blob's, if it stays the only one.
+    /// The root hash of the first chunk, which is the id of a single-chunk blob.
     first: BlobId,
 }
 
 impl BlobHasher {
-    /// A hasher that has seen nothing.
+    /// Creates an empty hasher.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next bytes of the content.
+    /// Hashes the next bytes of the content.
     pub fn update(&mut self, mut content: &[u8]) {
         while !content.is_empty() {
             let used = (self.bytes % CHUNK_BYTES as u64) as usize;
@@ -298,12 +298,12 @@ impl BlobHasher {
         }
     }
 
-    /// How many bytes it has seen.
+    /// Bytes hashed so far.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The values of the whole chunks among them, as chunks of a longer blob.
+    /// The non-root hashes of the complete chunks so far.
     pub fn chunks(&self) -> &[ChunkValue] {
         &self.chunks
     }
@@ -316,7 +316,7 @@ impl BlobHasher {
         self.chunk = tree::hasher(self.chunks.len() as u32);
     }
 
-    /// The entry of everything seen.
+    /// Returns the entry of the hashed content.
     pub fn finish(mut self) -> BlobEntry {
         if !self.bytes.is_multiple_of(CHUNK_BYTES as u64) {
             self.close_chunk();
@@ -355,7 +355,7 @@ impl Manifest {
         Ok((bytes, id))
     }
 
-    /// The manifest in `bytes`, if it is a sound one.
+    /// Decodes and validates a manifest.
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         let head: Head = cbor::from_slice(bytes, MANIFEST_BYTES_MAX)?;
         if !(OLDEST_FORMAT..=FORMAT).contains(&head.format) {
@@ -363,14 +363,14 @@ impl Manifest {
         }
         let manifest: Self = cbor::from_slice(bytes, MANIFEST_BYTES_MAX)?;
         manifest.check()?;
-        // Two spellings of one manifest would be two ids of one model.
+        // A second encoding of one manifest would give one model two ids.
         if cbor::to_vec(&manifest)? != bytes {
             return Err(ManifestError::Unsound("it is not in the canonical encoding".into()));
         }
         Ok(manifest)
     }
 
-    /// The manifest of model `id` in `bytes`.
+    /// Like [`Self::decode`], and checks that the hash is `id`.
     pub fn decode_as(bytes: &[u8], id: ModelId) -> Result<Self, ManifestError> {
         let got = ModelId(*blake3::hash(bytes).as_bytes());
         if got != id {
@@ -379,7 +379,7 @@ impl Manifest {
         Self::decode(bytes)
     }
 
-    /// Refuses a manifest that contradicts itself.
+    /// Checks that the manifest is consistent.
     pub fn check(&self) -> Result<(), ManifestError> {
         if !(OLDEST_FORMAT..=FORMAT).contains(&self.format) {
             return Err(ManifestError::Format(self.format));

@@ -1,7 +1,6 @@
-//! How exactly weights are held, and which precisions are accepted.
+//! Weight precisions, and the bounds and preference that users set for them.
 //!
-//! Owns [`Precision`], [`Bounds`] and [`Preference`]. Invariant: bounds are never empty; the lowest is at most the highest. The module
-//! does not know which bytes a precision takes (the manifest does) or which one a node should hold (the planner does).
+//! [`Bounds`] are never empty. The manifest gives each precision's size, and the planner chooses among them.
 
 use crate::ids::ParseIdError;
 use serde::{Deserialize, Serialize};
@@ -49,14 +48,14 @@ impl FromStr for Precision {
     }
 }
 
-/// What counts more where fewer bits make answers clearly faster.
+/// The trade-off to make when a lower precision would decode clearly faster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Preference {
-    /// Weights as exact as they fit.
+    /// The highest precision that fits.
     #[default]
     Exact,
-    /// Fast answers.
+    /// Faster decoding.
     Speed,
 }
 
@@ -78,7 +77,7 @@ impl FromStr for Preference {
     }
 }
 
-/// The precisions that are accepted: from the lowest to the highest, both included.
+/// An inclusive range of accepted precisions.
 ///
 /// Written `auto` (all), `q8` (that one), `q8..` (that one and better) or `..q8` (that one and worse).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -117,7 +116,7 @@ impl Bounds {
         (self.lowest..=self.highest).contains(&precision)
     }
 
-    /// The precisions that both accept, if there are any.
+    /// The intersection, unless it is empty.
     pub fn and(self, other: Self) -> Option<Self> {
         Self::new(self.lowest.max(other.lowest), self.highest.min(other.highest))
     }
@@ -181,7 +180,7 @@ mod tests {
     fn precisions_are_ordered_and_read_back() {
         for precision in Precision::ALL {
             assert_eq!(precision.to_string().parse(), Ok(precision));
-            // One word for people, commands and the log.
+            // Commands, reports and the log use the same spelling.
             let encoded = cbor::to_vec(&precision).unwrap();
             assert_eq!(encoded[1..], *precision.name().as_bytes());
         }

@@ -1,6 +1,6 @@
-//! The log in a simulation: virtual time, simulated disks, one seed.
+//! Runs the unmodified log, including openraft, in virtual time on simulated disks.
 //!
-//! The log runs as it is, the consensus library in it. A simulated network is a [`Transport`](crate::Transport).
+//! The caller supplies the simulated network as a [`Transport`](crate::Transport).
 
 pub use crate::disk::simulated::{DiskImage, SimulatedDisk};
 pub use crate::log::folder::simulated::{create, join, open, recover};

@@ -1,4 +1,4 @@
-//! Byte counts for people.
+//! Human-readable byte counts.
 
 use std::fmt;
 
@@ -9,9 +9,9 @@ use std::fmt;
 pub enum Rounded {
     /// A plain size.
     Nearest(u64),
-    /// What is needed.
+    /// A required size.
     Up(u64),
-    /// What is available.
+    /// An available size.
     Down(u64),
 }
 

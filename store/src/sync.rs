@@ -1,7 +1,6 @@
-//! The one policy for a poisoned lock.
+//! Locking that ignores mutex poisoning.
 //!
-//! A lock is poisoned when a thread panics while it holds it. In this crate nothing that runs under a lock can leave
-//! a value half changed, so the value is taken as it is.
+//! No critical section in this crate can leave a value half updated, so it is safe to use after a panic.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

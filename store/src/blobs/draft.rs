@@ -1,10 +1,10 @@
-//! Blobs that are made here, and the parts of a model that they belong to.
+//! Writes locally produced blobs and records the progress of imports.
 //!
-//! Owns [`Draft`], a file that gets its name once its content is complete and hashed, and the notes of an import: which
-//! part of which checkpoint became which blobs, so that an interrupted import does not start over. Invariants: a note is
-//! written only after every blob it names is on the disk, in the same write as their index records; a draft that goes on after
-//! a crash has only chunks whose hashes were noted when they were written. The module does not know what a part is, or what
-//! its key is made of.
+//! A [`Draft`] is a temporary file that is renamed to its hash once it is complete. An import *note* maps an opaque key
+//! for a checkpoint's part to its blobs, so that an interrupted import can resume.
+//!
+//! Invariants: a note is written only after its blobs are durable, in the same batch as their index records. A draft
+//! that resumes after a crash keeps only the chunks that match their recorded hashes.
 
 use super::error::{BlobError, io};
 use super::quota;
@@ -23,19 +23,19 @@ use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes gathered before they are hashed and written.
+/// Size of a draft's write buffer.
 const BUFFER_BYTES: usize = 1 << 18;
 /// Longest note: a part of 256 GB has 8 MB of hashes in each of its slices.
 pub(super) const NOTE_BYTES_MAX: usize = 32 << 20;
 /// The first byte of a note's key in the index.
 pub(super) const NOTE_PREFIX: u8 = b'N';
 
-/// A blob in the making: what is written to it becomes its content. Dropping it deletes it, unless it was [begun under a
-/// key](Blobs::draft_of).
+/// A blob being written, whose hash is not known yet. Dropping it deletes the file, unless it is
+/// [resumable](Blobs::draft_of).
 pub struct Draft {
     file: BufWriter<Hashed>,
     path: PathBuf,
-    /// What it was begun under.
+    /// The key of a resumable draft.
     key: Option<PartKey>,
 }
 
@@ -44,14 +44,14 @@ struct Hashed {
     blobs: Blobs,
     file: File,
     hasher: Box<BlobHasher>,
-    /// Where the hashes of its whole chunks are noted, if it may go on later.
+    /// The sidecar file with the hashes of complete chunks, for a resumable draft.
     chunks: Option<File>,
-    /// The draft is given up: what is still buffered is not written.
+    /// Set when the draft is dropped, so that buffered data is discarded.
     closed: bool,
 }
 
 impl Hashed {
-    /// Hashes what was written, and notes the chunks that it completes.
+    /// Hashes written bytes and records the chunks that they complete.
     fn hash(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         let before = self.hasher.chunks().len();
         self.hasher.update(bytes);
@@ -94,12 +94,12 @@ impl Write for Draft {
 }
 
 impl Draft {
-    /// Bytes that it has. To be asked before more is written, of which some may be in a buffer.
+    /// Bytes written so far, excluding buffered ones. Call it before writing, to get the resume offset.
     pub fn bytes(&self) -> u64 {
         self.file.get_ref().hasher.bytes()
     }
 
-    /// The entry of its content; returns once all of it is on the disk.
+    /// Syncs the file and returns its entry.
     fn finish(&mut self, sync: fn(&File) -> std::io::Result<()>) -> Result<BlobEntry, BlobError> {
         self.file.flush().map_err(io(&self.path))?;
         sync(&self.file.get_ref().file).map_err(io(&self.path))?;
@@ -112,7 +112,7 @@ impl Drop for Draft {
         self.file.get_mut().closed = true;
         let blobs = &self.file.get_ref().blobs;
         match self.key {
-            // The file is gone already if the draft was kept. What a crash leaves behind goes when the store is opened.
+            // A kept draft's file was already renamed. Leftovers of a crash are deleted when the store opens.
             None => drop(blobs.delete(&self.path)),
             Some(key) => {
                 if !self.path.exists() {
@@ -124,13 +124,13 @@ impl Drop for Draft {
     }
 }
 
-/// Where the hashes of a draft's chunks are noted.
+/// The path of a draft's chunk hashes.
 fn chunks_path(draft: &Path) -> PathBuf {
     draft.with_extension(CHUNKS_SUFFIX)
 }
 
-/// Opens a draft where it ended, behind the last chunk whose hash is the noted one: a power cut may have lost some of either.
-/// Returns the file, the notes and the hashes so far.
+/// Reopens a draft and truncates it at the first chunk that does not match its recorded hash, since a power cut may
+/// have damaged either file. Returns the file, the hash file and the hasher state.
 fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
     let open = |path: &Path| File::options().read(true).write(true).create(true).truncate(false).open(path);
     let (mut file, mut chunks, mut hasher) = (open(path)?, open(&chunks_path(path))?, BlobHasher::default());
@@ -150,14 +150,14 @@ fn resume(path: &Path) -> std::io::Result<(File, File, BlobHasher)> {
     Ok((file, chunks, hasher))
 }
 
-/// What identifies a part of a checkpoint to [`Blobs::noted`].
+/// Identifies a checkpoint's part for [`Blobs::noted`].
 pub type PartKey = [u8; 32];
 
-/// A part of a model, ready to be kept.
+/// An imported part, ready for [`Blobs::keep`].
 pub struct NewPart {
-    /// The key under which it can be found again.
+    /// The key of its import note.
     pub key: PartKey,
-    /// Its exact blob, and where that lies.
+    /// Its exact blob and that blob's segments.
     pub exact: (BlobEntry, Vec<Segment>),
     /// Its base and its refine slice, if it has any.
     pub slices: NewSlices,
@@ -165,11 +165,11 @@ pub struct NewPart {
 
 /// The base and the refine slice of a part.
 pub enum NewSlices {
-    /// It has none.
+    /// The part has no slices.
     None,
-    /// They were made just now.
+    /// Newly written slices.
     Made([Draft; 2]),
-    /// They are held already.
+    /// Slices that are already stored.
     Held([BlobEntry; 2]),
 }
 
@@ -178,7 +178,7 @@ fn note_key(key: &PartKey) -> Vec<u8> {
 }
 
 impl Blobs {
-    /// A new blob with nothing in it yet.
+    /// Creates an empty draft.
     pub fn draft(&self) -> Result<Draft, BlobError> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let path = self.0.partial.join(format!("{DRAFT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed)));
@@ -187,22 +187,22 @@ impl Blobs {
         Ok(Draft { file: BufWriter::with_capacity(BUFFER_BYTES, hashed), path, key: None })
     }
 
-    /// Whether somebody writes to the blob that was begun under this key.
+    /// Whether the draft with this key is currently open.
     pub fn is_written(&self, key: &PartKey) -> bool {
         lock(&self.0.receiving).contains(&BlobId(*key))
     }
 
-    /// Bytes on the disk of the blob that was begun under this key.
+    /// The file size of the draft with this key.
     pub fn begun_bytes(&self, key: &PartKey) -> u64 {
         quota::length(&self.partial_path(&BlobId(*key)))
     }
 
-    /// The blob that was begun under this key, with the [bytes](Draft::bytes) that had come, or a new one. It stays when it is
-    /// dropped, and when the process ends, as blobs do that are being received.
+    /// Resumes or creates the draft with this key. [`Draft::bytes`] gives the resume offset. Like a partial download,
+    /// the file survives drops and restarts.
     pub fn draft_of(&self, key: &PartKey) -> Result<Draft, BlobError> {
         let id = BlobId(*key);
         if !lock(&self.0.receiving).insert(id) {
-            // Somebody writes to it.
+            // Another writer has this key, so use a temporary draft.
             return self.draft();
         }
         let path = self.partial_path(&id);
@@ -215,7 +215,7 @@ impl Blobs {
         Ok(Draft { file: BufWriter::with_capacity(BUFFER_BYTES, hashed), path, key: Some(*key) })
     }
 
-    /// Deletes what was [begun under keys](Self::draft_of), unless it is being written.
+    /// Deletes the [resumable drafts](Self::draft_of) that are not open.
     pub fn discard_drafts(&self) -> Result<(), BlobError> {
         for (name, _) in quota::files(&self.0.partial)? {
             let key = name.strip_suffix(CHUNKS_SUFFIX).and_then(|name| name.strip_suffix('.')?.parse::<BlobId>().ok());
@@ -231,7 +231,7 @@ impl Blobs {
         Ok(())
     }
 
-    /// Keeps parts, all with one write to the index; returns the entries of their blobs in the same order.
+    /// Stores parts with a single index write, and returns their entries in the same order.
     pub fn keep(&self, mut parts: Vec<NewPart>) -> Result<Vec<Slices>, BlobError> {
         let mut count = 0;
         for part in &mut parts {
@@ -252,7 +252,7 @@ impl Blobs {
             exact.check()?;
             self.mark_used([exact.id]);
             segment::check(&exact.id, exact.bytes, &segments)?;
-            // A good copy that was fetched before stays, because readers that have it open know it by that name.
+            // Keep an intact fetched copy, because open readers refer to its path.
             if !self.has_file(&exact) {
                 verified::note(&mut batch, &exact.id);
                 self.refer(&mut batch, &exact, segments)?;
@@ -282,7 +282,7 @@ impl Blobs {
         self.sync(renames)?;
         self.write_index(batch)?;
         for id in replaced {
-            // A damaged file, or an incomplete one: neither is read any more, and both take room.
+            // Delete damaged or incomplete copies, which the reference replaces.
             self.delete(&self.path(&id))?;
             self.delete_partial(&id)?;
         }
@@ -292,21 +292,21 @@ impl Blobs {
         Ok(kept)
     }
 
-    /// Whether the blob is held as a file of its own, and its content is right.
+    /// Whether the blob has its own file and passes verification.
     fn has_file(&self, entry: &BlobEntry) -> bool {
         self.record_of(entry).is_ok_and(|record| matches!(record.keep, Keep::File)) && self.verify(entry).is_ok()
     }
 
-    /// Deletes what has arrived of a blob, unless it is being received.
+    /// Deletes a blob's partial download, unless it is in progress.
     fn delete_partial(&self, id: &BlobId) -> Result<(), BlobError> {
         let receiving = lock(&self.0.receiving);
         if receiving.contains(id) { Ok(()) } else { self.delete(&self.partial_path(id)).map(drop) }
     }
 
-    /// Keeps a draft as the blob `wanted`.
+    /// Stores a draft as the blob `wanted`.
     ///
     /// # Errors
-    /// [`BlobError::MadeOther`] where it has become another one.
+    /// [`BlobError::MadeOther`] if its content differs.
     pub fn keep_as(&self, mut draft: Draft, wanted: &BlobEntry) -> Result<(), BlobError> {
         let made = draft.finish(sync_ordered)?;
         if !made.same_content(wanted) {
@@ -315,7 +315,7 @@ impl Blobs {
         self.keep_finished(&draft, &made)
     }
 
-    /// Keeps a draft as the blob that it has become.
+    /// Stores a draft under the hash of its content.
     pub fn keep_draft(&self, mut draft: Draft) -> Result<BlobEntry, BlobError> {
         let made = draft.finish(sync_ordered)?;
         self.mark_used([made.id]);
@@ -331,7 +331,7 @@ impl Blobs {
         self.delete_partial(&entry.id)
     }
 
-    /// Gives a finished draft the name of its content.
+    /// Renames a finished draft to its hash and adds its record to `batch`.
     fn name(
         &self,
         draft: &Draft,
@@ -344,14 +344,14 @@ impl Blobs {
         put_record(batch, &index_key(&entry.id), &Record { bytes: entry.bytes, keep: Keep::File }, RECORD_BYTES_MAX)
     }
 
-    /// The blobs of a part that an earlier import kept, if all of them are still here, by a look at the files.
+    /// The blobs of a previously imported part, if all their files still exist. Contents are not verified.
     pub fn noted(&self, key: &PartKey) -> Result<Option<Slices>, BlobError> {
         let Some(bytes) = self.0.index.get(&note_key(key))? else {
             return Ok(None);
         };
         let slices: Slices = cbor::from_slice(&bytes, NOTE_BYTES_MAX)?;
         self.mark_used(slices.blobs().map(|blob| blob.id));
-        // An earlier format had other values for chunks.
+        // `check` rejects the chunk hashes of an earlier manifest format.
         let is_whole = |blob: &BlobEntry| {
             blob.check().is_ok() && self.has(&blob.id) && self.bytes(&blob.id).is_ok_and(|bytes| bytes == blob.bytes)
         };

@@ -1,4 +1,4 @@
-//! Why a blob cannot be read or kept, and what would help.
+//! Errors of the blob store.
 
 use crate::cbor::CborError;
 use crate::disk::{DiskError, FullDisk, OpenError};
@@ -7,155 +7,155 @@ use crate::manifest::ManifestError;
 use crate::size::Rounded;
 use std::path::{Path, PathBuf};
 
-/// Why a blob cannot be read or kept.
+/// A failure to read or store a blob.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
-    /// The index does not open.
+    /// The index cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The index cannot be read or written.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// A record of the index is not readable, or cannot be written.
+    /// An index record cannot be decoded or encoded.
     #[error("the index of the weights: {0}")]
     Index(#[from] CborError),
-    /// There is too little room for it on the disk.
+    /// The disk is full.
     #[error(transparent)]
     Full(#[from] FullDisk),
-    /// The system refused.
+    /// A file operation failed.
     #[error("{path}: {error}; check the folder")]
     Io {
-        /// Which file or folder.
+        /// The file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         error: std::io::Error,
     },
-    /// It would be more than may be kept.
+    /// The write would exceed the disk budget.
     #[error(
         "another {} of weights does not fit the disk budget of {}, of which {} is used; raise --disk",
         Rounded::Up(*.wanted_bytes), Rounded::Down(*.budget_bytes), Rounded::Nearest(*.used_bytes)
     )]
     OverBudget {
-        /// How many bytes were to be added.
+        /// Bytes requested.
         wanted_bytes: u64,
-        /// How many are kept.
+        /// Bytes in use.
         used_bytes: u64,
-        /// How many may be.
+        /// The budget.
         budget_bytes: u64,
     },
-    /// This node does not hold it.
+    /// The blob is not in the index.
     #[error("blob {id} is not held here; fetch it from a peer that holds it")]
     Missing {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
     },
-    /// Bytes are not what the manifest says.
+    /// A chunk does not match its hash in the manifest.
     #[error("blob {id}, chunk {chunk}: the bytes in {place} do not match the manifest's hash; fetch it again")]
     Corrupt {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// Which of its 1 MiB chunks.
+        /// The index of the 1 MiB chunk.
         chunk: u32,
-        /// Where the bytes are from.
+        /// The origin of the bytes.
         place: String,
     },
-    /// The content that lies here under a blob's name is another one's.
+    /// The content's hash differs from the blob's id.
     #[error("blob {id} is damaged: its content is that of blob {got}")]
     OtherContent {
-        /// What it should be.
+        /// The expected hash.
         id: BlobId,
-        /// What it is.
+        /// The actual hash.
         got: BlobId,
     },
-    /// What was made here to be a blob is another one.
+    /// Local slicing produced a different blob than the manifest lists.
     #[error(
         "slicing here produced blob {got} instead of blob {id}: another version of coel sliced this model; fetch it"
     )]
     MadeOther {
-        /// What it should be.
+        /// The expected hash.
         id: BlobId,
-        /// What it is.
+        /// The actual hash.
         got: BlobId,
     },
-    /// A file is shorter than it was.
+    /// A file is truncated or missing.
     #[error("blob {id}: {path} {}; fetch it again", if *.found == 0 { "is gone, or empty".into() } else { format!("has {found} bytes where {needed} are needed") })]
     Truncated {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// How many bytes it needs to have.
+        /// The required size in bytes.
         needed: u64,
-        /// How many it has.
+        /// The actual size in bytes.
         found: u64,
     },
-    /// The checkpoint that the blob lies in has changed since it was imported. It may change back: the blob stays in the
-    /// index.
+    /// The referenced checkpoint has changed since the import. The blob stays indexed, because the checkpoint may be
+    /// restored.
     #[error(
         "blob {id} is stored in a checkpoint that was imported here and has changed: {what}; restore it, or import \
          it again from where it is now: coel model import DIR"
     )]
     SourceChanged {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// The file, and its fault.
+        /// The file and its fault.
         what: String,
     },
-    /// The blob is held with another length than the manifest says.
+    /// The indexed length differs from the manifest's.
     #[error("blob {id} has {held} bytes here, but {wanted} in the manifest; remove it and fetch it again")]
     OtherLength {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// How long it is here.
+        /// The indexed length.
         held: u64,
-        /// How long it should be.
+        /// The manifest's length.
         wanted: u64,
     },
-    /// There is no such chunk.
+    /// The chunk index is out of range.
     #[error("blob {id} has no chunk {chunk}: it has {bytes} bytes")]
     NoSuchChunk {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// Which chunk.
+        /// The requested index.
         chunk: u32,
         /// The blob's length.
         bytes: u64,
     },
-    /// It is complete already.
+    /// The blob is already complete.
     #[error("blob {id} is held already")]
     Held {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
     },
-    /// It has a receiver already, in this process.
+    /// The blob is being received, or is pinned or promised and cannot be discarded.
     #[error("blob {id} is being received already")]
     Busy {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
     },
     /// Chunks are missing.
     #[error("blob {id} is not complete: {missing} chunks are missing")]
     Incomplete {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// How many.
+        /// The number of missing chunks.
         missing: usize,
     },
-    /// The entry contradicts itself.
+    /// The manifest entry is inconsistent.
     #[error(transparent)]
     Entry(#[from] ManifestError),
     /// The segments of a reference do not make up the blob.
     #[error("blob {id}: {why}")]
     Reference {
-        /// Which blob.
+        /// The blob.
         id: BlobId,
-        /// What is wrong.
+        /// The mismatch.
         why: String,
     },
 }
 
 impl BlobError {
-    /// Whether the bytes would have passed the budget.
+    /// Whether the write would have exceeded the budget.
     pub fn is_over_budget(&self) -> bool {
         matches!(self, Self::OverBudget { .. })
     }
@@ -165,7 +165,7 @@ impl BlobError {
         matches!(self, Self::Full(_) | Self::Disk(DiskError::Full(_)) | Self::Open(OpenError::Full(_)))
     }
 
-    /// Whether the blob here is useless and a fresh copy would help.
+    /// Whether the local copy is unusable and should be fetched again.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Corrupt { .. }
@@ -178,7 +178,7 @@ impl BlobError {
         }
     }
 
-    /// Whether no file is there at all.
+    /// Whether the file is missing or empty.
     pub fn is_gone(&self) -> bool {
         match self {
             Self::Truncated { found, .. } => *found == 0,
@@ -187,15 +187,15 @@ impl BlobError {
         }
     }
 
-    /// Whether the fault may mend itself: the checkpoint changed, not a file of this store.
+    /// Whether the fault is in a referenced checkpoint, which may be restored, rather than in the store's own file.
     pub fn is_source_changed(&self) -> bool {
         matches!(self, Self::SourceChanged { .. })
     }
 }
 
-/// Names the file of a system's error.
+/// Converts an I/O error, adding the path.
 pub(super) fn io(path: &Path) -> impl Fn(std::io::Error) -> BlobError + '_ {
-    // A refusal of the store's own comes back through writers that only know errors of the system.
+    // A `Write` implementation can return a `BlobError` only wrapped in an I/O error.
     move |error| {
         error.downcast().unwrap_or_else(|error| match FullDisk::of(path, &error) {
             Some(full) => full.into(),

@@ -1,26 +1,28 @@
-//! What this node keeps of the weights: blobs by content, as files or as references into files that are on this disk
-//! already.
+//! Content-addressed storage for weights, as files or as references into checkpoints on the same machine.
 //!
-//! | in the data folder | what |
+//! | path in the data folder | content |
 //! |---|---|
-//! | `blobs/ab/abcd...` | a blob's content, named by its hash |
-//! | `partial/abcd...` | a blob that is still arriving |
-//! | `partial/draft-1` | a blob that is being made |
-//! | `partial/1234...` | one that goes on after a crash, named by its key, and `partial/1234....chunks`, hashes of what it has |
-//! | `index/` | a sled database: which blobs are held, and how; which parts of which checkpoint they are |
-//! | `damaged-index/` | the last index that could not be read, and was made anew from the files |
+//! | `blobs/ab/abcd...` | a blob, named by its hash |
+//! | `partial/abcd...` | a partial download |
+//! | `partial/draft-1` | a blob being written locally |
+//! | `partial/1234...` | a resumable draft, named by its key, with its chunk hashes in `partial/1234....chunks` |
+//! | `index/` | a sled database of the stored blobs, their locations and the imported parts |
+//! | `damaged-index/` | the last corrupt index, which was rebuilt from the files |
 //!
-//! Invariants: a blob enters the index only after its content is on the disk, and its content was hashed as a whole before
-//! the file got its name. Content that is given out as verified was hashed chunk by chunk as it was read, because disks
-//! flip bits and referenced files can change. Sizes are compared with what the disk really has before memory is taken.
+//! Invariants:
 //!
-//! The store keeps within a budget of bytes where it was given one: it refuses what does not fit before a byte is
-//! written, and its user says what is to go ([`Blobs::discard`]).
+//! - A file is renamed to a blob's id only after its whole content is hashed, and indexed only after it is durable.
+//! - Verified reads hash every chunk, because disks flip bits and referenced files can change.
+//! - Sizes are checked against the files before memory is allocated.
+//! - A write that would exceed the budget is refused before it starts. The caller chooses what to evict
+//!   ([`Blobs::discard`]).
 //!
-//! All calls block on the disk. The module does not know what a blob means, or from whom it comes. [`store`] holds
-//! the index and reads blobs, [`partial`] receives one, [`draft`] makes one; [`segment`] says where the bytes of a blob lie,
-//! [`quota`] counts them, [`verified`] notes when they were checked, [`error`] names the faults.
-//! `references` handles blobs that several checkpoints contain, and `purge` deletes those of a removed model.
+//! All calls block on the disk. Blob contents are opaque here.
+//!
+//! [`store`] holds the index and reads blobs, [`partial`] receives them, and [`draft`] writes new ones. [`segment`]
+//! locates a blob's bytes, [`quota`] enforces the budget, [`verified`] records verification times, and [`error`]
+//! defines the errors. `references` handles blobs that several checkpoints contain, and `purge` deletes those of a
+//! removed model.
 
 pub(crate) mod background;
 mod draft;

@@ -1,4 +1,4 @@
-//! What the index says of each blob, in short and in memory. An inventory asks about every blob, and a load several times.
+//! Caches a summary of each index record in memory, because inventories and loads look up every blob repeatedly.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub(super) type Outlines = BTreeMap<BlobId, Option<Outline>>;
 #[derive(Clone)]
 pub(super) struct Outline {
     pub bytes: u64,
-    /// The files that a reference lies in, and how long each must be.
+    /// The files that a reference points into, with their minimum lengths.
     pub reference: Option<Arc<[(PathBuf, u64)]>>,
 }
 

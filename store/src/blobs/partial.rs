@@ -1,10 +1,10 @@
-//! A blob that is being received: chunks in any order, each checked before it counts, resumable.
+//! Resumable blob downloads, with chunks verified individually and accepted in any order.
 //!
-//! No record says which chunks are there: a chunk is there if it hashes right. So a crash at any point loses at most the
-//! chunks that were being written. Invariants: a blob has one receiver at a time in this process; it gets its name only
-//! once the hash of the whole is that name.
+//! There is no bitmap on disk: on resume, a chunk is present if its hash matches. A crash therefore loses only the
+//! chunks that were being written.
 //!
-//! The whole is not read again for its hash: its entry was checked, so whatever has the right chunks is the blob.
+//! Invariants: a blob has one receiver at a time in this process, and its file is renamed only once its id is proven.
+//! That normally needs no second read, because the chunk hashes of a valid entry combine to the id.
 
 use super::error::{BlobError, io};
 use super::quota;
@@ -21,7 +21,7 @@ use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Bytes after which the system is told to begin writing them to the disk.
+/// Bytes written between hints to start writeback.
 const FLUSH_BYTES: usize = 16 << 20;
 
 /// A blob that is being received. Dropping it keeps what has arrived for the next attempt.
@@ -30,11 +30,11 @@ pub struct Partial {
     entry: BlobEntry,
     path: PathBuf,
     file: File,
-    /// Which chunks are here.
+    /// Whether each chunk is present.
     have: Vec<bool>,
-    /// Bytes written since the system was last told to bring them to the disk.
+    /// Bytes written since the last writeback hint.
     unflushed_bytes: usize,
-    /// The file has left the folder of unfinished blobs.
+    /// Whether the file was moved out of `partial/`.
     moved: bool,
 }
 
@@ -67,21 +67,21 @@ impl Partial {
     }
 
     fn open_claimed(blobs: &Blobs, entry: &BlobEntry) -> Result<Self, BlobError> {
-        // A blob that lies in a checkpoint may be received: the caller has seen that the checkpoint changed.
+        // A referenced blob may be downloaded, because the caller has found that its checkpoint changed.
         if blobs.has_own(&entry.id) {
             return Err(BlobError::Held { id: entry.id });
         }
         let path = blobs.partial_path(&entry.id);
         let complete = blobs.path(&entry.id);
         if !path.exists() && complete.exists() {
-            // The file got its name but no index record, or it was cut short: its chunks are checked again.
+            // The file was renamed but not indexed, or is truncated. Verify its chunks again.
             match rename(&complete, &path) {
-                // It has just been set back.
+                // A concurrent `set_back` has moved it.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 renamed => renamed.map_err(io(&complete))?,
             }
         }
-        // Its whole length is reserved: a blob that is begun can be completed.
+        // Reserve the full length, so that a started download can finish.
         let there = quota::length(&path);
         if there < entry.bytes {
             blobs.0.room.check(entry.bytes - there)?;
@@ -108,24 +108,23 @@ impl Partial {
         Ok((file, have))
     }
 
-    /// Which blob this is.
+    /// The blob's manifest entry.
     pub fn entry(&self) -> &BlobEntry {
         &self.entry
     }
 
-    /// The chunks that are still to come, in ascending order.
+    /// The missing chunks, in ascending order.
     pub fn missing(&self) -> Vec<u32> {
         (0u32..).zip(&self.have).filter(|(_, have)| !**have).map(|(chunk, _)| chunk).collect()
     }
 
-    /// Bytes that are here and verified.
+    /// Verified bytes so far.
     pub fn bytes_held(&self) -> u64 {
         let held = (0u32..).zip(&self.have).filter(|(_, have)| **have);
         held.filter_map(|(chunk, _)| self.entry.chunk_bytes(chunk)).map(|bytes| bytes as u64).sum()
     }
 
-    /// Takes a chunk, if it is what the manifest says: anything else is refused as corrupt, and not
-    /// written.
+    /// Verifies and writes a chunk. A mismatch is rejected as corrupt and not written.
     pub fn write(&mut self, chunk: u32, bytes: &[u8]) -> Result<(), BlobError> {
         let id = self.entry.id;
         if self.entry.chunk_bytes(chunk).is_none() {
@@ -153,11 +152,11 @@ impl Partial {
         Self::keep(std::slice::from_mut(&mut self))
     }
 
-    /// Makes complete blobs part of the store, and the disk work for it only once. What fails alone fails alone.
+    /// Adds complete blobs to the store with shared syncs. One incomplete or unsynced blob does not fail the others.
     pub fn finish_all(partials: Vec<Self>) -> Vec<(BlobId, Result<(), Arc<BlobError>>)> {
         let is_synced = partials.first().is_some_and(|first| sync_together(&first.path, partials.len()));
         if !is_synced {
-            // The system writes all of them while the first is waited for.
+            // Start writeback of all files before waiting for the first.
             partials.iter().for_each(|partial| begin_writing(&partial.file));
         }
         let (mut whole, mut finished) = (Vec::new(), Vec::new());
@@ -172,7 +171,7 @@ impl Partial {
         finished
     }
 
-    /// Checks that everything is here, and brings all of it to the disk.
+    /// Checks that the blob is complete, and syncs it.
     fn sync(&mut self, sync: fn(&File) -> std::io::Result<()>) -> Result<(), BlobError> {
         let id = self.entry.id;
         let missing = self.missing().len();
@@ -192,7 +191,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Gives blobs that are on the disk their names, and only then indexes them.
+    /// Renames synced files to their blob ids, and only then indexes them.
     fn keep(partials: &mut [Self]) -> Result<(), BlobError> {
         let Some(blobs) = partials.first().map(|partial| partial.blobs.clone()) else { return Ok(()) };
         let mut renames = Renames::default();
@@ -210,7 +209,7 @@ impl Partial {
 impl Drop for Partial {
     fn drop(&mut self) {
         if !self.moved {
-            // What has not arrived takes no room while nobody receives it.
+            // Release the quota that was reserved for the rest of the blob.
             self.blobs.0.quota.give_back(self.entry.bytes.saturating_sub(quota::length(&self.path)));
         }
         release(&self.blobs, &self.entry.id);
@@ -218,7 +217,7 @@ impl Drop for Partial {
 }
 
 impl Blobs {
-    /// Keeps `content` as a file; returns its entry. Content that is held already is not written again, unless the copy is damaged.
+    /// Stores `content` and returns its entry. An existing copy is rewritten only if it is damaged.
     pub fn put(&self, content: &[u8]) -> Result<BlobEntry, BlobError> {
         let entry = BlobEntry::of(content);
         if self.has(&entry.id) {
@@ -236,16 +235,16 @@ impl Blobs {
         Ok(entry)
     }
 
-    /// Begins to receive a blob, or goes on where an earlier attempt ended.
+    /// Starts or resumes receiving a blob.
     pub fn receive(&self, entry: &BlobEntry) -> Result<Partial, BlobError> {
         Partial::open(self, entry)
     }
 
-    /// Counts a blob that was found damaged among the unfinished ones: [`receive`](Self::receive) keeps its good chunks. It stays in
-    /// the index: whoever ends now finds later that it should be here.
+    /// Turns a damaged blob into a partial download, so that [`receive`](Self::receive) keeps its good chunks. It stays
+    /// indexed, so that the repair resumes after a restart.
     pub fn set_back(&self, id: &BlobId) -> Result<(), BlobError> {
         let (held, unfinished) = (self.path(id), self.partial_path(id));
-        // No receiver begins meanwhile. What one has begun to write stays in its place.
+        // The lock keeps a new receiver from starting. An existing partial file takes precedence.
         let receiving = lock(&self.0.receiving);
         if unfinished.exists() {
             self.delete(&held)?;
@@ -256,7 +255,7 @@ impl Blobs {
         }
         drop(receiving);
         match self.note_checked(&[(*id, false)]) {
-            // Without its file the blob is not held, whatever was noted.
+            // Safe to ignore: a blob without its file does not count as stored.
             Err(error) if error.is_full_disk() => Ok(()),
             noted => noted,
         }
@@ -276,7 +275,7 @@ fn read_full(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
     Ok(filled)
 }
 
-/// Which chunks of `entry` the file already has.
+/// Finds the chunks of `entry` that the file already contains.
 fn present(file: &mut File, entry: &BlobEntry) -> std::io::Result<Vec<bool>> {
     let mut have = vec![false; entry.chunks.len()];
     let mut buffer = vec![0; entry.bytes.min(CHUNK_BYTES as u64).min(file.metadata()?.len()) as usize];

@@ -1,7 +1,7 @@
-//! Deletes the blobs of a removed model, beside imports that may be reusing some of them.
+//! Deletes a removed model's blobs, safely even if a concurrent import is reusing some of them.
 //!
-//! An import marks a blob before it looks for it or writes it, and a purge deletes under the same lock. So either the mark comes
-//! first and the blob stays, or the import finds it gone and makes it again.
+//! An import marks a blob before it looks it up or writes it, and a purge deletes under the same lock. Either the mark
+//! comes first and the blob stays, or the import finds it missing and recreates it.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::ids::BlobId;
 use crate::manifest::Slices;
 use crate::sync::lock;
 
-/// Blobs that go with one write to the index. Downloads and imports wait meanwhile.
+/// Blobs deleted per index write. Downloads and imports are blocked meanwhile.
 const BATCH_BLOBS: usize = 64;
 
 /// The blobs that imports use.
@@ -39,7 +39,8 @@ impl Drop for Tracker {
 }
 
 impl Blobs {
-    /// To be held by an import until its model is registered, and by a purge from before it reads which models are.
+    /// Enables marks. An import holds the tracker until its model is registered, and a purge takes one before it reads
+    /// the list of models.
     pub fn track(&self) -> Tracker {
         lock(&self.0.marks).trackers += 1;
         Tracker(self.clone())
@@ -59,8 +60,8 @@ impl Blobs {
         lock(&self.0.marks).used.contains(id)
     }
 
-    /// Deletes blobs, what has arrived of them, and the notes of the imports that made them. Referenced files are left alone.
-    /// Returns the blobs that stay for now because they are marked, pinned or being received.
+    /// Deletes blobs with their partial downloads and import notes. Referenced files are left alone. Returns the blobs
+    /// that were skipped because they are marked, pinned or being received.
     ///
     /// # Errors
     /// [`BlobError`]. Calling it again, also after a crash, finishes the job.
@@ -86,7 +87,8 @@ impl Blobs {
         Ok(busy)
     }
 
-    /// A note that stayed could make a later import skip a part, and rely on another checkpoint's copy of it.
+    /// Deletes the notes of purged blobs. A stale note could make a later import skip a part and depend on another
+    /// checkpoint's copy.
     fn forget_notes(&self, gone: &BTreeSet<BlobId>) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         for key in self.0.index.keys(&[NOTE_PREFIX], &[NOTE_PREFIX + 1]).collect::<Result<Vec<_>, _>>()? {

@@ -1,8 +1,8 @@
-//! How many bytes of files the store may have.
+//! Enforces the disk budget for blob files.
 //!
-//! Owns [`Quota`]. A writer takes bytes before a file grows, and gives back what it did not use. Invariant: the bytes taken
-//! never pass the budget. A folder that is over its budget when it is opened keeps what it has and gets nothing more. Only
-//! files count: what is referenced in place is not the store's, and the index is small.
+//! A writer reserves bytes before a file grows and releases what it did not use. No reservation exceeds the budget. A
+//! store that is already over budget when it opens keeps its files but accepts no more. Referenced checkpoints and the
+//! small index do not count.
 
 use super::error::{BlobError, io};
 use crate::sync::lock;
@@ -10,17 +10,17 @@ use std::fs;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// Bytes kept, and how many may be kept.
+/// Disk usage and budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Of whole blobs and of blobs on their way in, which count whole from their first chunk on.
+    /// Bytes of stored blobs, plus the full size of downloads in progress.
     pub used_bytes: u64,
-    /// The most they may be; `None` is no bound.
+    /// The limit, if any.
     pub budget_bytes: Option<u64>,
 }
 
 impl Usage {
-    /// Bytes that may still be kept; `None` is no bound.
+    /// The remaining budget; `None` if unlimited.
     pub fn room_bytes(&self) -> Option<u64> {
         Some(self.budget_bytes?.saturating_sub(self.used_bytes))
     }
@@ -38,7 +38,7 @@ impl Quota {
         *lock(&self.0)
     }
 
-    /// Takes the bytes for a file that is about to go from `from` to `to` bytes.
+    /// Reserves or releases the difference before a file is resized from `from` to `to` bytes.
     pub fn resize(&self, from: u64, to: u64) -> Result<(), BlobError> {
         let mut usage = lock(&self.0);
         let used_bytes = usage.used_bytes.saturating_sub(from).saturating_add(to);
@@ -50,19 +50,19 @@ impl Quota {
         Ok(())
     }
 
-    /// Gives bytes back: a file became that much shorter, or is gone.
+    /// Releases bytes after a file shrank or was deleted.
     pub fn give_back(&self, bytes: u64) {
         let mut usage = lock(&self.0);
         usage.used_bytes = usage.used_bytes.saturating_sub(bytes);
     }
 }
 
-/// The file's length; 0 where there is none.
+/// The file's length, or 0 if it is missing.
 pub(super) fn length(path: &Path) -> u64 {
     fs::metadata(path).map_or(0, |metadata| metadata.len())
 }
 
-/// The files in a folder, not those in folders below it; none where there is no such folder.
+/// The names and sizes of a folder's files, not recursively. Empty if the folder is missing.
 pub(super) fn files(folder: &Path) -> Result<Vec<(String, u64)>, BlobError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! Blobs that several checkpoints contain.
+//! Fallback references for blobs that several checkpoints contain.
 //!
 //! A blob refers to the checkpoint that was imported last, and remembers the earlier ones. When that checkpoint is deleted or
 //! overwritten, the blob is read from another, so the models that share it do not depend on each other's folders.
@@ -20,7 +20,7 @@ pub(super) fn key(id: &BlobId) -> Vec<u8> {
 }
 
 impl Blobs {
-    /// The newest first.
+    /// The blob's fallback references, newest first.
     fn earlier_references(&self, id: &BlobId) -> Vec<Vec<Segment>> {
         let stored = self.0.index.get(&key(id)).ok().flatten();
         stored.and_then(|bytes| cbor::from_slice(&bytes, EARLIER_BYTES_MAX).ok()).unwrap_or_default()

@@ -1,6 +1,6 @@
-//! Where a blob's bytes are: in its own file, or in pieces of files that are on this disk already.
+//! Locates and reads a blob's bytes, in its own file or in ranges of checkpoint files.
 //!
-//! Invariant: a read covers exactly the range it was asked for, or fails. Content is not checked here.
+//! A read returns exactly the requested range or fails. Content is not verified here.
 
 use super::error::{BlobError, io};
 use crate::ids::BlobId;
@@ -12,15 +12,15 @@ use std::path::PathBuf;
 /// A piece of a referenced blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Segment {
-    /// Bytes kept in the index itself: a few, such as a header.
+    /// A few bytes stored in the index itself, such as a header.
     Inline(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// Bytes of a file.
+    /// A range of a file.
     File {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Where they begin.
+        /// The range's start, in bytes.
         offset: u64,
-        /// How many they are.
+        /// The range's length.
         bytes: u64,
     },
 }
@@ -34,7 +34,7 @@ impl Segment {
         }
     }
 
-    /// The same piece whatever the working folder is.
+    /// The same segment with an absolute path.
     pub(super) fn absolute(self) -> Result<Self, BlobError> {
         match self {
             Self::File { path, offset, bytes } => {
@@ -46,17 +46,17 @@ impl Segment {
     }
 }
 
-/// How a blob is kept.
+/// A blob's storage method.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Keep {
-    /// As a file under its own name.
+    /// A file named after the blob's id.
     File,
-    /// In place.
+    /// Ranges of existing files, read in place.
     Reference(Vec<Segment>),
 }
 
 impl Keep {
-    /// What a fault of the files means: in a checkpoint's file, that the checkpoint has changed.
+    /// For a reference, maps truncation and corruption errors to [`BlobError::SourceChanged`].
     pub fn fault(&self) -> impl Fn(BlobError) -> BlobError + use<> {
         let own = matches!(self, Self::File);
         move |error| match error {
@@ -77,7 +77,7 @@ impl Keep {
     }
 }
 
-/// What the index says about a blob.
+/// A blob's index record.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
     pub bytes: u64,
@@ -118,7 +118,7 @@ pub(super) struct Reader {
     id: BlobId,
     segments: Vec<Segment>,
     open: Option<(PathBuf, File)>,
-    /// Whether what it reads should enter the page cache.
+    /// Whether reads should populate the page cache.
     pub caches: bool,
 }
 
@@ -127,8 +127,8 @@ impl Reader {
         Self { id, segments, open: None, caches: true }
     }
 
-    /// The pieces of `[start, start + len)`: segment index, where in the segment, where in the
-    /// range, length.
+    /// Splits `[start, start + len)` into tuples of segment index, offset in the segment, offset in the range, and
+    /// length.
     fn pieces(&self, start: u64, len: usize) -> Vec<(usize, u64, usize, usize)> {
         let end = start + len as u64;
         let mut pieces = Vec::new();
@@ -193,7 +193,7 @@ impl Reader {
         }
     }
 
-    /// The files that a range lies in, for people.
+    /// Names the files that hold a range, for error messages.
     pub fn place(&self, start: u64, len: usize) -> String {
         let pieces = self.pieces(start, len);
         let name = |(index, ..): &(usize, u64, usize, usize)| match &self.segments[*index] {

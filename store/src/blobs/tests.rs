@@ -1,4 +1,4 @@
-//! Blobs on a real disk: kept, referenced, resumed, damaged.
+//! The blob store on a real disk: storage, references, resumption and corruption.
 
 use super::error::io;
 use super::*;
@@ -148,7 +148,7 @@ fn an_entry_whose_chunks_do_not_make_the_blob_is_refused() {
     let short = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(b"short") };
     assert!(matches!(blobs.receive(&short), Err(BlobError::Entry(_))));
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
-    // Several chunks may be of manifest format 3, so only their content tells.
+    // A multi-chunk entry could be of manifest format 3, so only the content reveals the mismatch.
     let entry = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(&long) };
     assert!(entry.check().is_err());
     let mut partial = blobs.receive(&entry).unwrap();
@@ -180,7 +180,7 @@ fn a_damaged_blob_loses_its_bad_chunks_only() {
     blobs.set_back(&entry.id).unwrap();
     assert!(!blobs.has(&entry.id) && blobs.usage() == used);
     assert_eq!(blobs.list().unwrap(), [(entry.id, entry.bytes)], "it is known that it should be here");
-    // It is no blob to a store that finds its files without an index either.
+    // A store without an index does not take it for a complete blob either.
     drop(blobs);
     fs::remove_dir_all(dir.path().join("index")).unwrap();
     let blobs = Blobs::open(dir.path()).unwrap();
@@ -189,12 +189,12 @@ fn a_damaged_blob_loses_its_bad_chunks_only() {
     partial.write(1, piece(&long, 1)).unwrap();
     partial.finish().unwrap();
     assert_eq!((blobs.read_verified(&entry).unwrap() == long, blobs.usage()), (true, used));
-    // What has begun to arrive is not replaced by a damaged copy that lies beside it.
+    // A damaged copy does not overwrite an existing partial download.
     fs::write(blobs.partial_path(&entry.id), &long).unwrap();
     blobs.set_back(&entry.id).unwrap();
     assert!(!blobs.has(&entry.id));
     blobs.receive(&entry).unwrap().finish().unwrap();
-    // One whose file is gone is received whole.
+    // If the file is missing, every chunk is needed.
     fs::remove_file(blobs.path(&entry.id)).unwrap();
     blobs.set_back(&entry.id).unwrap();
     assert_eq!(blobs.receive(&entry).unwrap().missing(), [0, 1, 2, 3, 4, 5]);
@@ -207,7 +207,7 @@ fn blobs_that_are_finished_together_fail_alone() {
     let entries = contents.each_ref().map(|content| BlobEntry::of(content));
     let partials = entries.iter().zip(&contents).map(|(entry, content)| {
         let mut partial = blobs.receive(entry).unwrap();
-        // Of the last one a chunk is missing.
+        // The last blob lacks a chunk.
         for chunk in partial.missing().into_iter().filter(|chunk| entry != &entries[2] || *chunk == 0) {
             partial.write(chunk, piece(content, chunk)).unwrap();
         }
@@ -271,7 +271,7 @@ fn a_truncated_file_is_named() {
     ] {
         assert!(matches!(error, BlobError::Truncated { found: 1_048_585, .. }), "{error}");
     }
-    // What is left of it is not fetched again.
+    // The intact chunks are not fetched again.
     let partial = blobs.receive(&entry).unwrap();
     assert_eq!(partial.missing(), [1]);
     drop(partial);
@@ -318,7 +318,7 @@ fn a_checkpoint_is_referenced_in_place() {
     let error = blobs.read_verified(&entry).unwrap_err();
     assert!(error.is_source_changed() && error.is_damage(), "{error}");
     assert!(error.to_string().contains("model.safetensors has other bytes"), "{error}");
-    // It is gone, and comes back.
+    // The checkpoint is deleted, then restored.
     fs::remove_file(&checkpoint).unwrap();
     assert!(!blobs.has(&entry.id));
     let error = blobs.read_verified(&entry).unwrap_err().to_string();
@@ -326,7 +326,7 @@ fn a_checkpoint_is_referenced_in_place() {
     fs::write(&checkpoint, &file).unwrap();
     blobs.verify(&entry).unwrap();
 
-    // A good copy may be fetched while the checkpoint is no good, and then takes its place.
+    // A fetched copy replaces the reference to a broken checkpoint.
     fs::write(&checkpoint, &file[..2_500_000]).unwrap();
     let mut partial = blobs.receive(&entry).unwrap();
     for chunk in partial.missing() {
@@ -360,13 +360,13 @@ fn a_draft_with_a_key_goes_on_behind_its_last_good_chunk() {
         draft.flush().unwrap();
         draft
     };
-    // Of the last chunk some bytes are missing.
+    // The last chunk is incomplete.
     let draft = begun(&blobs, 0);
     assert_eq!(blobs.draft_of(&key).unwrap().bytes(), 0, "one writes to it, and another one begins anew");
     drop((draft, blobs));
     let blobs = Blobs::open(dir.path()).unwrap();
     drop(begun(&blobs, 3));
-    // A power cut, after which a chunk is not what was written.
+    // A power cut corrupts a chunk.
     let file = blobs.partial_path(&BlobId(key));
     let mut bytes = fs::read(&file).unwrap();
     bytes[2 * CHUNK_BYTES + 5] ^= 1;
@@ -385,7 +385,7 @@ fn a_draft_with_a_key_goes_on_behind_its_last_good_chunk() {
     drop(draft);
     blobs.discard_drafts().unwrap();
     assert_eq!((fs::read_dir(dir.path().join("partial")).unwrap().count(), used(&blobs)), (0, whole.len() as u64));
-    // Whoever makes room deletes what was begun and not its notes.
+    // Eviction deletes the draft but leaves its hash file, which the next open removes.
     drop((begun(&blobs, 0), fs::remove_file(&file)));
     drop(blobs);
     drop(Blobs::open(dir.path()).unwrap());
@@ -417,7 +417,7 @@ fn what_an_import_kept_is_found_again() {
     assert_eq!(blobs.read_verified(kept[0].refine.as_ref().unwrap()).unwrap(), slices[1]);
     drop(blobs);
 
-    // A crash left a draft behind, which is nobody's.
+    // A crash left an orphaned draft.
     fs::write(dir.path().join("partial/draft-3"), b"half").unwrap();
     let blobs = Blobs::open(dir.path()).unwrap();
     let unfinished = || fs::read_dir(dir.path().join("partial")).unwrap().count();
@@ -427,7 +427,7 @@ fn what_an_import_kept_is_found_again() {
     drop(part(&blobs, 3, Some([&slices[0], &slices[1]])));
     assert_eq!((unfinished(), blobs.noted(&[3; 32]).unwrap()), (0, None), "a part that was given up leaves nothing");
 
-    // One of its blobs is gone: it has to be made again.
+    // With a blob missing, the part must be imported again.
     fs::remove_file(blobs.path(&kept[0].base.as_ref().unwrap().id)).unwrap();
     assert_eq!(blobs.noted(&[1; 32]).unwrap(), None);
     assert_eq!(blobs.noted(&[2; 32]).unwrap(), Some(kept[1].clone()));
@@ -470,7 +470,7 @@ fn many_threads_may_read_and_receive_at_once() {
     assert_eq!(blobs.list().unwrap().len(), 21);
 }
 
-/// A store of 10 MiB and a bit.
+/// A budget of slightly over 10 MiB.
 const BUDGET: u64 = 10 * (1 << 20) + 100;
 
 fn within(dir: &Path) -> Blobs {
@@ -492,7 +492,7 @@ fn the_budget_is_never_passed_and_both_numbers_are_named() {
     assert!(words.contains("budget of 10.0 MiB") && words.contains("another 5.0 MiB"), "{words}");
     assert_eq!(blobs.usage().room_bytes(), Some(BUDGET - (6 << 20)));
 
-    // What is on its way counts whole, so that two that do not fit together are not both begun.
+    // A download counts in full, so two that do not fit together cannot both start.
     let (three, two) = (BlobEntry::of(&content(3 * CHUNK_BYTES)), BlobEntry::of(&content(2 * CHUNK_BYTES)));
     let mut partial = blobs.receive(&three).unwrap();
     assert!(blobs.receive(&two).unwrap_err().is_over_budget());
@@ -506,7 +506,7 @@ fn the_budget_is_never_passed_and_both_numbers_are_named() {
     files.sort();
     assert_eq!(blobs.files().unwrap(), files);
 
-    // The same count after a restart; room is made by giving something up.
+    // Usage is the same after a restart, and discarding frees budget.
     drop(blobs);
     let blobs = within(dir.path());
     assert_eq!((blobs.usage().used_bytes, blobs.files().unwrap()), (9 << 20, files));
@@ -516,7 +516,7 @@ fn the_budget_is_never_passed_and_both_numbers_are_named() {
     assert_eq!(blobs.usage().used_bytes, 2 << 20);
     blobs.put(&content(5 * CHUNK_BYTES)).unwrap();
 
-    // A budget that became smaller keeps what there is, and takes nothing more.
+    // A lowered budget keeps existing blobs but accepts no more.
     drop(blobs);
     let blobs = Blobs::open_within(dir.path(), Some(1 << 20)).unwrap();
     assert!(blobs.has(&two.id));
@@ -544,7 +544,7 @@ fn drafts_count_as_they_are_written_and_references_do_not() {
     assert_eq!(blobs.usage().used_bytes, (3 << 20) + 77);
     assert!(blobs.has(&exact.id), "it is held, though it is larger than the budget");
 
-    // The same content again takes the place of the first.
+    // Identical content replaces the first copy.
     let again = [draft(3 * CHUNK_BYTES).unwrap(), draft(77).unwrap()];
     let part = NewPart { key: [2; 32], exact: (BlobEntry::of(&[]), Vec::new()), slices: NewSlices::Made(again) };
     blobs.keep(vec![part]).unwrap();
@@ -566,7 +566,7 @@ fn an_import_over_fetched_blobs_keeps_them_once() {
     let exact = content(2 * CHUNK_BYTES + 5);
     fs::write(&checkpoint, &exact).unwrap();
     let blobs = within(dir.path());
-    // As they came from a peer.
+    // Blobs fetched from a peer.
     let (fetched, base) = (blobs.put(&exact).unwrap(), blobs.put(&content(77)).unwrap());
     let refine = blobs.put(&content(78)).unwrap();
     let before = blobs.usage();
@@ -587,14 +587,14 @@ fn an_import_over_fetched_blobs_keeps_them_once() {
     assert_eq!(blobs.read_verified(&fetched).unwrap(), exact, "it lies here whatever becomes of the checkpoint");
     fs::rename(&away, &checkpoint).unwrap();
 
-    // A fetched copy that is damaged gives its room back to what is good.
+    // A damaged fetched copy is replaced by the reference, which frees its space.
     overwrite(&blobs.path(&fetched.id), 9, &[exact[9] ^ 1]);
     import(2, NewSlices::Held([base.clone(), refine.clone()])).unwrap();
     assert_eq!(blobs.usage().used_bytes, before.used_bytes - fetched.bytes);
     assert_eq!(blobs.read_verified(&fetched).unwrap(), exact);
     assert!(!blobs.path(&fetched.id).exists());
 
-    // What is said to be held has to be.
+    // Slices passed as `Held` must exist.
     blobs.remove(&refine.id).unwrap();
     assert!(matches!(import(3, NewSlices::Held([base, refine])), Err(BlobError::Missing { .. })));
 }
@@ -619,7 +619,7 @@ fn what_has_begun_to_arrive_makes_room_for_what_is_made_here() {
     assert_eq!(blobs.read_verified(&entry).unwrap(), whole);
     assert_eq!(blobs.usage().used_bytes, entry.bytes);
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
-    // Also where a crash came between the two.
+    // The partial file is also removed if a crash prevented that.
     let other = BlobId::of(b"not made");
     for id in [entry.id, other] {
         fs::write(blobs.partial_path(&id), [1]).unwrap();

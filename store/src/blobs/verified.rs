@@ -1,7 +1,7 @@
-//! When each blob was last found to be what it should be.
+//! Records in the index when each blob last passed verification.
 //!
-//! Owns the notes of it in the index. Invariant: a note is written only after all of the blob was hashed. A blob without
-//! one has not been checked since the index was made anew, or was found damaged.
+//! A timestamp is written only after the whole blob was hashed. A blob without one was found damaged, or has not been
+//! verified since the index was rebuilt.
 
 use super::error::BlobError;
 use super::store::{Blobs, erase};
@@ -14,19 +14,19 @@ fn key(id: &BlobId) -> Vec<u8> {
     [b"V".as_slice(), &id.0].concat()
 }
 
-/// Notes that the blob has just been checked.
+/// Records that the blob has just been verified.
 pub(super) fn note(batch: &mut WriteBatch, id: &BlobId) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     batch.put(&key(id), &now.to_be_bytes());
 }
 
-/// Removes the note.
+/// Removes the timestamp.
 pub(super) fn forget(batch: &mut WriteBatch, id: &BlobId) {
     erase(batch, &key(id));
 }
 
 impl Blobs {
-    /// Notes of blobs that were just checked whether they are what they should be.
+    /// Records verification results: `true` sets a blob's timestamp, and `false` clears it.
     pub fn note_checked(&self, checked: &[(BlobId, bool)]) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         for (id, is_whole) in checked {
@@ -35,10 +35,10 @@ impl Blobs {
         Ok(self.0.index.write_blocking(batch)?)
     }
 
-    /// Reads the blob through. Whether it is what it should be, which is noted.
+    /// Hashes the whole blob, records the result, and returns whether it matches its id.
     ///
     /// # Errors
-    /// [`BlobError`], also where the blob is not held.
+    /// [`BlobError`], also if the blob is not stored.
     pub fn check(&self, id: &BlobId) -> Result<bool, BlobError> {
         let (mut hasher, mut chunk) = (blake3::Hasher::new(), 0);
         for _ in 0..self.bytes(id)?.div_ceil(CHUNK_BYTES as u64) {
@@ -50,7 +50,7 @@ impl Blobs {
         Ok(is_whole)
     }
 
-    /// When the blob was last checked and found whole, in milliseconds since 1970.
+    /// The time of the last successful verification, in Unix milliseconds.
     pub fn verified_ms(&self, id: &BlobId) -> Option<u64> {
         let note = self.0.index.get(&key(id)).ok()??;
         Some(u64::from_be_bytes(note.as_slice().try_into().ok()?))

@@ -21,7 +21,7 @@ struct Channels {
 }
 
 struct Buffers {
-    /// What the published view was made from.
+    /// The state from which the published view was built.
     source: MeshState,
     /// The view before the published one. The released types own their data, so it is patched instead of copying every model
     /// for every entry. Only a reader that still holds it forces a copy.

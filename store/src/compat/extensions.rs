@@ -45,7 +45,7 @@ pub struct Extensions {
     pub aliases: BTreeMap<String, ModelId>,
     /// The models that are never evicted.
     pub pinned: BTreeSet<ModelId>,
-    /// What the planner has yet to do with each model.
+    /// The pending load, unload or removal of each model.
     pub wishes: BTreeMap<ModelId, Wish>,
     /// Unregistered models that some member has yet to delete.
     pub removed: BTreeMap<ModelId, Removed>,
@@ -196,7 +196,8 @@ impl Extensions {
     /// Checks before an import whether the model could be registered under this name now.
     ///
     /// # Errors
-    /// What [`Update::RegisterModel`](crate::Update::RegisterModel) would be refused with: the name is taken or too long, or the mesh has too many models.
+    /// The refusal that [`Update::RegisterModel`](crate::Update::RegisterModel) would get: the name is taken or too
+    /// long, or the mesh has too many models.
     pub fn check_registration(&self, state: &State, id: ModelId, name: &str) -> Result<(), UpdateRefusal> {
         gather(state, self).check_registration(id, name)
     }

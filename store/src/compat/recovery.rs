@@ -4,7 +4,7 @@ use crate::log::folder::recover;
 use crate::{Extensions, LogEnd, LogError, MeshId, NodeId, Peer, Replicated, State};
 use std::path::Path;
 
-/// A member's log, opened to begin a new mesh from it. The node must not run.
+/// A member's log, opened for recovery. The node must not be running.
 pub struct Recovery {
     log: recover::Recovery,
     view: Replicated,
@@ -14,7 +14,7 @@ impl Recovery {
     /// Reads the log in the data folder `dir`. Changes nothing.
     ///
     /// # Errors
-    /// [`LogError`]: where the folder belongs to no mesh, is in use, cannot be read, or has nothing to go on from.
+    /// [`LogError`] if the folder belongs to no mesh, is in use, is unreadable, or has an empty log.
     pub async fn open(dir: &Path) -> Result<Self, LogError> {
         let log = recover::Recovery::open(dir).await?;
         Ok(Self { view: Replicated::of(log.state()), log })
@@ -25,12 +25,12 @@ impl Recovery {
         self.log.node()
     }
 
-    /// Where this node's log ends.
+    /// The position of the log's last entry.
     pub fn last(&self) -> LogEnd {
         self.log.last()
     }
 
-    /// What this node knows of the mesh that is to be recovered.
+    /// The state of the former mesh, according to this log.
     pub fn state(&self) -> &State {
         &self.view.state
     }
@@ -40,11 +40,11 @@ impl Recovery {
         &self.view.extensions
     }
 
-    /// Keeps a copy of the former log beside it, and makes the folder that of the only voter of a new mesh, whose id it returns. `peer` is
-    /// the identity that the folder has now.
+    /// Backs up the log, makes this node the sole voter of a new mesh, and returns that mesh's id. `peer` is the
+    /// folder's current identity.
     ///
     /// # Errors
-    /// [`LogError`]; the folder holds the former mesh or the new one then, whole.
+    /// [`LogError`]. The folder then holds either the complete former mesh or the complete new one.
     pub async fn commit(self, peer: Peer) -> Result<MeshId, LogError> {
         self.log.commit(peer).await
     }

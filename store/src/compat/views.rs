@@ -13,30 +13,30 @@ use std::sync::Arc;
 /// The replicated state. `Default` is a log before its first command.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
-    /// Which mesh this is; all zero before it is created.
+    /// The mesh id; all zeros until the mesh is created.
     pub mesh: MeshId,
     /// The nodes that were admitted and have not left.
     pub members: BTreeMap<NodeId, Member>,
-    /// The id of the next newcomer.
+    /// The id for the next new member.
     pub next_node_id: u64,
     /// Open and used-up invites by the hash of their token.
     pub invites: BTreeMap<TokenHash, Invite>,
     /// The registered models.
     pub models: BTreeMap<ModelId, Model>,
-    /// Where the experts of the default model live, once that is decided.
+    /// The default model's placement, once there is one.
     pub placement: Option<Placement>,
-    /// At which precisions experts may be placed.
+    /// The precisions that experts may be placed at.
     pub precisions: Bounds,
-    /// What counts more within these.
+    /// Whether to favour precision or speed within those bounds.
     #[serde(default)]
     pub preference: Preference,
-    /// Experts of the placed model that are to be held at least so exactly, before there is room for others.
+    /// Minimum precisions for individual experts of the placed model, which get memory before the others.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub preferred: BTreeMap<ExpertId, Precision>,
-    /// Which part of the log this is the outcome of.
+    /// The index and digest of the last applied entry.
     #[serde(default)]
     pub applied: Applied,
-    /// The meshes that this one goes on from, the latest last; none unless it was recovered.
+    /// The meshes that this one was recovered from, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerMesh>,
 }
@@ -52,9 +52,9 @@ impl State {
         self.placement.as_ref().map_or(Epoch(0), |placement| placement.epoch)
     }
 
-    /// The state with which a mesh goes on that has lost its voters: `node` is its only member, as `peer`, and it is called `mesh`. Models
-    /// and precisions stay; of the placement stays what is on `node`, to be verified and reported again. Node ids are
-    /// not used again.
+    /// The state after recovery from a lost quorum, with the new id `mesh` and with `node` (now `peer`) as the only
+    /// member. Models and precisions are kept. The placement keeps only the replicas on `node`, which must be verified
+    /// and reported again. Node ids are not reused.
     pub fn recovered(&self, node: NodeId, peer: Peer, mesh: MeshId) -> Self {
         let mut next = gather(self, &Extensions::default());
         next.recover(node, peer, mesh);
@@ -66,7 +66,7 @@ impl State {
         NodeLabels::new(self.members.iter().map(|(&node, member)| (node, member.name.as_str())))
     }
 
-    /// Whether this mesh goes on from that one.
+    /// Whether this mesh was recovered from `mesh`.
     pub fn follows(&self, mesh: MeshId) -> bool {
         self.former.iter().any(|former| former.mesh == mesh)
     }

@@ -1,7 +1,7 @@
-//! Which file of a damaged sled database it is, and what is wrong with it, in words.
+//! Identifies the corrupt file of a sled database and describes its fault.
 //!
-//! sled says that something is wrong and seldom where. Its two small files end with a checksum of their own; where both are
-//! whole, it is the database's large file.
+//! sled rarely names the file. Its configuration and snapshots end with their own checksums, so if those match, the
+//! fault is in `db`.
 
 use super::OpenError;
 use std::fs;
@@ -18,7 +18,7 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> sled::Result<T>) -> sled::Result<
         .unwrap_or_else(|_| Err(sled::Error::ReportableBug("its pages contradict each other".into())))
 }
 
-/// What `error`, met while opening the database in `folder`, means.
+/// Converts a sled error from opening the database in `folder`.
 pub(super) fn damaged(folder: &Path, error: &sled::Error) -> OpenError {
     let what = match error {
         sled::Error::Corruption { .. } => "its content does not match its checksums".into(),
@@ -38,7 +38,7 @@ fn damaged_file(folder: &Path) -> PathBuf {
     damaged.unwrap_or_else(|| folder.join("db"))
 }
 
-/// Whether the checksum in the last four bytes is that of all but the last `tail`.
+/// Whether the CRC in the last four bytes matches the file without its last `tail` bytes.
 fn is_whole(path: &Path, tail: usize) -> bool {
     let bytes = fs::read(path).unwrap_or_default();
     let (Some(content), Some(checksum)) = (bytes.len().checked_sub(tail), bytes.last_chunk()) else { return false };

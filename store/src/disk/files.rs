@@ -1,7 +1,7 @@
-//! Files that appear whole or not at all, and survive a power cut.
+//! Atomic, durable file replacement.
 //!
-//! The procedure is the same everywhere: write beside the target, fsync the file, rename it, fsync the folder. Renames of
-//! several files share the last step. What the files mean is not known here.
+//! Writes a temporary file beside the target, fsyncs it, renames it and fsyncs the folder. Several renames can share
+//! the last step.
 
 use coel_os::access::{Open, open_private};
 use coel_os::{durable, removal};
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Renames(BTreeSet<PathBuf>);
 
 impl Renames {
-    /// Puts `from`, whose content is on the disk already, in the place of `to`, which may be mapped.
+    /// Renames `from`, which must be synced already, over `to`, which may be memory-mapped.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         removal::rename_over(from, to)?;
         if let Some(folder) = to.parent() {
@@ -35,7 +35,7 @@ impl Renames {
 /// Replaces the content of `path` by `bytes`: after a crash at any point the file is the old one or the new one.
 ///
 /// # Errors
-/// Whatever the system refuses. The temporary file beside `path` may remain then; the next call overwrites it.
+/// Any I/O error. A temporary file may remain beside `path`, and the next call overwrites it.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace(path, bytes, |path| File::create(path))
 }

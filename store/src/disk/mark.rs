@@ -1,17 +1,17 @@
-//! How far a database is known to be on the disk: a number in a file beside it, which only grows.
+//! A high-water mark of a database's durable writes, kept in a separate file.
 //!
-//! sled takes a file that ends too early, or a page whose checksum is wrong, for writes that a power cut interrupted: it drops them
-//! and all that came later, and says nothing. So each write carries a number, and the last one that is on the disk is noted here,
-//! where damage to the database does not reach. A database that ends before the mark has lost what was acknowledged.
+//! sled treats a truncated file or a bad checksum as a torn write, and silently drops everything from there on. Writes
+//! are therefore numbered, and the last synced number is stored outside the database. A database that ends before the
+//! mark has lost acknowledged writes.
 //!
-//! Invariant: the mark never names a write that is not on the disk. It is not synced itself, so a power cut may set it back.
+//! Invariant: the mark never exceeds the last durable write. It is not synced itself, so it may lag after a power cut.
 
 use coel_os::file::FileExt;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// The name of the file. sled has none like it.
+/// The file name, which sled does not use.
 const NAME: &str = "durable";
 /// The number and its checksum, 8 bytes each.
 const BYTES: usize = 16;
@@ -28,7 +28,7 @@ fn encode(number: u64) -> [u8; BYTES] {
 pub(super) struct Mark(File);
 
 impl Mark {
-    /// Opens or creates the mark in the folder of a database, and reads it: zero where there is none that is whole.
+    /// Opens or creates the mark in a database's folder and reads it. A missing or corrupt mark reads as zero.
     pub fn open(folder: &Path) -> io::Result<(Self, u64)> {
         let options = File::options().read(true).write(true).create(true).truncate(false).clone();
         let file = options.open(folder.join(NAME))?;
@@ -41,7 +41,7 @@ impl Mark {
         Ok((Self(file), if bytes == encode(number) { number } else { 0 }))
     }
 
-    /// Notes that every write up to `number` is on the disk.
+    /// Records that every write up to `number` is durable.
     pub fn set(&self, number: u64) -> io::Result<()> {
         self.0.write_all_at(&encode(number), 0)
     }

@@ -1,6 +1,6 @@
-//! A database in a [`Simulation`]: what is on the disk, what is on its way there, and what a power cut leaves of it.
+//! An in-memory database for a [`Simulation`], with sync latency, power cuts and full disks.
 //!
-//! Invariants of a disk that keeps its word: those of every database. [`SimulatedDisk::unsynced`] breaks them on purpose.
+//! It has the same guarantees as a real database, unless [`SimulatedDisk::unsynced`] breaks them on purpose.
 
 use super::room::{FullDisk, WhenFull};
 use super::{Ack, Database, Disk, DiskError, Keys, Write, WriteBatch};
@@ -21,7 +21,7 @@ pub struct SimulatedDisk(Arc<Platter>);
 
 struct Platter {
     simulation: Simulation,
-    /// How long a sync takes.
+    /// The range of sync latencies.
     latency: Range<Duration>,
     contents: Mutex<Contents>,
     open: watch::Sender<()>,
@@ -31,20 +31,20 @@ struct Platter {
 #[derive(Default)]
 struct Contents {
     durable: Values,
-    /// With the pending batches.
+    /// `durable` plus the pending batches.
     readable: Values,
     pending: VecDeque<(WriteBatch, Option<Ack>)>,
     syncing: bool,
-    /// How often the power went, or another state was put back: a sync that had begun before never ends.
+    /// Counts power cuts and restores. A sync that started before one never completes.
     ends: u64,
     full: bool,
     when_full: WhenFull,
-    /// Writes that wait for room.
+    /// Writes that are waiting for free space.
     held: Vec<Held>,
     unsynced: Option<Vec<u8>>,
-    /// Nobody is heard who would wait for room.
+    /// Injected fault: writes to a full disk fail even under [`WhenFull::Wait`].
     impatient: bool,
-    /// Writes that are acknowledged and never synced: a power cut takes them.
+    /// Writes that were acknowledged without a sync, which a power cut loses.
     volatile: Vec<WriteBatch>,
 }
 
@@ -54,7 +54,7 @@ struct Held {
     durable: Ack,
 }
 
-/// What a disk held at some moment.
+/// A snapshot of a disk's durable contents.
 #[derive(Clone)]
 pub struct DiskImage(Values);
 
@@ -87,14 +87,14 @@ impl SimulatedDisk {
         }))
     }
 
-    /// For another process.
+    /// Opens the disk for a new process.
     pub(crate) fn disk(&self) -> Disk {
         lock(&self.0.contents).when_full = WhenFull::default();
         Disk(Arc::new(self.clone()))
     }
 
-    /// Cuts the power: of the writes that were on their way, the first `kept` reached the disk; all of them
-    /// (`usize::MAX`) where only the process was killed.
+    /// Cuts the power. Only the first `kept` pending writes survive. Pass `usize::MAX` to simulate a killed process,
+    /// which loses none.
     pub fn cut_power(&self, kept: usize) {
         let mut contents = lock(&self.0.contents);
         let volatile = std::mem::take(&mut contents.volatile);
@@ -110,21 +110,21 @@ impl SimulatedDisk {
         contents.ends += 1;
         drop(contents);
         self.0.waits_for.send_replace(None);
-        // Destructors wake those who waited.
+        // Drop outside the lock, because destructors wake the waiting tasks.
         drop((reached, lost));
     }
 
-    /// How many writes are on their way.
+    /// The number of writes that are not synced yet.
     pub fn pending(&self) -> usize {
         lock(&self.0.contents).pending.len()
     }
 
-    /// What a power cut would leave at least.
+    /// The contents that are guaranteed to survive a power cut.
     pub fn image(&self) -> DiskImage {
         DiskImage(lock(&self.0.contents).durable.clone())
     }
 
-    /// Puts back an earlier state, or that of another disk. No process may be using the disk.
+    /// Restores an image. No process may be using the disk.
     pub fn restore(&self, DiskImage(values): &DiskImage) {
         let mut contents = lock(&self.0.contents);
         (contents.durable, contents.readable) = (values.clone(), values.clone());
@@ -136,7 +136,7 @@ impl SimulatedDisk {
         self.0.waits_for.send_replace(None);
     }
 
-    /// Takes no more writes, or takes them again, those that waited first.
+    /// Makes the disk full, or frees it and submits the waiting writes in order.
     pub fn fill(&self, full: bool) {
         let mut contents = lock(&self.0.contents);
         contents.full = full;
@@ -152,12 +152,12 @@ impl SimulatedDisk {
         FullDisk { path: self.path().into(), free_bytes: 0, needed_bytes: 1 }
     }
 
-    /// From now on acknowledges writes to keys that begin with `prefix` and never syncs them: a fault that tests put in.
+    /// Injects a fault: writes to keys with this `prefix` are acknowledged but never synced.
     pub fn unsynced(&self, prefix: &[u8]) {
         lock(&self.0.contents).unsynced = Some(prefix.into());
     }
 
-    /// From now on refuses what there is no room for, whoever would wait: a fault that tests put in.
+    /// Injects a fault: writes to a full disk fail instead of waiting.
     pub fn refuses_when_full(&self) {
         lock(&self.0.contents).impatient = true;
     }

@@ -1,16 +1,15 @@
-//! A database in sled, and its one writer.
+//! A durable database on sled, with a single writer thread.
 //!
-//! Two facts of sled 0.34.7 shape this module: its `flush()` does not fsync on Linux, and concurrent `flush_async`
-//! calls deadlock. So one thread owns every write. It takes what has queued up, applies it
-//! to sled, flushes, calls `fdatasync` on sled's `db` file, and only then acknowledges the lot: writers that come
-//! together share one fdatasync.
+//! In sled 0.34.7, `flush()` does not fsync on Linux and concurrent `flush_async` calls deadlock. One thread therefore
+//! does all writes, with group commit: it applies the queued batches, flushes, calls `fdatasync` on sled's `db` file,
+//! and then acknowledges them together.
 //!
-//! Invariant, beside those of every database: after a failed write the database accepts nothing more, because a disk that
-//! lost one fsync has lost unknown pages. A full disk is no such failure: it is found before sled begins to write ([`super::room`]),
-//! and the batch is refused or kept until there is room. A database that has lost what was acknowledged does not open ([`super::mark`]).
+//! After a failed write, the database rejects all further writes, because a failed fsync may have lost any page. A full
+//! disk is not such a failure: it is detected before sled writes ([`super::room`]), and the batch is refused or waits
+//! for space. A database that has lost acknowledged writes does not open ([`super::mark`]).
 //!
-//! Values longer than [`PART_BYTES`] are cut into parts under consecutive keys: sled moves large pages to files of
-//! their own, which the fdatasync would not cover.
+//! Values longer than [`PART_BYTES`] are split across consecutive keys, because sled moves large pages to separate
+//! files that the fdatasync would not cover.
 
 use super::damage::{damaged, guarded};
 use super::mark::Mark;
@@ -27,16 +26,15 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Bytes of one stored value. sled keeps a page (at most 20 values of this size) inline below
-/// 128 KiB.
+/// Maximum size of one stored part. A page has at most 20 values, and sled keeps pages below 128 KiB inline.
 const PART_BYTES: usize = 4096;
-/// Most writes that share one fdatasync, so that the first of them does not wait forever.
+/// Maximum writes per fdatasync, which bounds the first one's latency.
 const SHARED_SYNC_MAX: usize = 64;
-/// Writes that may queue up. Every caller but one waits for its own write, so the bound is never reached in practice.
+/// Capacity of the write queue. Nearly every caller waits for its own write, so it is not reached in practice.
 const QUEUE_MAX: usize = 1024;
 /// sled's page cache, in encoded bytes. Decoded pages take more, and the index of a large model fills any cache.
 const CACHE_BYTES: u64 = 4 << 20;
-/// Under this key is the number of the last write. No caller's key begins like it.
+/// The key of the last write's sequence number. No caller's key has this prefix.
 const NUMBER: &[u8] = b"#";
 /// sled releases its lock a moment after the last handle is dropped and has no event for that, so a fresh opener tries a
 /// few times before it concludes that another process has the folder.
@@ -47,13 +45,13 @@ const LOCK_WAIT: Duration = Duration::from_millis(50);
 const REOPEN_LOCK_TRIES: u32 = 600;
 /// The databases that this process has closed and not tried to open since.
 static CLOSED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-/// How often a writer that waits for room looks for it.
+/// Interval at which a blocked writer checks for free space.
 const ROOM_PERIOD: Duration = Duration::from_secs(1);
-/// Bytes that sled may write for one byte of a batch: it writes whole pages anew, and keeps the old ones for a while.
+/// Assumed write amplification: sled rewrites whole pages and keeps the old ones for a while.
 const WRITES_PER_BYTE: u64 = 8;
 
-/// How sled's file is made durable: `fdatasync`, unless a test observes it or makes it fail. Called with the file and
-/// the database's folder.
+/// The function that syncs sled's file, given the file and the database's folder. Tests replace `fdatasync` to observe
+/// it or make it fail.
 pub(crate) type SyncFile = Box<dyn FnMut(&File, &Path) -> std::io::Result<()> + Send>;
 
 fn part_key(key: &[u8], part: usize) -> Vec<u8> {
@@ -63,8 +61,8 @@ fn part_key(key: &[u8], part: usize) -> Vec<u8> {
     full
 }
 
-/// Adds to `batch` that `value` is stored under `key`, in parts. Parts of a longer value that was stored before may remain,
-/// unread, until the key is removed.
+/// Adds `value` to `batch` under `key`, split into parts. Surplus parts of an earlier, longer value are ignored until
+/// the key is removed.
 fn put(batch: &mut sled::Batch, key: &[u8], value: &[u8]) {
     let mut first = (value.len() as u32).to_be_bytes().to_vec();
     let head = value.len().min(PART_BYTES);
@@ -109,7 +107,7 @@ impl SledDatabase {
 
     fn open_in(path: &Path, sync: Option<SyncFile>, room: Room) -> Result<Self, OpenError> {
         let failed = |error: std::io::Error| OpenError::of_system(path, &error);
-        // sled writes while it opens, and calls its files contradictory where that fails.
+        // sled writes while it opens, and reports corruption if that fails on a full disk.
         let unless_full = |error: OpenError| match error {
             OpenError::Damaged { .. } => room.probe().map_or_else(OpenError::from, |()| error),
             other => other,
@@ -118,11 +116,11 @@ impl SledDatabase {
         room.check(0)?;
         settle(path).map_err(failed)?;
         let db = open_sled(path).map_err(unless_full)?;
-        // sled does not sync it when it creates it, and does not open with half of it.
+        // sled does not sync its new configuration file, and cannot open with a partial one.
         durable::sync_path(&path.join("conf")).map_err(failed)?;
         let (mark, acknowledged) = Mark::open(path).map_err(failed)?;
         let number = check(&db, path, acknowledged).map_err(unless_full)?;
-        // The entries of the folders themselves must survive too.
+        // Sync the directory entries too.
         sync_folder(path).map_err(failed)?;
         if let Some(parent) = path.parent() {
             sync_folder(parent).map_err(failed)?;
@@ -242,7 +240,7 @@ struct Writer {
     jobs: Receiver<Job>,
     sync: SyncFile,
     mark: Mark,
-    /// How many writes there have been, ever.
+    /// The sequence number of the last write.
     number: u64,
     room: Room,
     hold: Arc<Hold>,
@@ -251,7 +249,7 @@ struct Writer {
 
 impl Writer {
     fn run(&mut self) {
-        // One that found no room beside others: these are acknowledged before it waits.
+        // A job that did not fit with the current group. It waits for space only after that group is acknowledged.
         let mut left = None;
         while let Some(first) = left.take().or_else(|| self.jobs.recv().ok()) {
             if let Err(full) = self.hold.wait(ROOM_PERIOD, || self.check_room(&first.batch, 0)) {
@@ -277,9 +275,9 @@ impl Writer {
         }
     }
 
-    /// Whether there is room for a batch, after others of so many bytes that are not on the disk yet.
+    /// Checks that the batch fits on the disk, in addition to `others` unsynced bytes.
     fn check_room(&self, batch: &WriteBatch, others: u64) -> Result<(), FullDisk> {
-        // A failed database refuses it anyway, for a better reason.
+        // A failed database rejects the batch anyway, with a more specific error.
         if self.failed.is_some() {
             return Ok(());
         }
@@ -287,7 +285,7 @@ impl Writer {
         if batch.only_removes() { self.room.for_removals().check(bytes) } else { self.room.check(bytes) }
     }
 
-    /// Remembers the first failure: every later write meets it again.
+    /// Latches the first failure, so that every later write returns it.
     fn guard(&mut self, result: Result<(), String>) -> Result<(), DiskError> {
         if let Err(error) = result {
             let error = DiskError::Write { path: self.path.clone(), error };
@@ -338,16 +336,15 @@ impl Writer {
     }
 }
 
-/// Prepares the files before sled opens them. What is there becomes durable, because sled writes a snapshot of it and
-/// fsyncs only that. A snapshot whose writing was interrupted is deleted, because sled would take it for the newest one
-/// and refuse to open.
+/// Prepares the files before sled opens them. Syncs the existing data, because sled snapshots it and fsyncs only the
+/// snapshot. Deletes an incomplete snapshot, which sled would pick as the newest and then fail to open.
 fn settle(path: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            // If another process is writing it right now it is not ours to remove, and the lock stops us next.
+            // Leave it if another process is writing it. Opening then fails on that process's lock.
             if !in_use(path)? {
                 fs::remove_file(entry.path())?;
             }
@@ -371,7 +368,7 @@ fn in_use(path: &Path) -> std::io::Result<bool> {
     }
 }
 
-/// Reads everything, so that damage is found now and not in the middle of a day. Returns the number of the last write.
+/// Reads the whole database to detect corruption at startup. Returns the last write's sequence number.
 fn check(db: &sled::Db, path: &Path, acknowledged: u64) -> Result<u64, OpenError> {
     let read = guarded(|| {
         db.iter().try_for_each(|value| value.map(drop))?;
@@ -387,7 +384,7 @@ fn check(db: &sled::Db, path: &Path, acknowledged: u64) -> Result<u64, OpenError
     Ok(number)
 }
 
-/// Whether the system refused, rather than sled, which found the files to be other than it left them.
+/// Whether the error is from the operating system, rather than sled's report of corrupt files.
 fn is_of_system(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{InvalidData, Other, UnexpectedEof};
     !matches!(error.kind(), InvalidData | Other | UnexpectedEof)
@@ -439,7 +436,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// A database in `folder` that is told that so many bytes are free beside its reserve.
+    /// Opens a database whose reported free space is half of its reserve plus `free`.
     fn told(folder: &Path, free: &Arc<AtomicU64>) -> Result<Disk, OpenError> {
         let free = Arc::clone(free);
         let room = Room::of(folder, DATABASE_RESERVE_BYTES)

@@ -1,9 +1,9 @@
-//! Which blobs of a part make up each precision.
+//! Maps each precision to the blobs that it needs.
 
 use super::{BlobEntry, COMBINED_FORMAT, Manifest, Slice, Slices};
 use crate::precision::Precision;
 
-/// How the blobs of a [`Slices`] relate to each other.
+/// The relation between the blobs of a [`Slices`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Nesting {
     /// `refine` extends `base`, and both can be computed from `exact`.

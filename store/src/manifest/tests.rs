@@ -1,4 +1,4 @@
-//! The encoding is pinned, and everything that is not a sound manifest is refused by name.
+//! The encoding is pinned, and invalid manifests are rejected with a specific error.
 
 use super::*;
 use proptest::prelude::*;
@@ -105,7 +105,7 @@ fn what_contradicts_itself_is_refused_by_name() {
 #[test]
 fn another_spelling_of_the_same_manifest_is_refused() {
     let (bytes, _) = sample().encode().unwrap();
-    // The first field's value, 4, spelled in two bytes instead of one.
+    // Encode the first field's value, 4, in two bytes instead of one.
     let at = bytes.windows(7).position(|w| w == b"format\x04").unwrap() + 6;
     let mut longer = bytes.clone();
     longer.splice(at..=at, [0x18, 0x04]);

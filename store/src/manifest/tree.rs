@@ -1,13 +1,13 @@
-//! The hash of a blob as a tree of its chunks.
+//! Computes a blob's hash from the hashes of its chunks.
 //!
-//! BLAKE3 is a tree, and a chunk of a blob is one of its subtrees. So the values of these subtrees check each chunk by itself, and together
-//! they give the hash of the whole: what is hashed once is known to be the chunk, and its place in the blob.
+//! BLAKE3 is a Merkle tree, and each chunk is one of its subtrees. A subtree's chaining value verifies the chunk's
+//! content and position, and the values combine to the blob's hash, so the data is hashed only once.
 
 use super::CHUNK_BYTES;
 use crate::ids::BlobId;
 use blake3::hazmat::{HasherExt, Mode, left_subtree_len, merge_subtrees_non_root, merge_subtrees_root};
 
-/// The value of a chunk: its subtree's, or the blob's hash where it is the only one.
+/// A chunk's chaining value, or the blob's hash if there is only one chunk.
 pub type ChunkValue = [u8; 32];
 
 /// A hasher for chunk `index` of a blob.
@@ -17,12 +17,12 @@ pub fn hasher(index: u32) -> blake3::Hasher {
     hasher
 }
 
-/// The value of chunk `index` in a blob of several.
+/// The chaining value of chunk `index` in a multi-chunk blob.
 pub fn value(index: u32, bytes: &[u8]) -> ChunkValue {
     hasher(index).update(bytes).finalize_non_root()
 }
 
-/// The id of a blob of so many `bytes` whose chunks, one for each MiB that is begun, have these values.
+/// The id of a blob of this size, given one value per chunk.
 pub fn root(bytes: u64, values: &[ChunkValue]) -> BlobId {
     match values {
         [] => BlobId::of(&[]),

@@ -1,7 +1,7 @@
-//! Where the log's tasks run, what time it is there, and what is random: tokio, or a [`simulation`].
+//! Tasks, time and randomness for the log, from either tokio or a [`simulation`].
 //!
-//! The functions ask the thread whether a simulation drives it; if none does, they are tokio's and the system's. So the log,
-//! and the consensus library in it, run in a simulation as they are. Nothing else in this crate depends on which of the two it is.
+//! Each function uses the current thread's simulation if there is one, and tokio or the system otherwise. The log and
+//! openraft therefore run unmodified in simulations.
 
 pub(crate) mod simulation;
 
@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// What time it is.
+/// The current time.
 pub(crate) fn now() -> Instant {
     Simulation::current().map_or_else(|| tokio::time::Instant::now().into_std(), |simulation| simulation.now())
 }
@@ -29,7 +29,7 @@ pub(crate) fn rng() -> impl RngCore {
     }
 }
 
-/// Runs a future to its end beside others.
+/// Spawns a task.
 pub(crate) fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
@@ -133,7 +133,7 @@ impl Future for Sleep {
     }
 }
 
-/// The time was up.
+/// A timeout expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the time was up")]
 pub struct Elapsed;

@@ -1,13 +1,14 @@
-//! A simulation: one thread, virtual time, one source of randomness. The same seed gives the same history, to the last step.
+//! A deterministic, single-threaded executor with virtual time. The same seed reproduces every step.
 //!
-//! Owns the tasks and the timers. Time stands still while a task can run, and then jumps to the next timer. Two things keep tokio's own
-//! randomness out. Timers fire one at a time, even those of one instant, and what each of them sets in motion comes to rest before
-//! the next one fires: so two branches of a `select!`, which chooses among ready ones at random, are never ready at once. And of
-//! the tasks that can run, the seed says which is next: a `watch` wakes its readers in a random order.
+//! Time advances to the next timer only when no task can run. Two rules remove tokio's own randomness:
 //!
-//! Every task belongs to a process, as does what it spawns; [`Simulation::kill`] ends a process in the middle of whatever it does.
-//! Each process has a clock of its own, which may be fast or slow, and stands while its machine is suspended.
-//! A panic in a task ends the simulation.
+//! - Timers fire one at a time, even at the same instant, and all resulting work finishes before the next one.
+//!   `select!` therefore never has two ready timers to choose from.
+//! - The seed picks the next runnable task, because a `watch` wakes its readers in random order.
+//!
+//! Every task belongs to a process, which its children inherit, and [`Simulation::kill`] drops a process's tasks at any
+//! await point. Each process has its own clock, which may drift and stops during a suspend. A panic in a task ends the
+//! simulation.
 
 use crate::sync::lock;
 use futures::FutureExt;
@@ -22,7 +23,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-/// More steps than this without time passing are a loop that would never end.
+/// More steps than this without time advancing indicate a livelock.
 const STEPS_MAX: u64 = 1_000_000;
 
 thread_local! {
@@ -46,16 +47,16 @@ struct Core {
 struct World {
     elapsed: Duration,
     rng: StdRng,
-    /// The process of the task that runs.
+    /// The process of the running task.
     process: Process,
     numbers: u64,
     tasks: BTreeMap<u64, Task>,
-    /// By the time at which they fire.
+    /// Ordered by deadline.
     timers: Timers,
-    /// Those of the processes that were given one.
+    /// The clocks that differ from the default.
     clocks: BTreeMap<Process, Clock>,
     paused: BTreeSet<Process>,
-    /// Timers of paused processes that are to fire, and tasks that are to run.
+    /// Expired timers and runnable tasks of paused processes.
     overdue: Timers,
     waiting: BTreeSet<u64>,
 }
@@ -71,11 +72,11 @@ impl World {
 /// The monotonic clock of a process.
 #[derive(Clone, Copy)]
 struct Clock {
-    /// Of the simulation's time so many thousandths pass on it.
+    /// The clock's rate, in thousandths of simulated time.
     permille: u64,
-    /// For how long it has stood so far.
+    /// Total time spent suspended.
     stood: Duration,
-    /// Since when it stands.
+    /// The start of the current suspension.
     stands: Option<Duration>,
 }
 
@@ -86,13 +87,13 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// What it shows at `elapsed`.
+    /// The clock's reading at simulated time `elapsed`.
     fn shows(self, elapsed: Duration) -> Duration {
         let ran = self.stands.unwrap_or(elapsed) - self.stood;
         Duration::from_nanos(ran.as_nanos() as u64 * self.permille / 1000)
     }
 
-    /// When it will show `shown`, or more.
+    /// The earliest simulated time at which the clock reads at least `shown`.
     fn reaches(self, shown: Duration) -> Duration {
         Duration::from_nanos((shown.as_nanos() as u64 * 1000).div_ceil(self.permille)) + self.stood
     }
@@ -126,11 +127,11 @@ impl Wake for Wakeup {
     }
 }
 
-/// The number of the future that [`Simulation::run`] drives.
+/// The task id of the future that [`Simulation::run`] drives.
 const MAIN: u64 = 0;
 
 impl Simulation {
-    /// A simulation in which nothing has happened.
+    /// Creates a simulation at time zero.
     pub fn new(seed: u64) -> Self {
         let world = World {
             elapsed: Duration::ZERO,
@@ -152,10 +153,10 @@ impl Simulation {
         CURRENT.with_borrow(Clone::clone)
     }
 
-    /// Runs `main`, and all that is spawned, until `main` ends. What is left then is dropped.
+    /// Runs `main` and all spawned tasks until `main` returns, then drops the remaining tasks.
     ///
     /// # Panics
-    /// If a task panics, if `main` waits for something that cannot happen any more, and if time stands still for a million steps.
+    /// If a task panics, on deadlock, or if time does not advance for a million steps.
     pub fn run<T>(&self, main: impl Future<Output = T>) -> T {
         let _guard = Guard::enter(self);
         let mut main = pin!(main);
@@ -182,7 +183,7 @@ impl Simulation {
         }
     }
 
-    /// One of the tasks that can run.
+    /// Picks a runnable task at random.
     fn next(&self) -> Option<u64> {
         let mut ready = lock(&self.0.ready);
         let nth = if ready.len() > 1 { self.random() as usize % ready.len() } else { 0 };
@@ -222,7 +223,7 @@ impl Simulation {
         }
     }
 
-    /// Lets time pass until the next timer; `false` if there is none.
+    /// Advances to the next timer and fires it. Returns `false` if there is none.
     fn fire(&self) -> bool {
         let mut world = lock(&self.0.world);
         let Some((key, (process, timer))) = world.timers.pop_first() else { return false };
@@ -243,18 +244,18 @@ impl Simulation {
         true
     }
 
-    /// What the clock of the process shows whose task calls this.
+    /// The time on the calling process's clock.
     pub fn now(&self) -> Instant {
         let world = lock(&self.0.world);
         self.0.origin + world.clock().shows(world.elapsed)
     }
 
-    /// Gives a process that has not begun a clock on which so many thousandths of the simulation's time pass.
+    /// Sets a process's clock rate, in thousandths of simulated time. Call it before the process starts.
     pub fn set_clock(&self, process: Process, permille: u64) {
         lock(&self.0.world).clocks.insert(process, Clock { permille, ..Clock::default() });
     }
 
-    /// The time in the simulation, since its beginning.
+    /// The simulated time since the start.
     pub fn elapsed(&self) -> Duration {
         lock(&self.0.world).elapsed
     }
@@ -264,13 +265,13 @@ impl Simulation {
         lock(&self.0.world).rng.next_u64()
     }
 
-    /// Runs a future beside others, in the process of the task that calls this.
+    /// Spawns a task in the calling process.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let process = lock(&self.0.world).process;
         self.spawn_in(process, future);
     }
 
-    /// Runs a future in a process.
+    /// Spawns a task in `process`.
     pub fn spawn_in(&self, process: Process, future: impl Future<Output = ()> + Send + 'static) {
         let mut world = lock(&self.0.world);
         world.numbers += 1;
@@ -281,23 +282,23 @@ impl Simulation {
         waker.wake();
     }
 
-    /// Ends a process: its tasks go no step further.
+    /// Drops all tasks of a process.
     pub fn kill(&self, process: Process) {
         let mut world = lock(&self.0.world);
         let dead: Vec<u64> =
             world.tasks.iter().filter(|(_, task)| task.process == process).map(|(number, _)| *number).collect();
         let dead: Vec<Task> = dead.into_iter().filter_map(|number| world.tasks.remove(&number)).collect();
         drop(world);
-        // Their destructors may come back here.
+        // Drop outside the lock, because destructors may call the simulation.
         drop(dead);
     }
 
-    /// Stops a process in the middle of whatever it does, until it is resumed. Time goes on without it.
+    /// Pauses a process until it is resumed. Its clock keeps running.
     pub fn pause(&self, process: Process) {
         lock(&self.0.world).paused.insert(process);
     }
 
-    /// Stops a process and its clock, as a machine that is suspended does, until it is resumed.
+    /// Pauses a process and its clock until it is resumed, like a machine suspend.
     pub fn suspend(&self, process: Process) {
         let mut world = lock(&self.0.world);
         let now = world.elapsed;
@@ -305,7 +306,7 @@ impl Simulation {
         world.paused.insert(process);
     }
 
-    /// Lets paused and suspended processes go on.
+    /// Resumes all paused and suspended processes.
     pub fn resume_all(&self) {
         let mut world = lock(&self.0.world);
         world.paused.clear();
@@ -326,7 +327,7 @@ impl Simulation {
         lock(&self.0.ready).extend(waiting);
     }
 
-    /// Ends at `deadline`, by the clock of the process whose task calls this.
+    /// Sleeps until `deadline` on the calling process's clock.
     pub fn sleep_until(&self, deadline: Instant) -> Sleep {
         let mut world = lock(&self.0.world);
         world.numbers += 1;
@@ -343,7 +344,7 @@ impl Simulation {
     }
 }
 
-/// While it is there, its simulation drives this thread.
+/// Makes a simulation the thread's current one until it is dropped.
 struct Guard;
 
 impl Guard {
@@ -360,7 +361,7 @@ impl Drop for Guard {
     fn drop(&mut self) {
         let simulation = Simulation::current();
         if let Some(simulation) = &simulation {
-            // Tasks and the simulation hold one another. Destructors may wake or spawn others.
+            // Break the reference cycle between tasks and the simulation. Destructors may wake or spawn other tasks.
             while let Some((_, task)) = { lock(&simulation.0.world).tasks.pop_first() } {
                 drop(task);
             }
@@ -428,7 +429,7 @@ mod tests {
         simulation.run(async {
             let (inner, count) = (simulation.clone(), Arc::clone(&ticks));
             simulation.spawn_in(Process(7), async move {
-                // What a process spawns belongs to it.
+                // A spawned task inherits its parent's process.
                 let inner = inner.clone();
                 inner.clone().spawn(async move {
                     loop {

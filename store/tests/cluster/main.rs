@@ -1,7 +1,6 @@
-//! The log as a mesh sees it: members in one process, joined by channels.
+//! Multi-node tests of the log, with all members in one process.
 //!
-//! Times here are short so that elections happen, and every wait has a generous guard: nothing is
-//! asserted about how long something takes.
+//! Election timeouts are short, and waits have generous deadlines. No test asserts on timing.
 
 mod extensions;
 mod mesh;
@@ -149,7 +148,7 @@ async fn what_was_never_finished_does_not_count() {
     let log = Log::create(&path, info("b"), mesh.wires.port("b"), timing()).await.unwrap();
     assert_ne!(log.mesh_id(), first);
     log.shutdown().await;
-    // Nor does what is damaged in it.
+    // A corrupt log without a marker does not block creation either.
     std::fs::remove_file(path.join("log/member")).unwrap();
     std::fs::write(path.join("log/conf"), [0; 64]).unwrap();
     Log::create(&path, info("b"), mesh.wires.port("b"), timing()).await.unwrap().shutdown().await;
@@ -163,7 +162,7 @@ async fn strangers_other_meshes_and_garbage_get_nothing() {
     let said = |reply: Vec<u8>| String::from_utf8_lossy(&reply).into_owned();
     let log = mesh.log("a");
 
-    // A real request of another mesh, caught on the wire.
+    // Capture a real request from another mesh.
     let caught: Arc<Mutex<Vec<Vec<u8>>>> = Arc::default();
     struct Catch(Arc<Mutex<Vec<Vec<u8>>>>);
     impl Transport for Catch {
@@ -268,7 +267,7 @@ async fn the_only_voter_hands_over_and_leaves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_away_accepts_a_leader_it_never_met() {
     let mut mesh = Mesh::of(&["a", "b", "c"]).await;
-    // c is away while d joins, so c can learn of d only from the other members.
+    // c is down while d joins, so it can learn of d only from the other members.
     mesh.until_equal().await;
     mesh.stop("c").await;
     let token = TokenHash::of(b"d");
@@ -357,7 +356,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_from_the_survivor() {
     assert!(mesh.state("b").follows(former));
     assert_eq!(mesh.propose("b", rename(NodeId(2), "heir")).await, Outcome::Done);
 
-    // The lost voter comes back to life: neither hears the other.
+    // The lost voter returns, and the two meshes ignore each other.
     mesh.start("a").await;
     mesh.until("a leads its own", |mesh| *mesh.log("a").leader().borrow() == Some(NodeId(1))).await;
     let refused = String::from_utf8_lossy(&mesh.log("b").handle(peer("a"), Vec::new()).await).into_owned();
@@ -366,7 +365,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_from_the_survivor() {
     assert_eq!(mesh.state("a").members[&NodeId(2)].name, "b");
     mesh.stop("a").await;
 
-    // It follows: its former log is set aside, and it joins under a new id.
+    // It archives its log and rejoins under a new id.
     let kept = Log::set_aside(mesh.dir.path().join("a")).await.unwrap();
     assert!(kept.is_dir() && !Log::exists(mesh.dir.path().join("a")));
     assert_eq!(mesh.join("b", "a").await, NodeId(3));
@@ -408,7 +407,7 @@ async fn a_ghost_is_forgotten_and_its_vote_with_it() {
         mesh.propose("b", Command::Leave { node: NodeId(3) }).await,
         Outcome::Refused(Refusal::SpeaksForAnother { author: NodeId(2), node: NodeId(3) })
     );
-    // The leader hears it, whatever another member believes.
+    // The leader sees it as up, whatever the proposer believes.
     let follower = if mesh.leader().await == "a" { "b" } else { "a" };
     let still_up = Outcome::Refused(Refusal::StillUp(NodeId(3)));
     assert_eq!(mesh.propose(follower, Command::Forget { node: NodeId(3) }).await, still_up);
@@ -432,7 +431,7 @@ async fn a_voter_that_was_cut_off_disturbs_nobody_when_it_is_back() {
     let log = mesh.log(away);
     let term = mesh.log(&leader).term();
     mesh.wires.unplug(away);
-    // It hears nobody for several elections, though its own calls arrive.
+    // It receives nothing for several election timeouts, but its own calls arrive.
     for step in 0..5 {
         assert_eq!(mesh.propose(&leader, rename(NodeId(1), &format!("step {step}"))).await, Outcome::Done);
         // Each pre-vote asks both other voters.
@@ -459,7 +458,8 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
     }
 }
 
-/// The log of the only voter is put back while the other member is away, and `written` more entries are agreed on before that is back.
+/// Rolls back the sole voter's log while the other member is disconnected, and commits `written` new entries before
+/// they reconnect.
 async fn a_sole_voter_is_put_back(written: usize) {
     let mut mesh = Mesh::of(&["a", "b"]).await;
     mesh.until_equal().await;
@@ -477,7 +477,7 @@ async fn a_sole_voter_is_put_back(written: usize) {
     std::fs::remove_dir_all(&folder).unwrap();
     std::fs::rename(&backup, &folder).unwrap();
 
-    // Nobody tells it, so it leads.
+    // No member reports the rollback, so it becomes leader.
     mesh.wires.cut("b");
     mesh.start("a").await;
     for round in 0..written {
@@ -509,7 +509,7 @@ async fn an_empty_log_of_a_node_that_had_one_is_not_taken_for_new() {
     mesh.stop("b").await;
     let folder = mesh.dir.path().join("b");
     std::fs::remove_dir_all(&folder).unwrap();
-    // As from a snapshot of the machine that was taken before the log was begun.
+    // As if restored from a VM snapshot taken before the log was created.
     let (members, port) = (BTreeMap::from([(NodeId(1), peer("a"))]), mesh.wires.port("b"));
     let log = Log::join(&folder, NodeId(2), mesh.log("a").mesh_id(), members, port, timing()).await.unwrap();
     mesh.wires.plug("b", &log);

@@ -17,11 +17,11 @@ pub fn timing() -> Timing {
     Timing { heartbeat_ms: 100, election_min_ms: 400, election_max_ms: 800, ..Timing::default() }
 }
 
-/// The nodes that can be called, by identity; those that are cut off; and how many calls each has made.
+/// The reachable nodes, the partitioned nodes, and each node's count of outgoing calls.
 #[derive(Clone, Default)]
 pub struct Wires(Arc<Mutex<BTreeMap<Peer, Log>>>, Arc<Mutex<BTreeSet<Peer>>>, watch::Sender<BTreeMap<Peer, usize>>);
 
-/// One node's end of the wires.
+/// One node's transport.
 struct Port {
     me: Peer,
     wires: Wires,
@@ -153,7 +153,7 @@ impl Mesh {
         self.log(name).propose(command, GUARD).await.unwrap()
     }
 
-    /// All members are there but those in `lost`.
+    /// A presence in which all members are up except `lost`.
     pub fn without(&self, lost: &BTreeSet<NodeId>) -> Presence {
         let members =
             self.nodes.values().flat_map(|log| log.state().borrow().members.keys().copied().collect::<Vec<_>>());

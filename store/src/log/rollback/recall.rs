@@ -114,7 +114,7 @@ impl Recollection {
 
     /// Records that a leader's entry conflicts with one that this node has applied. The applied entry is kept.
     pub fn contradicted(&self, local: &LocalMember, leader: NodeId, Contradiction { index, is_agreed }: Contradiction) {
-        // If this node knows of only one voter, the leader's commit index proves nothing.
+        // A sole voter commits every entry by itself, so its commit index proves nothing.
         if is_agreed && local.voters.borrow().len() > 1 {
             self.lose(Standing::Parted { index });
         }

@@ -1,16 +1,15 @@
-//! When this node stands for election: the pre-vote, as a state machine.
+//! The pre-vote state machine, which decides when this node starts an election.
 //!
-//! Owns [`Election`]. A voter that has heard of no leader for a while asks the other voters whether they have, and stands for
-//! election only if a majority has not either. So a node that was cut off or stopped does not raise the term when it comes
-//! back, and disturbs nobody (Ongaro, "Consensus: Bridging Theory and Practice", section 9.6). Word that the
-//! leader's process is gone shortens the wait.
+//! A voter that times out first asks whether the others would vote for it, and starts an election only if a majority
+//! would. A node that returns from a partition or a pause therefore does not raise the term (Ongaro, "Consensus:
+//! Bridging Theory and Practice", section 9.6). A report that the leader's process has exited shortens the timeout.
 //!
-//! An election takes two round trips and four fsyncs. Both are measured while it runs, and a node that takes part neither starts nor
-//! supports another one until that time has passed. On a LAN this is a few milliseconds.
+//! An election takes two round trips and four fsyncs. Both are measured while it runs, and a participant neither starts
+//! nor supports another election until that time has passed. On a LAN this is a few milliseconds.
 //!
-//! Invariants: nobody stands for election without the word of a majority of each configuration; a node grants nothing while it
-//! leads, while it hears a leader, before it could vote, or to one whose log is behind its own. Time and randomness are arguments. It does not
-//! know how voters are asked, nor what an election is.
+//! Invariants: an election needs pre-votes from a majority of each voter set. A node grants none while it leads, hears
+//! a leader or is within the lease, nor to a candidate whose log is behind its own. Time and randomness are arguments,
+//! and the driver does all I/O.
 
 use crate::ids::NodeId;
 use rand::Rng;
@@ -19,14 +18,15 @@ use std::time::{Duration, Instant};
 
 use super::voters::majority;
 
-/// Pause before a voter asks, once the leader is said to be gone and a vote could be given: at random, so that one of them is first.
+/// Maximum jitter before a pre-vote once the leader is suspected and the lease has expired, so that one voter goes
+/// first.
 const SUSPECTED_WITHIN: Duration = Duration::from_millis(100);
-/// Pause before it asks again, since the others may not have heard yet that the leader is gone.
+/// Delay before repeating that pre-vote, since the others may not suspect the leader yet.
 const SUSPECTED_AGAIN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_millis(100);
-/// Unanswered questions to one voter in a round. Asking again helps on a LAN, and only adds load on a slow link.
+/// Maximum unanswered pre-votes per voter and round. Repeating helps on a LAN, but only adds load on a slow link.
 const UNANSWERED_MAX: usize = 3;
 
-/// What this node knows of the consensus group.
+/// This node's role and the voter configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::log) struct Electorate {
     /// This node.
@@ -35,7 +35,7 @@ pub(in crate::log) struct Electorate {
     pub leads: bool,
     /// Whether it may stand for election.
     pub may_stand: bool,
-    /// The voters; two sets while they are being changed.
+    /// The voters: two sets during joint consensus.
     pub voters: Vec<BTreeSet<NodeId>>,
 }
 
@@ -49,12 +49,12 @@ impl Electorate {
     }
 }
 
-/// What happens to the election.
+/// An event for the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::log) enum Input {
-    /// The leader was heard.
+    /// A message from the leader arrived.
     LeaderHeard,
-    /// The leader's process is said to be gone.
+    /// The leader's process is reported to have exited.
     LeaderSuspected,
     /// This node has voted for another, and saving the vote took this long.
     Voted(Duration),
@@ -66,23 +66,23 @@ pub(in crate::log) enum Input {
     Answer { round: u64, from: NodeId, granted: bool, took: Duration },
 }
 
-/// What to do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::log) enum Effect {
-    /// Ask these whether they would vote for this node.
+    /// Request pre-votes from these voters.
     Ask { round: u64, voters: BTreeSet<NodeId> },
     /// Stand for election.
     Stand,
 }
 
-/// The times of an election.
+/// Election timeouts.
 #[derive(Clone, Debug)]
 pub(in crate::log) struct Times {
-    /// For a time in this range a voter waits for a leader's word.
+    /// The range of the randomized election timeout.
     pub wait: std::ops::Range<Duration>,
-    /// For how long after it heard a leader a voter votes for no other; shorter than that.
+    /// Time after hearing a leader during which no vote is granted. Shorter than `wait`.
     pub lease: Duration,
-    /// A leader that is there is heard again within this time, unless it is busy.
+    /// Silence after which the leader's heartbeat is overdue.
     pub missed_after: Duration,
 }
 
@@ -91,24 +91,24 @@ pub(in crate::log) struct Times {
 pub(in crate::log) struct Election {
     times: Times,
     heard: Instant,
-    /// Not heard in time, which was said.
+    /// Whether the current silence was already reported.
     missed: bool,
-    /// Since when the leader is said to be gone.
+    /// The time at which the leader was first suspected.
     suspected: Option<Instant>,
     due: Instant,
     round: u64,
-    /// Who granted this round; nothing while none is open.
+    /// The voters that granted this round's pre-vote; `None` if no round is open.
     granted: Option<BTreeSet<NodeId>>,
-    /// Unanswered questions of this round, by voter.
+    /// Unanswered requests of this round, by voter.
     unanswered: BTreeMap<NodeId, usize>,
-    /// Of the last pre-vote that was granted.
+    /// The round-trip time of the last granted pre-vote.
     round_trip: Duration,
     /// An election in which this node voted may be under way until then.
     electing_until: Option<Instant>,
 }
 
 impl Election {
-    /// A node that starts. It has heard of a leader just now, as far as it knows.
+    /// The state at startup, as if a leader had just been heard.
     pub fn new(times: Times, now: Instant, rng: &mut impl Rng) -> Self {
         let due = now + rng.random_range(times.wait.clone());
         Self {
@@ -130,12 +130,12 @@ impl Election {
         if self.missed { self.due } else { self.due.min(self.heard + self.times.missed_after) }
     }
 
-    /// Whether the leader should be looked for, since it was not heard in time; once for each silence.
+    /// Whether the leader's heartbeat is overdue. Returns `true` once per silence.
     pub fn misses_leader(&mut self, now: Instant) -> bool {
         now >= self.heard + self.times.missed_after && !std::mem::replace(&mut self.missed, true)
     }
 
-    /// Takes what happened, and says what to do.
+    /// Processes an event and returns the resulting effects.
     pub fn handle(&mut self, input: Input, group: &Electorate, now: Instant, rng: &mut impl Rng) -> Vec<Effect> {
         match input {
             Input::LeaderHeard => {
@@ -177,7 +177,8 @@ impl Election {
         }
     }
 
-    /// Leaves the election under way enough time to finish, with one fsync to spare. A stalled process measures nonsense, hence the bound.
+    /// Gives the running election time to finish, with one fsync to spare. The wait is capped because a stalled process
+    /// inflates the measurements.
     fn await_outcome(&mut self, fsync: Duration, now: Instant, rng: &mut impl Rng) {
         let until = now + (2 * self.round_trip + 5 * fsync).min(2 * self.times.wait.end);
         self.electing_until = self.electing_until.max(Some(until));
@@ -185,7 +186,7 @@ impl Election {
     }
 
     fn tick(&mut self, group: &Electorate, now: Instant, rng: &mut impl Rng) -> Vec<Effect> {
-        // A single voter needs nobody's word and waits for nobody.
+        // A sole voter needs no pre-vote and no timeout.
         let alone = group.can_stand() && !group.leads && group.voters.iter().all(|voters| voters.len() == 1);
         if now < self.due && !alone {
             return Vec::new();
@@ -195,8 +196,7 @@ impl Election {
             self.granted = None;
             return Vec::new();
         }
-        // Where the leader is said to be gone, the others may not have heard it yet. They are asked again soon, in the same round,
-        // so that a late answer counts.
+        // The others may not suspect the leader yet. Retry soon, in the same round, so that late replies count.
         let is_news = self.suspected.is_some_and(|since| now.saturating_duration_since(since) < self.times.wait.end);
         if !(is_news && self.granted.is_some()) {
             self.round += 1;
@@ -219,8 +219,8 @@ impl Election {
         vec![Effect::Ask { round: self.round, voters }]
     }
 
-    /// Stands once a majority has granted it. The election then has time to end before anybody is asked again: standing anew would
-    /// void the votes that are on their way.
+    /// Starts an election once a majority has granted the pre-vote. The next round is postponed, because a new election
+    /// would void the votes in flight.
     fn conclude(&mut self, group: &Electorate, now: Instant, rng: &mut impl Rng) -> Vec<Effect> {
         match &self.granted {
             Some(granted) if !group.leads && group.is_majority(granted) => {
@@ -233,7 +233,7 @@ impl Election {
         }
     }
 
-    /// Whether this node would vote for another, whose log ends `behind` this node's or not.
+    /// Whether to grant a pre-vote. `behind` means that the candidate's log is behind this node's.
     pub fn grants(&self, group: &Electorate, behind: bool, now: Instant) -> bool {
         let silence = if self.suspected.is_some() { self.times.lease } else { self.times.wait.start };
         let hears = now.saturating_duration_since(self.heard) <= silence;
@@ -305,7 +305,7 @@ mod tests {
         let mut world = World::new(&[&[1, 2, 3]]);
         for (round, at) in (1..20).zip((2000..).step_by(2000)) {
             assert_eq!(world.at(at, Input::Tick), [Effect::Ask { round, voters: set(&[2, 3]) }]);
-            // Stopped for so long, it asks first; the others hear a leader.
+            // The others still hear a leader, so they refuse.
             assert_eq!(world.at(at + 1, answer(round, 2, false)), []);
         }
         assert_eq!(world.at(40_000, Input::LeaderHeard), []);

@@ -1,6 +1,6 @@
-//! Drives [`Election`]: tells it what happens, asks voters, and has the consensus library stand for election.
+//! Drives [`Election`]: feeds it events, sends pre-votes and triggers openraft's elections.
 //!
-//! The library's own election timer is off.
+//! openraft's own election timer is disabled.
 
 use super::election::{Effect, Election, Electorate, Input, Times};
 use crate::ids::NodeId;
@@ -25,17 +25,17 @@ use tokio::sync::{Notify, watch};
 
 /// No node has this id.
 const NOBODY: NodeId = NodeId(0);
-/// A term is a number of 64 bits, so there are enough.
+/// Upper bound of a sole voter's random term jump. Terms have 64 bits, so they do not run out.
 const TERMS_SKIPPED_MAX: u64 = 1 << 24;
 
 /// The elections of one node.
 pub(in crate::log) struct Elections {
     election: Mutex<Election>,
-    /// The election is due at another time.
+    /// Wakes the driver when the deadline may have changed.
     changed: Notify,
-    /// The leader that was not heard in time.
+    /// The leader, while its heartbeat is overdue.
     missed: watch::Sender<Option<NodeId>>,
-    /// How long a voter may take to answer.
+    /// Timeout for a pre-vote reply.
     patience: Duration,
 }
 
@@ -49,7 +49,7 @@ impl Elections {
         Self { election: Mutex::new(election), changed: Notify::new(), missed: watch::Sender::default(), patience }
     }
 
-    /// The leader, while it is not heard in time.
+    /// The leader, while its heartbeat is overdue.
     pub fn missed(&self) -> watch::Receiver<Option<NodeId>> {
         self.missed.subscribe()
     }
@@ -61,31 +61,31 @@ impl Elections {
         }
     }
 
-    /// The leader was heard.
+    /// Resets the election timeout.
     pub fn leader_heard(&self, local: &LocalMember) {
         self.missed.send_if_modified(|missed| missed.take().is_some());
         self.handle(Input::LeaderHeard, local);
     }
 
-    /// The leader's process is said to be gone.
+    /// Records that the leader's process is reported to have exited.
     pub fn leader_suspected(&self, local: &LocalMember) {
         self.handle(Input::LeaderSuspected, local);
         self.changed.notify_one();
     }
 
-    /// This node has voted for another, which `took` an fsync.
+    /// Records a vote for another node, whose fsync `took` this long.
     pub fn voted(&self, local: &LocalMember, took: Duration) {
         self.handle(Input::Voted(took), local);
     }
 
-    /// This node may vote from now on.
+    /// Wakes the driver, for example because this node may now vote.
     pub fn look_again(&self) {
         self.changed.notify_one();
     }
 
-    /// Whether this node would vote for one whose log ends at `last`.
+    /// Whether to grant a pre-vote to a candidate whose log ends at `last`.
     pub fn grants(&self, local: &LocalMember, last: Option<LogId>) -> bool {
-        // What cannot be read is not behind anything.
+        // Refuse if the local log is unreadable.
         let behind = local.last_log_id().is_none_or(|own| last < own);
         lock(&self.election).grants(&electorate(local), behind, runtime::now())
     }
@@ -174,8 +174,10 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
     }
 }
 
-/// A node that votes alone may have led in later terms than its disk remembers, if that was put back. Entries of one term must not differ,
-/// or nobody could tell two logs apart; so it goes on after a term at random, in which it votes for nobody.
+/// Jumps a random number of terms ahead, by voting for [`NOBODY`].
+///
+/// A sole voter that was rolled back may have led in terms that it has forgotten. Reusing one would give different
+/// entries the same log id, and hide the divergence.
 async fn skip_terms(local: &LocalMember) {
     let term = local.raft.metrics().borrow().current_term;
     let term = term + runtime::rng().random_range(1..TERMS_SKIPPED_MAX);

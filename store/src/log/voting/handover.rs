@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 type Roll = BTreeMap<NodeId, RollReply>;
 
-/// Returns once stopping costs the other members nothing that this node can prevent.
+/// Returns once this node can stop without costing the quorum, cannot help any further, or reaches the deadline.
 pub(in crate::log) async fn hand_over(local: &LocalMember) {
     local.attendance.is_stopping.store(true, Ordering::SeqCst);
     let released = async {
@@ -96,7 +96,7 @@ fn turnout(local: &LocalMember, roll: &Roll) -> Turnout {
         roll.iter().filter(|(_, reply)| holds(reply)).map(|(node, _)| *node).collect()
     };
     let mut ready = &those(|reply| reply.may_vote) & &Group::of(&metrics).caught_up;
-    // One that is awaited may be admitted under its id once more, with an empty log.
+    // An awaited member may be readmitted under the same id with an empty log.
     ready.retain(|node| state.members.get(node).is_some_and(|member| !member.awaited));
     Turnout {
         electorates: metrics.membership_config.membership().get_joint_config().clone(),

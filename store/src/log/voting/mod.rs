@@ -1,13 +1,11 @@
-//! Who votes, and when a node stands for election.
+//! Voter selection and elections, independent of the log's contents.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
-//! | [`voters`] | the choice of voters (pure) |
-//! | [`changes`], [`handover`] | the leader's changes of voters, and those that a shutdown needs |
-//! | [`absences`], [`attendance`] | which member is usually on (pure), and its driver |
+//! | [`voters`] | chooses the voters (pure) |
+//! | [`changes`], [`handover`] | membership changes by the leader, and before a shutdown |
+//! | [`absences`], [`attendance`] | each member's availability (pure), and its driver |
 //! | [`election`], [`elections`] | the pre-vote (pure), and its driver |
-//!
-//! The room does not know what is voted on.
 
 pub mod absences;
 pub mod attendance;
