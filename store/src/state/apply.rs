@@ -1,25 +1,23 @@
-//! How the mesh decides: one pure step from a state and a command to the next state and an outcome.
+//! The replicated state machine's transition function.
 //!
-//! The step is total and deterministic: any command, however senseless, has an outcome, and a refused one leaves the
-//! state as it was. There is no clock, no randomness and no I/O; what a decision depends on is in the command and its
-//! origin. Every member runs exactly this code over exactly the same log, so a change of behaviour here is a change of
-//! the log's format.
+//! It is total and deterministic: every command has an outcome, and a refused one changes nothing. It uses no clock,
+//! randomness or I/O, only the command and its origin. Every member runs it over the same log, so a change of behaviour
+//! here is a change of the log's format.
 //!
-//! # Who may say what
+//! # Authorization
 //!
-//! Invariant: a node speaks only for itself, and only the leader plans. The leader stamps each entry with the member
-//! whose authenticated connection brought the command, or with itself; [`authority`] says who may be the author.
+//! Invariant: a node reports only on itself, and only the leader plans. The leader records each entry's author from the
+//! authenticated connection, and [`authority`] defines the permitted authors. A plan made under an earlier leader is
+//! refused, and the current leader plans again.
 //!
-//! Admission is any member's because a newcomer has no log to speak through; the member has checked its proof. For a peer
-//! that is a member already, `Join` only tells its id: name, addresses and leaving remain that node's own word; unless it
-//! has lost its log, and joins anew. A
-//! placement that was planned under an earlier leader is refused, and the leader of now plans again.
+//! Any member may propose `Join`, because the new node has no log yet; that member has checked its proof of the invite.
+//! For an existing member, `Join` only returns its id, unless it has lost its log. Only the node itself may change its
+//! name, addresses or leaving flag.
 //!
-//! An entry without an author comes from a leader of a former build, and is applied as that build applied it: unchecked.
-//! Members that applied it before their update did so, and the state must not depend on when a member updates. Nothing is
-//! opened by that: only a leader writes entries, and a leader could stamp any author.
-//! Members of the former build would apply what this one refuses, and their states would part for good. So the two do not
-//! share a log: the version of Raft's messages ([`crate::log`]) refuses them by name until all nodes are updated.
+//! Entries without an author come from an older release and are applied unchecked, as that release did, so that the
+//! state does not depend on when a member upgrades. This grants nothing: only a leader writes entries, and it could
+//! record any author. An older release would accept entries that this one refuses and so diverge. The RPC version
+//! ([`crate::log`]) therefore keeps the two from sharing a log.
 
 mod deployment;
 mod ladder;
@@ -38,29 +36,29 @@ use super::mesh::{MeshState, REPLICAS_MAX};
 use crate::ids::{Epoch, ModelId, NodeId};
 use std::sync::Arc;
 
-/// Most members; a gossip digest lists at most twice as many.
+/// Maximum number of members. A gossip digest lists at most twice as many.
 pub const MEMBERS_MAX: usize = 1024;
-/// Most models. One takes at most the 4 MiB of a log entry, so that all of them fill half of the longest snapshot.
+/// Maximum number of models. Each takes at most one 4 MiB log entry, so together they fill at most half of a snapshot.
 pub const MODELS_MAX: usize = 8;
 /// Longest name of a node or a model, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
-/// Most addresses of a member; a machine has a handful.
+/// Maximum addresses per member. A machine typically has a few.
 pub const ADDRESSES_MAX: usize = 32;
 /// Longest address, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 512;
 /// Longest network identity, in bytes; the ones in use have about 40.
 pub const PEER_BYTES_MAX: usize = 128;
-/// Most invites kept. Beyond that, the one that ends first is forgotten.
+/// Maximum number of stored invites. Beyond that, the one with the earliest expiry is dropped.
 pub const INVITES_MAX: usize = 1024;
 
-/// Who may be the author of a command.
+/// The permitted authors of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Authority {
     /// The leader of a mesh that has no members yet.
     Founder,
     /// The leader.
     Leader,
-    /// This node.
+    /// Only the given node.
     Node(NodeId),
     /// Any member.
     Member,
@@ -145,7 +143,7 @@ pub(super) fn apply_change(state: &mut MeshState, change: Change, origin: Option
         }
     }
     residency::close_removals(state);
-    // The author of an accepted entry knows of its admission.
+    // An accepted entry proves that its author knows it was admitted.
     if let Some(author) = origin.and_then(|origin| state.members.get_mut(&origin.author)) {
         author.awaited = false;
     }

@@ -1,4 +1,4 @@
-//! What is added to a model after its registration: further precisions, and its calibration.
+//! Data that is added to a model after its registration: further precisions and its calibration.
 
 use super::{Model, ModelDetails};
 use crate::ids::{BlobId, ModelId, NodeId};
@@ -32,7 +32,7 @@ pub struct Preparation {
     pub importer: NodeId,
     /// Whether a load or a command has waited for the slices.
     pub is_urgent: bool,
-    /// Why the latest attempt failed.
+    /// The error of the latest attempt.
     pub problem: Option<String>,
     /// [`Self::slice_bytes`], run-length encoded.
     pub(super) runs: Vec<(u32, Option<[u64; 2]>)>,
@@ -59,7 +59,7 @@ impl Preparation {
     }
 }
 
-/// Where a model came from, so that a later pull or import from there can update it.
+/// A model's source, so that a later pull or import from there can update it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance {
     /// The source, in a form that is the same for all of its versions.

@@ -1,9 +1,8 @@
-//! What can be asked of the mesh, and what it can answer: the commands of the placement log.
+//! The log's commands and their outcomes.
 //!
-//! A command carries everything its outcome depends on, the clock included, because every member must compute the same
-//! outcome from it, now or when it catches up next week. The one thing a command does not carry is its author: a sender
-//! could claim anything, so the leader adds that to the log's entry ([`Origin`]). Commands may arrive twice, because a
-//! proposer that lost the reply asks again; each is harmless then.
+//! A command contains everything that its outcome depends on, including the time, because every member must compute the
+//! same outcome whenever it applies it. The exception is the author, which a sender could forge, so the leader records
+//! it in the entry ([`Origin`]). Commands must be safe to repeat, because a proposer retries if the reply is lost.
 
 use super::{MemberInfo, Model};
 use crate::ids::{Epoch, ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
@@ -11,19 +10,19 @@ use crate::precision::{Bounds, Precision, Preference};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Who stands behind a command: known from the log's entry, never from the command.
+/// A command's author and leader, taken from the log entry and never from the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The member that proposed the command, by the connection on which the proposal came.
+    /// The proposing member, as authenticated by its connection.
     pub author: NodeId,
-    /// The leader that put it into the log.
+    /// The leader that appended the entry.
     pub leader: NodeId,
 }
 
-/// For each expert the nodes that are to hold it, and at which precision.
+/// The nodes assigned to each expert, with their precisions.
 pub type Assignment = BTreeMap<ExpertId, BTreeMap<NodeId, Precision>>;
 
-/// One command of the placement log. [`apply`](crate::apply()) says who may propose which.
+/// A command of the placement log. [`state::apply`](mod@crate::state::apply) defines the permitted authors.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
     /// The first command of a mesh; its author becomes node 1.
@@ -33,84 +32,85 @@ pub enum Command {
         /// The creator.
         member: MemberInfo,
     },
-    /// Admits a newcomer on an invite. A peer that is a member already gets its own id again; nothing of it changes, and
-    /// the invite is not used; unless it joins anew, and was heard of before.
+    /// Admits a node with an invite. An existing member just gets its id back, without using the invite, unless `anew`
+    /// is set and it has already authored an entry.
     Join {
-        /// The newcomer's network identity.
+        /// The new node's network identity.
         peer: Peer,
-        /// Its name, for people.
+        /// Its display name.
         name: String,
-        /// Where it is reachable.
+        /// Its addresses.
         addresses: Vec<String>,
-        /// The hash of the invite's token; the proposer has checked the newcomer's proof of it.
+        /// The hash of the invite's token. The proposer has verified that the node knows the token.
         token: TokenHash,
         /// The proposer's clock, milliseconds since the Unix epoch.
         now_ms: u64,
-        /// It has no log of this mesh. A member that has lost its log must not come back under its id: it would vote again where it has
-        /// voted, and lack what it has acknowledged. So it is admitted under a new id, and the old one is gone.
+        /// The node has no log of this mesh. A member that lost its log gets a new id in place of the old one, because
+        /// it could otherwise vote twice in a term or lack entries that it acknowledged.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         anew: bool,
-        /// It will say something through the log once it has come. In entries of version 7 nobody had to.
+        /// The node will author an entry after joining. Entries of version 7 lack this guarantee.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         speaks: bool,
     },
-    /// A member has other addresses or another name now.
+    /// Changes a member's name and addresses.
     Readdress {
-        /// Which member.
+        /// The member.
         node: NodeId,
         /// Its name.
         name: String,
-        /// Where it is reachable.
+        /// Its addresses.
         addresses: Vec<String>,
     },
     /// Opens an invite, or renews one with the same token.
     Invite {
         /// The hash of its token.
         token: TokenHash,
-        /// How many nodes it admits.
+        /// The number of nodes that it admits.
         uses: u32,
-        /// When it ends, milliseconds since the Unix epoch.
+        /// Its expiry, in milliseconds since the Unix epoch.
         expires_at_ms: u64,
     },
-    /// Ends an invite before its time.
+    /// Revokes an invite.
     Revoke {
         /// The hash of its token.
         token: TokenHash,
     },
-    /// A member is about to leave, so that nothing new is placed on it; or it stays after all.
+    /// Marks a member as leaving, so that nothing new is placed on it, or clears the mark.
     Leaving {
-        /// Which member.
+        /// The member.
         node: NodeId,
         /// Whether it is about to leave.
         leaving: bool,
     },
-    /// A member is gone, and its replicas with it.
+    /// Removes a member and its replicas, at its own request.
     Leave {
-        /// Which member.
+        /// The member.
         node: NodeId,
     },
-    /// A member is gone for good and cannot say so itself, and its replicas with it; or a member of a former mesh will not follow.
+    /// Removes a member that is permanently down, with its replicas. For a member of a former mesh, stops expecting it
+    /// to rejoin.
     Forget {
-        /// Which member.
+        /// The member.
         node: NodeId,
     },
-    /// A member is to be gone, whether it is up or not, and its replicas with it. All invites end: it may know them.
+    /// Removes a member and its replicas, whether or not it is up. Revokes all invites, since it may know them.
     Kick {
-        /// Which member.
+        /// The member.
         node: NodeId,
     },
-    /// A member's log is not what it was: it is admitted anew, under a new id, and its old one is gone with its replicas. It would vote again
-    /// where it has voted, and lack what it has acknowledged. A node that was readmitted and does not know it is told its id by the
-    /// refusal.
+    /// Gives a member whose log was rolled back a new id, and removes the old id and its replicas. Under the old id it
+    /// could vote twice in a term or lack entries that it acknowledged. If the command is repeated, the refusal
+    /// contains the new id.
     Readmit {
-        /// Which member.
+        /// The member's old id.
         node: NodeId,
     },
     /// Registers a model with the mesh.
     RegisterModel {
         /// The hash of its manifest.
         id: ModelId,
-        /// What the mesh remembers of it.
+        /// Its name and calibration.
         model: Model,
     },
     /// A new placement, planned at epoch `expect`.
@@ -122,38 +122,38 @@ pub enum Command {
         /// The replicas to have. Experts of the model that are not named here have none.
         replicas: Assignment,
     },
-    /// Sets the precisions at which experts may be placed from now on. None is preferred to others any more.
+    /// Sets the precision bounds and preference, and clears all per-expert minimums.
     Precisions {
-        /// The precisions.
+        /// The allowed precisions.
         bounds: Bounds,
-        /// What counts more within these.
+        /// Whether to favour precision or speed within the bounds.
         #[serde(default)]
         preference: Preference,
     },
-    /// Has experts of the placed model held at least so exactly, before there is room for others.
+    /// Sets a minimum precision for some experts of the placed model, which get memory before the others.
     Prefer {
         /// The experts.
         experts: Vec<ExpertId>,
-        /// How exactly.
+        /// The minimum precision.
         precision: Precision,
     },
-    /// A node holds, verified and loaded, experts that the placement of `epoch` assigned to it.
+    /// Reports that a node has verified and loaded experts that the placement of `epoch` assigned to it.
     Ready {
-        /// Which node.
+        /// The reporting node.
         node: NodeId,
-        /// The placement that the node looked at; at any other epoch the report is refused.
+        /// The epoch that the node saw. At any other epoch the report is refused.
         epoch: Epoch,
-        /// The experts, each with the precision it is held at, which need not be the one wanted. Experts that are not
-        /// assigned to the node are ignored.
+        /// The loaded precision of each expert, which may differ from the assigned one. Experts that are not assigned
+        /// to the node are ignored.
         experts: BTreeMap<ExpertId, Precision>,
         /// Whether it holds the trunk too.
         trunk: bool,
     },
-    /// A node no longer serves some of its replicas: it found them corrupt, or dropped them.
+    /// Reports that a node no longer serves some replicas, because they are corrupt or were dropped.
     NotReady {
-        /// Which node.
+        /// The reporting node.
         node: NodeId,
-        /// Which of its experts.
+        /// The affected experts.
         experts: Vec<ExpertId>,
     },
 }
@@ -194,10 +194,10 @@ impl Command {
     }
 }
 
-/// What came of a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done, or done before.
+    /// The command is applied, or already was.
     Done,
     /// The peer is a member now, or was one before.
     Joined {
@@ -210,7 +210,7 @@ pub enum Outcome {
     Refused(Refusal),
 }
 
-/// Why a command changed nothing. The message names the fault, [`Refusal::remedy`] what to do.
+/// The reason why a command was refused. The message names the fault, and [`Refusal::remedy`] the fix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The log already belongs to a mesh.
@@ -219,27 +219,27 @@ pub enum Refusal {
     /// No invite has this token.
     #[error("the invite is not known to this mesh")]
     UnknownInvite,
-    /// The invite's time is over.
+    /// The invite has expired.
     #[error("the invite expired {} s ago", late_ms / 1000)]
     ExpiredInvite {
-        /// By how much, in milliseconds.
+        /// Milliseconds since the expiry.
         late_ms: u64,
     },
-    /// A person ended it.
+    /// The invite was revoked.
     #[error("the invite was revoked")]
     RevokedInvite,
-    /// Nobody else may join on it.
+    /// The invite has no uses left.
     #[error("the invite is used up")]
     UsedUpInvite,
-    /// The placement has moved on since the command was made.
+    /// The placement has changed since the command was created.
     #[error("made for epoch {expected}, but the mesh is at epoch {actual}")]
     StaleEpoch {
-        /// What the command expected.
+        /// The command's epoch.
         expected: Epoch,
-        /// What the mesh has.
+        /// The current epoch.
         actual: Epoch,
     },
-    /// The author says something that only another node may say.
+    /// Only the node that the command concerns may propose it.
     #[error("node {author} may not act for node {node}")]
     SpeaksForAnother {
         /// The author.
@@ -247,12 +247,12 @@ pub enum Refusal {
         /// The node that the command is about.
         node: NodeId,
     },
-    /// The author says something that only the leader may say.
+    /// Only the leader may propose the command.
     #[error("only the leader, node {leader}, may do this; node {author} asked for it")]
     NotTheLeader {
         /// The author.
         author: NodeId,
-        /// The leader that took the command into the log.
+        /// The leader that appended the entry.
         leader: NodeId,
     },
     /// No such member.
@@ -264,7 +264,7 @@ pub enum Refusal {
     /// No other member that is up could vote in its place.
     #[error("the mesh cannot continue without node {0} now: no other member is up that could vote in its place")]
     Needed(NodeId),
-    /// A member that the leader hears is not forgotten.
+    /// A member that the leader sees as up cannot be forgotten.
     #[error("node {0} is up")]
     StillUp(NodeId),
     /// No such model.
@@ -275,7 +275,7 @@ pub enum Refusal {
     NameTaken {
         /// The name.
         name: String,
-        /// Whose it is.
+        /// The model that has it.
         id: ModelId,
     },
     /// The same model is registered under another name.
@@ -289,23 +289,23 @@ pub enum Refusal {
     /// The model has no such expert.
     #[error("the model has no expert {0}")]
     UnknownExpert(ExpertId),
-    /// The measurements on a model's experts contradict the model.
+    /// The calibration is invalid or does not match the model's experts.
     #[error("the sensitivity of the model's experts is not what was measured on them: {0}")]
     Sensitivity(String),
     /// A part of the command, or what the state would become, is larger than the log accepts.
     #[error("{what}: {actual} is more than the {limit} allowed")]
     TooLarge {
-        /// Which part, with its unit.
+        /// The quantity, with its unit.
         what: String,
-        /// How much it is.
+        /// Its value.
         actual: u64,
-        /// How much it may be.
+        /// Its limit.
         limit: u64,
     },
 }
 
 impl Refusal {
-    /// What a person can do about it.
+    /// Advice for the user.
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::MeshExists(_) => "use an empty data folder to create another mesh",

@@ -45,7 +45,7 @@ pub enum Update {
         /// `[layer][expert]`, in the shape of the model's popularity.
         counts: Vec<Vec<u32>>,
     },
-    /// Records why the placement changed. Only the leader may propose it.
+    /// Records the causes of a placement change. Only the leader may propose it.
     Moves(Vec<Move>),
     /// [`Command::RegisterModel`](super::command::Command::RegisterModel) and the model's details, in one entry. For a
     /// model that is already registered, each non-empty part of `details` replaces the stored one. Details with a gate
@@ -55,9 +55,9 @@ pub enum Update {
     RegisterModel {
         /// The hash of its manifest.
         id: ModelId,
-        /// What goes into the state.
+        /// The registration.
         model: Model,
-        /// What goes into [`Extensions::details`].
+        /// The value for [`Extensions::details`].
         details: ModelDetails,
     },
     /// A registration in entry format 4 or earlier. Replaying it must give what a snapshot of that time holds, which does not
@@ -130,11 +130,11 @@ pub enum Update {
         /// Whether it is protected.
         pinned: bool,
     },
-    /// Replaces what the planner is to do with a model. [`Wish::Unload`] and [`Wish::Remove`] also unpin it.
+    /// Sets the planner's pending action for a model. [`Wish::Unload`] and [`Wish::Remove`] also unpin it.
     Wish {
         /// A registered model.
         model: ModelId,
-        /// One that is met already is not recorded.
+        /// Not recorded if it is already satisfied.
         wish: Wish,
     },
     /// Loads, drains, unloads and removes models, and sets their shares. Only the leader may propose it.
@@ -199,7 +199,7 @@ pub enum Update {
     Attach {
         /// A registered model.
         model: ModelId,
-        /// What is added.
+        /// The addition.
         attachment: Attachment,
     },
 }
@@ -245,7 +245,7 @@ impl Update {
     }
 }
 
-/// Why an [`Update`] changed nothing.
+/// The reason why an [`Update`] was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateRefusal {
@@ -272,7 +272,7 @@ pub enum UpdateRefusal {
     InvalidAlias {
         /// The text.
         name: String,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
     /// The model with this name has a pending [`Wish::Remove`].
@@ -309,7 +309,7 @@ impl UpdateRefusal {
         if let Self::General(refusal) = self { Ok(Outcome::Refused(refusal)) } else { Err(self) }
     }
 
-    /// What the user can do about it.
+    /// Advice for the user.
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::General(refusal) => refusal.remedy(),

@@ -1,19 +1,18 @@
-//! What the mesh agreed on: its members, its invites, its models, and where each expert lives.
+//! The replicated state: members, invites, models and the placement of their experts.
 //!
-//! | module | idea |
+//! | module | job |
 //! |---|---|
 //! | `mesh` | `MeshState`, the value that the log replicates, with a record for each model |
 //! | this one, [`extensions`] | the parts of that value |
-//! | [`command`], [`extensions`] | what members propose, as it is encoded, and what they are answered |
-//! | `change` | the one form into which every entry decodes |
-//! | [`apply`] | the pure step from a state and a change to the next state; who may ask for what |
-//! | `legacy` | what entries and snapshots of earlier formats mean |
+//! | [`command`], [`extensions`] | encoded proposals and their outcomes |
+//! | `change` | the common form into which every entry decodes |
+//! | [`apply`] | the pure transition function, and authorization |
+//! | `legacy` | the meaning of entries and snapshots of earlier formats |
 //!
-//! The state holds decisions only: liveness, load and the content of disks never enter it. Equal logs give equal states,
-//! down to the encoded byte.
+//! The state contains only decisions, never liveness, load or disk contents. Equal logs give byte-identical states.
 //!
-//! Invariants, kept by [`apply`]: the epoch only grows; node ids are never reused; every replica is on a member; a
-//! replica is `ready` only by its own node's word, at the precision that the node said; only the leader places.
+//! Invariants, kept by [`apply`]: epochs only increase, node ids are never reused, every replica is on a member, only a
+//! replica's own node can mark it `ready`, and only the leader changes assignments.
 
 pub mod apply;
 pub(crate) mod attachments;
@@ -35,17 +34,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A part of the log, from its beginning: two nodes that applied as much with another digest have parted for good.
+/// Identifies a prefix of the log. Two nodes with the same index and different digests have diverged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Applied {
     /// The index of its last entry.
     pub index: u64,
-    /// A hash of all its entries and their outcomes.
+    /// A running hash of its entries.
     pub digest: [u8; 16],
 }
 
 impl Applied {
-    /// This part and one entry more, given by its bytes and those of its outcome.
+    /// Extends the digest by one entry, given its encoded leader id (`origin`) and body (`content`).
     pub(crate) fn then(self, index: u64, origin: &[u8], content: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         for bytes in [self.digest.as_slice(), &index.to_le_bytes(), origin, content] {
@@ -57,23 +56,23 @@ impl Applied {
     }
 }
 
-/// A mesh that lost its voters, and the members that have not joined the mesh that goes on from it.
+/// A mesh that this one was recovered from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerMesh {
-    /// Which mesh.
+    /// Its id.
     pub mesh: MeshId,
-    /// The members it had, without those that follow.
+    /// Its members that have not rejoined yet.
     pub members: BTreeMap<NodeId, MemberInfo>,
 }
 
-/// How a node introduces itself.
+/// A node's identity, name and addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
     /// Its network identity.
     pub peer: Peer,
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
-    /// Where it was last reachable, in the transport's own spelling.
+    /// Its last known addresses, in the transport's format.
     pub addresses: Vec<String>,
 }
 
@@ -82,47 +81,46 @@ pub struct MemberInfo {
 pub struct Member {
     /// Its network identity.
     pub peer: Peer,
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
-    /// Where it was last reachable, in the transport's own spelling.
+    /// Its last known addresses, in the transport's format.
     pub addresses: Vec<String>,
-    /// It announced that it leaves: nothing new is placed on it.
+    /// It is about to leave, so nothing new is placed on it.
     pub leaving: bool,
-    /// It was admitted and has said nothing since: it may have been stopped before it knew.
+    /// It has authored no entry since its admission, so it may have stopped before learning of it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaited: bool,
 }
 
-/// Permission to join, known by the hash of its token.
+/// Permission to join, identified by the hash of its token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
-    /// How many more nodes it admits.
+    /// The number of nodes that it can still admit.
     pub uses_left: u32,
-    /// When it ends, in milliseconds since the Unix epoch.
+    /// Its expiry, in milliseconds since the Unix epoch.
     pub expires_at_ms: u64,
-    /// A person ended it before its time.
+    /// Whether it was revoked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub revoked: bool,
 }
 
-/// A registered model. Its content is in the manifest that its id hashes; here is what was measured on it, which depends
-/// on a text and on the machine that measured.
+/// A registered model's name and calibration. These are not in the manifest, because a calibration depends on the text
+/// and the machine.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Model {
-    /// The name people use; unique among the models.
+    /// Its name, unique among the models.
     pub name: String,
     /// Length of the encoded manifest in bytes, so that a fetch knows what to expect.
     pub manifest_bytes: u64,
     /// `[layer][expert]` routed rows counted at import. Its shape is also the list of the model's
     /// experts; empty means that nothing was counted.
     pub popularity: Vec<Vec<u32>>,
-    /// Which text the popularity was counted on.
+    /// The text that the popularity was counted on.
     pub popularity_text: String,
-    /// `[layer][expert]`: what an expert's output loses at Q4 and at Q8 on that text, as squared error
-    /// relative to what its layer puts out for a row. The shape is the popularity's; empty means that
-    /// nothing was measured.
+    /// `[layer][expert]`: each expert's squared output error at Q4 and Q8 on that text, relative to its layer's output.
+    /// Shaped like `popularity`, or empty if not measured.
     pub sensitivity: Vec<Vec<Loss>>,
-    /// Where its checkpoint lies in the cloud, pinned, if it came from there: any node can go back to it.
+    /// The pinned cloud location of its checkpoint, if it was pulled. Any node can download from there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
 }
@@ -150,7 +148,7 @@ pub struct ModelDetails {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ladder: Option<Arc<Ladder>>,
-    /// Where it was pulled or imported from.
+    /// The source that it was pulled or imported from.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
@@ -229,10 +227,10 @@ impl Model {
 /// One copy of an expert on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// At which precision it is to be held.
+    /// The assigned precision.
     pub precision: Precision,
-    /// The precision at which the node said it holds the replica, verified and loaded. A precision other than the
-    /// wanted one serves until that is there.
+    /// The precision that the node reported as verified and loaded. If it differs from the assigned one, it serves
+    /// until that is loaded.
     pub ready: Option<Precision>,
 }
 
@@ -242,22 +240,22 @@ impl Replica {
         Self { precision, ready: None }
     }
 
-    /// Whether the replica is held as wanted.
+    /// Whether the replica is loaded at its assigned precision.
     pub fn is_settled(&self) -> bool {
         self.ready == Some(self.precision)
     }
 }
 
-/// Where each expert of the served model lives.
+/// The nodes that hold each expert of a model.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The version; it only grows.
+    /// The version, which only increases.
     pub epoch: Epoch,
     /// The model that is placed.
     pub model: ModelId,
     /// For each expert its replicas. An expert that lost its last replica stays, with none.
     pub replicas: BTreeMap<ExpertId, BTreeMap<NodeId, Replica>>,
-    /// The nodes that said they hold the trunk, verified.
+    /// The nodes that reported a verified trunk.
     pub trunk_ready: BTreeSet<NodeId>,
 }
 
@@ -277,12 +275,12 @@ impl Placement {
         self.replicas.values().map(ready).min().unwrap_or(0)
     }
 
-    /// What `node` is to hold.
+    /// The replicas assigned to `node`.
     pub fn of(&self, node: NodeId) -> impl Iterator<Item = (ExpertId, Replica)> + '_ {
         self.replicas.iter().filter_map(move |(expert, hosts)| hosts.get(&node).map(|r| (*expert, *r)))
     }
 
-    /// The nodes that said they hold `expert`, in ascending order, and at which precision they do.
+    /// The nodes with a ready replica of `expert`, in ascending order, with its loaded precision.
     pub fn hosts(&self, expert: ExpertId) -> impl Iterator<Item = (NodeId, Precision)> + '_ {
         self.replicas.get(&expert).into_iter().flatten().filter_map(|(node, replica)| Some((*node, replica.ready?)))
     }
@@ -303,7 +301,7 @@ impl Placement {
         self.epoch = self.epoch.next();
     }
 
-    /// What is on `node`, to be verified and reported again.
+    /// The placement after a recovery: only the replicas on `node`, which must be reported again.
     fn recovered(&self, node: NodeId) -> Self {
         let own = |replicas: &BTreeMap<NodeId, Replica>| {
             let kept = replicas.get(&node).map(|replica| Replica { ready: None, ..*replica });

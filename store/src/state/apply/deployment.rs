@@ -11,7 +11,7 @@ use crate::state::extensions::{
 use crate::state::mesh::ModelRecord;
 use std::collections::BTreeMap;
 
-/// Most adapters of a model.
+/// Maximum adapters per model.
 const ADAPTERS_MAX: usize = 256;
 
 fn check(registered: &Model, layout: &Layout, members: &Members) -> Step<()> {
@@ -73,7 +73,7 @@ pub(super) fn deploy(
     Ok(())
 }
 
-/// Drops the pending layout, and what these nodes have reported as loaded.
+/// Drops the pending layout and the readiness reports of the matching nodes.
 pub(super) fn drop_reports(record: &mut ModelRecord, of: impl Fn(&NodeId) -> bool) {
     if let Some(placement) = &mut record.placement {
         placement.trunk_ready.retain(|node| !of(node));

@@ -11,10 +11,10 @@ use crate::state::mesh::{MeshState, ModelRecord};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-/// The most that all ladders take of a 64 MiB snapshot. It holds the hashes of about 700 GB of weights.
+/// Limit on all ladders within a 64 MiB snapshot: the hashes of about 700 GB of weights.
 const LADDERS_BYTES_MAX: usize = 24 << 20;
 
-/// Sets the rungs. Other files change the meaning of the slots, so the model is then loaded again.
+/// Sets the rungs. If the files differ, the slots change meaning, so the model is reloaded.
 pub(super) fn set(state: &mut MeshState, id: ModelId, ladder: &Ladder) -> Step<()> {
     ladder.check().map_err(UpdateRefusal::Ladder)?;
     let record = Arc::make_mut(state.models.get_mut(&id).ok_or(Refusal::UnknownModel(id))?);

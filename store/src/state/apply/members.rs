@@ -15,7 +15,7 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
             let info = MemberInfo { peer: peer.clone(), name: name.clone(), addresses: addresses.clone() };
             match state.node_of(peer) {
                 Some(node) if !anew => welcome_back(state, node, info, origin),
-                // It was stopped before it had heard that it was admitted: it has voted nowhere, and goes on as that member.
+                // It stopped before it learned of its admission. It has never voted, so it can keep that id.
                 Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
                     Ok(Outcome::Joined { node })
                 }
@@ -88,7 +88,7 @@ fn admit(state: &mut MeshState, info: MemberInfo) -> Outcome {
 
 fn welcome_back(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: Option<Origin>) -> Step {
     check_info(&info.peer, &info.name, &info.addresses)?;
-    // What a member says of itself is its own word; a former build took the proposer's for it.
+    // Only the member itself may change its details. Entries of older releases have no author and may too.
     if origin.is_none_or(|origin| origin.author == node) {
         let member = member(state, node)?;
         member.name = info.name;
@@ -98,7 +98,7 @@ fn welcome_back(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: O
     Ok(Outcome::Joined { node })
 }
 
-/// Admits a newcomer; `lost` is the member that it was before it lost its log.
+/// Admits a new member. `lost` is its previous id, if it has lost its log.
 fn join(state: &mut MeshState, info: MemberInfo, token: &TokenHash, now_ms: u64, lost: Option<NodeId>) -> Step {
     check_info(&info.peer, &info.name, &info.addresses)?;
     let invite = state.invites.get_mut(token).ok_or(Refusal::UnknownInvite)?;
@@ -125,7 +125,7 @@ fn readdress(state: &mut MeshState, node: NodeId, name: &str, addresses: &[Strin
 }
 
 fn invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms: u64) -> Step {
-    // The command may come twice, the second time after a person has ended the invite.
+    // A retried command must not undo a revocation.
     let revoked = state.invites.get(&token).is_some_and(|known| known.revoked);
     state.invites.insert(token, Invite { uses_left: uses, expires_at_ms, revoked });
     if state.invites.len() > INVITES_MAX {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub(super) type Members = BTreeMap<NodeId, Member>;
 
-/// Refuses what is valid only for a loaded model.
+/// Refuses changes that are valid only for a loaded model.
 pub(super) fn check_unloaded(record: &ModelRecord, id: ModelId, change: ModelChange) -> Step<()> {
     match change {
         // Loading it begins the next epoch.

@@ -11,13 +11,13 @@ use crate::state::mesh::{MeshState, ModelRecord};
 use crate::state::{Model, ModelDetails};
 use std::sync::Arc;
 
-/// Most aliases of all models together.
+/// Maximum number of aliases across all models.
 pub(super) const ALIASES_MAX: usize = 256;
-/// Room for the longest path and a name.
+/// Enough for the longest path plus a name.
 const PLACE_BYTES_MAX: usize = 8192;
-/// Most wire precisions with a measured cost.
+/// Maximum number of wire precisions with a measured KL divergence.
 const WIRE_PRECISIONS_MAX: usize = 16;
-/// Most values in a per-expert table of one model, which then takes at most 640 KiB of a snapshot.
+/// Maximum size of a model's per-expert table, which then takes at most 640 KiB of a snapshot.
 pub(super) const COUNTS_MAX: usize = 1 << 17;
 
 /// The first model becomes the default, and is loaded. Whether a further one is loaded is left to the planner.
@@ -114,7 +114,7 @@ fn calibrate(record: &mut ModelRecord, id: ModelId, (model, details): &(Model, M
     let details = ModelDetails { wire_kl, gate_energy, ..ModelDetails::default() };
     check(&model, &details)?;
     register_again(record, id, &model, &details)?;
-    // They were blended with a uniform popularity, and without gate weights.
+    // The old counts were blended with a uniform popularity, and without gate weights.
     (record.routing, record.routing_checkpoint) = (None, None);
     Ok(())
 }

@@ -9,8 +9,8 @@ use crate::state::{ModelDetails, Placement};
 use std::mem::take;
 use std::sync::Arc;
 
-/// Gives `new` what users have set on `old_id`, which is then removed like any model. That keeps its adapters until then,
-/// for its running requests.
+/// Copies the user's settings from `old_id` to `new` and marks the old model for removal. The old model keeps its
+/// adapters until then, for its running requests.
 pub(super) fn hand_over(state: &mut MeshState, old_id: ModelId, id: ModelId, new: &mut ModelRecord) {
     let Some(old) = state.models.get_mut(&old_id).map(Arc::make_mut) else { return };
     Arc::make_mut(&mut old.registration).name = format!("replaced-{}", &old_id.to_string()[..12]);

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-/// Most removals that wait for absent members; beyond that the oldest is forgotten. One takes at most 140 KiB of a snapshot.
+/// Maximum number of removals that wait for absent members; beyond that, the oldest is dropped. Each takes at most 140
+/// KiB of a snapshot.
 pub(super) const REMOVED_MAX: usize = 64;
 
 /// The record of a model that is registered, and is not about to be removed.
@@ -106,7 +107,7 @@ pub(super) fn reside(state: &mut MeshState, change: &ResidencyChange) -> Step<()
         }
         let record = Arc::make_mut(record);
         if record.resident.is_some() != resident.is_some() {
-            // The new epoch outdates reports that are still on their way.
+            // The new epoch invalidates reports that are still in flight.
             record.placement.iter_mut().for_each(|placement| placement.epoch = placement.epoch.next());
             drop_reports(record, |_| true);
             if resident.is_none() {

@@ -1,4 +1,4 @@
-//! Each command's rules as small stories; the invariants over random histories are beside them.
+//! Examples of each command's rules. `histories` checks the invariants over random sequences.
 
 mod authors;
 mod deployments;
@@ -22,13 +22,13 @@ fn join_of(peer: u8, token: u8, now_ms: u64) -> Command {
     Command::Join { peer, name, addresses, token: TokenHash([token; 32]), now_ms, anew: false, speaks: true }
 }
 
-/// The same by a node without a log.
+/// A `Join` by a node that has lost its log.
 fn anew(peer: u8, token: u8) -> Command {
     let MemberInfo { peer, name, addresses } = info(peer);
     Command::Join { peer, name, addresses, token: TokenHash([token; 32]), now_ms: 0, anew: true, speaks: true }
 }
 
-/// A member says something of itself.
+/// Applies an entry authored by `node`, which clears its `awaited` flag.
 fn speak(state: &mut State, node: u64) {
     let node = NodeId(node);
     assert_eq!(apply(state, &Command::Leaving { node, leaving: false }), Outcome::Done);
@@ -53,7 +53,7 @@ fn register_of(id: u8, name: &str) -> Command {
     Command::RegisterModel { id: ModelId([id; 32]), model: model(name) }
 }
 
-/// Reads "0.0: 1 2 | 0.1: 3".
+/// Parses a text such as "0.0: 1 2 | 0.1: 3".
 fn assignment(text: &str) -> Assignment {
     let mut result = Assignment::new();
     for part in text.split('|').filter(|part| !part.trim().is_empty()) {
@@ -77,7 +77,7 @@ fn authority(command: &Command) -> Authority {
     super::authority(Change::of_command(command, None))
 }
 
-/// An author that may give the command, where node 1 leads.
+/// An authorized origin for the command, with node 1 as the leader.
 fn rightful(command: &Command) -> Origin {
     let author = match authority(command) {
         Authority::Node(node) => node,
@@ -86,7 +86,7 @@ fn rightful(command: &Command) -> Origin {
     Origin { author, leader: NodeId(1) }
 }
 
-/// Applies a command by a rightful author.
+/// Applies a command with an authorized origin.
 fn apply(state: &mut State, command: &Command) -> Outcome {
     super::apply(state, command, Some(rightful(command)))
 }
@@ -144,7 +144,7 @@ fn a_member_that_joins_again_is_itself_and_uses_nothing_up() {
     assert_eq!(apply(&mut state, &again), Outcome::Joined { node: NodeId(2) });
     assert_eq!(state, before, "what node 2 says of itself is its own word");
 
-    // By its own word, and by that of a former build, which did not ask.
+    // The details change if the node itself is the author, or if the entry has none.
     for origin in [Some(Origin { author: NodeId(2), leader: NodeId(1) }), None] {
         let mut state = before.clone();
         assert_eq!(super::apply(&mut state, &again, origin), Outcome::Joined { node: NodeId(2) });
@@ -162,7 +162,7 @@ fn a_member_is_readmitted_under_a_new_id_each_time() {
     assert_eq!(super::apply(&mut state, &readmit(2), by(2)), Outcome::Joined { node: NodeId(4) });
     assert_eq!(state.members.keys().copied().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(4)]);
     assert_eq!(state.node_of(&Peer(vec![2])), Some(NodeId(4)));
-    // The same command again, late, is not about what the node is now. It is told what that is.
+    // A late duplicate names the old id. The refusal contains the new one.
     let refusal = Refusal::SpeaksForAnother { author: NodeId(4), node: NodeId(2) };
     assert_eq!(super::apply(&mut state, &readmit(2), by(4)), Outcome::Refused(refusal));
     assert_eq!(super::apply(&mut state, &readmit(4), by(4)), Outcome::Joined { node: NodeId(5) });
@@ -179,7 +179,7 @@ fn a_member_that_has_lost_its_log_comes_back_under_a_new_id() {
     assert_eq!(state.members.keys().copied().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(4)]);
     assert_eq!(state.node_of(&Peer(vec![2])), Some(NodeId(4)));
     assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(4) }, "it has not heard the answer");
-    // Once it has spoken, it may have voted under that id as well.
+    // Once it has authored an entry, it may have voted under that id too.
     speak(&mut state, 4);
     assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(5) });
     speak(&mut state, 5);
@@ -391,7 +391,7 @@ fn oversized_parts_are_refused() {
     }
     assert_eq!(state.invites.len(), INVITES_MAX);
     let earliest = state.invites.values().map(|i| i.expires_at_ms).min();
-    // One more is the invite of the first three, which ends at 1000.
+    // The fixture's invite, which expires at 1000, takes one more slot.
     assert_eq!(earliest, Some(2_001 - INVITES_MAX as u64));
 }
 

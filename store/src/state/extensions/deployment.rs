@@ -1,4 +1,4 @@
-//! How one model is deployed: which layers each device runs, the change that is being prepared, and its adapters.
+//! A model's deployment: the layers on each device, the pending layout, and its adapters.
 
 use crate::ids::{BlobId, NodeId};
 use crate::precision::Precision;
@@ -9,7 +9,7 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-/// How the planner may divide a model among nodes.
+/// The ways in which the planner may divide a model among nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -103,7 +103,7 @@ pub type Stages = BTreeMap<Slot, Stage>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RunningStage {
-    /// What is loaded. Its trunk may still be at the precision of an earlier plan.
+    /// The loaded stage. Its trunk may still be at the precision of an earlier plan.
     pub stage: Stage,
     /// The size of its KV pool.
     pub kv_tokens: u64,
@@ -139,7 +139,7 @@ impl Layout {
 pub struct Pending {
     /// Distinguishes it from earlier pending layouts of the model.
     pub revision: u64,
-    /// What will be deployed.
+    /// The layout to be deployed.
     pub layout: Layout,
     /// The nodes that have their part of it on disk, or as much as their disks allow.
     pub fetched: BTreeSet<NodeId>,

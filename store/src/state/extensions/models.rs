@@ -44,7 +44,7 @@ pub struct Drain {
     pub drained: BTreeSet<NodeId>,
 }
 
-/// What the planner has yet to do with a model.
+/// The planner's pending action for a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Wish {

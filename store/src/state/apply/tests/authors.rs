@@ -1,9 +1,8 @@
-//! Every command by the right author and by the wrong ones.
+//! Authorization of every command, for permitted and forbidden authors.
 
 use super::*;
 
-/// One command of each kind that has an outcome other than a refusal in the state of [`placed`], about node 2 where it is
-/// about a node.
+/// One command of each kind that is valid in the state of [`placed`]. Those about a node refer to node 2.
 fn one_of_each() -> Vec<Command> {
     let node = NodeId(2);
     let epoch = Epoch(1);
@@ -27,7 +26,7 @@ fn one_of_each() -> Vec<Command> {
     ];
     let names: BTreeSet<_> = all.iter().map(Command::name).collect();
     assert_eq!(names.len(), all.len());
-    // One more command has to be listed here before this compiles.
+    // This match fails to compile when a command is added.
     for command in &all {
         match command {
             Command::CreateMesh { .. }
@@ -66,7 +65,7 @@ fn every_command_is_accepted_of_the_right_author_and_refused_of_every_other() {
     for command in one_of_each() {
         let before = if matches!(command, Command::CreateMesh { .. }) { State::default() } else { placed() };
         for author in (1..=4).map(NodeId) {
-            // Node 4 is nobody yet.
+            // Node 4 is not a member.
             let expected = match authority(&command) {
                 Authority::Founder | Authority::Leader if author != leader => {
                     Some(Refusal::NotTheLeader { author, leader })
@@ -123,7 +122,7 @@ fn the_authority_of_each_command_is_pinned() {
 #[test]
 fn a_plan_of_an_earlier_leader_is_refused() {
     let mut state = placed();
-    // Node 1 planned while it led; when its plan reached the log node 3 did.
+    // Node 1 planned as the leader, but node 3 was leading when the plan reached the log.
     let origin = Origin { author: NodeId(1), leader: NodeId(3) };
     let before = state.clone();
     let outcome = super::super::apply(&mut state, &place_of(1, "0.0: 3"), Some(origin));
@@ -142,7 +141,7 @@ fn whoever_has_left_says_nothing_more() {
         assert_eq!(outcome, Outcome::Refused(Refusal::NotAMember(NodeId(3))), "{}", command.name());
         assert_eq!(state, before);
     }
-    // A leader that left goes on for a moment; it does not plan any more.
+    // A leader that has left stays in office briefly, but may no longer plan.
     let left_leader = Origin { author: NodeId(3), leader: NodeId(3) };
     let outcome = super::super::apply(&mut state, &place_of(1, "0.0: 1"), Some(left_leader));
     assert_eq!(outcome, Outcome::Refused(Refusal::NotAMember(NodeId(3))));

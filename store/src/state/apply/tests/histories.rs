@@ -1,4 +1,4 @@
-//! The invariants of the replicated state over random histories, and commands as bytes.
+//! Property tests of the state's invariants over random histories, and of command encoding.
 
 use super::*;
 use crate::cbor;
@@ -16,7 +16,7 @@ fn any_experts() -> impl Strategy<Value = Vec<ExpertId>> {
     prop::collection::vec((0u16..3, 0u16..3).prop_map(|(l, i)| ExpertId::new(l, i)), 0..5)
 }
 
-/// Commands drawn from a small world, so that they often meet.
+/// Commands over a small set of ids, so that they often interact.
 fn any_command() -> impl Strategy<Value = Command> {
     let assignment = prop::collection::btree_map(
         (0u16..2, 0u16..2).prop_map(|(l, i)| ExpertId::new(l, i)),
@@ -53,8 +53,8 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Anybody as the author, under any leader; without either, as a former build wrote it; and now and then a rightful author,
-/// so that histories get somewhere.
+/// A random author and leader, no origin (as in older releases), or `None` for an authorized origin, so that histories
+/// make progress.
 fn any_origin() -> impl Strategy<Value = Option<Option<Origin>>> {
     prop_oneof![
         5 => Just(None),
@@ -63,7 +63,7 @@ fn any_origin() -> impl Strategy<Value = Option<Option<Origin>>> {
     ]
 }
 
-/// What a node alone may say of itself.
+/// The part of the state that only `node` may change.
 fn own_word(state: &State, node: NodeId) -> impl PartialEq + std::fmt::Debug + use<> {
     let placement = state.placement.as_ref();
     let ready = placement.map(|placement| {
@@ -73,7 +73,7 @@ fn own_word(state: &State, node: NodeId) -> impl PartialEq + std::fmt::Debug + u
     (state.members.get(&node).cloned(), ready, placement.map(|placement| placement.trunk_ready.contains(&node)))
 }
 
-/// Where experts are to be, and at which precision.
+/// The assigned replicas and their precisions.
 fn wanted(state: &State) -> Option<(ModelId, Assignment)> {
     state.placement.as_ref().map(|placement| {
         let hosts = |hosts: &BTreeMap<NodeId, Replica>| hosts.iter().map(|(node, r)| (*node, r.precision)).collect();
@@ -81,12 +81,12 @@ fn wanted(state: &State) -> Option<(ModelId, Assignment)> {
     })
 }
 
-/// Whoever was not the author has the same word as before, and nobody but the leader has placed anything.
+/// Checks that the author changed no other node's data, and that only the leader changed the placement.
 fn check_authors(before: &State, after: &State, command: &Command, origin: Origin) {
     let Origin { author, leader } = origin;
     let placed = matches!(command, Command::Place { .. });
     for node in before.members.keys().filter(|node| **node != author) {
-        // A new placement drops what it does not place; that is the leader's to say.
+        // A new placement from the leader may drop other nodes' replicas.
         assert!(placed || own_word(before, *node) == own_word(after, *node), "node {author} spoke for node {node}");
         assert!(after.members.contains_key(node), "node {author} removed node {node}");
     }
