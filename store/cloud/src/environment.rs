@@ -1,7 +1,7 @@
-//! What a node was told of endpoints, proxies and credentials, by the names that everyone uses for them.
+//! The standard environment variables for endpoints, proxies and credentials.
 //!
-//! **Invariant.** Values leave this module only towards the place that they are meant for, and are never shown. The
-//! process's own environment is read once, by [`Environment::of_process`], so tests need no global state.
+//! Values are sent only to the service that they belong to, and are never displayed. The process environment is read
+//! once, by [`Environment::of_process`], so tests need no global state.
 
 mod overlay;
 
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use crate::text;
 
-/// A text that is not shown.
+/// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(String);
 
@@ -30,28 +30,28 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The variables that say how to reach the cloud. Its `Debug` form names them without their values. Its serialized form has
-/// the values, and is only for passing a command's variables to the node on the same machine.
+/// The variables that configure cloud access. `Debug` prints only their names. The serialized form includes the values,
+/// and is only for passing a command's variables to the node on the same machine.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Environment(BTreeMap<String, String>);
 
-/// How the names of the variables begin that are of interest here.
+/// Name prefixes of the relevant variables.
 const PREFIXES: [&str; 5] = ["HF_", "HUGGING_FACE_", "HUGGINGFACE_", "AWS_", "GCE_METADATA_"];
 const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"];
 const NAMES: [&str; 5] = ["SERVICE_ACCOUNT", "IDENTITY_ENDPOINT", "TRANSFORMERS_OFFLINE", "XDG_CACHE_HOME", "HOME"];
 /// Suffixes of the variables that hold paths.
 const PATH_SUFFIXES: [&str; 6] = ["HOME", "_CACHE", "_PATH", "_FILE", "_CREDENTIALS", "SERVICE_ACCOUNT"];
-/// The node's home folder, where `HOME` is a command's.
+/// The key of the node's home folder when `HOME` comes from a command.
 const FALLBACK_HOME: &str = "(fallback home)";
 
 impl Environment {
-    /// That of this process. Relative paths are made absolute, so that they mean the same to another process.
+    /// Reads this process's variables. Relative paths are made absolute, so that another process can use them.
     pub fn of_process() -> Self {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok().filter(|name| Self::reads(name))?;
             Some((name, value.into_string().ok()?))
         });
-        // Windows has another name for it.
+        // Windows does not set `HOME`.
         let home = coel_os::folders::home().and_then(|home| Some(("HOME".to_owned(), home.to_str()?.to_owned())));
         Self(variables.chain(home).collect()).with_absolute_paths()
     }
@@ -82,12 +82,12 @@ impl Environment {
         self
     }
 
-    /// One of these variables alone.
+    /// An environment with only these variables.
     pub fn new<N: Into<String>, V: Into<String>>(variables: impl IntoIterator<Item = (N, V)>) -> Self {
         Self(variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
     }
 
-    /// A variable's value; an empty one counts as none.
+    /// A variable's unquoted value; `None` if it is unset or empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|value| text::unquote(value)).filter(|value| !value.is_empty())
     }
@@ -97,7 +97,7 @@ impl Environment {
         names.iter().find_map(|name| self.get(name))
     }
 
-    /// Whether a switch is on.
+    /// Whether a boolean variable is true.
     pub(crate) fn is_true(&self, name: &str) -> bool {
         let is_on = |value: &str| ["1", "true", "yes", "y", "on"].iter().any(|on| value.eq_ignore_ascii_case(on));
         self.get(name).is_some_and(is_on)
@@ -113,31 +113,31 @@ impl Environment {
         }
     }
 
-    /// A path below the home folder. Of a command's and the node's, the first in which it exists counts.
+    /// A path in the home folder: the command's, unless the path exists only in the node's.
     pub(crate) fn in_home(&self, relative: &str) -> Option<PathBuf> {
         let mut paths = ["HOME", FALLBACK_HOME].into_iter().filter_map(|name| Some(self.path(name)?.join(relative)));
         paths.clone().find(|path| path.exists()).or_else(|| paths.next())
     }
 
-    /// All variables whose names begin so, in lower case as `object_store` wants them.
+    /// The variables with this prefix, with names lower-cased for `object_store`.
     pub(crate) fn lowercase(&self, prefix: &str) -> impl Iterator<Item = (String, &str)> {
         let names = self.0.keys().filter(move |name| name.starts_with(prefix));
         names.filter_map(|name| Some((name.to_ascii_lowercase(), self.get(name)?)))
     }
 
-    /// A proxy's variable, which people write in either case. The lower case goes first, as with curl.
+    /// The proxy variable for `scheme`. As in curl, the lower-case name takes precedence.
     pub(crate) fn proxy(&self, scheme: &str) -> Option<&str> {
         let name = format!("{scheme}_proxy");
         self.get(&name).or_else(|| self.get(&name.to_ascii_uppercase()))
     }
 
-    /// Where Hugging Face's repositories are.
+    /// The Hub's base URL.
     pub(crate) fn hugging_face_endpoint(&self) -> &str {
         self.get("HF_ENDPOINT").unwrap_or("https://huggingface.co")
     }
 
-    /// The token for Hugging Face: from a variable, or from the file in which its own tools keep it. The file is read
-    /// each time, so a login counts without a restart.
+    /// The Hugging Face token, from a variable or from the token file of `huggingface_hub`. The file is read on each
+    /// call, so a login takes effect without a restart.
     pub(crate) fn hugging_face_token(&self) -> Option<Secret> {
         let token = match self.first_of(&["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"]) {
             Some(token) => token.to_owned(),

@@ -1,119 +1,119 @@
-//! Why something could not be read, whether it can help to try again, and what a person can do.
+//! Errors of cloud reads, with their retry class and advice for the user.
 //!
-//! **Invariant.** No text here holds a token, a header or the query of a URL. When a caller sees an error, the repeats
-//! that could help at once are over.
+//! No message contains a token, a request header or a URL's query. An error reaches the caller only after the automatic
+//! retries are exhausted.
 
 use crate::location::{Location, Place, Scheme};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-/// What a caller may do about an error.
+/// The class of an error, which determines whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The same request can succeed later.
     Retryable,
-    /// The other side says no; a person has to change something.
+    /// The request was rejected, and the user must change something.
     Refused,
-    /// What came cannot be right, so nothing of this source is to be relied on.
+    /// The response is invalid, so the source cannot be trusted.
     Fatal,
 }
 
-/// Why something could not be read: where, what, and what to do.
+/// A failed read, displayed with its location, cause and advice.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{place}: {problem}{}", advice(.location, .problem))]
 pub struct Error {
     location: Location,
-    /// The location, with the file if one is concerned.
+    /// The location, including the file name if there is one.
     place: String,
     problem: Problem,
 }
 
-/// What went wrong with a request.
+/// The cause of a failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// There is no connection, or it broke.
+    /// The connection failed or broke.
     #[error("cannot be reached: {0}")]
     Unreachable(String),
-    /// The other side is silent, or all but silent.
+    /// The server sends nothing, or too little.
     #[error("sends nothing for {} s", .0.as_secs_f32())]
     Stalled(Duration),
     /// The body ended early.
     #[error("the response was cut off {missing} bytes before its end")]
     BrokenOff {
-        /// How many bytes did not come.
+        /// The number of missing bytes.
         missing: u64,
     },
-    /// Too many requests, or the server is out of order.
+    /// The server is rate-limiting or temporarily unavailable.
     #[error("the server is busy or unavailable ({status})")]
     Busy {
         /// The HTTP status.
         status: u16,
-        /// How long the server asks to wait.
+        /// The delay that the server requested.
         wait: Option<Duration>,
     },
-    /// Login needed, or the login is not enough.
+    /// Credentials are missing or insufficient.
     #[error("access is denied ({status})")]
     Denied {
         /// The HTTP status.
         status: u16,
     },
-    /// The repository wants its conditions to be accepted first.
+    /// The repository's terms must be accepted first.
     #[error("the repository is gated")]
     Gated,
-    /// There is no such thing.
+    /// The repository or file does not exist.
     #[error("there is nothing of this name")]
     Missing,
     /// The bucket is in another region, or moved.
     #[error("the server redirects this request to region {}", .region.as_deref().unwrap_or("unknown"))]
     Elsewhere {
-        /// The region in which the bucket is, as the server says.
+        /// The bucket's region, if the server names it.
         region: Option<String>,
     },
-    /// Another status than a reader can do anything with.
+    /// An unexpected HTTP status.
     #[error("the server returned status {0}")]
     Status(u16),
-    /// A range was asked for, and the whole file came.
+    /// The server answered a range request with the whole file.
     #[error("the server ignores ranges: it returned 200 instead of 206")]
     NoRanges,
-    /// Other bytes came than those asked for.
+    /// The server sent a different range.
     #[error("bytes {}-{} were asked for, and the server sends {got:?}", .asked.start, .asked.end.saturating_sub(1))]
     WrongRange {
-        /// What was asked for.
+        /// The requested range.
         asked: Range<u64>,
-        /// The header that came.
+        /// The `Content-Range` received.
         got: String,
     },
     /// The range is not within the file.
     #[error("the file ends before the range that was asked for")]
     PastEnd,
-    /// More than the reader takes.
+    /// A size limit was exceeded.
     #[error("{bytes} bytes, where at most {most} are accepted")]
     TooLong {
-        /// How many there are.
+        /// The actual size.
         bytes: u64,
-        /// How many are taken.
+        /// The limit.
         most: u64,
     },
-    /// The file is another one than before.
+    /// The file changed between requests.
     #[error("the file is not the same as before: it has changed, or the server is wrong about its length")]
     Changed,
-    /// A name that would leave the folder, or is none.
+    /// A file name is invalid or would escape the folder.
     #[error("{0:?} is not a valid file name inside a folder")]
     UnsafeName(String),
-    /// What came cannot be understood.
+    /// The response cannot be parsed.
     #[error("{0}")]
     Malformed(String),
-    /// The system refused to read a local file.
+    /// A local file operation failed.
     #[error("{0}")]
     Io(String),
-    /// What the environment says cannot be used.
+    /// The environment's settings are unusable.
     #[error("{0}")]
     Environment(String),
 }
 
 impl Problem {
-    /// What can be done about it.
+    /// Its retry class.
     pub fn kind(&self) -> Kind {
         match self {
             Self::Unreachable(_) | Self::Stalled(_) | Self::BrokenOff { .. } | Self::Busy { .. } => Kind::Retryable,
@@ -156,12 +156,12 @@ impl Error {
         Self { location: location.clone(), place, problem }
     }
 
-    /// What a caller may do about it.
+    /// Its retry class.
     pub fn kind(&self) -> Kind {
         self.problem.kind()
     }
 
-    /// What went wrong.
+    /// Its cause.
     pub fn problem(&self) -> &Problem {
         &self.problem
     }
@@ -171,7 +171,7 @@ impl Error {
         self.problem == Problem::Missing
     }
 
-    /// How long the server asks to wait before the next request.
+    /// The delay that the server requested before the next attempt.
     pub fn retry_after(&self) -> Option<Duration> {
         match self.problem {
             Problem::Busy { wait, .. } => wait,
@@ -180,7 +180,7 @@ impl Error {
     }
 }
 
-/// What a person can do, where that depends on the place.
+/// Advice for the user, specific to the kind of location.
 fn advice(location: &Location, problem: &Problem) -> String {
     let advice = match (problem, &location.0) {
         (Problem::Gated, Place::HuggingFace { name, .. }) => {

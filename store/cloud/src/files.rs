@@ -1,4 +1,4 @@
-//! The files of a repository: names that stay inside of it, and a bound on how many there are.
+//! Lists and validates a repository's files: their number is bounded, and no name escapes the folder.
 
 use crate::error::Problem;
 use crate::location::is_inside;
@@ -7,19 +7,19 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{MAIN_SEPARATOR, Path};
 
-/// How many files a repository may have.
+/// Maximum number of files in a repository.
 pub(crate) const FILES_MAX: usize = 20_000;
 
 /// A file of a repository.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct File {
-    /// Relative to the repository, with slashes; it never leads out of it.
+    /// The slash-separated path within the repository.
     pub name: String,
-    /// How long it is.
+    /// Size in bytes.
     pub bytes: u64,
 }
 
-/// The files sorted by name, if a reader can do with what is listed.
+/// Validates a listing, sorts it by name and removes duplicates.
 pub(crate) fn checked(mut files: Vec<File>) -> Result<Vec<File>, Problem> {
     if files.len() > FILES_MAX {
         return Err(Problem::Malformed(format!("there are more than {FILES_MAX} files; name the folder of one model")));
@@ -43,14 +43,15 @@ pub(crate) fn shards(index: &[u8]) -> Result<BTreeSet<String>, Problem> {
     Ok(index.weight_map.into_values().collect())
 }
 
-/// The readable files of a folder and below, by name. It stops at the folder that brings more than [`FILES_MAX`].
+/// The sizes of a folder's readable files by relative path, recursively. Stops after the folder that exceeds
+/// [`FILES_MAX`].
 pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(one) = folders.pop().filter(|_| found.len() <= FILES_MAX) {
         for entry in std::fs::read_dir(one).into_iter().flatten().flatten() {
             let path = entry.path();
-            // Follows links, of which a downloaded snapshot consists.
+            // Follow symlinks, which make up a cached snapshot.
             match std::fs::metadata(&path) {
                 Ok(data) if data.is_dir() => folders.push(path),
                 Ok(data) => {

@@ -13,10 +13,10 @@ const DEFAULT_TAGS: [&str; 5] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0"]
 const COMPANIONS: [&str; 5] = ["mtp-", "eagle3-", "dflash-", "imatrix", "._"];
 const RUNGS_MAX: usize = 3;
 const SHARDS_MAX: u32 = 1024;
-/// Most models that an error lists.
+/// Maximum number of models listed in an error.
 const LISTED_MAX: usize = 40;
 
-/// Which GGUF model of a repository or folder is meant.
+/// Selects a GGUF model in a repository or folder.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Choice {
     /// A quantization such as `Q4_K_M`, another part of the file's name, or a ladder: `LOW..HIGH` or `auto`.
@@ -51,7 +51,7 @@ pub(crate) fn is_gguf(name: &str) -> bool {
     without_extension(name).is_some()
 }
 
-/// What a shard's name begins with, and the number of shards.
+/// Parses a shard's name into its stem and the number of shards.
 fn split(name: &str) -> Option<(&str, u32)> {
     let (rest, count) = without_extension(name)?.rsplit_once("-of-")?;
     let (stem, index) = rest.rsplit_once('-')?;
@@ -103,18 +103,18 @@ fn models<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
     by_stem.into_values().collect()
 }
 
-/// What the quantizations of one model have in common: the letters and digits of the file's name without its tag.
+/// A key shared by all quantizations of one model: the normalized file name without its tag.
 fn family(name: &str) -> String {
     let file = stem(name).rsplit('/').next().unwrap_or(name);
     let untagged = tag(file).map_or(file.to_owned(), |tag| file.replace(tag, ""));
     untagged.to_ascii_lowercase().replace("imatrix", "").replace(['-', '.', '_'], "")
 }
 
-/// The files of the GGUF model that `choice` means among `names`. `None` if nothing is chosen and the names are those of a
-/// safetensors checkpoint, or of no model. A range means its first rung, and `auto` the default quantization.
+/// The files among `names` of the GGUF model that `choice` selects. `None` if there is no choice and the names are of a
+/// safetensors checkpoint or of no model. A range selects its first rung, and `auto` the default quantization.
 ///
 /// # Errors
-/// What is missing or ambiguous, and what there is.
+/// A message that names the missing or ambiguous choice and lists the available models.
 pub(crate) fn choose(names: &BTreeSet<&str>, choice: Option<&Choice>) -> Result<Option<Vec<String>>, String> {
     let models = models(names);
     let chosen = match choice {

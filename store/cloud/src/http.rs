@@ -1,8 +1,8 @@
-//! Requests by HTTP: one at a time, judged before a byte of the body is taken.
+//! Sends single HTTP requests and validates each response before its body is read.
 //!
-//! **Invariants.** A token goes to the host that it is for, and along no redirect to another one. Only 206 with the
-//! exact range answers a request for a range. It knows nothing of repositories, and does not repeat requests;
-//! `object_store` sends its own through here too, so the same rules hold for buckets.
+//! A token is sent only to its own origin, never along a redirect to another. A range request must be answered with 206
+//! and exactly that range. `object_store` uses this client too, so buckets follow the same rules. Retries are left to
+//! the caller.
 
 mod connector;
 mod resolve;
@@ -26,18 +26,18 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// The bytes of a file, or of a part of it, as they come.
+/// A response body: a file or a range of it.
 pub(crate) struct Part {
-    /// How long the whole file is, where the server says so.
+    /// The whole file's size, if the server reports it.
     pub total: Option<u64>,
-    /// Tells one state of the file from another, where the server says so.
+    /// An ETag or modification time that identifies the file's version, if the server reports one.
     pub version: Option<String>,
     pub body: BoxStream<'static, Result<bytes::Bytes, Problem>>,
 }
 
-/// How many redirects are followed.
+/// Maximum number of redirects to follow.
 const REDIRECTS_MAX: usize = 5;
-/// Where clouds tell their machines who they are; never behind a proxy.
+/// Instance metadata services, which are never reached through a proxy.
 const METADATA_HOSTS: &str = "169.254.169.254,169.254.170.2,169.254.170.23,metadata.google.internal";
 
 /// The client behind every request.
@@ -47,7 +47,7 @@ pub(crate) struct Http {
     targets: Targets,
 }
 
-/// What clients with different connect timeouts share.
+/// Configuration shared by clients with different connect timeouts.
 struct Settings {
     tls: ClientConfig,
     proxies: Vec<Proxy>,
@@ -90,7 +90,7 @@ impl Http {
         Ok(Self { client: settings.client(limits.connect)?, settings, targets: Targets::default() })
     }
 
-    /// Asks for a file, or for a range of it.
+    /// Requests a file or a range of it.
     pub(crate) async fn get(
         &self,
         url: &Url,
@@ -114,7 +114,7 @@ impl Http {
     ) -> Result<Response, Problem> {
         let mut request = self.client.request(method, url.clone()).header(ACCEPT_ENCODING, "identity");
         if let Some(token) = token {
-            // The client marks this header, so that no log of the libraries below shows it.
+            // `bearer_auth` marks the header as sensitive, which keeps it out of library logs.
             request = request.bearer_auth(token.reveal());
         }
         if let Some(range) = range {
@@ -123,7 +123,7 @@ impl Http {
         request.send().await.map_err(unreachable)
     }
 
-    /// Follows redirects; also returns where the answer is from.
+    /// Sends a GET and follows redirects. Also returns the final URL.
     async fn follow(
         &self,
         url: &Url,
@@ -153,11 +153,11 @@ fn too_many_redirects() -> Problem {
     Problem::Malformed(format!("the server redirects more than {REDIRECTS_MAX} times"))
 }
 
-/// Trusts whom this machine trusts, and the usual authorities where it has no list of its own. Only this client reads
-/// the list, which takes 15 ms: the others speak to this machine alone.
+/// Trusts the system's root certificates and the bundled web PKI roots. Loading the former takes 15 ms, so only this
+/// client does it: the others connect only to this machine.
 fn tls() -> Result<ClientConfig, Problem> {
     let mut roots = RootCertStore::from_iter(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-    // Lists of systems often have entries that cannot be used; the others are.
+    // System stores often contain unparsable certificates, which are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config =
@@ -165,7 +165,7 @@ fn tls() -> Result<ClientConfig, Problem> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Where a response sends its reader. Never from an encrypted connection to a plain one.
+/// The redirect target, if any. A downgrade from HTTPS to HTTP is an error.
 fn redirect(from: &Url, response: &Response) -> Result<Option<Url>, Problem> {
     if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
         return Ok(None);
@@ -180,8 +180,7 @@ fn redirect(from: &Url, response: &Response) -> Result<Option<Url>, Problem> {
     }
 }
 
-/// Decides by status and headers whether a body is what was asked for; returns the length of the whole file where a
-/// range was.
+/// Validates a response's status and headers. For a range request, returns the whole file's size if it is reported.
 fn judge(status: StatusCode, headers: &HeaderMap, asked: Option<&Range<u64>>) -> Result<Option<u64>, Problem> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match (status.as_u16(), asked) {
@@ -210,7 +209,7 @@ fn judge(status: StatusCode, headers: &HeaderMap, asked: Option<&Range<u64>>) ->
     }
 }
 
-/// `bytes FIRST-LAST/TOTAL`, as a range and the total if it is known.
+/// Parses `bytes FIRST-LAST/TOTAL` into a range and, if known, the total.
 fn content_range(value: &str) -> Option<(Range<u64>, Option<u64>)> {
     let (range, total) = value.trim().strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
@@ -219,7 +218,7 @@ fn content_range(value: &str) -> Option<(Range<u64>, Option<u64>)> {
     (range.start < range.end && total.is_none_or(|total| range.end <= total)).then_some((range, total))
 }
 
-/// An address some segments below another, each escaped.
+/// Appends percent-encoded path segments to a URL.
 pub(crate) fn below<'a>(folder: &Url, segments: impl Iterator<Item = &'a str>) -> Url {
     let mut url = folder.clone();
     if let Ok(mut path) = url.path_segments_mut() {
@@ -228,8 +227,8 @@ pub(crate) fn below<'a>(folder: &Url, segments: impl Iterator<Item = &'a str>) -
     url
 }
 
-/// Weak tags may be the same for different bytes, and different for the same ones. Then the time of the last change must do, unless
-/// it is so fresh that another change may follow within its second.
+/// The strong ETag, or else `Last-Modified`. Weak ETags do not identify the bytes. A modification time less than a
+/// second old is ignored, because the file could change again within that second.
 fn version(headers: &HeaderMap) -> Option<String> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let tag = text(ETAG).filter(|tag| !tag.starts_with("W/"));
@@ -246,7 +245,7 @@ fn unreachable(error: reqwest::Error) -> Problem {
     Problem::Unreachable(innermost(&error.without_url()))
 }
 
-/// What the innermost cause says: the outer ones only say that there is one, and some repeat the URL.
+/// The message of the root cause. The outer errors add nothing, and some contain the URL.
 pub(crate) fn innermost(error: &dyn Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
@@ -255,7 +254,7 @@ pub(crate) fn innermost(error: &dyn Error) -> String {
     error.to_string()
 }
 
-/// `bytes=FIRST-LAST`, the one form in which ranges are asked for here.
+/// Parses `bytes=FIRST-LAST`, the only form of `Range` that this crate sends.
 pub(crate) fn asked_range(value: &str) -> Option<Range<u64>> {
     let (first, last) = value.strip_prefix("bytes=")?.split_once('-')?;
     Some(first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?)

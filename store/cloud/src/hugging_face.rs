@@ -1,4 +1,4 @@
-//! What Hugging Face's API says of a repository: its commit and its files.
+//! Parses the Hub API's description of a repository: its commit and its files.
 
 use crate::cache::is_hash;
 use crate::error::Problem;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use url::Url;
 
-/// How long the description of a repository may be.
+/// Maximum size of a description.
 pub(crate) const DESCRIPTION_BYTES_MAX: u64 = 32 << 20;
 
 /// The API's description of a repository at one revision; it has many more fields.
@@ -36,7 +36,7 @@ struct Lfs {
 }
 
 impl Sibling {
-    /// The name of its content in the cache. For an LFS file the blob id is that of the pointer.
+    /// The hash that names its blob in the cache. An LFS file uses its SHA-256, because its blob id is the pointer's.
     pub(crate) fn hash(&self) -> Option<&str> {
         self.lfs.as_ref().map_or(&self.blob_id, |lfs| &lfs.sha256).as_deref().filter(|hash| is_hash(hash))
     }
@@ -64,15 +64,15 @@ impl Description {
     }
 }
 
-/// Where a revision is described.
+/// The API URL that describes a revision.
 pub(crate) fn description_url(endpoint: &Url, name: &str, revision: &str) -> Url {
-    // A revision is one segment here, whatever slashes it has.
+    // The revision is one path segment, even if it contains slashes.
     let mut url = below(endpoint, ["api", "models"].into_iter().chain(name.split('/')).chain(["revision", revision]));
     url.set_query(Some("blobs=true"));
     url
 }
 
-/// The folder in which the files of a commit are.
+/// The base URL of a commit's files.
 pub(crate) fn files_url(endpoint: &Url, name: &str, commit: &str) -> Url {
     below(endpoint, name.split('/').chain(["resolve", commit]))
 }

@@ -1,23 +1,23 @@
-//! Checkpoints in the cloud: where they lie, what lies there, and exactly the bytes that are asked for.
+//! Lists and reads checkpoints on the Hugging Face Hub, in buckets, on web servers and in local folders.
 //!
-//! It knows URLs, credentials, listings, ranges and patience. Deliberately absent: models, manifests, hashes and the
-//! mesh. Whoever reads weights through here verifies them.
+//! The crate handles URLs, credentials, listings, range requests and retries. It is independent of models, manifests
+//! and the mesh, so callers must verify the weights that they read.
 //!
-//! | module | what it is | it imports |
+//! | module | job | imports |
 //! |---|---|---|
-//! | `repository` | the client, a repository, its files and their bytes | all below |
-//! | `hugging_face` | what Hugging Face's API says of a repository | http, location |
+//! | `repository` | the client, and reading a repository's files | all below |
+//! | `hugging_face` | the Hub API's repository description | http, location |
 //! | `cache` | a repository in the local Hugging Face cache | environment, files |
 //! | `stores` | buckets and local folders, through `object_store` | http, location, environment |
-//! | `line` | requests in the plural: how many, how long, how often | http, retry, waits |
+//! | `line` | concurrency limit, stall timeout and retry loop | http, retry, waits |
 //! | `waits` | reports the pauses between attempts | error |
 //! | `http` | one request: proxies, tokens, redirects, ranges | retry, environment |
-//! | `retry` | when a request is made again (pure) | error |
-//! | `error` | what went wrong, and what to do | location |
-//! | `gguf` | which GGUF files of a repository a tag means (pure) | names |
-//! | `environment`, `location`, `files` | what a node was told; where a checkpoint lies; its files | |
+//! | `retry` | backoff policy (pure) | error |
+//! | `error` | errors and advice | location |
+//! | `gguf` | selects a repository's GGUF files by tag (pure) | names |
+//! | `environment`, `location`, `files` | environment variables, checkpoint addresses, file listings | |
 //! | `names` | the fixed file names of a checkpoint | |
-//! | [`testing`] | an endpoint on this machine, for tests and demonstrations | |
+//! | [`testing`] | a local mock server, for tests and demos | |
 
 mod cache;
 mod environment;

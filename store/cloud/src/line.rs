@@ -1,5 +1,4 @@
-//! Requests in the plural: how many are under way at once, how long one may be silent, when it is made again, and how
-//! many bytes came in all. It does not know what is asked for.
+//! Applies the concurrency limit, stall timeout and retries to a client's requests, and counts the bytes received.
 
 use crate::error::Problem;
 use crate::http::Part;
@@ -13,10 +12,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// So much has to come before patience is whole again: one byte a second is silence too.
+/// Bytes that must arrive to reset the stall timeout, so that a trickle counts as a stall.
 const PACE_BYTES: usize = 16 << 10;
 
-/// What all requests of a client share.
+/// State shared by all requests of a client.
 pub(crate) struct Line {
     pub limits: Limits,
     pub waits: Reporter,
@@ -34,7 +33,7 @@ impl Line {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits for a turn, then makes one request.
+    /// Acquires a permit and sends one request.
     pub(crate) async fn open(
         self: &Arc<Self>,
         request: impl Future<Output = Result<Part, Problem>>,
@@ -60,7 +59,7 @@ impl Line {
         tokio::time::timeout(silence, work).await.unwrap_or(Err(Problem::Stalled(silence)))
     }
 
-    /// Pauses before the next attempt, or gives the problem back if there is to be none.
+    /// Backs off before the next attempt, or returns the problem if it must not be retried.
     pub(crate) async fn pause(&self, attempts: &mut Attempts, problem: Problem) -> Result<(), Problem> {
         let Some(pause) = attempts.pause(&problem, &self.limits, rand::random()) else { return Err(problem) };
         let wait = Wait { problem, pause, attempt: attempts.next_number(), attempts: self.limits.attempts };
@@ -69,7 +68,8 @@ impl Line {
         Ok(())
     }
 
-    /// Repeats something from its beginning until it succeeds or there is no point. It is told whether it is a repeat.
+    /// Retries `attempt` from the start until it succeeds or the retry policy gives up. Its argument is `true` on a
+    /// retry.
     pub(crate) async fn persist<T, F>(&self, mut attempt: impl FnMut(bool) -> F) -> Result<T, Problem>
     where
         F: Future<Output = Result<T, Problem>>,
@@ -84,12 +84,12 @@ impl Line {
     }
 }
 
-/// The answer to one request.
+/// A response body, which holds a concurrency permit.
 pub(crate) struct Body {
     pub part: Part,
-    /// It is read from the cache, and does not count as received.
+    /// Whether it comes from the local cache, and so does not count as received.
     pub is_local: bool,
-    /// How much longer the other side may let its reader wait. Time in which nobody reads does not count.
+    /// The remaining stall timeout. It runs only while the reader is waiting.
     patience: Duration,
     came: usize,
     line: Arc<Line>,
@@ -116,7 +116,7 @@ impl Body {
         Ok(bytes)
     }
 
-    /// The whole of it, if it is not longer than this.
+    /// Reads the whole body, failing if it exceeds `most` bytes.
     pub(crate) async fn collect(mut self, most: u64) -> Result<Vec<u8>, Problem> {
         let total = self.part.total;
         if let Some(bytes) = total.filter(|bytes| *bytes > most) {

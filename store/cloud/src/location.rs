@@ -1,7 +1,7 @@
-//! Where a checkpoint lies: an address that people type, that the log records, and that any node can open again.
+//! Parses and prints checkpoint addresses, which users type and the log records for any node to open.
 //!
-//! **Invariant.** A location holds no secret: an address with a password or a query is refused when it is parsed. So it
-//! can be shown, logged and sent as it is. It knows nothing of endpoints and credentials, which are each node's own.
+//! A location never contains a secret, because parsing rejects passwords and queries. It is therefore safe to display,
+//! log and send. Endpoints and credentials are configured per node.
 
 use crate::gguf::{self, Choice, is_gguf};
 use percent_encoding::percent_decode_str;
@@ -11,16 +11,16 @@ use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 use url::Url;
 
-/// How long an address may be.
+/// Maximum length of an address, in bytes.
 const LENGTH_MAX: usize = 1024;
 const HUB_HOSTS: [&str; 2] = ["huggingface.co", "hf.co"];
 
-/// Where a checkpoint lies, and which GGUF model there is meant.
+/// A checkpoint's address, optionally with a choice of GGUF model.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Location(pub(crate) Place, pub(crate) Option<Choice>);
 
-/// The kinds of places.
+/// The repository or folder of a location.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Place {
     /// A repository of a Hugging Face endpoint: `ORG/NAME`, at a commit, a branch or a tag.
@@ -51,20 +51,20 @@ impl Scheme {
     }
 }
 
-/// Why a text is no location.
+/// A failure to parse a location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LocationError {
-    /// Nothing that coel reads has such an address.
+    /// The address has no supported form.
     #[error(
         "{0:?} is not a valid checkpoint location; expected ORG/NAME[@REVISION][:TAG], hf://ORG/NAME, \
          s3://BUCKET/FOLDER, gs://, az://, https://HOST/FOLDER/, the address of a .gguf file, or a folder as ./FOLDER or \
          /FOLDER"
     )]
     Unknown(String),
-    /// It holds a secret, or may hold one. The text is not repeated.
+    /// The address may contain a secret, so the message omits it.
     #[error("an address must not contain a password or a query; credentials belong in the environment")]
     Secret,
-    /// It is longer than any address.
+    /// The address is too long.
     #[error("an address of {0} bytes; at most {LENGTH_MAX} are read")]
     TooLong(usize),
 }
@@ -89,7 +89,7 @@ impl Location {
         matches!(self.0, Place::HuggingFace { .. })
     }
 
-    /// What people would call the checkpoint: `ORG/NAME`, or the last folder.
+    /// The checkpoint's display name: `ORG/NAME`, or the last path component.
     pub fn name(&self) -> &str {
         let last = |path: &'_ str| path.trim_end_matches('/').rsplit('/').next().map_or(0, str::len);
         match &self.0 {
@@ -104,7 +104,7 @@ impl Location {
         }
     }
 
-    /// The tag or file that says which GGUF model is meant, if it has one.
+    /// The tag or file that selects a GGUF model, if any.
     pub fn gguf(&self) -> Option<&str> {
         self.1.as_ref().map(Choice::as_str)
     }
@@ -119,8 +119,8 @@ impl Location {
         self.1.as_ref().is_some_and(Choice::is_auto)
     }
 
-    /// What to call the model: [`name`](Self::name), with `:TAG` for a GGUF model on the Hub. A GGUF file elsewhere is called
-    /// by its own name, without extension and shard numbers.
+    /// The model's default name: [`name`](Self::name), with `:TAG` for a GGUF model on the Hub. Other GGUF files use
+    /// their file name without extension and shard numbers.
     pub fn model_name(&self) -> String {
         let name = self.name();
         match (&self.0, &self.1) {
@@ -143,7 +143,7 @@ impl Location {
         }
     }
 
-    /// Whether it names a state that cannot change: a commit.
+    /// Whether it names a commit, and so cannot change.
     pub fn is_pinned(&self) -> bool {
         matches!(&self.0, Place::HuggingFace { revision: Some(revision), .. } if is_commit(revision))
     }
@@ -158,10 +158,10 @@ impl Location {
         location
     }
 
-    /// The same place for a process that runs in another folder.
+    /// Makes a local path absolute, for a process with another working directory.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// An I/O error, for example if the working directory is unavailable.
     pub fn absolute(self) -> std::io::Result<Self> {
         match self.0 {
             Place::Folder(path) => Ok(std::path::absolute(path)?.into()),
@@ -169,7 +169,7 @@ impl Location {
         }
     }
 
-    /// The folder or GGUF file, where it is one of this machine.
+    /// The path of a local folder or GGUF file.
     pub fn folder(&self) -> Option<&Path> {
         match &self.0 {
             Place::Folder(path) => Some(path),
@@ -190,7 +190,7 @@ pub(crate) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Whether a relative name stays inside of the folder that it is relative to.
+/// Whether a relative path is safe and stays inside its base folder.
 pub(crate) fn is_inside(name: &str) -> bool {
     name.len() <= LENGTH_MAX
         && name.split('/').all(|part| !matches!(part, "" | "." | "..") && !coel_os::path::is_reserved(part))
@@ -206,7 +206,7 @@ impl FromStr for Location {
         if text.len() > LENGTH_MAX {
             return Err(LocationError::TooLong(text.len()));
         }
-        // What the Hub's download button links to.
+        // The Hub's download links end in `?download=true`.
         let is_hub_link = HUB_HOSTS.iter().any(|host| text.starts_with(&format!("https://{host}/")));
         let text = text.strip_suffix("?download=true").filter(|_| is_hub_link).unwrap_or(text);
         let Some((scheme, rest)) = text.split_once("://") else {
@@ -294,8 +294,8 @@ fn bucket(scheme: Scheme, text: &str) -> Option<Location> {
         .then(|| Location(Place::Bucket { scheme, bucket: bucket.into(), folder: folder.into() }, file))
 }
 
-/// A folder or a GGUF file of a web server. The page of a repository at huggingface.co, which people copy from their
-/// browser, is that repository.
+/// Parses the URL of a folder or GGUF file on a web server. A repository's page on huggingface.co maps to that
+/// repository.
 fn web(text: &str) -> Option<Location> {
     let mut url = Url::parse(text).ok()?;
     match (url.host_str(), hub_page(url.path())) {
@@ -333,7 +333,7 @@ impl fmt::Display for Location {
             Place::HuggingFace { name, revision: Some(revision) } => write!(f, "hf://{name}@{revision}"),
             Place::Bucket { scheme, bucket, folder } if folder.is_empty() => write!(f, "{}://{bucket}", scheme.name()),
             Place::Bucket { scheme, bucket, folder } => {
-                // The slash keeps a folder that is named like a file a folder.
+                // A trailing slash keeps a folder named `*.gguf` from being parsed as a file.
                 write!(f, "{}://{bucket}/{folder}{}", scheme.name(), if is_gguf(folder) { "/" } else { "" })
             }
             Place::Web(url) => write!(f, "{url}"),

@@ -1,7 +1,7 @@
-//! The client, and a repository that it opened: what lies there, and its bytes.
+//! The client and its open repositories: listing files and reading ranges.
 //!
-//! **Invariant.** All bytes of a file are of one state of it: where a server tells states apart, another one is an
-//! error.
+//! Invariant: all reads of a file see one version of it. If the server reports a different version or size, the read
+//! fails.
 
 use crate::environment::Environment;
 use crate::error::{Error, Problem};
@@ -32,10 +32,10 @@ pub use reader::Reader;
 
 /// The longest range that is returned in one piece; longer ones are streamed.
 pub const READ_BYTES_MAX: u64 = 256 << 20;
-/// How long the index of a checkpoint's shards may be.
+/// Maximum size of a checkpoint's shard index.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
 
-/// What a checkpoint may have beside its weights and `config.json`, where a server cannot list a folder.
+/// Optional files to probe for on servers that cannot list a folder.
 const WELL_KNOWN: [&str; 8] = [
     "generation_config.json",
     TOKENIZER,
@@ -57,18 +57,18 @@ struct Client {
     line: Arc<Line>,
 }
 
-/// A checkpoint in the cloud, at one state. Clones are cheap and share what is known of it.
+/// An open checkpoint at one version. Clones are cheap and share cached metadata.
 #[derive(Clone)]
 pub struct Repository(Arc<Inner>);
 
 struct Inner {
     cloud: Cloud,
     location: Location,
-    /// That of the location, or the local file that was opened as its folder.
+    /// The location's GGUF choice, or the file name if a local file was opened.
     choice: Option<Choice>,
     source: Source,
     files: OnceCell<Vec<File>>,
-    /// The state that each file was first read in.
+    /// Each file's version at its first read.
     states: Mutex<HashMap<String, State>>,
 }
 
@@ -91,15 +91,15 @@ impl Quantization {
     }
 }
 
-/// How files are asked for.
+/// The backend that serves the files.
 enum Source {
     Hub(Box<HubSource>),
-    /// Below this address.
+    /// A web server's base URL.
     Web(Url),
     Store(Folder),
 }
 
-/// What tells one state of a file from another; a server may leave out either.
+/// A file's size and version tag. A server may omit either.
 struct State {
     total: Option<u64>,
     version: Option<String>,
@@ -113,7 +113,7 @@ impl State {
 }
 
 impl Cloud {
-    /// A client that uses these proxies and credentials. Fails where the environment names an unusable proxy.
+    /// Creates a client with these proxies and credentials. Fails if a proxy address is invalid.
     pub fn new(environment: Environment, limits: Limits) -> Result<Self, Problem> {
         let http = Arc::new(Http::new(&environment, &limits)?);
         Ok(Self(Arc::new(Client { environment, http, line: Arc::new(Line::new(limits)) })))
@@ -127,7 +127,8 @@ impl Cloud {
         Ok(Self(Arc::new(Client { environment, http, line })))
     }
 
-    /// How many bytes of files and descriptions came so far, repeats included. Reads from the Hugging Face cache do not count.
+    /// Bytes of files and descriptions received so far, including retries. Reads from the Hugging Face cache do not
+    /// count.
     pub fn bytes_read(&self) -> u64 {
         self.0.line.bytes()
     }
@@ -148,13 +149,13 @@ impl Cloud {
         let repository = Repository(Arc::new(inner));
         if let Some(files) = files {
             let files = repository.measured(files).await.map_err(|problem| repository.error(None, problem))?;
-            // Nobody else has this repository yet.
+            // Cannot fail, because the repository is not shared yet.
             let _ = repository.0.files.set(files);
         }
         Ok(repository)
     }
 
-    /// The pinned location, how its files are asked for, and the files if it took a request to learn of them.
+    /// Returns the pinned location, its backend, and the file list if resolving fetched it.
     async fn resolve(&self, location: &Location) -> Result<(Location, Source, Option<Vec<Sibling>>), Problem> {
         let environment = &self.0.environment;
         let (place, source) = match &location.0 {
@@ -188,7 +189,7 @@ async fn local_file(location: &Location) -> Option<(Location, Choice)> {
 }
 
 impl Repository {
-    /// Where it lies, pinned to what was opened: any node can open it again.
+    /// The location, pinned to the opened commit if it has one, so that any node can open it again.
     pub fn location(&self) -> &Location {
         &self.0.location
     }
@@ -198,7 +199,7 @@ impl Repository {
         self.0.cloud.waits()
     }
 
-    /// What lies there, sorted by name. It is asked for once.
+    /// The files, sorted by name. The listing is fetched once.
     pub async fn files(&self) -> Result<&[File], Error> {
         let files = self.0.files.get_or_try_init(|| self.list()).await;
         files.map(Vec::as_slice).map_err(|problem| self.error(None, problem))
@@ -236,7 +237,8 @@ impl Repository {
         self.error(None, Problem::Malformed(why + hint))
     }
 
-    /// What tells the content of a file that was read from any other that was or will be there. `None` where the server does not say.
+    /// A string that identifies the version of a file that was read from this location. `None` if the server reports
+    /// none.
     pub fn state(&self, name: &str) -> Option<String> {
         if self.0.location.is_pinned() {
             return Some(String::new());
@@ -265,7 +267,7 @@ impl Repository {
         Ok(whole.into())
     }
 
-    /// A small file as a whole, unless it is longer than `most`.
+    /// Reads a whole file of at most `most` bytes.
     pub async fn read_whole(&self, name: &str, most: u64) -> Result<Bytes, Error> {
         let whole = self.whole(name, most).await;
         whole.map(Into::into).map_err(|problem| self.error(Some(name), problem))
@@ -372,7 +374,7 @@ impl Repository {
         let files = stream::iter(files).map(|(name, is_needed)| async move {
             match self.length(&name).await {
                 Ok(bytes) => Ok(Some(File { name, bytes })),
-                // Buckets that are open to readers but not to be listed deny what they do not have.
+                // A bucket without list permission answers 403 for missing files.
                 Err(Problem::Missing | Problem::Denied { .. }) if !is_needed => Ok(None),
                 Err(Problem::Missing) => Err(Problem::Malformed(format!("there is no {name}; check the address"))),
                 Err(problem) => Err(problem),
@@ -382,7 +384,7 @@ impl Repository {
         checked(files.into_iter().flatten().collect())
     }
 
-    /// Asks for the lengths that a description leaves out.
+    /// Fetches the sizes that a description omits.
     async fn measured(&self, files: Vec<Sibling>) -> Result<Vec<File>, Problem> {
         if files.len() > FILES_MAX {
             return Err(Problem::TooLong { bytes: files.len() as u64, most: FILES_MAX as u64 });
@@ -401,7 +403,7 @@ impl Repository {
         checked(files)
     }
 
-    /// How long a file is: as the Hub says when it is resolved, or else learnt from its first byte.
+    /// A file's size, from the Hub's resolve headers or else from a one-byte range request.
     async fn length(&self, name: &str) -> Result<u64, Problem> {
         let length = self.line().persist(async |is_repeat| {
             if let Source::Hub(hub) = &self.0.source

@@ -1,26 +1,24 @@
-//! When a request is made again (pure): it takes randomness and the server's headers, and returns how long to pause.
-//!
-//! It knows neither clocks nor connections.
+//! The retry policy: exponential backoff with jitter, and support for `Retry-After`. Pure.
 
 use crate::error::{Kind, Problem};
 use std::time::{Duration, SystemTime};
 
-/// How patient a client is, and how much it does at once.
+/// A client's concurrency limit, retry policy and timeouts.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// How many requests and bodies may be under way at once, over all repositories.
+    /// Maximum concurrent requests and open bodies, across all repositories.
     pub parallel: usize,
-    /// How often something is asked for in a row without progress.
+    /// Maximum consecutive attempts without progress.
     pub attempts: u32,
-    /// The pause before the first repeat. It doubles with each one.
+    /// The delay before the first retry. It doubles with each retry.
     pub first_pause: Duration,
-    /// The longest pause that is the client's own idea.
+    /// The cap on that delay.
     pub longest_pause: Duration,
-    /// The longest pause that a server can ask for. After a request to wait longer, the error goes to the caller.
+    /// The longest delay that a server may request. A longer one returns the error to the caller.
     pub longest_wait: Duration,
-    /// How long the other side may be silent, or take for 16 KiB.
+    /// The stall timeout: the maximum wait for a response, or for the next 16 KiB of its body.
     pub silence: Duration,
-    /// How long a connection may take to open.
+    /// The connect timeout.
     pub connect: Duration,
 }
 
@@ -39,10 +37,10 @@ impl Default for Limits {
     }
 }
 
-/// So many bytes in one attempt are progress: what follows counts as the first attempt again.
+/// An attempt that receives this many bytes resets the retry count.
 const PROGRESS_BYTES: u64 = 1 << 20;
 
-/// The attempts so far at one thing.
+/// The retry state of one operation.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     failed: u32,
@@ -50,12 +48,12 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// Notes bytes that came.
+    /// Records received bytes.
     pub(crate) fn came(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 
-    /// Whether something failed before.
+    /// Whether an earlier attempt failed.
     pub(crate) fn is_repeat(&self) -> bool {
         self.failed > 0
     }
@@ -65,7 +63,7 @@ impl Attempts {
         self.failed + 1
     }
 
-    /// How long to pause before the next attempt; none if there is to be none. `random` is from 0 to 1.
+    /// The delay before the next attempt, or `None` to give up. `random` is between 0 and 1.
     pub(crate) fn pause(&mut self, problem: &Problem, limits: &Limits, random: f64) -> Option<Duration> {
         if std::mem::take(&mut self.bytes) >= PROGRESS_BYTES {
             self.failed = 0;
@@ -75,7 +73,7 @@ impl Attempts {
             return None;
         }
         let doubled = limits.first_pause.saturating_mul(1 << (self.failed - 1).min(16)).min(limits.longest_pause);
-        // Half of it is random, so clients that failed together do not come back together.
+        // Jitter half of the delay, so that clients that failed together do not retry together.
         let own = doubled.mul_f64(0.5 + 0.5 * random);
         match problem {
             Problem::Busy { wait: Some(wait), .. } if *wait > limits.longest_wait => None,
@@ -85,8 +83,8 @@ impl Attempts {
     }
 }
 
-/// What `Retry-After` asks for: seconds, or a date. A date is compared with the server's own `date` where it sent one,
-/// so this machine's clock does not matter.
+/// Parses `Retry-After`, which is seconds or a date. A date is compared with the server's `Date` header if present, so
+/// that clock skew does not matter.
 pub(crate) fn retry_after(value: &str, date: Option<&str>, now: SystemTime) -> Option<Duration> {
     let value = value.trim();
     if let Ok(seconds) = value.parse() {

@@ -1,6 +1,6 @@
-//! Buckets and local folders, through `object_store`: building, listing, reading.
+//! Lists and reads buckets and local folders through `object_store`.
 //!
-//! Its own repeats are switched off, since the reader above repeats everything in one way.
+//! Its own retries are disabled, because this crate applies one retry policy to all sources.
 
 mod aws;
 mod bucket;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, SeekFrom};
 use tokio_util::io::ReaderStream;
 
-/// How much of a local file is read at once.
+/// The read size for local files.
 const BLOCK_BYTES: usize = 256 << 10;
 
 /// A folder of an object store.
@@ -30,7 +30,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 pub(crate) struct Folder {
     store: Arc<dyn ObjectStore>,
     path: Path,
-    /// The folder, if it is one of this machine. Its files are opened here, and sought in.
+    /// The path of a local folder. Its ranges are read by seeking in the file.
     local: Option<std::path::PathBuf>,
 }
 
@@ -49,13 +49,13 @@ impl Folder {
         Ok(Self { store, path, local: None })
     }
 
-    /// A folder of this machine.
+    /// A local folder.
     pub(crate) fn of_machine(path: &std::path::Path) -> Result<Self, Problem> {
         let store = LocalFileSystem::new_with_prefix(path).map_err(problem)?;
         Ok(Self { store: Arc::new(store), path: Path::ROOT, local: Some(path.to_owned()) })
     }
 
-    /// What lies in it and below, in any order.
+    /// Lists the files recursively, in any order.
     pub(crate) async fn list(&self) -> Result<Vec<File>, Problem> {
         if let Some(folder) = self.local.clone() {
             // The store's own listing fails on a private lost+found, a loop of links or an unusual file name.
@@ -75,7 +75,7 @@ impl Folder {
         Ok(files.collect())
     }
 
-    /// Asks for a file, or for a range of it.
+    /// Requests a file or a range of it.
     pub(crate) async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Part, Problem> {
         let path =
             Path::parse(name).ok().filter(|_| is_inside(name)).ok_or_else(|| Problem::UnsafeName(name.into()))?;
@@ -112,7 +112,7 @@ async fn read_range(
     Ok(ReaderStream::with_capacity(file.take(range.end - range.start), BLOCK_BYTES).map_err(Problem::from).boxed())
 }
 
-/// Finds the problem that a request ended with, or says what the library says.
+/// Extracts the underlying [`Problem`] from an `object_store` error, or else converts its message.
 fn problem(error: object_store::Error) -> Problem {
     let mut source: Option<&(dyn Error + 'static)> = Some(&error);
     while let Some(one) = source {
@@ -126,7 +126,7 @@ fn problem(error: object_store::Error) -> Problem {
     }
     match &error {
         object_store::Error::NotFound { .. } => Problem::Missing,
-        // Only the innermost text: the others repeat the URL, in which there may be a signature.
+        // Use only the root cause, because the outer errors contain the URL, which may be signed.
         _ => Problem::Environment(innermost(&error)),
     }
 }

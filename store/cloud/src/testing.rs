@@ -1,9 +1,7 @@
-//! A server on this machine that hands out a folder as the cloud would, counts what it sends, and misbehaves on
-//! command.
+//! A mock cloud server for tests and demos, with byte counts and fault injection.
 //!
-//! It speaks as much of Hugging Face's protocol as a reader needs, redirects for weights to another host included, and
-//! serves the same folder as a plain web server and as a bucket. It is for tests and demonstrations: it listens on
-//! 127.0.0.1 alone.
+//! It serves one folder as a Hub repository (with redirects to a second host for weights), as a plain web folder and as
+//! a bucket. It listens only on 127.0.0.1.
 
 use crate::files::files_below;
 use crate::http::asked_range;
@@ -23,31 +21,31 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-/// The commit that every branch is at.
+/// The commit of every branch.
 pub const COMMIT: &str = "5eed5eed5eed5eed5eed5eed5eed5eed5eed5eed";
-/// How long the head of a request may be.
+/// Maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// One misbehaviour. It hits the next answer that has a body.
+/// An injected fault, which applies to the next response with a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// An answer with this status and these headers, and no body.
+    /// A response with this status and these headers, and no body.
     Status(u16, Vec<(&'static str, String)>),
-    /// 200 and the whole file where a range was asked for.
+    /// 200 and the whole file in response to a range request.
     IgnoreRange,
-    /// 206 with the range that comes after the one that was asked for.
+    /// 206 with the requested range shifted by one byte.
     OtherRange,
-    /// The connection closes after so many bytes of the body.
+    /// The connection closes after this many bytes of the body.
     BreakOff(u64),
-    /// The connection stays open and silent after so many bytes of the body.
+    /// The connection stalls after this many bytes of the body.
     Stall(u64),
-    /// The headers promise so many bytes.
+    /// `Content-Length` has this value.
     Promise(u64),
 }
 
 impl Fault {
-    /// An answer with this status alone.
+    /// A response with only this status.
     pub fn status(status: u16) -> Self {
         Self::Status(status, Vec::new())
     }
@@ -81,13 +79,13 @@ struct State {
     /// Signed URLs of earlier generations have expired.
     generation: u64,
     sends_hashes: bool,
-    /// What was asked for, and whether a token came with it.
+    /// All requests so far.
     requests: Vec<Request>,
-    /// When the line is free again, if its rate is limited.
+    /// The earliest time for the next send under the rate limit.
     free: Instant,
 }
 
-/// A request as it came.
+/// A received request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// Whether it came to the host that serves weights.
@@ -144,27 +142,27 @@ impl Hub {
         format!("http://{}/files/", self.hub)
     }
 
-    /// How many bytes of bodies went out.
+    /// Total bytes of response bodies sent.
     pub fn bytes_sent(&self) -> u64 {
         self.shared.bytes.load(Ordering::Relaxed)
     }
 
-    /// What was asked for so far.
+    /// All requests so far.
     pub fn requests(&self) -> Vec<Request> {
         self.shared.state().requests.clone()
     }
 
-    /// Sends at most so many bytes a second over all connections; 0 for no limit.
+    /// Limits the total send rate over all connections; 0 means no limit.
     pub fn limit(&self, bytes_per_second: u64) {
         self.shared.rate.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Answers only requests that bring this token.
+    /// Requires this bearer token for Hub requests.
     pub fn require_token(&self, token: &str) {
         self.shared.state().token = Some(token.to_owned());
     }
 
-    /// Lets all signed URLs expire that were handed out so far.
+    /// Expires all signed URLs issued so far.
     pub fn expire_signatures(&self) {
         self.shared.state().generation += 1;
     }
@@ -174,12 +172,12 @@ impl Hub {
         self.shared.state().sends_hashes = true;
     }
 
-    /// Misbehaves in the next answers, one fault each.
+    /// Queues faults for the next responses, one each.
     pub fn misbehave(&self, faults: impl IntoIterator<Item = Fault>) {
         self.shared.state().faults.extend(faults);
     }
 
-    /// Misbehaves in every so-many-th answer.
+    /// Injects `fault` into every nth response, where n is `answers`.
     pub fn misbehave_every(&self, answers: u64, fault: Fault) {
         self.shared.state().regular = Some((answers.max(1), fault));
     }
@@ -192,17 +190,17 @@ impl Drop for Hub {
 }
 
 async fn accept(listener: TcpListener, is_for_weights: bool, shared: Arc<Shared>) {
-    // Dropped with this task, and its connections with it.
+    // Dropping this set with the task aborts its connections.
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         let shared = Arc::clone(&shared);
-        // What a client does to its connection is no fault of the server.
+        // Ignore I/O errors, since clients may disconnect at any time.
         connections.spawn(async move { serve(stream, is_for_weights, &shared).await.ok() });
         while connections.try_join_next().is_some() {}
     }
 }
 
-/// What an answer consists of.
+/// An HTTP response.
 struct Answer {
     status: u16,
     headers: Vec<(&'static str, String)>,
@@ -312,7 +310,7 @@ impl Shared {
         Answer::text("application/xml", xml + "</ListBucketResult>")
     }
 
-    /// The fault of an answer with a body, if it is one's turn.
+    /// The fault to inject into the next response with a body, if any.
     fn fault(&self) -> Option<Fault> {
         let mut state = self.state();
         state.answers += 1;
@@ -322,7 +320,7 @@ impl Shared {
         state.faults.pop_front().or(regular)
     }
 
-    /// Waits until the line has room for so many bytes.
+    /// Waits until the rate limit allows sending `bytes`.
     async fn pace(&self, bytes: usize) {
         let rate = self.rate.load(Ordering::Relaxed);
         if rate > 0 {
@@ -373,7 +371,7 @@ async fn receive(stream: &mut TcpStream, is_for_weights: bool) -> io::Result<Opt
     Ok(Some(Request { is_for_weights, path, headers: headers.chain([(":method".into(), method)]).collect() }))
 }
 
-/// Sends an answer, with its fault; returns whether the connection can go on.
+/// Sends a response with an optional fault. Returns whether the connection can be reused.
 async fn send(
     stream: &mut TcpStream,
     request: &Request,

@@ -17,7 +17,7 @@ const QUEUED_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Wait {
-    /// Why the last attempt failed.
+    /// The cause of the last attempt's failure.
     pub problem: Problem,
     /// The time until the next one.
     pub pause: Duration,

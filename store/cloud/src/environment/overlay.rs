@@ -5,7 +5,7 @@
 
 use super::{Environment, FALLBACK_HOME};
 
-/// The variables that say where a service is and how to log in.
+/// The endpoint and credential variables of one service.
 pub(super) struct Service {
     pub endpoints: &'static [&'static str],
     pub credentials: &'static [&'static str],

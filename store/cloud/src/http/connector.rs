@@ -1,4 +1,4 @@
-//! The transport of `object_store`: its requests go through this crate's client and are judged by the same rules.
+//! Routes `object_store`'s requests through this crate's client and response validation.
 
 use super::{Http, asked_range, judge, unreachable};
 use async_trait::async_trait;
@@ -75,8 +75,8 @@ impl Service {
 
 #[async_trait]
 impl HttpService for Service {
-    /// A [`Problem`](crate::Problem) is returned as the source of the error, in which the caller finds it again. `object_store` has
-    /// the statuses of its own protocol for refusals alone, and none of them matter to a reader.
+    /// A failure carries a [`Problem`](crate::Problem) as its source, for the caller to downcast. Error statuses are
+    /// not passed on, because `object_store` needs none of them for reading.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let failed = |problem| HttpError::new(HttpErrorKind::Unknown, problem);
         let (parts, body) = request.into_parts();

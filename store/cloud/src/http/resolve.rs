@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
-/// How many targets are kept.
+/// Capacity of the target cache.
 const TARGETS_MAX: usize = 4096;
 /// A retry resolves again if the target is older than this: its host may be down.
 const RETRY_AGE: Duration = Duration::from_secs(30);
 
-/// Where a file is served, and what the endpoint said about it.
+/// A file's download URL, and the metadata that the endpoint reported.
 #[derive(Clone)]
 pub(crate) struct Target {
     url: Url,

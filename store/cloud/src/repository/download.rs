@@ -21,15 +21,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 /// Files that are downloaded at once.
 const FILES_AT_ONCE: usize = 4;
 const BUFFER_BYTES: usize = 1 << 20;
-/// How often a lock held by another process is tried.
+/// Polling interval for a lock that another process holds.
 const LOCK_POLL: Duration = Duration::from_millis(200);
 
-/// One file on its way into the cache.
+/// The download of one file into the cache.
 struct Download<'a> {
     repository: &'a Repository,
     name: &'a str,
     bytes: u64,
-    /// Told how many bytes of the file are there.
+    /// Called with the file's bytes so far.
     progress: &'a (dyn Fn(u64) + Sync),
 }
 

@@ -1,4 +1,4 @@
-//! A range of a file as it comes, going on by itself where a body broke off.
+//! Streams a range of a file, and resumes after an interrupted response.
 
 use super::Repository;
 use crate::error::{Error, Problem};
@@ -8,14 +8,14 @@ use bytes::Bytes;
 use std::fmt;
 use std::ops::Range;
 
-/// A range of a file, piece by piece. It holds one piece at a time, and goes on by itself where a body broke off.
+/// Streams a range of a file, one piece at a time, and resumes after an interrupted response.
 ///
-/// A reader counts as one of the requests under way from its first piece to its last: whoever reads several in turn
-/// needs fewer of them than [`Limits::parallel`](crate::Limits::parallel).
+/// A reader holds a concurrency permit from its first piece to its last. To avoid deadlock, interleave fewer readers
+/// than [`Limits::parallel`](crate::Limits::parallel).
 pub struct Reader {
     repository: Repository,
     name: String,
-    /// What has not come yet.
+    /// The range that remains to be read.
     rest: Range<u64>,
     body: Option<Body>,
     attempts: Attempts,

@@ -25,7 +25,7 @@ pub(super) fn checkpoint() -> TempDir {
     folder
 }
 
-/// Patience for tests: pauses of nothing.
+/// Limits with negligible backoff.
 pub(super) fn limits() -> Limits {
     Limits {
         attempts: 4,
@@ -91,7 +91,7 @@ async fn a_repository_is_pinned_listed_and_read_by_range() {
     assert_eq!(streamed, weights());
     assert_eq!(cloud.bytes_read(), hub.bytes_sent());
 
-    // The endpoint answers for a file once, though its ranges are many; and its token goes nowhere else.
+    // The file is resolved once for all ranges, and the token goes only to the endpoint.
     let requests = hub.requests();
     assert_eq!(requests.iter().filter(|request| request.path.ends_with(WEIGHTS) && !request.is_for_weights).count(), 1);
     assert_eq!(ranges(&hub).len(), 3);
@@ -167,7 +167,7 @@ async fn a_silent_server_is_given_up_and_asked_again() {
     let folder = checkpoint();
     let hub = Hub::start("org/name", folder.path()).await.unwrap();
     let silence = Duration::from_millis(300);
-    // A machine under load may be silent itself for a while.
+    // Allow many attempts, because a loaded machine can cause real stalls.
     let patient = client(&hub, Limits { silence, attempts: 100, ..limits() });
     let pinned = format!("org/name@{COMMIT}").parse().unwrap();
     let repository = patient.open(&pinned).await.unwrap();
@@ -227,7 +227,7 @@ async fn absurd_lengths_and_names_are_refused_before_they_matter() {
     assert_eq!(error.problem(), &Problem::UnsafeName("../config.json".into()));
     assert_eq!(hub.requests().len(), before);
 
-    // A server whose listing does not say how long a file is may promise anything.
+    // Without a listed size, the limit alone rejects an absurd length.
     let web = client(&hub, limits()).open(&hub.web().parse().unwrap()).await.unwrap();
     hub.misbehave([Fault::Promise(1 << 60)]);
     let error = web.read_whole("config.json", 1000).await.unwrap_err();
@@ -242,7 +242,7 @@ async fn a_plain_web_server_has_the_files_that_checkpoints_have() {
     assert_eq!(names, ["config.json", WEIGHTS, "model-00002-of-00002.safetensors", INDEX, "tokenizer.json"]);
     assert_eq!(web.read(WEIGHTS, 5..500).await.unwrap(), weights()[5..500]);
 
-    // The same length, but another state.
+    // Same length, different version.
     std::fs::write(folder.path().join(WEIGHTS), vec![0; WEIGHTS_BYTES as usize]).unwrap();
     let error = web.read(WEIGHTS, 5..500).await.unwrap_err();
     assert_eq!((error.kind(), error.problem()), (Kind::Fatal, &Problem::Changed));
