@@ -1,33 +1,33 @@
-//! What the mesh agreed on, and what a node keeps.
+//! The mesh's replicated log and a node's local weight storage.
 //!
-//! Two halves, which meet only in ids:
+//! The two halves share only id types:
 //!
-//! - **The placement log.** Members, invites, models and the placement of every expert are one replicated value,
-//!   changed by [`Command`]s and [`Update`]s through one pure step. [`State`] and [`Extensions`] are views of it. [`Log`]
-//!   drives Raft beneath it: on disk in sled, and to other members over a [`Transport`] that the node crate implements.
-//! - **The weights.** A [`Manifest`] lists every blob of a model with its hashes. [`Blobs`] keeps them as
-//!   content-addressed files, or as references into a checkpoint that is on this disk already, and calls nothing verified
-//!   that it has not just hashed.
+//! - **The placement log.** Members, invites, models and expert placements form one replicated value, which
+//!   [`Command`]s and [`Update`]s change through a pure transition function. [`State`] and [`Extensions`] are views of
+//!   it. [`Log`] runs Raft, with sled for storage and a [`Transport`] that the node crate implements.
+//! - **The weights.** A [`Manifest`] lists every blob of a model with its hashes. [`Blobs`] stores them as
+//!   content-addressed files or as references into a local checkpoint, and hashes the data on every verified read.
 //!
-//! | module | what it is | it imports |
+//! | module | job | imports |
 //! |---|---|---|
-//! | [`blobs`] | the weights on this disk | manifest, disk, cbor, ids |
-//! | [`log`] | Raft: the log on disk, its messages, its members | state, disk, runtime, cbor, ids |
+//! | [`blobs`] | local weight storage | manifest, disk, cbor, ids |
+//! | [`log`] | Raft: storage, RPCs and membership | state, disk, runtime, cbor, ids |
 //! | [`simulation`] | the log in virtual time, on simulated disks | log, disk, runtime |
-//! | [`state`] | the replicated value, its commands, and the pure step between them | ladder, precision, ids |
+//! | [`state`] | the replicated value, its commands and its transition function | ladder, precision, ids |
 //! | `ladder` | several GGUF files as the precisions of one model | manifest, precision, ids |
-//! | [`manifest`] | what a model consists of | precision, cbor, ids |
-//! | [`precision`], [`ids`], [`cbor`] | values, and their bytes | |
-//! | `disk`, `sync` | databases, in sled or simulated; files that survive a power cut; locks | runtime |
-//! | `runtime` | tasks, time and randomness: tokio's, or a simulation's | |
+//! | [`manifest`] | a model's blobs and hashes | precision, cbor, ids |
+//! | [`precision`], [`ids`], [`cbor`] | value types and their encoding | |
+//! | `disk`, `sync` | durable databases (sled or simulated), atomic files, locks | runtime |
+//! | `runtime` | tasks, time and randomness, from tokio or a simulation | |
 //!
-//! Three rules hold throughout. Deciding is pure: [`apply()`], [`voters`] and the manifest's checks see no clock and no
-//! disk. Acknowledged means on the disk: one writer thread per database flushes and calls `fdatasync` before anyone hears
-//! of a write. And the length, the shape and the content of what arrives from outside are checked, in this order, before
-//! anything relies on them.
+//! Three rules hold throughout:
 //!
-//! Deliberately absent: networks (peers are opaque bytes), tensors (blobs are opaque bytes), load and liveness (they are
-//! gossiped), and any opinion on where an expert should live.
+//! - Decisions are pure: [`apply()`], [`voters`] and manifest validation use no clock and no disk.
+//! - Acknowledged writes are durable: each database's writer thread flushes and calls `fdatasync` first.
+//! - External input is checked for length, structure and content, in that order, before it is used.
+//!
+//! Peers and blobs are opaque bytes here. Networking, tensors, load, liveness and placement policy belong to other
+//! crates.
 
 pub mod blobs;
 pub mod cbor;

@@ -1,4 +1,4 @@
-//! The store itself: the index, the files, and reading what is held.
+//! [`Blobs`]: opens the store, maintains its index and reads blobs.
 
 use super::error::{BlobError, io};
 use super::outline::{Outline, Outlines};
@@ -23,15 +23,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Longest index record: a reference has a handful of segments.
+/// Maximum size of an index record. A reference has only a few segments.
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// Names of drafts in the folder of unfinished blobs begin with this.
+/// File name prefix of temporary drafts in `partial/`.
 pub(super) const DRAFT_PREFIX: &str = "draft-";
-/// What the names of notes end with that go with an unfinished blob.
+/// File extension of a resumable draft's chunk hashes.
 pub(super) const CHUNKS_SUFFIX: &str = "chunks";
 
-/// The blobs of one node; cloning the handle is cheap, and all calls may run at once.
+/// A node's blob store. Clones are cheap, and all methods may be called concurrently.
 #[derive(Clone)]
 pub struct Blobs(pub(super) Arc<Inner>);
 
@@ -42,13 +42,13 @@ pub(super) struct Inner {
     pub partial: PathBuf,
     /// The blobs that have a receiver.
     pub receiving: Mutex<BTreeSet<BlobId>>,
-    /// Since when each blob is kept for others, and whether the promise is firm.
+    /// The time of each blob's last promise to another node, and whether it is firm.
     promised: Mutex<BTreeMap<BlobId, (Instant, bool)>>,
-    /// How many [pins](Blobs::pin) each blob has.
+    /// The number of [pins](Blobs::pin) on each blob.
     pub pinned: Mutex<BTreeMap<BlobId, usize>>,
     /// Locked before `pinned` and `receiving`.
     pub marks: Mutex<Marks>,
-    /// The blobs that this process has verified. One that is read again is worth a place in the page cache.
+    /// The blobs that this process has verified. Only a repeated read populates the page cache.
     read: Mutex<BTreeSet<BlobId>>,
     /// Counts deleted files.
     deletions: AtomicU64,
@@ -58,7 +58,7 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    /// Names and lengths of all files, of whole blobs and of others.
+    /// The names and sizes of all complete and partial blob files.
     fn all_files(&self) -> Result<Vec<(String, u64)>, BlobError> {
         let mut all = quota::files(&self.partial)?;
         all.retain(|(name, _)| !name.ends_with(CHUNKS_SUFFIX));
@@ -92,11 +92,11 @@ pub(super) fn put_record(
 }
 
 pub(super) fn erase(batch: &mut WriteBatch, key: &[u8]) {
-    // sled finds nothing between a key and the very next one.
+    // Values are stored under the key plus a 4-byte part number, so the range must cover those.
     batch.remove_range(key, &[key, [0xff; 5].as_slice()].concat());
 }
 
-/// Deletes the drafts that a crash left behind, and notes of blobs that are gone.
+/// Deletes temporary drafts left by a crash, and orphaned chunk hash files.
 fn sweep(partial: &Path) -> Result<(), BlobError> {
     for (name, _) in quota::files(partial)? {
         let is_orphan = |blob: &str| !partial.join(blob.trim_end_matches('.')).exists();
@@ -119,7 +119,7 @@ fn make_folder(path: &Path) -> Result<(), BlobError> {
     Ok(())
 }
 
-/// Opens or creates the index in the data folder `dir`; a damaged one is set aside. Returns whether that was done.
+/// Opens or creates the index in the data folder `dir`. Also returns whether a corrupt one was moved aside.
 fn open_index(dir: &Path) -> Result<(Disk, bool), BlobError> {
     let path = dir.join("index");
     match Disk::open(&path, None) {
@@ -140,9 +140,10 @@ fn open_index(dir: &Path) -> Result<(Disk, bool), BlobError> {
 }
 
 impl Blobs {
-    /// How long a [promised](Self::promise) blob stays. Whoever relies on it has others read first, and drops its own in the first half of it.
+    /// Lifetime of a [promise](Self::promise). A node that relies on one first has the peer verify the blob, and must
+    /// drop its own copy within half of this time.
     pub const PROMISE: Duration = Duration::from_secs(3600);
-    /// Bytes of the disk that weights leave free.
+    /// Free disk space that weights never use.
     pub const RESERVE_BYTES: u64 = WEIGHTS_RESERVE_BYTES;
 
     /// Opens or creates the store in the data folder `dir`.
@@ -150,7 +151,7 @@ impl Blobs {
         Self::open_within(dir, None)
     }
 
-    /// The same, with a budget for the bytes of its files.
+    /// Like [`Self::open`], with a disk budget for blob files.
     pub fn open_within(dir: impl AsRef<Path>, budget_bytes: Option<u64>) -> Result<Self, BlobError> {
         let dir = dir.as_ref();
         make_folder(dir)?;
@@ -187,7 +188,7 @@ impl Blobs {
         Ok(blobs)
     }
 
-    /// Deletes what had arrived of blobs that then came whole by another way, if a crash left it behind.
+    /// Deletes partial downloads of blobs that are already complete, which a crash can leave behind.
     fn sweep_begun(&self) -> Result<(), BlobError> {
         let begun = quota::files(&self.0.partial)?.into_iter().filter_map(|(name, _)| name.parse().ok());
         for id in begun.filter(|id| self.has_own(id)) {
@@ -196,7 +197,7 @@ impl Blobs {
         Ok(())
     }
 
-    /// Fills an empty index with the blobs that have files of their own: a file gets a blob's name only once its content is whole.
+    /// Rebuilds an empty index from the blob files. A file has a blob's name only if it was complete.
     fn index_files(&self) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         for (id, bytes) in self.files()? {
@@ -212,12 +213,13 @@ impl Blobs {
         self.0.room.check(0).err()
     }
 
-    /// Bytes kept, and how many may be kept.
+    /// Disk usage and budget.
     pub fn usage(&self) -> Usage {
         self.0.quota.read()
     }
 
-    /// Bytes of weights that both the budget and the file system still have room for, if `spare_bytes` were deleted first.
+    /// Bytes available for weights under both the budget and the file system's free space, if `spare_bytes` were
+    /// deleted first.
     pub fn space_bytes(&self, spare_bytes: u64) -> u64 {
         let free = free_disk_bytes(&self.0.files).unwrap_or(u64::MAX).saturating_sub(Self::RESERVE_BYTES);
         let Usage { used_bytes, budget_bytes } = self.usage();
@@ -226,12 +228,12 @@ impl Blobs {
         room.min(free.saturating_add(spare_bytes))
     }
 
-    /// A number that grows whenever a file is deleted.
+    /// A counter that increases whenever a file is deleted.
     pub fn deletions(&self) -> u64 {
         self.0.deletions.load(Ordering::Relaxed)
     }
 
-    /// The blobs that have files of their own, complete or being received, with the bytes of these files.
+    /// The blobs that have complete or partial files, with their sizes.
     pub fn files(&self) -> Result<Vec<(BlobId, u64)>, BlobError> {
         let mut files: BTreeMap<BlobId, u64> = BTreeMap::new();
         for (name, bytes) in self.0.all_files()? {
@@ -267,7 +269,7 @@ impl Blobs {
         Ok(cbor::from_slice(&bytes, RECORD_BYTES_MAX)?)
     }
 
-    /// The record, if the blob is held with the length that `entry` says.
+    /// The blob's record, if its length matches `entry`.
     pub(super) fn record_of(&self, entry: &BlobEntry) -> Result<Record, BlobError> {
         entry.check_shape()?;
         let record = self.record(&entry.id)?;
@@ -284,7 +286,7 @@ impl Blobs {
         }
     }
 
-    /// Where the bytes of a held blob are, piece by piece.
+    /// The segments that hold a stored blob's bytes. Checks that their files exist and are long enough.
     pub fn lies_in(&self, entry: &BlobEntry) -> Result<Vec<Segment>, BlobError> {
         let record = self.record_of(entry)?;
         let segments = self.segments(&entry.id, &record);
@@ -292,7 +294,7 @@ impl Blobs {
         Ok(segments)
     }
 
-    /// Puts blobs that are on the disk, and have just been checked, into the index.
+    /// Indexes blobs that are durable and have just been verified.
     pub(super) fn remember(&self, records: impl IntoIterator<Item = (BlobId, Record)>) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
         for (id, record) in records {
@@ -302,12 +304,12 @@ impl Blobs {
         Ok(self.write_index(batch)?)
     }
 
-    /// Whether the blob is held as a file of this store's own that is as long as it should be.
+    /// Whether the blob has its own file, of at least the indexed length.
     pub(super) fn has_own(&self, id: &BlobId) -> bool {
         self.record(id).is_ok_and(|record| matches!(record.keep, Keep::File)) && self.has(id)
     }
 
-    /// Whether the blob is held, by a look at the files: indexed, and as long as it should be. Reading it checks the content.
+    /// Whether the blob is indexed and its files are long enough. The content is not verified.
     pub fn has(&self, id: &BlobId) -> bool {
         let Ok(Outline { reference, .. }) = self.outline(id) else { return false };
         let is_long_enough = |(path, end): &(PathBuf, u64)| fs::metadata(path).is_ok_and(|file| file.len() >= *end);
@@ -332,14 +334,14 @@ impl Blobs {
         Ok(held)
     }
 
-    /// Forgets a blob, and deletes its file if it has one of its own. Returns whether it was held.
+    /// Removes a blob from the index and deletes its own file, if any. Returns whether either existed.
     pub fn remove(&self, id: &BlobId) -> Result<bool, BlobError> {
         let held = self.0.index.get(&index_key(id))?.is_some();
         if held {
             let mut batch = WriteBatch::default();
             Self::forget(&mut batch, id);
             match self.write_index(batch) {
-                // The record goes with a later write: without its file the blob is not held.
+                // The stale record can wait: a blob without its file does not count as stored.
                 Err(DiskError::Full(_)) if self.delete(&self.path(id))? => return Ok(true),
                 written => written?,
             }
@@ -353,8 +355,10 @@ impl Blobs {
         verified::forget(batch, id);
     }
 
-    /// Promises another node to keep a blob for a while: it drops its own copy, since this one is there. Nodes that drop their copies at once
-    /// promise one another the same blob; where their promises are firm in one direction of a fixed order alone, one copy stays.
+    /// Promises to keep a blob for [`Self::PROMISE`], so that another node can drop its copy.
+    ///
+    /// Nodes that drop a blob at the same time promise it to each other. If promises are firm in only one direction of
+    /// a fixed node order, one copy survives.
     pub fn promise(&self, id: &BlobId, is_firm: bool) {
         let mut promised = lock(&self.0.promised);
         // Expired promises are dropped only as the map doubles.
@@ -371,18 +375,20 @@ impl Blobs {
         lock(&self.0.promised).get(id).is_some_and(|(since, _)| since.elapsed() < Self::PROMISE)
     }
 
-    /// Forgets a blob, and what has arrived of it, to make room. Refused while it is being received, [promised](Self::promise) or [pinned](Self::pin).
+    /// Evicts a blob and its partial download. Fails while it is being received, [promised](Self::promise) or
+    /// [pinned](Self::pin).
     pub fn discard(&self, id: &BlobId) -> Result<(), BlobError> {
         self.discard_unless(id, |_| true)
     }
 
-    /// The same of a blob that another node has promised to keep for this one: only a firm promise of its own refuses it.
+    /// Like [`Self::discard`], for a blob that another node has promised to keep. Promises that are not firm are
+    /// ignored.
     pub fn discard_copy(&self, id: &BlobId) -> Result<(), BlobError> {
         self.discard_unless(id, |is_firm| is_firm)
     }
 
     fn discard_unless(&self, id: &BlobId, binds: impl Fn(bool) -> bool) -> Result<(), BlobError> {
-        // Held while the files go, so that no promise is given in between.
+        // Hold the lock during the deletion, so that no promise is made in between.
         let promised = lock(&self.0.promised);
         if promised.get(id).is_some_and(|(since, is_firm)| since.elapsed() < Self::PROMISE && binds(*is_firm)) {
             return Err(BlobError::Busy { id: *id });
@@ -391,7 +397,7 @@ impl Blobs {
         if pinned.contains_key(id) {
             return Err(BlobError::Busy { id: *id });
         }
-        // The lock is held while the files go, so that no receiver begins in between.
+        // Likewise, so that no receiver starts in between.
         let receiving = lock(&self.0.receiving);
         if receiving.contains(id) {
             return Err(BlobError::Busy { id: *id });
@@ -400,7 +406,7 @@ impl Blobs {
         self.delete(&self.partial_path(id)).map(drop)
     }
 
-    /// Deletes a file. Returns whether it was there.
+    /// Deletes a file and releases its quota. Returns whether it existed.
     pub(super) fn delete(&self, path: &Path) -> Result<bool, BlobError> {
         let bytes = quota::length(path);
         match removal::remove_file(path) {
@@ -415,7 +421,7 @@ impl Blobs {
         }
     }
 
-    /// Renames a file to the name of a blob, and makes the folder where it is missing.
+    /// Moves a file to a blob's path, creating the folder if needed.
     pub(super) fn rename(&self, renames: &mut Renames, from: &Path, to: &Path) -> Result<(), BlobError> {
         if let Some(folder) = to.parent() {
             make_folder(folder)?;
@@ -431,7 +437,7 @@ impl Blobs {
         renames.sync().map_err(io(&self.0.files))
     }
 
-    /// The raw bytes of one chunk, for a peer, which checks them. Only their length is checked here.
+    /// Reads one chunk without verifying it, for a peer that does.
     pub fn read_chunk(&self, id: &BlobId, chunk: u32) -> Result<Vec<u8>, BlobError> {
         let record = self.record(id)?;
         let start = u64::from(chunk) * CHUNK_BYTES as u64;
@@ -445,8 +451,8 @@ impl Blobs {
         Ok(bytes)
     }
 
-    /// Reads chunk after chunk into `buffer` and checks each. In a buffer as long as the blob they lie one behind the other, in
-    /// one as long as a chunk each overwrites the one before.
+    /// Reads and verifies every chunk. A blob-sized `buffer` receives the whole content, and a chunk-sized one is
+    /// reused for each chunk.
     pub(super) fn check_chunks(
         &self,
         entry: &BlobEntry,
@@ -468,26 +474,25 @@ impl Blobs {
         Ok(())
     }
 
-    /// The whole content, every chunk of it checked against `entry`.
+    /// Reads the whole blob and verifies every chunk against `entry`.
     pub fn read_verified(&self, entry: &BlobEntry) -> Result<Vec<u8>, BlobError> {
         self.read_verified_into(entry, |bytes| Ok(vec![0; bytes]))
     }
 
-    /// The same, read into the memory that `room` returns for that many bytes.
+    /// Like [`Self::read_verified`], into a buffer that `room` allocates for the given size.
     pub fn read_verified_into<B: AsMut<[u8]>>(
         &self,
         entry: &BlobEntry,
         room: impl FnOnce(usize) -> std::io::Result<B>,
     ) -> Result<B, BlobError> {
-        // The files are known to be this long before memory is allocated for them.
+        // Check the files' lengths before allocating.
         let segments = self.lies_in(entry)?;
         let mut content = room(entry.bytes as usize).map_err(io(&self.0.files))?;
         self.check_or_switch(entry, segments, &mut content.as_mut()[..entry.bytes as usize])?;
         Ok(content)
     }
 
-    /// Opens a held blob, to read it piece by piece. The bytes are not verified: the caller checks them, or what it makes of
-    /// them.
+    /// Opens a stored blob for random access. Reads are not verified, so the caller must check them or their results.
     pub fn reader(&self, entry: &BlobEntry) -> Result<BlobReader, BlobError> {
         Ok(BlobReader(segment::Reader::new(entry.id, self.lies_in(entry)?)))
     }
