@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
-use super::link::{Answer, ChunkReader, FromLink, Link};
+use super::link::{Answer, ChunkReader, Link, LinkEvent};
 use super::schedule::{Effect, Schedule, Want};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::DownloadWatch;
@@ -26,14 +26,14 @@ use coel_base::metrics::Metrics;
 /// Interval between checks for stalled sources and cancelled callers.
 const TICK: Duration = Duration::from_millis(100);
 /// Time that a download continues without a waiter, because the next placement may request it again.
-const LEFT: Duration = Duration::from_secs(2);
+const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Idle time after which a link is closed, to free its stream slots at the source.
-const IDLE: Duration = Duration::from_secs(20);
+const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Small disk operations are batched onto one thread up to this many bytes.
 const GROUP_BYTES: u64 = 4 << 20;
 
-type DiskWork = Box<dyn FnOnce() -> FromDisk + Send + Sync>;
+type DiskWork = Box<dyn FnOnce() -> DiskResult + Send + Sync>;
 
 /// The cause of a failed download.
 #[derive(Debug, Clone)]
@@ -52,7 +52,7 @@ pub(super) struct Order {
 }
 
 /// The result of a disk operation.
-enum FromDisk {
+enum DiskResult {
     Opened { blob: BlobId, partial: Result<Partial, BlobError> },
     Wrote { blob: BlobId, partial: Partial, chunks: Vec<(u32, u64, Result<(), BlobError>)> },
     Finished(Vec<(BlobId, Result<(), Arc<BlobError>>)>),
@@ -70,7 +70,7 @@ struct Job {
     /// Whether the blob is in the schedule.
     scheduled: bool,
     /// The time when the last waiter left.
-    left: Option<Instant>,
+    orphaned_at: Option<Instant>,
     /// Received chunks that are not written yet.
     arrived: Vec<(u32, Bytes)>,
 }
@@ -91,8 +91,8 @@ pub struct Downloads {
     links_made: u64,
     names: BTreeMap<Source, String>,
     orders: UnboundedReceiver<Order>,
-    answers: (UnboundedSender<FromLink>, UnboundedReceiver<FromLink>),
-    disk: (UnboundedSender<Vec<FromDisk>>, UnboundedReceiver<Vec<FromDisk>>),
+    answers: (UnboundedSender<LinkEvent>, UnboundedReceiver<LinkEvent>),
+    disk: (UnboundedSender<Vec<DiskResult>>, UnboundedReceiver<Vec<DiskResult>>),
     /// Disk operations that are not dispatched yet, and their total bytes.
     group: (Vec<DiskWork>, u64),
 }
@@ -133,20 +133,20 @@ impl Downloads {
         loop {
             let is_idle = self.jobs.is_empty() && self.links.is_empty();
             tokio::select! {
-                Some(order) = self.orders.recv() => self.take(order),
-                Some(answer) = self.answers.1.recv() => self.hear(answer),
-                Some(done) = self.disk.1.recv() => done.into_iter().for_each(|from_disk| self.note(from_disk)),
+                Some(order) = self.orders.recv() => self.accept_order(order),
+                Some(answer) = self.answers.1.recv() => self.handle_link_event(answer),
+                Some(done) = self.disk.1.recv() => done.into_iter().for_each(|result| self.handle_disk_result(result)),
                 _ = tick.tick(), if !is_idle => self.sweep(),
             }
             while let Ok(order) = self.orders.try_recv() {
-                self.take(order);
+                self.accept_order(order);
             }
             while let Ok(answer) = self.answers.1.try_recv() {
-                self.hear(answer);
+                self.handle_link_event(answer);
             }
             self.step();
             let (group, _) = std::mem::take(&mut self.group);
-            self.on_disk(group);
+            self.spawn_disk_work(group);
             // Sync one half while the other downloads. Smaller batches wait for the next tick.
             if 2 * self.complete.len() >= self.jobs.len() {
                 self.finish();
@@ -154,7 +154,7 @@ impl Downloads {
         }
     }
 
-    fn take(&mut self, order: Order) {
+    fn accept_order(&mut self, order: Order) {
         let Order { what, entry, sources, priority, reply } = order;
         self.names.extend(sources.iter().map(|source| (source.source, source.name.clone())));
         let sources: Vec<_> = sources.iter().map(|source| (source.source, source.likelihood)).collect();
@@ -176,7 +176,17 @@ impl Downloads {
         }
         let (entry, replies, arrived) = (Arc::new(entry), vec![reply], Vec::new());
         self.open(entry.clone(), Duration::ZERO);
-        let job = Job { what, entry, replies, sources, priority, partial: None, scheduled: false, left: None, arrived };
+        let job = Job {
+            what,
+            entry,
+            replies,
+            sources,
+            priority,
+            partial: None,
+            scheduled: false,
+            orphaned_at: None,
+            arrived,
+        };
         self.jobs.insert(blob, job);
     }
 
@@ -185,29 +195,29 @@ impl Downloads {
         let (blobs, bytes) = (self.blobs.clone(), entry.bytes);
         let open: DiskWork = Box::new(move || {
             std::thread::sleep(pause);
-            FromDisk::Opened { blob: entry.id, partial: blobs.receive(&entry) }
+            DiskResult::Opened { blob: entry.id, partial: blobs.receive(&entry) }
         });
-        if pause.is_zero() { self.in_group(bytes, open) } else { self.on_disk(vec![open]) }
+        if pause.is_zero() { self.batch_disk_work(bytes, open) } else { self.spawn_disk_work(vec![open]) }
     }
 
-    fn in_group(&mut self, bytes: u64, work: DiskWork) {
+    fn batch_disk_work(&mut self, bytes: u64, work: DiskWork) {
         self.group.0.push(work);
         self.group.1 = self.group.1.saturating_add(bytes);
         if self.group.1 >= GROUP_BYTES {
             let (group, _) = std::mem::take(&mut self.group);
-            self.on_disk(group);
+            self.spawn_disk_work(group);
         }
     }
 
     /// Runs disk operations on a blocking thread.
-    fn on_disk(&self, group: Vec<DiskWork>) {
+    fn spawn_disk_work(&self, group: Vec<DiskWork>) {
         if !group.is_empty() {
-            let said = self.disk.0.clone();
-            tokio::task::spawn_blocking(move || _ = said.send(group.into_iter().map(|work| work()).collect()));
+            let results = self.disk.0.clone();
+            tokio::task::spawn_blocking(move || _ = results.send(group.into_iter().map(|work| work()).collect()));
         }
     }
 
-    fn hear(&mut self, FromLink { source, link, at, answer }: FromLink) {
+    fn handle_link_event(&mut self, LinkEvent { source, link, at, answer }: LinkEvent) {
         if self.links.get(&source).is_none_or(|current| current.number != link) {
             return;
         }
@@ -242,14 +252,14 @@ impl Downloads {
         let work = move || {
             let write = |(chunk, bytes): (u32, Bytes)| (chunk, bytes.len() as u64, partial.write(chunk, &bytes));
             let chunks = arrived.into_iter().map(write).collect();
-            FromDisk::Wrote { blob, partial, chunks }
+            DiskResult::Wrote { blob, partial, chunks }
         };
-        self.in_group(bytes, Box::new(work));
+        self.batch_disk_work(bytes, Box::new(work));
     }
 
-    fn note(&mut self, from_disk: FromDisk) {
-        match from_disk {
-            FromDisk::Opened { blob, partial: Ok(partial) } => {
+    fn handle_disk_result(&mut self, result: DiskResult) {
+        match result {
+            DiskResult::Opened { blob, partial: Ok(partial) } => {
                 let Some(job) = self.jobs.get_mut(&blob) else { return };
                 self.watch.set_arrived(blob, partial.bytes_held());
                 let (missing, sources) = (partial.missing(), job.sources.clone());
@@ -258,14 +268,14 @@ impl Downloads {
                 self.schedule.want(Instant::now(), blob, want);
             }
             // The blob was sliced locally or imported in the meantime.
-            FromDisk::Opened { blob, partial: Err(BlobError::Held { .. }) } => self.end(blob, Ok(())),
+            DiskResult::Opened { blob, partial: Err(BlobError::Held { .. }) } => self.end(blob, Ok(())),
             // Another local writer has the blob. Retry later.
-            FromDisk::Opened { blob, partial: Err(BlobError::Busy { .. }) } => {
+            DiskResult::Opened { blob, partial: Err(BlobError::Busy { .. }) } => {
                 let Some(job) = self.jobs.get(&blob) else { return };
                 self.open(job.entry.clone(), TICK);
             }
-            FromDisk::Opened { blob, partial: Err(error) } => self.end(blob, Err(Failure::Store(Arc::new(error)))),
-            FromDisk::Wrote { blob, partial, chunks } => {
+            DiskResult::Opened { blob, partial: Err(error) } => self.end(blob, Err(Failure::Store(Arc::new(error)))),
+            DiskResult::Wrote { blob, partial, chunks } => {
                 let Some(job) = self.jobs.get_mut(&blob) else { return };
                 self.watch.set_arrived(blob, partial.bytes_held());
                 job.partial = Some(partial);
@@ -275,7 +285,7 @@ impl Downloads {
                             self.metrics.bytes_fetched.inc_by(bytes);
                             self.schedule.stored(blob, chunk);
                         }
-                        Err(error @ BlobError::Corrupt { .. }) => self.blame(blob, chunk, bytes, &error),
+                        Err(error @ BlobError::Corrupt { .. }) => self.report_corrupt_chunk(blob, chunk, bytes, &error),
                         Err(error) => {
                             self.schedule.forget(blob);
                             return self.end(blob, Err(Failure::Store(Arc::new(error))));
@@ -284,7 +294,7 @@ impl Downloads {
                 }
                 self.write(blob);
             }
-            FromDisk::Finished(finished) => {
+            DiskResult::Finished(finished) => {
                 for (blob, finished) in finished {
                     self.end(blob, finished.map_err(Failure::Store));
                 }
@@ -294,7 +304,7 @@ impl Downloads {
     }
 
     /// Distrusts the source of a corrupt chunk, reports it and notifies it.
-    fn blame(&mut self, blob: BlobId, chunk: u32, bytes: u64, error: &BlobError) {
+    fn report_corrupt_chunk(&mut self, blob: BlobId, chunk: u32, bytes: u64, error: &BlobError) {
         self.metrics.bytes_wasted.inc_by(bytes);
         let Some((source, was_trusted)) = self.schedule.lied(Instant::now(), blob, chunk, format!("chunk {chunk}"))
         else {
@@ -344,7 +354,7 @@ impl Downloads {
         if !self.is_finishing && !self.complete.is_empty() {
             self.is_finishing = true;
             let complete = std::mem::take(&mut self.complete);
-            self.on_disk(vec![Box::new(|| FromDisk::Finished(Partial::finish_all(complete)))]);
+            self.spawn_disk_work(vec![Box::new(|| DiskResult::Finished(Partial::finish_all(complete)))]);
         }
     }
 
@@ -373,20 +383,20 @@ impl Downloads {
     /// Cancels abandoned downloads and closes idle links.
     fn sweep(&mut self) {
         self.finish();
-        let mut left = Vec::new();
+        let mut orphans = Vec::new();
         for (blob, job) in &mut self.jobs {
             job.replies.retain(|reply| !reply.is_closed());
-            let since = job.replies.is_empty().then(|| job.left.unwrap_or_else(Instant::now));
-            job.left = since;
+            let since = job.replies.is_empty().then(|| job.orphaned_at.unwrap_or_else(Instant::now));
+            job.orphaned_at = since;
             // Never cancel while a disk thread owns the file.
-            if since.is_some_and(|since| since.elapsed() > LEFT) && job.partial.is_some() {
-                left.push(*blob);
+            if since.is_some_and(|since| since.elapsed() > ORPHAN_GRACE) && job.partial.is_some() {
+                orphans.push(*blob);
             }
         }
-        for blob in left {
+        for blob in orphans {
             self.schedule.forget(blob);
             self.end(blob, Err(Failure::Sources(Vec::new())));
         }
-        self.links.retain(|_, link| link.used.elapsed() < IDLE || !self.schedule.is_idle());
+        self.links.retain(|_, link| link.used.elapsed() < LINK_IDLE_TIMEOUT || !self.schedule.is_idle());
     }
 }

@@ -28,12 +28,12 @@ use coel_base::metrics::Metrics;
 use coel_base::system::run_blocking;
 
 /// Timeout for one chunk: 1 MiB at the slowest supported rate, about 300 kbit/s.
-const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a peer to verify a blob, sized for the largest blob on a slow disk.
-const READING_DEADLINE: Duration = Duration::from_secs(180);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Delay before polling again while a competing cloud claim is unresolved.
-const GIVE_WAY: Duration = Duration::from_millis(50);
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum parts of a model to fetch concurrently. It is high so that small parts keep arriving while others are
 /// synced.
@@ -324,7 +324,7 @@ impl Fetcher {
                 stream.send(&request(Ask::Verify { blob })).await.ok()?;
                 decode::<ChunkReply>(&stream.recv().await.ok()??).ok()
             };
-            match timeout(READING_DEADLINE, asking).await {
+            match timeout(VERIFY_TIMEOUT, asking).await {
                 Ok(Some(reply)) => verified.extend((reply == ChunkReply::Verified).then_some(blob)),
                 Ok(None) | Err(_) => break,
             }
@@ -334,24 +334,24 @@ impl Fetcher {
 
     /// Those of the blobs that a member says it has. Unlike [`Self::verified_by`], it neither reads them nor promises to keep them.
     pub async fn held_by(&self, peer: PeerId, blobs: &[BlobId]) -> BTreeSet<BlobId> {
-        let said = self.said_by(peer, blobs).await;
-        blobs.iter().zip(said).filter(|(_, said)| *said == HELD).map(|(blob, _)| *blob).collect()
+        let status = self.query_status(peer, blobs).await;
+        blobs.iter().zip(status).filter(|(_, status)| *status == HELD).map(|(blob, _)| *blob).collect()
     }
 
     /// Queries a peer for each blob's status byte. Returns an empty list if the query fails.
-    async fn said_by(&self, peer: PeerId, blobs: &[BlobId]) -> Vec<u8> {
+    async fn query_status(&self, peer: PeerId, blobs: &[BlobId]) -> Vec<u8> {
         let asking = async {
             let mut stream = self.gossip.open(peer, PROTOCOL).await.ok()?;
-            let mut said = Vec::new();
+            let mut status = Vec::new();
             for some in blobs.chunks(BLOBS_MAX) {
                 stream.send(&ask_held(some)).await.ok()?;
                 let answer = stream.recv().await.ok()??;
                 decode::<ChunkReply>(&answer).ok().filter(|reply| *reply == ChunkReply::Held)?;
-                said.extend(answer.payload.iter().take(some.len()));
+                status.extend(answer.payload.iter().take(some.len()));
             }
-            Some(said)
+            Some(status)
         };
-        timeout(CHUNK_DEADLINE, asking).await.ok().flatten().unwrap_or_default()
+        timeout(CHUNK_TIMEOUT, asking).await.ok().flatten().unwrap_or_default()
     }
 
     /// Claims the right to download a blob from the cloud. Returns `None` if one of `others` is downloading it, or has
@@ -361,22 +361,23 @@ impl Fetcher {
         let rank = |peer: PeerId| *blake3::hash(&[&blob.0[..], &peer.to_bytes()].concat()).as_bytes();
         let own = rank(self.gossip.local_peer_id());
         loop {
-            let asked = others.iter().map(|&peer| async move { (peer, self.said_by(peer, &[blob]).await) });
-            let said = join_all(asked).await;
-            let who_says = |what: u8| said.iter().filter(move |(_, said)| said[..] == [what]).map(|(peer, _)| *peer);
+            let asked = others.iter().map(|&peer| async move { (peer, self.query_status(peer, &[blob]).await) });
+            let status = join_all(asked).await;
+            let peers_with_status =
+                |what: u8| status.iter().filter(move |(_, status)| status[..] == [what]).map(|(peer, _)| *peer);
             // A peer has the blob, so the cloud is only a fallback.
-            if who_says(HELD).next().is_some() {
+            if peers_with_status(HELD).next().is_some() {
                 return Some(claim);
             }
-            if who_says(READ).next().is_some() || who_says(WANTED).any(|peer| rank(peer) < own) {
+            if peers_with_status(READ).next().is_some() || peers_with_status(WANTED).any(|peer| rank(peer) < own) {
                 return None;
             }
-            if who_says(WANTED).next().is_none() {
+            if peers_with_status(WANTED).next().is_none() {
                 claim.begin();
                 return Some(claim);
             }
             // The competing nodes will soon withdraw or start reading.
-            sleep(GIVE_WAY).await;
+            sleep(CLAIM_POLL_INTERVAL).await;
         }
     }
 
@@ -399,7 +400,7 @@ impl Fetcher {
         let mut asked = 0;
         for wanted in 0..chunks {
             while asked < chunks.min(wanted + MANIFEST_WINDOW) {
-                let sent = timeout(CHUNK_DEADLINE, stream.send(&request(Ask::Chunk { blob, chunk: asked }))).await;
+                let sent = timeout(CHUNK_TIMEOUT, stream.send(&request(Ask::Chunk { blob, chunk: asked }))).await;
                 sent.map_err(|_| unreachable(&"timed out"))?.map_err(|error| unreachable(&error))?;
                 asked += 1;
             }
@@ -420,7 +421,7 @@ fn unreachable(why: &dyn fmt::Display) -> SourceFault {
 }
 
 async fn next_chunk(stream: &mut FrameStream, wanted: u32) -> Result<Bytes, SourceFault> {
-    let frame = timeout(CHUNK_DEADLINE, stream.recv()).await.map_err(|_| unreachable(&"timed out"))?;
+    let frame = timeout(CHUNK_TIMEOUT, stream.recv()).await.map_err(|_| unreachable(&"timed out"))?;
     let frame = frame.map_err(|error| unreachable(&error))?.ok_or_else(|| unreachable(&"the stream ended"))?;
     match decode(&frame) {
         Ok(ChunkReply::Chunk(chunk)) if chunk == wanted => Ok(frame.payload),

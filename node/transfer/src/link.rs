@@ -25,10 +25,10 @@ use super::sources::{Place, Source, SourceFault};
 use super::wire::{Ask, ChunkReply, PROTOCOL, decode, request, shortened};
 
 /// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
-const SEND_DEADLINE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Streams per peer, and the number of initial requests that use only the first stream.
-const LANES: usize = 4;
-const ONE_LANE: usize = 8;
+const STREAMS_PER_PEER: usize = 4;
+const SINGLE_STREAM_REQUESTS: usize = 8;
 /// Maximum concurrent chunk reads per cloud link.
 const CLOUD_READS: usize = 8;
 
@@ -70,7 +70,7 @@ pub(super) enum Answer {
 
 /// An event, tagged with the link that produced it.
 #[derive(Debug)]
-pub(super) struct FromLink {
+pub(super) struct LinkEvent {
     pub source: Source,
     pub link: u64,
     pub at: Instant,
@@ -78,7 +78,7 @@ pub(super) struct FromLink {
 }
 
 /// A request and its blob's entry.
-type Question = (Ask, Arc<BlobEntry>);
+type QueuedRequest = (Ask, Arc<BlobEntry>);
 
 /// A connection to one source. Dropping it closes its streams.
 pub(super) struct Link {
@@ -87,20 +87,20 @@ pub(super) struct Link {
     /// The time of the last request.
     pub used: Instant,
     asked: usize,
-    lanes: Vec<(UnboundedSender<Question>, AbortHandle)>,
+    lanes: Vec<(UnboundedSender<QueuedRequest>, AbortHandle)>,
 }
 
 impl Link {
     /// Creates a link to a peer. Streams are opened lazily.
-    pub fn to_peer(number: u64, gossip: &Handle, peer: PeerId, answers: &UnboundedSender<FromLink>) -> Self {
-        let lanes = (0..LANES).map(|_| {
-            let (asks, mut asked) = unbounded_channel::<Question>();
-            let report = Report { source: Source::Peer(peer), link: number, answers: answers.clone() };
+    pub fn to_peer(number: u64, gossip: &Handle, peer: PeerId, answers: &UnboundedSender<LinkEvent>) -> Self {
+        let lanes = (0..STREAMS_PER_PEER).map(|_| {
+            let (asks, mut asked) = unbounded_channel::<QueuedRequest>();
+            let report = EventSender { source: Source::Peer(peer), link: number, answers: answers.clone() };
             let gossip = gossip.clone();
             let task = tokio::spawn(async move {
                 let Some(first) = asked.recv().await else { return };
                 let broke = match gossip.open(peer, PROTOCOL).await {
-                    Ok(stream) => converse(stream, first, asked, &report).await,
+                    Ok(stream) => run_stream(stream, first, asked, &report).await,
                     Err(error) => Some((error.to_string(), false)),
                 };
                 if let Some((why, is_final)) = broke {
@@ -117,10 +117,10 @@ impl Link {
         number: u64,
         place: Place,
         cloud: Arc<dyn ChunkReader>,
-        answers: &UnboundedSender<FromLink>,
+        answers: &UnboundedSender<LinkEvent>,
     ) -> Self {
-        let (asks, mut asked) = unbounded_channel::<Question>();
-        let report = Report { source: Source::Cloud(place), link: number, answers: answers.clone() };
+        let (asks, mut asked) = unbounded_channel::<QueuedRequest>();
+        let report = EventSender { source: Source::Cloud(place), link: number, answers: answers.clone() };
         let task = tokio::spawn(async move {
             let mut reads = FuturesUnordered::new();
             loop {
@@ -146,7 +146,7 @@ impl Link {
     pub fn ask(&mut self, ask: Ask, entry: &Arc<BlobEntry>) {
         self.used = Instant::now();
         // Start on one stream: a slow source then finishes the first chunk sooner.
-        let lane = if self.asked < ONE_LANE { 0 } else { self.asked % self.lanes.len() };
+        let lane = if self.asked < SINGLE_STREAM_REQUESTS { 0 } else { self.asked % self.lanes.len() };
         self.asked += 1;
         let _ = self.lanes[lane].0.send((ask, entry.clone()));
     }
@@ -158,25 +158,25 @@ impl Drop for Link {
     }
 }
 
-struct Report {
+struct EventSender {
     source: Source,
     link: u64,
-    answers: UnboundedSender<FromLink>,
+    answers: UnboundedSender<LinkEvent>,
 }
 
-impl Report {
+impl EventSender {
     fn send(&self, answer: Answer) {
-        let _ = self.answers.send(FromLink { source: self.source, link: self.link, at: Instant::now(), answer });
+        let _ = self.answers.send(LinkEvent { source: self.source, link: self.link, at: Instant::now(), answer });
     }
 }
 
 /// Exchanges requests and replies until the stream fails, and returns the reason and whether it is final. Returns
 /// `None` if the link was dropped.
-async fn converse(
+async fn run_stream(
     mut stream: FrameStream,
-    first: Question,
-    mut asked: UnboundedReceiver<Question>,
-    report: &Report,
+    first: QueuedRequest,
+    mut asked: UnboundedReceiver<QueuedRequest>,
+    report: &EventSender,
 ) -> Option<(String, bool)> {
     let broken = |why: &dyn Display| Some((why.to_string(), false));
     let (mut awaited, mut next) = (VecDeque::new(), Some(first));
@@ -185,7 +185,7 @@ async fn converse(
             if let Ask::Chunk { blob, chunk } = ask {
                 awaited.push_back((blob, chunk));
             }
-            match timeout(SEND_DEADLINE, stream.send(&request(ask))).await {
+            match timeout(SEND_TIMEOUT, stream.send(&request(ask))).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return broken(&error),
                 Err(_) => return broken(&"it accepts no more requests"),

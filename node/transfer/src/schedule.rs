@@ -21,7 +21,7 @@ const FIRST_CHUNKS: u64 = 4;
 /// Minimum window of a fast source, so that network and disk transfers overlap.
 const WINDOW_CHUNKS_MIN: u64 = 8;
 /// Window of a slow source, in seconds of transfer. It is short because other sources may finish the work sooner.
-const AHEAD_S: f64 = 0.5;
+const WINDOW_S: f64 = 0.5;
 /// Limit on one source's bytes in flight or waiting for the disk.
 const SOURCE_BYTES_MAX: u64 = 24 << 20;
 /// The same limit across all sources, excluding the requests to late ones.
@@ -29,11 +29,11 @@ const BYTES_MAX: u64 = 48 << 20;
 /// Minimum expected wait that justifies a duplicate request.
 const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
 /// Per-chunk decay factor of the throughput estimate.
-const RATE_KEPT: f64 = 0.8;
+const RATE_DECAY: f64 = 0.8;
 /// A source is late after this multiple of its expected time per chunk.
 const LATE_FACTOR: f64 = 4.0;
 /// Lower and upper bounds on the silence after which a source is late.
-const LATE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
+const LATE_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// Silence after which a source that has delivered nothing yet is late.
 const FIRST_LATE: Duration = Duration::from_secs(3);
 /// Silence after which a peer is abandoned, even if it is the only source. Tolerates a node that is suspended for 40 s.
@@ -44,13 +44,13 @@ const CLOUD_SILENCE_MAX: Duration = Duration::from_secs(400);
 /// Silence of a peer that has a blob after which the cloud is asked instead, if requests are waiting for the blob.
 const CLOUD_AFTER: Duration = Duration::from_secs(30);
 /// Consecutive stream failures after which a source is abandoned.
-const BREAKS_MAX: u32 = 3;
+const FAILURES_MAX: u32 = 3;
 /// Base delay before reconnecting; it doubles with each failure.
-const REST: Duration = Duration::from_millis(250);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(250);
 /// Time for which a source that sent a corrupt chunk is used only as a last resort.
 pub const DISTRUST: Duration = Duration::from_secs(600);
 /// Time that a source gets to repair a corrupt blob before it is asked for that blob again.
-const REPAIR: Duration = Duration::from_secs(30);
+const REPAIR_WAIT: Duration = Duration::from_secs(30);
 
 /// A blob to be fetched.
 #[derive(Debug, Clone)]
@@ -120,7 +120,7 @@ impl Wanted {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Owed {
+struct InFlight {
     blob: BlobId,
     chunk: u32,
     bytes: u64,
@@ -130,31 +130,31 @@ struct Owed {
 /// Outstanding requests and statistics of one source.
 #[derive(Debug)]
 struct Link {
-    owed: VecDeque<Owed>,
+    in_flight: VecDeque<InFlight>,
     heard: Instant,
     /// Whether its outstanding chunks were reopened to other sources.
-    lent: bool,
+    is_reopened: bool,
     /// Exponentially decayed sums of bytes and seconds. Using the ratio of the sums keeps a buffered burst from
     /// inflating the rate for long.
     rate: (f64, f64),
     /// Minimum observed request latency.
-    least: Option<Duration>,
+    latency_min: Option<Duration>,
     /// Stream failures since the last reply.
-    breaks: u32,
-    rests_until: Instant,
+    failures: u32,
+    retry_at: Instant,
     distrusted_until: Option<Instant>,
 }
 
 impl Link {
     fn new(now: Instant) -> Self {
         Self {
-            owed: VecDeque::new(),
+            in_flight: VecDeque::new(),
             heard: now,
-            lent: false,
+            is_reopened: false,
             rate: (0.0, 0.0),
-            least: None,
-            breaks: 0,
-            rests_until: now,
+            latency_min: None,
+            failures: 0,
+            retry_at: now,
             distrusted_until: None,
         }
     }
@@ -163,53 +163,56 @@ impl Link {
         (self.rate.1 > 0.0).then(|| self.rate.0 / self.rate.1)
     }
 
-    fn owed_bytes(&self) -> u64 {
-        self.owed.iter().map(|owed| owed.bytes).sum()
+    fn in_flight_bytes(&self) -> u64 {
+        self.in_flight.iter().map(|request| request.bytes).sum()
     }
 
     /// The request window: twice the bandwidth-delay product, within limits.
     fn window_bytes(&self) -> u64 {
         let chunk = CHUNK_BYTES as u64;
-        let Some((rate, least)) = self.bytes_per_s().zip(self.least) else {
-            return if self.breaks == 0 { FIRST_CHUNKS * chunk } else { chunk };
+        let Some((rate, latency_min)) = self.bytes_per_s().zip(self.latency_min) else {
+            return if self.failures == 0 { FIRST_CHUNKS * chunk } else { chunk };
         };
-        let ahead = ((rate * AHEAD_S) as u64).clamp(2 * chunk, WINDOW_CHUNKS_MIN * chunk);
-        ((2.0 * rate * least.as_secs_f64()) as u64).clamp(ahead, SOURCE_BYTES_MAX)
+        let ahead = ((rate * WINDOW_S) as u64).clamp(2 * chunk, WINDOW_CHUNKS_MIN * chunk);
+        ((2.0 * rate * latency_min.as_secs_f64()) as u64).clamp(ahead, SOURCE_BYTES_MAX)
     }
 
     /// Expected latency of a chunk that is queued behind `ahead_bytes`.
     fn expected(&self, ahead_bytes: u64) -> Option<Duration> {
-        let (rate, least) = self.bytes_per_s().zip(self.least)?;
+        let (rate, latency_min) = self.bytes_per_s().zip(self.latency_min)?;
         let transfer = (ahead_bytes + CHUNK_BYTES as u64) as f64 / rate.max(1.0);
-        Some(least + Duration::try_from_secs_f64(transfer).unwrap_or(SILENCE_MAX))
+        Some(latency_min + Duration::try_from_secs_f64(transfer).unwrap_or(SILENCE_MAX))
     }
 
     /// Time without a reply while requests are outstanding.
     fn silence(&self, now: Instant) -> Duration {
-        self.owed.front().map_or(Duration::ZERO, |owed| now.saturating_duration_since(self.heard.max(owed.asked)))
+        self.in_flight
+            .front()
+            .map_or(Duration::ZERO, |request| now.saturating_duration_since(self.heard.max(request.asked)))
     }
 
     /// The silence after which the source is late.
-    fn patience(&self) -> Duration {
-        self.expected(0).map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE.0, LATE.1))
+    fn late_after(&self) -> Duration {
+        self.expected(0)
+            .map_or(FIRST_LATE, |expected| expected.mul_f64(LATE_FACTOR).clamp(LATE_BOUNDS.0, LATE_BOUNDS.1))
     }
 
     fn is_late(&self, now: Instant) -> bool {
-        self.silence(now) > self.patience()
+        self.silence(now) > self.late_after()
     }
 
     fn is_distrusted(&self, now: Instant) -> bool {
         self.distrusted_until.is_some_and(|until| now < until)
     }
 
-    fn owes(&self, blob: BlobId, chunk: u32) -> bool {
-        self.owed.iter().any(|owed| (owed.blob, owed.chunk) == (blob, chunk))
+    fn is_in_flight(&self, blob: BlobId, chunk: u32) -> bool {
+        self.in_flight.iter().any(|request| (request.blob, request.chunk) == (blob, chunk))
     }
 
     /// Removes and returns an outstanding request.
-    fn pay(&mut self, blob: BlobId, chunk: u32) -> Option<Owed> {
-        let at = self.owed.iter().position(|owed| (owed.blob, owed.chunk) == (blob, chunk))?;
-        self.owed.remove(at)
+    fn remove_request(&mut self, blob: BlobId, chunk: u32) -> Option<InFlight> {
+        let at = self.in_flight.iter().position(|request| (request.blob, request.chunk) == (blob, chunk))?;
+        self.in_flight.remove(at)
     }
 }
 
@@ -219,7 +222,7 @@ enum Rank {
     /// Known to have the blob.
     Holder,
     /// Must derive the slice first.
-    Maker,
+    Deriver,
     /// May have the blob.
     Member,
     /// Used only if no peer has the blob.
@@ -255,7 +258,7 @@ impl Schedule {
             wanted.sources.insert(source, likelihood);
             let link = self.links.entry(source).or_insert_with(|| Link::new(now));
             // Give an abandoned source one more attempt.
-            link.breaks = link.breaks.min(BREAKS_MAX - 1);
+            link.failures = link.failures.min(FAILURES_MAX - 1);
         }
         self.complete(blob);
     }
@@ -269,12 +272,13 @@ impl Schedule {
 
     /// Closes links whose outstanding requests are all obsolete, because their replies would delay new requests.
     fn hang_up(&mut self) {
-        for (source, link) in self.links.iter_mut().filter(|(_, link)| !link.owed.is_empty()) {
-            let is_awaited =
-                |owed: &Owed| self.blobs.get(&owed.blob).is_some_and(|wanted| wanted.missing.contains(&owed.chunk));
-            if !link.owed.iter().any(is_awaited) {
-                link.owed.clear();
-                link.lent = false;
+        for (source, link) in self.links.iter_mut().filter(|(_, link)| !link.in_flight.is_empty()) {
+            let is_awaited = |request: &InFlight| {
+                self.blobs.get(&request.blob).is_some_and(|wanted| wanted.missing.contains(&request.chunk))
+            };
+            if !link.in_flight.iter().any(is_awaited) {
+                link.in_flight.clear();
+                link.is_reopened = false;
                 self.effects.push(Effect::HangUp { source: *source });
             }
         }
@@ -291,30 +295,31 @@ impl Schedule {
         let mut since = link.silence(now);
         if link.bytes_per_s().is_some() {
             // Cap the sample so that one stall does not ruin the throughput estimate.
-            since = since.min(link.patience());
+            since = since.min(link.late_after());
         }
-        let Some(Owed { bytes, asked, .. }) = link.pay(blob, chunk) else { return false };
-        link.rate = (link.rate.0 * RATE_KEPT + bytes as f64, link.rate.1 * RATE_KEPT + since.as_secs_f64());
+        let Some(InFlight { bytes, asked, .. }) = link.remove_request(blob, chunk) else { return false };
+        link.rate = (link.rate.0 * RATE_DECAY + bytes as f64, link.rate.1 * RATE_DECAY + since.as_secs_f64());
         let took = now.saturating_duration_since(asked);
-        link.least = Some(link.least.map_or(took, |least| least.min(took)));
-        (link.heard, link.breaks) = (now, 0);
-        if std::mem::take(&mut link.lent) {
-            self.take_back(source);
+        link.latency_min = Some(link.latency_min.map_or(took, |latency_min| latency_min.min(took)));
+        (link.heard, link.failures) = (now, 0);
+        if std::mem::take(&mut link.is_reopened) {
+            self.reclaim_requests(source);
         }
-        let is_news = self.blobs.get_mut(&blob).is_some_and(|wanted| {
+        let is_needed = self.blobs.get_mut(&blob).is_some_and(|wanted| {
             wanted.open.remove(&chunk);
             wanted.missing.remove(&chunk)
         });
-        if is_news {
+        if is_needed {
             self.storing.insert((blob, chunk), (source, bytes));
         }
-        is_news
+        is_needed
     }
 
     /// Closes a recovered source's outstanding chunks to other sources. Duplicates that were already requested remain.
-    fn take_back(&mut self, source: Source) {
-        let owed: Vec<_> = self.links[&source].owed.iter().map(|owed| (owed.blob, owed.chunk)).collect();
-        for (blob, chunk) in owed {
+    fn reclaim_requests(&mut self, source: Source) {
+        let in_flight: Vec<_> =
+            self.links[&source].in_flight.iter().map(|request| (request.blob, request.chunk)).collect();
+        for (blob, chunk) in in_flight {
             if let Some(wanted) = self.blobs.get_mut(&blob) {
                 wanted.open.remove(&chunk);
             }
@@ -331,7 +336,7 @@ impl Schedule {
     pub fn lied(&mut self, now: Instant, blob: BlobId, chunk: u32, what: String) -> Option<(Source, bool)> {
         let (source, _) = self.storing.remove(&(blob, chunk))?;
         let fault = SourceFault::Corrupt(what);
-        self.lies.insert((source, blob), (now + REPAIR, fault.clone()));
+        self.lies.insert((source, blob), (now + REPAIR_WAIT, fault.clone()));
         if let Some(wanted) = self.blobs.get_mut(&blob) {
             wanted.missing.insert(chunk);
             wanted.open.insert(chunk);
@@ -358,9 +363,9 @@ impl Schedule {
     /// Records that a source cannot supply a requested chunk, and stops using it for that blob.
     pub fn lacks(&mut self, now: Instant, source: Source, (blob, chunk): (BlobId, u32), fault: SourceFault) {
         let Some(link) = self.links.get_mut(&source) else { return };
-        (link.heard, link.breaks) = (now, 0);
-        let Some(owed) = link.pay(blob, chunk) else { return };
-        self.reopen(&[owed]);
+        (link.heard, link.failures) = (now, 0);
+        let Some(request) = link.remove_request(blob, chunk) else { return };
+        self.reopen(&[request]);
         if let Some(wanted) = self.blobs.get_mut(&blob) {
             wanted.drop_source(source, fault);
         }
@@ -371,13 +376,13 @@ impl Schedule {
     pub fn broke(&mut self, now: Instant, source: Source, why: &str, is_final: bool) {
         let Some(link) = self.links.get_mut(&source) else { return };
         // The cloud reader has already retried for a minute.
-        let is_final = is_final || matches!(source, Source::Cloud(_)) && link.least.is_none();
-        link.breaks = if is_final { BREAKS_MAX } else { link.breaks + 1 };
-        link.rests_until = now + REST * 2u32.pow(link.breaks.min(8));
-        link.lent = false;
-        let owed: Vec<_> = link.owed.drain(..).collect();
-        let is_given_up = link.breaks >= BREAKS_MAX;
-        self.reopen(&owed);
+        let is_final = is_final || matches!(source, Source::Cloud(_)) && link.latency_min.is_none();
+        link.failures = if is_final { FAILURES_MAX } else { link.failures + 1 };
+        link.retry_at = now + RECONNECT_BACKOFF * 2u32.pow(link.failures.min(8));
+        link.is_reopened = false;
+        let in_flight: Vec<_> = link.in_flight.drain(..).collect();
+        let is_given_up = link.failures >= FAILURES_MAX;
+        self.reopen(&in_flight);
         if is_given_up {
             for wanted in self.blobs.values_mut() {
                 if wanted.sources.get(&source).is_some_and(|likelihood| wanted.priority.waits_for(*likelihood)) {
@@ -389,15 +394,15 @@ impl Schedule {
     }
 
     /// Reopens a source's outstanding chunks to other sources.
-    fn lend(&mut self, source: Source) {
+    fn reopen_requests(&mut self, source: Source) {
         let Some(link) = self.links.get_mut(&source) else { return };
-        link.lent = true;
-        let owed: Vec<_> = link.owed.iter().copied().collect();
-        self.reopen(&owed);
+        link.is_reopened = true;
+        let in_flight: Vec<_> = link.in_flight.iter().copied().collect();
+        self.reopen(&in_flight);
     }
 
-    fn reopen(&mut self, owed: &[Owed]) {
-        for Owed { blob, chunk, .. } in owed {
+    fn reopen(&mut self, in_flight: &[InFlight]) {
+        for InFlight { blob, chunk, .. } in in_flight {
             if let Some(wanted) = self.blobs.get_mut(blob).filter(|wanted| wanted.missing.contains(chunk)) {
                 wanted.open.insert(*chunk);
             }
@@ -406,7 +411,7 @@ impl Schedule {
 
     /// Returns the pending effects. Call it after every event, and a few times a second unless the schedule is idle.
     pub fn step(&mut self, now: Instant) -> Vec<Effect> {
-        self.judge(now);
+        self.handle_late_sources(now);
         // Assign one chunk per source per round, so that all sources start at once.
         loop {
             let mut sources: Vec<_> = self.links.keys().copied().filter(|source| self.may_ask(now, *source)).collect();
@@ -423,20 +428,20 @@ impl Schedule {
                 break;
             }
         }
-        self.fail_hopeless();
+        self.fail_sourceless();
         std::mem::take(&mut self.effects)
     }
 
     /// Reopens the chunks of late sources, and abandons sources that have timed out.
-    fn judge(&mut self, now: Instant) {
+    fn handle_late_sources(&mut self, now: Instant) {
         let late: Vec<_> = self.links.iter().filter(|(_, link)| link.is_late(now)).map(|(source, _)| *source).collect();
         for source in late {
             let silence_max = if matches!(source, Source::Cloud(_)) { CLOUD_SILENCE_MAX } else { SILENCE_MAX };
             if self.links[&source].silence(now) > silence_max {
                 self.effects.push(Effect::HangUp { source });
                 self.broke(now, source, &format!("no data received for {} s", silence_max.as_secs()), true);
-            } else if !self.links[&source].lent {
-                self.lend(source);
+            } else if !self.links[&source].is_reopened {
+                self.reopen_requests(source);
             }
         }
     }
@@ -447,18 +452,18 @@ impl Schedule {
             let of_it = |from: &Source| of.is_none_or(|source| source == *from);
             self.storing.values().filter(|(from, _)| of_it(from)).map(|(_, bytes)| bytes).sum::<u64>()
         };
-        let owed: u64 = self.links.values().filter(|link| !link.is_late(now)).map(Link::owed_bytes).sum();
-        now >= link.rests_until
+        let in_flight: u64 = self.links.values().filter(|link| !link.is_late(now)).map(Link::in_flight_bytes).sum();
+        now >= link.retry_at
             && !link.is_late(now)
-            && link.owed_bytes() + storing(Some(source)) < link.window_bytes()
-            && owed + storing(None) < BYTES_MAX
+            && link.in_flight_bytes() + storing(Some(source)) < link.window_bytes()
+            && in_flight + storing(None) < BYTES_MAX
     }
 
     fn rank(&self, now: Instant, source: Source, likelihood: Likelihood) -> Rank {
         match likelihood {
             _ if self.links[&source].is_distrusted(now) => Rank::Distrusted,
             Likelihood::Serves | Likelihood::Complete => Rank::Holder,
-            Likelihood::Derives => Rank::Maker,
+            Likelihood::Derives => Rank::Deriver,
             Likelihood::Unknown => Rank::Member,
             Likelihood::Cloud => Rank::Cloud,
         }
@@ -472,7 +477,7 @@ impl Schedule {
             let (link, rank) = (&self.links[other], self.rank(now, *other, *likelihood));
             // A late holder is replaced by another peer, but not by the cloud: it is probably just busy.
             let is_awaited = own == Rank::Cloud
-                && rank <= Rank::Maker
+                && rank <= Rank::Deriver
                 && (wanted.priority != Priority::Unserved || link.silence(now) < CLOUD_AFTER);
             rank < own && (is_awaited || !link.is_late(now))
         };
@@ -490,7 +495,7 @@ impl Schedule {
                 .count()
         };
         let open = self.blobs.iter().filter_map(|(&blob, wanted)| {
-            let chunk = wanted.open.iter().copied().find(|chunk| !link.owes(blob, *chunk))?;
+            let chunk = wanted.open.iter().copied().find(|chunk| !link.is_in_flight(blob, *chunk))?;
             self.is_first_choice(now, source, wanted)
                 .then(|| ((wanted.priority, holders(wanted), wanted.order), (blob, chunk)))
         });
@@ -500,32 +505,33 @@ impl Schedule {
     /// Endgame mode: picks a chunk that is outstanding at another source, if this idle source would be much faster.
     fn duplicate_of(&self, now: Instant, source: Source) -> Option<(BlobId, u32)> {
         let link = &self.links[&source];
-        if !link.owed.is_empty() {
+        if !link.in_flight.is_empty() {
             return None;
         }
         let own = link.expected(0)?;
         let mut slowest = None;
-        for (other, owing) in self.links.iter().filter(|(other, _)| **other != source) {
+        for (other, other_link) in self.links.iter().filter(|(other, _)| **other != source) {
             let mut ahead = 0;
-            for owed in &owing.owed {
+            for request in &other_link.in_flight {
                 // Assume that a silence lasts as long again.
-                let (expected, silence) = (owing.expected(ahead).unwrap_or_default(), owing.silence(now));
+                let (expected, silence) = (other_link.expected(ahead).unwrap_or_default(), other_link.silence(now));
                 let remaining = expected.saturating_sub(silence).max(silence);
-                ahead += owed.bytes;
-                let Some(wanted) = self.blobs.get(&owed.blob).filter(|wanted| wanted.missing.contains(&owed.chunk))
+                ahead += request.bytes;
+                let Some(wanted) =
+                    self.blobs.get(&request.blob).filter(|wanted| wanted.missing.contains(&request.chunk))
                 else {
                     continue;
                 };
                 let is_single = || {
                     let mut links = self.links.iter().filter(|(third, _)| *third != other);
-                    !links.any(|(_, link)| link.owes(owed.blob, owed.chunk))
+                    !links.any(|(_, link)| link.is_in_flight(request.blob, request.chunk))
                 };
                 if remaining > DUPLICATE_GAIN.max(2 * own)
                     && slowest.is_none_or(|(longest, _)| longest < remaining)
                     && self.is_first_choice(now, source, wanted)
                     && is_single()
                 {
-                    slowest = Some((remaining, (owed.blob, owed.chunk)));
+                    slowest = Some((remaining, (request.blob, request.chunk)));
                 }
             }
         }
@@ -535,17 +541,17 @@ impl Schedule {
     fn ask(&mut self, now: Instant, source: Source, blob: BlobId, chunk: u32) {
         let (Some(wanted), Some(link)) = (self.blobs.get_mut(&blob), self.links.get_mut(&source)) else { return };
         wanted.open.remove(&chunk);
-        link.owed.push_back(Owed { blob, chunk, bytes: wanted.chunk_bytes(chunk), asked: now });
+        link.in_flight.push_back(InFlight { blob, chunk, bytes: wanted.chunk_bytes(chunk), asked: now });
         self.effects.push(Effect::Ask { source, blob, chunk });
     }
 
     /// Fails the blobs that have no source left.
-    fn fail_hopeless(&mut self) {
-        let is_hopeless = |blob: BlobId, wanted: &Wanted| {
+    fn fail_sourceless(&mut self) {
+        let is_sourceless = |blob: BlobId, wanted: &Wanted| {
             wanted.sources.is_empty() && !wanted.missing.is_empty() && !self.is_storing(blob)
         };
-        let hopeless = self.blobs.iter().filter(|(blob, wanted)| is_hopeless(**blob, wanted));
-        let failed: Vec<_> = hopeless.map(|(blob, _)| *blob).collect();
+        let sourceless = self.blobs.iter().filter(|(blob, wanted)| is_sourceless(**blob, wanted));
+        let failed: Vec<_> = sourceless.map(|(blob, _)| *blob).collect();
         for blob in failed {
             let tried = self.blobs.remove(&blob).map(|wanted| wanted.tried).unwrap_or_default();
             self.effects.push(Effect::Fail { blob, tried });

@@ -20,7 +20,7 @@ use coel_base::system::{run_blocking, trim_heap};
 /// Maximum concurrent streams: a few per downloading member, while bounding the memory of chunk buffers.
 pub(super) const STREAMS_MAX: usize = 64;
 /// Timeout for receiving a request or sending a reply. Slow links need a minute per chunk.
-pub(super) const PATIENCE: Duration = Duration::from_secs(180);
+pub(super) const STREAM_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// After so long without an upload, the memory of chunk buffers is returned to the system.
 const UPLOADS_IDLE: Duration = Duration::from_millis(200);
@@ -50,25 +50,25 @@ pub struct ServeHandles {
 
 /// Serves the weight protocol until the swarm stops.
 pub async fn serve(incoming: Incoming, handles: ServeHandles) {
-    serve_within(PATIENCE, incoming, handles).await;
+    serve_with_timeout(STREAM_TIMEOUT, incoming, handles).await;
 }
 
-/// Like [`serve`], with a timeout other than [`PATIENCE`].
-pub(super) async fn serve_within(patience: Duration, mut incoming: Incoming, handles: ServeHandles) {
-    let places = Arc::new(Semaphore::new(STREAMS_MAX));
+/// Like [`serve`], with a timeout other than [`STREAM_TIMEOUT`].
+pub(super) async fn serve_with_timeout(stream_timeout: Duration, mut incoming: Incoming, handles: ServeHandles) {
+    let slots = Arc::new(Semaphore::new(STREAMS_MAX));
     let (sent, uploads) = watch::channel(());
     tokio::spawn(trim_after(uploads));
     while let Some((peer, stream)) = incoming.next().await {
         // Drop streams over the limit. The peer tries another source.
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(slot) = slots.clone().try_acquire_owned() else {
             continue;
         };
         let (handles, sent) = (handles.clone(), sent.clone());
         tokio::spawn(async move {
-            if let Err(error) = answer(peer, stream, patience, &handles, &sent).await {
+            if let Err(error) = answer(peer, stream, stream_timeout, &handles, &sent).await {
                 debug!(%peer, error, "weight stream ended");
             }
-            drop(place);
+            drop(slot);
         });
     }
 }
@@ -84,26 +84,27 @@ async fn trim_after(mut uploads: watch::Receiver<()>) {
 async fn answer(
     peer: PeerId,
     mut stream: FrameStream,
-    patience: Duration,
+    stream_timeout: Duration,
     handles: &ServeHandles,
     sent: &watch::Sender<()>,
 ) -> Result<(), String> {
     loop {
-        let asked_in_time = timeout(patience, stream.recv()).await.map_err(|_| "the stream was idle for too long")?;
+        let asked_in_time =
+            timeout(stream_timeout, stream.recv()).await.map_err(|_| "the stream was idle for too long")?;
         let Some(frame) = asked_in_time.map_err(|error| error.to_string())? else { return Ok(()) };
         match asked(&frame) {
             Ok(Ask::Chunk { blob, chunk }) => {
                 let chunk = reply(peer, blob, chunk, handles).await;
                 let _turn = handles.uploads.turn(chunk.payload.len()).await;
                 handles.metrics.bytes_sent.inc_by(chunk.payload.len() as u64);
-                send(&mut stream, &chunk, patience).await?;
+                send(&mut stream, &chunk, stream_timeout).await?;
                 sent.send_replace(());
             }
             Ok(Ask::Held) => {
                 let (blobs, fetcher) = (handles.blobs.clone(), handles.fetcher.clone());
-                let said = move |blob: &BlobId| if blobs.has(blob) { HELD } else { fetcher.watch().claim(blob) };
-                let held = run_blocking(move || blobs_asked(&frame).iter().map(said).collect::<Vec<_>>()).await;
-                send(&mut stream, &encode(&ChunkReply::Held, held.into()), patience).await?;
+                let status = move |blob: &BlobId| if blobs.has(blob) { HELD } else { fetcher.watch().claim(blob) };
+                let held = run_blocking(move || blobs_asked(&frame).iter().map(status).collect::<Vec<_>>()).await;
+                send(&mut stream, &encode(&ChunkReply::Held, held.into()), stream_timeout).await?;
             }
             Ok(Ask::Verify { blob }) => {
                 let blobs = handles.blobs.clone();
@@ -117,7 +118,7 @@ async fn answer(
                     let _ = handles.damaged.try_send(blob);
                 }
                 let reply = if verified.unwrap_or(false) { ChunkReply::Verified } else { ChunkReply::NotHeld };
-                send(&mut stream, &encode(&reply, Bytes::new()), patience).await?;
+                send(&mut stream, &encode(&reply, Bytes::new()), stream_timeout).await?;
             }
             Ok(Ask::Damaged { blob, chunk }) => {
                 warn!(%peer, %blob, chunk, "a peer reported a corrupt chunk from this node; verifying the local copy");
@@ -125,16 +126,17 @@ async fn answer(
             }
             Err(reason) => {
                 let refusal = encode(&ChunkReply::Refused(reason.clone()), Bytes::new());
-                send(&mut stream, &refusal, patience).await?;
+                send(&mut stream, &refusal, stream_timeout).await?;
                 return Err(reason);
             }
         }
     }
 }
 
-async fn send(stream: &mut FrameStream, frame: &Frame, patience: Duration) -> Result<(), String> {
-    let sent =
-        timeout(patience, stream.send(frame)).await.map_err(|_| "it sends requests but does not read the responses")?;
+async fn send(stream: &mut FrameStream, frame: &Frame, stream_timeout: Duration) -> Result<(), String> {
+    let sent = timeout(stream_timeout, stream.send(frame))
+        .await
+        .map_err(|_| "it sends requests but does not read the responses")?;
     sent.map_err(|error| error.to_string())
 }
 

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::derive::{Derived, Deriver, tests as derive_tests};
 use super::fetch::{FetchError, Fetcher};
 use super::link::NoCloud;
-use super::serve::{FindSlice, PATIENCE, STREAMS_MAX, ServeHandles, serve_within};
+use super::serve::{FindSlice, STREAM_TIMEOUT, STREAMS_MAX, ServeHandles, serve_with_timeout};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::uploads::Uploads;
 use super::wire::{Ask, ChunkReply, PROTOCOL, asked, encode, request};
@@ -59,10 +59,10 @@ impl Node {
 
     /// Starts serving its blobs.
     fn serve(&mut self, bytes_per_s: Option<u64>) {
-        self.serve_within(PATIENCE, bytes_per_s);
+        self.serve_with_timeout(STREAM_TIMEOUT, bytes_per_s);
     }
 
-    fn serve_within(&mut self, patience: Duration, bytes_per_s: Option<u64>) {
+    fn serve_with_timeout(&mut self, stream_timeout: Duration, bytes_per_s: Option<u64>) {
         let (complain, damaged) = mpsc::channel(8);
         self.damaged = Some(damaged);
         let (blobs, metrics) = (self.blobs.clone(), self.metrics.clone());
@@ -77,7 +77,7 @@ impl Node {
             damaged: complain,
             metrics,
         };
-        tokio::spawn(serve_within(patience, incoming, handles));
+        tokio::spawn(serve_with_timeout(stream_timeout, incoming, handles));
     }
 
     /// Handles each incoming stream with `misbehave`.
@@ -119,7 +119,7 @@ impl Node {
 }
 
 /// Makes them members of one mesh.
-fn acquaint(nodes: &[&Node]) {
+fn connect_all(nodes: &[&Node]) {
     let all: BTreeMap<_, _> =
         nodes.iter().map(|node| (node.gossip.local_peer_id(), node.gossip.listen_addresses())).collect();
     for node in nodes {
@@ -138,14 +138,14 @@ async fn fetch(fetcher: &Fetcher, entry: &BlobEntry, sources: &[BlobSource]) -> 
 }
 
 /// Accepts requests and never replies.
-async fn say_nothing(mut stream: FrameStream) {
+async fn never_reply(mut stream: FrameStream) {
     while let Ok(Some(_)) = stream.recv().await {
         sleep(LIMIT).await;
     }
 }
 
 /// Replies with corrupt chunks.
-async fn lie(mut stream: FrameStream) {
+async fn send_corrupt_chunks(mut stream: FrameStream) {
     while let Ok(Some(frame)) = stream.recv().await {
         if let Ok(Ask::Chunk { chunk, .. }) = asked(&frame) {
             let payload = Bytes::from(vec![0; CHUNK_BYTES]);
@@ -159,7 +159,7 @@ async fn lie(mut stream: FrameStream) {
 #[tokio::test]
 async fn a_blob_comes_from_all_who_have_it_and_each_byte_once() {
     let (mut one, mut two, home) = (Node::new().await, Node::new().await, Node::new().await);
-    acquaint(&[&one, &two, &home]);
+    connect_all(&[&one, &two, &home]);
     let content = content(40);
     let entry = one.blobs.put(&content).unwrap();
     two.blobs.put(&content).unwrap();
@@ -182,12 +182,12 @@ async fn a_blob_comes_from_all_who_have_it_and_each_byte_once() {
 #[tokio::test]
 async fn a_source_that_sends_nothing_or_lies_is_done_without() {
     let (mut honest, silent, liar, home) = (Node::new().await, Node::new().await, Node::new().await, Node::new().await);
-    acquaint(&[&honest, &silent, &liar, &home]);
+    connect_all(&[&honest, &silent, &liar, &home]);
     let content = content(30);
     let entry = honest.blobs.put(&content).unwrap();
     honest.serve(Some(20 << 20));
-    silent.misbehave(say_nothing);
-    liar.misbehave(lie);
+    silent.misbehave(never_reply);
+    liar.misbehave(send_corrupt_chunks);
     let fetcher = home.fetcher();
     let sources = [honest.source("honest"), silent.source("silent"), liar.source("liar")];
     fetch(&fetcher, &entry, &sources).await.unwrap();
@@ -201,9 +201,9 @@ async fn a_source_that_sends_nothing_or_lies_is_done_without() {
 #[tokio::test]
 async fn who_does_not_read_or_does_not_ask_keeps_no_place_for_ever() {
     let (mut holder, rude, home) = (Node::new().await, Node::new().await, Node::new().await);
-    acquaint(&[&holder, &rude, &home]);
+    connect_all(&[&holder, &rude, &home]);
     let entry = holder.blobs.put(&content(3)).unwrap();
-    holder.serve_within(Duration::from_millis(500), None);
+    holder.serve_with_timeout(Duration::from_millis(500), None);
     let mut streams = Vec::new();
     for number in 0..STREAMS_MAX {
         let mut stream = rude.gossip.open(holder.gossip.local_peer_id(), PROTOCOL).await.unwrap();
@@ -224,7 +224,7 @@ async fn who_does_not_read_or_does_not_ask_keeps_no_place_for_ever() {
 #[tokio::test]
 async fn a_member_reads_blobs_through_before_it_says_that_it_has_them() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let [whole, gone, damaged, set_back] = [1, 2, 3, 4].map(|chunks| holder.blobs.put(&content(chunks)).unwrap());
     std::fs::remove_file(holder.path(&gone)).unwrap();
     holder.flip(&damaged, 2);
@@ -240,7 +240,7 @@ async fn a_member_reads_blobs_through_before_it_says_that_it_has_them() {
 #[tokio::test]
 async fn one_of_the_nodes_that_lack_a_blob_reads_it_from_the_cloud() {
     let (mut one, mut two) = (Node::new().await, Node::new().await);
-    acquaint(&[&one, &two]);
+    connect_all(&[&one, &two]);
     one.serve(None);
     two.serve(None);
     let claim = async |own: &Node, other: &Node, blob: BlobId| {
@@ -263,7 +263,7 @@ async fn one_of_the_nodes_that_lack_a_blob_reads_it_from_the_cloud() {
 #[tokio::test]
 async fn an_only_source_with_a_flipped_bit_is_told_and_the_rest_is_kept() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let content = content(6);
     let entry = holder.blobs.put(&content).unwrap();
     holder.flip(&entry, 3);
@@ -277,7 +277,7 @@ async fn an_only_source_with_a_flipped_bit_is_told_and_the_rest_is_kept() {
     assert_eq!(told, Some(entry.id));
     // Verified chunks are not fetched again, even from another source.
     let mut other = Node::new().await;
-    acquaint(&[&holder, &home, &other]);
+    connect_all(&[&holder, &home, &other]);
     other.blobs.put(&content).unwrap();
     other.serve(None);
     fetch(&fetcher, &entry, &[other.source("other")]).await.unwrap();
@@ -288,7 +288,7 @@ async fn an_only_source_with_a_flipped_bit_is_told_and_the_rest_is_kept() {
 #[tokio::test]
 async fn of_a_damaged_blob_only_the_bad_chunks_come_again() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let content = content(8);
     let entry = holder.blobs.put(&content).unwrap();
     home.blobs.put(&content).unwrap();
@@ -316,7 +316,7 @@ async fn of_a_damaged_blob_only_the_bad_chunks_come_again() {
 #[tokio::test]
 async fn who_asks_for_what_was_cut_short_is_told_so() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let entry = holder.blobs.put(&content(3)).unwrap();
     std::fs::File::options().write(true).open(holder.path(&entry)).unwrap().set_len(9).unwrap();
     holder.serve(None);
@@ -327,7 +327,7 @@ async fn who_asks_for_what_was_cut_short_is_told_so() {
 #[tokio::test]
 async fn one_of_two_sources_may_end_in_the_middle() {
     let (mut stays, mut goes, home) = (Node::new().await, Node::new().await, Node::new().await);
-    acquaint(&[&stays, &goes, &home]);
+    connect_all(&[&stays, &goes, &home]);
     let content = content(60);
     let entry = stays.blobs.put(&content).unwrap();
     goes.blobs.put(&content).unwrap();
@@ -350,7 +350,7 @@ async fn one_of_two_sources_may_end_in_the_middle() {
 #[tokio::test]
 async fn a_fetch_that_was_given_up_goes_on_where_it_was() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let content = content(40);
     let entry = holder.blobs.put(&content).unwrap();
     holder.serve(Some(30 << 20));
@@ -375,7 +375,7 @@ async fn a_blob_that_does_not_fit_is_refused_and_the_next_one_comes() {
     let mut home = Node::new().await;
     let folder = tempfile::tempdir().unwrap();
     home.blobs = Arc::new(Blobs::open_within(folder.path(), Some(5 << 20)).unwrap());
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let (large, small) = (holder.blobs.put(&content(6)).unwrap(), holder.blobs.put(&content(3)).unwrap());
     holder.serve(None);
     let fetcher = home.fetcher();
@@ -388,7 +388,7 @@ async fn a_blob_that_does_not_fit_is_refused_and_the_next_one_comes() {
 #[tokio::test]
 async fn who_has_exact_weights_gives_their_slices_and_no_more_bytes_than_these() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let (manifest, sliced) = derive_tests::model(&holder.blobs);
     let expert = manifest.experts.values().next().unwrap().clone();
     let wanted = [&manifest.trunk[0].slices.base, &manifest.trunk[0].slices.refine].map(|slice| slice.clone().unwrap());
@@ -413,7 +413,7 @@ async fn who_has_exact_weights_gives_their_slices_and_no_more_bytes_than_these()
 #[tokio::test]
 async fn a_manifest_that_two_want_at_once_is_had_by_both() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
-    acquaint(&[&holder, &home]);
+    connect_all(&[&holder, &home]);
     let content = content(1);
     let entry = holder.blobs.put(&content).unwrap();
     holder.serve(None);

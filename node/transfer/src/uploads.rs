@@ -15,7 +15,7 @@ const YIELD_MAX: Duration = Duration::from_millis(50);
 /// Maximum wait for another chunk's upload, whose receiver may be slow or stalled.
 const TURN_MAX: Duration = Duration::from_secs(1);
 /// Time after a call during which more calls are expected.
-const LATELY: Duration = Duration::from_secs(1);
+const CALL_ACTIVE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The node's upload throttle. Clones are cheap and share their state.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub struct Uploads(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    pace: Option<Mutex<Pace>>,
+    limiter: Option<Mutex<RateLimiter>>,
     calls: watch::Sender<Calls>,
     /// Serializes uploads while this node is serving calls.
     one: Semaphore,
@@ -32,30 +32,30 @@ struct Inner {
 /// Expert calls that this node computes.
 #[derive(Debug, Default)]
 struct Calls {
-    underway: usize,
+    running: usize,
     last: Option<Instant>,
 }
 
 impl Uploads {
     /// Creates a throttle with an optional rate limit.
     pub fn new(bytes_per_s: Option<u64>) -> Self {
-        let pace = bytes_per_s.map(|rate| Mutex::new(Pace { bytes_per_s: rate, next: Instant::now() }));
-        Self(Arc::new(Inner { pace, calls: watch::Sender::default(), one: Semaphore::new(1) }))
+        let limiter = bytes_per_s.map(|rate| Mutex::new(RateLimiter { bytes_per_s: rate, next: Instant::now() }));
+        Self(Arc::new(Inner { limiter, calls: watch::Sender::default(), one: Semaphore::new(1) }))
     }
 
     /// Marks an expert call as running until the guard is dropped.
     pub fn yield_to_call(&self) -> CallGuard<'_> {
-        self.0.calls.send_modify(|calls| calls.underway += 1);
+        self.0.calls.send_modify(|calls| calls.running += 1);
         CallGuard(self)
     }
 
     /// Waits until a chunk of `bytes` may be sent. Hold the returned permit while sending.
     pub async fn turn(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        if let Some(pace) = &self.0.pace {
-            let wait = pace.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now(), bytes);
+        if let Some(limiter) = &self.0.limiter {
+            let wait = limiter.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now(), bytes);
             sleep(wait).await;
         }
-        let is_called = self.0.calls.borrow().last.is_some_and(|last| last.elapsed() < LATELY);
+        let is_called = self.0.calls.borrow().last.is_some_and(|last| last.elapsed() < CALL_ACTIVE_PERIOD);
         if !is_called {
             return None;
         }
@@ -67,7 +67,7 @@ impl Uploads {
     /// Waits for running calls to finish, with a timeout.
     pub async fn give_way(&self) {
         let mut calls = self.0.calls.subscribe();
-        let _ = timeout(YIELD_MAX, calls.wait_for(|calls| calls.underway == 0)).await;
+        let _ = timeout(YIELD_MAX, calls.wait_for(|calls| calls.running == 0)).await;
     }
 }
 
@@ -78,7 +78,7 @@ pub struct CallGuard<'a>(&'a Uploads);
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.0.0.calls.send_modify(|calls| {
-            calls.underway -= 1;
+            calls.running -= 1;
             calls.last = Some(Instant::now());
         });
     }
@@ -86,13 +86,13 @@ impl Drop for CallGuard<'_> {
 
 /// A rate limiter that allows no bursts.
 #[derive(Debug)]
-struct Pace {
+struct RateLimiter {
     bytes_per_s: u64,
     /// The earliest time for the next send.
     next: Instant,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Reserves `bytes` and returns the delay before they may be sent.
     fn take(&mut self, now: Instant, bytes: usize) -> Duration {
         let begins = self.next.max(now);
@@ -109,10 +109,10 @@ mod tests {
     fn bytes_leave_at_the_rate_and_a_pause_is_not_made_up_for() {
         let now = Instant::now();
         let second = Duration::from_secs(1);
-        let mut pace = Pace { bytes_per_s: 100, next: now };
-        assert_eq!([50, 100, 10].map(|bytes| pace.take(now, bytes)), [Duration::ZERO, second / 2, second * 3 / 2]);
+        let mut limiter = RateLimiter { bytes_per_s: 100, next: now };
+        assert_eq!([50, 100, 10].map(|bytes| limiter.take(now, bytes)), [Duration::ZERO, second / 2, second * 3 / 2]);
         let later = now + 10 * second;
-        assert_eq!([100, 100].map(|bytes| pace.take(later, bytes)), [Duration::ZERO, second]);
+        assert_eq!([100, 100].map(|bytes| limiter.take(later, bytes)), [Duration::ZERO, second]);
     }
 
     #[tokio::test]

@@ -96,10 +96,10 @@ impl Http {
         url: &Url,
         token: Option<&Secret>,
         range: Option<Range<u64>>,
-        is_repeat: bool,
+        is_retry: bool,
     ) -> Result<Part, Problem> {
         match range {
-            Some(range) => self.get_range(url, token, &range, is_repeat).await,
+            Some(range) => self.get_range(url, token, &range, is_retry).await,
             None => self.follow(url, token, None).await.map(|(_, part)| part),
         }
     }
@@ -135,7 +135,7 @@ impl Http {
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send(Method::GET, &at, token, range).await?;
             let Some(next) = redirect(&at, &response)? else {
-                let of_range = judge(response.status(), response.headers(), range)?;
+                let of_range = check_response(response.status(), response.headers(), range)?;
                 let total = if range.is_some() { of_range } else { response.content_length() };
                 let version = version(response.headers());
                 return Ok((at, Part { total, version, body: response.bytes_stream().map_err(unreachable).boxed() }));
@@ -181,7 +181,7 @@ fn redirect(from: &Url, response: &Response) -> Result<Option<Url>, Problem> {
 }
 
 /// Validates a response's status and headers. For a range request, returns the whole file's size if it is reported.
-fn judge(status: StatusCode, headers: &HeaderMap, asked: Option<&Range<u64>>) -> Result<Option<u64>, Problem> {
+fn check_response(status: StatusCode, headers: &HeaderMap, asked: Option<&Range<u64>>) -> Result<Option<u64>, Problem> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match (status.as_u16(), asked) {
         (206, Some(asked)) => {

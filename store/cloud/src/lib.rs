@@ -9,7 +9,7 @@
 //! | `hugging_face` | the Hub API's repository description | http, location |
 //! | `cache` | a repository in the local Hugging Face cache | environment, files |
 //! | `stores` | buckets and local folders, through `object_store` | http, location, environment |
-//! | `line` | concurrency limit, stall timeout and retry loop | http, retry, waits |
+//! | `limiter` | concurrency limit, stall timeout and retry loop | http, retry, waits |
 //! | `waits` | reports the pauses between attempts | error |
 //! | `http` | one request: proxies, tokens, redirects, ranges | retry, environment |
 //! | `retry` | backoff policy (pure) | error |
@@ -26,7 +26,7 @@ mod files;
 mod gguf;
 mod http;
 mod hugging_face;
-mod line;
+mod limiter;
 mod location;
 mod names;
 mod repository;

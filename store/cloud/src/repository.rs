@@ -9,7 +9,7 @@ use crate::files::{FILES_MAX, File, checked, shards};
 use crate::gguf::{self, Choice};
 use crate::http::{Http, Part, below};
 use crate::hugging_face::Sibling;
-use crate::line::{Body, Line};
+use crate::limiter::{Body, Limiter};
 use crate::location::{Location, Place, is_inside};
 use crate::names::{CONFIG, INDEX, SINGLE, TIKTOKEN, TOKENIZER};
 use crate::retry::Limits;
@@ -54,7 +54,7 @@ pub struct Cloud(Arc<Client>);
 struct Client {
     environment: Environment,
     http: Arc<Http>,
-    line: Arc<Line>,
+    limiter: Arc<Limiter>,
 }
 
 /// An open checkpoint at one version. Clones are cheap and share cached metadata.
@@ -69,7 +69,7 @@ struct Inner {
     source: Source,
     files: OnceCell<Vec<File>>,
     /// Each file's version at its first read.
-    states: Mutex<HashMap<String, State>>,
+    states: Mutex<HashMap<String, FileVersion>>,
 }
 
 /// One of the GGUF files that a repository has of a model.
@@ -100,13 +100,13 @@ enum Source {
 }
 
 /// A file's size and version tag. A server may omit either.
-struct State {
+struct FileVersion {
     total: Option<u64>,
     version: Option<String>,
 }
 
-impl State {
-    fn may_be(&self, other: &Self) -> bool {
+impl FileVersion {
+    fn is_compatible(&self, other: &Self) -> bool {
         self.total.zip(other.total).is_none_or(|(one, other)| one == other)
             && self.version.as_ref().zip(other.version.as_ref()).is_none_or(|(one, other)| one == other)
     }
@@ -116,26 +116,26 @@ impl Cloud {
     /// Creates a client with these proxies and credentials. Fails if a proxy address is invalid.
     pub fn new(environment: Environment, limits: Limits) -> Result<Self, Problem> {
         let http = Arc::new(Http::new(&environment, &limits)?);
-        Ok(Self(Arc::new(Client { environment, http, line: Arc::new(Line::new(limits)) })))
+        Ok(Self(Arc::new(Client { environment, http, limiter: Arc::new(Limiter::new(limits)) })))
     }
 
     /// A client for one command, whose variables override this client's. Both share the bound on parallel requests and the
     /// count of bytes.
     pub fn for_command(&self, variables: &Environment) -> Result<Self, Problem> {
-        let (environment, line) = (self.0.environment.overridden_by(variables), Arc::clone(&self.0.line));
-        let http = Arc::new(Http::new(&environment, &line.limits)?);
-        Ok(Self(Arc::new(Client { environment, http, line })))
+        let (environment, limiter) = (self.0.environment.overridden_by(variables), Arc::clone(&self.0.limiter));
+        let http = Arc::new(Http::new(&environment, &limiter.limits)?);
+        Ok(Self(Arc::new(Client { environment, http, limiter })))
     }
 
     /// Bytes of files and descriptions received so far, including retries. Reads from the Hugging Face cache do not
     /// count.
     pub fn bytes_read(&self) -> u64 {
-        self.0.line.bytes()
+        self.0.limiter.bytes()
     }
 
     /// Subscribes to the pauses before requests are repeated, including those of clients made by [`for_command`](Self::for_command).
     pub fn waits(&self) -> Waits {
-        self.0.line.waits.subscribe(tokio::time::Instant::now())
+        self.0.limiter.waits.subscribe(tokio::time::Instant::now())
     }
 
     /// Opens a repository. A branch or a tag is resolved to its commit by one request; a commit takes none.
@@ -148,7 +148,7 @@ impl Cloud {
             Inner { cloud: self.clone(), location, choice, source, files: OnceCell::new(), states: Mutex::default() };
         let repository = Repository(Arc::new(inner));
         if let Some(files) = files {
-            let files = repository.measured(files).await.map_err(|problem| repository.error(None, problem))?;
+            let files = repository.with_sizes(files).await.map_err(|problem| repository.error(None, problem))?;
             // Cannot fail, because the repository is not shared yet.
             let _ = repository.0.files.set(files);
         }
@@ -166,14 +166,14 @@ impl Cloud {
                 return Ok((Location(place, location.1.clone()), Source::Hub(Box::new(hub)), files));
             }
             Place::Bucket { scheme, bucket, folder } => {
-                let connect = self.0.line.limits.connect;
+                let connect = self.0.limiter.limits.connect;
                 let folder = Folder::of_bucket(*scheme, bucket, folder, environment, &self.0.http, connect).await?;
                 (location.0.clone(), Source::Store(folder))
             }
             Place::Web(url) => (location.0.clone(), Source::Web(url.clone())),
             Place::Folder(path) => {
                 let path = coel_os::path::canonicalize(path).map_err(Problem::from)?;
-                let folder = Folder::of_machine(&path)?;
+                let folder = Folder::of_local_path(&path)?;
                 (Place::Folder(path), Source::Store(folder))
             }
         };
@@ -244,7 +244,7 @@ impl Repository {
             return Some(String::new());
         }
         let states = self.0.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let State { total, version } = states.get(name)?;
+        let FileVersion { total, version } = states.get(name)?;
         Some(format!("{} bytes, {}", (*total)?, version.as_ref()?))
     }
 
@@ -278,8 +278,8 @@ impl Repository {
         Reader::new(self.clone(), name.to_owned(), range)
     }
 
-    pub(crate) fn line(&self) -> &Arc<Line> {
-        &self.0.cloud.0.line
+    pub(crate) fn limiter(&self) -> &Arc<Limiter> {
+        &self.0.cloud.0.limiter
     }
 
     pub(crate) fn error(&self, file: Option<&str>, problem: Problem) -> Error {
@@ -287,24 +287,24 @@ impl Repository {
     }
 
     /// One request for a file, or for a range of it.
-    pub(crate) async fn get(&self, name: &str, range: Option<Range<u64>>, is_repeat: bool) -> Result<Body, Problem> {
+    pub(crate) async fn get(&self, name: &str, range: Option<Range<u64>>, is_retry: bool) -> Result<Body, Problem> {
         if !is_inside(name) {
             return Err(Problem::UnsafeName(name.into()));
         }
         let body = match self.find_cached(name).await? {
             Some(path) => {
-                let mut body = self.line().open(get_local(&path, range)).await?;
+                let mut body = self.limiter().open(get_local(&path, range)).await?;
                 body.is_local = true;
                 body
             }
-            None => self.line().open(self.request(name, range, is_repeat)).await?,
+            None => self.limiter().open(self.request(name, range, is_retry)).await?,
         };
-        let state = State { total: body.part.total, version: body.part.version.clone() };
+        let state = FileVersion { total: body.part.total, version: body.part.version.clone() };
         if state.total.zip(self.listed_bytes(name)).is_some_and(|(total, listed)| total != listed) {
             return Err(Problem::Changed);
         }
         let mut states = self.0.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = states.get(name).is_none_or(|first| first.may_be(&state));
+        let is_same = states.get(name).is_none_or(|first| first.is_compatible(&state));
         states.entry(name.to_owned()).or_insert(state);
         if is_same { Ok(body) } else { Err(Problem::Changed) }
     }
@@ -315,21 +315,21 @@ impl Repository {
         files.binary_search_by(|file| file.name.as_str().cmp(name)).ok().map(|index| files[index].bytes)
     }
 
-    async fn request(&self, name: &str, range: Option<Range<u64>>, is_repeat: bool) -> Result<Part, Problem> {
+    async fn request(&self, name: &str, range: Option<Range<u64>>, is_retry: bool) -> Result<Part, Problem> {
         let http = &self.0.cloud.0.http;
         match &self.0.source {
             Source::Hub(hub) => {
-                let part = http.get(&hub.url(name)?, hub.token.as_ref(), range, is_repeat).await?;
+                let part = http.get(&hub.url(name)?, hub.token.as_ref(), range, is_retry).await?;
                 // The commit fixes the content, and the Hub's hosts tag it differently.
                 Ok(Part { version: None, ..part })
             }
-            Source::Web(folder) => http.get(&below(folder, name.split('/')), None, range, is_repeat).await,
+            Source::Web(folder) => http.get(&below(folder, name.split('/')), None, range, is_retry).await,
             Source::Store(folder) => folder.get(name, range).await,
         }
     }
 
     async fn whole(&self, name: &str, most: u64) -> Result<Vec<u8>, Problem> {
-        self.line().persist(async |is_repeat| self.get(name, None, is_repeat).await?.collect(most).await).await
+        self.limiter().with_retries(async |is_retry| self.get(name, None, is_retry).await?.collect(most).await).await
     }
 
     async fn list(&self) -> Result<Vec<File>, Problem> {
@@ -340,13 +340,13 @@ impl Repository {
         match &self.0.source {
             Source::Hub(hub) => {
                 let description = self.0.cloud.describe(&hub.name, &hub.commit, self.0.choice.as_ref()).await?;
-                self.measured(description.siblings).await
+                self.with_sizes(description.siblings).await
             }
             Source::Store(folder) => {
-                let line = self.line();
-                let files = line.persist(async |_| {
-                    let _turn = line.turn().await;
-                    line.in_time(folder.list()).await
+                let limiter = self.limiter();
+                let files = limiter.with_retries(async |_| {
+                    let _permit = limiter.acquire().await;
+                    limiter.with_timeout(folder.list()).await
                 });
                 checked(files.await?)
             }
@@ -380,12 +380,12 @@ impl Repository {
                 Err(problem) => Err(problem),
             }
         });
-        let files: Vec<_> = files.buffered(self.line().limits.parallel.max(1)).try_collect().await?;
+        let files: Vec<_> = files.buffered(self.limiter().limits.parallel.max(1)).try_collect().await?;
         checked(files.into_iter().flatten().collect())
     }
 
     /// Fetches the sizes that a description omits.
-    async fn measured(&self, files: Vec<Sibling>) -> Result<Vec<File>, Problem> {
+    async fn with_sizes(&self, files: Vec<Sibling>) -> Result<Vec<File>, Problem> {
         if files.len() > FILES_MAX {
             return Err(Problem::TooLong { bytes: files.len() as u64, most: FILES_MAX as u64 });
         }
@@ -399,20 +399,20 @@ impl Repository {
             };
             Ok::<_, Problem>(File { name, bytes })
         });
-        let files: Vec<_> = files.buffered(self.line().limits.parallel.max(1)).try_collect().await?;
+        let files: Vec<_> = files.buffered(self.limiter().limits.parallel.max(1)).try_collect().await?;
         checked(files)
     }
 
     /// A file's size, from the Hub's resolve headers or else from a one-byte range request.
     async fn length(&self, name: &str) -> Result<u64, Problem> {
-        let length = self.line().persist(async |is_repeat| {
+        let length = self.limiter().with_retries(async |is_retry| {
             if let Source::Hub(hub) = &self.0.source
                 && is_inside(name)
                 && let Some(bytes) = self.resolve_hub(hub, name).await?.bytes
             {
                 return Ok(bytes);
             }
-            let mut body = self.get(name, Some(0..1), is_repeat).await?;
+            let mut body = self.get(name, Some(0..1), is_retry).await?;
             while body.next().await?.is_some() {}
             body.part.total.ok_or_else(|| Problem::Malformed(format!("the server does not report the size of {name}")))
         });

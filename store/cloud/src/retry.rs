@@ -49,12 +49,12 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     /// Records received bytes.
-    pub(crate) fn came(&mut self, bytes: usize) {
+    pub(crate) fn record_received(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 
     /// Whether an earlier attempt failed.
-    pub(crate) fn is_repeat(&self) -> bool {
+    pub(crate) fn is_retry(&self) -> bool {
         self.failed > 0
     }
 
@@ -141,10 +141,10 @@ mod tests {
         let limits = Limits { attempts: 2, ..Limits::default() };
         let mut attempts = Attempts::default();
         for _ in 0..10 {
-            attempts.came(PROGRESS_BYTES as usize);
+            attempts.record_received(PROGRESS_BYTES as usize);
             assert!(attempts.pause(&Problem::BrokenOff { missing: 1 }, &limits, 0.0).is_some());
         }
-        attempts.came(10);
+        attempts.record_received(10);
         assert_eq!(attempts.pause(&Problem::BrokenOff { missing: 1 }, &limits, 0.0), None);
     }
 

@@ -50,7 +50,7 @@ impl Folder {
     }
 
     /// A local folder.
-    pub(crate) fn of_machine(path: &std::path::Path) -> Result<Self, Problem> {
+    pub(crate) fn of_local_path(path: &std::path::Path) -> Result<Self, Problem> {
         let store = LocalFileSystem::new_with_prefix(path).map_err(problem)?;
         Ok(Self { store: Arc::new(store), path: Path::ROOT, local: Some(path.to_owned()) })
     }

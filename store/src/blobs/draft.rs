@@ -72,8 +72,8 @@ impl Write for Hashed {
         let full = |full| std::io::Error::new(std::io::ErrorKind::StorageFull, BlobError::Full(full));
         self.blobs.0.room.check(wanted).map_err(full)?;
         quota.resize(0, wanted).map_err(|over| std::io::Error::new(std::io::ErrorKind::QuotaExceeded, over))?;
-        let written = self.file.write(bytes).inspect_err(|_| quota.give_back(wanted))?;
-        quota.give_back(wanted - written as u64);
+        let written = self.file.write(bytes).inspect_err(|_| quota.release_bytes(wanted))?;
+        quota.release_bytes(wanted - written as u64);
         self.hash(&bytes[..written])?;
         Ok(written)
     }
@@ -208,7 +208,7 @@ impl Blobs {
         let path = self.partial_path(&id);
         let before = quota::length(&path);
         let opened = resume(&path).map_err(io(&path));
-        self.0.quota.give_back(before.saturating_sub(quota::length(&path)));
+        self.0.quota.release_bytes(before.saturating_sub(quota::length(&path)));
         let (file, chunks, hasher) = opened.inspect_err(|_| _ = lock(&self.0.receiving).remove(&id))?;
         let hashed =
             Hashed { blobs: self.clone(), file, hasher: Box::new(hasher), chunks: Some(chunks), closed: false };

@@ -89,7 +89,7 @@ impl Partial {
         blobs.0.quota.resize(there, entry.bytes)?;
         let opened = Self::open_file(&path, entry);
         if opened.is_err() {
-            blobs.0.quota.give_back(entry.bytes.saturating_sub(quota::length(&path)));
+            blobs.0.quota.release_bytes(entry.bytes.saturating_sub(quota::length(&path)));
         }
         let (file, have) = opened.map_err(io(&path))?;
         let chunks = have.iter().filter(|have| **have).count();
@@ -210,7 +210,7 @@ impl Drop for Partial {
     fn drop(&mut self) {
         if !self.moved {
             // Release the quota that was reserved for the rest of the blob.
-            self.blobs.0.quota.give_back(self.entry.bytes.saturating_sub(quota::length(&self.path)));
+            self.blobs.0.quota.release_bytes(self.entry.bytes.saturating_sub(quota::length(&self.path)));
         }
         release(&self.blobs, &self.entry.id);
     }

@@ -51,7 +51,7 @@ impl Quota {
     }
 
     /// Releases bytes after a file shrank or was deleted.
-    pub fn give_back(&self, bytes: u64) {
+    pub fn release_bytes(&self, bytes: u64) {
         let mut usage = lock(&self.0);
         usage.used_bytes = usage.used_bytes.saturating_sub(bytes);
     }

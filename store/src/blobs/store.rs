@@ -411,7 +411,7 @@ impl Blobs {
         let bytes = quota::length(path);
         match removal::remove_file(path) {
             Ok(()) => {
-                self.0.quota.give_back(bytes);
+                self.0.quota.release_bytes(bytes);
                 self.0.deletions.fetch_add(1, Ordering::Relaxed);
                 self.0.changes.send_replace(());
                 Ok(true)
@@ -428,7 +428,7 @@ impl Blobs {
         }
         let replaced = quota::length(to);
         renames.rename(from, to).map_err(io(to))?;
-        self.0.quota.give_back(replaced);
+        self.0.quota.release_bytes(replaced);
         Ok(())
     }
 

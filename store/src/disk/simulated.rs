@@ -17,9 +17,9 @@ type Values = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// One disk; cloning the handle is cheap. It outlives the processes that use it.
 #[derive(Clone)]
-pub struct SimulatedDisk(Arc<Platter>);
+pub struct SimulatedDisk(Arc<Device>);
 
-struct Platter {
+struct Device {
     simulation: Simulation,
     /// The range of sync latencies.
     latency: Range<Duration>,
@@ -36,14 +36,14 @@ struct Contents {
     pending: VecDeque<(WriteBatch, Option<Ack>)>,
     syncing: bool,
     /// Counts power cuts and restores. A sync that started before one never completes.
-    ends: u64,
+    generation: u64,
     full: bool,
     when_full: WhenFull,
     /// Writes that are waiting for free space.
     held: Vec<Held>,
     unsynced: Option<Vec<u8>>,
     /// Injected fault: writes to a full disk fail even under [`WhenFull::Wait`].
-    impatient: bool,
+    never_waits: bool,
     /// Writes that were acknowledged without a sync, which a power cut loses.
     volatile: Vec<WriteBatch>,
 }
@@ -78,7 +78,7 @@ impl WriteBatch {
 impl SimulatedDisk {
     /// An empty disk, each of whose syncs takes a time in `latency`.
     pub fn new(simulation: &Simulation, latency: Range<Duration>) -> Self {
-        Self(Arc::new(Platter {
+        Self(Arc::new(Device {
             simulation: simulation.clone(),
             latency,
             contents: Mutex::default(),
@@ -107,7 +107,7 @@ impl SimulatedDisk {
         let lost = (std::mem::take(&mut contents.pending), std::mem::take(&mut contents.held));
         contents.readable = contents.durable.clone();
         contents.syncing = false;
-        contents.ends += 1;
+        contents.generation += 1;
         drop(contents);
         self.0.waits_for.send_replace(None);
         // Drop outside the lock, because destructors wake the waiting tasks.
@@ -131,7 +131,7 @@ impl SimulatedDisk {
         contents.pending.clear();
         contents.held.clear();
         contents.syncing = false;
-        contents.ends += 1;
+        contents.generation += 1;
         drop(contents);
         self.0.waits_for.send_replace(None);
     }
@@ -159,7 +159,7 @@ impl SimulatedDisk {
 
     /// Injects a fault: writes to a full disk fail instead of waiting.
     pub fn refuses_when_full(&self) {
-        lock(&self.0.contents).impatient = true;
+        lock(&self.0.contents).never_waits = true;
     }
 }
 
@@ -172,19 +172,19 @@ impl Held {
     }
 }
 
-impl Platter {
+impl Device {
     fn sync(self: Arc<Self>) {
         let width = (self.latency.end - self.latency.start).as_nanos() as u64;
         let latency = self.latency.start + Duration::from_nanos(self.simulation.random() % width.max(1));
-        let (count, ends) = {
+        let (count, generation) = {
             let contents = lock(&self.contents);
-            (contents.pending.len(), contents.ends)
+            (contents.pending.len(), contents.generation)
         };
         let simulation = self.simulation.clone();
         simulation.clone().spawn(async move {
             simulation.sleep(latency).await;
             let mut contents = lock(&self.contents);
-            if contents.ends != ends {
+            if contents.generation != generation {
                 return;
             }
             let synced: Vec<_> = contents.pending.drain(..count).collect();
@@ -207,7 +207,7 @@ impl Database for SimulatedDisk {
 
     fn submit(&self, batch: WriteBatch, applied: Option<Ack>, durable: Ack) {
         let mut contents = lock(&self.0.contents);
-        if contents.full && contents.when_full == WhenFull::Wait && !contents.impatient {
+        if contents.full && contents.when_full == WhenFull::Wait && !contents.never_waits {
             contents.held.push(Held { batch, applied, durable });
             drop(contents);
             self.0.waits_for.send_replace(Some(self.no_room()));
@@ -218,8 +218,8 @@ impl Database for SimulatedDisk {
             return Held { batch, applied, durable }.refuse(self.no_room());
         }
         batch.apply(&mut contents.readable);
-        let lied = contents.unsynced.as_ref().is_some_and(|prefix| batch.is_below(prefix));
-        let idle = if lied {
+        let skips_sync = contents.unsynced.as_ref().is_some_and(|prefix| batch.is_below(prefix));
+        let idle = if skips_sync {
             contents.volatile.push(batch);
             drop(contents);
             durable(Ok(()));

@@ -437,7 +437,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     /// Opens a database whose reported free space is half of its reserve plus `free`.
-    fn told(folder: &Path, free: &Arc<AtomicU64>) -> Result<Disk, OpenError> {
+    fn open_with_free_space(folder: &Path, free: &Arc<AtomicU64>) -> Result<Disk, OpenError> {
         let free = Arc::clone(free);
         let room = Room::of(folder, DATABASE_RESERVE_BYTES)
             .with(move |_| Ok((DATABASE_RESERVE_BYTES / 2).saturating_add(free.load(Ordering::Relaxed))));
@@ -468,7 +468,7 @@ mod tests {
     #[tokio::test]
     async fn a_full_disk_costs_nothing_but_what_it_refuses() {
         let (folder, free) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));
-        let disk = told(folder.path(), &free).unwrap();
+        let disk = open_with_free_space(folder.path(), &free).unwrap();
         disk.write(value(b"a", 9)).await.unwrap();
         free.store(0, Ordering::Relaxed);
         let refused = disk.write(value(b"b", 9)).await.unwrap_err();
@@ -482,16 +482,16 @@ mod tests {
         disk.closed().await;
 
         free.store(0, Ordering::Relaxed);
-        let full = told(folder.path(), &free).map(drop).unwrap_err();
+        let full = open_with_free_space(folder.path(), &free).map(drop).unwrap_err();
         assert!(matches!(full, OpenError::Full(_)), "{full}");
         free.store(u64::MAX, Ordering::Relaxed);
-        assert_eq!(told(folder.path(), &free).unwrap().get(b"b").unwrap(), Some(vec![7; 9]));
+        assert_eq!(open_with_free_space(folder.path(), &free).unwrap().get(b"b").unwrap(), Some(vec![7; 9]));
     }
 
     #[tokio::test]
     async fn writes_that_wait_for_room_are_done_in_order_and_others_are_acknowledged() {
         let (folder, free) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));
-        let disk = told(folder.path(), &free).unwrap();
+        let disk = open_with_free_space(folder.path(), &free).unwrap();
         disk.when_full(WhenFull::Wait);
         free.store(DATABASE_RESERVE_BYTES, Ordering::Relaxed);
         disk.write(value(b"small", 9)).await.unwrap();

@@ -21,7 +21,7 @@ use super::raft::published::Subscription;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::state_machine::StateMachine;
 use super::raft::types::{Metrics, Operation, RaftNode};
-use super::rollback::recall::{self, Recollection};
+use super::rollback::recall::{self, RollbackDetector};
 use super::rollback::standing::{Progress, Standing};
 use super::timing::Timing;
 use super::voting::attendance::{self, Attendance};
@@ -46,9 +46,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// Timeout for a new mesh's creator to become leader. It is alone, so only a stalled disk takes this long.
-const CREATE_PATIENCE: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a shutdown waits for the last reader of the database.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle on this node's log; cloning it is cheap.
 #[derive(Clone)]
@@ -96,7 +96,7 @@ impl Log {
         let alone = BTreeMap::from([(identity.node, RaftNode { peer: me.peer.clone() })]);
         log.0.raft.initialize(alone).await.map_err(|error| LogError::Fatal(error.to_string()))?;
         let command = Command::CreateMesh { mesh: identity.mesh, member: me };
-        match log.propose(command, CREATE_PATIENCE).await {
+        match log.propose(command, CREATE_TIMEOUT).await {
             Ok(Outcome::Joined { .. }) => Ok(log),
             Ok(other) => Err(LogError::Fatal(format!("the new mesh answered {other:?}"))),
             Err(error) => Err(LogError::Fatal(error.to_string())),
@@ -208,7 +208,7 @@ impl Log {
         store.resign().await?;
         let history = Arc::default();
         let (machine, published) = StateMachine::open(disk.clone(), Arc::clone(&history), timing.digests_kept)?;
-        let recollection = Recollection::new(store.clone(), creates, history)?;
+        let rollback = RollbackDetector::new(store.clone(), creates, history)?;
         // Wait for space, because openraft stops permanently if a write fails.
         disk.when_full(WhenFull::Wait);
         let full = disk.full();
@@ -239,7 +239,7 @@ impl Log {
         let followed = follow(Sources {
             metrics: raft.metrics(),
             full: full.clone(),
-            standing: recollection.standing(),
+            standing: rollback.standing(),
             timing,
             links: Arc::clone(&links),
             voters,
@@ -268,13 +268,13 @@ impl Log {
             departure: tokio::sync::Mutex::default(),
             admissions: AdmissionCache::default(),
             elections: Arc::clone(&elections),
-            recollection,
+            rollback,
             full,
         });
         runtime::spawn(heartbeats.run(local.raft.metrics()));
         runtime::spawn(note_applied(local.raft.metrics(), Arc::clone(&local.timeline)));
-        runtime::spawn(recall::remember(Arc::downgrade(&local)));
-        runtime::spawn(recall::remember_loss(Arc::downgrade(&local)));
+        runtime::spawn(recall::persist_records(Arc::downgrade(&local)));
+        runtime::spawn(recall::persist_invalidation(Arc::downgrade(&local)));
         runtime::spawn(attendance::count(Arc::downgrade(&local)));
         if !creates {
             runtime::spawn(recall::drive(Arc::downgrade(&local)));
@@ -333,12 +333,12 @@ impl Log {
 
     /// The result of rollback detection for this node's log.
     pub fn standing(&self) -> watch::Receiver<Standing> {
-        self.0.recollection.standing()
+        self.0.rollback.standing()
     }
 
     /// The members whose logs have diverged from this node's, each with an index at which the digests differ.
     pub fn parted(&self) -> watch::Receiver<BTreeMap<NodeId, u64>> {
-        self.0.recollection.parted()
+        self.0.rollback.diverged()
     }
 
     /// The log's fatal error, if any. The state is then frozen, and this node takes no part in consensus until it
@@ -354,12 +354,12 @@ impl Log {
 
     /// This node's progress, which other members record for rollback detection.
     pub fn progress(&self) -> Progress {
-        self.0.recollection.progress(&self.0)
+        self.0.rollback.progress(&self.0)
     }
 
     /// Records the progress that member `node` reports.
     pub fn heard(&self, node: NodeId, progress: Progress) {
-        self.0.recollection.heard(&self.0, node, progress);
+        self.0.rollback.heard(&self.0, node, progress);
         // Trust only the leader: another member may be ahead on a diverged history.
         if *self.leader().borrow() == Some(node) {
             lock(&self.0.timeline).note(progress.applied.index, runtime::now());
@@ -518,7 +518,7 @@ impl Log {
         lock(&self.0.links).close();
         // An error means that the log has stopped already.
         let _ = self.0.raft.shutdown().await;
-        self.0.recollection.close();
+        self.0.rollback.close();
         let Some(disk) = lock(&self.0.disk).take() else { return };
         // Closing waits for the writer thread. Replication tasks may hold handles for a moment longer.
         let closed = async {
@@ -526,7 +526,7 @@ impl Log {
                 closed.await;
             }
         };
-        if runtime::timeout(CLOSE_PATIENCE, closed).await.is_err() {
+        if runtime::timeout(CLOSE_TIMEOUT, closed).await.is_err() {
             tracing::warn!("the log's database is still being read");
         }
     }

@@ -7,7 +7,7 @@ use super::raft::network::Transport;
 use super::raft::published::Subscription;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::types::{LogId, TypeConfig, Vote};
-use super::rollback::recall::Recollection;
+use super::rollback::recall::RollbackDetector;
 use super::rollback::standing::{Contradiction, Electors, votes_alone};
 use super::timing::Timing;
 use super::voting::attendance::Attendance;
@@ -54,7 +54,7 @@ pub(super) struct LocalMember {
     pub attendance: Attendance,
     pub admissions: AdmissionCache,
     pub elections: Arc<Elections>,
-    pub recollection: Recollection,
+    pub rollback: RollbackDetector,
     /// The full disk that is blocking writes, if any.
     pub full: watch::Receiver<Option<FullDisk>>,
 }
@@ -121,7 +121,7 @@ impl LocalMember {
         let named = named.into_iter().map(|log_id| (log_id.index, log_id));
         let found = Contradiction::find(named, committed.index(), own);
         if let Some(found) = found {
-            self.recollection.contradicted(self, leader.node_id, found);
+            self.rollback.contradicted(self, leader.node_id, found);
         }
         found.is_some()
     }
@@ -133,7 +133,7 @@ impl LocalMember {
     }
 
     /// Resolves when the disk becomes full.
-    pub async fn fills(&self) -> FullDisk {
+    pub async fn until_disk_full(&self) -> FullDisk {
         let mut full = self.full.clone();
         loop {
             if let Some(full) = full.borrow_and_update().clone() {
@@ -152,7 +152,7 @@ impl LocalMember {
     }
 
     /// Whether `node` is a former member.
-    pub fn has_let_go(&self, node: NodeId) -> bool {
+    pub fn is_former_member(&self, node: NodeId) -> bool {
         let state = self.state.borrow();
         node.0 < state.next_node_id && !state.members.contains_key(&node)
     }

@@ -75,27 +75,27 @@ struct Clock {
     /// The clock's rate, in thousandths of simulated time.
     permille: u64,
     /// Total time spent suspended.
-    stood: Duration,
+    suspended_for: Duration,
     /// The start of the current suspension.
-    stands: Option<Duration>,
+    suspended_at: Option<Duration>,
 }
 
 impl Default for Clock {
     fn default() -> Self {
-        Self { permille: 1000, stood: Duration::ZERO, stands: None }
+        Self { permille: 1000, suspended_for: Duration::ZERO, suspended_at: None }
     }
 }
 
 impl Clock {
     /// The clock's reading at simulated time `elapsed`.
-    fn shows(self, elapsed: Duration) -> Duration {
-        let ran = self.stands.unwrap_or(elapsed) - self.stood;
+    fn reading_at(self, elapsed: Duration) -> Duration {
+        let ran = self.suspended_at.unwrap_or(elapsed) - self.suspended_for;
         Duration::from_nanos(ran.as_nanos() as u64 * self.permille / 1000)
     }
 
     /// The earliest simulated time at which the clock reads at least `shown`.
     fn reaches(self, shown: Duration) -> Duration {
-        Duration::from_nanos((shown.as_nanos() as u64 * 1000).div_ceil(self.permille)) + self.stood
+        Duration::from_nanos((shown.as_nanos() as u64 * 1000).div_ceil(self.permille)) + self.suspended_for
     }
 }
 
@@ -247,7 +247,7 @@ impl Simulation {
     /// The time on the calling process's clock.
     pub fn now(&self) -> Instant {
         let world = lock(&self.0.world);
-        self.0.origin + world.clock().shows(world.elapsed)
+        self.0.origin + world.clock().reading_at(world.elapsed)
     }
 
     /// Sets a process's clock rate, in thousandths of simulated time. Call it before the process starts.
@@ -302,7 +302,7 @@ impl Simulation {
     pub fn suspend(&self, process: Process) {
         let mut world = lock(&self.0.world);
         let now = world.elapsed;
-        world.clocks.entry(process).or_default().stands.get_or_insert(now);
+        world.clocks.entry(process).or_default().suspended_at.get_or_insert(now);
         world.paused.insert(process);
     }
 
@@ -314,13 +314,13 @@ impl Simulation {
         world.timers.extend(overdue);
         let World { elapsed, clocks, timers, .. } = &mut *world;
         for (&process, clock) in clocks.iter_mut() {
-            let Some(since) = clock.stands.take() else { continue };
-            let stood = *elapsed - since;
-            clock.stood += stood;
+            let Some(since) = clock.suspended_at.take() else { continue };
+            let suspended_for = *elapsed - since;
+            clock.suspended_for += suspended_for;
             let late: Vec<_> = timers.extract_if(.., |_, (of, _)| *of == process).collect();
             for ((at, number), (process, timer)) in late {
-                lock(&timer.0).at = at + stood;
-                timers.insert((at + stood, number), (process, timer));
+                lock(&timer.0).at = at + suspended_for;
+                timers.insert((at + suspended_for, number), (process, timer));
             }
         }
         drop(world);

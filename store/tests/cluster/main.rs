@@ -108,7 +108,7 @@ async fn a_minority_refuses_to_write_and_keeps_what_was_agreed() {
     let other = mesh.nodes.keys().find(|name| **name != leader).unwrap().clone();
     let others = mesh.log(&other).node_id();
     assert_eq!(mesh.propose(&other, rename(others, "majority")).await, Outcome::Done);
-    mesh.wires.mend(&leader);
+    mesh.wires.heal(&leader);
     mesh.until_equal().await;
     assert_eq!(mesh.state(&leader).members[&others].name, "majority");
     mesh.close().await;
@@ -460,7 +460,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
 
 /// Rolls back the sole voter's log while the other member is disconnected, and commits `written` new entries before
 /// they reconnect.
-async fn a_sole_voter_is_put_back(written: usize) {
+async fn roll_back_sole_voter(written: usize) {
     let mut mesh = Mesh::of(&["a", "b"]).await;
     mesh.until_equal().await;
     mesh.stop("a").await;
@@ -484,7 +484,7 @@ async fn a_sole_voter_is_put_back(written: usize) {
         assert_eq!(mesh.propose("a", rename(NodeId(1), &format!("other {round}"))).await, Outcome::Done);
     }
     mesh.until("a leads", |mesh| *mesh.log("a").leader().borrow() == Some(NodeId(1))).await;
-    mesh.wires.mend("b");
+    mesh.wires.heal("b");
     mesh.log("a").heard(NodeId(2), mesh.log("b").progress());
     mesh.until("a is told", |mesh| mesh.log("a").standing().borrow().is_lost()).await;
     mesh.until("a leads no more", |mesh| mesh.log("a").leader().borrow().is_none()).await;
@@ -497,8 +497,8 @@ async fn a_sole_voter_is_put_back(written: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sole_voter_that_went_back_leads_until_another_member_tells_it() {
-    a_sole_voter_is_put_back(0).await;
-    a_sole_voter_is_put_back(20).await;
+    roll_back_sole_voter(0).await;
+    roll_back_sole_voter(20).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

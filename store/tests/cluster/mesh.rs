@@ -69,7 +69,7 @@ impl Wires {
         self.1.lock().unwrap().insert(peer(name));
     }
 
-    pub fn mend(&self, name: &str) {
+    pub fn heal(&self, name: &str) {
         self.1.lock().unwrap().remove(&peer(name));
     }
 }

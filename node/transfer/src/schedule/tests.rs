@@ -18,14 +18,14 @@ struct Peer {
     /// The time at which it dies.
     killed: Option<Duration>,
     /// Index of the first corrupt chunk. All later ones are corrupt too.
-    lies_from: Option<u32>,
+    corrupt_from: Option<u32>,
     holds: bool,
 }
 
 impl Peer {
     fn at(bytes_per_s: f64) -> Self {
         let never = (Duration::MAX, Duration::MAX);
-        Self { bytes_per_s, round_trip: MS, stopped: never, killed: None, lies_from: None, holds: true }
+        Self { bytes_per_s, round_trip: MS, stopped: never, killed: None, corrupt_from: None, holds: true }
     }
 }
 
@@ -104,7 +104,7 @@ impl Simulation {
         for (source, peer) in self.peers.clone() {
             if peer.killed.is_some_and(|at| self.passed >= at) {
                 self.asked.get_mut(&source).unwrap().0.clear();
-                if !self.schedule.links.get(&source).is_none_or(|link| link.owed.is_empty()) {
+                if !self.schedule.links.get(&source).is_none_or(|link| link.in_flight.is_empty()) {
                     self.schedule.broke(now, source, "killed", false);
                 }
                 continue;
@@ -138,8 +138,8 @@ impl Simulation {
                 Effect::Fail { blob, tried } => self.failed.push((blob, tried)),
             }
         }
-        let owed: u64 = self.schedule.links.values().map(Link::owed_bytes).sum();
-        self.pending_max = self.pending_max.max(owed + self.disk.len() as u64 * CHUNK);
+        let in_flight: u64 = self.schedule.links.values().map(Link::in_flight_bytes).sum();
+        self.pending_max = self.pending_max.max(in_flight + self.disk.len() as u64 * CHUNK);
     }
 
     /// Delivers 1 ms worth of a source's data.
@@ -161,7 +161,7 @@ impl Simulation {
                 continue;
             }
             *sent -= CHUNK as f64;
-            let right = peer.lies_from.is_none_or(|from| chunk < from);
+            let right = peer.corrupt_from.is_none_or(|from| chunk < from);
             match self.schedule.arrived(now, source, blob, chunk) {
                 true => self.disk.push_back((blob, chunk, right)),
                 false => self.wasted += 1,
@@ -310,12 +310,12 @@ fn a_source_that_cannot_be_reached_is_given_up_after_a_few_tries() {
 
 #[test]
 fn a_liar_is_named_once_and_asked_no_more() {
-    let lies = Peer { lies_from: Some(0), ..Peer::at(LAN * 1.01) };
+    let lies = Peer { corrupt_from: Some(0), ..Peer::at(LAN * 1.01) };
     let mut three = Simulation::new(&[Peer::at(LAN), Peer::at(LAN), lies]);
     let took = three.fetch(300);
     let ideal = 300.0 * CHUNK as f64 / (2.0 * LAN);
     assert!(took < ideal * 1.05, "{took} s instead of {ideal} s");
-    let liar = three.source(|peer| peer.lies_from.is_some());
+    let liar = three.source(|peer| peer.corrupt_from.is_some());
     assert_eq!(three.distrusted, [liar]);
     let asked = three.asks[&liar];
     assert!(asked as u64 <= WINDOW_CHUNKS_MIN, "{asked}");
@@ -330,7 +330,7 @@ fn a_liar_is_named_once_and_asked_no_more() {
 
 #[test]
 fn the_only_source_is_asked_for_what_it_did_not_lie_about() {
-    let mut only = Simulation::new(&[Peer { lies_from: Some(5), ..Peer::at(LAN) }]);
+    let mut only = Simulation::new(&[Peer { corrupt_from: Some(5), ..Peer::at(LAN) }]);
     only.want(1, 6);
     only.want(2, 5);
     only.run();
@@ -341,8 +341,8 @@ fn the_only_source_is_asked_for_what_it_did_not_lie_about() {
     only.want(1, 6);
     only.run();
     assert_eq!((only.failed.len(), &only.asks), (2, &asked));
-    only.passed += REPAIR;
-    only.peers.values_mut().for_each(|peer| peer.lies_from = None);
+    only.passed += REPAIR_WAIT;
+    only.peers.values_mut().for_each(|peer| peer.corrupt_from = None);
     only.want(1, 6);
     only.run();
     assert_eq!(only.complete, [blob(2), blob(1)]);

@@ -1,6 +1,6 @@
 //! Routes `object_store`'s requests through this crate's client and response validation.
 
-use super::{Http, asked_range, judge, unreachable};
+use super::{Http, asked_range, check_response, unreachable};
 use async_trait::async_trait;
 use http_body_util::BodyExt;
 use object_store::client::{
@@ -89,7 +89,7 @@ impl HttpService for Service {
         }
         *outgoing.body_mut() = body.as_bytes().filter(|body| !body.is_empty()).cloned().map(Into::into);
         let response = self.client.execute(outgoing).await.map_err(|error| failed(unreachable(error)))?;
-        judge(response.status(), response.headers(), asked.as_ref()).map_err(failed)?;
+        check_response(response.status(), response.headers(), asked.as_ref()).map_err(failed)?;
         let (parts, body) = http::Response::<reqwest::Body>::from(response).into_parts();
         let body = body.map_err(move |error| HttpError::new(HttpErrorKind::Interrupted, unreachable(error)));
         Ok(HttpResponse::from_parts(parts, HttpResponseBody::new(body)))

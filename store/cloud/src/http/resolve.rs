@@ -3,7 +3,7 @@
 //! The Hub rate-limits resolves, and may bind a signed URL to the `Range` of the request that produced it. So a file is
 //! resolved without `Range`, and ranges go only to the target. Targets may be signed and are never logged.
 
-use super::{Http, Part, REDIRECTS_MAX, judge, redirect, too_many_redirects};
+use super::{Http, Part, REDIRECTS_MAX, check_response, redirect, too_many_redirects};
 use crate::cache::is_hash;
 use crate::environment::Secret;
 use crate::error::{Kind, Problem};
@@ -75,14 +75,14 @@ impl Http {
         url: &Url,
         token: Option<&Secret>,
         range: &Range<u64>,
-        is_repeat: bool,
+        is_retry: bool,
     ) -> Result<Part, Problem> {
         let mut is_first = true;
         loop {
             let slot = self.targets.slot(url);
             let target = self.fill(&slot, url, token).await?;
             let may_renew = std::mem::take(&mut is_first) && target.url != *url;
-            if !(may_renew && is_repeat && target.resolved.elapsed() > RETRY_AGE) {
+            if !(may_renew && is_retry && target.resolved.elapsed() > RETRY_AGE) {
                 let is_endpoint = target.url.origin() == url.origin();
                 match self.follow(&target.url, token.filter(|_| is_endpoint), Some(range)).await {
                     Ok((served_by, part)) => {
@@ -122,7 +122,7 @@ impl Http {
             let response = self.send(method.clone(), &target.url, token, None).await?;
             target.describe(response.headers(), "x-linked-size", "x-linked-etag");
             let Some(next) = redirect(&target.url, &response)? else {
-                judge(response.status(), response.headers(), None)?;
+                check_response(response.status(), response.headers(), None)?;
                 target.describe(response.headers(), "content-length", "etag");
                 return Ok(target);
             };

@@ -79,7 +79,7 @@ impl Repository {
 impl Download<'_> {
     async fn run(&self, hub: &HubSource, cache: &Cache) -> Result<(), Error> {
         let repository = self.repository;
-        let target = repository.line().persist(async |_| repository.resolve_hub(hub, self.name).await).await;
+        let target = repository.limiter().with_retries(async |_| repository.resolve_hub(hub, self.name).await).await;
         let hash = target.map_err(|problem| self.error(problem))?.hash.or_else(|| hub.listed_hash(self.name));
         // A mirror may publish no hashes. Then only the size is checked.
         let unhashed = || format!("{}-{}", hub.commit, &hex_digest(self.name)[..16]);

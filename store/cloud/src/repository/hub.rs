@@ -94,7 +94,7 @@ impl Cloud {
         revision: &str,
         choice: Option<&Choice>,
     ) -> Result<Description, Problem> {
-        let (environment, line) = (&self.0.environment, &self.0.line);
+        let (environment, limiter) = (&self.0.environment, &self.0.limiter);
         let cache = Cache::of(environment, name);
         let cached = cache.as_ref().and_then(|cache| Some((cache, cache.commit(revision)?)));
         let describe = |(cache, commit): (&Cache, String)| Description::of(cache.files(&commit), commit);
@@ -104,15 +104,15 @@ impl Cloud {
         }
         let (url, token) = (description_url(&self.hub_endpoint()?, name, revision), environment.hugging_face_token());
         let (url, token) = (&url, token.as_ref());
-        let request = move |is_repeat| async move {
-            let body = line.open(self.0.http.get(url, token, None, is_repeat)).await?;
+        let request = move |is_retry| async move {
+            let body = limiter.open(self.0.http.get(url, token, None, is_retry)).await?;
             Description::read(&body.collect(DESCRIPTION_BYTES_MAX).await?)
         };
         let Some(cached) = cached.filter(|(cache, commit)| cache.is_complete(commit, choice)) else {
-            return line.persist(request).await;
+            return limiter.with_retries(request).await;
         };
         // With a complete snapshot at hand, retries are not worth the wait.
-        let timeout = line.limits.connect;
+        let timeout = limiter.limits.connect;
         let described = tokio::time::timeout(timeout, request(false)).await.unwrap_or(Err(Problem::Stalled(timeout)));
         Ok(described.unwrap_or_else(|problem| {
             tracing::warn!(repository = name, %problem, "cannot check the Hub for updates; using the cached snapshot");
@@ -130,7 +130,7 @@ impl Repository {
     /// The path of a file in the Hugging Face cache, if it is there. Reads of such a file make no request.
     pub async fn cached(&self, name: &str) -> Result<Option<PathBuf>, Error> {
         self.files().await?;
-        let found = self.line().persist(async |_| self.find_cached(name).await).await;
+        let found = self.limiter().with_retries(async |_| self.find_cached(name).await).await;
         found.map_err(|problem| self.error(Some(name), problem))
     }
 
@@ -153,6 +153,6 @@ impl Repository {
     }
 
     pub(super) async fn resolve_hub(&self, hub: &HubSource, name: &str) -> Result<Target, Problem> {
-        self.line().in_time(self.0.cloud.0.http.resolve(&hub.url(name)?, hub.token.as_ref())).await
+        self.limiter().with_timeout(self.0.cloud.0.http.resolve(&hub.url(name)?, hub.token.as_ref())).await
     }
 }

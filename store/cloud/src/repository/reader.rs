@@ -2,7 +2,7 @@
 
 use super::Repository;
 use crate::error::{Error, Problem};
-use crate::line::Body;
+use crate::limiter::Body;
 use crate::retry::Attempts;
 use bytes::Bytes;
 use std::fmt;
@@ -32,12 +32,12 @@ impl Reader {
             match self.piece().await {
                 Ok(bytes) => {
                     self.rest.start += bytes.len() as u64;
-                    self.attempts.came(bytes.len());
+                    self.attempts.record_received(bytes.len());
                     return Ok(Some(bytes));
                 }
                 Err(problem) => {
                     self.body = None;
-                    let pause = self.repository.line().pause(&mut self.attempts, problem).await;
+                    let pause = self.repository.limiter().pause(&mut self.attempts, problem).await;
                     pause.map_err(|problem| self.repository.error(Some(&self.name), problem))?;
                 }
             }
@@ -51,7 +51,7 @@ impl Reader {
         let body = match &mut self.body {
             Some(body) => body,
             none => {
-                none.insert(self.repository.get(&self.name, Some(self.rest.clone()), self.attempts.is_repeat()).await?)
+                none.insert(self.repository.get(&self.name, Some(self.rest.clone()), self.attempts.is_retry()).await?)
             }
         };
         loop {

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Timeout for the members' replies to a membership query.
-const WORD_PATIENCE: Duration = Duration::from_secs(2);
+const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
     // A removed member may still be a voter, and must be able to hand over its vote. A removed learner is refused, so
@@ -25,8 +25,8 @@ pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
     if local.knows(peer) || local.has_voter(peer) || local.is_empty() {
         return true;
     }
-    if let Some(word) = local.admissions.word(peer, runtime::now()) {
-        return word;
+    if let Some(verdict) = local.admissions.verdict(peer, runtime::now()) {
+        return verdict;
     }
     // Cache a rejection first, so that this peer triggers no second round while the query runs.
     local.admissions.remember(peer, runtime::now(), false);
@@ -48,9 +48,9 @@ pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
         }
         false
     };
-    let word = timeout(WORD_PATIENCE, vouched).await.unwrap_or(false);
-    local.admissions.remember(peer, runtime::now(), word);
-    word
+    let verdict = timeout(MEMBERSHIP_QUERY_TIMEOUT, vouched).await.unwrap_or(false);
+    local.admissions.remember(peer, runtime::now(), verdict);
+    verdict
 }
 
 /// The members that could not return if this node left, because they may know none of the others that are `up`.
@@ -62,5 +62,5 @@ pub fn stranded_by_leaving(log: &Log, up: &BTreeSet<NodeId>) -> Vec<NodeId> {
         return Vec::new();
     };
     let admitted_by = local.admitted_by.borrow().get(&witness).copied().unwrap_or(u64::MAX);
-    staying.filter(|node| *node < witness && local.recollection.of(local, *node).index < admitted_by).collect()
+    staying.filter(|node| *node < witness && local.rollback.of(local, *node).index < admitted_by).collect()
 }

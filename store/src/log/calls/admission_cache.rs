@@ -9,9 +9,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Lifetime of a cached result, positive or negative.
-const WORD_HOLDS: Duration = Duration::from_secs(2);
+const VERDICT_TTL: Duration = Duration::from_secs(2);
 /// Capacity of the cache, which is cleared when full. A mesh adds only a few nodes within one entry's lifetime.
-const STRANGERS_MAX: usize = 64;
+const PEERS_MAX: usize = 64;
 
 /// Query results by peer, with their timestamps.
 #[derive(Default)]
@@ -19,17 +19,17 @@ pub(in crate::log) struct AdmissionCache(Mutex<BTreeMap<Peer, (Instant, bool)>>)
 
 impl AdmissionCache {
     /// The cached result for a peer, unless it has expired.
-    pub fn word(&self, peer: &Peer, now: Instant) -> Option<bool> {
-        let words = lock(&self.0);
-        words.get(peer).filter(|(given, _)| now.duration_since(*given) < WORD_HOLDS).map(|(_, word)| *word)
+    pub fn verdict(&self, peer: &Peer, now: Instant) -> Option<bool> {
+        let verdicts = lock(&self.0);
+        verdicts.get(peer).filter(|(given, _)| now.duration_since(*given) < VERDICT_TTL).map(|(_, verdict)| *verdict)
     }
 
-    pub fn remember(&self, peer: &Peer, now: Instant, word: bool) {
-        let mut words = lock(&self.0);
-        if words.len() >= STRANGERS_MAX {
-            words.clear();
+    pub fn remember(&self, peer: &Peer, now: Instant, verdict: bool) {
+        let mut verdicts = lock(&self.0);
+        if verdicts.len() >= PEERS_MAX {
+            verdicts.clear();
         }
-        words.insert(peer.clone(), (now, word));
+        verdicts.insert(peer.clone(), (now, verdict));
     }
 }
 
@@ -41,13 +41,13 @@ mod tests {
     fn words_hold_for_a_while_and_are_bounded() {
         let cache = AdmissionCache::default();
         let (peer, now) = (Peer(vec![1]), Instant::now());
-        assert_eq!(cache.word(&peer, now), None);
+        assert_eq!(cache.verdict(&peer, now), None);
         cache.remember(&peer, now, true);
-        assert_eq!(cache.word(&peer, now + WORD_HOLDS / 2), Some(true));
-        assert_eq!(cache.word(&peer, now + WORD_HOLDS), None);
-        for stranger in 0..10 * STRANGERS_MAX {
-            cache.remember(&Peer(stranger.to_be_bytes().to_vec()), now, false);
-            assert!(lock(&cache.0).len() <= STRANGERS_MAX);
+        assert_eq!(cache.verdict(&peer, now + VERDICT_TTL / 2), Some(true));
+        assert_eq!(cache.verdict(&peer, now + VERDICT_TTL), None);
+        for number in 0..10 * PEERS_MAX {
+            cache.remember(&Peer(number.to_be_bytes().to_vec()), now, false);
+            assert!(lock(&cache.0).len() <= PEERS_MAX);
         }
     }
 }

@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::MutexGuard;
 
 /// Delay between attempts, so that retries do not disturb an election.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for asking an arbitrary member for the leader.
-const ASK_PATIENCE: Duration = Duration::from_secs(1);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest time for which a forwarded command may occupy the leader.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes reserved in an entry for the log id and the author.
@@ -72,7 +72,7 @@ enum Attempt {
     Done(EntryOutcome),
     Failed(ProposeError),
     /// A failure that neither a retry nor an election resolves soon.
-    Hopeless(ProposeError),
+    Persistent(ProposeError),
     /// The node is not the leader. It may name another one.
     Elsewhere(Option<(NodeId, Peer)>),
 }
@@ -141,7 +141,7 @@ pub(in crate::log) async fn propose(
     let mut guess: Option<(NodeId, Peer)> = None;
     let mut previous = None;
     loop {
-        let is_cut_short = runtime::now() + ASK_PATIENCE > until;
+        let is_cut_short = runtime::now() + LEADER_QUERY_TIMEOUT > until;
         let known = *leader.borrow_and_update();
         if let Some(why) = local.fault.borrow().clone() {
             return Err(ProposeError::Fatal(why));
@@ -152,7 +152,7 @@ pub(in crate::log) async fn propose(
         let attempt = match (hint.take(), guess.take(), known) {
             (Some((node, peer)), ..) => forward(local, node, peer, &operation, until).await,
             (None, Some((node, peer)), _) => {
-                forward(local, node, peer, &operation, until.min(runtime::now() + ASK_PATIENCE)).await
+                forward(local, node, peer, &operation, until.min(runtime::now() + LEADER_QUERY_TIMEOUT)).await
             }
             (None, None, Some(node)) if node == local.identity.node => {
                 write_here(local, &operation, until, started).await
@@ -165,13 +165,13 @@ pub(in crate::log) async fn propose(
         };
         let failure = match attempt {
             Attempt::Done(outcome) => return Ok(outcome),
-            Attempt::Hopeless(error) | Attempt::Failed(error @ (ProposeError::Fatal(_) | ProposeError::Full(_))) => {
+            Attempt::Persistent(error) | Attempt::Failed(error @ (ProposeError::Fatal(_) | ProposeError::Full(_))) => {
                 return Err(error);
             }
             Attempt::Failed(error) => {
                 // No leader contacts a node that has been readmitted under a new id, and its last known leader may be
                 // gone. Any member can name the current one.
-                guess = any(local.others()).filter(|_| local.recollection.is_lost());
+                guess = any(local.others()).filter(|_| local.rollback.is_lost());
                 error
             }
             Attempt::Elsewhere(elsewhere) => {
@@ -180,7 +180,7 @@ pub(in crate::log) async fn propose(
             }
         };
         // No time is left for another attempt.
-        if runtime::now() + PAUSE >= until {
+        if runtime::now() + RETRY_DELAY >= until {
             return Err(match (failure, previous) {
                 (ProposeError::TimedOut { .. }, _) => ProposeError::TimedOut { waited: runtime::now() - started },
                 // An attempt that the deadline cut short says nothing about the cause.
@@ -193,7 +193,7 @@ pub(in crate::log) async fn propose(
             failure => failure,
         });
         // A new leader ends the pause early.
-        if let Ok(Err(_)) = timeout_at(runtime::now() + PAUSE, leader.changed()).await {
+        if let Ok(Err(_)) = timeout_at(runtime::now() + RETRY_DELAY, leader.changed()).await {
             return Err(ProposeError::Fatal("it was shut down".into()));
         }
     }
@@ -219,7 +219,7 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
     let written = tokio::select! {
         biased;
         written = timeout_at(until, local.raft.client_write(proposal)) => written,
-        full = local.fills() => return Attempt::Failed(ProposeError::Full(full)),
+        full = local.until_disk_full() => return Attempt::Failed(ProposeError::Full(full)),
         // A deposed leader gets no response for an entry that its successor's snapshot replaces.
         () = replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
@@ -236,8 +236,8 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
     // unless a new leader is known by then.
     let election = local.timing.election_max() * 2;
     let transfer = transfer_time(cbor::to_vec(operation).map_or(0, |bytes| bytes.len()));
-    let patience = until.saturating_duration_since(runtime::now()).min(election + transfer);
-    let wait_ms = patience.as_millis() as u64;
+    let reply_timeout = until.saturating_duration_since(runtime::now()).min(election + transfer);
+    let wait_ms = reply_timeout.as_millis() as u64;
     let request = match operation.clone() {
         Operation::Command(command) => RpcRequest::Propose { command, wait_ms },
         Operation::Update(update) => RpcRequest::Update { update, wait_ms },
@@ -245,7 +245,7 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
     let unreachable = |why: String| Attempt::Failed(ProposeError::Unreachable { leader, why });
     let reply = tokio::select! {
         biased;
-        reply = timeout(patience, call(&*local.transport, local.identity.mesh, leader, peer, request)) => reply,
+        reply = timeout(reply_timeout, call(&*local.transport, local.identity.mesh, leader, peer, request)) => reply,
         () = replaced(local, leader) => return unreachable("another node leads now".into()),
     };
     match reply {
@@ -254,17 +254,17 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
             Attempt::Done(Err(refusal))
         }
         Ok(Ok(RpcReply::NotLeader(elsewhere))) => Attempt::Elsewhere(elsewhere),
-        Ok(Ok(RpcReply::NotAgreed)) => Attempt::Failed(ProposeError::TimedOut { waited: patience }),
+        Ok(Ok(RpcReply::NotAgreed)) => Attempt::Failed(ProposeError::TimedOut { waited: reply_timeout }),
         Ok(Ok(RpcReply::Failed(why)))
             if why.starts_with(LEADER_IS_FULL) && local.voters.borrow().iter().eq([&leader]) =>
         {
-            Attempt::Hopeless(ProposeError::Unreachable { leader, why })
+            Attempt::Persistent(ProposeError::Unreachable { leader, why })
         }
         Ok(Ok(RpcReply::Failed(why))) => unreachable(why),
         Ok(Ok(RpcReply::Refused(refusal))) => unreachable(refusal.to_string()),
         Ok(Ok(_)) => unreachable("it answered another request".into()),
         Ok(Err(error)) => unreachable(error.to_string()),
-        Err(_) => unreachable(format!("no response within {} ms", patience.as_millis())),
+        Err(_) => unreachable(format!("no response within {} ms", reply_timeout.as_millis())),
     }
 }
 
@@ -290,7 +290,7 @@ pub(in crate::log) async fn accept(local: &LocalMember, from: &Peer, operation: 
     let written = tokio::select! {
         biased;
         written = timeout(wait, local.raft.client_write(Proposal { author, operation })) => written,
-        full = local.fills() => return RpcReply::Failed(format!("{LEADER_IS_FULL}{full}")),
+        full = local.until_disk_full() => return RpcReply::Failed(format!("{LEADER_IS_FULL}{full}")),
     };
     match written {
         Ok(Ok(written)) => written.data.map_or_else(RpcReply::UpdateRefused, RpcReply::Outcome),

@@ -23,7 +23,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapsho
 use std::time::Duration;
 
 /// Timeout for asking the leader whether its snapshot extends this node's log.
-const COMPARE_PATIENCE: Duration = Duration::from_secs(5);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::log) async fn handle(local: &LocalMember, from: &Peer, rpc: &[u8]) -> RpcReply {
     match check(local, from, rpc).await {
@@ -50,7 +50,7 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
         RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
         RpcRequest::Propose { .. } | RpcRequest::Update { .. } => admits(local, from).await,
         // A former member asks whether it is still a voter.
-        RpcRequest::Recall(node) if local.has_let_go(node) => true,
+        RpcRequest::Recall(node) if local.is_former_member(node) => true,
         _ => local.replicates_with(from) || admits(local, from).await,
     };
     if !admitted {
@@ -63,7 +63,7 @@ async fn check(local: &LocalMember, from: &Peer, rpc: &[u8]) -> Result<RpcReques
         _ => None,
     };
     if let Some(vote) = vote {
-        check_vote(vote, local.recollection.term())?;
+        check_vote(vote, local.rollback.term())?;
         let node = vote.leader_id.node_id;
         if local.peer_of(node).is_some_and(|peer| peer != *from) {
             return Err(RpcRefusal::Nonsense(format!("the sender is not node {node}, which it claims to be")));
@@ -89,9 +89,11 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
     }
     match request {
         // After a rollback, this node may have forgotten an earlier vote.
-        RpcRequest::Vote(_) if !local.recollection.may_vote() => not_yet(),
-        RpcRequest::Append(request) if !local.recollection.may_follow(local, request.vote.leader_id.term) => not_yet(),
-        RpcRequest::Append(request) if is_contradicted(local, &request) => parted(),
+        RpcRequest::Vote(_) if !local.rollback.may_vote() => unconfirmed_reply(),
+        RpcRequest::Append(request) if !local.rollback.may_follow(local, request.vote.leader_id.term) => {
+            unconfirmed_reply()
+        }
+        RpcRequest::Append(request) if is_contradicted(local, &request) => diverged_reply(),
         RpcRequest::Vote(mut request) => {
             request.last_log_id = credited(local, request.last_log_id).await;
             let started = runtime::now();
@@ -124,22 +126,28 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
         }
         RpcRequest::PreVote { last } => {
             let last = credited(local, last).await;
-            RpcReply::PreVote(full.is_none() && local.recollection.may_vote() && local.elections.grants(local, last))
+            RpcReply::PreVote(full.is_none() && local.rollback.may_vote() && local.elections.grants(local, last))
         }
         RpcRequest::Recall(node) => {
             // Borrow one at a time, so that readers of the state and of the metrics cannot block each other.
-            let durable = local.recollection.of(local, node);
+            let durable = local.rollback.of(local, node);
             let known_as = local.state.borrow().node_of(from);
             let votes = local.voters.borrow().contains(&node);
             let electors = local.electors();
-            let may_vote = local.recollection.may_vote();
+            let may_vote = local.rollback.may_vote();
             RpcReply::Recalls(Memory { durable, known_as, votes, may_vote, electors })
         }
-        RpcRequest::Snapshot(chunk) if !local.recollection.may_follow(local, chunk.vote().leader_id.term) => not_yet(),
-        RpcRequest::Snapshot(chunk) if local.is_contradicted(chunk.vote(), chunk.covers(), chunk.covers()) => parted(),
-        RpcRequest::Snapshot(chunk) if chunk.is_last() && !goes_on(local, from, &chunk).await => parted(),
+        RpcRequest::Snapshot(chunk) if !local.rollback.may_follow(local, chunk.vote().leader_id.term) => {
+            unconfirmed_reply()
+        }
+        RpcRequest::Snapshot(chunk) if local.is_contradicted(chunk.vote(), chunk.covers(), chunk.covers()) => {
+            diverged_reply()
+        }
+        RpcRequest::Snapshot(chunk) if chunk.is_last() && !extends_applied_log(local, from, &chunk).await => {
+            diverged_reply()
+        }
         RpcRequest::Snapshot(chunk) => install(local, chunk).await,
-        RpcRequest::Compare(theirs) => RpcReply::Compared(local.recollection.compared(local, from, theirs)),
+        RpcRequest::Compare(theirs) => RpcReply::Compared(local.rollback.compared(local, from, theirs)),
         RpcRequest::Propose { command, wait_ms } => accept(local, from, Operation::Command(command), wait_ms).await,
         RpcRequest::Update { update, wait_ms } => accept(local, from, Operation::Update(update), wait_ms).await,
         RpcRequest::Knows(peer) => RpcReply::Knows(local.knows(&peer)),
@@ -152,7 +160,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
 }
 
 /// The reply of a node that has not ruled out a rollback, and so cannot trust its stored vote.
-fn not_yet() -> RpcReply {
+fn unconfirmed_reply() -> RpcReply {
     RpcReply::Failed("this node does not know yet what it has voted for".into())
 }
 
@@ -162,20 +170,20 @@ fn is_contradicted(local: &LocalMember, request: &AppendEntriesRequest<TypeConfi
 }
 
 /// The reply to a leader whose log has diverged. Applied entries must never be replaced: openraft panics if they are.
-fn parted() -> RpcReply {
+fn diverged_reply() -> RpcReply {
     RpcReply::Failed("this node has applied other entries".into())
 }
 
 /// Whether the leader's snapshot extends the entries that this node has applied. The snapshot's log id cannot show
 /// that, and installing it is irreversible, so this asks the leader.
-async fn goes_on(local: &LocalMember, from: &Peer, chunk: &Chunk) -> bool {
+async fn extends_applied_log(local: &LocalMember, from: &Peer, chunk: &Chunk) -> bool {
     let (applied, leader) = (local.state.borrow().applied, chunk.vote().leader_id.node_id);
     if applied == Applied::default() || chunk.covers().is_none_or(|covered| covered.index <= applied.index) {
         return true;
     }
     let question = call(&*local.transport, local.identity.mesh, leader, from.clone(), RpcRequest::Compare(applied));
-    match timeout(COMPARE_PATIENCE, question).await {
-        Ok(Ok(RpcReply::Compared(found))) => local.recollection.may_replace(local, leader, applied, found),
+    match timeout(COMPARE_TIMEOUT, question).await {
+        Ok(Ok(RpcReply::Compared(found))) => local.rollback.may_replace(local, leader, applied, found),
         // The leader will resend the snapshot.
         _ => false,
     }

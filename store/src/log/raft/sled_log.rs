@@ -11,7 +11,7 @@ use super::types::{Entry, LogId, StorageError, StorageIOError, TypeConfig, Vote}
 use crate::cbor;
 use crate::disk::{Disk, DiskError, WriteBatch};
 use crate::ids::{MeshId, NodeId, Peer};
-use crate::log::rollback::others::Known;
+use crate::log::rollback::others::StoredRecords;
 use crate::log::rollback::standing::{Durable, Standing};
 use crate::sync::lock;
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -39,7 +39,7 @@ const OTHERS: &[u8] = b"Mo";
 const SHARED: &[u8] = b"Mg";
 const LOST: &[u8] = b"Ml";
 const LOST_END: &[u8] = b"Mm";
-const WELCOMED_BY: &[u8] = b"Mw";
+const INITIAL_MEMBERS: &[u8] = b"Mw";
 /// The other members' offline times.
 pub(in crate::log) const ABSENCES: &[u8] = b"Ma";
 /// Enough for the largest mesh, at a little over 2 KiB per member.
@@ -124,12 +124,12 @@ impl SledLog {
     }
 
     /// Loads the other members' recorded progress.
-    pub fn known(&self) -> Result<Known, StoreError> {
-        Ok(Known { durable: self.of_members(OTHERS)?, shared: self.of_members(SHARED)? })
+    pub fn known(&self) -> Result<StoredRecords, StoreError> {
+        Ok(StoredRecords { durable: self.of_members(OTHERS)?, shared: self.of_members(SHARED)? })
     }
 
     /// Saves the other members' progress without waiting for the sync.
-    pub async fn save_known(&self, known: &Known) -> Result<(), StoreError> {
+    pub async fn save_known(&self, known: &StoredRecords) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(OTHERS, &cbor::to_vec(&known.durable)?);
         batch.put(SHARED, &cbor::to_vec(&known.shared)?);
@@ -188,13 +188,13 @@ impl SledLog {
     pub async fn begin(&self, identity: Identity, members: &BTreeMap<NodeId, Peer>) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(IDENTITY, &cbor::to_vec(&identity)?);
-        batch.put(WELCOMED_BY, &cbor::to_vec(members)?);
+        batch.put(INITIAL_MEMBERS, &cbor::to_vec(members)?);
         Ok(self.disk.write(batch).await?)
     }
 
     /// The members at join time, which may include this node.
-    pub fn welcomed_by(&self) -> Result<BTreeMap<NodeId, Peer>, StoreError> {
-        self.of_members(WELCOMED_BY)
+    pub fn initial_members(&self) -> Result<BTreeMap<NodeId, Peer>, StoreError> {
+        self.of_members(INITIAL_MEMBERS)
     }
 
     /// Reads every entry.

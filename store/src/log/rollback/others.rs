@@ -14,30 +14,30 @@ const UNREPORTED_MAX: usize = 64;
 
 /// This node's records of the other members' progress.
 #[derive(Debug, Default)]
-pub(in crate::log) struct Others {
-    known: Known,
+pub(in crate::log) struct PeerRecords {
+    known: StoredRecords,
     /// Each member's reported applied entry, kept until this node has applied it too.
-    said: BTreeMap<NodeId, Applied>,
-    parted: BTreeMap<NodeId, u64>,
+    reported: BTreeMap<NodeId, Applied>,
+    diverged: BTreeMap<NodeId, u64>,
 }
 
-/// The persistent part of [`Others`].
+/// The persistent part of [`PeerRecords`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct StoredRecords {
     /// Each member's highest reported durable term and index.
     pub durable: BTreeMap<NodeId, Durable>,
     /// The last digests that each member shares with this node. They validate its log after an absence of any length.
     pub shared: BTreeMap<NodeId, History>,
 }
 
-impl Others {
+impl PeerRecords {
     /// Resumes from stored records.
-    pub fn new(known: Known) -> Self {
+    pub fn new(known: StoredRecords) -> Self {
         Self { known, ..Self::default() }
     }
 
     /// The records to persist.
-    pub fn known(&self) -> &Known {
+    pub fn known(&self) -> &StoredRecords {
         &self.known
     }
 
@@ -45,14 +45,14 @@ impl Others {
     pub fn heard(&mut self, node: NodeId, progress: Progress, history: &History) -> bool {
         let known = self.known.durable.entry(node).or_default();
         *known = known.max(progress.durable);
-        self.said.insert(node, progress.applied);
+        self.reported.insert(node, progress.applied);
         self.share(history);
-        history.compare(progress.applied) == Comparison::Other && self.has_parted(node, progress.applied.index)
+        history.compare(progress.applied) == Comparison::Other && self.mark_diverged(node, progress.applied.index)
     }
 
     /// Updates the shared digests after this node has applied more entries.
     pub fn share(&mut self, history: &History) {
-        self.said.retain(|node, applied| {
+        self.reported.retain(|node, applied| {
             let is_shared = *applied != Applied::default() && history.compare(*applied) == Comparison::Same;
             if is_shared {
                 self.known.shared.insert(*node, history.until(applied.index, SHARED_MAX));
@@ -70,8 +70,8 @@ impl Others {
     }
 
     /// Marks a member as diverged at `index`. Returns whether it was not marked yet.
-    pub fn has_parted(&mut self, node: NodeId, index: u64) -> bool {
-        self.parted.insert(node, index).is_none()
+    pub fn mark_diverged(&mut self, node: NodeId, index: u64) -> bool {
+        self.diverged.insert(node, index).is_none()
     }
 
     /// A member's highest reported durable term and index.
@@ -82,23 +82,23 @@ impl Others {
     /// Declares this node diverged if a majority of any voter set disagrees with it. A sole voter is not such a
     /// majority: it committed every entry, so a mismatch means that it was rolled back itself.
     pub fn standing(&self, voters: &[BTreeSet<NodeId>]) -> Option<Standing> {
-        let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.parted.contains_key(node)).count();
-        let is_odd = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));
-        let index = self.parted.values().max().copied()?;
-        is_odd.then_some(Standing::Parted { index })
+        let others = |voters: &BTreeSet<NodeId>| voters.iter().filter(|node| self.diverged.contains_key(node)).count();
+        let is_outvoted = voters.iter().any(|voters| voters.len() > 1 && others(voters) >= majority(voters.len()));
+        let index = self.diverged.values().max().copied()?;
+        is_outvoted.then_some(Standing::Parted { index })
     }
 
     /// The diverged members, each with an index at which the digests differ.
-    pub fn parted(&self) -> &BTreeMap<NodeId, u64> {
-        &self.parted
+    pub fn diverged(&self) -> &BTreeMap<NodeId, u64> {
+        &self.diverged
     }
 
     /// Drops the records of non-members.
     pub fn retain(&mut self, members: impl Fn(&NodeId) -> bool) {
         self.known.durable.retain(|node, _| members(node));
         self.known.shared.retain(|node, _| members(node));
-        self.said.retain(|node, _| members(node));
-        self.parted.retain(|node, _| members(node));
+        self.reported.retain(|node, _| members(node));
+        self.diverged.retain(|node, _| members(node));
     }
 }
 
@@ -113,18 +113,18 @@ mod tests {
 
     #[test]
     fn a_sole_voter_that_has_diverged_is_no_majority() {
-        let (mut others, history) = (Others::default(), History::default());
-        others.has_parted(NodeId(1), 7);
+        let (mut others, history) = (PeerRecords::default(), History::default());
+        others.mark_diverged(NodeId(1), 7);
         assert_eq!(others.standing(&[set(&[1])]), None, "no majority: it went back itself");
         assert!(!others.heard(NodeId(1), Progress::default(), &history));
     }
 
     #[test]
     fn a_member_is_known_again_by_what_it_had_in_common_however_long_it_was_away() {
-        let (mut others, mut history) = (Others::default(), History::default());
-        let said = |index, what| Progress { applied: applied(index, what), ..Progress::default() };
+        let (mut others, mut history) = (PeerRecords::default(), History::default());
+        let reported = |index, what| Progress { applied: applied(index, what), ..Progress::default() };
         (1..=50).for_each(|index| history.push(applied(index, 1), KEPT));
-        others.heard(NodeId(2), said(60, 1), &history);
+        others.heard(NodeId(2), reported(60, 1), &history);
         (51..=60).for_each(|index| history.push(applied(index, 1), KEPT));
         others.share(&history);
         (61..150).for_each(|index| history.push(applied(index, 1), KEPT));
@@ -147,11 +147,11 @@ mod tests {
 
     #[test]
     fn unreported_entries_are_remembered_across_restarts() {
-        let (mut others, mut history) = (Others::default(), History::default());
+        let (mut others, mut history) = (PeerRecords::default(), History::default());
         (1..=100).for_each(|index| history.push(applied(index, 1), 100));
         others.heard(NodeId(2), Progress { applied: applied(100, 1), ..Progress::default() }, &history);
         for index in 101..300 {
-            others = Others::new(others.known().clone());
+            others = PeerRecords::new(others.known().clone());
             history.push(applied(index, 1), 100);
             others.share(&history);
         }
@@ -161,7 +161,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_record_of_the_largest_mesh_can_be_read_back() {
-        let (mut others, mut history) = (Others::default(), History::default());
+        let (mut others, mut history) = (PeerRecords::default(), History::default());
         (1..=1000).for_each(|index| history.push(applied(index, 1), History::MAX));
         for node in 0..MEMBERS_MAX as u64 {
             others.heard(NodeId(node), Progress { applied: applied(500, 1), ..Progress::default() }, &history);
@@ -174,20 +174,21 @@ mod tests {
 
     #[test]
     fn what_a_member_said_once_is_remembered_when_it_says_less() {
-        let (mut others, mut history) = (Others::default(), History::default());
+        let (mut others, mut history) = (PeerRecords::default(), History::default());
         history.push(applied(40, 1), KEPT);
-        let said = |term, index, what| Progress { durable: Durable { term, index }, applied: applied(index, what) };
-        assert!(!others.heard(NodeId(2), said(3, 40, 1), &history));
-        assert!(!others.heard(NodeId(2), said(2, 17, 1), &history));
+        let reported = |term, index, what| Progress { durable: Durable { term, index }, applied: applied(index, what) };
+        assert!(!others.heard(NodeId(2), reported(3, 40, 1), &history));
+        assert!(!others.heard(NodeId(2), reported(2, 17, 1), &history));
         assert_eq!(others.of(NodeId(2)), Durable { term: 3, index: 40 });
         assert!(
-            others.heard(NodeId(2), said(3, 40, 2), &history) && !others.heard(NodeId(2), said(3, 40, 2), &history)
+            others.heard(NodeId(2), reported(3, 40, 2), &history)
+                && !others.heard(NodeId(2), reported(3, 40, 2), &history)
         );
-        assert_eq!(others.parted(), &BTreeMap::from([(NodeId(2), 40)]));
+        assert_eq!(others.diverged(), &BTreeMap::from([(NodeId(2), 40)]));
         assert_eq!(others.standing(&[set(&[1, 2, 3])]), None, "the others may agree with this node");
-        others.heard(NodeId(3), said(3, 40, 2), &history);
+        others.heard(NodeId(3), reported(3, 40, 2), &history);
         assert_eq!(others.standing(&[set(&[1, 2, 3])]), Some(Standing::Parted { index: 40 }));
         others.retain(|_| false);
-        assert_eq!((others.of(NodeId(2)), others.parted().len()), (Durable::default(), 0));
+        assert_eq!((others.of(NodeId(2)), others.diverged().len()), (Durable::default(), 0));
     }
 }

@@ -3,8 +3,8 @@
 //! The decisions are in [`super::standing`].
 
 use super::history::{Comparison, History};
-use super::others::{Known, Others};
-use super::standing::{Contradiction, Durable, Progress, Recall, Standing, standing_alone};
+use super::others::{PeerRecords, StoredRecords};
+use super::standing::{Contradiction, Durable, Progress, RollbackQuery, Standing, sole_voter_standing};
 use crate::ids::{NodeId, Peer};
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
@@ -21,13 +21,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// Time that starting voters wait for an absent one. After a full restart, the mesh accepts no writes until then.
-const STARTING: Duration = Duration::from_secs(5);
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
 /// Delay between query rounds before this node may vote, and afterwards.
-const AGAIN: Duration = Duration::from_millis(100);
-const LATER: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const SLOW_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval between saves of the other members' progress.
-const SAVED_AFTER: Duration = Duration::from_secs(1);
+const SAVE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The reply timeout after querying for `elapsed`. It starts short, so that a dead member barely delays startup, and
 /// grows enough to open a stream on a slow link.
@@ -40,31 +40,31 @@ fn reply_timeout(elapsed: Duration) -> Duration {
 }
 
 /// This node's rollback detector.
-pub(in crate::log) struct Recollection {
+pub(in crate::log) struct RollbackDetector {
     /// Dropped at shutdown, so that the database can close.
     store: Mutex<Option<SledLog>>,
     durable: Arc<Mutex<Durable>>,
-    recall: Mutex<Recall>,
+    query: Mutex<RollbackQuery>,
     history: Arc<Mutex<History>>,
-    others: Mutex<Others>,
+    others: Mutex<PeerRecords>,
     standing: watch::Sender<Standing>,
-    parted: watch::Sender<BTreeMap<NodeId, u64>>,
+    diverged: watch::Sender<BTreeMap<NodeId, u64>>,
 }
 
-impl Recollection {
+impl RollbackDetector {
     /// Creates the detector for a newly opened log. Only the log of a mesh that was just created is confirmed at once.
     /// An empty log is not, because the node may have been admitted before.
     pub fn new(store: SledLog, creates: bool, history: Arc<Mutex<History>>) -> Result<Self, StoreError> {
         let standing = if creates { Standing::Confirmed } else { store.lost()?.unwrap_or(Standing::Unconfirmed) };
-        let others = Others::new(store.known()?);
+        let others = PeerRecords::new(store.known()?);
         Ok(Self {
-            recall: Mutex::new(Recall::new(store.welcomed_by()?)),
+            query: Mutex::new(RollbackQuery::new(store.initial_members()?)),
             durable: store.durable(),
             store: Mutex::new(Some(store)),
             history,
             others: Mutex::new(others),
             standing: watch::Sender::new(standing),
-            parted: watch::Sender::default(),
+            diverged: watch::Sender::default(),
         })
     }
 
@@ -77,8 +77,8 @@ impl Recollection {
         self.standing.subscribe()
     }
 
-    pub fn parted(&self) -> watch::Receiver<BTreeMap<NodeId, u64>> {
-        self.parted.subscribe()
+    pub fn diverged(&self) -> watch::Receiver<BTreeMap<NodeId, u64>> {
+        self.diverged.subscribe()
     }
 
     pub fn may_vote(&self) -> bool {
@@ -88,9 +88,9 @@ impl Recollection {
     /// Whether this node may acknowledge entries of a leader of this term.
     pub fn may_follow(&self, local: &LocalMember, term: u64) -> bool {
         self.may_vote() || {
-            let mut recall = lock(&self.recall);
-            recall.learn(local.electors());
-            recall.may_follow(local.identity.node, term)
+            let mut query = lock(&self.query);
+            query.learn(local.electors());
+            query.may_follow(local.identity.node, term)
         }
     }
 
@@ -101,25 +101,27 @@ impl Recollection {
 
     /// Records a member's reported progress.
     pub fn heard(&self, local: &LocalMember, node: NodeId, progress: Progress) {
-        let is_news = {
+        let is_new_conflict = {
             let (mut others, history) = (lock(&self.others), lock(&self.history));
             others.heard(node, progress, &history)
         };
         let found = *lock(&self.durable);
-        if let Some(parted) = standing_alone(found, progress.applied, is_news).filter(|_| local.votes_alone()) {
-            self.lose(parted);
+        if let Some(diverged) =
+            sole_voter_standing(found, progress.applied, is_new_conflict).filter(|_| local.votes_alone())
+        {
+            self.invalidate(diverged);
         }
-        self.compare(local, is_news.then_some((node, progress.applied.index)));
+        self.compare(local, is_new_conflict.then_some((node, progress.applied.index)));
     }
 
     /// Records that a leader's entry conflicts with one that this node has applied. The applied entry is kept.
     pub fn contradicted(&self, local: &LocalMember, leader: NodeId, Contradiction { index, is_agreed }: Contradiction) {
         // A sole voter commits every entry by itself, so its commit index proves nothing.
         if is_agreed && local.voters.borrow().len() > 1 {
-            self.lose(Standing::Parted { index });
+            self.invalidate(Standing::Parted { index });
         }
-        let is_news = lock(&self.others).has_parted(leader, index);
-        self.compare(local, is_news.then_some((leader, index)));
+        let is_new_conflict = lock(&self.others).mark_diverged(leader, index);
+        self.compare(local, is_new_conflict.then_some((leader, index)));
     }
 
     /// Handles a member's check, before it installs a snapshot, that its applied entries are in this node's log.
@@ -143,7 +145,7 @@ impl Recollection {
         match found {
             Comparison::Same => {}
             Comparison::Other => self.contradicted(local, leader, Contradiction { index, is_agreed: true }),
-            Comparison::Unknown => self.lose(Standing::Outdated { index }),
+            Comparison::Unknown => self.invalidate(Standing::Outdated { index }),
         }
         found == Comparison::Same
     }
@@ -157,13 +159,13 @@ impl Recollection {
         let voters = local.electors().voters;
         let mut others = lock(&self.others);
         others.retain(|node| state.members.contains_key(node));
-        self.parted.send_if_modified(|parted| {
-            let news = parted != others.parted();
-            parted.clone_from(others.parted());
+        self.diverged.send_if_modified(|diverged| {
+            let news = diverged != others.diverged();
+            diverged.clone_from(others.diverged());
             news
         });
-        if let Some(parted) = others.standing(&voters) {
-            self.lose(parted);
+        if let Some(diverged) = others.standing(&voters) {
+            self.invalidate(diverged);
         }
     }
 
@@ -190,7 +192,7 @@ impl Recollection {
         Progress { durable: Durable { index: durable.index.min(applied.index), ..durable }, applied }
     }
 
-    fn lose(&self, standing: Standing) {
+    fn invalidate(&self, standing: Standing) {
         self.standing.send_if_modified(|now| {
             // Keep the first cause.
             let news = !now.is_lost();
@@ -201,14 +203,14 @@ impl Recollection {
         });
     }
 
-    fn judge(&self, local: &LocalMember) -> Standing {
+    fn update_standing(&self, local: &LocalMember) -> Standing {
         let standing = {
-            let mut recall = lock(&self.recall);
-            recall.learn(local.electors());
-            recall.standing(local.identity.node)
+            let mut query = lock(&self.query);
+            query.learn(local.electors());
+            query.standing(local.identity.node)
         };
         if standing.is_lost() {
-            self.lose(standing);
+            self.invalidate(standing);
         } else {
             self.standing.send_if_modified(|now| {
                 let news = !now.is_lost() && *now != standing && *now != Standing::Confirmed;
@@ -223,10 +225,10 @@ impl Recollection {
 }
 
 /// Persists the verdict as soon as this log is found to be invalid.
-pub(in crate::log) async fn remember_loss(member: Weak<LocalMember>) {
-    let Some(mut standing) = member.upgrade().map(|local| local.recollection.standing()) else { return };
+pub(in crate::log) async fn persist_invalidation(member: Weak<LocalMember>) {
+    let Some(mut standing) = member.upgrade().map(|local| local.rollback.standing()) else { return };
     let Ok(lost) = standing.wait_for(|standing| standing.is_lost()).await.map(|lost| *lost) else { return };
-    let store = member.upgrade().and_then(|local| lock(&local.recollection.store).clone());
+    let store = member.upgrade().and_then(|local| lock(&local.rollback.store).clone());
     if let Some(store) = store
         && let Err(error) = store.save_lost(lost).await
     {
@@ -236,20 +238,20 @@ pub(in crate::log) async fn remember_loss(member: Weak<LocalMember>) {
 
 /// Periodically persists the other members' progress, so that rollbacks are detected even after all nodes restart at
 /// once.
-pub(in crate::log) async fn remember(member: Weak<LocalMember>) {
-    let mut saved = Known::default();
+pub(in crate::log) async fn persist_records(member: Weak<LocalMember>) {
+    let mut saved = StoredRecords::default();
     loop {
-        runtime::sleep_near(runtime::now() + SAVED_AFTER).await;
+        runtime::sleep_near(runtime::now() + SAVE_PERIOD).await;
         let Some(local) = member.upgrade() else { return };
         if local.has_ended() {
             return;
         }
         let known = {
-            let (mut others, history) = (lock(&local.recollection.others), lock(&local.recollection.history));
+            let (mut others, history) = (lock(&local.rollback.others), lock(&local.rollback.history));
             others.share(&history);
             others.known().clone()
         };
-        let Some(store) = lock(&local.recollection.store).clone() else { return };
+        let Some(store) = lock(&local.rollback.store).clone() else { return };
         if known != saved && local.full_disk().is_none() {
             match store.save_known(&known).await {
                 Ok(()) => saved = known,
@@ -267,31 +269,31 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>) {
         if local.has_ended() {
             return;
         }
-        let recollection = &local.recollection;
+        let rollback = &local.rollback;
         let open = {
             let (electors, others) = (local.electors(), local.others());
-            let mut recall = lock(&recollection.recall);
-            recall.learn(electors);
-            recall.ask();
-            recall.open(local.identity.node, others)
+            let mut query = lock(&rollback.query);
+            query.learn(electors);
+            query.begin_round();
+            query.open(local.identity.node, others)
         };
         let is_over = open.is_empty() && !local.is_empty();
         ask(&local, open, reply_timeout(runtime::now() - started)).await;
         {
-            let mut recall = lock(&recollection.recall);
-            recall.asked();
-            if runtime::now() >= started + STARTING {
-                recall.waited();
+            let mut query = lock(&rollback.query);
+            query.end_round();
+            if runtime::now() >= started + STARTUP_GRACE {
+                query.end_grace_period();
             }
         }
-        let standing = recollection.judge(&local);
+        let standing = rollback.update_standing(&local);
         if standing.may_vote() {
-            local.elections.look_again();
+            local.elections.wake();
         }
         if is_over && standing != Standing::Unconfirmed {
             return;
         }
-        let pause = if standing == Standing::Unconfirmed { AGAIN } else { LATER };
+        let pause = if standing == Standing::Unconfirmed { RETRY_DELAY } else { SLOW_RETRY_DELAY };
         drop(local);
         sleep_until(runtime::now() + pause).await;
     }
@@ -309,11 +311,11 @@ async fn ask(local: &LocalMember, nodes: BTreeMap<NodeId, Peer>, limit: Duration
     let mut answers: FuturesUnordered<_> = asked.collect();
     while let Some(answer) = answers.next().await {
         if let Some((node, memory)) = answer {
-            let found = *lock(&local.recollection.durable);
-            lock(&local.recollection.recall).answer(node, local.identity.node, found, memory);
-            local.recollection.judge(local);
-            if local.recollection.may_vote() {
-                local.elections.look_again();
+            let found = *lock(&local.rollback.durable);
+            lock(&local.rollback.query).answer(node, local.identity.node, found, memory);
+            local.rollback.update_standing(local);
+            if local.rollback.may_vote() {
+                local.elections.wake();
             }
         }
     }
@@ -331,7 +333,7 @@ pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
         let asked = local.others().into_iter().map(|(other, peer)| async move {
             let question = call(&*local.transport, local.identity.mesh, other, peer, RpcRequest::Recall(node));
             match timeout(reply_timeout(runtime::now() - started), question).await {
-                Ok(Ok(RpcReply::Recalls(memory))) => memory.has_let_go(node, own),
+                Ok(Ok(RpcReply::Recalls(memory))) => memory.confirms_demotion(node, own),
                 // A member that refuses the query may not have seen the change yet.
                 _ => false,
             }
@@ -340,6 +342,6 @@ pub(in crate::log) async fn vote_passed_on(local: &LocalMember) {
         if asked.collect::<FuturesUnordered<_>>().any(std::future::ready).await {
             return;
         }
-        sleep_until(runtime::now() + AGAIN).await;
+        sleep_until(runtime::now() + RETRY_DELAY).await;
     }
 }

@@ -118,7 +118,7 @@ impl Memory {
     /// Whether this reply proves that the former member `node`, whose own view is `own`, is no longer a voter. The
     /// removal is then committed, so one reply suffices. The responder must be ahead of `node`, or it might not yet
     /// know that `node` became a voter.
-    pub(in crate::log) fn has_let_go(&self, node: NodeId, own: &Electors) -> bool {
+    pub(in crate::log) fn confirms_demotion(&self, node: NodeId, own: &Electors) -> bool {
         let is_elector = self.electors.voters.iter().any(|voters| voters.contains(&node));
         !self.votes && !is_elector && self.known_as != Some(node) && self.electors.index > own.index
     }
@@ -126,9 +126,9 @@ impl Memory {
 
 /// The replies collected by this node's rollback query.
 #[derive(Debug, Default)]
-pub(in crate::log) struct Recall {
+pub(in crate::log) struct RollbackQuery {
     /// The members at join time. They are queried while no voters are known.
-    welcomed_by: BTreeMap<NodeId, Peer>,
+    initial_members: BTreeMap<NodeId, Peer>,
     /// Whether every running member has had time to reply.
     asked: bool,
     /// Whether members that are still starting have had time too.
@@ -141,10 +141,10 @@ pub(in crate::log) struct Recall {
     lost: Option<Standing>,
 }
 
-impl Recall {
+impl RollbackQuery {
     /// Starts a query, given the members at join time.
-    pub fn new(welcomed_by: BTreeMap<NodeId, Peer>) -> Self {
-        Self { welcomed_by, ..Self::default() }
+    pub fn new(initial_members: BTreeMap<NodeId, Peer>) -> Self {
+        Self { initial_members, ..Self::default() }
     }
 
     /// Records a member's reply about this node, `node`, whose log is at `found`.
@@ -171,7 +171,7 @@ impl Recall {
     /// The members and voters, other than `node`, that remain to be queried. This includes those that replied while
     /// unconfirmed, since they may know more now.
     pub fn open(&self, node: NodeId, members: BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
-        let known = if self.electors.voters.is_empty() { &self.welcomed_by } else { &self.electors.peers };
+        let known = if self.electors.voters.is_empty() { &self.initial_members } else { &self.electors.peers };
         let mut open = known.clone();
         open.extend(members);
         open.retain(|other, _| *other != node && self.answered.get(other) != Some(&true));
@@ -179,17 +179,17 @@ impl Recall {
     }
 
     /// Marks the start of a query round.
-    pub fn ask(&mut self) {
+    pub fn begin_round(&mut self) {
         self.asked = false;
     }
 
     /// Marks the end of a query round. Members that did not reply count as down.
-    pub fn asked(&mut self) {
+    pub fn end_round(&mut self) {
         self.asked = true;
     }
 
     /// Marks the end of the grace period for members that are starting.
-    pub fn waited(&mut self) {
+    pub fn end_grace_period(&mut self) {
         self.waited = true;
     }
 
@@ -224,16 +224,16 @@ impl Recall {
     /// Whether `node` may acknowledge entries from a leader of `term`. If it has forgotten a vote in a later term,
     /// doing so could give a deposed leader a majority.
     pub fn may_follow(&self, node: NodeId, term: u64) -> bool {
-        let nobody_to_ask = self.electors.voters.is_empty() && self.welcomed_by.is_empty();
+        let nobody_to_ask = self.electors.voters.is_empty() && self.initial_members.is_empty();
         nobody_to_ask || (self.has_quorum(node) && term >= self.term)
     }
 }
 
-/// The verdict for a sole voter at `found`, given that another member has applied `theirs`. `is_news` means that this
+/// The verdict for a sole voter at `found`, given that another member has applied `theirs`. `is_new_conflict` means that this
 /// entry was just found to conflict. A sole voter committed every entry itself, so any entry that it lacks proves a
 /// rollback, however late it is reported.
-pub(in crate::log) fn standing_alone(found: Durable, theirs: Applied, is_news: bool) -> Option<Standing> {
-    (is_news || theirs.index > found.index).then_some(Standing::Parted { index: theirs.index })
+pub(in crate::log) fn sole_voter_standing(found: Durable, theirs: Applied, is_new_conflict: bool) -> Option<Standing> {
+    (is_new_conflict || theirs.index > found.index).then_some(Standing::Parted { index: theirs.index })
 }
 
 /// Whether `node` is the sole voter.
@@ -276,11 +276,11 @@ pub(super) mod tests {
     const FOUND: Durable = Durable { term: 3, index: 40 };
 
     /// A finished query round with these voter sets.
-    fn recall(voters: &[&[u64]]) -> Recall {
-        let mut recall = Recall::default();
-        recall.learn(electors(7, voters));
-        recall.asked();
-        recall
+    fn query(voters: &[&[u64]]) -> RollbackQuery {
+        let mut query = RollbackQuery::default();
+        query.learn(electors(7, voters));
+        query.end_round();
+        query
     }
 
     fn electors(index: u64, voters: &[&[u64]]) -> Electors {
@@ -289,51 +289,51 @@ pub(super) mod tests {
         Electors { index, voters, peers }
     }
 
-    fn says(recall: &mut Recall, from: u64, durable: Durable) {
-        recall.answer(NodeId(from), NodeId(1), FOUND, Memory { durable, may_vote: true, ..Memory::default() });
+    fn says(query: &mut RollbackQuery, from: u64, durable: Durable) {
+        query.answer(NodeId(from), NodeId(1), FOUND, Memory { durable, may_vote: true, ..Memory::default() });
     }
 
     #[track_caller]
-    fn check(recall: &Recall, expected: Standing) {
-        assert_eq!(recall.standing(NodeId(1)), expected);
+    fn check(query: &RollbackQuery, expected: Standing) {
+        assert_eq!(query.standing(NodeId(1)), expected);
     }
 
     #[test]
     fn a_node_votes_once_a_majority_has_told_what_it_remembers() {
-        let mut recall = recall(&[&[1, 2, 3]]);
-        check(&recall, Standing::Unconfirmed);
-        let open = |recall: &Recall| {
+        let mut query = query(&[&[1, 2, 3]]);
+        check(&query, Standing::Unconfirmed);
+        let open = |query: &RollbackQuery| {
             let members = [2, 4].map(|node| (NodeId(node), Peer(vec![node as u8])));
-            recall.open(NodeId(1), members.into()).into_keys().collect::<BTreeSet<_>>()
+            query.open(NodeId(1), members.into()).into_keys().collect::<BTreeSet<_>>()
         };
-        assert_eq!(open(&recall), set(&[2, 3, 4]));
-        recall.ask();
-        says(&mut recall, 2, FOUND);
-        check(&recall, Standing::Unconfirmed);
-        recall.asked();
-        check(&recall, Standing::Confirmed);
-        assert_eq!(open(&recall), set(&[3, 4]));
+        assert_eq!(open(&query), set(&[2, 3, 4]));
+        query.begin_round();
+        says(&mut query, 2, FOUND);
+        check(&query, Standing::Unconfirmed);
+        query.end_round();
+        check(&query, Standing::Confirmed);
+        assert_eq!(open(&query), set(&[3, 4]));
         // A late reply counts too.
         let remembered = Durable { term: 3, index: 41 };
-        says(&mut recall, 3, remembered);
-        check(&recall, Standing::WentBack { remembered, found: FOUND });
+        says(&mut query, 3, remembered);
+        check(&query, Standing::WentBack { remembered, found: FOUND });
     }
 
     #[test]
     fn where_a_whole_mesh_starts_its_majority_waits_for_the_others() {
         let starting = || Memory { durable: FOUND, ..Memory::default() };
-        let hears = |recall: &mut Recall, from| recall.answer(NodeId(from), NodeId(1), FOUND, starting());
-        let mut all = recall(&[&[1, 2, 3]]);
+        let hears = |query: &mut RollbackQuery, from| query.answer(NodeId(from), NodeId(1), FOUND, starting());
+        let mut all = query(&[&[1, 2, 3]]);
         hears(&mut all, 2);
         check(&all, Standing::Unconfirmed);
-        let mut one_is_gone = recall(&[&[1, 2, 3]]);
+        let mut one_is_gone = query(&[&[1, 2, 3]]);
         hears(&mut one_is_gone, 2);
-        one_is_gone.waited();
+        one_is_gone.end_grace_period();
         check(&one_is_gone, Standing::Confirmed);
         hears(&mut all, 3);
         check(&all, Standing::Confirmed);
         // A member that may vote has finished its own query.
-        let mut joined = recall(&[&[1, 2, 3]]);
+        let mut joined = query(&[&[1, 2, 3]]);
         hears(&mut joined, 2);
         assert!(joined.open(NodeId(1), BTreeMap::new()).contains_key(&NodeId(2)), "it may know more soon");
         says(&mut joined, 2, FOUND);
@@ -342,53 +342,53 @@ pub(super) mod tests {
 
     #[test]
     fn a_vote_that_is_not_there_any_more_counts_as_much_as_an_entry() {
-        let mut recall = recall(&[&[1, 2, 3]]);
+        let mut query = query(&[&[1, 2, 3]]);
         let remembered = Durable { term: 4, index: 2 };
-        says(&mut recall, 2, remembered);
-        check(&recall, Standing::WentBack { remembered, found: FOUND });
+        says(&mut query, 2, remembered);
+        check(&query, Standing::WentBack { remembered, found: FOUND });
     }
 
     #[test]
     fn who_votes_now_is_learnt_from_those_that_voted_then() {
-        let mut recall = recall(&[&[1, 2, 3]]);
+        let mut query = query(&[&[1, 2, 3]]);
         let memory = Memory { may_vote: true, electors: electors(9, &[&[1, 2, 3], &[3, 4, 5]]), ..Memory::default() };
-        recall.answer(NodeId(2), NodeId(1), FOUND, memory);
-        check(&recall, Standing::Unconfirmed);
-        says(&mut recall, 3, FOUND);
-        check(&recall, Standing::Unconfirmed);
-        says(&mut recall, 5, FOUND);
-        check(&recall, Standing::Confirmed);
+        query.answer(NodeId(2), NodeId(1), FOUND, memory);
+        check(&query, Standing::Unconfirmed);
+        says(&mut query, 3, FOUND);
+        check(&query, Standing::Unconfirmed);
+        says(&mut query, 5, FOUND);
+        check(&query, Standing::Confirmed);
     }
 
     #[test]
     fn a_leader_of_a_term_that_was_voted_out_is_not_followed() {
-        let mut lost = recall(&[&[1, 2, 3]]);
+        let mut lost = query(&[&[1, 2, 3]]);
         assert!(!lost.may_follow(NodeId(1), 9), "it does not know yet in which term it voted");
         says(&mut lost, 2, Durable { term: 5, index: 0 });
         assert!(!lost.may_follow(NodeId(1), 4) && lost.may_follow(NodeId(1), 5));
-        assert!(Recall::default().may_follow(NodeId(1), 1), "an empty log knows nobody to ask");
+        assert!(RollbackQuery::default().may_follow(NodeId(1), 1), "an empty log knows nobody to ask");
     }
 
     #[test]
     fn a_node_that_was_readmitted_is_not_what_its_log_says() {
-        let mut recall = recall(&[&[1, 2, 3]]);
+        let mut query = query(&[&[1, 2, 3]]);
         let known_as = |id| Memory { may_vote: true, durable: FOUND, known_as: Some(NodeId(id)), ..Memory::default() };
-        recall.answer(NodeId(2), NodeId(1), FOUND, known_as(1));
-        check(&recall, Standing::Confirmed);
-        recall.answer(NodeId(3), NodeId(1), FOUND, known_as(7));
-        check(&recall, Standing::Replaced { by: NodeId(7) });
+        query.answer(NodeId(2), NodeId(1), FOUND, known_as(1));
+        check(&query, Standing::Confirmed);
+        query.answer(NodeId(3), NodeId(1), FOUND, known_as(7));
+        check(&query, Standing::Replaced { by: NodeId(7) });
     }
 
     #[test]
     fn an_empty_log_asks_those_that_let_its_node_in() {
         let peer = |id: u64| (NodeId(id), Peer(vec![id as u8]));
-        let mut newcomer = Recall::new(BTreeMap::from([peer(1), peer(2)]));
+        let mut newcomer = RollbackQuery::new(BTreeMap::from([peer(1), peer(2)]));
         newcomer.learn(Electors::default());
         assert_eq!(newcomer.open(NodeId(1), BTreeMap::new()), BTreeMap::from([peer(2)]));
         assert!(!newcomer.may_follow(NodeId(1), 9));
         let told = |durable| Memory { may_vote: true, durable, electors: electors(7, &[&[2]]), ..Memory::default() };
         newcomer.answer(NodeId(2), NodeId(1), Durable::default(), told(Durable::default()));
-        newcomer.asked();
+        newcomer.end_round();
         check(&newcomer, Standing::Confirmed);
         assert!(newcomer.may_follow(NodeId(1), 9));
         // A member recorded an earlier log under this id.
@@ -399,7 +399,7 @@ pub(super) mod tests {
     #[test]
     fn a_change_of_voters_that_others_never_agreed_on_keeps_nobody_waiting() {
         // Entry 7 names nodes that are gone, and the others committed a different entry 7.
-        let mut left = recall(&[&[1, 8, 9]]);
+        let mut left = query(&[&[1, 8, 9]]);
         let memory = Memory { may_vote: true, electors: electors(8, &[&[1, 2, 3]]), ..Memory::default() };
         left.answer(NodeId(2), NodeId(1), FOUND, memory);
         check(&left, Standing::Confirmed);
@@ -418,16 +418,16 @@ pub(super) mod tests {
     #[test]
     fn who_votes_alone_has_lost_what_another_member_has() {
         let parted = |index| Some(Standing::Parted { index });
-        assert_eq!(standing_alone(FOUND, applied(40, 1), false), None);
-        assert_eq!(standing_alone(FOUND, applied(41, 1), false), parted(41));
-        assert_eq!(standing_alone(FOUND, applied(7, 1), true), parted(7));
+        assert_eq!(sole_voter_standing(FOUND, applied(40, 1), false), None);
+        assert_eq!(sole_voter_standing(FOUND, applied(41, 1), false), parted(41));
+        assert_eq!(sole_voter_standing(FOUND, applied(7, 1), true), parted(7));
     }
 
     #[test]
     fn a_node_that_left_believes_one_that_knows_more_than_itself() {
         let own = electors(7, &[&[1, 2, 3]]);
         let told = |index, voters: &[&[u64]]| Memory { electors: electors(index, voters), ..Memory::default() };
-        let lets_go = |memory: Memory| memory.has_let_go(NodeId(1), &own);
+        let lets_go = |memory: Memory| memory.confirms_demotion(NodeId(1), &own);
         assert!(lets_go(told(9, &[&[2]])));
         assert!(!lets_go(told(9, &[&[1, 2, 3], &[2]])), "the change is not agreed on");
         assert!(!lets_go(Memory { votes: true, ..told(9, &[&[2]]) }));
@@ -436,13 +436,13 @@ pub(super) mod tests {
 
     #[test]
     fn who_votes_alone_asks_those_that_may_remember_all_the_same() {
-        let mut alone = recall(&[&[1]]);
-        alone.ask();
+        let mut alone = query(&[&[1]]);
+        alone.begin_round();
         check(&alone, Standing::Unconfirmed);
-        alone.asked();
+        alone.end_round();
         check(&alone, Standing::Confirmed);
-        let mut empty = Recall::default();
-        empty.asked();
+        let mut empty = RollbackQuery::default();
+        empty.end_round();
         check(&empty, Standing::Unconfirmed);
     }
 }

@@ -42,10 +42,10 @@ impl Attendance {
 pub(in crate::log) fn reply(local: &LocalMember, asker: Option<NodeId>) -> RollReply {
     let leads = *local.leader.borrow() == Some(local.identity.node);
     RollReply {
-        is_sound: !local.has_ended() && !local.recollection.is_lost() && local.full_disk().is_none(),
-        may_vote: local.recollection.may_vote(),
+        is_sound: !local.has_ended() && !local.rollback.is_lost() && local.full_disk().is_none(),
+        may_vote: local.rollback.may_vote(),
         is_stopping: local.attendance.is_stopping.load(Ordering::SeqCst),
-        led_term: leads.then(|| local.recollection.term()),
+        led_term: leads.then(|| local.rollback.term()),
         missed_s: asker.map_or(0, |asker| lock(&local.attendance.absences).seconds(asker)),
     }
 }

@@ -80,7 +80,7 @@ impl Changes {
 
 /// The members that are not leaving, and whose logs have not diverged from this node's.
 pub(super) fn lasting_members(local: &LocalMember) -> BTreeSet<NodeId> {
-    let diverged = local.recollection.parted().borrow().clone();
+    let diverged = local.rollback.diverged().borrow().clone();
     let state = local.state.borrow();
     let lasting = state.members.iter().filter(|(node, member)| !member.leaving && !diverged.contains_key(node));
     lasting.map(|(node, _)| *node).collect()

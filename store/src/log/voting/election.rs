@@ -197,8 +197,9 @@ impl Election {
             return Vec::new();
         }
         // The others may not suspect the leader yet. Retry soon, in the same round, so that late replies count.
-        let is_news = self.suspected.is_some_and(|since| now.saturating_duration_since(since) < self.times.wait.end);
-        if !(is_news && self.granted.is_some()) {
+        let is_newly_suspected =
+            self.suspected.is_some_and(|since| now.saturating_duration_since(since) < self.times.wait.end);
+        if !(is_newly_suspected && self.granted.is_some()) {
             self.round += 1;
             self.unanswered.clear();
             self.granted = Some(BTreeSet::from([group.node]));
@@ -207,7 +208,7 @@ impl Election {
         if !concluded.is_empty() {
             return concluded;
         }
-        if is_news {
+        if is_newly_suspected {
             self.due = now + rng.random_range(SUSPECTED_AGAIN);
         }
         let mut voters: BTreeSet<NodeId> = group.voters.iter().flatten().copied().collect();

@@ -36,17 +36,17 @@ pub(in crate::log) struct Elections {
     /// The leader, while its heartbeat is overdue.
     missed: watch::Sender<Option<NodeId>>,
     /// Timeout for a pre-vote reply.
-    patience: Duration,
+    reply_timeout: Duration,
 }
 
 impl Elections {
     pub fn new(timing: Timing) -> Self {
         let wait = Duration::from_millis(timing.election_min_ms)..Duration::from_millis(timing.election_max_ms);
-        let patience = wait.end;
+        let reply_timeout = wait.end;
         let lease = Duration::from_millis(timing.lease_ms());
         let times = Times { wait, lease, missed_after: Duration::from_millis(2 * timing.heartbeat_ms) };
         let election = Election::new(times, runtime::now(), &mut runtime::rng());
-        Self { election: Mutex::new(election), changed: Notify::new(), missed: watch::Sender::default(), patience }
+        Self { election: Mutex::new(election), changed: Notify::new(), missed: watch::Sender::default(), reply_timeout }
     }
 
     /// The leader, while its heartbeat is overdue.
@@ -79,7 +79,7 @@ impl Elections {
     }
 
     /// Wakes the driver, for example because this node may now vote.
-    pub fn look_again(&self) {
+    pub fn wake(&self) {
         self.changed.notify_one();
     }
 
@@ -101,7 +101,7 @@ fn electorate(local: &LocalMember) -> Electorate {
     Electorate {
         node: local.identity.node,
         leads: metrics.state == ServerState::Leader,
-        may_stand: local.recollection.may_vote() && local.full_disk().is_none(),
+        may_stand: local.rollback.may_vote() && local.full_disk().is_none(),
         voters: metrics.membership_config.membership().get_joint_config().clone(),
     }
 }
@@ -156,7 +156,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
                     };
                     answers.push(saved.boxed());
                 }
-                Effect::Ask { round, voters } => ask(&local, elections.patience, round, voters, &answers),
+                Effect::Ask { round, voters } => ask(&local, elections.reply_timeout, round, voters, &answers),
             }
         }
         elections.look_for_leader(&local);
@@ -186,14 +186,14 @@ async fn skip_terms(local: &LocalMember) {
     let _ = local.raft.vote(VoteRequest::new(Vote::new(term, NOBODY), last)).await;
 }
 
-fn ask(local: &LocalMember, patience: Duration, round: u64, voters: BTreeSet<NodeId>, answers: &Answers) {
+fn ask(local: &LocalMember, reply_timeout: Duration, round: u64, voters: BTreeSet<NodeId>, answers: &Answers) {
     let last = local.last_log_id().flatten();
     for from in voters {
         let Some(peer) = local.peer_of(from) else { continue };
         let (transport, mesh) = (Arc::clone(&local.transport), local.identity.mesh);
         let asked = async move {
             let (request, sent) = (RpcRequest::PreVote { last }, runtime::now());
-            let answer = timeout(patience, call(&*transport, mesh, from, peer, request)).await;
+            let answer = timeout(reply_timeout, call(&*transport, mesh, from, peer, request)).await;
             let granted = matches!(answer, Ok(Ok(RpcReply::PreVote(true))));
             Input::Answer { round, from, granted, took: runtime::now() - sent }
         };

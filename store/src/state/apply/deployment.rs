@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 const ADAPTERS_MAX: usize = 256;
 
 fn check(registered: &Model, layout: &Layout, members: &Members) -> Step<()> {
-    if let Some(stranger) = layout.nodes().find(|node| !members.contains_key(node)) {
-        return Err(Refusal::NotAMember(stranger).into());
+    if let Some(non_member) = layout.nodes().find(|node| !members.contains_key(node)) {
+        return Err(Refusal::NotAMember(non_member).into());
     }
     if let Some(unknown) = layout.replicas.keys().find(|expert| !registered.has(**expert)) {
         return Err(Refusal::UnknownExpert(*unknown).into());

@@ -14,7 +14,7 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
         Command::Join { peer, name, addresses, token, now_ms, anew, speaks } => {
             let info = MemberInfo { peer: peer.clone(), name: name.clone(), addresses: addresses.clone() };
             match state.node_of(peer) {
-                Some(node) if !anew => welcome_back(state, node, info, origin),
+                Some(node) if !anew => rejoin(state, node, info, origin),
                 // It stopped before it learned of its admission. It has never voted, so it can keep that id.
                 Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
                     Ok(Outcome::Joined { node })
@@ -86,7 +86,7 @@ fn admit(state: &mut MeshState, info: MemberInfo) -> Outcome {
     Outcome::Joined { node }
 }
 
-fn welcome_back(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: Option<Origin>) -> Step {
+fn rejoin(state: &mut MeshState, node: NodeId, info: MemberInfo, origin: Option<Origin>) -> Step {
     check_info(&info.peer, &info.name, &info.addresses)?;
     // Only the member itself may change its details. Entries of older releases have no author and may too.
     if origin.is_none_or(|origin| origin.author == node) {

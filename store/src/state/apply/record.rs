@@ -92,8 +92,8 @@ pub(super) fn place(
         if !model.has(*expert) {
             return Err(Refusal::UnknownExpert(*expert));
         }
-        if let Some(stranger) = hosts.keys().find(|node| !members.contains_key(node)) {
-            return Err(Refusal::NotAMember(*stranger));
+        if let Some(non_member) = hosts.keys().find(|node| !members.contains_key(node)) {
+            return Err(Refusal::NotAMember(*non_member));
         }
     }
     let old = record.placement.as_ref().filter(|old| old.model == id);

@@ -29,7 +29,7 @@ fn anew(peer: u8, token: u8) -> Command {
 }
 
 /// Applies an entry authored by `node`, which clears its `awaited` flag.
-fn speak(state: &mut State, node: u64) {
+fn author_entry(state: &mut State, node: u64) {
     let node = NodeId(node);
     assert_eq!(apply(state, &Command::Leaving { node, leaving: false }), Outcome::Done);
 }
@@ -78,7 +78,7 @@ fn authority(command: &Command) -> Authority {
 }
 
 /// An authorized origin for the command, with node 1 as the leader.
-fn rightful(command: &Command) -> Origin {
+fn authorized_origin(command: &Command) -> Origin {
     let author = match authority(command) {
         Authority::Node(node) => node,
         Authority::Founder | Authority::Leader | Authority::Member => NodeId(1),
@@ -88,7 +88,7 @@ fn rightful(command: &Command) -> Origin {
 
 /// Applies a command with an authorized origin.
 fn apply(state: &mut State, command: &Command) -> Outcome {
-    super::apply(state, command, Some(rightful(command)))
+    super::apply(state, command, Some(authorized_origin(command)))
 }
 
 /// Three members, one model.
@@ -171,7 +171,7 @@ fn a_member_is_readmitted_under_a_new_id_each_time() {
 #[test]
 fn a_member_that_has_lost_its_log_comes_back_under_a_new_id() {
     let mut state = three();
-    speak(&mut state, 2);
+    author_entry(&mut state, 2);
     let anew = anew(2, 8);
     refused(&mut state, anew.clone(), Refusal::UnknownInvite);
     apply(&mut state, &open(8, 2));
@@ -180,9 +180,9 @@ fn a_member_that_has_lost_its_log_comes_back_under_a_new_id() {
     assert_eq!(state.node_of(&Peer(vec![2])), Some(NodeId(4)));
     assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(4) }, "it has not heard the answer");
     // Once it has authored an entry, it may have voted under that id too.
-    speak(&mut state, 4);
+    author_entry(&mut state, 4);
     assert_eq!(apply(&mut state, &anew), Outcome::Joined { node: NodeId(5) });
-    speak(&mut state, 5);
+    author_entry(&mut state, 5);
     refused(&mut state, anew, Refusal::UsedUpInvite);
 }
 
@@ -191,7 +191,7 @@ fn who_was_stopped_before_it_knew_of_its_admission_goes_on_as_that_member() {
     let mut state = three();
     assert!(state.members[&NodeId(3)].awaited && !state.members[&NodeId(1)].awaited);
     assert_eq!(apply(&mut state, &anew(3, 7)), Outcome::Joined { node: NodeId(3) }, "though the invite is used up");
-    speak(&mut state, 3);
+    author_entry(&mut state, 3);
     assert!(!state.members[&NodeId(3)].awaited);
     refused(&mut state, anew(3, 7), Refusal::UsedUpInvite);
 }
@@ -353,7 +353,7 @@ fn stale_and_foreign_reports_are_harmless() {
     let nothing = Refusal::StaleEpoch { expected: Epoch(1), actual: Epoch(0) };
     refused(&mut state, ready_of(2, 1, &["0.0"], true), nothing);
     apply(&mut state, &place_of(0, "0.0: 1"));
-    speak(&mut state, 2);
+    author_entry(&mut state, 2);
     let late = Refusal::StaleEpoch { expected: Epoch(0), actual: Epoch(1) };
     refused(&mut state, ready_of(1, 0, &["0.0"], true), late);
     let before = state.clone();

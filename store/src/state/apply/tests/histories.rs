@@ -64,7 +64,7 @@ fn any_origin() -> impl Strategy<Value = Option<Option<Origin>>> {
 }
 
 /// The part of the state that only `node` may change.
-fn own_word(state: &State, node: NodeId) -> impl PartialEq + std::fmt::Debug + use<> {
+fn own_data(state: &State, node: NodeId) -> impl PartialEq + std::fmt::Debug + use<> {
     let placement = state.placement.as_ref();
     let ready = placement.map(|placement| {
         let ready = placement.of(node).filter_map(|(expert, replica)| Some((expert, replica.ready?)));
@@ -87,7 +87,7 @@ fn check_authors(before: &State, after: &State, command: &Command, origin: Origi
     let placed = matches!(command, Command::Place { .. });
     for node in before.members.keys().filter(|node| **node != author) {
         // A new placement from the leader may drop other nodes' replicas.
-        assert!(placed || own_word(before, *node) == own_word(after, *node), "node {author} spoke for node {node}");
+        assert!(placed || own_data(before, *node) == own_data(after, *node), "node {author} spoke for node {node}");
         assert!(after.members.contains_key(node), "node {author} removed node {node}");
     }
     if wanted(before) != wanted(after) {
@@ -141,7 +141,7 @@ proptest! {
         let start = start.into_iter().map(|command| (command, None));
         for (command, origin) in start.chain(commands) {
             let before = state.clone();
-            let origin = origin.unwrap_or_else(|| Some(rightful(&command)));
+            let origin = origin.unwrap_or_else(|| Some(authorized_origin(&command)));
             let outcome = super::super::apply(&mut state, &command, origin);
             check_invariants(&before, &state, &outcome, &mut ever);
             if let Some(origin) = origin {

@@ -16,14 +16,14 @@ use tokio::time::Instant;
 const PACE_BYTES: usize = 16 << 10;
 
 /// State shared by all requests of a client.
-pub(crate) struct Line {
+pub(crate) struct Limiter {
     pub limits: Limits,
     pub waits: Reporter,
     permits: Arc<Semaphore>,
     bytes: AtomicU64,
 }
 
-impl Line {
+impl Limiter {
     pub(crate) fn new(limits: Limits) -> Self {
         let permits = Arc::new(Semaphore::new(limits.parallel.max(1)));
         Self { limits, waits: Reporter::new(), permits, bytes: AtomicU64::new(0) }
@@ -38,23 +38,23 @@ impl Line {
         self: &Arc<Self>,
         request: impl Future<Output = Result<Part, Problem>>,
     ) -> Result<Body, Problem> {
-        let permit = self.turn().await;
-        let part = self.in_time(request).await?;
+        let permit = self.acquire().await;
+        let part = self.with_timeout(request).await?;
         Ok(Body {
             part,
-            patience: self.limits.silence,
-            came: 0,
+            stall_budget: self.limits.silence,
+            received: 0,
             is_local: false,
-            line: Arc::clone(self),
+            limiter: Arc::clone(self),
             _permit: permit,
         })
     }
 
-    pub(crate) async fn turn(&self) -> OwnedSemaphorePermit {
+    pub(crate) async fn acquire(&self) -> OwnedSemaphorePermit {
         Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    pub(crate) async fn in_time<T>(&self, work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+    pub(crate) async fn with_timeout<T>(&self, work: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
         let silence = self.limits.silence;
         tokio::time::timeout(silence, work).await.unwrap_or(Err(Problem::Stalled(silence)))
     }
@@ -70,13 +70,13 @@ impl Line {
 
     /// Retries `attempt` from the start until it succeeds or the retry policy gives up. Its argument is `true` on a
     /// retry.
-    pub(crate) async fn persist<T, F>(&self, mut attempt: impl FnMut(bool) -> F) -> Result<T, Problem>
+    pub(crate) async fn with_retries<T, F>(&self, mut attempt: impl FnMut(bool) -> F) -> Result<T, Problem>
     where
         F: Future<Output = Result<T, Problem>>,
     {
         let mut attempts = Attempts::default();
         loop {
-            match attempt(attempts.is_repeat()).await {
+            match attempt(attempts.is_retry()).await {
                 Ok(value) => return Ok(value),
                 Err(problem) => self.pause(&mut attempts, problem).await?,
             }
@@ -90,28 +90,28 @@ pub(crate) struct Body {
     /// Whether it comes from the local cache, and so does not count as received.
     pub is_local: bool,
     /// The remaining stall timeout. It runs only while the reader is waiting.
-    patience: Duration,
-    came: usize,
-    line: Arc<Line>,
+    stall_budget: Duration,
+    received: usize,
+    limiter: Arc<Limiter>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Body {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
         let since = Instant::now();
-        let Ok(next) = tokio::time::timeout(self.patience, self.part.body.next()).await else {
-            return Err(Problem::Stalled(self.line.limits.silence));
+        let Ok(next) = tokio::time::timeout(self.stall_budget, self.part.body.next()).await else {
+            return Err(Problem::Stalled(self.limiter.limits.silence));
         };
-        self.patience = self.patience.saturating_sub(since.elapsed());
+        self.stall_budget = self.stall_budget.saturating_sub(since.elapsed());
         let bytes = next.transpose()?;
-        let came = bytes.as_ref().map_or(0, Bytes::len);
+        let received = bytes.as_ref().map_or(0, Bytes::len);
         if !self.is_local {
-            self.line.bytes.fetch_add(came as u64, Ordering::Relaxed);
+            self.limiter.bytes.fetch_add(received as u64, Ordering::Relaxed);
         }
-        self.came += came;
-        if self.came >= PACE_BYTES {
-            self.came = 0;
-            self.patience = self.line.limits.silence;
+        self.received += received;
+        if self.received >= PACE_BYTES {
+            self.received = 0;
+            self.stall_budget = self.limiter.limits.silence;
         }
         Ok(bytes)
     }
@@ -145,16 +145,16 @@ mod tests {
         Part { total: None, version: None, body: body.map(Ok).boxed() }
     }
 
-    fn line(limits: Limits) -> Arc<Line> {
-        Arc::new(Line::new(limits))
+    fn limiter(limits: Limits) -> Arc<Limiter> {
+        Arc::new(Limiter::new(limits))
     }
 
     #[test]
     fn no_more_is_under_way_at_once_than_allowed() {
-        let line = line(Limits { parallel: 2, ..Limits::default() });
+        let limiter = limiter(Limits { parallel: 2, ..Limits::default() });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _runtime = runtime.enter();
-        let open = || line.open(async { Ok(part(stream::pending())) }).now_or_never();
+        let open = || limiter.open(async { Ok(part(stream::pending())) }).now_or_never();
         let (first, second) = (open(), open());
         assert!(first.is_some() && second.is_some() && open().is_none());
         drop(first);
@@ -164,12 +164,12 @@ mod tests {
     #[tokio::test]
     async fn a_trickle_counts_as_silence_and_a_slow_reader_does_not() {
         let silence = Duration::from_millis(100);
-        let line = line(Limits { silence, ..Limits::default() });
+        let limiter = limiter(Limits { silence, ..Limits::default() });
         let trickle = stream::repeat(()).then(|()| async {
             tokio::time::sleep(Duration::from_millis(5)).await;
             Bytes::from_static(b"x")
         });
-        let mut body = line.open(async { Ok(part(trickle)) }).await.unwrap();
+        let mut body = limiter.open(async { Ok(part(trickle)) }).await.unwrap();
         let problem = loop {
             if let Err(problem) = body.next().await {
                 break problem;
@@ -177,7 +177,7 @@ mod tests {
         };
         assert_eq!(problem, Problem::Stalled(silence));
 
-        let mut body = line.open(async { Ok(part(stream::repeat(Bytes::from_static(b"x")))) }).await.unwrap();
+        let mut body = limiter.open(async { Ok(part(stream::repeat(Bytes::from_static(b"x")))) }).await.unwrap();
         for _ in 0..3 {
             tokio::time::sleep(silence).await;
             assert!(body.next().await.is_ok());
