@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_meet_or_do_not() {
+    fn bounds_intersect() {
         let bounds = |text: &str| text.parse::<Bounds>().unwrap();
         assert_eq!(bounds("..q8").and(bounds("q8..")), Some(bounds("q8")));
         assert_eq!(bounds("auto").and(bounds("q4")), Some(bounds("q4")));

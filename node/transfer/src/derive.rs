@@ -284,7 +284,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn every_chunk_of_a_slice_is_what_slicing_the_whole_part_gives() {
+    async fn derived_chunks_match_slicing_the_whole_part() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Arc::new(Blobs::open(dir.path()).unwrap());
         let (manifest, sliced) = model(&blobs);
@@ -309,7 +309,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn damaged_weights_give_nothing_until_they_are_whole_again() {
+    async fn deriving_fails_until_corrupt_weights_are_repaired() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Arc::new(Blobs::open(dir.path()).unwrap());
         let (manifest, sliced) = model(&blobs);
@@ -328,7 +328,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_kept_in_memory_is_bounded() {
+    fn the_piece_cache_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(dir.path()).unwrap();
         let (manifest, sliced) = model(&blobs);

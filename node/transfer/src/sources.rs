@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_node_reads_the_cloud_for_all_and_it_is_not_the_same_for_everything_or_for_ever() {
+    fn the_cloud_reader_is_agreed_and_varies_by_blob_and_time() {
         let nodes = || (1..=4).map(NodeId);
         let reader = |what: &str, now_ms| reads_cloud(what, nodes(), now_ms).unwrap();
         assert_eq!(reader("3.7", 1), reads_cloud("3.7", nodes().rev(), 2).unwrap(), "every node comes to the same");
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_whose_clocks_differ_read_everything_in_the_end() {
+    fn every_blob_gets_a_cloud_reader_despite_clock_skew() {
         let reads = |node: u64, what: &str, now_ms| reads_cloud(what, [1, 2].map(NodeId), now_ms) == Some(NodeId(node));
         for expert in (0..64).map(|index| format!("0.{index}")) {
             let mut turns = (0..12).map(|turn| turn * TURN_MS);

@@ -157,7 +157,7 @@ async fn send_corrupt_chunks(mut stream: FrameStream) {
 }
 
 #[tokio::test]
-async fn a_blob_comes_from_all_who_have_it_and_each_byte_once() {
+async fn a_blob_is_fetched_from_all_holders_without_duplicates() {
     let (mut one, mut two, home) = (Node::new().await, Node::new().await, Node::new().await);
     connect_all(&[&one, &two, &home]);
     let content = content(40);
@@ -180,7 +180,7 @@ async fn a_blob_comes_from_all_who_have_it_and_each_byte_once() {
 }
 
 #[tokio::test]
-async fn a_source_that_sends_nothing_or_lies_is_done_without() {
+async fn a_fetch_survives_silent_and_corrupt_sources() {
     let (mut honest, silent, liar, home) = (Node::new().await, Node::new().await, Node::new().await, Node::new().await);
     connect_all(&[&honest, &silent, &liar, &home]);
     let content = content(30);
@@ -199,7 +199,7 @@ async fn a_source_that_sends_nothing_or_lies_is_done_without() {
 }
 
 #[tokio::test]
-async fn who_does_not_read_or_does_not_ask_keeps_no_place_for_ever() {
+async fn idle_and_stalled_streams_release_their_slots() {
     let (mut holder, rude, home) = (Node::new().await, Node::new().await, Node::new().await);
     connect_all(&[&holder, &rude, &home]);
     let entry = holder.blobs.put(&content(3)).unwrap();
@@ -222,7 +222,7 @@ async fn who_does_not_read_or_does_not_ask_keeps_no_place_for_ever() {
 }
 
 #[tokio::test]
-async fn a_member_reads_blobs_through_before_it_says_that_it_has_them() {
+async fn a_member_hashes_blobs_before_confirming_them() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let [whole, gone, damaged, set_back] = [1, 2, 3, 4].map(|chunks| holder.blobs.put(&content(chunks)).unwrap());
@@ -261,7 +261,7 @@ async fn one_of_the_nodes_that_lack_a_blob_reads_it_from_the_cloud() {
 }
 
 #[tokio::test]
-async fn an_only_source_with_a_flipped_bit_is_told_and_the_rest_is_kept() {
+async fn a_corrupt_chunk_is_reported_and_good_chunks_are_kept() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let content = content(6);
@@ -286,7 +286,7 @@ async fn an_only_source_with_a_flipped_bit_is_told_and_the_rest_is_kept() {
 }
 
 #[tokio::test]
-async fn of_a_damaged_blob_only_the_bad_chunks_come_again() {
+async fn repair_fetches_only_the_bad_chunks() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let content = content(8);
@@ -314,7 +314,7 @@ async fn of_a_damaged_blob_only_the_bad_chunks_come_again() {
 }
 
 #[tokio::test]
-async fn who_asks_for_what_was_cut_short_is_told_so() {
+async fn a_truncated_copy_is_reported_to_the_requester() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let entry = holder.blobs.put(&content(3)).unwrap();
@@ -325,7 +325,7 @@ async fn who_asks_for_what_was_cut_short_is_told_so() {
 }
 
 #[tokio::test]
-async fn one_of_two_sources_may_end_in_the_middle() {
+async fn a_fetch_survives_the_shutdown_of_one_source() {
     let (mut stays, mut goes, home) = (Node::new().await, Node::new().await, Node::new().await);
     connect_all(&[&stays, &goes, &home]);
     let content = content(60);
@@ -348,7 +348,7 @@ async fn one_of_two_sources_may_end_in_the_middle() {
 }
 
 #[tokio::test]
-async fn a_fetch_that_was_given_up_goes_on_where_it_was() {
+async fn a_cancelled_fetch_resumes() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let content = content(40);
@@ -370,7 +370,7 @@ async fn a_fetch_that_was_given_up_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn a_blob_that_does_not_fit_is_refused_and_the_next_one_comes() {
+async fn a_blob_over_budget_does_not_block_the_next() {
     let mut holder = Node::new().await;
     let mut home = Node::new().await;
     let folder = tempfile::tempdir().unwrap();
@@ -386,7 +386,7 @@ async fn a_blob_that_does_not_fit_is_refused_and_the_next_one_comes() {
 }
 
 #[tokio::test]
-async fn who_has_exact_weights_gives_their_slices_and_no_more_bytes_than_these() {
+async fn slices_are_derived_without_sending_the_exact_weights() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let (manifest, sliced) = derive_tests::model(&holder.blobs);
@@ -411,7 +411,7 @@ async fn who_has_exact_weights_gives_their_slices_and_no_more_bytes_than_these()
 }
 
 #[tokio::test]
-async fn a_manifest_that_two_want_at_once_is_had_by_both() {
+async fn a_manifest_fetch_succeeds_while_another_stores_it() {
     let (mut holder, home) = (Node::new().await, Node::new().await);
     connect_all(&[&holder, &home]);
     let content = content(1);

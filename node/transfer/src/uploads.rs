@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_leave_at_the_rate_and_a_pause_is_not_made_up_for() {
+    fn the_rate_limit_allows_no_burst_after_a_pause() {
         let now = Instant::now();
         let second = Duration::from_secs(1);
         let mut limiter = RateLimiter { bytes_per_s: 100, next: now };
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_chunk_waits_for_calls_and_not_for_ever() {
+    async fn a_chunk_waits_for_calls_until_timeout() {
         let uploads = Uploads::new(None);
         assert!(uploads.turn(1).await.is_none(), "nobody calls");
         drop(uploads.yield_to_call());

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_for_many_blobs_is_one_frame() {
+    fn the_largest_status_query_fits_in_one_frame() {
         let blobs: Vec<_> = (0..BLOBS_MAX).map(|number| BlobId::of(&number.to_be_bytes())).collect();
         let frame = ask_held(&blobs);
         assert_eq!((asked(&frame), blobs_asked(&frame) == blobs), (Ok(Ask::Held), true));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_error_is_cut_where_the_header_ends() {
+    fn a_long_error_is_truncated_to_fit_the_header() {
         let error = "é".repeat(HEADER_BYTES_MAX);
         for reply in [ChunkReply::Unreadable(shortened(&error)), ChunkReply::Refused(shortened(&error))] {
             assert_eq!(decode::<ChunkReply>(&encode(&reply, Bytes::new())), Ok(reply));
@@ -213,7 +213,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn headers_arrive_as_they_were_sent(ask in asks(), reply in replies()) {
+        fn headers_round_trip(ask in asks(), reply in replies()) {
             prop_assert_eq!(asked(&request(ask.clone())), Ok(ask));
             prop_assert_eq!(decode::<ChunkReply>(&encode(&reply, Bytes::new())), Ok(reply));
         }

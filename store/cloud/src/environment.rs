@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_is_in_a_variable_or_in_the_file_of_a_login() {
+    fn the_token_comes_from_a_variable_or_the_token_file() {
         let home = tempfile::tempdir().unwrap();
         let folder = home.path().join(".cache/huggingface");
         std::fs::create_dir_all(&folder).unwrap();

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_lists_what_there_is() {
+    fn an_error_lists_the_available_quantizations() {
         let available = "available: BF16, IQ4_XS, Q4_K_M, Q4_K_S, Q8_0, UD-Q4_K_XL, q6_k";
         for tag in ["Q4_K", "F16", "Q4", "other.gguf"] {
             let error = chosen(&REPOSITORY, Some(tag)).unwrap_err();

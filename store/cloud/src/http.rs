@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_is_told_from_others_by_what_cannot_be_the_same_for_both() {
+    fn the_version_is_a_strong_etag_or_a_settled_modification_time() {
         let of = |headers: &[(reqwest::header::HeaderName, &'static str)]| {
             version(&headers.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect())
         };
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_connection_is_not_left_for_a_plain_one() {
+    fn redirects_never_downgrade_to_http() {
         let to = |from: &str, target: &str| {
             let response = http::Response::builder().status(302).header(LOCATION, target).body("").unwrap();
             redirect(&from.parse().unwrap(), &response.into())

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_under_way_at_once_than_allowed() {
+    fn concurrent_requests_are_limited() {
         let limiter = limiter(Limits { parallel: 2, ..Limits::default() });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _runtime = runtime.enter();

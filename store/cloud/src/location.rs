@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_type_becomes_one_address() {
+    fn locations_are_normalized_and_round_trip() {
         let commit = "0123456789abcdef0123456789abcdef01234567";
         for (text, shown, name) in [
             ("Qwen/Qwen1.5-MoE-A2.7B", "hf://Qwen/Qwen1.5-MoE-A2.7B", "Qwen/Qwen1.5-MoE-A2.7B"),
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_is_refused_by_name_and_secrets_are_not_repeated() {
+    fn invalid_locations_are_rejected_without_echoing_secrets() {
         for text in [
             "",
             "qwen",
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_would_leave_the_folder_is_known() {
+    fn path_traversal_is_detected() {
         for name in ["config.json", "original/params.json", "a..b", "..a"] {
             assert!(is_inside(name), "{name}");
         }

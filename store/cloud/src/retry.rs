@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_bound_and_end() {
+    fn backoff_doubles_up_to_its_cap_and_gives_up() {
         let limits = Limits { attempts: 9, ..Limits::default() };
         let mut attempts = Attempts::default();
         let pauses: Vec<_> = std::iter::from_fn(|| attempts.pause(&busy(None), &limits, 1.0)).collect();
@@ -122,14 +122,14 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_pass_is_tried_again() {
+    fn permanent_errors_are_not_retried() {
         for problem in [Problem::Missing, Problem::Gated, Problem::NoRanges, Problem::Denied { status: 403 }] {
             assert_eq!(Attempts::default().pause(&problem, &Limits::default(), 0.5), None, "{problem}");
         }
     }
 
     #[test]
-    fn a_server_can_ask_for_patience_but_not_for_any() {
+    fn retry_after_is_honoured_up_to_a_limit() {
         let pause = |seconds| Attempts::default().pause(&busy(Some(seconds)), &Limits::default(), 1.0);
         assert_eq!(pause(60), Some(Duration::from_millis(60_500)));
         assert_eq!(pause(86_400), None);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_counts_as_a_new_beginning() {
+    fn progress_resets_the_attempt_count() {
         let limits = Limits { attempts: 2, ..Limits::default() };
         let mut attempts = Attempts::default();
         for _ in 0..10 {

@@ -32,7 +32,7 @@ fn overwrite(path: &Path, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn what_is_put_is_there_after_a_restart() {
+fn stored_blobs_survive_a_restart() {
     let (dir, blobs) = fresh();
     let long = content(2 * CHUNK_BYTES + 777);
     let entry = blobs.put(&long).unwrap();
@@ -71,7 +71,7 @@ fn content_that_is_put_again_replaces_a_damaged_copy() {
 }
 
 #[test]
-fn a_damaged_index_is_set_aside_and_made_anew_from_the_files() {
+fn a_corrupt_index_is_rebuilt_from_the_files() {
     let (dir, blobs) = fresh();
     let (long, short) = (content(2 * CHUNK_BYTES + 777), content(9));
     let entries = [blobs.put(&long).unwrap(), blobs.put(&short).unwrap()];
@@ -94,7 +94,7 @@ fn a_damaged_index_is_set_aside_and_made_anew_from_the_files() {
 }
 
 #[test]
-fn a_receipt_goes_on_where_it_ended() {
+fn a_partial_download_resumes() {
     let (dir, blobs) = fresh();
     let long = content(4 * CHUNK_BYTES + 5);
     let entry = BlobEntry::of(&long);
@@ -142,7 +142,7 @@ fn bytes_from_a_peer_count_only_if_they_match() {
 }
 
 #[test]
-fn an_entry_whose_chunks_do_not_make_the_blob_is_refused() {
+fn chunk_hashes_must_combine_to_the_blob_id() {
     let (dir, blobs) = fresh();
     let long = content(2 * CHUNK_BYTES);
     let short = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(b"short") };
@@ -201,7 +201,7 @@ fn a_damaged_blob_loses_its_bad_chunks_only() {
 }
 
 #[test]
-fn blobs_that_are_finished_together_fail_alone() {
+fn an_incomplete_blob_does_not_fail_its_batch() {
     let (_dir, blobs) = fresh();
     let contents = [content(CHUNK_BYTES + 3), content(7), content(2 * CHUNK_BYTES)];
     let entries = contents.each_ref().map(|content| BlobEntry::of(content));
@@ -223,7 +223,7 @@ fn blobs_that_are_finished_together_fail_alone() {
 }
 
 #[test]
-fn what_was_promised_to_another_node_is_not_discarded() {
+fn a_promised_blob_is_not_discarded() {
     let (_dir, blobs) = fresh();
     let [firm, loose, free] = [7, 8, 9].map(|bytes| blobs.put(&content(bytes)).unwrap().id);
     blobs.promise(&firm, true);
@@ -350,7 +350,7 @@ fn a_blob_is_read_into_the_memory_it_is_given() {
 }
 
 #[test]
-fn a_draft_with_a_key_goes_on_behind_its_last_good_chunk() {
+fn a_keyed_draft_resumes_after_its_last_good_chunk() {
     let (dir, blobs) = fresh();
     let (key, whole) = ([7; 32], content(4 * CHUNK_BYTES + 9));
     let begun = |blobs: &Blobs, chunks: usize| {
@@ -393,7 +393,7 @@ fn a_draft_with_a_key_goes_on_behind_its_last_good_chunk() {
 }
 
 #[test]
-fn what_an_import_kept_is_found_again() {
+fn import_notes_find_previously_stored_parts() {
     let (dir, blobs) = fresh();
     let checkpoint = dir.path().join("model.safetensors");
     fs::write(&checkpoint, content(5_000)).unwrap();
@@ -438,7 +438,7 @@ fn what_an_import_kept_is_found_again() {
 }
 
 #[test]
-fn a_blob_that_lost_its_place_in_the_index_is_looked_at_again() {
+fn an_unindexed_file_is_verified_and_reused() {
     let (_dir, blobs) = fresh();
     let long = content(CHUNK_BYTES + 1);
     let entry = blobs.put(&long).unwrap();
@@ -478,7 +478,7 @@ fn within(dir: &Path) -> Blobs {
 }
 
 #[test]
-fn the_budget_is_never_passed_and_both_numbers_are_named() {
+fn the_budget_is_enforced_and_errors_give_both_sizes() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = within(dir.path());
     let first = blobs.put(&content(6 * CHUNK_BYTES)).unwrap();
@@ -600,7 +600,7 @@ fn an_import_over_fetched_blobs_keeps_them_once() {
 }
 
 #[test]
-fn what_has_begun_to_arrive_makes_room_for_what_is_made_here() {
+fn a_locally_made_blob_replaces_its_partial_download() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = within(dir.path());
     let whole = content(2 * CHUNK_BYTES);

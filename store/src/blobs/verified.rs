@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blob_is_verified_when_it_comes_and_not_once_it_is_found_damaged_or_gone() {
+    fn the_verification_time_is_cleared_on_damage_or_removal() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(dir.path()).unwrap();
         let id = blobs.put(b"weights").unwrap().id;

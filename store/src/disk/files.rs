@@ -65,7 +65,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_replaced_file_is_whole_and_alone() {
+    fn replacing_a_file_leaves_no_temporary_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("member");
         replace_file(&path, b"first").unwrap();

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_read_as_it_was_set_and_ignored_where_it_is_not_whole() {
+    fn a_mark_round_trips_and_a_corrupt_one_reads_as_zero() {
         let folder = tempfile::tempdir().unwrap();
         let (mark, number) = Mark::open(folder.path()).unwrap();
         assert_eq!(number, 0);

@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_disk_costs_nothing_but_what_it_refuses() {
+    async fn a_full_disk_refuses_writes_without_losing_data() {
         let (folder, free) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));
         let disk = open_with_free_space(folder.path(), &free).unwrap();
         disk.write(value(b"a", 9)).await.unwrap();
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_that_wait_for_room_are_done_in_order_and_others_are_acknowledged() {
+    async fn blocked_writes_complete_when_space_is_freed() {
         let (folder, free) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));
         let disk = open_with_free_space(folder.path(), &free).unwrap();
         disk.when_full(WhenFull::Wait);

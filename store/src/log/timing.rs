@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicting_times_are_named() {
+    fn inconsistent_timeouts_are_reported() {
         assert!(Timing::default().config().is_ok());
         let timing = Timing { heartbeat_ms: 2000, ..Timing::default() };
         let message = timing.config().unwrap_err().to_string();

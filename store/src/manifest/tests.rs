@@ -87,7 +87,7 @@ fn refused(change: impl FnOnce(&mut Manifest)) -> String {
 }
 
 #[test]
-fn what_contradicts_itself_is_refused_by_name() {
+fn invalid_manifests_give_specific_errors() {
     assert!(refused(|m| m.format = 7).contains("format 7"));
     for name in ["../config.json", "a/b", "a\\b", "..", "", "nul\0"] {
         assert!(refused(|m| m.files[0].name = name.into()).contains("not a name"), "{name}");
@@ -103,7 +103,7 @@ fn what_contradicts_itself_is_refused_by_name() {
 }
 
 #[test]
-fn another_spelling_of_the_same_manifest_is_refused() {
+fn a_non_canonical_encoding_is_refused() {
     let (bytes, _) = sample().encode().unwrap();
     // Encode the first field's value, 4, in two bytes instead of one.
     let at = bytes.windows(7).position(|w| w == b"format\x04").unwrap() + 6;

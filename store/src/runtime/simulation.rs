@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_process_goes_no_step_further() {
+    fn killing_a_process_stops_all_its_tasks() {
         let simulation = Simulation::new(1);
         let ticks: Arc<Mutex<u32>> = Arc::default();
         simulation.run(async {
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_may_be_fast_and_stands_while_its_machine_is_suspended() {
+    fn a_clock_drifts_and_stops_during_a_suspend() {
         let simulation = Simulation::new(1);
         let woke: Arc<Mutex<Option<(Duration, Duration)>>> = Arc::default();
         simulation.run(async {
@@ -468,13 +468,13 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "nothing can happen any more")]
-    fn a_wait_for_nothing_is_named() {
+    fn a_deadlock_panics() {
         Simulation::new(1).run(std::future::pending::<()>());
     }
 
     #[test]
     #[should_panic(expected = "stood still")]
-    fn a_loop_without_time_is_named() {
+    fn a_livelock_panics() {
         Simulation::new(1).run(async {
             loop {
                 let mut woken = false;

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attached_manifest_selects_the_model_and_is_only_replaced_knowingly() {
+    fn an_attached_manifest_selects_the_model_and_is_set_by_compare_and_swap() {
         let (mut state, [first, second]) = (registered(), [2, 3].map(|byte| ModelId([byte; 32])));
         let manifest = |expect, id| Attachment::Manifest { expect, manifest: AttachedManifest::new(id, 9) };
         attach(&mut state, Attachment::Urgency).unwrap();

@@ -137,7 +137,7 @@ async fn a_mesh_of_one_restarts_with_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_never_finished_does_not_count() {
+async fn a_log_without_a_marker_does_not_block_a_new_mesh() {
     let mesh = Mesh::new("a").await;
     let path = mesh.dir.path().join("b");
     let log = Log::create(&path, info("b"), mesh.wires.port("b"), timing()).await.unwrap();
@@ -156,7 +156,7 @@ async fn what_was_never_finished_does_not_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_other_meshes_and_garbage_get_nothing() {
+async fn foreign_and_malformed_rpcs_are_refused() {
     let mesh = Mesh::of(&["a", "b"]).await;
     let other = Mesh::new("x").await;
     let said = |reply: Vec<u8>| String::from_utf8_lossy(&reply).into_owned();
@@ -401,7 +401,7 @@ async fn a_damaged_log_is_named_and_set_aside() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ghost_is_forgotten_and_its_vote_with_it() {
+async fn forgetting_a_dead_member_removes_its_vote() {
     let mut mesh = Mesh::of(&["a", "b", "c"]).await;
     assert_eq!(
         mesh.propose("b", Command::Leave { node: NodeId(3) }).await,
@@ -424,7 +424,7 @@ async fn a_ghost_is_forgotten_and_its_vote_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_was_cut_off_disturbs_nobody_when_it_is_back() {
+async fn a_returning_voter_does_not_disrupt_the_leader() {
     let mesh = Mesh::of(&["a", "b", "c"]).await;
     let leader = mesh.leader().await;
     let away = ["a", "b", "c"].into_iter().find(|name| *name != leader).unwrap();
@@ -496,13 +496,13 @@ async fn roll_back_sole_voter(written: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sole_voter_that_went_back_leads_until_another_member_tells_it() {
+async fn a_rolled_back_sole_voter_leads_until_a_member_detects_it() {
     roll_back_sole_voter(0).await;
     roll_back_sole_voter(20).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_log_of_a_node_that_had_one_is_not_taken_for_new() {
+async fn an_emptied_log_is_detected_as_a_rollback() {
     let mut mesh = Mesh::of(&["a", "b"]).await;
     mesh.until_equal().await;
     mesh.log("a").heard(NodeId(2), mesh.log("b").progress());

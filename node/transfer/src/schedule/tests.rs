@@ -197,7 +197,7 @@ impl Simulation {
 }
 
 #[test]
-fn one_source_is_kept_busy_over_a_long_wire() {
+fn one_source_saturates_a_high_latency_link() {
     // 1 Gbit/s and 80 ms: the bandwidth-delay product is 10 MB.
     let mut far = Simulation::new(&[Peer { round_trip: 80 * MS, ..Peer::at(125e6) }]);
     let took = far.fetch(1000);
@@ -218,7 +218,7 @@ fn three_sources_give_the_sum_of_their_rates() {
 }
 
 #[test]
-fn a_slow_disk_bounds_what_is_asked() {
+fn a_slow_disk_applies_backpressure() {
     let mut slow = Simulation::new(&[Peer::at(1e9), Peer::at(1e9), Peer::at(1e9), Peer::at(1e9)]);
     slow.disk_bytes_per_s = 20e6;
     let took = slow.fetch(400);
@@ -228,7 +228,7 @@ fn a_slow_disk_bounds_what_is_asked() {
 }
 
 #[test]
-fn a_source_that_sends_nothing_costs_a_moment() {
+fn a_silent_source_barely_delays_a_download() {
     let silent = Peer { stopped: (Duration::ZERO, Duration::MAX), ..Peer::at(LAN) };
     for bad in [silent, Peer::at(1.0)] {
         let mut three = Simulation::new(&[Peer::at(LAN), Peer::at(LAN), bad]);
@@ -239,7 +239,7 @@ fn a_source_that_sends_nothing_costs_a_moment() {
 }
 
 #[test]
-fn a_source_that_sends_a_byte_a_second_costs_no_more_than_one_that_sends_nothing() {
+fn a_trickling_source_is_treated_like_a_silent_one() {
     let mut two = Simulation::new(&[Peer::at(LAN), Peer::at(1.0)]);
     let took = two.fetch(100);
     let ideal = 100.0 * CHUNK as f64 / LAN;
@@ -253,7 +253,7 @@ fn a_source_that_sends_a_byte_a_second_costs_no_more_than_one_that_sends_nothing
 }
 
 #[test]
-fn a_source_that_stalls_in_the_middle_costs_a_moment() {
+fn a_stalled_source_barely_delays_a_download() {
     let stalls = Peer { stopped: (2000 * MS, Duration::MAX), ..Peer::at(LAN) };
     let mut three = Simulation::new(&[Peer::at(LAN), Peer::at(LAN), stalls]);
     let took = three.fetch(300);
@@ -282,7 +282,7 @@ fn the_only_source_may_be_stopped_for_40_s() {
 }
 
 #[test]
-fn an_only_source_that_never_sends_is_given_up_by_name() {
+fn a_silent_sole_source_times_out_with_a_reason() {
     let mut only = Simulation::new(&[Peer { stopped: (Duration::ZERO, Duration::MAX), ..Peer::at(LAN) }]);
     only.want(1, 3);
     let took = only.run();
@@ -309,7 +309,7 @@ fn a_source_that_cannot_be_reached_is_given_up_after_a_few_tries() {
 }
 
 #[test]
-fn a_liar_is_named_once_and_asked_no_more() {
+fn a_corrupt_source_is_reported_once_and_avoided() {
     let lies = Peer { corrupt_from: Some(0), ..Peer::at(LAN * 1.01) };
     let mut three = Simulation::new(&[Peer::at(LAN), Peer::at(LAN), lies]);
     let took = three.fetch(300);
@@ -329,7 +329,7 @@ fn a_liar_is_named_once_and_asked_no_more() {
 }
 
 #[test]
-fn the_only_source_is_asked_for_what_it_did_not_lie_about() {
+fn a_distrusted_sole_source_still_serves_other_blobs() {
     let mut only = Simulation::new(&[Peer { corrupt_from: Some(5), ..Peer::at(LAN) }]);
     only.want(1, 6);
     only.want(2, 5);
@@ -349,7 +349,7 @@ fn the_only_source_is_asked_for_what_it_did_not_lie_about() {
 }
 
 #[test]
-fn who_may_have_it_is_asked_after_who_has_it_and_the_cloud_last() {
+fn sources_rank_holders_then_other_members_then_the_cloud() {
     let empty = Peer { holds: false, ..Peer::at(LAN) };
     let mut mesh = Simulation::new(&[Peer::at(LAN), empty]);
     let (holder, other) = (mesh.source(|peer| peer.holds), mesh.source(|peer| !peer.holds));
@@ -400,7 +400,7 @@ fn the_cloud_replaces_a_failed_holder_except_for_an_upgrade() {
 }
 
 #[test]
-fn a_place_in_the_cloud_that_never_gave_anything_is_given_up_at_once() {
+fn a_cloud_source_that_never_delivered_is_not_retried() {
     let (cloud, mut mesh) = (Source::Cloud(Place::ORIGIN), Simulation::new(&[]));
     mesh.peers.insert(cloud, Peer { killed: Some(MS), ..Peer::at(LAN) });
     mesh.asked.insert(cloud, Default::default());
@@ -425,7 +425,7 @@ fn the_most_urgent_comes_first_and_then_the_rarest() {
 }
 
 #[test]
-fn what_nobody_wants_any_more_is_not_asked_for() {
+fn a_cancelled_blob_is_no_longer_requested() {
     let mut only = Simulation::new(&[Peer::at(LAN)]);
     only.want(1, 1000);
     (0..500).for_each(|_| only.tick());
@@ -440,7 +440,7 @@ fn what_nobody_wants_any_more_is_not_asked_for() {
 }
 
 #[test]
-fn a_fetch_that_was_given_up_does_not_hold_up_the_next() {
+fn a_cancelled_fetch_does_not_delay_the_next() {
     // Each chunk takes 10 s, and more are queued behind it.
     let mut only = Simulation::new(&[Peer::at(CHUNK as f64 / 10.0)]);
     only.want(1, 4);

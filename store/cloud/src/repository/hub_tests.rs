@@ -195,7 +195,7 @@ async fn offline_mode_makes_no_request() {
 }
 
 #[tokio::test]
-async fn only_a_complete_snapshot_stands_in_for_a_failing_hub() {
+async fn only_a_complete_snapshot_is_used_when_the_hub_fails() {
     let setup = Setup::new().await;
     let snapshot = setup.download_all().await;
     setup.hub.require_token("secret");

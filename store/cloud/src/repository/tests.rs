@@ -111,7 +111,7 @@ async fn a_pinned_repository_opens_without_a_request() {
 }
 
 #[tokio::test]
-async fn a_busy_server_is_asked_again() {
+async fn a_busy_server_is_retried() {
     let (_folder, hub, _, repository) = started().await;
     let wait = |seconds: &str| Fault::Status(429, vec![("retry-after", seconds.to_owned())]);
     hub.misbehave([wait("0"), Fault::status(500), Fault::status(503)]);
@@ -132,7 +132,7 @@ async fn a_busy_server_is_asked_again() {
 }
 
 #[tokio::test]
-async fn a_server_that_ignores_or_confuses_ranges_is_refused_by_name() {
+async fn ignored_and_wrong_ranges_give_specific_errors() {
     let (_folder, hub, _, repository) = started().await;
     hub.misbehave([Fault::IgnoreRange]);
     let error = repository.read(WEIGHTS, 10..20).await.unwrap_err();
@@ -150,7 +150,7 @@ async fn a_server_that_ignores_or_confuses_ranges_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_is_asked_for_from_there() {
+async fn an_interrupted_body_resumes_at_its_offset() {
     let (_folder, hub, cloud, repository) = started().await;
     let before = (cloud.bytes_read(), hub.bytes_sent());
     hub.misbehave([Fault::BreakOff(100_000), Fault::BreakOff(50_000)]);
@@ -163,7 +163,7 @@ async fn a_body_that_breaks_off_is_asked_for_from_there() {
 }
 
 #[tokio::test]
-async fn a_silent_server_is_given_up_and_asked_again() {
+async fn a_stalled_request_times_out_and_is_retried() {
     let folder = checkpoint();
     let hub = Hub::start("org/name", folder.path()).await.unwrap();
     let silence = Duration::from_millis(300);
@@ -181,7 +181,7 @@ async fn a_silent_server_is_given_up_and_asked_again() {
 }
 
 #[tokio::test]
-async fn a_refusal_says_what_to_do_and_no_secret() {
+async fn errors_give_advice_and_contain_no_secrets() {
     let (_folder, hub, cloud, repository) = started().await;
     let other = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), limits()).unwrap();
     let error = other.open(&"org/name".parse().unwrap()).await.unwrap_err();
@@ -203,7 +203,7 @@ async fn a_refusal_says_what_to_do_and_no_secret() {
 }
 
 #[tokio::test]
-async fn a_signed_address_that_ran_out_is_asked_for_anew() {
+async fn an_expired_signed_url_is_resolved_again() {
     let (_folder, hub, _, repository) = started().await;
     assert_eq!(repository.read(WEIGHTS, 0..1).await.unwrap(), weights()[..1]);
     hub.misbehave([Fault::status(403)]);
@@ -213,7 +213,7 @@ async fn a_signed_address_that_ran_out_is_asked_for_anew() {
 }
 
 #[tokio::test]
-async fn absurd_lengths_and_names_are_refused_before_they_matter() {
+async fn oversized_lengths_and_unsafe_names_are_rejected_early() {
     let (_folder, hub, _, repository) = started().await;
     hub.misbehave([Fault::Promise(1 << 60)]);
     let error = repository.read_whole("config.json", 1000).await.unwrap_err();
@@ -235,7 +235,7 @@ async fn absurd_lengths_and_names_are_refused_before_they_matter() {
 }
 
 #[tokio::test]
-async fn a_plain_web_server_has_the_files_that_checkpoints_have() {
+async fn a_web_folder_is_listed_by_conventional_file_names() {
     let (folder, hub, cloud, _) = started().await;
     let web = cloud.open(&hub.web().parse().unwrap()).await.unwrap();
     let names: Vec<_> = web.files().await.unwrap().iter().map(|file| file.name.as_str()).collect();
@@ -316,7 +316,7 @@ async fn a_local_gguf_model_is_found_whatever_is_around_it() {
 }
 
 #[tokio::test]
-async fn a_proxy_of_the_environment_is_used_and_can_be_passed_by() {
+async fn proxy_variables_and_no_proxy_are_honoured() {
     let folder = checkpoint();
     let proxy = Hub::start("org/name", folder.path()).await.unwrap();
     let through = |excluded: &str| {

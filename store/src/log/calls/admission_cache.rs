@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_hold_for_a_while_and_are_bounded() {
+    fn verdicts_expire_and_are_bounded() {
         let cache = AdmissionCache::default();
         let (peer, now) = (Peer(vec![1]), Instant::now());
         assert_eq!(cache.verdict(&peer, now), None);

@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_is_spelled_as_ever() {
+    fn the_encoding_of_a_proposal_is_pinned() {
         // Pinned: a change of these bytes is a new version.
         let request = RpcRequest::Propose { command: Command::Leave { node: NodeId(3) }, wait_ms: 7 };
         let mut bytes = b"\x10\x83\x50".to_vec();
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_survives_the_way_and_a_heartbeat_is_short() {
+    fn appends_round_trip_and_heartbeats_are_compact() {
         for (entries, committed) in [(&[][..], Some(7)), (&[], Some(6)), (&[], None), (&[(3, 8), (3, 9)], Some(7))] {
             let leader_commit = committed.map(|index| entry(3, index).log_id);
             let request = || AppendEntriesRequest { leader_commit, ..append(Some((3, 7)), entries) };
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_chunk_costs_its_bytes_once() {
+    fn a_snapshot_chunk_is_encoded_as_a_byte_string() {
         let chunk = Chunk {
             vote: Vote::new_committed(3, NodeId(1)),
             meta: SnapshotMeta::default(),
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_that_no_elections_lead_to_are_refused() {
+    fn implausible_terms_are_refused() {
         let vote = |term| Vote::new(term, NodeId(1));
         assert_eq!(check_vote(&vote(9 + TERMS_AHEAD_MAX), 9), Ok(()));
         for term in [10 + TERMS_AHEAD_MAX, u64::MAX] {

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_known_again_by_what_it_had_in_common_however_long_it_was_away() {
+    fn shared_digests_validate_a_member_after_a_long_absence() {
         let (mut others, mut history) = (PeerRecords::default(), History::default());
         let reported = |index, what| Progress { applied: applied(index, what), ..Progress::default() };
         (1..=50).for_each(|index| history.push(applied(index, 1), KEPT));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_member_said_once_is_remembered_when_it_says_less() {
+    fn recorded_progress_is_monotonic_and_divergence_is_reported_once() {
         let (mut others, mut history) = (PeerRecords::default(), History::default());
         history.push(applied(40, 1), KEPT);
         let reported = |term, index, what| Progress { durable: Durable { term, index }, applied: applied(index, what) };

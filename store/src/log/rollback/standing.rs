@@ -299,7 +299,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_node_votes_once_a_majority_has_told_what_it_remembers() {
+    fn a_node_is_confirmed_once_a_majority_has_replied() {
         let mut query = query(&[&[1, 2, 3]]);
         check(&query, Standing::Unconfirmed);
         let open = |query: &RollbackQuery| {
@@ -320,7 +320,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn where_a_whole_mesh_starts_its_majority_waits_for_the_others() {
+    fn an_unconfirmed_majority_waits_for_the_grace_period() {
         let starting = || Memory { durable: FOUND, ..Memory::default() };
         let hears = |query: &mut RollbackQuery, from| query.answer(NodeId(from), NodeId(1), FOUND, starting());
         let mut all = query(&[&[1, 2, 3]]);
@@ -341,7 +341,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_vote_that_is_not_there_any_more_counts_as_much_as_an_entry() {
+    fn a_lost_vote_is_a_rollback() {
         let mut query = query(&[&[1, 2, 3]]);
         let remembered = Durable { term: 4, index: 2 };
         says(&mut query, 2, remembered);
@@ -349,7 +349,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn who_votes_now_is_learnt_from_those_that_voted_then() {
+    fn current_voters_are_learned_from_former_voters() {
         let mut query = query(&[&[1, 2, 3]]);
         let memory = Memory { may_vote: true, electors: electors(9, &[&[1, 2, 3], &[3, 4, 5]]), ..Memory::default() };
         query.answer(NodeId(2), NodeId(1), FOUND, memory);
@@ -361,7 +361,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_leader_of_a_term_that_was_voted_out_is_not_followed() {
+    fn a_leader_of_a_superseded_term_is_not_followed() {
         let mut lost = query(&[&[1, 2, 3]]);
         assert!(!lost.may_follow(NodeId(1), 9), "it does not know yet in which term it voted");
         says(&mut lost, 2, Durable { term: 5, index: 0 });
@@ -370,7 +370,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_node_that_was_readmitted_is_not_what_its_log_says() {
+    fn readmission_invalidates_the_old_log() {
         let mut query = query(&[&[1, 2, 3]]);
         let known_as = |id| Memory { may_vote: true, durable: FOUND, known_as: Some(NodeId(id)), ..Memory::default() };
         query.answer(NodeId(2), NodeId(1), FOUND, known_as(1));
@@ -380,7 +380,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_empty_log_asks_those_that_let_its_node_in() {
+    fn an_empty_log_queries_the_initial_members() {
         let peer = |id: u64| (NodeId(id), Peer(vec![id as u8]));
         let mut newcomer = RollbackQuery::new(BTreeMap::from([peer(1), peer(2)]));
         newcomer.learn(Electors::default());
@@ -397,7 +397,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_change_of_voters_that_others_never_agreed_on_keeps_nobody_waiting() {
+    fn an_uncommitted_voter_change_does_not_block_confirmation() {
         // Entry 7 names nodes that are gone, and the others committed a different entry 7.
         let mut left = query(&[&[1, 8, 9]]);
         let memory = Memory { may_vote: true, electors: electors(8, &[&[1, 2, 3]]), ..Memory::default() };
@@ -406,7 +406,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_a_leader_names_is_compared_with_what_is_applied() {
+    fn leader_entries_are_checked_against_applied_ones() {
         let own = |index| (index <= 5).then_some('a');
         let find = |named: &[(u64, char)], committed| Contradiction::find(named.iter().copied(), committed, own);
         assert_eq!(find(&[(4, 'a'), (5, 'a'), (6, 'b')], Some(6)), None);
@@ -416,7 +416,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn who_votes_alone_has_lost_what_another_member_has() {
+    fn a_sole_voter_behind_another_member_was_rolled_back() {
         let parted = |index| Some(Standing::Parted { index });
         assert_eq!(sole_voter_standing(FOUND, applied(40, 1), false), None);
         assert_eq!(sole_voter_standing(FOUND, applied(41, 1), false), parted(41));
@@ -424,7 +424,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_node_that_left_believes_one_that_knows_more_than_itself() {
+    fn only_a_newer_configuration_confirms_a_demotion() {
         let own = electors(7, &[&[1, 2, 3]]);
         let told = |index, voters: &[&[u64]]| Memory { electors: electors(index, voters), ..Memory::default() };
         let lets_go = |memory: Memory| memory.confirms_demotion(NodeId(1), &own);
@@ -435,7 +435,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn who_votes_alone_asks_those_that_may_remember_all_the_same() {
+    fn a_sole_voter_still_finishes_a_query_round() {
         let mut alone = query(&[&[1]]);
         alone.begin_round();
         check(&alone, Standing::Unconfirmed);

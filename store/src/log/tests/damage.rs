@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_damage_loses_in_silence_what_was_acknowledged() {
+async fn corruption_never_silently_loses_acknowledged_writes() {
     let mut rng = StdRng::seed_from_u64(super::seed(5));
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");

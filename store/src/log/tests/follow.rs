@@ -52,7 +52,7 @@ async fn voters(configurations: &[&[&[u64]]], agreed: usize) -> [BTreeSet<NodeId
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_counts_until_its_removal_is_agreed_on_after_a_restart_too() {
+async fn a_voter_counts_until_its_removal_commits_across_restarts() {
     assert_eq!(voters(&[&[&[1, 2, 3]], &[&[2]]], 0).await, [set(&[1, 2, 3]), set(&[1, 2, 3])]);
 }
 
@@ -66,7 +66,7 @@ async fn new_voters_are_settled_only_once_the_mesh_can_lose_the_old_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_in_the_consensus_library_is_named_and_ends_nothing_else() {
+async fn an_openraft_panic_is_reported_and_keeps_the_state_readable() {
     let dir = tempfile::tempdir().unwrap();
     let me = MemberInfo { peer: Peer(vec![1]), name: "attic".into(), addresses: vec![] };
     let log = Log::create(dir.path(), me, Arc::new(Nobody), Timing::default()).await.unwrap();

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_hears_no_leader_asks_the_others_and_stands_with_a_majority() {
+    fn an_election_starts_after_a_pre_vote_majority() {
         let mut world = World::new(&[&[1, 2, 3]]);
         assert_eq!(world.at(999, Input::Tick), []);
         assert_eq!(world.at(2000, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3]) }]);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_cut_off_raises_no_term_and_is_quiet_once_it_hears_the_leader() {
+    fn a_partitioned_node_does_not_raise_the_term() {
         let mut world = World::new(&[&[1, 2, 3]]);
         for (round, at) in (1..20).zip((2000..).step_by(2000)) {
             assert_eq!(world.at(at, Input::Tick), [Effect::Ask { round, voters: set(&[2, 3]) }]);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_late_is_looked_for_once() {
+    fn an_overdue_heartbeat_is_reported_once() {
         let mut world = World::new(&[&[1, 2, 3]]);
         let mut misses = |millis| world.election.misses_leader(world.start + ms(millis));
         assert_eq!([299, 300, 900].map(&mut misses), [false, true, false]);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_voted_for_another_gives_it_time_to_lead() {
+    fn voting_for_another_node_postpones_the_next_election() {
         let mut world = World::new(&[&[1, 2, 3]]);
         assert_eq!(world.at(2000, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3]) }]);
         world.at(2001, Input::Voted(ms(1)));
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_voter_is_not_flooded_with_questions() {
+    fn a_slow_voter_is_not_flooded_with_pre_votes() {
         let mut world = World::new(&[&[1, 2, 3]]);
         world.at(500, Input::LeaderSuspected);
         for at in [600, 700, 800] {
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_stand_does_not_and_then_does() {
+    fn pre_votes_start_only_once_the_node_may_stand() {
         let mut world = World::new(&[&[1, 2, 3]]);
         world.group.may_stand = false;
         assert_eq!((world.at(2000, Input::Tick), world.at(4000, Input::Tick)), (vec![], vec![]));
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn while_voters_are_changed_both_majorities_are_needed() {
+    fn joint_consensus_needs_both_majorities() {
         let mut world = World::new(&[&[1, 2, 3], &[1, 4, 5]]);
         assert_eq!(world.at(2000, Input::Tick), [Effect::Ask { round: 1, voters: set(&[2, 3, 4, 5]) }]);
         assert_eq!((world.at(2001, answer(1, 2, true)), world.at(2002, answer(1, 3, true))), (vec![], vec![]));

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_vote_where_they_can_lose_more() {
+    fn the_voter_set_shrinks_if_that_tolerates_more_failures() {
         check(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], &[2], &[1, 2, 3, 4, 5]);
         check(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], &[2, 4], &[1, 3, 5]);
         check(&[1, 2, 3, 4, 5], &[1, 3, 5], &[2, 4], &[1, 3, 5]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_leaves_only_where_others_can_go_on() {
+    fn a_member_may_leave_only_if_a_quorum_remains() {
         let spares = |voters: &[u64], caught_up: &[u64], up: &[u64]| {
             let presence = Presence { up: set(up), steady: set(up), lost: set(&[]) };
             group(&[1, 2, 3], voters, caught_up).can_spare(NodeId(1), &set(&[1, 2, 3]), &presence)
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_that_has_just_come_or_just_gone_is_not_promoted() {
+    fn only_steady_learners_are_promoted() {
         let all = set(&[1, 2, 3]);
         let ready = group(&[1, 2, 3], &[1], &[1, 2, 3]);
         assert_eq!(ready.next(&all, &without(&[1, 2, 3], &[3])), None, "it is lost");
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn who_left_loses_the_vote_first() {
+    fn a_former_member_is_demoted_before_it_is_removed() {
         let (members, there) = (set(&[2, 3]), without(&[2, 3], &[]));
         let left = group(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]);
         assert_eq!(left.next(&members, &there), Some(Change::SetVoters(set(&[2]))));

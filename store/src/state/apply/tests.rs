@@ -118,7 +118,7 @@ fn a_mesh_is_created_once() {
 }
 
 #[test]
-fn invites_are_refused_by_name() {
+fn invalid_invites_give_specific_refusals() {
     let mut state = three();
     refused(&mut state, join_of(4, 8, 0), Refusal::UnknownInvite);
     refused(&mut state, join_of(4, 7, 0), Refusal::UsedUpInvite);
@@ -128,7 +128,7 @@ fn invites_are_refused_by_name() {
 }
 
 #[test]
-fn a_member_that_joins_again_is_itself_and_uses_nothing_up() {
+fn a_repeated_join_keeps_the_id_and_uses_no_invite() {
     let mut state = three();
     apply(&mut state, &open(8, 1));
     let again = Command::Join {
@@ -187,7 +187,7 @@ fn a_member_that_has_lost_its_log_comes_back_under_a_new_id() {
 }
 
 #[test]
-fn who_was_stopped_before_it_knew_of_its_admission_goes_on_as_that_member() {
+fn an_awaited_member_rejoins_under_the_same_id() {
     let mut state = three();
     assert!(state.members[&NodeId(3)].awaited && !state.members[&NodeId(1)].awaited);
     assert_eq!(apply(&mut state, &anew(3, 7)), Outcome::Joined { node: NodeId(3) }, "though the invite is used up");
@@ -197,7 +197,7 @@ fn who_was_stopped_before_it_knew_of_its_admission_goes_on_as_that_member() {
 }
 
 #[test]
-fn an_old_log_gives_the_ids_that_it_gave() {
+fn old_join_entries_replay_to_the_same_ids() {
     let mut state = three();
     apply(&mut state, &open(8, 3));
     let Command::Join { peer, name, addresses, token, now_ms, anew, .. } = anew(4, 8) else { unreachable!() };
@@ -208,7 +208,7 @@ fn an_old_log_gives_the_ids_that_it_gave() {
 }
 
 #[test]
-fn revoked_invites_admit_nobody_and_who_is_kicked_may_know_them_all() {
+fn revoked_invites_are_refused_and_a_kick_revokes_all() {
     let mut state = three();
     apply(&mut state, &open(8, 2));
     apply(&mut state, &open(9, 2));
@@ -300,7 +300,7 @@ fn a_replica_serves_at_the_precision_it_has_until_the_wanted_one_is_there() {
 }
 
 #[test]
-fn what_was_measured_has_the_shape_of_the_model() {
+fn sensitivity_needs_the_models_shape_and_valid_losses() {
     let mut state = three();
     let register = |sensitivity| Command::RegisterModel {
         id: ModelId([2; 32]),
@@ -362,7 +362,7 @@ fn stale_and_foreign_reports_are_harmless() {
 }
 
 #[test]
-fn what_is_lost_is_named() {
+fn experts_without_a_ready_replica_are_listed_as_missing() {
     let mut state = three();
     apply(&mut state, &place_of(0, "0.0: 1 | 0.1: 1 2 | 1.0: 2 | 1.1: 2 3"));
     for node in 1..=3 {

@@ -60,7 +60,7 @@ fn placed() -> State {
 }
 
 #[test]
-fn every_command_is_accepted_of_the_right_author_and_refused_of_every_other() {
+fn every_command_is_accepted_only_from_authorized_authors() {
     let leader = NodeId(1);
     for command in one_of_each() {
         let before = if matches!(command, Command::CreateMesh { .. }) { State::default() } else { placed() };
@@ -131,7 +131,7 @@ fn a_plan_of_an_earlier_leader_is_refused() {
 }
 
 #[test]
-fn whoever_has_left_says_nothing_more() {
+fn commands_of_a_former_member_are_refused() {
     let mut state = placed();
     let left = Origin { author: NodeId(3), leader: NodeId(1) };
     apply(&mut state, &Command::Leave { node: NodeId(3) });
@@ -148,7 +148,7 @@ fn whoever_has_left_says_nothing_more() {
 }
 
 #[test]
-fn an_entry_of_a_former_build_is_applied_as_that_build_did() {
+fn an_entry_without_an_author_is_applied_unchecked() {
     for command in one_of_each() {
         let mut state = if matches!(command, Command::CreateMesh { .. }) { State::default() } else { placed() };
         let outcome = super::super::apply(&mut state, &command, None);
