@@ -194,7 +194,7 @@ pub enum ManifestError {
         got: ModelId,
     },
     /// The manifest is inconsistent.
-    #[error("the manifest is unsound: {0}")]
+    #[error("invalid manifest: {0}")]
     Unsound(String),
 }
 
@@ -241,7 +241,7 @@ impl BlobEntry {
         self.check_shape()?;
         let got = tree::root(self.bytes, &self.chunks);
         if got != self.id {
-            return Err(ManifestError::Unsound(format!("blob {}: its chunks are those of blob {got}", self.id)));
+            return Err(ManifestError::Unsound(format!("blob {}: its chunk hashes combine to {got}", self.id)));
         }
         Ok(())
     }
@@ -260,7 +260,7 @@ impl BlobEntry {
         if wanted < 2 {
             let got = tree::root(self.bytes, &self.chunks);
             if got != self.id {
-                return Err(unsound(format!("its chunks are those of blob {got}")));
+                return Err(unsound(format!("its chunk hashes combine to {got}")));
             }
         }
         Ok(())

@@ -73,7 +73,7 @@ pub enum DeriveError {
     Load(#[from] LoadError),
     #[error(transparent)]
     Slice(#[from] SliceError),
-    #[error("the exact weights here do not give what the manifest lists")]
+    #[error("the slice derived from the local exact weights does not match the manifest")]
     Other,
     #[error("the node is ending")]
     Ending,

@@ -256,7 +256,7 @@ impl Fetcher {
     pub async fn note_whole(&self, blob: BlobId) {
         let blobs = self.blobs.clone();
         if let Err(error) = run_blocking(move || blobs.note_checked(&[(blob, true)])).await {
-            debug!(%error, "a check is not noted");
+            debug!(%error, "cannot record a verification");
         }
     }
 

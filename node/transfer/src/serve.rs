@@ -114,7 +114,7 @@ async fn answer(
                 blobs.promise(&blob, handles.fetcher.peer() < peer);
                 let verified = run_blocking(move || blobs.check(&blob)).await;
                 if let Ok(false) = verified {
-                    warn!(%peer, %blob, "a blob that a peer relies on is damaged; it is replaced");
+                    warn!(%peer, %blob, "a blob that a peer relies on is damaged; replacing it");
                     let _ = handles.damaged.try_send(blob);
                 }
                 let reply = if verified.unwrap_or(false) { ChunkReply::Verified } else { ChunkReply::NotHeld };
@@ -146,7 +146,7 @@ async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -
         Ok(Some(payload)) => encode(&ChunkReply::Chunk(chunk), payload),
         Ok(None) => encode(&ChunkReply::NotHeld, Bytes::new()),
         Err((damaged, error)) => {
-            warn!(%peer, blob = %damaged, chunk, error, "a blob that should be here cannot be read; it is checked");
+            warn!(%peer, blob = %damaged, chunk, error, "cannot read a stored blob; verifying it");
             let _ = handles.damaged.try_send(damaged);
             encode(&ChunkReply::Unreadable(shortened(&error)), Bytes::new())
         }

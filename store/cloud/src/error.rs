@@ -62,7 +62,7 @@ pub enum Problem {
     #[error("the repository is gated")]
     Gated,
     /// The repository or file does not exist.
-    #[error("there is nothing of this name")]
+    #[error("not found")]
     Missing,
     /// The bucket is in another region, or moved.
     #[error("the server redirects this request to region {}", .region.as_deref().unwrap_or("unknown"))]
@@ -77,7 +77,7 @@ pub enum Problem {
     #[error("the server ignores ranges: it returned 200 instead of 206")]
     NoRanges,
     /// The server sent a different range.
-    #[error("bytes {}-{} were asked for, and the server sends {got:?}", .asked.start, .asked.end.saturating_sub(1))]
+    #[error("requested bytes {}-{}, but the server sent {got:?}", .asked.start, .asked.end.saturating_sub(1))]
     WrongRange {
         /// The requested range.
         asked: Range<u64>,
@@ -85,7 +85,7 @@ pub enum Problem {
         got: String,
     },
     /// The range is not within the file.
-    #[error("the file ends before the range that was asked for")]
+    #[error("the requested range is past the end of the file")]
     PastEnd,
     /// A size limit was exceeded.
     #[error("{bytes} bytes, where at most {most} are accepted")]
@@ -96,7 +96,7 @@ pub enum Problem {
         most: u64,
     },
     /// The file changed between requests.
-    #[error("the file is not the same as before: it has changed, or the server is wrong about its length")]
+    #[error("the file has changed since it was listed or first read, or the server reports a wrong length")]
     Changed,
     /// A file name is invalid or would escape the folder.
     #[error("{0:?} is not a valid file name inside a folder")]

@@ -176,7 +176,7 @@ fn redirect(from: &Url, response: &Response) -> Result<Option<Url>, Problem> {
         Some(target) if target.scheme() == "https" || (target.scheme() == "http" && from.scheme() == "http") => {
             Ok(Some(target))
         }
-        _ => Err(Problem::Malformed("the server redirects to no address that can be followed safely".into())),
+        _ => Err(Problem::Malformed("the server redirects to an invalid or insecure address".into())),
     }
 }
 

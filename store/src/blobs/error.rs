@@ -60,7 +60,7 @@ pub enum BlobError {
         place: String,
     },
     /// The content's hash differs from the blob's id.
-    #[error("blob {id} is damaged: its content is that of blob {got}")]
+    #[error("blob {id} is damaged: its content hashes to {got}")]
     OtherContent {
         /// The expected hash.
         id: BlobId,

@@ -15,7 +15,7 @@ const SNAPSHOT_TAIL: usize = 12;
 /// Runs sled on files that may be damaged: some damage makes it panic.
 pub(super) fn guarded<T>(run: impl FnOnce() -> sled::Result<T>) -> sled::Result<T> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run))
-        .unwrap_or_else(|_| Err(sled::Error::ReportableBug("its pages contradict each other".into())))
+        .unwrap_or_else(|_| Err(sled::Error::ReportableBug("its pages are inconsistent".into())))
 }
 
 /// Converts a sled error from opening the database in `folder`.

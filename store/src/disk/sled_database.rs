@@ -330,7 +330,7 @@ impl Writer {
             && let Err(error) = self.mark.set(self.number)
         {
             // The mark lags behind then, which is allowed.
-            tracing::debug!(%error, "the mark of the database was not moved");
+            tracing::debug!(%error, "cannot update the database's durability mark");
         }
         self.guard(synced)
     }
@@ -378,7 +378,7 @@ fn check(db: &sled::Db, path: &Path, acknowledged: u64) -> Result<u64, OpenError
     let number = number.and_then(|bytes| (*bytes).try_into().ok()).map_or(0, u64::from_be_bytes);
     if number < acknowledged {
         let lost = acknowledged - number;
-        let error = format!("the last {lost} of {acknowledged} writes that were on the disk are gone");
+        let error = format!("the last {lost} of {acknowledged} acknowledged writes are missing");
         return Err(OpenError::Damaged { path: path.join("db"), error });
     }
     Ok(number)

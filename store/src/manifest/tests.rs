@@ -96,7 +96,7 @@ fn invalid_manifests_give_specific_errors() {
     assert!(refused(|m| m.trunk[0].slices.exact.bytes = 2 << 20).contains("2 chunks, but 1 hashes"));
     assert!(refused(|m| m.trunk[0].slices.exact.bytes = u64::MAX).contains("more than"));
     assert!(refused(|m| m.trunk[0].slices.exact.chunks.clear()).contains("1 chunks, but 0 hashes"));
-    assert!(refused(|m| m.trunk[0].slices.exact.id = BlobId([1; 32])).contains("those of blob"));
+    assert!(refused(|m| m.trunk[0].slices.exact.id = BlobId([1; 32])).contains("combine to"));
     let torn = |m: &mut Manifest| m.experts.get_mut(&ExpertId::new(0, 1)).unwrap().refine = None;
     assert!(refused(torn).contains("but not both"));
     assert!(refused(|m| m.architecture = "x".repeat(300)).contains("not a name"));

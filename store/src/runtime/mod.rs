@@ -135,7 +135,7 @@ impl Future for Sleep {
 
 /// A timeout expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the time was up")]
+#[error("timed out")]
 pub struct Elapsed;
 
 /// The future of [`timeout`].

@@ -166,7 +166,7 @@ impl Simulation {
         loop {
             let next = self.next();
             steps += 1;
-            assert!(steps < STEPS_MAX, "time has stood still for {STEPS_MAX} steps");
+            assert!(steps < STEPS_MAX, "livelock: time has not advanced for {STEPS_MAX} steps");
             match next {
                 Some(MAIN) => {
                     lock(&self.0.world).process = Process::default();
@@ -176,7 +176,7 @@ impl Simulation {
                 }
                 Some(task) => self.poll(task),
                 None => {
-                    assert!(self.fire(), "nothing can happen any more, and the simulation has not ended");
+                    assert!(self.fire(), "deadlock: no task is runnable and no timer is pending");
                     steps = 0;
                 }
             }
@@ -467,13 +467,13 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "nothing can happen any more")]
+    #[should_panic(expected = "deadlock")]
     fn a_deadlock_panics() {
         Simulation::new(1).run(std::future::pending::<()>());
     }
 
     #[test]
-    #[should_panic(expected = "stood still")]
+    #[should_panic(expected = "livelock")]
     fn a_livelock_panics() {
         Simulation::new(1).run(async {
             loop {

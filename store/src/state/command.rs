@@ -290,7 +290,7 @@ pub enum Refusal {
     #[error("the model has no expert {0}")]
     UnknownExpert(ExpertId),
     /// The calibration is invalid or does not match the model's experts.
-    #[error("the sensitivity of the model's experts is not what was measured on them: {0}")]
+    #[error("invalid calibration of the model's experts: {0}")]
     Sensitivity(String),
     /// A part of the command, or what the state would become, is larger than the log accepts.
     #[error("{what}: {actual} is more than the {limit} allowed")]

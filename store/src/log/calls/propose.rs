@@ -262,7 +262,7 @@ async fn forward(local: &LocalMember, leader: NodeId, peer: Peer, operation: &Op
         }
         Ok(Ok(RpcReply::Failed(why))) => unreachable(why),
         Ok(Ok(RpcReply::Refused(refusal))) => unreachable(refusal.to_string()),
-        Ok(Ok(_)) => unreachable("it answered another request".into()),
+        Ok(Ok(_)) => unreachable("unexpected reply type".into()),
         Ok(Err(error)) => unreachable(error.to_string()),
         Err(_) => unreachable(format!("no response within {} ms", reply_timeout.as_millis())),
     }

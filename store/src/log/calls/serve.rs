@@ -161,7 +161,7 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
 
 /// The reply of a node that has not ruled out a rollback, and so cannot trust its stored vote.
 fn unconfirmed_reply() -> RpcReply {
-    RpcReply::Failed("this node does not know yet what it has voted for".into())
+    RpcReply::Failed("this node has not yet ruled out a rollback of its log".into())
 }
 
 fn is_contradicted(local: &LocalMember, request: &AppendEntriesRequest<TypeConfig>) -> bool {
@@ -171,7 +171,7 @@ fn is_contradicted(local: &LocalMember, request: &AppendEntriesRequest<TypeConfi
 
 /// The reply to a leader whose log has diverged. Applied entries must never be replaced: openraft panics if they are.
 fn diverged_reply() -> RpcReply {
-    RpcReply::Failed("this node has applied other entries".into())
+    RpcReply::Failed("this node has applied conflicting entries".into())
 }
 
 /// Whether the leader's snapshot extends the entries that this node has applied. The snapshot's log id cannot show

@@ -62,7 +62,7 @@ pub fn open_fresh(dir: &Path) -> Result<Disk, LogError> {
         };
         if is_begun || foreign.is_some() {
             let kept = free_name(dir, "former-log");
-            tracing::warn!(kept = %kept.display(), "the data folder has a log without an owner; it is kept");
+            tracing::warn!(kept = %kept.display(), "the data folder has a log without a marker; moving it aside");
             durable::rename(&path, &kept).map_err(io_error(&kept))?;
         } else {
             fs::remove_dir_all(&path).map_err(io_error(&path))?;
@@ -103,7 +103,7 @@ pub async fn open_member(dir: &Path) -> Result<(Disk, SledLog, Identity), LogErr
     };
     match read.await {
         Ok((Some(identity), log)) => Ok((disk, log, identity)),
-        Ok((None, _)) => Err(unreadable("it does not say which node it is".into())),
+        Ok((None, _)) => Err(unreadable("it has no node identity".into())),
         Err(error @ StoreError::Disk(DiskError::Full(_) | DiskError::Write { .. } | DiskError::Closed(_))) => {
             Err(error.into())
         }
@@ -116,7 +116,7 @@ fn damaged(dir: &Path, damage: OpenError) -> LogError {
     let said = fs::read_to_string(marker(dir)).ok().filter(|said| said.len() < 100);
     let damaged = DamagedLog {
         damage,
-        member: said.map_or_else(|| "the member that it was".into(), |said| said.trim().to_owned()),
+        member: said.map_or_else(|| "the same member".into(), |said| said.trim().to_owned()),
         log: log_dir(dir),
         kept: free_name(dir, "damaged-log"),
     };

@@ -135,7 +135,7 @@ impl PeerClient {
         self.pause(Unreachable(match reply {
             RpcReply::Refused(refusal) => format!("node {} refused: {refusal}", self.to),
             RpcReply::Failed(why) => format!("node {} failed: {why}", self.to),
-            _ => format!("node {} answered another request", self.to),
+            _ => format!("node {} sent an unexpected reply type", self.to),
         }))
     }
 }

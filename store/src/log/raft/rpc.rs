@@ -330,7 +330,7 @@ pub(crate) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result
         let next = before.map_or(0, |before| before.index.saturating_add(1));
         let in_order = before.is_none_or(|before| entry.log_id.leader_id >= before.leader_id);
         if entry.log_id.index != next || !in_order {
-            return Err(RpcRefusal::Nonsense(format!("entry {} where index {next} follows", entry.log_id)));
+            return Err(RpcRefusal::Nonsense(format!("got entry {}, expected index {next}", entry.log_id)));
         }
         before = Some(entry.log_id);
     }

@@ -42,7 +42,7 @@ impl TryFrom<Packed> for History {
         let (digests, rest) = digests.as_chunks();
         let is_sound = rest.is_empty() && digests.len() <= History::MAX && first <= u64::MAX - History::MAX as u64;
         let entries = (first..).zip(digests).map(|(index, &digest)| Applied { index, digest });
-        is_sound.then(|| Self(entries.collect())).ok_or("no history of a log")
+        is_sound.then(|| Self(entries.collect())).ok_or("invalid digest history")
     }
 }
 

@@ -232,7 +232,7 @@ pub(in crate::log) async fn persist_invalidation(member: Weak<LocalMember>) {
     if let Some(store) = store
         && let Err(error) = store.save_lost(lost).await
     {
-        tracing::debug!(%error, "that this log is not what it was is not on the disk");
+        tracing::debug!(%error, "cannot save the result of rollback detection");
     }
 }
 
@@ -255,7 +255,7 @@ pub(in crate::log) async fn persist_records(member: Weak<LocalMember>) {
         if known != saved && local.full_disk().is_none() {
             match store.save_known(&known).await {
                 Ok(()) => saved = known,
-                Err(error) => tracing::debug!(%error, "what is remembered of others is not on the disk"),
+                Err(error) => tracing::debug!(%error, "cannot save the other members' progress"),
             }
         }
     }
