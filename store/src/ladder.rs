@@ -1,7 +1,7 @@
 //! A precision ladder: two or three GGUF files of one model, used as its precisions.
 //!
-//! The rungs take the [`Precision`] slots by size: `Q4`, `Q8` if there are three, and `Exact`. One is the file whose manifest
-//! is registered. Of the others, the log has each part's length, and its hashes once a node has read it.
+//! The rungs take the [`Precision`] slots by size: `Q4`, `Q8` if there are three, and `Exact`. One is the file whose
+//! manifest is registered. Of the others, the log has each part's length, and its hashes once a node has read it.
 //!
 //! Parts are numbered as in [`Manifest::slices`]: the trunk, then the experts.
 
@@ -229,8 +229,8 @@ impl Ladder {
         self.rung(self.registered()).is_some_and(|rung| lengths.eq(rung.lengths()))
     }
 
-    /// The manifest of all rungs, given the `registered` one, which the ladder must [fit](Self::fits). Parts that are not
-    /// recorded yet are [pending](BlobEntry::is_pending). The result cannot be encoded.
+    /// The manifest of all rungs, given the `registered` one, which the ladder must [fit](Self::fits). Parts that are
+    /// not recorded yet are [pending](BlobEntry::is_pending). The result cannot be encoded.
     pub fn combine(&self, registered: &Manifest) -> Manifest {
         let ids: Vec<u8> = registered.blobs().flat_map(|blob| blob.id.0).collect();
         let mut combined = Manifest { format: COMBINED_FORMAT, ..registered.source() };
@@ -340,13 +340,14 @@ impl Rungs {
         self.get(slot).map_or(slot.name(), |rung| &rung.name)
     }
 
-    /// The slot of the rung with this name, in any case. `q4`, `q8` and `exact` name their slots, unless these are empty.
+    /// The slot of the rung with this name, in any case. `q4`, `q8` and `exact` name their slots, unless these are
+    /// empty.
     pub fn find(&self, name: &str) -> Option<Precision> {
         let named = self.iter().find_map(|(slot, rung)| rung.name.eq_ignore_ascii_case(name).then_some(slot));
         named.or_else(|| name.parse().ok().filter(|slot| self.is_empty() || self.get(*slot).is_some()))
     }
 
-    /// How the model's blobs make up its precisions.
+    /// The relation between the model's blobs and its precisions.
     pub fn nesting(&self) -> Nesting {
         if self.is_empty() { Nesting::Nested } else { Nesting::Separate }
     }

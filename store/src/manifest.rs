@@ -211,8 +211,8 @@ impl BlobEntry {
         hasher.finish()
     }
 
-    /// Whether only the length is known, as for a range of a GGUF file that no node has read yet. The id is then a unique
-    /// placeholder, which no disk has.
+    /// Whether only the length is known, as for a range of a GGUF file that no node has read yet. The id is then a
+    /// unique placeholder, which no disk has.
     pub fn is_pending(&self) -> bool {
         self.bytes > 0 && self.chunks.is_empty()
     }
@@ -226,7 +226,8 @@ impl BlobEntry {
     /// Whether `bytes` is chunk `index` of this blob.
     pub fn chunk_matches(&self, index: u32, bytes: &[u8]) -> bool {
         let Some(value) = self.chunks.get(index as usize) else { return false };
-        // An entry does not record its format. BLAKE3 separates the two domains, so a match of either kind proves the content.
+        // An entry does not record its format. BLAKE3 separates the two domains, so a match of either kind proves the
+        // content.
         let is_subtree = || self.chunks.len() > 1 && tree::value(index, bytes) == *value;
         self.chunk_bytes(index) == Some(bytes.len()) && (is_subtree() || blake3::hash(bytes) == *value)
     }

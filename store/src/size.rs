@@ -4,7 +4,8 @@ use std::fmt;
 
 /// A number of bytes that is displayed with a binary unit and one decimal.
 ///
-/// An error rounds a need up and a limit down, so that the two never look equal and the printed need is enough as a budget.
+/// An error rounds a need up and a limit down, so that the two never look equal and the printed need is enough as a
+/// budget.
 #[derive(Clone, Copy, Debug)]
 pub enum Rounded {
     /// A plain size.

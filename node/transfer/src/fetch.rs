@@ -332,7 +332,8 @@ impl Fetcher {
         verified
     }
 
-    /// Those of the blobs that a member says it has. Unlike [`Self::verified_by`], it neither reads them nor promises to keep them.
+    /// Those of the blobs that a member says it has. Unlike [`Self::verified_by`], it neither reads them nor promises
+    /// to keep them.
     pub async fn held_by(&self, peer: PeerId, blobs: &[BlobId]) -> BTreeSet<BlobId> {
         let status = self.query_status(peer, blobs).await;
         blobs.iter().zip(status).filter(|(_, status)| *status == HELD).map(|(blob, _)| *blob).collect()

@@ -1,7 +1,7 @@
 //! Chooses a GGUF model, or the quantizations for a ladder, among the files of a repository. Pure.
 //!
-//! A repository usually has one model in many quantizations. Each is a file, or shards named `NAME-00001-of-00003.gguf`,
-//! at the top or in a subfolder.
+//! A repository usually has one model in many quantizations. Each is a file, or shards named
+//! `NAME-00001-of-00003.gguf`, at the top or in a subfolder.
 
 use crate::names::{INDEX, SINGLE};
 use std::collections::{BTreeMap, BTreeSet};

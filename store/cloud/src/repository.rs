@@ -119,8 +119,8 @@ impl Cloud {
         Ok(Self(Arc::new(Client { environment, http, limiter: Arc::new(Limiter::new(limits)) })))
     }
 
-    /// A client for one command, whose variables override this client's. Both share the bound on parallel requests and the
-    /// count of bytes.
+    /// A client for one command, whose variables override this client's. Both share the bound on parallel requests and
+    /// the count of bytes.
     pub fn for_command(&self, variables: &Environment) -> Result<Self, Problem> {
         let (environment, limiter) = (self.0.environment.overridden_by(variables), Arc::clone(&self.0.limiter));
         let http = Arc::new(Http::new(&environment, &limiter.limits)?);
@@ -133,7 +133,8 @@ impl Cloud {
         self.0.limiter.bytes()
     }
 
-    /// Subscribes to the pauses before requests are repeated, including those of clients made by [`for_command`](Self::for_command).
+    /// Subscribes to the pauses before requests are repeated, including those of clients made by
+    /// [`for_command`](Self::for_command).
     pub fn waits(&self) -> Waits {
         self.0.limiter.waits.subscribe(tokio::time::Instant::now())
     }
@@ -181,7 +182,8 @@ impl Cloud {
     }
 }
 
-/// The folder and the name of a local file. The file itself is not resolved: in the Hugging Face cache it is a link to a blob.
+/// The folder and the name of a local file. The file itself is not resolved: in the Hugging Face cache it is a link to
+/// a blob.
 async fn local_file(location: &Location) -> Option<(Location, Choice)> {
     let path = std::path::absolute(location.folder()?).ok()?;
     tokio::fs::metadata(&path).await.ok().filter(std::fs::Metadata::is_file)?;
@@ -205,8 +207,8 @@ impl Repository {
         files.map(Vec::as_slice).map_err(|problem| self.error(None, problem))
     }
 
-    /// The files of the GGUF model that the location means, in order. `None` for a safetensors checkpoint. Without a tag, a
-    /// repository with only GGUF files stands for its one model, or else for a usual 4-bit quantization.
+    /// The files of the GGUF model that the location means, in order. `None` for a safetensors checkpoint. Without a
+    /// tag, a repository with only GGUF files stands for its one model, or else for a usual 4-bit quantization.
     pub async fn gguf_files(&self) -> Result<Option<Vec<String>>, Error> {
         let names: BTreeSet<_> = self.files().await?.iter().map(|file| file.name.as_str()).collect();
         // A local folder stands for the model at its top, as in an import.

@@ -28,7 +28,8 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// Whether `text` is the `Display` form of a wait. Waits travel between processes as progress reports with this text.
+    /// Whether `text` is the `Display` form of a wait. Waits travel between processes as progress reports with this
+    /// text.
     pub fn is_message(text: &str) -> bool {
         text.starts_with(PREFIX)
     }

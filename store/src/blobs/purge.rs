@@ -46,8 +46,8 @@ impl Blobs {
         Tracker(self.clone())
     }
 
-    /// Protects blobs from [`Self::purge`] while a [`Tracker`] exists. [`Self::noted`], [`Self::keep`] and [`Self::keep_draft`] mark
-    /// their blobs themselves.
+    /// Protects blobs from [`Self::purge`] while a [`Tracker`] exists. [`Self::noted`], [`Self::keep`] and
+    /// [`Self::keep_draft`] mark their blobs themselves.
     pub fn mark_used(&self, ids: impl IntoIterator<Item = BlobId>) {
         let mut marks = lock(&self.0.marks);
         if marks.trackers > 0 {

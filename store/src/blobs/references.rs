@@ -1,7 +1,8 @@
 //! Fallback references for blobs that several checkpoints contain.
 //!
-//! A blob refers to the checkpoint that was imported last, and remembers the earlier ones. When that checkpoint is deleted or
-//! overwritten, the blob is read from another, so the models that share it do not depend on each other's folders.
+//! A blob refers to the checkpoint that was imported last, and remembers the earlier ones. When that checkpoint is
+//! deleted or overwritten, the blob is read from another, so the models that share it do not depend on each other's
+//! folders.
 
 use super::error::BlobError;
 use super::segment::{self, Keep, Record, Segment};
@@ -58,7 +59,8 @@ impl Blobs {
         }
     }
 
-    /// Reads the blob into `buffer` and checks it. If its checkpoint has changed, it refers to an intact one from now on.
+    /// Reads the blob into `buffer` and checks it. If its checkpoint has changed, it refers to an intact one from now
+    /// on.
     pub(super) fn check_or_switch(
         &self,
         entry: &BlobEntry,

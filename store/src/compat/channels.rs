@@ -1,7 +1,8 @@
-//! The channels on which a [`Log`] publishes the released views, whole or for one model. Each exists from its first use on.
+//! The channels on which a [`Log`] publishes the released views, whole or for one model. Each exists from its first use
+//! on.
 //!
-//! Invariant: extensions are published before the state, so a reader that is woken by the latter never finds an older version
-//! of the former.
+//! Invariant: extensions are published before the state, so a reader that is woken by the latter never finds an older
+//! version of the former.
 
 use super::convert::{write_extensions, write_state};
 use crate::log::{Subscription, View};
@@ -23,8 +24,8 @@ struct Channels {
 struct Buffers {
     /// The state from which the published view was built.
     source: MeshState,
-    /// The view before the published one. The released types own their data, so it is patched instead of copying every model
-    /// for every entry. Only a reader that still holds it forces a copy.
+    /// The view before the published one. The released types own their data, so it is patched instead of copying every
+    /// model for every entry. Only a reader that still holds it forces a copy.
     spare: Replicated,
 }
 
@@ -92,8 +93,8 @@ impl Subscription {
 }
 
 impl Log {
-    /// The [state](Self::state) and the [extensions](Self::extensions) as of one entry. Reading them one after the other can
-    /// mix two models if the default changes in between.
+    /// The [state](Self::state) and the [extensions](Self::extensions) as of one entry. Reading them one after the
+    /// other can mix two models if the default changes in between.
     pub fn replicated(&self) -> watch::Receiver<Replicated> {
         self.published().replicated(self.model())
     }
@@ -103,8 +104,8 @@ impl Log {
         self.published().channel(self.model(), |channels| &channels.state)
     }
 
-    /// The extensions up to the last entry that this node has applied. They are published before the [state](Self::state) of
-    /// the same entry, and only when they change.
+    /// The extensions up to the last entry that this node has applied. They are published before the
+    /// [state](Self::state) of the same entry, and only when they change.
     pub fn extensions(&self) -> watch::Receiver<Arc<Extensions>> {
         self.published().channel(self.model(), |channels| &channels.extensions)
     }

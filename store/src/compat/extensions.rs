@@ -25,9 +25,11 @@ pub mod apply {
 pub struct Extensions {
     /// The target number of replicas per expert, if it was set. See [`Self::replicas()`].
     pub replicas: Option<u8>,
-    /// The frozen precision of each expert of the default model. Experts that had no replica when it was frozen are absent.
+    /// The frozen precision of each expert of the default model. Experts that had no replica when it was frozen are
+    /// absent.
     pub frozen: Option<(ModelId, BTreeMap<ExpertId, Precision>)>,
-    /// Popularity blended with live routing counts, `[layer][expert]` like [`Model::popularity`](crate::Model::popularity).
+    /// Popularity blended with live routing counts, `[layer][expert]` like
+    /// [`Model::popularity`](crate::Model::popularity).
     pub routing: BTreeMap<ModelId, Vec<Vec<u32>>>,
     /// Blended routing counts that are newer than `routing` but not worth a new plan. The planner does not read them.
     pub routing_checkpoints: BTreeMap<ModelId, Vec<Vec<u32>>>,
@@ -37,7 +39,7 @@ pub struct Extensions {
     pub moves: VecDeque<Move>,
     /// The sum of [`Move::replicas_changed`] over all moves since the mesh was created, by cause.
     pub move_totals: BTreeMap<Cause, u64>,
-    /// How the planner may divide models among nodes.
+    /// The ways in which the planner may divide models among nodes.
     pub split: Split,
     /// The stages and adapters of each model. A model that is absent has the default [`Deployment`].
     pub deployments: BTreeMap<ModelId, Deployment>,
@@ -61,7 +63,7 @@ impl Extensions {
     pub const REPLICAS_DEFAULT: u8 = mesh::REPLICAS_DEFAULT;
     /// The largest target. A placement lists every replica and must fit into one log entry.
     pub const REPLICAS_MAX: u8 = mesh::REPLICAS_MAX;
-    /// How many moves are kept.
+    /// The number of moves that are kept.
     pub const MOVES_KEPT: usize = mesh::MOVES_KEPT;
 
     /// The target number of replicas per expert.
@@ -112,8 +114,8 @@ impl Extensions {
         }
     }
 
-    /// Orders unloaded models from the least recently used: the [revision](Self::revision) at which `model` was last unloaded,
-    /// or 0 if it never was.
+    /// Orders unloaded models from the least recently used: the [revision](Self::revision) at which `model` was last
+    /// unloaded, or 0 if it never was.
     pub fn unloaded_at(&self, model: ModelId) -> u64 {
         self.table.as_ref().and_then(|table| table.unloaded_at.get(&model)).copied().unwrap_or(0)
     }
@@ -135,7 +137,8 @@ impl Extensions {
         state.placement.as_ref().filter(|placement| placement.model == model).or_else(other)
     }
 
-    /// The log as if `model` were its only model, or had none if that is not registered. Members and mesh-wide settings stay.
+    /// The log as if `model` were its only model, or had none if that is not registered. Members and mesh-wide settings
+    /// stay.
     pub fn project(&self, state: &State, model: ModelId) -> (State, Self) {
         fn only<T: Clone>(map: &BTreeMap<ModelId, T>, model: ModelId) -> BTreeMap<ModelId, T> {
             map.get(&model).map(|value| (model, value.clone())).into_iter().collect()

@@ -36,12 +36,12 @@ const QUEUE_MAX: usize = 1024;
 const CACHE_BYTES: u64 = 4 << 20;
 /// The key of the last write's sequence number. No caller's key has this prefix.
 const NUMBER: &[u8] = b"#";
-/// sled releases its lock a moment after the last handle is dropped and has no event for that, so a fresh opener tries a
-/// few times before it concludes that another process has the folder.
+/// sled releases its lock a moment after the last handle is dropped and has no event for that, so a fresh opener tries
+/// a few times before it concludes that another process has the folder.
 const LOCK_TRIES: u32 = 10;
 const LOCK_WAIT: Duration = Duration::from_millis(50);
-/// Tries after this process has closed the database: sled's thread pool keeps the lock until its last write has finished, which
-/// takes seconds on a slow disk or a busy machine.
+/// Tries after this process has closed the database: sled's thread pool keeps the lock until its last write has
+/// finished, which takes seconds on a slow disk or a busy machine.
 const REOPEN_LOCK_TRIES: u32 = 600;
 /// The databases that this process has closed and not tried to open since.
 static CLOSED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -390,8 +390,8 @@ fn is_of_system(error: &std::io::Error) -> bool {
     !matches!(error.kind(), InvalidData | Other | UnexpectedEof)
 }
 
-/// Threads that `work` starts inherit an hour of timer slack. sled keeps seven I/O threads, which are woken when there is work, but
-/// also time out every second for no purpose.
+/// Threads that `work` starts inherit an hour of timer slack. sled keeps seven I/O threads, which are woken when there
+/// is work, but also time out every second for no purpose.
 fn with_slack_timers<T>(work: impl FnOnce() -> T) -> T {
     set_timer_slack(Duration::from_secs(3600));
     let output = work();

@@ -47,7 +47,7 @@ use tokio::sync::watch;
 
 /// Timeout for a new mesh's creator to become leader. It is alone, so only a stalled disk takes this long.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a shutdown waits for the last reader of the database.
+/// Timeout for the database's last reader at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle on this node's log; cloning it is cheap.
@@ -295,8 +295,9 @@ impl Log {
 
     /// A handle on the same log as if `model` were its only model.
     ///
-    /// It reads the [projection](crate::Extensions::project), and is not woken by entries that leave that unchanged. Commands and updates
-    /// that name no model, such as `Ready` and `Freeze`, apply to `model` instead of the default model.
+    /// It reads the [projection](crate::Extensions::project), and is not woken by entries that leave that unchanged.
+    /// Commands and updates that name no model, such as `Ready` and `Freeze`, apply to `model` instead of the default
+    /// model.
     pub fn for_model(&self, model: ModelId) -> Self {
         Self(Arc::clone(&self.0), Some(model))
     }
@@ -366,8 +367,8 @@ impl Log {
         }
     }
 
-    /// How long a member that has applied the entries up to index `applied` has been behind: the time since this process first saw or
-    /// [heard](Self::heard) from the leader of a later entry. Zero if it knows of none.
+    /// How long a member that has applied the entries up to index `applied` has been behind: the time since this
+    /// process first saw or [heard](Self::heard) from the leader of a later entry. Zero if it knows of none.
     pub fn lag(&self, applied: u64) -> Duration {
         lock(&self.0.timeline).lag(applied, runtime::now())
     }

@@ -16,7 +16,7 @@ pub struct Timing {
     pub election_min_ms: u64,
     /// Maximum election timeout. Must exceed `election_min_ms`.
     pub election_max_ms: u64,
-    /// How long one snapshot chunk may take, in addition to its transfer time.
+    /// Timeout for one snapshot chunk, in addition to its transfer time.
     pub snapshot_chunk_ms: u64,
     /// A snapshot is taken, and the log before it dropped, after this many entries.
     pub snapshot_after: u64,
@@ -41,7 +41,8 @@ impl Default for Timing {
     }
 }
 
-/// The time allowed for sending `bytes`, at 16 KiB/s: an eighth of a 1 Mbit/s link, which other members and weights share.
+/// The time allowed for sending `bytes`, at 16 KiB/s: an eighth of a 1 Mbit/s link, which other members and weights
+/// share.
 pub(super) fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / (16 << 10))
 }

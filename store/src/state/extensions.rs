@@ -1,7 +1,7 @@
 //! [`Update`], the proposals that [`Command`] has no variant for, and the values that they carry.
 //!
-//! `Command` and `Refusal` are exhaustive public types, so a new kind of entry is a variant of `Update`. Older builds cannot
-//! decode it, so it raises `ENTRY_FORMAT` and `RPC_VERSION`.
+//! `Command` and `Refusal` are exhaustive public types, so a new kind of entry is a variant of `Update`. Older builds
+//! cannot decode it, so it raises `ENTRY_FORMAT` and `RPC_VERSION`.
 
 mod deployment;
 mod models;
@@ -60,8 +60,8 @@ pub enum Update {
         /// The value for [`Extensions::details`].
         details: ModelDetails,
     },
-    /// A registration in entry format 4 or earlier. Replaying it must give what a snapshot of that time holds, which does not
-    /// say which model came first.
+    /// A registration in entry format 4 or earlier. Replaying it must give what a snapshot of that time holds, which
+    /// does not say which model came first.
     #[doc(hidden)]
     #[serde(rename = "RegisterModel")]
     LegacyRegisterModel { id: ModelId, model: Model, details: ModelDetails },
@@ -83,8 +83,8 @@ pub enum Update {
         /// [`Pending::revision`]. A report on another revision changes nothing.
         revision: u64,
     },
-    /// [`Command::Place`](super::command::Command::Place) and the model's stages, in one entry. It drops the pending layout, and
-    /// the reports of nodes whose layers change. Only the leader may propose it.
+    /// [`Command::Place`](super::command::Command::Place) and the model's stages, in one entry. It drops the pending
+    /// layout, and the reports of nodes whose layers change. Only the leader may propose it.
     Deploy {
         /// The epoch that the plan was made at. The next one begins.
         expect: Epoch,
@@ -93,8 +93,8 @@ pub enum Update {
         /// Stages and replicas.
         layout: Layout,
     },
-    /// Replaces a node's report of the stages that it runs. With none, it also takes back that the node holds the whole trunk.
-    /// Only that node may propose it.
+    /// Replaces a node's report of the stages that it runs. With none, it also takes back that the node holds the whole
+    /// trunk. Only that node may propose it.
     Running {
         /// A registered model.
         model: ModelId,
@@ -164,8 +164,8 @@ pub enum Update {
         /// The command.
         command: Command,
     },
-    /// Changes nothing. [`Log::update`](crate::Log::update) returns once this node has applied it, and so everything that was
-    /// agreed before the call.
+    /// Changes nothing. [`Log::update`](crate::Log::update) returns once this node has applied it, and so everything
+    /// that was agreed before the call.
     Sync,
     /// [`Self::Freeze`] for one model.
     FreezeModel {

@@ -1,12 +1,12 @@
 //! Applies encoded entries, and keeps the meaning that those of formats 1 to 5 had when they were written.
 //!
-//! One member may replay such entries while another starts from a snapshot taken after them, and both must reach the same
-//! state. Those formats began with one placement and one set of precision settings for the mesh:
+//! One member may replay such entries while another starts from a snapshot taken after them, and both must reach the
+//! same state. Those formats began with one placement and one set of precision settings for the mesh:
 //!
-//! - At first these belong to the placed model, or else to the first by id, and pass on when that changes. That model is the
-//!   default, and entries that name no model mean it.
-//! - The first entry that tells models apart ends this, and fixes [`MeshState::implied`] at the default of that moment: an entry
-//!   without a model was proposed before its author knew of that one. Removing the last model starts over.
+//! - At first these belong to the placed model, or else to the first by id, and pass on when that changes. That model
+//!   is the default, and entries that name no model mean it.
+//! - The first entry that tells models apart ends this, and fixes [`MeshState::implied`] at the default of that moment:
+//!   an entry without a model was proposed before its author knew of that one. Removing the last model starts over.
 
 pub(crate) mod snapshot;
 

@@ -18,7 +18,8 @@ pub(crate) const REPLICAS_DEFAULT: u8 = 2;
 pub const REPLICAS_MAX: u8 = 16;
 pub(crate) const MOVES_KEPT: usize = 64;
 
-/// Everything that the mesh has agreed on, as of one entry. `Default` is an empty log. A clone shares the model records.
+/// Everything that the mesh has agreed on, as of one entry. `Default` is an empty log. A clone shares the model
+/// records.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MeshState {
     /// All zero before the mesh is created.
@@ -133,8 +134,8 @@ impl MeshState {
         }
     }
 
-    /// Makes `node`, as `peer`, the only member of the new `mesh`. Models and settings stay, and so does what is placed on
-    /// `node`, which must report it again.
+    /// Makes `node`, as `peer`, the only member of the new `mesh`. Models and settings stay, and so does what is placed
+    /// on `node`, which must report it again.
     pub(crate) fn recover(&mut self, node: NodeId, peer: Peer, mesh: MeshId) {
         let mut others = take(&mut self.members);
         // The survivor may have left, or been forgotten.

@@ -135,7 +135,8 @@ pub struct ModelDetails {
     /// The measured KL divergence of each wire precision in nats, by its name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub wire_kl: BTreeMap<String, f32>,
-    /// The sum of the squared gate weights of each expert's rows in the calibration text, shaped like [`Model::popularity`].
+    /// The sum of the squared gate weights of each expert's rows in the calibration text, shaped like
+    /// [`Model::popularity`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gate_energy: Vec<Vec<f32>>,
     /// The manifest with further precisions than the one that the model's id hashes.

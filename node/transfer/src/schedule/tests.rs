@@ -369,7 +369,8 @@ fn sources_rank_holders_then_other_members_then_the_cloud() {
     assert_eq!(mesh.failed, [(blob(3), vec![(other, SourceFault::NotHeld)])]);
 }
 
-/// Fetches a blob that `holder` and the cloud have. Returns whether it arrived, and the chunks requested from the cloud.
+/// Fetches a blob that `holder` and the cloud have. Returns whether it arrived, and the chunks requested from the
+/// cloud.
 fn fetch_beside_cloud(holder: Peer, priority: Priority) -> (bool, usize) {
     let mut mesh = Simulation::new(&[holder]);
     let (holder, cloud) = (mesh.source(|_| true), Source::Cloud(Place::ORIGIN));

@@ -104,7 +104,7 @@ impl Recovery {
         self.survivor.identity.node
     }
 
-    /// Where this node's log ends.
+    /// The position of the log's last entry.
     pub fn last(&self) -> LogEnd {
         self.survivor.last
     }

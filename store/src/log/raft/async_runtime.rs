@@ -1,7 +1,8 @@
 //! Adapts [`crate::runtime`] to openraft's `AsyncRuntime`.
 //!
-//! openraft cancels an append after one heartbeat interval and a vote after the minimum election timeout, and neither limit can be
-//! configured separately. A call wrapped in [`without_timeout`] is exempt; all other timeouts apply as usual.
+//! openraft cancels an append after one heartbeat interval and a vote after the minimum election timeout, and neither
+//! limit can be configured separately. A call wrapped in [`without_timeout`] is exempt; all other timeouts apply as
+//! usual.
 
 use crate::runtime::{self, Elapsed, JoinError, JoinHandle, Sleep};
 use futures::FutureExt;

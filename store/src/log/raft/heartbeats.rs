@@ -1,8 +1,9 @@
-//! Extra heartbeats from the leader, for the times when openraft sends none: while it awaits a member's reply, and while it waits for
-//! its own disk.
+//! Extra heartbeats from the leader, for the times when openraft sends none: while it awaits a member's reply, and
+//! while it waits for its own disk.
 //!
-//! Each is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a log. Invariant: one is sent only
-//! after openraft's main loop has run or a write has completed, so a leader with a hung or full disk falls silent and is replaced.
+//! Each is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a log.
+//! Invariant: one is sent only after openraft's main loop has run or a write has completed, so a leader with a hung or
+//! full disk falls silent and is replaced.
 
 use super::links::Links;
 use super::network::{Transport, call};

@@ -1,7 +1,8 @@
-//! The state of the link to each member: outstanding calls, acknowledgements and round-trip time. Pure; time is an argument.
+//! The state of the link to each member: outstanding calls, acknowledgements and round-trip time. Pure; time is an
+//! argument.
 //!
-//! Decides when a call is abandoned and when a member needs an extra heartbeat. Invariant: an acknowledgement counts only for the vote
-//! that its request carried, and as of the time that request was sent.
+//! Decides when a call is abandoned and when a member needs an extra heartbeat. Invariant: an acknowledgement counts
+//! only for the vote that its request carried, and as of the time that request was sent.
 
 use super::types::Vote;
 use crate::ids::NodeId;
@@ -112,7 +113,8 @@ impl Links {
             return Some(Abandoned::Closed);
         }
         let link = self.links.get_mut(&call.to)?;
-        // openraft has one append in flight per member, and ignores the reply to a replication stream that it has replaced.
+        // openraft has one append in flight per member, and ignores the reply to a replication stream that it has
+        // replaced.
         if call.kind == Kind::Append && call.appends != link.appends {
             return Some(Abandoned::Superseded);
         }
@@ -121,8 +123,8 @@ impl Links {
             Kind::Snapshot => Duration::from_millis(self.timing.snapshot_chunk_ms) + transfer,
             Kind::Append | Kind::Vote => CALL_TIMEOUT + transfer,
         };
-        // A member handles appends in order, so a much later heartbeat cannot be answered first. Three round trips allow for opening a
-        // stream and for a retransmission.
+        // A member handles appends in order, so a much later heartbeat cannot be answered first. Three round trips
+        // allow for opening a stream and for a retransmission.
         let overtakes = |ack: Ack| ack.sent >= call.sent + transfer + self.timing.heartbeat() + 3 * ack.round_trip;
         let why = if call.kind == Kind::Append && link.ack.is_some_and(overtakes) {
             Abandoned::Lost
@@ -146,7 +148,8 @@ impl Links {
         }
     }
 
-    /// Whether to send `node` an extra heartbeat now, because openraft cannot: it awaits the member's reply, or `is_writing` to disk.
+    /// Whether to send `node` an extra heartbeat now, because openraft cannot: it awaits the member's reply, or
+    /// `is_writing` to disk.
     pub fn takes_heartbeat(&mut self, node: NodeId, is_writing: bool, now: Instant) -> bool {
         let period = self.timing.heartbeat();
         let link = self.links.entry(node).or_default();
@@ -160,7 +163,8 @@ impl Links {
         is_due
     }
 
-    /// Whether a majority of each voter set accepted a heartbeat with this vote that was sent within an election timeout.
+    /// Whether a majority of each voter set accepted a heartbeat with this vote that was sent within an election
+    /// timeout.
     pub fn has_quorum(&self, vote: &Vote, voters: &[BTreeSet<NodeId>], now: Instant) -> bool {
         let is_fresh = |ack: Ack| ack.vote == *vote && now <= ack.sent + self.timing.election_max();
         let accepts = |node: &&NodeId| {

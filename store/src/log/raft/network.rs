@@ -3,8 +3,8 @@
 //! Wraps each request in an envelope and translates the reply. An unreachable member or an invalid reply makes openraft
 //! back off.
 //!
-//! A call lasts until its reply arrives or [`Links`] abandons it, regardless of openraft's timeouts. openraft therefore sees each reply as
-//! the result of the request that caused it.
+//! A call lasts until its reply arrives or [`Links`] abandons it, regardless of openraft's timeouts. openraft therefore
+//! sees each reply as the result of the request that caused it.
 
 use super::async_runtime::without_timeout;
 use super::links::{Call, Kind, Links};
@@ -60,7 +60,7 @@ pub(in crate::log) struct RaftNetwork {
     pub transport: Arc<dyn Transport>,
     pub mesh: MeshId,
     pub links: Arc<Mutex<Links>>,
-    /// How often an outstanding call is checked against `links`.
+    /// Interval between checks of an outstanding call against `links`.
     pub check_period: Duration,
 }
 

@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 /// 2 MiB, snapshot chunks are 1 MiB.
 pub const RPC_BYTES_MAX: usize = 8 << 20;
 
-/// The version of these messages and of the entries that they carry. It changes with any version that members compare, so
-/// that different releases exchange no log traffic.
+/// The version of these messages and of the entries that they carry. It changes with any version that members compare,
+/// so that different releases exchange no log traffic.
 const VERSION: u8 = 16;
 
 /// The first byte of every call and reply.
@@ -52,7 +52,7 @@ pub(crate) enum RpcRequest {
     /// Asks the leader to commit a command with the sender as author, and to return the outcome.
     Propose {
         command: Command,
-        /// How long the proposer will wait.
+        /// The proposer's timeout.
         wait_ms: u64,
     },
     /// Like `Propose`, for an update of the extensions.

@@ -7,9 +7,9 @@
 //! Invariants: the published state is exactly the state after `applied`. A snapshot's record and bytes become durable
 //! atomically.
 //!
-//! The digest covers each entry's id and stored bytes, and nothing that this build encodes. It is zero until the first entry
-//! of format 2, which a leader writes when it is elected: earlier releases computed no digest, or one that cannot be
-//! reproduced without their encoder.
+//! The digest covers each entry's id and stored bytes, and nothing that this build encodes. It is zero until the first
+//! entry of format 2, which a leader writes when it is elected: earlier releases computed no digest, or one that cannot
+//! be reproduced without their encoder.
 
 use super::inline_details;
 use super::published::Published;

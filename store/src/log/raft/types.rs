@@ -15,9 +15,9 @@ use serde_bytes::ByteBuf;
 use std::fmt;
 use std::io::Cursor;
 
-/// The format of new entries. Format 5 has no [`Update::Considered`].
-/// Format 4 has no updates for several models, and format 3 none of deployments. Format 2 has no
-/// [`Payload::Update`], and stores a model's details inside the model. Format 1 also has `payload` and `author` in place of `body`.
+/// The format of new entries. Format 5 has no [`Update::Considered`]. Format 4 has no updates for several models, and
+/// format 3 none of deployments. Format 2 has no [`Payload::Update`], and stores a model's details inside the model.
+/// Format 1 also has `payload` and `author` in place of `body`.
 pub const ENTRY_FORMAT: u32 = 6;
 
 /// The result of applying an entry. Only an update yields an error.

@@ -62,7 +62,8 @@ impl History {
         Self(known.copied().collect::<Vec<_>>().into_iter().rev().collect())
     }
 
-    /// Appends the entries that follow in `later`, up to a length of `count`. Does nothing unless `later` has the last entry.
+    /// Appends the entries that follow in `later`, up to a length of `count`. Does nothing unless `later` has the last
+    /// entry.
     pub fn extend_from(&mut self, later: &Self, count: usize) {
         let Some(last) = self.0.back().copied().filter(|_| self.0.len() < count) else { return };
         if let Ok(at) = later.0.binary_search_by_key(&last.index, |entry| entry.index)

@@ -229,9 +229,9 @@ impl RollbackQuery {
     }
 }
 
-/// The verdict for a sole voter at `found`, given that another member has applied `theirs`. `is_new_conflict` means that this
-/// entry was just found to conflict. A sole voter committed every entry itself, so any entry that it lacks proves a
-/// rollback, however late it is reported.
+/// The verdict for a sole voter at `found`, given that another member has applied `theirs`. `is_new_conflict` means
+/// that this entry was just found to conflict. A sole voter committed every entry itself, so any entry that it lacks
+/// proves a rollback, however late it is reported.
 pub(in crate::log) fn sole_voter_standing(found: Durable, theirs: Applied, is_new_conflict: bool) -> Option<Standing> {
     (is_new_conflict || theirs.index > found.index).then_some(Standing::Parted { index: theirs.index })
 }

@@ -128,7 +128,8 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
     Entry::new(LogId::new(CommittedLeaderId::new(1, node), index), payload, author)
 }
 
-/// A hash of every entry's outcome and of the views after it, which include the log's digest. All refusals count as one.
+/// A hash of every entry's outcome and of the views after it, which include the log's digest. All refusals count as
+/// one.
 fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replicated)) -> String {
     let (mut dice, mut view, mut hasher) = (Dice::new(seed), Replicated::default(), blake3::Hasher::new());
     for index in 0..ENTRIES {

@@ -52,8 +52,8 @@ impl Absences {
         self.seconds.get(&node).map_or(0, |seconds| *seconds as u32)
     }
 
-    /// Whether this node, `own`, should pass a sole vote to `other`, which has seen it off for `missed_s`. The older member wins a
-    /// tie, so a restart costs it nothing.
+    /// Whether this node, `own`, should pass a sole vote to `other`, which has seen it off for `missed_s`. The older
+    /// member wins a tie, so a restart costs it nothing.
     pub fn yields(&self, own: NodeId, other: NodeId, missed_s: u32) -> bool {
         let (own_s, other_s) = (u64::from(missed_s), u64::from(self.seconds(other)));
         if other < own { other_s < own_s + MARGIN_S } else { own_s > other_s * 5 / 4 + MARGIN_S }

@@ -17,11 +17,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long one change may take before the next attempt takes over.
+/// Timeout for one membership change, after which it is retried.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a member may take to reply to a roll call.
+/// Timeout for a reply to a roll call.
 pub(super) const ROLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a sole voter compares absences with the others. No event can replace this: a node may not notice that it slept.
+/// Interval at which a sole voter compares absences with the others. It must poll, because a node may not notice that
+/// it slept.
 const COMPARE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The leader's state between changes.

@@ -108,9 +108,10 @@ fn electorate(local: &LocalMember) -> Electorate {
 
 /// The log position by which this node judges a candidate whose log ends at `last`.
 ///
-/// A change of voters is a joint entry and a final one. A demoted node that has the final entry cannot stand, yet a candidate that
-/// lacks it still needs this node's vote. So such a candidate counts as up to date if its log is a prefix of this node's and has the
-/// joint entry. That is safe: it also needs a majority of the new voters, and no later entry was committed without one.
+/// A change of voters is a joint entry and a final one. A demoted node that has the final entry cannot stand, yet a
+/// candidate that lacks it still needs this node's vote. So such a candidate counts as up to date if its log is a
+/// prefix of this node's and has the joint entry. That is safe: it also needs a majority of the new voters, and no
+/// later entry was committed without one.
 pub(in crate::log) async fn credited(local: &LocalMember, last: Option<LogId>) -> Option<LogId> {
     let (node, own) = (local.identity.node, local.last_log_id().flatten());
     let is_here = |last: LogId| {

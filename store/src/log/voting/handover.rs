@@ -1,7 +1,7 @@
 //! A clean shutdown that would cost the quorum first moves the votes to the members that stay.
 //!
-//! The stopping node asks the leader to release it, and keeps voting until then. A non-voter asks too, because it may be about to
-//! be promoted. Only ordinary membership changes are used, so safety does not depend on anything here.
+//! The stopping node asks the leader to release it, and keeps voting until then. A non-voter asks too, because it may
+//! be about to be promoted. Only ordinary membership changes are used, so safety does not depend on anything here.
 
 use super::attendance;
 use super::changes::{self, ROLL_TIMEOUT, lasting_members};

@@ -95,8 +95,8 @@ impl Stage {
     }
 }
 
-/// The stages of a model. Any chain of them that covers every layer once is a route, so a stage's replicas are simply other
-/// stages over the same layers. The stages of one node do not overlap.
+/// The stages of a model. Any chain of them that covers every layer once is a route, so a stage's replicas are simply
+/// other stages over the same layers. The stages of one node do not overlap.
 pub type Stages = BTreeMap<Slot, Stage>;
 
 /// A node's report that it has loaded a stage's trunk.
@@ -206,8 +206,8 @@ impl Deployment {
         stages_of(&self.stages, node)
     }
 
-    /// Drops the reports and offers of former members, and a pending layout that needs one. Their stages stay until the leader replaces
-    /// them, because a deployment without stages would have every node load the whole trunk.
+    /// Drops the reports and offers of former members, and a pending layout that needs one. Their stages stay until the
+    /// leader replaces them, because a deployment without stages would have every node load the whole trunk.
     pub(crate) fn retain(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         self.running.retain(|slot, _| is_member(&slot.node));
         self.considered.retain(|node, _| is_member(node));
