@@ -1,4 +1,4 @@
-//! What the crates of a node share: its [`metrics`], its interface to the operating [`system`], and safe [`text`] output.
+//! Utilities shared by the node's crates: [`metrics`], the operating [`system`] interface, and safe [`text`] output.
 
 // These macros panic if the write fails.
 #![warn(clippy::print_stdout, clippy::print_stderr)]

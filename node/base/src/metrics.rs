@@ -1,4 +1,4 @@
-//! What a node counts, for `/metrics` and `coel status`.
+//! A node's metrics, for `/metrics` and `coel status`.
 
 mod models;
 
@@ -44,7 +44,7 @@ struct PredictedLayer {
     when: &'static str,
 }
 
-/// Reads a count that is kept elsewhere.
+/// A callback that reads an external counter.
 struct Probe(Box<dyn Fn() -> u64 + Send + Sync>);
 
 impl fmt::Debug for Probe {
@@ -57,25 +57,25 @@ impl fmt::Debug for Probe {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    /// (row, expert) pairs this home computed itself.
+    /// (row, expert) pairs that this home computed itself.
     pub rows_local: Counter,
-    /// (row, expert) pairs this home had computed by peers.
+    /// (row, expert) pairs that peers computed for this home.
     pub rows_remote: Counter,
     /// (row, expert) pairs that peers computed for its rejected drafts.
     pub rows_rejected: Counter,
-    /// Prompt rows that took the expert outputs of a similar row instead of being sent.
+    /// Prompt rows that reused the expert outputs of a similar row instead of being sent.
     pub rows_fused: Counter,
-    /// Prompt rows that went without their remote experts.
+    /// Prompt rows that skipped their remote experts.
     pub rows_pruned: Counter,
     /// (row, expert) pairs computed for other homes.
     pub rows_served: Counter,
-    /// Expert calls that failed and went to another replica or were given up.
+    /// Expert calls that failed or timed out.
     pub expert_calls_failed: Counter,
     /// Bytes of expert calls that this home sent to peers.
     pub expert_bytes_sent: Counter,
     /// Bytes of the replies.
     pub expert_bytes_received: Counter,
-    /// Generations taken.
+    /// Generations started.
     pub requests: Counter,
     /// Generations that ended with an error.
     pub requests_failed: Counter,
@@ -83,17 +83,17 @@ pub struct Metrics {
     pub tokens: Counter,
     /// Draft tokens sent for verification.
     pub tokens_drafted: Counter,
-    /// Those of them that became part of a reply.
+    /// Draft tokens that were accepted.
     pub tokens_accepted: Counter,
-    /// Answers that wait for experts whose hosts are away.
+    /// Requests that wait for experts whose hosts are unavailable.
     pub answers_waiting: Gauge,
-    /// Answers that wait until their clients have read what there is.
+    /// Requests that are paused by backpressure from a slow client.
     pub answers_unread: Gauge,
     /// Bytes of weights that were fetched, verified and written, each once.
     pub bytes_fetched: Counter,
-    /// Bytes of weights that came twice, or wrong.
+    /// Bytes of duplicate or corrupt weights received.
     pub bytes_wasted: Counter,
-    /// Chunks that did not match the manifest, by who sent them.
+    /// Chunks that did not match the manifest, by source.
     wrong_chunks: Family<From, Counter>,
     /// Bytes received from the Hub, buckets and web servers.
     cloud_bytes: Counter,
@@ -104,35 +104,35 @@ pub struct Metrics {
     pub blobs_repaired: Counter,
     /// Batches that went through the layers together.
     batches: Counter,
-    /// Sessions in them; over batches, how many are computed at once.
+    /// Sessions, summed over batches. Dividing by `batches` gives the mean batch size.
     batch_sessions: Counter,
-    /// Rows in them.
+    /// Rows, summed over batches.
     batch_rows: Counter,
-    /// Answers that wait for a place or for pages of the KV pool.
+    /// Requests that wait for a slot or for KV pages.
     pub sessions_waiting: Gauge,
     /// Tokens of prompts that were found in the prefix cache.
     prompt_tokens_cached: Counter,
-    /// Sessions whose pages were taken for older ones.
+    /// Sessions that were preempted to free KV pages for older ones.
     sessions_preempted: Counter,
-    /// Pages of the KV pool that sessions have.
+    /// KV pages in use by sessions.
     kv_pages_used: Gauge,
-    /// Pages of the KV pool that no session has, kept for one that begins alike.
+    /// Unused KV pages kept in the prefix cache.
     kv_pages_cached: Gauge,
     /// Pages of the KV pool.
     kv_pages: Gauge,
-    /// What became of experts on disk.
+    /// Statistics on expert offload.
     offload: OffloadMetrics,
     /// Experts loaded, by precision.
     experts: Family<At, Gauge>,
     /// Their weights in bytes, by precision.
     expert_bytes: Family<At, Gauge>,
-    /// The ledger, in bytes.
+    /// The total of the memory ledger, in bytes.
     pub memory_bytes: Gauge,
-    /// What the ledger may reach, in bytes.
+    /// The limit on that total, in bytes.
     pub memory_budget_bytes: Gauge,
     /// Version of the placement.
     pub epoch: Gauge,
-    /// Experts that came back within an hour to a node that had given them up, in the last hour.
+    /// Experts that moved back to a node within an hour of leaving it, counted over the last hour.
     pub flips: Gauge,
     /// Members that are up, this node included.
     pub nodes_up: Gauge,
@@ -286,7 +286,7 @@ impl Metrics {
         self.wrong_chunks.get_or_create(&From { source: crate::text::single_line(source).into_owned() }).inc();
     }
 
-    /// Takes over what the engine has counted so far.
+    /// Copies the engine's counters and gauges.
     pub fn note_engine(&self, activity: Activity) {
         for (counter, count) in [
             (&self.batches, activity.batches),
@@ -302,7 +302,7 @@ impl Metrics {
         self.kv_pages.set(activity.pages as i64);
     }
 
-    /// Takes over what the engine has counted of experts on disk.
+    /// Copies the engine's offload statistics.
     pub fn note_offload(&self, stats: &OffloadStats) {
         let offload = &self.offload;
         for (counter, count) in [
@@ -339,7 +339,7 @@ impl Metrics {
         }
     }
 
-    /// Notes which experts are loaded, by precision and bytes of each.
+    /// Sets the gauges of loaded experts from the precision and size in bytes of each.
     pub fn note_experts(&self, experts: impl Iterator<Item = (Precision, u64)>) {
         let mut totals = Precision::ALL.map(|precision| (precision, 0, 0));
         for (precision, bytes) in experts {
@@ -353,7 +353,7 @@ impl Metrics {
         }
     }
 
-    /// Takes over the log's totals of changed replicas.
+    /// Copies the log's totals of changed replicas.
     pub fn note_moves(&self, totals: &BTreeMap<Cause, u64>) {
         // Every cause starts at zero, so that `increase()` sees its first move.
         for cause in Cause::ALL {
@@ -367,7 +367,7 @@ impl Metrics {
         self.models.set(models);
     }
 
-    /// Sets where the count of bytes received from the cloud is read.
+    /// Registers the callback that reads the bytes received from the cloud.
     pub fn watch_cloud(&self, bytes: impl Fn() -> u64 + Send + Sync + 'static) {
         let _ = self.cloud_probe.set(Probe(Box::new(bytes)));
     }
@@ -472,7 +472,7 @@ impl StageMetrics {
     }
 }
 
-/// What the fitted gate does on the requests that it was fitted on.
+/// The fitted gate's effect on the requests that it was fitted on.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct GateMetrics {
@@ -528,7 +528,7 @@ impl TrainingMetrics {
     }
 }
 
-/// Experts on disk, and what came of having them in memory by turns.
+/// Statistics on the in-memory cache of experts that are offloaded to disk.
 #[derive(Debug, Default)]
 struct OffloadMetrics {
     hits: Counter,
@@ -542,7 +542,7 @@ struct OffloadMetrics {
     device: Device,
 }
 
-/// Experts on a device above host memory; all 0 where everything is in one memory.
+/// Statistics on the GPU's experts under CPU offload. All 0 without it.
 #[derive(Debug, Default)]
 struct Device {
     hits: Counter,

@@ -1,3 +1,3 @@
-//! How `coel` and `coel-testnet` learn that they are to stop, and how they end after cleaning up.
+//! Stop signals and graceful exit for `coel` and `coel-testnet`.
 
 pub use coel_os::signals::{Stop, StopSignals, is_stdout_closed};

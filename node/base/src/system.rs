@@ -1,6 +1,6 @@
-//! What a node asks of the operating system: memory, processor time, disk space, signals, threads for blocking work.
+//! The node's interface to the operating system: memory, CPU time, disk space, signals and blocking threads.
 //!
-//! The calls themselves are in `coel-os`. This module decides nothing and knows nothing of models or meshes.
+//! The system calls are in `coel-os`. This module has no policy, and knows nothing of models or meshes.
 
 use std::net::{IpAddr, UdpSocket};
 use std::sync::OnceLock;
@@ -33,23 +33,23 @@ pub fn release() -> &'static str {
     RELEASE.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
 }
 
-/// What this process may take of its machine. Containers and services may have less than all.
+/// The resource limits of this process. In a container or service, they may be lower than the machine's.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowance {
-    /// Memory.
+    /// The memory available to this process.
     pub memory_bytes: u64,
     /// Memory of the machine.
     pub machine_memory_bytes: u64,
-    /// Processors at a time.
+    /// The number of CPUs that this process can use at once.
     pub processors: usize,
     /// Processors of the machine.
     pub machine_processors: usize,
-    /// Open files and connections.
+    /// The limit on open files and connections.
     pub open_files: usize,
 }
 
 impl Allowance {
-    /// As it is now.
+    /// Reads the current limits.
     pub fn now() -> Self {
         Self {
             memory_bytes: memory_bytes(),
@@ -61,14 +61,15 @@ impl Allowance {
     }
 }
 
-/// Puts the calling thread below every other one, for good.
+/// Permanently lowers the calling thread to the lowest scheduling priority.
 pub fn yield_to_everybody() {
     priority::lower_to(19);
 }
 
-/// This machine's own addresses on its ways to others: an IPv4 and an IPv6 one at most.
+/// The source addresses of this machine's default routes: at most one each for IPv4 and IPv6.
 pub fn outward_addresses() -> Vec<IpAddr> {
-    // Connecting a datagram socket sends nothing. These networks are reserved for examples, so the default way leads there.
+    // Connecting a UDP socket sends nothing. These networks are reserved for documentation, so they use the default
+    // route.
     let own = |from: &str, to: &str| {
         let socket = UdpSocket::bind((from, 0)).ok()?;
         socket.connect((to, 9)).ok()?;
@@ -77,24 +78,24 @@ pub fn outward_addresses() -> Vec<IpAddr> {
     [own("0.0.0.0", "192.0.2.1"), own("::", "2001:db8::1")].into_iter().flatten().collect()
 }
 
-/// Whether this machine has addresses of IPv6: some systems and containers know none.
+/// Whether this machine supports IPv6. Some systems and containers do not.
 pub fn has_ipv6() -> bool {
     UdpSocket::bind(("::1", 0)).is_ok()
 }
 
-/// Whether an NVIDIA GPU is built in, with a driver or without.
+/// Whether an NVIDIA GPU is installed, with or without a driver.
 pub fn has_nvidia_gpu() -> bool {
     coel_model::gpu::hardware::has_nvidia_gpu()
 }
 
-/// This machine's name, cut to 32 characters; `node` where it has none.
+/// The host name, truncated to 32 characters, or `node` if there is none.
 pub fn host_name() -> String {
     let name = machine::host_name().unwrap_or_default();
     let name: String = name.trim().chars().take(32).collect();
     if name.is_empty() { "node".into() } else { name }
 }
 
-/// Runs blocking work, such as reading files, on a thread of its own. A panic of the work goes on here.
+/// Runs blocking work, such as reading files, on the blocking thread pool. A panic propagates to the caller.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,

@@ -116,7 +116,7 @@ impl ReplyText {
         Self { is_for_terminal, holds_return: false }
     }
 
-    /// What to write for the next piece.
+    /// Returns the text to write for the next piece.
     pub fn push<'a>(&mut self, piece: &'a str) -> Cow<'a, str> {
         if !self.is_for_terminal {
             return piece.into();
@@ -126,7 +126,7 @@ impl ReplyText {
         printable(text.strip_suffix('\r').unwrap_or(&text)).into_owned().into()
     }
 
-    /// What to write after the last piece.
+    /// Returns the text to write after the last piece.
     pub fn finish(&mut self) -> &'static str {
         if std::mem::take(&mut self.holds_return) { "␍" } else { "" }
     }

@@ -1,6 +1,7 @@
 //! The entry node's side of the protocol: all of its requests, and the router that they share.
 //!
-//! Every advance ends in exactly one [`EntryEffect::Finished`], in order, unless it is abandoned or its request is closed first.
+//! Every advance ends in exactly one [`EntryEffect::Finished`], in order, unless it is abandoned or its request is
+//! closed first.
 
 mod attempt;
 mod client;
@@ -19,19 +20,20 @@ use crate::settings::Settings;
 use client::Client;
 use router::{Needs, Router};
 
-/// Tokens to compute, and a question about the result.
+/// Tokens to compute, and a query on the result.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Advance<'a> {
-    /// Where the tokens go. Whatever the request had from here on is dropped.
+    /// The position of the first token. The request's existing tokens from there on are dropped.
     pub position: usize,
-    /// At least one.
+    /// Never empty.
     pub tokens: &'a [u32],
-    /// For the last stage.
+    /// Opaque bytes for the last stage to answer.
     pub query: Vec<u8>,
-    /// How many of the last tokens the query needs the output of; at most [`CHUNK_ROWS_MAX`](crate::CHUNK_ROWS_MAX).
+    /// The number of trailing tokens whose output the query needs; at most [`CHUNK_ROWS_MAX`](crate::CHUNK_ROWS_MAX).
     pub rows_wanted: usize,
-    /// With speculation: how many leading tokens of the request are final. The others are drafts. `None` means that all are final.
+    /// With speculation: how many leading tokens of the request are final. The others are drafts. `None` means that all
+    /// are final.
     pub verified: Option<usize>,
 }
 
@@ -65,7 +67,7 @@ pub enum Failure {
     /// No route worked in time.
     #[error("waited {} s in vain: {why}", waited.as_secs())]
     Unavailable {
-        /// How long the request waited.
+        /// The time that the request waited.
         waited: Duration,
         /// The layers and nodes that are missing, or what ended the last attempt.
         why: String,
@@ -90,7 +92,7 @@ pub enum Failure {
     DraftsRefused,
 }
 
-/// What the driver of an [`Entry`] does, in order.
+/// An action for the driver of an [`Entry`]. Effects must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum EntryEffect {
@@ -112,7 +114,7 @@ pub enum EntryEffect {
     Interrupted {
         /// The request.
         request: RequestId,
-        /// The stage and what happened to it.
+        /// The stage and its failure.
         cause: String,
     },
     /// A request would end much sooner on another route. The caller may close it and open it again.
@@ -127,9 +129,9 @@ pub enum EntryEffect {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryStats {
-    /// Attempts that broke.
+    /// Attempts that failed.
     pub retries: u64,
-    /// Times that a request went on with another route, or after a stage or link had failed.
+    /// Times that a request continued on another route, or after a stage or link had failed.
     pub failovers: u64,
     /// Positions that were sent again because some stage lacked them.
     pub positions_replayed: u64,
@@ -137,7 +139,7 @@ pub struct EntryStats {
     pub positions_primed: u64,
 }
 
-/// What a request may use while it handles one event.
+/// The shared state that a request may use while it handles one event.
 struct Context<'a> {
     now: Instant,
     settings: &'a Settings,
@@ -146,7 +148,7 @@ struct Context<'a> {
     effects: Vec<EntryEffect>,
 }
 
-/// The requests that one node has taken.
+/// The requests that one node has received.
 #[derive(Debug)]
 pub struct Entry {
     node: NodeId,
@@ -180,7 +182,7 @@ impl Entry {
         chain.map(|chain| Route::through(&chain)).ok_or_else(|| self.router.topology.no_route())
     }
 
-    /// Replaces what is known of the mesh. Requests leave stages that are no longer usable, and waiting ones go on.
+    /// Replaces the topology. Requests leave stages that are no longer usable, and waiting ones are retried.
     pub fn update(&mut self, topology: Topology, now: Instant) -> Vec<EntryEffect> {
         let improved = self.router.update(topology);
         self.review(&improved, now)
@@ -208,12 +210,13 @@ impl Entry {
         }
     }
 
-    /// What this entry's requests take of a stage.
+    /// The load that this entry's requests put on a stage.
     pub(crate) fn occupancy(&self, slot: Slot) -> Occupancy {
         self.router.occupancy(slot)
     }
 
-    /// Begins a request of at most `capacity` tokens. For `nonce`, see [`RequestId`]. Nothing is sent before its first advance.
+    /// Begins a request of at most `capacity` tokens. For `nonce`, see [`RequestId`]. Nothing is sent before its first
+    /// advance.
     pub fn open(&mut self, nonce: u128, model: u64, capacity: usize, now: Instant) -> RequestId {
         self.open_adapted(nonce, model, None, capacity, now)
     }
@@ -244,7 +247,8 @@ impl Entry {
         })
     }
 
-    /// Tells the stages that the first `rows` positions are final. Advances do that too, so call it only before closing.
+    /// Tells the stages that the first `rows` positions are final. Advances do that too, so call it only before
+    /// closing.
     pub fn confirm(&mut self, request: RequestId, rows: usize, now: Instant) -> Vec<EntryEffect> {
         self.with(now, |clients, cx| clients.get(&request).into_iter().for_each(|client| client.confirm(rows, cx)))
     }
@@ -270,22 +274,23 @@ impl Entry {
         self.with(now, |clients, cx| clients.values_mut().for_each(|client| client.link_broken(node, cx)))
     }
 
-    /// Sends heartbeats, notices silence, retries and primes. Call it several times per heartbeat while there are requests.
+    /// Sends heartbeats, detects timeouts, retries, and primes standbys. Call it several times per heartbeat interval
+    /// while there are requests.
     pub fn tick(&mut self, now: Instant) -> Vec<EntryEffect> {
         self.review(&[], now)
     }
 
-    /// The requests that are open.
+    /// The number of open requests.
     pub fn requests(&self) -> usize {
         self.clients.len()
     }
 
-    /// Those of them that wait for a route or for experts.
+    /// The number of requests that wait for a route or for experts.
     pub fn waiting(&self) -> usize {
         self.clients.values().filter(|client| client.is_waiting()).count()
     }
 
-    /// What has happened so far.
+    /// The counts since the entry was created.
     pub fn stats(&self) -> EntryStats {
         self.stats
     }

@@ -1,7 +1,7 @@
 //! A stage's side of the protocol: the sessions of one slot, their leases, and the limits on them.
 //!
-//! A session accepts chunks, heartbeats and `Cancel` only from the node before it on its route, and `Renew`, `Confirm` and `Close`
-//! only from its entry. Every session that started a job ends in one [`HostEffect::Release`].
+//! A session accepts chunks, heartbeats and `Cancel` only from the node before it on its route, and `Renew`, `Confirm`
+//! and `Close` only from its entry. Every session that started a job ends in one [`HostEffect::Release`].
 
 mod job;
 mod session;
@@ -18,10 +18,10 @@ use crate::settings::{DRAFT_ROWS_MAX, Settings};
 pub use job::{Job, Outcome, Resume, Run, SessionKey};
 use session::Session;
 
-/// Closed requests that are remembered. `Close` comes straight from the entry and may overtake `Open`.
+/// The number of closed requests to remember. `Close` comes straight from the entry and may overtake `Open`.
 const CLOSED_MAX: usize = 256;
 
-/// What a slot's engine runs.
+/// The model and layers that a slot's engine runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Serving {
@@ -42,7 +42,7 @@ impl Serving {
     }
 }
 
-/// What the driver of a [`Host`] does, in order.
+/// An action for the driver of a [`Host`]. Effects must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum HostEffect {
@@ -94,13 +94,13 @@ pub struct Host {
 }
 
 impl Host {
-    /// A host that refuses everything until it is told what it [serves](Self::serve).
+    /// Creates a host that refuses every request until [`serve`](Self::serve) is called.
     pub fn new(slot: Slot, settings: Settings) -> Self {
         let (sessions, requests) = (BTreeMap::new(), BTreeMap::new());
         Self { slot, settings, serving: None, sessions, requests, keys: 0, closed: VecDeque::new() }
     }
 
-    /// The slot has a new engine, or none. All sessions end.
+    /// Sets or removes the slot's engine, and ends all sessions.
     pub fn serve(&mut self, serving: Option<Serving>) -> Vec<HostEffect> {
         self.serving = serving;
         self.end(Some(Fault::NotServing), |_, _| true)
@@ -195,7 +195,7 @@ impl Host {
         Ok(())
     }
 
-    /// A job has ended. One of a released session is ignored.
+    /// Handles the result of a job. It is ignored if the session has been released.
     pub fn finished(&mut self, session: SessionKey, result: Result<Outcome, Fault>) -> Vec<HostEffect> {
         let mut effects = Vec::new();
         if let Some(session) = self.requests.get(&session).and_then(|request| self.sessions.get_mut(request)) {
@@ -236,17 +236,17 @@ impl Host {
         effects
     }
 
-    /// The sessions that it holds.
+    /// The number of sessions, including standbys.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Those of them that are requests, and not standbys.
+    /// The number of sessions that are not standbys.
     pub fn load(&self) -> usize {
         self.sessions.values().filter(|session| !session.is_standby).count()
     }
 
-    /// The same for each entry node, with their tokens.
+    /// The sessions and tokens of each entry node, without standbys.
     pub(crate) fn occupancy(&self) -> BTreeMap<NodeId, Occupancy> {
         let mut all = BTreeMap::<_, Occupancy>::new();
         for (request, session) in self.sessions.iter().filter(|(_, session)| !session.is_standby) {

@@ -8,8 +8,9 @@ use coel_store::NodeId;
 pub use crate::route::Occupancy;
 use crate::{Entry, Host, RequestId, Route, Topology};
 
-/// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it may be
-/// [outdone](crate::EntryEffect::Outdone). Nothing is sent, so the caller may run a route on its own node by other means.
+/// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it
+/// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so the caller may run a route on its own node by
+/// other means.
 pub fn place(entry: &mut Entry, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
     entry.place(request, tokens, now)
 }
@@ -19,7 +20,7 @@ pub fn note_computed(entry: &mut Entry, request: RequestId, position: usize, tok
     entry.note_computed(request, position, tokens);
 }
 
-/// What the requests of each entry node take of `host`. `entry` is on the same node.
+/// The load that each entry node's requests put on `host`. `entry` is on the same node.
 pub fn occupancy(host: &Host, entry: &Entry) -> BTreeMap<NodeId, Occupancy> {
     let mut all = host.occupancy();
     all.insert(host.slot.node, entry.occupancy(host.slot));

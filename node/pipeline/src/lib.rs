@@ -1,12 +1,13 @@
 //! The stage protocol: how a request runs on a chain of stages, each with a range of a model's layers.
 //!
-//! The [`Entry`] node owns a request and its tokens. A [`Host`] keeps leased, soft state for it. Messages travel one way, from
-//! the entry through each stage and back to the entry. After any fault the entry opens a new *attempt*, learns how many
-//! positions each stage still holds, and streams the rest. `docs/design/pipeline.md` explains the design.
+//! The [`Entry`] node owns a request and its tokens. A [`Host`] keeps leased, soft state for it. Messages travel one
+//! way, from the entry through each stage and back to the entry. After any fault the entry opens a new *attempt*,
+//! learns how many positions each stage still holds, and streams the rest. `docs/design/pipeline.md` explains the
+//! design.
 //!
-//! Both state machines take the time as an argument and return effects. The crate knows nothing of engines or transports:
-//! queries and answers are opaque bytes. A transport may lose, repeat or delay messages. It should deliver those of one
-//! request in order, because every gap costs a new attempt.
+//! Both state machines take the time as an argument and return effects. The crate knows nothing of engines or
+//! transports: queries and answers are opaque bytes. A transport may lose, repeat or delay messages. It should deliver
+//! those of one request in order, because every gap costs a new attempt.
 
 mod entry;
 #[doc(hidden)]

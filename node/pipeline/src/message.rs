@@ -19,8 +19,8 @@ pub type AdapterVersion = [u8; 32];
 pub struct RequestId {
     /// The node that owns it.
     pub entry: NodeId,
-    /// The upper half is its [priority](Self::priority), below 2^63. The lower half is random, so that the id is not reused
-    /// after a restart and a node outside the route cannot guess it.
+    /// The upper half is its [priority](Self::priority), below 2^63. The lower half is random, so that the id is not
+    /// reused after a restart and a node outside the route cannot guess it.
     pub nonce: u128,
 }
 
@@ -30,14 +30,15 @@ impl RequestId {
         Self { entry, nonce }
     }
 
-    /// Lower values keep their KV pages longer. All stages see the same, so two of them cannot starve each other's requests.
+    /// Sessions with lower values are evicted last. All stages use the same order, so two of them cannot starve each
+    /// other's requests.
     pub const fn priority(self) -> u64 {
         (self.nonce >> 64) as u64
     }
 }
 
 impl fmt::Display for RequestId {
-    /// Enough to find a request in logs, and too little to name it in a message.
+    /// Shows enough to find a request in logs, but not enough to forge a message for it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{:08x}", self.entry.0, self.nonce as u32)
     }
@@ -53,11 +54,12 @@ pub struct Message {
     pub attempt: u32,
     /// The device of the stage that receives it or, if it [is for the entry](Self::is_for_entry), that sent it.
     pub device: u8,
-    /// What it says.
+    /// The payload.
     pub body: Body,
 }
 
-/// What a [`Message`] says. `Open` is number 0 of an attempt on every link, and each `Forward` has the next number.
+/// The payload of a [`Message`]. On every link, `Open` is number 0 of an attempt, and each `Forward` has the next
+/// number.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Body {
@@ -78,7 +80,7 @@ pub enum Body {
     Opened {
         /// The positions that each stage holds.
         held: Vec<u32>,
-        /// What computed them.
+        /// The kernel classes that computed them.
         tally: Tally,
     },
     /// Last stage to entry: the reply to a `Forward`.
@@ -114,17 +116,17 @@ pub struct Open {
     pub adapter: Option<AdapterVersion>,
     /// The stages, from layer 0 on.
     pub hops: Vec<Hop>,
-    /// Most tokens that the request can come to.
+    /// The maximum length of the request, in tokens.
     pub capacity: u32,
     /// Whether it only warms the last hop's prefix cache. Such a route may end before the last layer.
     pub standby: bool,
     /// The tokens that stages need not compute again if they hold them.
     pub tokens: Vec<u32>,
-    /// How many of them each earlier stage holds.
+    /// The number of those tokens that each earlier stage holds.
     pub held: Vec<u32>,
     /// Identifies what computed the previous stage's rows. 0 for the first stage.
     pub lineage: u64,
-    /// What computed the positions that earlier stages hold.
+    /// The kernel classes that computed the positions that earlier stages hold.
     pub tally: Tally,
 }
 
@@ -140,7 +142,8 @@ pub struct Forward {
     pub digest: u64,
     /// Its tokens; never empty.
     pub tokens: Vec<u32>,
-    /// For each stage, how many of these tokens it holds already. It computes the others, and forgets any later ones if it does.
+    /// For each stage, how many of these tokens it holds already. It computes the others, and forgets any later ones if
+    /// it does.
     pub skips: Vec<u16>,
     /// `[tokens - skip, width]`: the receiver's input. Empty for the first stage.
     pub rows: Vec<f32>,
@@ -148,7 +151,7 @@ pub struct Forward {
     pub lineage: u64,
     /// As in [`Advance::verified`](crate::Advance::verified).
     pub verified: Option<u32>,
-    /// What the last stage is to answer.
+    /// An opaque query for the last stage.
     pub query: Option<Vec<u8>>,
     /// The work of earlier stages on this chunk.
     pub tally: Tally,
@@ -176,11 +179,11 @@ pub struct Tally {
     pub pairs_remote: u64,
     /// The kernel classes that took part, with their precisions, each once.
     pub classes: Vec<String>,
-    /// Of the latest chunk alone.
+    /// Covers only the latest chunk.
     pub profile: Profile,
 }
 
-/// What stages report with a chunk, so that the entry can decide how far to speculate.
+/// The timing and load that stages report with a chunk, so that the entry can decide how far to speculate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Profile {
@@ -190,7 +193,7 @@ pub struct Profile {
     pub slowest: Duration,
     /// The most active sessions of one stage.
     pub load: u32,
-    /// Whether the results of some stage depend on its batches.
+    /// Whether some stage is not batch-invariant, and so cannot verify drafts.
     pub refuses_drafts: bool,
     /// Whether the last stage can return drafts with its answers.
     pub proposes: bool,
@@ -241,7 +244,7 @@ pub enum Fault {
     /// It is at its limit of sessions or queued bytes, or declines to be a standby.
     #[error("it is at its limit of sessions or queued prompts")]
     Busy,
-    /// The hosts of some experts are away, and may return.
+    /// The hosts of some experts are unavailable, and may recover.
     #[error("{0}")]
     ExpertsAway(String),
     /// Some experts are placed nowhere.
@@ -253,10 +256,10 @@ pub enum Fault {
         /// The tokens that fit.
         limit: u32,
     },
-    /// Anything that another attempt would not change.
+    /// A failure that a retry would not fix.
     #[error("{0}")]
     Internal(String),
-    /// It was sent drafts, but its results depend on its batches.
+    /// It was sent drafts, but is not batch-invariant.
     #[error("it cannot verify drafts")]
     RefusesDrafts,
 }

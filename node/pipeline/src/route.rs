@@ -11,16 +11,16 @@ use crate::settings::HOPS_MAX;
 
 /// Assumed for a link that has not been measured.
 const ROUND_TRIP_UNKNOWN: Duration = Duration::from_millis(10);
-/// Mixes of expert precisions count as equal within a sixteenth of a precision, as they do in plans.
+/// Expert losses count as equal within a sixteenth of a precision level, as they do in the planner.
 const EXPERT_LOSS_ALIKE: u16 = 7;
 
 /// One stage of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hop {
-    /// Where it runs.
+    /// The node and device.
     pub slot: Slot,
-    /// What it runs.
+    /// The layers that it runs.
     pub layers: Range<u16>,
 }
 
@@ -55,25 +55,25 @@ pub struct Candidate {
     pub trunk: Precision,
     /// Its kernel class, or empty if that is unknown. Replicas of equal class and precision give equal bits.
     pub class: String,
-    /// What it takes to decode one token.
+    /// The time to decode one token.
     pub step: Duration,
     /// The sessions of other entry nodes, as its node last reported them.
     pub sessions: usize,
     /// The tokens of those sessions.
     pub kv_tokens_used: usize,
-    /// What each token of a prompt takes.
+    /// The prefill time per token.
     pub prefill: Duration,
     /// Whether it is known to have all its experts and a responsive node. Otherwise it is a last resort.
     pub is_ready: bool,
     /// Whether other nodes compute some of its experts.
     pub calls_peers: bool,
-    /// How far its experts are below exact on average: 100 at Q8, and 200 at Q4.
+    /// The mean precision of its experts below exact: 100 at Q8, and 200 at Q4.
     pub expert_loss: u16,
     /// The bits of a value in its KV cache.
     pub kv_bits: u8,
 }
 
-/// What some requests take of a stage.
+/// The load that some requests put on a stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Occupancy {
@@ -124,7 +124,7 @@ impl Candidate {
     }
 }
 
-/// What an entry node knows of the mesh. The default has no model.
+/// An entry node's view of the mesh. The default has no model.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Topology {
@@ -134,7 +134,7 @@ pub struct Topology {
     pub layers: u16,
     /// At most one for each slot.
     pub stages: Vec<Candidate>,
-    /// Measured round trips. Either direction stands for both.
+    /// Measured round trips. One direction is enough for each pair.
     pub round_trips: BTreeMap<(NodeId, NodeId), Duration>,
     /// The names of nodes, for messages.
     pub names: BTreeMap<NodeId, String>,
@@ -223,8 +223,8 @@ impl Topology {
         format!("{} on {}", describe_layers(&hop.layers), self.name(hop.slot.node))
     }
 
-    /// The chain from `entry` back to `entry` with the least sum of costs, which may be negative. A stage without a cost is
-    /// left out.
+    /// The chain from `entry` back to `entry` with the least sum of costs, which may be negative. A stage without a
+    /// cost is left out.
     pub(crate) fn cheapest(
         &self,
         entry: NodeId,

@@ -12,8 +12,8 @@ pub const TOKENS_MAX: usize = 1 << 21;
 /// Most positions of a chunk with drafts that still counts as a decode step.
 pub(crate) const DRAFT_ROWS_MAX: usize = 16;
 
-/// Most messages of one attempt that the last stage has not acknowledged: one at each stage, and two on the links. Chunks with
-/// drafts are small, so it takes more of them to cover a round trip.
+/// Most messages of one attempt that the last stage has not acknowledged: one at each stage, and two on the links.
+/// Chunks with drafts are small, so it takes more of them to cover a round trip.
 pub(crate) const fn window(hops: usize, has_drafts: bool) -> usize {
     hops + if has_drafts { 7 } else { 2 }
 }
@@ -24,20 +24,21 @@ pub(crate) const fn window(hops: usize, has_drafts: bool) -> usize {
 pub struct Settings {
     /// A route that has sent nothing for this long gets a heartbeat.
     pub heartbeat: Duration,
-    /// A route that answers no heartbeat for this long has failed. It doubles, twice at most, while no attempt makes progress,
-    /// because heartbeats queue behind rows on a slow link.
+    /// A route that answers no heartbeat for this long has failed. It doubles, twice at most, while no attempt makes
+    /// progress, because heartbeats queue behind rows on a slow link.
     pub silence: Duration,
-    /// A stage drops a session of which it hears nothing for this long.
+    /// A stage drops a session that receives no message for this long.
     pub lease: Duration,
-    /// How long a request waits for a working route, and how long in all for absent experts.
+    /// The timeout for finding a working route, and separately for the total wait for unavailable experts.
     pub wait_max: Duration,
     /// The longest pause between two attempts.
     pub pause_max: Duration,
-    /// How long new routes avoid a stage or link that failed.
+    /// The time for which new routes avoid a stage or link that failed.
     pub avoid: Duration,
     /// Tokens in a KV page. A prefix cache has nothing for a shorter prompt.
     pub page_tokens: usize,
-    /// The fewest positions in a chunk of a long prompt. Smaller chunks fill the pipeline sooner but compute more slowly.
+    /// The fewest positions in a chunk of a long prompt. Smaller chunks fill the pipeline sooner but compute more
+    /// slowly.
     pub chunk_rows_min: usize,
     /// Most sessions of one stage.
     pub sessions_max: usize,
@@ -47,7 +48,7 @@ pub struct Settings {
     pub standby: bool,
     /// The shortest request that gets a standby. A shorter one is replayed quickly enough.
     pub standby_tokens_min: usize,
-    /// How far a standby may fall behind before it is primed again.
+    /// The number of tokens that a standby may fall behind before it is primed again.
     pub standby_lag_tokens: usize,
 }
 

@@ -15,12 +15,12 @@ use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
 pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 15;
 /// Most bytes of a query or an answer.
 pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
-/// Longer text is cut.
+/// Longer text is truncated.
 const TEXT_BYTES_MAX: usize = 1024;
 /// No encoded message is longer.
 pub const MESSAGE_BYTES_MAX: usize = 4 * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (1 << 17);
 
-/// Bytes that are not a message.
+/// A malformed message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
@@ -30,14 +30,14 @@ pub enum WireError {
     /// A list exceeds its limit.
     #[error("a stage message has {len} {what}; the limit is {max}")]
     TooLong {
-        /// What is listed.
+        /// The kind of item in the list.
         what: &'static str,
         /// The length that was given.
         len: usize,
         /// The limit.
         max: usize,
     },
-    /// A field has a value that means nothing.
+    /// A field has an invalid value.
     #[error("a stage message has an invalid {0}")]
     Invalid(&'static str),
 }

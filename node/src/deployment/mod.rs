@@ -1,8 +1,8 @@
 //! This node's part in serving models: the weights it hosts, its stages, its expert calls and its requests.
 //!
-//! Each registered model has a [`Deployment`], over a view of the mesh that shows only that model. [`Deployments`] has them all.
-//! All state of the serving path is reached through these handles, and none of it is global. Status and the dashboard read it;
-//! nothing here imports them.
+//! Each registered model has a [`Deployment`], over a view of the mesh that shows only that model. [`Deployments`] has
+//! them all. All state of the serving path is reached through these handles, and none of it is global. Status and the
+//! dashboard read it; nothing here imports them.
 
 pub mod experts;
 pub(crate) mod gate;
@@ -47,7 +47,7 @@ pub(crate) struct DeploymentHandles {
     pub limits: Limits,
     /// Divides the node's memory among the models.
     pub broker: Broker,
-    /// Of the whole mesh.
+    /// Not scoped to a model.
     pub view: MeshView,
     pub registry: ModelRegistry,
     pub blobs: Arc<Blobs>,
@@ -82,7 +82,7 @@ pub(crate) struct Deployment {
     wiring: Arc<Wiring>,
 }
 
-/// What a deployment's tasks are started with.
+/// The configuration and handles for starting a deployment's tasks.
 struct Wiring {
     config: NodeConfig,
     caller: Arc<Caller>,
@@ -165,7 +165,7 @@ impl Deployment {
         self.wiring.hosting.clone()
     }
 
-    /// What this node has measured while serving the model.
+    /// This node's measurements from serving the model.
     pub fn measurements(&self) -> OwnMeasurements {
         let (caller, loaded) = (self.wiring.caller.clone(), self.loaded.downgrade());
         OwnMeasurements {

@@ -1,8 +1,8 @@
 //! Frees this node's disk of models that were removed, and reports that to the log.
 //!
-//! The log remembers a removal until every member has reported, so a node that was absent or was killed halfway finishes later.
-//! Manifests go last, because they say what else has to go. Blobs of registered models and running imports stay, and so does every
-//! file that a blob only refers to.
+//! The log keeps a removal until every member has reported, so a node that was absent or was killed halfway finishes
+//! later. Manifests are deleted last, because they list the other blobs. Blobs of registered models and running imports
+//! are kept, and so is every external file that a blob only refers to.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -27,10 +27,10 @@ use crate::catalog::registry::{ModelRegistry, extra_files_path};
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// Blobs that are deleted between two looks at the log.
+/// The number of blobs deleted between two checks of the log.
 const BLOBS_PER_CHECK: usize = 256;
 
-/// What a purge needs of the node.
+/// The node handles that a purge uses.
 #[derive(Clone)]
 pub(crate) struct PurgeHandles {
     pub deployments: Deployments,
@@ -121,7 +121,8 @@ impl PurgeHandles {
             .or_else(|| manifest_of(model, removed.attached, &self.blobs, Some(&self.registry)))
     }
 
-    /// The blobs that it does not list: the ranges of other rungs, or slices that were never attached.
+    /// The model's blobs that its manifest does not list: the ranges of other rungs, or slices that were never
+    /// attached.
     fn unlisted_blobs(&self, model: ModelId, removed: &Removed) -> Option<Vec<BlobId>> {
         let manifest = self.manifest(model, removed).filter(|_| removed.attached.is_none())?;
         if let Some(ladder) = &removed.ladder {
@@ -183,7 +184,8 @@ impl PurgeHandles {
         Ok(())
     }
 
-    /// Deletes the unfinished parts of interrupted pulls whenever a model is registered: another node has finished them.
+    /// Deletes the unfinished parts of interrupted pulls whenever a model is registered: another node has finished
+    /// them.
     async fn drop_drafts(&self) {
         let mut state = self.deployments.view().watch_mesh();
         let mut known: BTreeSet<_> = state.borrow().models.keys().copied().collect();

@@ -1,7 +1,7 @@
-//! Whether this node would serve a request now, and what it waits for.
+//! Reports whether this node would serve a request now, and if not, what it waits for.
 //!
-//! It is ready when it runs all layers or has a live route through them, and every expert has a live replica. A model that
-//! is not loaded counts as ready if a request would load it.
+//! A node is ready when it runs all layers or has a live route through them, and every expert has a live replica. A
+//! model that is not loaded counts as ready if a request would load it.
 
 use std::sync::Arc;
 
@@ -19,26 +19,26 @@ use crate::config::Size;
 use crate::mesh::MeshView;
 use crate::placement::LeaderReport;
 
-/// What readiness follows from. Cloning is cheap.
+/// The handles from which readiness is derived. Cloning is cheap.
 #[derive(Clone)]
 pub struct ReadinessView {
     /// The mesh.
     pub view: MeshView,
-    /// What is loaded here.
+    /// The model's engines and experts on this node.
     pub loaded: Loaded,
-    /// The import that runs.
+    /// The running import.
     pub imports: Imports,
-    /// What this node has to say as the leader.
+    /// This node's planning report, while it is the leader.
     pub leader_report: Arc<watch::Sender<LeaderReport>>,
 }
 
-/// Who runs the layers of this node's requests.
+/// Whether the layers are available to this node's requests.
 enum Layers {
-    /// This node does, or the stages of a live route.
+    /// They run on this node, or on the stages of a live route.
     Running,
-    /// This node will, once it has loaded the trunk.
+    /// They will run on this node once it has loaded the trunk.
     Loading,
-    /// Which layers are missing, and where they are.
+    /// Some are unavailable. The text names them and their nodes.
     Missing(String),
 }
 
@@ -88,7 +88,7 @@ impl ReadinessView {
         }
     }
 
-    /// What this node has to say as the leader.
+    /// This node's planning report, while it is the leader.
     pub fn leader_report(&self) -> LeaderReport {
         self.leader_report.borrow().clone()
     }
@@ -139,7 +139,7 @@ impl ReadinessView {
             .map_or_else(|gaps| Layers::Missing(gaps.to_string()), |_| Layers::Running)
     }
 
-    /// What keeps this node from serving, in words.
+    /// A description of what keeps this node from serving.
     fn waiting_for(
         &self,
         state: &MeshState,
@@ -159,7 +159,7 @@ impl ReadinessView {
             });
         }
         if state.models.is_empty() {
-            // A helper may be asked before it has heard of the import.
+            // A node that helps with an import may be asked before gossip has told it of that import.
             let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
             let none = || "no model is registered; import one with `coel model import DIR`".into();
             return Some(self.view.import_progress(None).or_else(helping).unwrap_or_else(none));

@@ -1,4 +1,5 @@
-//! Connects the deployments to the rest of the mesh: peers' calls reach the model that they name, and the leader plans each model.
+//! Connects the deployments to the rest of the mesh: peers' calls reach the model that they name, and the leader plans
+//! each model.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ pub(crate) fn start(
     let find = move |id| all.get(id).map(|deployment| deployment.stages);
     spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find)));
     let all = deployments.clone();
-    // The leader may know a model before this node does, and needs the round trips all the same.
+    // The leader may know a model before this node does, and still needs the round trips.
     let find = move |id: Option<ModelId>| {
         let known = id.map_or_else(|| Some(all.default()), |id| all.get(id));
         known.as_ref().unwrap_or(all.placeholder()).measurements()
@@ -52,11 +53,12 @@ pub(crate) fn start(
     spawn("adverts", calls.serve(direct::PROTOCOL, Access::Members, |calls| direct::run(calls, view)));
 }
 
-/// Runs a registered model's part, most of which sleeps while the model is not loaded. Dropping it closes the model's streams.
+/// Runs a registered model's mesh tasks, most of which sleep while the model is not loaded. Dropping it closes the
+/// model's streams.
 pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
     let (view, own) = (&deployment.view, deployment.measurements());
     let stages = async {
-        // A copy of the node must not call peers either.
+        // A duplicate of this node's identity must not call peers either.
         if view.gossip().confirmed().await.is_ok() {
             deployment.stages.run(uploads).await;
         }

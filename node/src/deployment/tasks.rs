@@ -11,7 +11,8 @@ use super::{Deployment, served};
 use crate::mesh::calls::BoxTask;
 
 impl Deployment {
-    /// Passes each task that runs for as long as the model is registered to `spawn`, with its name. None ends by itself.
+    /// Passes each task that runs for as long as the model is registered to `spawn`, with its name. None ends by
+    /// itself.
     pub(super) fn start_tasks(&self, uploads: Uploads, mut spawn: impl FnMut(&'static str, BoxTask)) {
         let Self { view, loaded, requests, .. } = self;
         let (config, caller) = (&self.wiring.config, &self.wiring.caller);

@@ -1,4 +1,4 @@
-//! One attempt on one route: opens it, streams chunks within the window, and notices lost messages and silence.
+//! One attempt on one route: opens it, streams chunks within the window, and detects lost messages and timeouts.
 //!
 //! An attempt never recovers. Its owner decides what follows a [`Break`].
 
@@ -22,7 +22,7 @@ const CHUNK_BYTES_MAX: usize = 4 << 20;
 /// Why an attempt ended, and at which hop.
 #[derive(Debug)]
 pub(super) enum Break {
-    /// The stage said so, or its replies had a gap.
+    /// The stage reported a fault, or its replies had a gap.
     Fault(usize, Fault),
     /// The link between this stage and the entry broke.
     Link(usize),
@@ -32,7 +32,7 @@ pub(super) enum Break {
     Gone(usize),
 }
 
-/// What a reply meant.
+/// The progress that a reply reports.
 #[derive(Debug)]
 pub(super) enum Progress {
     Opened(Tally),
@@ -44,7 +44,7 @@ pub(super) enum Progress {
     },
 }
 
-/// What the stages are to compute.
+/// The tokens that the stages must compute.
 #[derive(Clone, Copy)]
 pub(super) struct Goal<'a> {
     pub tokens: &'a Tokens,
@@ -59,7 +59,7 @@ pub(super) struct Attempt {
     request: RequestId,
     number: u32,
     pub hops: Vec<Hop>,
-    /// The tokens that `Open` carried.
+    /// The number of tokens that `Open` carried.
     offered: usize,
     /// For each stage, the positions that it holds or has been sent. Empty until that is known.
     pub held: Vec<usize>,
@@ -68,17 +68,17 @@ pub(super) struct Attempt {
     received: u32,
     /// The positions of the chunks that are not acknowledged.
     in_flight: VecDeque<Range<usize>>,
-    /// When the whole route last showed that it works.
+    /// The time of the latest reply that showed the whole route to be working.
     heard_at: Instant,
     heartbeat_at: Instant,
-    /// When each stage last answered a heartbeat.
+    /// The time of each stage's latest reply to a heartbeat.
     alive_at: Vec<Instant>,
 }
 
 impl Attempt {
     pub fn open(request: RequestId, number: u32, open: Open, cx: &mut Context<'_>) -> Self {
         let (hops, offered, now) = (open.hops.clone(), open.tokens.len(), cx.now);
-        // No cache has less than a page, so there is nothing to wait for.
+        // A prefix cache holds only whole pages, so a shorter prompt need not wait for `Opened`.
         let held = if offered < cx.settings.page_tokens && !open.standby { vec![0; hops.len()] } else { Vec::new() };
         let attempt = Self {
             request,
@@ -121,7 +121,8 @@ impl Attempt {
         self.chunk_rows = None;
     }
 
-    /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether it did.
+    /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether it
+    /// did.
     pub fn cancel(&mut self, position: usize, cx: &mut Context<'_>) -> bool {
         let are_stale = self.is_opened() && self.in_flight.iter().all(|chunk| chunk.start >= position);
         if are_stale {
@@ -205,7 +206,7 @@ impl Attempt {
         Ok(Some(progress))
     }
 
-    /// A stage in the middle needs no link to the entry. If it dies, the stage before it says so.
+    /// Only the first and last stages need a link to the entry. If another one dies, its predecessor reports that.
     pub fn link_broken(&self, node: NodeId) -> Result<(), Break> {
         let hop = [0, self.hops.len() - 1].into_iter().find(|&hop| self.hops[hop].slot.node == node);
         hop.map_or(Ok(()), |hop| Err(Break::Link(hop)))
@@ -216,7 +217,7 @@ impl Attempt {
             return Err(Break::Gone(hop));
         }
         let since = |at: Instant| cx.now.saturating_duration_since(at);
-        // If no heartbeat went out lately, it is this node that stood still.
+        // If no heartbeat was sent recently, this node itself was stalled, and the route is not to blame.
         if since(self.heartbeat_at) >= silence {
             self.heard_at = cx.now;
         }
@@ -236,7 +237,8 @@ impl Attempt {
     }
 }
 
-/// Whole pages: few enough to keep all stages that have work busy, and otherwise as many as allowed.
+/// The chunk size, in whole pages: small enough to keep all stages that have work busy, and otherwise as large as
+/// allowed.
 fn chunk_rows(held: &[usize], end: usize, row_bytes: usize, settings: &Settings) -> usize {
     let page = settings.page_tokens.max(1);
     let fitting = (CHUNK_BYTES_MAX / row_bytes.max(1) / page).max(1) * page;

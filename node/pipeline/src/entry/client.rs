@@ -1,4 +1,4 @@
-//! One request at its entry node: its tokens, its current attempt, and what follows when an attempt breaks.
+//! One request at its entry node: its tokens, its current attempt, and recovery when an attempt fails.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -17,11 +17,11 @@ use crate::settings::{CHUNK_ROWS_MAX, TOKENS_MAX};
 use crate::tokens::Tokens;
 use crate::wire::OPAQUE_BYTES_MAX;
 
-/// How often a decoding request compares its route with all others.
+/// The interval at which a decoding request compares its route with all others.
 const REVIEW_PERIOD: Duration = Duration::from_secs(5);
-/// Attempts that may fail in a row before there are pauses between them.
+/// Consecutive failed attempts that are retried without backoff.
 const IMMEDIATE_RETRIES: u32 = 2;
-/// The first pause. Each further one is twice as long.
+/// The initial backoff, which doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// An advance that has not been answered.
@@ -36,22 +36,22 @@ struct Pending {
     tally: Tally,
 }
 
-/// What a request waits for, which decides how the time counts.
+/// The reason for a wait, which decides the timeout that it counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
     Route,
     Experts,
-    /// It has no limit: the oldest request is never evicted, so every request gets its turn.
+    /// Has no timeout: the oldest request is never evicted, so every request gets its turn.
     Memory,
 }
 
-/// The time between two attempts.
+/// The backoff between two attempts.
 #[derive(Debug)]
 struct Pause {
     counted_until: Instant,
     retry_at: Instant,
     wait: Wait,
-    /// What ended the last attempt.
+    /// The failure that ended the last attempt.
     cause: String,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Client {
     adapter: Option<AdapterVersion>,
     capacity: usize,
     tokens: Tokens,
-    /// That of the latest advance.
+    /// The `verified` of the latest advance.
     verified: Option<usize>,
     /// Consecutive advances, oldest first.
     pending: VecDeque<Pending>,
@@ -71,7 +71,8 @@ pub(super) struct Client {
     /// The stages of the latest attempt, which may hold a session.
     stages: Vec<Candidate>,
     route: Arc<Route>,
-    /// When its caller chose a route ahead of the first advance. Only such a caller can move it to another.
+    /// The time at which the caller chose a route ahead of the first advance. Only such a caller can move the request
+    /// to another.
     placed_at: Option<Instant>,
     reviewed_at: Instant,
     renewed_at: Instant,
@@ -83,23 +84,24 @@ pub(super) struct Client {
     has_streamed: bool,
     pause: Option<Pause>,
     failovers: u32,
-    /// Whether the next attempt that opens counts as one.
+    /// Whether the next attempt that opens counts as a failover.
     is_failing_over: bool,
-    /// Since `computed` last grew: the attempts that broke, those that fell silent, and the time spent waiting.
+    /// Since `computed` last grew: the failed attempts, those that timed out, and the time spent waiting.
     failures: u32,
     silences: u32,
     waited: Duration,
     /// Over the whole request.
     waited_for_experts: Duration,
-    /// When the attempt began, if it follows a wait for experts and has made no progress. Should it lack them too, it was part of the wait.
+    /// The start of the current attempt, if it follows a wait for experts and has made no progress. If they are still
+    /// unavailable, its duration counts as waiting time.
     retried_at: Option<Instant>,
     /// Stages that would refuse this advance again.
     refusals: BTreeMap<Slot, Failure>,
     standby: Standby,
 }
 
-/// How many of the positions before `end` no rollback or failover will compute again. The row of the last verified token is not
-/// among them, because its answer may still be needed.
+/// The number of positions before `end` that no rollback or failover will recompute. It excludes the last verified
+/// token, whose output may still be needed.
 fn settled(end: usize, verified: Option<usize>) -> usize {
     verified.map_or(end, |verified| end.min(verified.saturating_sub(1)))
 }
@@ -172,7 +174,8 @@ impl Client {
 
     /// Whether it should move to one of the stages that have just `improved`, or to any stage if a review is due.
     pub fn is_outdone(&mut self, improved: &[Slot], router: &Router, now: Instant) -> bool {
-        // Links, queues and penalties change without a stage improving. Reviews start after the prompt, so they cannot keep restarting it.
+        // Links, queues and penalties change without a stage improving. Reviews start after the prompt, so they cannot
+        // keep restarting it.
         let is_decoding = self.computed > 0 && self.computed + 1 >= self.verified.unwrap_or(self.tokens.len());
         let is_review = is_decoding && now >= self.reviewed_at + REVIEW_PERIOD;
         if is_review || !is_decoding {
@@ -197,7 +200,7 @@ impl Client {
         let Advance { position, tokens, query, rows_wanted, verified } = advance;
         let (rows_wanted, end) = (rows_wanted.max(1), position.saturating_add(tokens.len()));
         if !self.pending.is_empty() && (verified.is_none() || position != self.tokens.len()) {
-            // Their answers must not be taken for this one's.
+            // Their replies must not be mistaken for this one's.
             self.pending.clear();
             self.attempt.take_if(|attempt| !attempt.cancel(position, cx));
         }
@@ -223,7 +226,8 @@ impl Client {
         self.tokens.splice(position, tokens);
         (self.computed, self.cacheable) = (self.computed.min(position), self.cacheable.min(position));
         self.verified = verified;
-        // Every stage would refuse, even those with room that the next route needs.
+        // On this route every stage would refuse the tokens, even those that have room and are needed for the next
+        // route.
         if self.tokens.len() > self.route.kv_tokens {
             self.attempt = None;
         }
@@ -285,7 +289,7 @@ impl Client {
         self.has_streamed |= attempt.has_streamed();
     }
 
-    /// Opens an attempt for the pending advances, goes on waiting, or gives up.
+    /// Opens an attempt for the pending advances, keeps waiting, or gives up.
     fn reopen(&mut self, cx: &mut Context<'_>) {
         let Some(oldest) = self.pending.front() else { return };
         let offered = settled(oldest.end - oldest.rows_wanted, self.verified);
@@ -343,7 +347,7 @@ impl Client {
         };
         let refusal = chain.iter().find_map(|stage| self.refusals.get(&stage.hop.slot)).cloned();
         let failure = refusal.unwrap_or(Failure::TooLong { limit: cx.router.topology.context().unwrap_or(0) });
-        // The drafts may be what does not fit, or what needs the missing experts.
+        // The drafts alone may exceed the pool, or need the missing experts.
         let is_for_drafts =
             self.has_drafts() && matches!(failure, Failure::TooLong { .. } | Failure::ExpertsMissing(_));
         self.fail(if is_for_drafts { Failure::DraftsRefused } else { failure }, cx);
@@ -437,7 +441,7 @@ impl Client {
         self.standby.tick(stages, &self.tokens.as_slice()[..self.cacheable], cx);
     }
 
-    /// Assigns the blame for a broken attempt, and tries again. An idle request does so at its next advance.
+    /// Penalizes the stage or link that failed an attempt, and retries. An idle request retries at its next advance.
     fn recover(&mut self, broken: Break, cx: &mut Context<'_>) {
         if self.has_drafts() && matches!(broken, Break::Fault(_, Fault::RefusesDrafts)) {
             return self.fail(Failure::DraftsRefused, cx);

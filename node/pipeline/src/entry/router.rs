@@ -1,7 +1,7 @@
-//! Route choice: what a stage or a link costs a request, given load, recent failures and what caches are likely to hold.
+//! Chooses routes by the cost of their stages and links, given load, recent failures and likely prefix cache hits.
 //!
-//! Costs are the seconds of a request, divided by the tokens of its reply. The penalties are orders of magnitude apart, so that
-//! they rank in the order in which they are listed, and all of them before time.
+//! A cost is a request's time in seconds per output token. The penalties are far apart, so that they rank in the order
+//! listed, and all of them outweigh time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -19,29 +19,30 @@ const CALLS_PEERS: f64 = 6e6;
 const LOWER_PRECISION: f64 = 1e6;
 const OTHER_BITS: f64 = 1e5;
 const SMALL_POOL: f64 = 1e4;
-/// A bonus, for a whole model's layers.
+/// The next two are bonuses, scaled by a stage's share of the model's layers.
 const HOLDS_SESSION: f64 = 4e3;
 const IS_WARM: f64 = 2e3;
 
-/// The share of its time that each other session adds to a stage. Sessions are batched, so it is well below 1.
+/// The fraction by which each other session slows a stage down. Sessions are batched, so it is well below 1.
 const PER_SESSION: f64 = 0.5;
-/// The same for each precision below exact.
+/// The fraction added to a stage's time for each precision level below exact.
 const PER_PRECISION: f64 = 0.5;
-/// The share of the time that a peer must save over the entry's own copy. Measurements of equal machines differ by less.
+/// The fraction of the time that a peer must save over the entry's own copy. Measurements of equal machines differ by
+/// less.
 const PEER_GAIN_MIN: f64 = 0.2;
-/// The same for moving a request that is running.
+/// The fraction of the time that moving a running request must save.
 const MOVE_GAIN_MIN: f64 = 0.4;
-/// These shares are of at least this time. Otherwise the noise of pings would decide for a small model.
+/// A floor on the time that these fractions apply to. Otherwise ping noise would decide the route of a small model.
 const TIME_MIN: f64 = 0.004;
-/// For the same reason, a cached prefix saves this much besides its prefill.
+/// For the same reason, a cached prefix earns this bonus on top of the prefill that it saves.
 const CACHED_PREFIX: f64 = 0.0015;
-/// The assumed length of a reply, and the least that is assumed under a smaller limit. Larger limits are rarely reached.
+/// The assumed reply length, and its floor under a smaller token limit. Larger limits are rarely reached.
 const REPLY_TOKENS: usize = 256;
 const REPLY_TOKENS_MIN: usize = 32;
-/// Prompts whose routes are remembered.
+/// The number of recent prompts whose routes are remembered, for cache affinity.
 const RECENT_MAX: usize = 256;
 
-/// What a request asks of a route. The default is a new, empty request.
+/// A request's requirements on a route. The default is a new, empty request.
 #[derive(Default)]
 pub(super) struct Needs<'a> {
     pub tokens: Option<&'a Tokens>,
@@ -50,7 +51,7 @@ pub(super) struct Needs<'a> {
     pub previous: &'a [Candidate],
     /// Its standbys.
     pub warm: Vec<Slot>,
-    /// The stages that refused it for good.
+    /// The stages that refused it permanently.
     pub excluded: Vec<Slot>,
 }
 
@@ -59,7 +60,7 @@ impl Needs<'_> {
         self.tokens.map_or(0, Tokens::len)
     }
 
-    /// The tokens that it will probably come to.
+    /// The expected final length, in tokens.
     fn room(&self) -> usize {
         self.capacity.min(self.len() + REPLY_TOKENS)
     }
@@ -72,7 +73,7 @@ impl Needs<'_> {
         self.previous.iter().any(|previous| previous.hop == stage.hop)
     }
 
-    /// What an idle stage that has `cached` of the tokens takes.
+    /// Seconds per output token on an idle stage that has `cached` tokens in its prefix cache.
     fn time(&self, stage: &Candidate, cached: usize) -> f64 {
         let prefill = stage.prefill.as_secs_f64() * self.len().saturating_sub(cached) as f64;
         stage.step.as_secs_f64() + prefill / self.reply_tokens()
@@ -115,7 +116,7 @@ impl Router {
         let mut improved = Vec::new();
         for stage in topology.stages.iter().filter(|stage| stage.is_usable && stage.is_ready) {
             match self.topology.usable(&stage.hop).filter(|before| before.is_ready) {
-                // Its absence explains its failures.
+                // It was unavailable, which explains its earlier failures.
                 None => self.recovered(stage.hop.slot),
                 Some(before) if stage.step < before.step || before.is_less_precise_than(stage) => {}
                 Some(_) => continue,
@@ -146,8 +147,8 @@ impl Router {
         })
     }
 
-    /// The entry's own copy. Without one it is the most precise route, unless the mesh prefers speed. A trunk without its
-    /// experts sets no standard for a complete copy.
+    /// The stages that set the precision floor: the entry's own copy, or else the most precise route, unless the mesh
+    /// prefers speed. If a complete copy exists, a trunk that lacks its experts sets no floor.
     fn least_precision(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
         let copies = || self.topology.stages.iter().filter(|stage| stage.is_usable && self.topology.is_whole(stage));
         let has_complete = copies().any(|stage| stage.is_ready && !stage.calls_peers);
@@ -245,7 +246,7 @@ impl Router {
         stage.hop.layers.len() as f64 / f64::from(self.topology.layers.max(1))
     }
 
-    /// From 1 for a failure just now down to 0, so that the stage that failed longest ago is tried first.
+    /// Decays from 1 at the time of a failure to 0, so that the stage that failed longest ago is tried first.
     fn freshness(&self, failed: Option<&Instant>, now: Instant) -> f64 {
         let left = failed.map(|&at| self.avoid.saturating_sub(now.saturating_duration_since(at)));
         left.filter(|left| !left.is_zero()).map_or(0.0, |left| left.div_duration_f64(self.avoid))
@@ -255,13 +256,13 @@ impl Router {
         stage.sessions + self.occupancy(stage.hop.slot).sessions
     }
 
-    /// What this entry's requests take of a stage.
+    /// The load that this entry's requests put on a stage.
     pub fn occupancy(&self, slot: Slot) -> Occupancy {
         let there = self.sessions.values().filter(|(slots, _)| slots.contains(&slot));
         there.fold(Occupancy::default(), |taken, (_, tokens)| taken.with(*tokens))
     }
 
-    /// A stage works again.
+    /// Forgets the failures of a stage and of its node's links.
     pub fn recovered(&mut self, slot: Slot) {
         self.failed_stages.remove(&slot);
         if slot.node != self.node {
@@ -284,7 +285,7 @@ impl Router {
         self.failed_links.retain(|_, at| now.saturating_duration_since(*at) < self.avoid);
     }
 
-    /// A request is now on these stages, or on none.
+    /// Records the stages that a request runs on. An empty list removes the request.
     pub fn occupy(&mut self, request: RequestId, stages: &[Candidate], tokens: usize) {
         match stages {
             [] => self.sessions.remove(&request),

@@ -1,8 +1,8 @@
 //! Keeps idle replicas of a long request's stages warm, so that failover has little to replay.
 //!
-//! A *priming* is a short second session on the route up to a replica. Earlier stages answer it from their prefix caches and
-//! compute nothing. The replica computes what it lacks, and keeps it in its own prefix cache, where it is evictable and where
-//! a later `Open` finds it. Nothing depends on a priming: one that fails is dropped.
+//! A *priming* is a short second session on the route up to a replica. Earlier stages answer it from their prefix
+//! caches and compute nothing. The replica computes what it lacks, and keeps it in its own prefix cache, where it is
+//! evictable and where a later `Open` finds it. Nothing depends on a priming: one that fails is dropped.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,14 +17,15 @@ use crate::tokens::Tokens;
 
 /// A priming's id differs from its request's in this bit, which also ranks it behind every request.
 const STANDBY_BIT: u128 = 1 << 127;
-/// Priming doubles the rows that leave a stage. A link with a longer round trip is taken to be too slow or too dear for that.
+/// Priming doubles the rows that a stage sends. A link with a longer round trip is assumed to be too slow or too costly
+/// for that.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(30);
-/// How long a replica is left alone after a priming failed or was of no use.
+/// The backoff after a priming that failed or had no effect.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// A complete copy that prefills this many times as slowly would still be catching up when most requests end.
 const SLOWDOWN_MAX: u32 = 2;
 
-/// The id of a request's primings, and the other way round.
+/// Converts between the id of a request and that of its primings.
 pub(super) fn twin(id: RequestId) -> RequestId {
     RequestId::new(id.entry, id.nonce ^ STANDBY_BIT)
 }
@@ -92,7 +93,7 @@ impl Standby {
 
     /// `route` has computed `tokens`. It is empty while the request has no open attempt.
     pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], cx: &mut Context<'_>) {
-        // A replica that restarts has lost its cache for a good reason, and begins afresh.
+        // A restart explains a lost cache, so a replica's record is dropped while it is unusable.
         let stages = &cx.router.topology.stages;
         self.replicas.retain(|&slot, _| stages.iter().any(|stage| stage.hop.slot == slot && stage.is_usable));
         if let Some(priming) = &mut self.priming {

@@ -1,4 +1,4 @@
-//! What a [`Host`](super::Host) asks of its engine, and what it expects back.
+//! The jobs that a [`Host`](super::Host) gives its engine, and their outcomes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub enum Job {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Resume {
-    /// Most tokens that the session can come to.
+    /// The maximum length of the session, in tokens.
     pub capacity: usize,
     /// The adapter to compute with. It is the same in all jobs of a session.
     pub adapter: Option<AdapterVersion>,
@@ -65,13 +65,13 @@ pub struct Run {
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Outcome {
-    /// Of a `Resume`: the positions that are held.
+    /// For a `Resume`: the number of positions held.
     pub held: usize,
     /// This stage's lineage. `None` leaves it as it was.
     pub lineage: Option<u64>,
-    /// Of a `Run`: `[saved + compute, width]`.
+    /// For a `Run`: the output, `[saved + compute, width]`.
     pub rows: Vec<f32>,
-    /// Of a `Run` with a query.
+    /// For a `Run` with a query: its answer.
     pub answer: Vec<u8>,
     /// (row, expert) pairs computed on this node.
     pub pairs_here: u64,
@@ -79,6 +79,6 @@ pub struct Outcome {
     pub pairs_elsewhere: u64,
     /// The kernel classes and precisions that computed the rows.
     pub classes: Vec<String>,
-    /// Of this stage.
+    /// This stage's timing and load.
     pub profile: Profile,
 }

@@ -1,4 +1,5 @@
-//! One request at one stage: checks each message against what the stage holds, and turns it into a job and a message onward.
+//! One request at one stage: validates each message against the stage's state, and turns it into a job and a message to
+//! the next hop.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -14,11 +15,12 @@ use crate::settings::window;
 use crate::tokens::Tokens;
 use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
 
-/// What the engine is doing for a session.
+/// The session's current job.
 #[derive(Debug)]
 enum Work {
     Idle,
-    /// A job whose outcome nobody wants. Unless it was cancelled, it is left to finish, because the next attempt can use what it computes.
+    /// A job whose outcome is no longer needed. Unless it was cancelled, it runs to its end, because the next attempt
+    /// can reuse its KV cache.
     Abandoned,
     Resuming(Open),
     Running(Forward),
@@ -42,13 +44,13 @@ pub(super) struct Session {
     /// The tokens that the engine holds, or is working on.
     tokens: Tokens,
     lineage: u64,
-    /// Numbered messages of this attempt.
+    /// The counts of numbered messages in this attempt.
     received: u32,
     sent: u32,
     queue: VecDeque<Body>,
     pub queued_bytes: usize,
     work: Work,
-    /// What ended this attempt. It is repeated at each heartbeat, in case the first report is lost.
+    /// The fault that ended this attempt. It is repeated at each heartbeat, in case the first report is lost.
     fault: Option<Fault>,
 }
 
@@ -165,7 +167,8 @@ impl Session {
         }
     }
 
-    /// Drops the chunks before number `next`, here and on later stages. The next chunk's position rolls back what they computed.
+    /// Drops the chunks before number `next`, here and on later stages. The next chunk's position rolls back what they
+    /// computed.
     pub fn cancel(&mut self, next: u32, effects: &mut Vec<HostEffect>) {
         if self.fault.is_some() || self.sent == 0 || next < self.sent {
             return;
@@ -255,7 +258,8 @@ impl Session {
         if continues { Ok(()) } else { Err(Fault::Lost) }
     }
 
-    /// How many of a chunk's tokens this stage skips, and how many of its output rows nobody needs.
+    /// The number of a chunk's leading tokens that this stage skips, and of leading output rows that the next stage
+    /// does not need.
     fn skips(&self, chunk: &Forward) -> (usize, usize) {
         let next = chunk.skips.get(self.hop + 1).map_or(chunk.tokens.len(), |&skip| skip.into());
         (chunk.skips[self.hop].into(), next)

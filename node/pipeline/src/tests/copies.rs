@@ -32,7 +32,7 @@ fn ask(world: &mut World, tokens: &[u32]) -> (RequestId, u64) {
     (id, nodes(&place(&mut world.entry, id, tokens, world.now).unwrap())[0])
 }
 
-/// Where a request would run.
+/// The node that a request would run on.
 fn node_for(world: &mut World, tokens: &[u32]) -> u64 {
     let (id, node) = ask(world, tokens);
     world.close(id);

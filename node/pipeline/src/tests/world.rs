@@ -41,7 +41,7 @@ fn push(held: &mut Vec<Position>, layers: usize, token: u32, input: u32) -> u32 
     value
 }
 
-/// The answer of one machine.
+/// The reference answer, from an unsplit model.
 pub fn expected(tokens: &[u32]) -> Vec<u8> {
     let mut held = Vec::new();
     tokens.iter().fold(0, |_, &token| push(&mut held, LAYERS.into(), token, token)).to_le_bytes().into()
@@ -162,7 +162,7 @@ impl World {
         &mut self.stages.get_mut(&NodeId(node)).unwrap().1
     }
 
-    /// Its peers notice when they next send to it.
+    /// Kills a node. Its peers notice when they next send to it.
     pub fn kill(&mut self, node: u64) {
         self.stages.remove(&NodeId(node));
     }

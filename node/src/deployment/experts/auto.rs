@@ -1,38 +1,40 @@
-//! Which precision a call travels at under `--wire auto`.
+//! Chooses the wire precision of an expert call under `--wire auto`.
 //!
-//! Owns [`CallTimes`], which is pure: it predicts what a call to one host takes from the calls before it. The invariant: nothing is rounded
-//! unless the link was shown to be slow, and never more coarsely than allowed. Where all calls have had one size for long, the evidence fades
-//! and a finer precision is chosen, which measures the link anew. It does not know what a precision costs the answer.
+//! [`CallTimes`] is pure: it predicts the latency of a call to one host from earlier calls. Rows are rounded only on a
+//! link that was measured to be slow, and never more coarsely than allowed. If all calls have the same size for long,
+//! the bandwidth estimate decays and a finer precision is chosen, which measures the link again. The effect of a
+//! precision on output quality is not modelled here.
 
 use std::time::Duration;
 
 use coel_model::nn::rounding::WirePrecision;
 
-/// Of what was seen before, so much still counts after each call.
+/// The weight that earlier samples keep after each call.
 const KEPT: f64 = 0.99;
-/// Calls after which there is something to say.
+/// Minimum sample weight for a slope estimate.
 const CALLS_MIN: f64 = 4.0;
-/// A finer precision is preferred unless the call takes longer by this factor.
+/// A finer precision is preferred unless it makes the call slower by more than this factor.
 const SLOWER: f64 = 1.1;
-/// Seconds that rounding and Rice codes add to a value and its sum, at both ends together (`coel-testnet bench calls`).
+/// Seconds that rounding and Rice coding add per value and its sum, at both ends together (`coel-testnet bench calls`).
 const ROUNDING_S: f64 = 2e-9;
 
-/// From so many bytes a second on, time that grows with the bytes is that of copying and encrypting them: loopback looks no faster.
+/// Above this bandwidth, in bytes per second, the time per byte goes to copying and encryption. Even loopback measures
+/// no faster.
 const FAST_BYTES_S: f64 = 150e6;
 
-/// Below so many bytes a second, differences save more time on the link than they take to compute.
+/// Below this bandwidth, in bytes per second, difference coding saves more link time than it takes to compute.
 const DIFFERENCES_BYTES_S: f64 = 5e6;
-/// A call of so many pairs is part of a prompt.
+/// A call with at least this many pairs counts as prefill.
 const PROMPT_PAIRS: usize = 64;
 
-/// An exponentially weighted least-squares line.
+/// An exponentially weighted least-squares linear regression.
 #[derive(Debug, Clone, Copy, Default)]
 struct Regression {
     weight: f64,
     /// Means.
     x: f64,
     y: f64,
-    /// Sums of products of deviations from them.
+    /// Weighted sums of squares and cross products about the means.
     xx: f64,
     xy: f64,
     yy: f64,
@@ -49,7 +51,7 @@ impl Regression {
         self.yy = self.yy * KEPT + dy * (y - self.y);
     }
 
-    /// The slope less three standard errors, so that noise gives none.
+    /// The slope minus three standard errors, so that pure noise gives 0.
     fn slope(&self) -> f64 {
         if self.weight < CALLS_MIN || self.xx < 1.0 {
             return 0.0;
@@ -65,30 +67,30 @@ impl Regression {
     }
 }
 
-/// What a call asks of a host.
+/// The size of one expert call.
 #[derive(Debug, Clone, Copy)]
 pub struct CallSize {
-    /// Values of all rows.
+    /// The number of values in all rows.
     pub values: usize,
     /// (row, expert) pairs.
     pub pairs: usize,
-    /// Whether the host has sliced all of the experts.
+    /// Whether the host holds all of the call's experts as slices.
     pub is_sliced: bool,
 }
 
-/// What calls to one host took lately.
+/// A latency model for the calls to one host, fitted to recent calls.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CallTimes {
-    /// Seconds on the link, over bytes in both directions.
+    /// Link seconds as a function of the bytes sent and received.
     link: Regression,
-    /// Seconds at the host, over pairs.
+    /// Host seconds as a function of the number of pairs.
     host: Regression,
-    /// The link's seconds a byte as of the latest call of a prompt. Calls of single tokens are too alike to tell.
+    /// Link seconds per byte as of the latest prefill call. Decode calls vary too little in size to estimate it.
     prompt_byte_s: f64,
 }
 
 impl CallTimes {
-    /// A call of so many pairs and bytes `took` so long, of which the host says that it spent `at_host`.
+    /// Records a call. `took` is its total latency, and `at_host` is the part that the host reports having spent on it.
     pub fn note(&mut self, pairs: usize, bytes: usize, took: Duration, at_host: Duration) {
         let at_host = at_host.min(took);
         self.link.note(bytes as f64, (took - at_host).as_secs_f64());
@@ -103,12 +105,12 @@ impl CallTimes {
         self.prompt_byte_s > 1.0 / FAST_BYTES_S
     }
 
-    /// Whether it is slow enough for `auto` to send differences.
+    /// Whether the link is slow enough for `auto` to use difference coding.
     pub(super) fn wants_differences(&self) -> bool {
         self.prompt_byte_s > 1.0 / DIFFERENCES_BYTES_S
     }
 
-    /// The finest precision, down to `coarsest`, at which the call is about as fast as at any of them.
+    /// The finest precision, down to `coarsest`, whose predicted latency is close to the lowest.
     pub fn choose(&self, coarsest: WirePrecision, call: CallSize) -> WirePrecision {
         if self.link.slope() < 1.0 / FAST_BYTES_S {
             return WirePrecision::Exact;
@@ -130,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// The precisions of an answer's calls: 24 of its prompt, and 2,000 of its tokens.
+    /// Simulates a request of 24 prefill calls and 2,000 decode calls. Returns the precision chosen for each.
     fn answer(times: &mut CallTimes, coarsest: WirePrecision, bytes_s: f64, round_trip_s: f64) -> Vec<WirePrecision> {
         let mut rng = SmallRng::seed_from_u64(1);
         let call = |index| {

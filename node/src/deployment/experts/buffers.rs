@@ -1,7 +1,7 @@
-//! The memory of outgoing frames, used again and again.
+//! A process-wide buffer pool for outgoing frames.
 //!
-//! Owns the process's spare buffers. A buffer is free again once the frame that was written to it has been dropped, wherever that happens.
-//! The invariant: few are kept, and none for the large frames of a prompt. It does not know what frames say.
+//! A buffer can be reused once the frame written to it has been dropped, on any thread. The pool is small, and does not
+//! keep the large buffers of prefill frames.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -11,17 +11,18 @@ use coel_gossip::Frame;
 use coel_store::cbor;
 use serde::Serialize;
 
-/// Buffers that are kept: two batches, each with a frame for eight hosts.
+/// Pool size: two batches, each with one frame for each of eight hosts.
 const KEPT_MAX: usize = 16;
-/// The largest that is kept. Computing the rows of a larger frame takes thousands of times as long as an allocation.
+/// The largest buffer that is pooled. Computing the rows of a larger frame takes thousands of times as long as an
+/// allocation.
 const KEPT_BYTES_MAX: usize = 256 << 10;
-/// Room for the usual header.
+/// Capacity reserved for a typical header.
 const HEADER_BYTES: usize = 64;
 
-/// The one that was used last comes first.
+/// Most recently used first.
 static SPARE: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
 
-/// A frame of this header, and of the payload that `write` appends: as a rule no more than `payload_bytes`.
+/// Builds a frame from `header` and the payload that `write` appends. `payload_bytes` is a capacity hint.
 pub(super) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Frame {
     let spare = || SPARE.lock().unwrap_or_else(PoisonError::into_inner);
     let bytes = HEADER_BYTES + payload_bytes;

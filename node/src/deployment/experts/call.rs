@@ -1,22 +1,23 @@
-//! The call of one layer's experts, as a state machine.
+//! The state machine for one layer's expert call.
 //!
-//! Owns [`LayerCall`]: what is still open, which attempts are under way, and every decision about them: who is asked, how long
-//! to wait, whom to ask instead, when to give up, and who is named in the error. A driver passes each event as a
-//! [`CallInput`] to [`LayerCall::handle`] and carries out the [`CallEffect`]s; it decides nothing. Time, randomness and the
-//! home's [`HostTable`] are arguments, so every failure replays.
+//! [`LayerCall`] tracks the pending pairs and the attempts in flight. It decides on hosts, deadlines, failover, when to
+//! give up, and which nodes the error names. A driver passes each event to [`LayerCall::handle`] as a [`CallInput`] and
+//! executes the resulting [`CallEffect`]s. Time, randomness and the home's [`HostTable`] are arguments, so every
+//! failure can be replayed.
 //!
-//! A host that fails, answers late or no longer holds an expert has its pairs assigned to other replicas at once. Where none is
-//! left, the hosts that failed are asked again after a pause: a connection may have broken, not the host. Experts are
-//! stateless, so nothing is lost, and replicas of equal precision give equal bits on the same tuned kernels. A call does not wait for a host
-//! that is down, since it holds up a batch; its error says whether an answer may ([`CallError::Unavailable`]).
+//! If a host fails, times out or no longer holds an expert, its pairs are reassigned to other replicas at once. If no
+//! replica is left, the failed hosts are retried after a pause (a *second chance*), since only the connection may have
+//! broken. Experts are stateless, so failover loses nothing, and replicas of equal precision give identical bits on the
+//! same tuned kernels. A call never waits for a host that is down, because that would stall a whole batch. Its error
+//! says whether the request may wait instead ([`CallError::Unavailable`]).
 //!
 //! Invariants:
-//! - a call that was started finishes exactly once, and has no effects after that;
-//! - until then every pair is answered, in exactly one attempt, or waits for a second chance;
-//! - an attempt ends by its first outcome; later ones are ignored;
-//! - the rows of open attempts, and no others, count as in flight in the [`HostTable`].
+//! - a started call finishes exactly once, and has no effects after that;
+//! - until then, every pair is either computed, part of exactly one attempt, or waiting for a retry;
+//! - the first outcome of an attempt ends it, and later ones are ignored;
+//! - the [`HostTable`] counts exactly the rows of open attempts as in flight.
 //!
-//! It does not know how frames travel, and nothing of sessions.
+//! This module knows nothing of transports or sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -38,20 +39,20 @@ use super::dispatch::{Assignment, DispatchContext, Exclusions, LayerReplicas, Mi
 use super::hosts::{Answered, HostTable};
 use super::wire::{Call, CallRequests, ReplyHeader, WireError, decode_reply_with, encode_call_with, model_tag};
 
-/// How often hosts that failed are asked again when no other replica is left.
+/// The number of times that failed hosts are retried when no other replica is left.
 pub const SECOND_CHANCES: u32 = 2;
-/// Pause before that.
+/// The delay before each such retry.
 pub const SECOND_CHANCE_AFTER: Duration = Duration::from_millis(200);
 
-/// One attempt to have some pairs of a call computed by one node. Never reused within a call.
+/// Identifies one attempt to compute some of a call's pairs on one node. Never reused within a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttemptId(u32);
 
-/// One pause before hosts that failed are asked again. Never reused within a call.
+/// Identifies one retry timer. Never reused within a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChanceId(u32);
 
-/// What happens to a call.
+/// An event that the driver reports to a [`LayerCall`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum CallInput {
     /// The call begins.
@@ -62,66 +63,67 @@ pub enum CallInput {
     Failed { attempt: AttemptId, reason: String },
     /// A host has not replied within the attempt's deadline.
     DeadlineReached { attempt: AttemptId },
-    /// This node's engine is done: one sum for each row of [`CallEffect::Compute`].
+    /// The local engine has finished, with one sum for each row of [`CallEffect::Compute`].
     Computed { attempt: AttemptId, sums: Result<ExpertSums, LocalError> },
-    /// The pause is over.
+    /// The retry timer has fired.
     SecondChanceDue { chance: ChanceId },
-    /// Members, liveness, the placement or what is held here changed.
+    /// Membership, liveness, the placement or the locally held experts changed.
     MeshChanged(LayerReplicas),
     /// The outputs are no longer wanted.
     Cancelled,
 }
 
-/// What a driver does for a call. For each attempt it reports one outcome.
+/// An action for the driver, which must report one outcome for each attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub enum CallEffect {
     /// Send the frame to the host, and report [`CallInput::Reply`], [`CallInput::Failed`], or
     /// [`CallInput::DeadlineReached`] once `deadline` has passed.
     Send { attempt: AttemptId, host: NodeId, frame: Frame, deadline: Duration },
-    /// Have this node's engine compute, and report [`CallInput::Computed`].
+    /// Compute on the local engine, and report [`CallInput::Computed`].
     Compute { attempt: AttemptId, experts: ExpertCall },
-    /// Report [`CallInput::SecondChanceDue`] after the pause.
+    /// Report [`CallInput::SecondChanceDue`] once `after` has passed.
     ArmSecondChance { chance: ChanceId, after: Duration },
-    /// A host failed, and other replicas are asked: for the log and the metrics.
+    /// Log and count a host's failure. Its pairs go to other replicas.
     Report { host: NodeId, failure: HostFailure },
-    /// The call is over: the outputs of all pairs, or the reason why there are none.
+    /// The call has ended, with the outputs of all pairs or an error.
     Finish(Result<ExpertOutputs, CallError>),
 }
 
-/// Why this node's engine did not compute.
+/// A failure of the local engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalError {
-    /// It dropped this expert of the layer since the replicas were listed. Another replica can do it.
+    /// The engine dropped the expert with this index after the replicas were listed. Another replica can compute it.
     NotHeld(u16),
-    /// No other node would do better.
+    /// A failure that ends the call without failover.
     Engine(String),
 }
 
-/// Why a host did not compute what it was asked for. Another host may.
+/// A failure of one attempt on a remote host. Another host may succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostFailure {
-    /// It was too late.
+    /// The deadline passed.
     #[error("did not respond within {0:?}")]
     Late(Duration),
     /// It could not be reached, or the connection broke.
     #[error("could not be asked: {0}")]
     Transport(String),
-    /// It replied with bytes that are no reply to this call.
+    /// Its reply is malformed or does not match the call.
     #[error("sent an invalid reply: {0}")]
     InvalidReply(#[from] WireError),
-    /// It named experts as not held, but none that it was asked for.
+    /// It reported only unrequested experts as not held, or asked for unquantized rows that it was already sent.
     #[error("sent an invalid reply: it names experts that it was not asked for")]
     Unasked,
     /// It refused the call.
     #[error("refused the call: {0}")]
     Refused(String),
-    /// It no longer holds some of the experts, or not yet. It is not cooling down for that, and computes what else it holds.
+    /// It does not hold some of the experts at the moment. This causes no cooldown, and it is still asked for its other
+    /// experts.
     #[error("no longer holds some of the experts")]
     NotHeld,
 }
 
 impl HostFailure {
-    /// Whether the same host may compute the same call later.
+    /// Whether the failure is transient, so that a retry on the same host may succeed.
     pub fn is_passing(&self) -> bool {
         match self {
             Self::Late(_) | Self::Transport(_) | Self::NotHeld => true,
@@ -133,14 +135,14 @@ impl HostFailure {
 /// Why a layer could not be computed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// No host is left for some experts, and for one of them none is expected: the placement names no node for it that does not
-    /// fail it for good.
+    /// Some experts have no available host, and at least one of them is unlikely to get one: it is placed on no node,
+    /// or only on nodes that failed permanently.
     #[error("{}", self.describe(&NodeLabels::default()))]
     Missing { missing: MissingExperts, failures: Vec<(NodeId, HostFailure)> },
-    /// No host is left for some experts, but each is placed on a node that may come back or become ready. Retryable.
+    /// Some experts have no available host, but each is placed on a node that may recover or become ready. Retryable.
     #[error("{}", self.describe(&NodeLabels::default()))]
     Unavailable { missing: MissingExperts, failures: Vec<(NodeId, HostFailure)> },
-    /// This node's engine failed: a fault of this node.
+    /// The local engine failed.
     #[error("this node's engine: {0}")]
     Engine(String),
     /// The outputs were no longer wanted.
@@ -149,7 +151,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// The message, with nodes by name.
+    /// The error message, with node names in place of ids.
     pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
         let (Self::Missing { missing, failures } | Self::Unavailable { missing, failures }) = self else {
             return self.to_string();
@@ -160,22 +162,22 @@ impl CallError {
     }
 }
 
-/// One attempt under way.
+/// An attempt in flight.
 #[derive(Debug)]
 struct Attempt {
     assignment: Assignment,
-    /// What was asked for, without the rows.
+    /// The call as sent, without its rows.
     asked: Call,
     requests: CallRequests,
-    /// Bytes of rows that were sent.
+    /// Payload bytes sent.
     bytes: usize,
     sent_at: Instant,
     deadline: Duration,
-    /// Rows that the host owed this home before the attempt.
+    /// This home's rows that were already in flight at the host when the attempt began.
     rows_ahead: usize,
 }
 
-/// The call of one layer's experts.
+/// The state of one layer's expert call.
 #[derive(Debug)]
 pub struct LayerCall {
     call: ExpertCall,
@@ -188,26 +190,26 @@ pub struct LayerCall {
     /// Hosts that were asked and have not failed.
     contacted: BTreeSet<NodeId>,
     excluded: Exclusions,
-    /// What became of hosts in this call, each kind of failure once.
+    /// The failures so far, without duplicates.
     failures: Vec<(NodeId, HostFailure)>,
-    /// Pairs that no available node can compute; they wait for a second chance.
+    /// Pairs that no available node can compute. They wait for a retry.
     stranded: Vec<Pair>,
     chances_left: u32,
-    /// The pause that is running.
+    /// The running retry timer.
     chance: Option<ChanceId>,
-    /// How exactly rows and sums travel.
+    /// The wire precision of rows and sums.
     wire: WireMode,
     requests: CallRequests,
-    /// Whether rounded rows travel as differences on any link, and on a slow one.
+    /// Whether rounded rows use difference coding: `[on any link, on a slow link]`.
     differences: [bool; 2],
-    /// Hosts that have the experts exactly, whatever the placement says.
+    /// Hosts that turned out to hold the experts at exact precision, although the placement says otherwise.
     exact: BTreeSet<NodeId>,
     nesting: Nesting,
     sums: ExpertSums,
     shares: Vec<Share>,
 }
 
-/// What one input has at hand, and the effects that it causes.
+/// The context for handling one input, and the effects that it has produced.
 struct Turn<'a, R> {
     hosts: &'a mut HostTable,
     now: Instant,
@@ -216,7 +218,7 @@ struct Turn<'a, R> {
 }
 
 impl LayerCall {
-    /// The call of `model`'s experts, not started yet. `replicas` lists those of the call's experts.
+    /// Creates a call that has not started. `replicas` must cover the call's experts.
     pub fn new(model: ModelId, call: ExpertCall, replicas: LayerReplicas) -> Self {
         Self {
             sums: ExpertSums::new(call.steps.clone(), call.hidden),
@@ -242,17 +244,19 @@ impl LayerCall {
         }
     }
 
-    /// The same, not started yet, with rows and outputs that are rounded like this.
+    /// Sets the wire precision of rows and outputs. Call it before the start.
     pub fn rounded(self, wire: WireMode) -> Self {
         Self { wire, ..self }
     }
 
-    /// The same, not started yet, with the requests of its rows and the fusion that applies on any link and on a slow one.
+    /// Sets the requests that the rows belong to, and the reductions for any link and for a slow one. Call it before
+    /// the start.
     pub(super) fn with_requests(self, requests: CallRequests, reductions: [Reduction; 2]) -> Self {
         Self { requests, differences: reductions.map(Reduction::sends_differences), ..self }
     }
 
-    /// The same, not started yet. A ladder's lower rungs are not slices, and need the rows as they are.
+    /// Sets the model's nesting. A ladder's lower rungs are not slices, so they need unquantized rows. Call it before
+    /// the start.
     pub(super) fn with_nesting(self, nesting: Nesting) -> Self {
         Self { nesting, ..self }
     }
@@ -262,7 +266,7 @@ impl LayerCall {
         self.attempts.get(&attempt).map(|attempt| &attempt.requests)
     }
 
-    /// Takes what happened, and says what to do. `hosts` is shared by all calls of this home.
+    /// Handles one event and returns its effects. `hosts` is shared by all calls of this home.
     pub fn handle(
         &mut self,
         input: CallInput,
@@ -321,8 +325,8 @@ impl LayerCall {
         turn.effects
     }
 
-    /// Has the pairs computed by whoever can. Those that no available node can compute wait for a second chance; where
-    /// there is none, the call fails.
+    /// Assigns the pairs to hosts and launches the attempts. Pairs without an available host wait for a retry. If no
+    /// retry is possible, the call fails.
     fn place(&mut self, pairs: Vec<Pair>, turn: &mut Turn<'_, impl Rng>) {
         match self.assign(&pairs, turn) {
             Ok(assignments) => assignments.into_iter().for_each(|assignment| self.launch(assignment, turn)),
@@ -341,7 +345,7 @@ impl LayerCall {
         }
     }
 
-    /// The error of a call that no host is left for.
+    /// The error for a call whose `missing` experts have no host left.
     fn without(&mut self, missing: MissingExperts) -> CallError {
         let failures = std::mem::take(&mut self.failures);
         let fails_for_good = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
@@ -374,7 +378,8 @@ impl LayerCall {
         assign(pairs, context, turn.rng)
     }
 
-    /// Begins a pause, after which excluded hosts are asked again; `false` if none is excluded or no chance is left.
+    /// Starts the timer after which excluded hosts are retried. Returns `false` if none is excluded or no retry is
+    /// left.
     fn arm_second_chance(&mut self, turn: &mut Turn<'_, impl Rng>) -> bool {
         if self.chances_left == 0 || self.excluded.is_empty() {
             return false;
@@ -425,7 +430,8 @@ impl LayerCall {
         self.attempts.insert(attempt, Attempt { assignment, asked, requests, bytes, sent_at, deadline, rows_ahead });
     }
 
-    /// The `rows` of an assignment, rounded, and of each the experts that are asked of its host.
+    /// The part of the call for one host: its `rows`, rounded to `precision`, each with only the routes assigned to
+    /// that host.
     fn part(&self, assignment: &Assignment, rows: &[u16], precision: WirePrecision) -> ExpertCall {
         let ExpertCall { layer, hidden, .. } = self.call;
         let (routes, steps) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
@@ -440,7 +446,7 @@ impl LayerCall {
         part
     }
 
-    /// Whether the host has sliced all experts that it is asked for.
+    /// Whether the host holds all experts of the assignment as slices.
     fn has_sliced(&self, assignment: &Assignment) -> bool {
         let host = assignment.host;
         let precision =
@@ -461,7 +467,7 @@ impl LayerCall {
         })
     }
 
-    /// Closes an attempt at a peer that is still open.
+    /// Closes a remote attempt, if it is still open.
     fn end_remote(&mut self, id: AttemptId, turn: &mut Turn<'_, impl Rng>) -> Option<Attempt> {
         let home = self.replicas.home;
         self.attempts.get(&id).filter(|attempt| attempt.assignment.host != home)?;
@@ -470,7 +476,7 @@ impl LayerCall {
         Some(attempt)
     }
 
-    /// Closes an attempt at this node that is still open.
+    /// Closes a local attempt, if it is still open.
     fn end_local(&mut self, id: AttemptId) -> Option<Attempt> {
         self.attempts.get(&id).filter(|attempt| attempt.assignment.host == self.replicas.home)?;
         self.attempts.remove(&id)
@@ -504,7 +510,7 @@ impl LayerCall {
             }
             ReplyHeader::RowsWanted => self.on_failure(assignment, HostFailure::Unasked, turn),
             ReplyHeader::NotHeld(experts) => {
-                // Without one that was asked for, the call would go on for ever.
+                // Unless a requested expert is named, nothing is excluded and the call would loop forever.
                 let layer = self.call.layer;
                 let asked = |expert: &ExpertId| {
                     expert.layer == layer && assignment.pairs.iter().any(|pair| pair.expert == expert.index)
@@ -545,7 +551,7 @@ impl LayerCall {
         }
     }
 
-    /// Adds the sums of an assignment's rows.
+    /// Accumulates the sums of an assignment's rows.
     fn accept(&mut self, assignment: &Assignment, sums: &ExpertSums, elsewhere: Option<String>) {
         self.sums.join(assignment.rows().into_iter().map(usize::from), sums);
         let slots = assignment.pairs.iter().map(|pair| pair.slot).collect();
@@ -560,7 +566,7 @@ impl LayerCall {
         experts.filter_map(|expert| self.replicas.usual_precision(expert)).collect()
     }
 
-    /// The node's placement is for a moment another than ours. What else it holds it goes on computing.
+    /// The host's view of the placement briefly differs from ours. Only these experts are excluded there.
     fn on_not_held(&mut self, assignment: Assignment, experts: Vec<u16>, turn: &mut Turn<'_, impl Rng>) {
         let host = assignment.host;
         self.excluded.absent.extend(experts.into_iter().map(|expert| (host, expert)));
@@ -580,7 +586,7 @@ impl LayerCall {
     fn report(&mut self, host: NodeId, failure: HostFailure, turn: &mut Turn<'_, impl Rng>) {
         turn.effects.push(CallEffect::Report { host, failure: failure.clone() });
         let failure = (host, failure);
-        // A host may be asked again, and fail alike.
+        // A retried host may fail in the same way again.
         if !self.failures.contains(&failure) {
             self.failures.push(failure);
         }
@@ -597,7 +603,7 @@ impl LayerCall {
     }
 }
 
-/// The call's pairs in route order, which is the order of the decoder's answer.
+/// The call's pairs in route order, which is the order in which the decoder expects the outputs.
 fn pairs_of(call: &ExpertCall) -> Vec<Pair> {
     let rows = call.routes.iter().zip(0..);
     let pairs = rows.flat_map(|(routes, row)| routes.iter().map(move |route| (row, route.expert)));

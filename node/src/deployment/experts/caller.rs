@@ -1,8 +1,8 @@
-//! The home's driver of expert calls: sends, waits, and tells the state machine what happened.
+//! The home's driver for expert calls.
 //!
-//! Owns [`Caller`], the engine's source of experts, and the home's [`HostTable`]. Each request of the engine runs as one task
-//! around a [`LayerCall`], which decides everything. The invariant: for each attempt that the call launches, the task reports
-//! one outcome, unless the call is over first.
+//! [`Caller`] is the engine's source of remote experts, and owns the home's [`HostTable`]. Each engine request runs as
+//! one task that does the I/O for a [`LayerCall`], which makes all decisions. The task reports one outcome for each
+//! attempt, unless the call ends first.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -36,19 +36,19 @@ use crate::deployment::hosting::{Loaded, LoadedModel, WeakLoaded};
 use crate::mesh::MeshView;
 use crate::placement::WayReport;
 
-/// What the caller needs of its node.
+/// The node handles that a [`Caller`] uses.
 pub struct CallerHandles {
-    /// The model that is loaded, with its engine. Weak: the engine owns the caller.
+    /// The loaded model and its engine. Weak, because the engine owns the caller.
     pub loaded: WeakLoaded,
-    /// The agreed state, who is there, and the way to the hosts.
+    /// The replicated state, peer liveness, and the transport to the hosts.
     pub view: MeshView,
-    /// Counts failed calls.
+    /// Counts failed calls and transferred bytes.
     pub metrics: Arc<Metrics>,
-    /// How exactly rows and their sums travel.
+    /// The wire precision of rows and sums.
     pub wire: WireMode,
 }
 
-/// A home's way to experts of other nodes.
+/// Sends a home's expert calls to other nodes.
 pub struct Caller {
     handles: Arc<CallerHandles>,
     hosts: Arc<Mutex<HostTable>>,
@@ -57,7 +57,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The caller of the node. Its calls run on the current tokio runtime.
+    /// Creates a caller whose calls run on the current tokio runtime.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -66,15 +66,15 @@ impl Caller {
         Self { handles: Arc::new(handles), hosts: Arc::default(), arrangement: Arc::default(), runtime }
     }
 
-    /// The caller of an engine that runs these layers. It shares what is known of the hosts, but experts of other layers do not
-    /// affect its arrangement, and so leave its prefix cache valid.
+    /// A caller for an engine that runs these layers. It shares the host table, but experts of other layers do not
+    /// affect its arrangement, and so do not invalidate its prefix cache.
     pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
         let (handles, hosts, runtime) = (self.handles.clone(), self.hosts.clone(), self.runtime.clone());
         Self { handles, hosts, arrangement: Arc::new(KnownArrangement::new(layers)), runtime }
     }
 
-    /// How long one row would wait for each expert, by each host's round trip, measured speed and gossiped load. `None` while an
-    /// expert has no live host.
+    /// The latency of one row for each expert, estimated from its hosts' round trips, measured speed and gossiped load.
+    /// `None` while an expert has no live host.
     pub(crate) fn expert_costs(&self, loaded: &Loaded, spec: &ModelSpec) -> Option<ExpertCosts> {
         let layer_costs = |(layer, spec): (u16, &LayerSpec)| {
             let experts = 0..spec.experts().map_or(0, |experts| experts.count as u16);
@@ -91,7 +91,7 @@ impl Caller {
         (0..).zip(spec.layers()).map(layer_costs).collect()
     }
 
-    /// What is known of the ways to the hosts.
+    /// The measured call overhead and bandwidth of the link to each host.
     pub fn ways(&self) -> BTreeMap<NodeId, WayReport> {
         lock(&self.hosts).ways(Instant::now())
     }
@@ -101,7 +101,7 @@ impl ExpertSource for Caller {
     fn ask(&self, request: ExpertRequest) {
         let (handles, hosts, arrangement) = (self.handles.clone(), self.hosts.clone(), self.arrangement.clone());
         self.runtime.spawn(async move {
-            // A node that is ending or changing its layers drops the request, which fails it.
+            // During shutdown or a change of layers, the request is dropped, which fails it.
             let Some(loaded) = handles.loaded.upgrade() else { return };
             let Some(model) = loaded.engine_for(ExpertId { layer: request.call.layer, index: 0 }) else { return };
             drive(&handles, &loaded, &model, (&hosts, &arrangement), request).await;
@@ -119,7 +119,8 @@ impl ExpertSource for Caller {
         if lock(&self.hosts).has_slow_link() { on_slow_links } else { anywhere }
     }
 
-    /// `auto` picks a format by the size of the call, and `bf16` rounds the sums of the hosts that the whole call was divided among.
+    /// `auto` picks a format by the size of the call. `bf16` rounds each host's partial sums, which depend on how the
+    /// whole call was split among hosts.
     fn is_batch_invariant(&self) -> bool {
         match self.handles.view.resolve_wire(self.handles.wire) {
             WireMode::Fixed(precision) => precision != WirePrecision::Bf16,
@@ -128,13 +129,13 @@ impl ExpertSource for Caller {
     }
 }
 
-/// A poisoned lock is taken all the same: what it guards is estimates, each whole by itself, and one call that panicked must
-/// not fail all others.
+/// Ignores poisoning: the lock guards independent estimates, and a panic in one call must not fail all others.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A call under way. Its rows do not count as in flight any more once it is dropped, whatever becomes of its task.
+/// A running call. Dropping it cancels the call, so its rows stop counting as in flight even if the task panics or is
+/// aborted.
 struct Running<'a> {
     call: LayerCall,
     hosts: &'a Mutex<HostTable>,
@@ -148,12 +149,12 @@ impl Running<'_> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        // Without effect if the call has finished.
+        // A no-op if the call has finished.
         self.handle(CallInput::Cancelled);
     }
 }
 
-/// Runs one call to its end.
+/// Runs one call to completion.
 async fn drive(
     handles: &CallerHandles,
     loaded: &Loaded,
@@ -225,7 +226,7 @@ fn bytes(frame: &Frame) -> u64 {
     (frame.header.len() + frame.payload.len()) as u64
 }
 
-/// What the engine is told of a call that failed.
+/// Converts a call's failure to the engine's error type.
 fn source_error(layer: u16, error: &CallError, view: &MeshView) -> SourceError {
     let why = error.describe(&view.mesh().labels());
     // Entering or leaving local mode leaves experts unplaced for a moment.
@@ -240,7 +241,7 @@ fn source_error(layer: u16, error: &CallError, view: &MeshView) -> SourceError {
     }
 }
 
-/// Sends one frame; the outcome of the attempt.
+/// Sends one frame, and returns the attempt's outcome.
 async fn send(gossip: Handle, peer: Option<PeerId>, attempt: AttemptId, frame: Frame, deadline: Duration) -> CallInput {
     let Some(peer) = peer else {
         return CallInput::Failed { attempt, reason: "it is no longer a member".into() };
@@ -252,7 +253,7 @@ async fn send(gossip: Handle, peer: Option<PeerId>, attempt: AttemptId, frame: F
     }
 }
 
-/// Computes experts that this node holds after all; the outcome of the attempt.
+/// Computes experts that were loaded locally after the engine asked for them, and returns the attempt's outcome.
 async fn compute(engine: Engine, attempt: AttemptId, experts: ExpertCall, adapters: Vec<RowAdapter>) -> CallInput {
     let summed = engine.sum_adapted_experts(experts, RowFormat::F32, &adapters).await.map_err(|error| match error {
         EngineError::NotHeld(expert) => LocalError::NotHeld(expert.index),

@@ -1,10 +1,8 @@
-//! Kernel classes as text: which kernels computed a row, and at which precision the weights were held.
+//! The text form of a kernel class, which names the kernels that computed a row and the precision of the weights.
 //!
-//! A class reads `cpu-avx512/exact`, or `cpu-avx512/q4+q8` where experts of both precisions took part. A node that computes
-//! on two devices joins two of them: `cuda/exact and cpu-avx512/q4`. Homes keep the classes of their hosts, so this module
-//! bounds what a peer can make them keep. The invariant: text that passes [`check`] is short and printable.
-//!
-//! It does not know where classes come from or who keeps them.
+//! An example is `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if experts of both precisions took part. A node that
+//! computes on two devices joins two classes: `cuda/exact and cpu-avx512/q4`. Homes store the classes that their hosts
+//! report, so this module bounds that untrusted text: a class that passes [`check`] is short and printable.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +14,12 @@ pub const CLASS_BYTES_MAX: usize = 384;
 /// Joins the classes of two devices that shared a call.
 pub const AND: &str = " and ";
 
-/// A class of one of these devices at one of these sets of precisions travels as a number. Both lists are part of the protocol.
+/// Classes that combine one of these devices with one of these precision sets are encoded as a number. Both lists are
+/// part of the protocol.
 const DEVICES: [&str; 4] = ["cpu-avx2", "cpu-avx512", "cpu-portable", "cuda"];
 const PRECISIONS: [&str; 7] = ["exact", "q4", "q8", "q4+q8", "q4+exact", "q8+exact", "q4+q8+exact"];
 
-/// The number of a common class.
+/// The wire number of a common class.
 pub fn number(class: &str) -> Option<usize> {
     let (device, precisions) = class.split_once('/')?;
     let device = DEVICES.iter().position(|known| *known == device)?;
@@ -37,15 +36,16 @@ fn is_printable(text: &str, bytes_max: usize) -> bool {
     text.len() <= bytes_max && text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
 }
 
-/// Whether `text` is a class that may be kept: it is short and printable, and says at which precisions its weights were held.
-/// What comes before the last precisions may be any name of a device.
+/// Whether `text` is a valid class: short, printable, and ending in a list of precisions. The device name before that
+/// list is arbitrary.
 pub fn check(text: &str) -> bool {
     let is_precision = |name: &str| name.parse::<Precision>().is_ok();
     let names = text.rsplit_once('/').map(|(_, names)| names);
     is_printable(text, CLASS_BYTES_MAX) && names.is_some_and(|names| names.split('+').all(is_precision))
 }
 
-/// The class that stands for others of the same precisions, without the device. It still says whether it is batch-invariant.
+/// Replaces the device name with a placeholder. The result keeps the precisions, and whether the class is
+/// batch-invariant.
 pub fn unlisted(class: &str) -> String {
     let precisions = precisions(class);
     let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
@@ -59,7 +59,7 @@ pub fn printable(text: &str, bytes_max: usize) -> String {
     text.chars().take(bytes_max).map(visible).collect()
 }
 
-/// The precisions that a class names. Text that is no class names none.
+/// The precisions that a class names. Empty for an invalid class.
 pub fn precisions(class: &str) -> BTreeSet<Precision> {
     let named = class.split(AND).filter_map(|device| device.rsplit_once('/'));
     named.flat_map(|(_, names)| names.split('+')).filter_map(|name| name.parse().ok()).collect()

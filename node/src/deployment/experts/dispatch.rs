@@ -1,20 +1,20 @@
-//! Assigns the (row, expert) pairs of one layer to hosts: pure, from the routes, the placement and what is known of the hosts.
+//! Assigns the (row, expert) pairs of one layer to hosts, given the routes, the placement and host statistics. Pure.
 //!
-//! A pair goes to a node that has a ready replica of its expert, in this order:
+//! A pair goes to a node with a ready replica of its expert, in this order of preference:
 //!
-//! 1. this node. The engine computes what it holds before it asks for more, so this covers experts that were loaded meanwhile;
-//! 2. hosts that are neither cooling down nor overloaded, the highest precision first, so that whether an answer is exact
-//!    does not depend on a random choice;
+//! 1. this node, which applies only to experts loaded after the engine computed those that it held;
+//! 2. healthy hosts, the highest precision first, so that the precision of a reply does not depend on a random choice;
 //! 3. overloaded hosts, the highest precision first ([`HostTable::is_overloaded`]);
 //! 4. hosts that are cooling down, the highest precision first.
 //!
-//! Among equals it is a host that is asked in this layer anyway, unless the layer would end clearly later for it. Else it is the host that
-//! answers soonest. Hosts that would answer about as soon are drawn, the better of two, so that homes do not all choose the same one.
+//! Within a rank, a host that this layer already contacts is preferred, unless that would clearly delay the layer.
+//! Otherwise the host with the lowest estimated latency is chosen. Near ties are broken by the power of two random
+//! choices, so that homes do not all pick the same host.
 //!
-//! A host that gossips outside load is expected to be that much slower. This decides only among equals with the same kernels, so
-//! it changes no token.
+//! Gossiped outside load raises a host's estimate, but only among hosts of equal rank and kernels, so it never changes
+//! the output.
 //!
-//! The invariant: each pair is assigned exactly once, to an available holder, or its expert is reported missing.
+//! Invariant: each pair is assigned to exactly one available holder, or its expert is reported missing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,39 +28,41 @@ use rand::seq::IndexedRandom;
 use super::hosts::HostTable;
 pub use crate::compat::in_dispatch::*;
 
-/// Another frame must shorten the wait by this factor: each host that is contacted costs one. What differs less counts as equal.
+/// The speedup that justifies contacting one more host, which costs a frame. Estimates within this factor count as
+/// equal.
 const SOONER: f64 = 1.25;
-/// Experts that an error names one by one.
+/// Maximum number of experts listed in an error message.
 const NAMED_MAX: usize = 8;
 
-/// One (row, expert) pair of a layer, by its place in the order in which the decoder wants outputs back.
+/// One (row, expert) pair of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pair {
     /// Row of the decoder's call.
     pub row: u16,
     /// Expert index within the layer.
     pub expert: u16,
-    /// Position of its output row in the decoder's answer.
+    /// Its position among the outputs that the decoder expects.
     pub slot: u32,
 }
 
-/// Who could compute the experts of one layer, as this home knows at one moment.
+/// A snapshot of the replicas of one layer's experts, as seen by this home.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LayerReplicas {
     /// This node.
     pub home: NodeId,
     /// The decoder layer.
     pub layer: u16,
-    /// By expert index, the nodes with a ready replica, reachable or not. The home is among them if it holds the expert.
+    /// By expert index, the nodes with a ready replica, reachable or not. The home is among them if it holds the
+    /// expert.
     pub holders: BTreeMap<u16, BTreeMap<NodeId, Precision>>,
-    /// By expert index, the nodes that are to have a replica by the placement and have none ready.
+    /// By expert index, the nodes that are assigned a replica but do not have it ready.
     pub loading: BTreeMap<u16, BTreeSet<NodeId>>,
     /// The peers that gossip does not consider down, and their smoothed round trips where measured.
     pub live: BTreeMap<NodeId, Option<Duration>>,
 }
 
 impl LayerReplicas {
-    /// The replicas of `experts`, by the agreed placement and by what this node holds itself.
+    /// The replicas of `experts`: from the committed placement for peers, and from `held` for this node.
     pub(crate) fn from_state(
         home: NodeId,
         layer: u16,
@@ -83,17 +85,17 @@ impl LayerReplicas {
         Self { home, layer, holders, loading, live }
     }
 
-    /// Whether the node could be asked now.
+    /// Whether the node is the home or a live peer.
     pub fn is_live(&self, node: NodeId) -> bool {
         node == self.home || self.live.contains_key(&node)
     }
 
-    /// The round trip to a peer, where it is live and measured.
+    /// The round trip to a peer, if it is live and has been measured.
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         self.live.get(&node).copied().flatten()
     }
 
-    /// Nodes with a ready replica of the expert, at which precision.
+    /// The nodes with a ready replica of the expert, and its precision on each.
     pub fn of(&self, expert: u16) -> impl Iterator<Item = (NodeId, Precision)> + '_ {
         self.holders.get(&expert).into_iter().flatten().map(|(&node, &precision)| (node, precision))
     }
@@ -103,23 +105,23 @@ impl LayerReplicas {
         self.of(expert).filter(|(node, _)| self.is_live(*node)).map(|(_, precision)| precision).max()
     }
 
-    /// Nodes that have the expert, ready or not.
+    /// The nodes that hold the expert or are assigned it.
     pub fn placed(&self, expert: u16) -> impl Iterator<Item = NodeId> + '_ {
         self.of(expert).map(|(node, _)| node).chain(self.loading.get(&expert).into_iter().flatten().copied())
     }
 
-    /// Whether each expert could be asked for now.
+    /// Whether every expert has a ready replica on a live node.
     pub fn is_complete(&self) -> bool {
         self.holders.values().all(|nodes| nodes.keys().any(|&node| self.is_live(node)))
     }
 }
 
-/// What a call has learnt that its replicas do not say.
+/// The hosts and replicas that one call has found unusable.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exclusions {
     /// Hosts that failed in this call.
     pub failed: BTreeSet<NodeId>,
-    /// Experts that a node says it does not hold, whatever the placement says.
+    /// Replicas that their node reported as not held, despite the placement.
     pub absent: BTreeSet<(NodeId, u16)>,
 }
 
@@ -129,7 +131,7 @@ impl Exclusions {
         self.failed.is_empty() && self.absent.is_empty()
     }
 
-    /// Excludes nothing any more.
+    /// Removes all exclusions.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
@@ -140,7 +142,7 @@ impl Exclusions {
 pub struct Assignment {
     /// The node; the home itself for experts that it holds.
     pub host: NodeId,
-    /// Pairs in (expert, row) order, which is the order of the reply's rows.
+    /// Sorted by (expert, row).
     pub pairs: Vec<Pair>,
 }
 
@@ -168,7 +170,7 @@ pub struct MissingExperts {
 }
 
 impl MissingExperts {
-    /// The message, with nodes by name.
+    /// The error message, with node names in place of ids.
     pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
         let experts = &self.experts;
         let each = experts.iter().map(|(expert, nodes)| {
@@ -189,7 +191,7 @@ impl MissingExperts {
     }
 }
 
-/// How willingly a host is asked: lower is better.
+/// A host's preference rank. Lower is better.
 type Rank = (Health, Reverse<Precision>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -199,18 +201,18 @@ enum Health {
     CoolingDown,
 }
 
-/// What [`assign`] decides from.
+/// The inputs of [`assign`].
 #[derive(Debug, Clone, Copy)]
 pub struct DispatchContext<'a> {
-    /// Who could compute the experts.
+    /// The replicas of the layer's experts.
     pub replicas: &'a LayerReplicas,
-    /// What the call has learnt besides.
+    /// The hosts and replicas to skip in this call.
     pub excluded: &'a Exclusions,
     /// Hosts that the call has contacted already.
     pub contacted: &'a BTreeSet<NodeId>,
-    /// What was measured of the hosts.
+    /// The measured speed, queues and failures of the hosts.
     pub hosts: &'a HostTable,
-    /// The present.
+    /// The current time.
     pub now: Instant,
 }
 
@@ -219,7 +221,8 @@ impl DispatchContext<'_> {
         self.hosts.estimate(node, self.replicas.round_trip(node), rows)
     }
 
-    /// The estimate by which `node` competes with its `equals`: with its outside load, if they all give the same outputs.
+    /// The latency estimate for comparing `node` with its `equals`. It includes outside load only if they all give
+    /// identical outputs.
     fn estimate_among(&self, equals: &[NodeId], node: NodeId, rows: usize) -> Duration {
         let is_substitute = |other: &NodeId| !self.hosts.have_different_kernels(node, *other);
         let busy = self.hosts.estimate_if_busy(node, self.replicas.round_trip(node), rows);
@@ -287,7 +290,7 @@ pub fn assign(
     // Experts with the fewest choices first: they decide which hosts are contacted anyway.
     choices.sort_by_key(|(best, pairs)| (best.len(), pairs[0].expert));
     let mut assigned = BTreeMap::<NodeId, Vec<Pair>>::new();
-    // When the layer ends at the earliest: it waits in any case for those that alone have an expert.
+    // A lower bound on the layer's latency, set by the hosts that are the only choice for some expert.
     let mut ends = 0f64;
     for (best, pairs) in choices {
         let rows_of = |node: NodeId| assigned.get(&node).map_or(0, Vec::len) + pairs.len();
@@ -313,7 +316,7 @@ pub fn assign(
     Ok(each.collect())
 }
 
-/// The node that answers soonest, or the better of two random ones that answer about as soon; `None` of none.
+/// The faster of two random nodes among those whose estimate is close to the lowest. `None` if `nodes` is empty.
 fn soonest(nodes: &[NodeId], estimate: impl Fn(&NodeId) -> f64, rng: &mut impl Rng) -> Option<NodeId> {
     let limit = nodes.iter().map(&estimate).reduce(f64::min)? * SOONER;
     let alike: Vec<NodeId> = nodes.iter().copied().filter(|node| estimate(node) <= limit).collect();
@@ -332,7 +335,7 @@ mod tests {
 
     use super::*;
 
-    /// Replicas and hosts as a test sets them; the home is node 1.
+    /// A test fixture of replicas and hosts. The home is node 1.
     struct World {
         replicas: LayerReplicas,
         hosts: HostTable,
@@ -341,7 +344,7 @@ mod tests {
         now: Instant,
     }
 
-    /// A world of exact replicas on nodes 2 to 5, all a millisecond away.
+    /// A world with these exact replicas. Nodes 2 to 5 are live, with a round trip of 1 ms.
     fn world(holders: &[(u16, &[u64])]) -> World {
         let exact = |nodes: &[u64]| nodes.iter().map(|&node| (NodeId(node), Precision::Exact)).collect();
         let replicas = LayerReplicas {
@@ -365,7 +368,7 @@ mod tests {
             self.replicas.holders.entry(expert).or_default().insert(NodeId(node), precision);
         }
 
-        /// Has the host take so long for a row.
+        /// Records a reply in which the host took `row` for one row.
         fn pace(&mut self, node: u64, row: Duration) {
             self.hosts.answered(NodeId(node), Answered { rows: 1, rows_ahead: 0, took: row, round_trip: None });
         }
@@ -379,14 +382,14 @@ mod tests {
             assign(&pairs(rows), self.context(), &mut SmallRng::seed_from_u64(seed))
         }
 
-        /// Host, and its (expert, row) pairs.
+        /// The assigned (expert, row) pairs of each host.
         fn hosts(&self, rows: &[&[u16]]) -> Vec<(u64, Vec<(u16, u16)>)> {
             let pair = |pair: &Pair| (pair.expert, pair.row);
             let each = self.assign(rows, 1).unwrap().into_iter();
             each.map(|call| (call.host.0, call.pairs.iter().map(pair).collect())).collect()
         }
 
-        /// The hosts chosen for expert 0 in many draws.
+        /// The number of times that each host is chosen for expert 0, over many seeds.
         fn chosen(&self) -> BTreeMap<u64, usize> {
             let mut counts = BTreeMap::new();
             for seed in 0..400 {

@@ -1,7 +1,7 @@
-//! The host's driver of expert calls: computes experts that are loaded here for the rows of other nodes.
+//! Serves expert calls: computes locally loaded experts on rows that other nodes send.
 //!
-//! Owns the streams that homes opened. The invariant: a frame gets one reply, in order, and nothing is computed from bytes that
-//! were not checked. It does not know homes or placements: an expert's weights never change within a model.
+//! Each frame gets one reply, in order, and is validated before anything is computed. A host needs no knowledge of
+//! homes or placements, because an expert's weights never change within a model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,20 +24,21 @@ use crate::deployment::adapters::AdapterError;
 use crate::deployment::hosting::Loaded;
 use coel_transfer::uploads::Uploads;
 
-/// Streams served at once, each with at most one call in memory. A home uses a few. Streams beyond that are dropped, and their
-/// homes ask a replica.
+/// Maximum number of concurrent streams, each with at most one call in memory. A home uses a few. Further streams are
+/// dropped, and their homes fail over to another replica.
 const STREAMS_MAX: usize = 64;
 
-/// What a host needs of its node.
+/// The node handles for serving expert calls.
 #[derive(Clone)]
 pub(crate) struct Hosts {
-    /// The model with this [tag](model_tag).
+    /// Looks up a model by its [tag](model_tag).
     pub find: Arc<dyn Fn(u32) -> Option<Loaded> + Send + Sync>,
     pub metrics: Arc<Metrics>,
     pub uploads: Uploads,
 }
 
-/// Serves expert calls until the swarm stops. A stream carries calls for any model in order, so it outlasts their loads.
+/// Serves expert calls until the swarm stops. A stream carries calls for any model, in order, so it outlives model
+/// loads.
 pub(crate) async fn serve_models(mut incoming: Incoming, handles: Hosts) {
     let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, stream)) = incoming.next().await {
@@ -92,7 +93,8 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
         Ok(adapters) => adapters,
         Err(error) => {
             warn!(%peer, %error, "an expert call needs an adapter that cannot be loaded");
-            // The home asks a replica either way. Without one, it waits for experts that are not held, and fails on a refusal.
+            // The home fails over in both cases. Without another replica, it waits after `NotHeld` and fails after
+            // `Refused`.
             return encode_reply(&match error {
                 AdapterError::Unavailable(_) => ReplyHeader::NotHeld(asked.into_iter().collect()),
                 error => ReplyHeader::Refused(error.to_string()),
@@ -102,7 +104,7 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
     match serving.engine.sum_adapted_experts(call, format, &adapters).await {
         Ok(Summed { sums, cpu_class }) => {
             let class = cpu_class.map_or(class.clone(), |cpu_class| format!("{class}{}{cpu_class}", class::AND));
-            // A device names itself; homes take nothing but short, printable names.
+            // The device name comes from the driver, and homes accept only short, printable classes.
             let class = class::printable(&class, class::CLASS_BYTES_MAX);
             handles.metrics.rows_served.inc_by(served);
             span.in_scope(|| debug!(served, "computed"));

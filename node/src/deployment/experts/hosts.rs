@@ -1,12 +1,12 @@
-//! What a home has measured of its hosts: how fast they compute, how many of its rows they still owe, and which failed.
+//! A home's statistics on its hosts: compute speed, rows in flight and recent failures.
 //!
-//! Owns [`HostTable`], which is pure: the time is an argument. Gossip declares a node down seconds after it died; this table
-//! reacts within one late answer. It never declares a node down: a host that is *cooling down* is asked last.
+//! [`HostTable`] is pure, with time as an argument. Gossip takes seconds to declare a dead node down, whereas this
+//! table reacts to the first timeout. It never declares a node down: a failed host is *cooling down*, and ranks last.
 //!
-//! A *row* here is one token's row through one expert: the unit in which a host's work is counted.
+//! Work is counted in *rows*, which here means (row, expert) pairs.
 //!
-//! The invariant: the rows in flight at a host are those of the attempts that [`HostTable::sent`] announced and
-//! [`HostTable::settled`] has not closed. What is kept of a host is bounded, whatever it sends.
+//! Invariants: a host's rows in flight are those passed to [`HostTable::sent`] and not yet to [`HostTable::settled`],
+//! and the memory kept for a host is bounded, whatever it sends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,103 +19,109 @@ use super::class;
 use super::way::Way;
 use crate::placement::WayReport;
 
-/// Weight of the newest answer in the running mean.
+/// Weight of the newest sample in the exponential moving average.
 const NEWEST: f64 = 0.1;
-/// A call may take this many times its estimate: hosts share their cores with other work.
+/// A call may take this many times its estimate, because hosts share their cores with other work.
 const PATIENCE: f64 = 20.0;
-/// Bounds of a deadline where another replica could take over. The lower bound is longer than a busy two-core machine lets
-/// a thread wait; the upper bound is well below what a person takes for a hang.
+/// Bounds on the deadline when another replica could take over. The lower one exceeds the scheduling delay of a busy
+/// two-core machine, and the upper one is well below what a user would take for a hang.
 const DEADLINE_MIN: Duration = Duration::from_millis(500);
 const DEADLINE_MAX: Duration = Duration::from_secs(5);
-/// The deadline where no other replica is left: slow is better than nothing.
+/// The deadline when no other replica is left. It is long, because a slow reply is better than a failure.
 const DEADLINE_LAST: Duration = Duration::from_secs(30);
-/// How long a host that failed is asked last. Gossip has noticed by then.
+/// The time for which a failed host ranks last. Gossip detects a dead node within it.
 const COOL_DOWN: Duration = Duration::from_secs(10);
-/// How long a host that wanted rows as they are gets them without asking. The log says what it holds by then, unless nothing can be agreed.
+/// The time for which a host is sent unquantized rows after asking for them. By then the log lists its precision,
+/// unless there is no quorum.
 const ROWS_WANTED_FOR: Duration = Duration::from_secs(10);
-/// How long it counts how fast a host was. One slow call in so many seconds is no loss, and a host that was busy may be the best one now.
+/// The age at which a speed measurement is stale. One slow call in this period costs little, and a host that was busy
+/// may now be the fastest.
 const OLD_AFTER: Duration = Duration::from_secs(2);
-/// A host is overloaded if its estimate exceeds this: half of the longest deadline, beyond which a call may well be given
-/// up before it is answered.
+/// The estimate above which a host is overloaded: half of the longest deadline, beyond which a call is likely to time
+/// out.
 const OVERLOADED_AFTER: Duration = DEADLINE_MAX.checked_div(2).expect("two is not zero");
-/// Round trip to a host whose pings nobody has measured yet: an ordinary LAN's.
+/// The round trip assumed before a ping has been measured: that of a typical LAN.
 const ROUND_TRIP_PRIOR: Duration = Duration::from_millis(1);
-/// Seconds per row where no host was measured yet: reading an expert of 17 MB from memory at 17 GB/s.
+/// Seconds per row assumed before any host has been measured: reading a 17 MB expert from memory at 17 GB/s.
 const ROW_SECONDS_PRIOR: f64 = 1e-3;
-/// A host is busy from when its gossiped compute byte falls below the first value until it exceeds the second. The first is
-/// above half, which is what a node gets beside one competing thread of equal weight.
+/// Hysteresis on a host's gossiped compute byte: it becomes busy below the first value, and idle above the second. The
+/// first is above half, which is the share that a node gets beside one competing thread of equal weight.
 const BUSY_BELOW: u8 = 140;
 const IDLE_ABOVE: u8 = 178;
-/// The most that other programs are assumed to slow a host down: a low-priority thread gets a tenth of a contended core.
+/// The most that other programs are assumed to slow a host down: a low-priority thread gets a tenth of a contended
+/// core.
 const SLOWDOWN_MAX: f64 = 10.0;
-/// A scheduler's time slice. On a host that is slowed down n times, a call waits for n - 1 of them before it gets a core.
+/// A scheduler time slice. On a host that is slowed down n times, a call waits for n - 1 slices before it gets a core.
 const TIME_SLICE: Duration = Duration::from_millis(3);
-/// Kernel classes kept of one host. A host that computes on two devices at three precisions has at most 63.
+/// Maximum number of kernel classes stored per host. A host that computes on two devices at three precisions has at
+/// most 63.
 const CLASSES_MAX: usize = 64;
 
-/// One host, from this home's side.
+/// This home's statistics on one host.
 #[derive(Debug, Clone, Default)]
 struct HostRecord {
     rows_in_flight: usize,
-    /// Running mean of the seconds per row, the round trip not counted; `None` before the first answer.
+    /// Moving average of the seconds per row, without the round trip. `None` before the first reply.
     row_s: Option<f64>,
-    /// What recent calls took, while that is less than a ping. Pings are rare, and slow while a node starts.
+    /// An upper bound on the round trip from recent calls, kept while it is below the ping time. Pings are rare, and
+    /// slow while a node starts.
     round_trip_max: Option<Duration>,
     failed_at: Option<Instant>,
     wanted_rows_at: Option<Instant>,
     way: Way,
     times: CallTimes,
     answered_at: Option<Instant>,
-    /// It has not answered for a while, so its pace may have changed.
+    /// Whether the measurements are stale, because the host has not replied recently.
     is_old: bool,
     classes: Vec<Arc<str>>,
     /// The share of its CPU that other programs leave it, while it is busy.
     busy: Option<f64>,
 }
 
-/// A reply that brought the rows asked for, as far as speed is concerned.
+/// The timing of a successful call.
 #[derive(Debug, Clone, Copy)]
 pub struct Answered {
     /// Rows of the call.
     pub rows: usize,
-    /// Rows of this home that the host still owed when the call was sent.
+    /// This home's rows that were already in flight at the host when the call was sent.
     pub rows_ahead: usize,
-    /// From the sending to the reply.
+    /// The time from sending the call to receiving the reply.
     pub took: Duration,
-    /// Smoothed round trip of pings, where it was measured.
+    /// The smoothed ping round trip, if measured.
     pub round_trip: Option<Duration>,
 }
 
-/// All hosts that a home has asked.
+/// The statistics of every host that a home has called.
 #[derive(Debug, Default)]
 pub struct HostTable(BTreeMap<NodeId, HostRecord>);
 
 impl HostTable {
-    /// A call of `rows` rows goes out.
+    /// Records that a call of `rows` rows was sent.
     pub fn sent(&mut self, node: NodeId, rows: usize) {
         self.0.entry(node).or_default().rows_in_flight += rows;
     }
 
-    /// A call of `rows` rows is over: answered, failed or given up.
+    /// Records that a call of `rows` rows has succeeded, failed or been cancelled.
     pub fn settled(&mut self, node: NodeId, rows: usize) {
         if let Some(host) = self.0.get_mut(&node) {
             host.rows_in_flight = host.rows_in_flight.saturating_sub(rows);
         }
     }
 
-    /// The host holds exactly what the log says is sliced there.
+    /// Records that the host asked for unquantized rows: it holds experts at exact precision that the log lists as
+    /// sliced.
     pub fn wanted_rows(&mut self, node: NodeId, now: Instant) {
         self.0.entry(node).or_default().wanted_rows_at = Some(now);
     }
 
-    /// Whether it did so a moment ago, and gets rows as they are.
+    /// Whether the host has recently asked for unquantized rows.
     pub fn wants_rows(&self, node: NodeId, now: Instant) -> bool {
         let wanted = self.0.get(&node).and_then(|host| host.wanted_rows_at);
         wanted.is_some_and(|at| now.saturating_duration_since(at) < ROWS_WANTED_FOR)
     }
 
-    /// The host answered with the rows asked for. What it took beyond the round trip is spread over all rows that the host
-    /// owed this home at the time, so that rows which waited behind others do not make it look slow.
+    /// Records a successful call. Its time beyond the round trip is divided among all of this home's rows that were in
+    /// flight at the host, so that queueing does not make the host look slow.
     pub fn answered(&mut self, node: NodeId, answered: Answered) {
         let Answered { rows, rows_ahead, took, round_trip } = answered;
         let computing = took.saturating_sub(round_trip.unwrap_or_default());
@@ -129,14 +135,15 @@ impl HostTable {
         host.failed_at = None;
     }
 
-    /// A call of so many rows carried so many bytes in both directions, and took so long besides a ping and the computing.
+    /// Records a link sample. `bytes` counts both directions, and `took` excludes the ping round trip and the host's
+    /// compute time.
     pub fn travelled(&mut self, node: NodeId, rows: usize, bytes: usize, took: Duration, now: Instant) {
         let host = self.0.entry(node).or_default();
         host.way.note(rows, bytes, took.as_secs_f64(), now);
         (host.answered_at, host.is_old) = (Some(now), false);
     }
 
-    /// What calls to the host took, by their size.
+    /// The host's latency model.
     pub fn times(&mut self, node: NodeId) -> &mut CallTimes {
         &mut self.0.entry(node).or_default().times
     }
@@ -146,30 +153,32 @@ impl HostTable {
         self.0.values().any(|host| host.times.is_slow())
     }
 
-    /// Counts hosts that have not answered for a while as if they were never measured: one that was slow then is tried again.
+    /// Marks the measurements of hosts without a recent reply as stale, so that a host that was once slow is tried
+    /// again.
     pub fn age(&mut self, now: Instant) {
         let is_old = |at: Instant| now.saturating_duration_since(at) > OLD_AFTER;
         for host in self.0.values_mut() {
-            // One that owes something computes.
+            // A host with rows in flight is still working on them.
             host.is_old = host.rows_in_flight == 0 && host.answered_at.is_some_and(is_old);
         }
     }
 
-    /// Notes the compute byte of the host's gossiped status.
+    /// Records the compute byte of the host's gossiped status.
     pub(super) fn gossiped(&mut self, node: NodeId, compute: u8) {
         let host = self.0.entry(node).or_default();
         let is_busy = if host.busy.is_some() { compute <= IDLE_ABOVE } else { compute < BUSY_BELOW };
         host.busy = is_busy.then(|| f64::from(compute) / f64::from(u8::MAX));
     }
 
-    /// The [estimate](Self::estimate) of a host that gossips outside load, slowed down by that load; `None` for other hosts.
+    /// The [estimate](Self::estimate) of a host that gossips outside load, slowed down by that load; `None` for other
+    /// hosts.
     pub(super) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
         let slowdown = self.0.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
         let (round_trip, row_s) = (self.round_trip(node, round_trip), self.row_s(node) * slowdown);
         Some(self.answers_after(node, round_trip, rows, row_s).saturating_add(TIME_SLICE.mul_f64(slowdown - 1.0)))
     }
 
-    /// What a call of one row costs at a host, with its gossiped load but without this home's own queue. Never zero.
+    /// The latency of a one-row call to a host, with its gossiped load but without this home's own queue. Never zero.
     pub(super) fn cost(&self, node: NodeId, round_trip: Option<Duration>) -> Duration {
         let busy = self.0.get(&node).and_then(|host| host.busy);
         let slowdown = busy.map_or(1.0, |share| share.recip().min(SLOWDOWN_MAX));
@@ -183,34 +192,34 @@ impl HostTable {
         kernels(a).zip(kernels(b)).is_some_and(|(a, b)| a != b)
     }
 
-    /// What is known of the ways to the hosts.
+    /// The measured call overhead and bandwidth of the link to each host.
     pub fn ways(&self, now: Instant) -> BTreeMap<NodeId, WayReport> {
         self.0.iter().filter_map(|(&node, host)| Some((node, host.way.report(now)?))).collect()
     }
 
-    /// The host did not answer, or not with what was asked for.
+    /// Records a failed call, which starts the host's cooldown.
     pub fn failed(&mut self, node: NodeId, now: Instant) {
         self.0.entry(node).or_default().failed_at = Some(now);
     }
 
-    /// Rows that the host still owes this home.
+    /// This home's rows that the host has not answered yet.
     pub fn rows_in_flight(&self, node: NodeId) -> usize {
         self.0.get(&node).map_or(0, |host| host.rows_in_flight)
     }
 
-    /// Whether the host failed so recently that others are asked first.
+    /// Whether the host has failed recently, so that others are preferred.
     pub fn is_cooling_down(&self, node: NodeId, now: Instant) -> bool {
         let failed_at = self.0.get(&node).and_then(|host| host.failed_at);
         failed_at.is_some_and(|at| now.saturating_duration_since(at) < COOL_DOWN)
     }
 
-    /// When the host would answer a call of `rows` rows that is sent now: a round trip, and the time that these rows and
-    /// those in flight take at the measured pace. A host that was never measured counts as fast as the mean of the others.
+    /// The expected latency of a call of `rows` rows sent now: a round trip, plus these rows and those in flight at the
+    /// measured speed. An unmeasured host is assumed to have the mean speed of the others.
     pub fn estimate(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Duration {
         self.answers_after(node, self.round_trip(node, round_trip), rows, self.row_s(node))
     }
 
-    /// The round trip of pings, unless recent calls were quicker.
+    /// The ping round trip, unless recent calls were faster.
     fn round_trip(&self, node: NodeId, ping: Option<Duration>) -> Option<Duration> {
         let bound = self.0.get(&node).filter(|host| !host.is_old).and_then(|host| host.round_trip_max);
         ping.map(|ping| ping.min(bound.unwrap_or(ping)))
@@ -222,27 +231,27 @@ impl HostTable {
         round_trip.unwrap_or(ROUND_TRIP_PRIOR).saturating_add(computing)
     }
 
-    /// Whether a host of this [estimate](Self::estimate) is overloaded: then an available host of a lower precision is
-    /// preferred. A host that owes this home nothing is not overloaded, however slow its last answer was: asked again, it is
-    /// measured anew.
+    /// Whether a host with this [estimate](Self::estimate) is overloaded, in which case a healthy host of lower
+    /// precision is preferred. A host with no rows in flight is never overloaded, however slow its last reply was, so
+    /// that another call can measure it again.
     pub fn is_overloaded(&self, node: NodeId, estimate: Duration) -> bool {
         self.rows_in_flight(node) > 0 && estimate > OVERLOADED_AFTER
     }
 
-    /// How long to wait for `rows` rows that are sent now. `spare` says whether other replicas could compute them all.
+    /// The timeout for a call of `rows` rows sent now. `spare` says whether other replicas could compute them all.
     pub fn deadline(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, spare: bool) -> Duration {
         if !spare {
             return DEADLINE_LAST;
         }
-        // By its own pace, however old that is: a slow host is not late.
+        // Uses the host's own speed even if it is stale, so that a slow host does not time out.
         let Some(row_s) = self.0.get(&node).and_then(|host| host.row_s) else { return DEADLINE_MAX };
         let estimate = self.answers_after(node, round_trip, rows, row_s);
         let patient = Duration::try_from_secs_f64(PATIENCE * estimate.as_secs_f64()).unwrap_or(DEADLINE_MAX);
         DEADLINE_MIN.saturating_add(patient).min(DEADLINE_MAX)
     }
 
-    /// The kernel class that the host reports, from what is kept of it. Beyond 64 classes of one host the answer names
-    /// the precisions only.
+    /// Interns a kernel class that the host reported. Once it has 64, new ones are not stored, and the result names
+    /// only their precisions.
     pub fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
         let classes = &mut self.0.entry(node).or_default().classes;
         if let Some(known) = classes.iter().find(|known| ***known == *class) {

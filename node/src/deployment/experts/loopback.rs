@@ -1,7 +1,7 @@
-//! Calls that do not leave this machine, to measure what rounding, fusion and pruning cost a model's predictions.
+//! In-process expert calls, for measuring how rounding, fusion and pruning affect a model's predictions.
 //!
-//! Owns [`Loopback`], a model with some of its experts that has another engine of this machine compute the others. The invariant: calls and
-//! replies are the frames that would travel, and are decoded as such. There are no delays and no replicas here.
+//! [`Loopback`] holds some of a model's experts, and calls a second local engine for the others. Calls and replies are
+//! encoded and decoded as real frames. Latency and replicas are not simulated.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,18 +31,18 @@ use crate::base::ids;
 const HOME: NodeId = NodeId(1);
 const HOST: NodeId = NodeId(2);
 
-/// A model that lacks some experts.
+/// A model that holds some experts, and calls a local host engine for the rest.
 pub struct Loopback {
-    /// The trunk, and the experts that it has.
+    /// The trunk and the held experts.
     pub model: LocalModel,
     link: Arc<Link>,
 }
 
-/// What the model shares with the thread that serves its calls.
+/// State shared between the model and the thread that serves its calls.
 #[derive(Default)]
 struct Link {
     bytes: AtomicU64,
-    /// The setting, and how often it was set.
+    /// The current reduction, and the number of times that it has been set.
     reduction: Mutex<(Reduction, u64)>,
 }
 
@@ -52,24 +52,24 @@ impl Link {
     }
 }
 
-/// How such a model is opened.
+/// Options for [`Loopback::open`].
 #[derive(Debug, Clone, Copy)]
 pub struct LoopbackOptions {
-    /// Percent of each layer's experts that it has.
+    /// The percentage of each layer's experts to hold.
     pub held: u8,
-    /// How exactly it holds the trunk.
+    /// The precision of the trunk.
     pub trunk: Precision,
-    /// How exactly it and the host hold experts.
+    /// The precision of the experts, here and on the host.
     pub experts: Precision,
-    /// How exactly rows and sums travel.
+    /// The wire precision of rows and sums.
     pub wire: WirePrecision,
 }
 
 impl Loopback {
-    /// Opens the folder of `host`, a whole model, once more.
+    /// Loads a partial second copy of `host`, which must be the complete model from `folder`.
     ///
     /// # Errors
-    /// [`LocalError`], of the folder or the engine.
+    /// [`LocalError`] if the folder cannot be read or the engine fails.
     pub fn open(folder: &Path, host: &LocalModel, options: LoopbackOptions) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(folder)?;
         let config = folder.config().clone();
@@ -84,7 +84,7 @@ impl Loopback {
         let (requests, asked) = mpsc::channel();
         let (host_engine, link) = (host.engine.clone(), Arc::<Link>::default());
         let served = link.clone();
-        // It ends with the engine, which owns the sender.
+        // The thread ends with the engine, which owns the sender.
         std::thread::spawn(move || asked.iter().for_each(|request| serve(request, &host_engine, options, &served)));
         engine.set_source(Arc::new(Requests(requests, link.clone())));
         let engine = engine.with_sessions(host.engine.session_options().clone());
@@ -116,7 +116,7 @@ struct Requests(mpsc::Sender<ExpertRequest>, Arc<Link>);
 
 impl ExpertSource for Requests {
     fn ask(&self, request: ExpertRequest) {
-        // Without a thread that serves it, the request is dropped, and fails.
+        // If the serving thread is gone, the request is dropped, which fails it.
         let _ = self.0.send(request);
     }
 

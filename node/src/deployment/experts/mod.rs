@@ -1,31 +1,31 @@
-//! Experts across nodes: the rows of one layer go to the hosts of their experts, and the outputs come back.
+//! Remote expert calls: sends a layer's rows to the hosts of their experts, and collects the outputs.
 //!
-//! A *home* has experts of other nodes computed; a *host* computes them.
+//! A *home* makes the calls, and a *host* serves them.
 //!
 //! | module | role |
 //! |---|---|
-//! | [`call`] | the call of one layer's experts as a state machine: every decision, no I/O |
+//! | [`call`] | the state machine for one layer's call: all decisions, no I/O |
 //! | [`dispatch`] | assigns (row, expert) pairs to hosts; pure |
-//! | [`hosts`] | what a home has measured of its hosts: speed, queued rows, recent failures; pure |
-//! | [`way`] | what calls cost besides the computing; pure |
-//! | [`auto`] | which precision a call travels at, by its predicted time; pure |
-//! | `buffers` | the memory of outgoing frames |
-//! | [`wire`] | calls and replies as frames; pure |
+//! | [`hosts`] | a home's statistics on its hosts: speed, rows in flight, recent failures; pure |
+//! | [`way`] | call overhead and bandwidth of the link to a host; pure |
+//! | [`auto`] | chooses a call's wire precision by its predicted latency; pure |
+//! | `buffers` | the buffer pool for outgoing frames |
+//! | [`wire`] | the encoding of calls and replies; pure |
 //! | `requests` | the request and adapter of each row of a call; pure |
-//! | [`class`] | kernel classes as text, and the bounds on it; pure |
-//! | [`caller`] | the home's driver: sends, waits, and feeds the state machine |
-//! | [`wait`](mod@wait) | how an answer waits for experts whose hosts are away |
-//! | `watch` | who could compute some experts, as that changes |
-//! | [`loopback`] | calls that do not leave this machine: what they cost a model's predictions |
-//! | [`host`] | the host's driver: answers the calls of other nodes |
+//! | [`class`] | the text form of kernel classes, and its validation; pure |
+//! | [`caller`] | the home's driver, which does the state machine's I/O |
+//! | [`wait`](mod@wait) | suspends a request while the hosts of its experts are unavailable |
+//! | `watch` | tracks the replicas of a set of experts |
+//! | [`loopback`] | in-process calls, to measure their effect on a model's predictions |
+//! | [`host`] | the host's driver, which serves the calls of other nodes |
 //!
-//! The decoder knows none of this: it asks for experts and gets their outputs.
+//! The decoder sees none of this: it only requests experts and receives their outputs.
 //!
 //! Invariants:
 //! - one attempt at a host is one frame in each direction, and carries each row once;
-//! - a host computes only experts that it holds, from bytes that it has checked;
+//! - a host computes only experts that it holds, and only on validated input;
 //! - a row with an adapter is computed with that version or not at all;
-//! - a call ends exactly once: with every output, or with an error that names the missing experts and the nodes that should have them.
+//! - a call ends exactly once: with every output, or with an error that names the missing experts and their nodes.
 
 pub mod auto;
 mod buffers;

@@ -1,4 +1,4 @@
-//! Which request each row of an expert call belongs to, and the adapter that it is computed with. Pure.
+//! Maps the rows of an expert call to their requests and adapters. Pure.
 
 use std::iter::repeat_n;
 
@@ -11,25 +11,26 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Run(u16, Option<BlobId>);
 
-/// What a call says besides its rows and routes. The default says nothing: all rows are the base model's, in their plain format.
+/// The request boundaries and adapters of a call's rows. The default is a *plain* call: no adapters and no difference
+/// coding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallRequests {
     #[serde(rename = "r")]
     runs: Vec<Run>,
-    /// Rows and sums travel as [differences](coel_model::lossy::differences).
+    /// Whether rows and sums are encoded as [differences](coel_model::lossy::differences).
     #[serde(rename = "d")]
     differences: bool,
 }
 
 impl CallRequests {
-    /// For requests of so many rows, in order, each with its adapter version.
+    /// Takes the row count and adapter version of each request, in order.
     pub fn new(requests: impl IntoIterator<Item = (u16, Option<BlobId>)>, differences: bool) -> Self {
         let runs: Vec<_> = requests.into_iter().map(|(rows, adapter)| Run(rows, adapter)).collect();
         Self { runs, differences }
     }
 
-    /// For a call of the engine. An adapter is named only if it changes an expert that the request's rows ask for, so hosts need no
-    /// adapters of attention alone. `adapters` has one entry for each row, or none.
+    /// Describes a call from the engine. An adapter is named only if it changes an expert that the request's rows are
+    /// routed to, so hosts never load attention-only adapters. `adapters` has one entry for each row, or is empty.
     pub(super) fn of(call: &ExpertCall, requests: &[usize], adapters: &[RowAdapter]) -> Self {
         let mut first = 0;
         let each = requests.iter().map(|&rows| {
@@ -42,7 +43,8 @@ impl CallRequests {
         Self::new(each, false)
     }
 
-    /// For a call of some of the `rows`, ascending. `differences` is a wish: it takes a request with several rows.
+    /// Restricts it to `rows`, which must ascend. `differences` takes effect only if some request keeps more than one
+    /// row.
     pub(super) fn part(&self, rows: &[u16], differences: bool) -> Self {
         let (mut end, mut rest) = (0, rows);
         let runs = self.runs.iter().filter_map(|&Run(count, adapter)| {
@@ -66,7 +68,7 @@ impl CallRequests {
         *self == Self::default()
     }
 
-    /// Whether it accounts for exactly so many rows.
+    /// Whether it is plain or covers exactly `rows` rows.
     pub(super) fn fits(&self, rows: usize) -> bool {
         let counts = || self.runs.iter().map(|run| usize::from(run.0));
         self.is_plain() || (counts().all(|count| count > 0) && counts().sum::<usize>() == rows)
@@ -81,7 +83,7 @@ impl CallRequests {
         self.runs.iter().map(|run| run.0.into()).collect()
     }
 
-    /// The adapter version of each row; nothing for a plain call.
+    /// The adapter version of each row. Empty for a plain call.
     pub(super) fn versions(&self) -> impl Iterator<Item = Option<BlobId>> + '_ {
         self.runs.iter().flat_map(|&Run(rows, adapter)| repeat_n(adapter, rows.into()))
     }

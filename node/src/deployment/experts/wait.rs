@@ -1,12 +1,11 @@
-//! How an answer waits for experts whose hosts are away.
+//! Suspends a request while the hosts of its experts are unavailable.
 //!
-//! Owns [`ExpertWait`], which is pure, and its driver [`wait`]. Experts are stateless and the KV cache is at the home, so nothing is lost
-//! when a host falls silent: once the host is heard again, or another one has the expert ready, the same tokens are advanced again, with
-//! the same bits on tuned kernels. The answer waits outside of the engine: there it has no place in a batch that others could use, only
-//! its pages of the KV cache.
+//! [`ExpertWait`] is pure, and [`wait`] drives it. Experts are stateless and the KV cache is on the home, so a host's
+//! outage loses nothing. Once that host is back or another has the expert ready, the same tokens are computed again,
+//! with identical bits on tuned kernels. The request waits outside the engine, so it keeps its KV pages but takes no
+//! batch slot.
 //!
-//! Invariants: an answer waits at most [`WAIT_MAX`] in all; hosts that are there and fail are not asked again at once, but after a
-//! pause. The module does not know why hosts are away, and nothing of sessions.
+//! A request waits at most [`WAIT_MAX`] in total. Hosts that are live but failing are retried only after a pause.
 
 use std::time::{Duration, Instant};
 
@@ -17,42 +16,42 @@ use super::watch::ReplicaWatch;
 use crate::deployment::hosting::Loaded;
 use crate::mesh::MeshView;
 
-/// How long one answer waits in all. The mesh waits half a minute for an absent node, and the others take about as long again to fetch
-/// and load what it held: twice that.
+/// The longest that one request waits in total. The mesh waits 30 s for an absent node, and the others need about as
+/// long again to fetch and load its experts. This is twice the sum.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);
-/// Pause before hosts that were there all the time are asked again.
+/// The delay before retrying hosts that failed without going down.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What an answer that lacks experts does now.
+/// The next step for a request whose experts are unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitStep {
-    /// It asks again.
+    /// Call the experts again.
     Retry,
-    /// It looks again when the mesh has changed, but after this time at the latest.
+    /// Check again when the mesh changes, or after this time at the latest.
     Wait(Duration),
-    /// It ends. It has waited this long, in all.
+    /// Fail the request, which has waited this long in total.
     GiveUp(Duration),
 }
 
-/// The waits of one answer: none at first, then one after the other.
+/// The waiting time of one request, across all outages.
 #[derive(Debug, Default)]
 pub struct ExpertWait {
-    /// In the waits that are over.
+    /// The total of the completed waits.
     waited: Duration,
-    /// The wait that goes on.
+    /// The wait in progress.
     current: Option<Current>,
 }
 
 #[derive(Debug)]
 struct Current {
     since: Instant,
-    /// Whether some expert had no live host at some moment since.
+    /// Whether some expert has lacked a live host at any point during this wait.
     was_away: bool,
 }
 
 impl ExpertWait {
-    /// What to do at this moment. The first step after a [`WaitStep::Retry`] begins another wait. `replicas` lists those of the experts
-    /// that the answer lacks.
+    /// Decides the next step. The first call after a [`WaitStep::Retry`] starts a new wait. `replicas` covers the
+    /// experts that the request is missing.
     pub fn step(&mut self, replicas: &LayerReplicas, now: Instant) -> WaitStep {
         let current = self.current.get_or_insert(Current { since: now, was_away: false });
         let is_complete = replicas.is_complete();
@@ -72,10 +71,10 @@ impl ExpertWait {
     }
 }
 
-/// Waits until these experts of a layer can be asked for again.
+/// Waits until a call to these experts of a layer can be retried.
 ///
 /// # Errors
-/// How long the answer has waited in all, once that is too long.
+/// The request's total waiting time, once it reaches [`WAIT_MAX`].
 pub async fn wait(
     waits: &mut ExpertWait,
     view: &MeshView,
@@ -88,7 +87,7 @@ pub async fn wait(
         match waits.step(&mesh.replicas(), Instant::now()) {
             WaitStep::Retry => return Ok(()),
             WaitStep::GiveUp(waited) => return Err(waited),
-            // Whether something has changed or the time is over: the next step looks.
+            // The next step handles a change and a timeout alike.
             WaitStep::Wait(time) => _ = timeout(time, mesh.changed()).await,
         }
     }

@@ -1,7 +1,7 @@
-//! Who could compute some experts of a layer, as that changes.
+//! Tracks which nodes can compute a set of experts.
 //!
-//! Owns [`ReplicaWatch`] and [`KnownArrangement`]. They gather what the placement, gossip and this node's engine say, and decide
-//! nothing. The invariant: an arrangement that some call saw is counted, however short it was.
+//! [`ReplicaWatch`] and [`KnownArrangement`] combine the placement, gossip and the local engine's state, and make no
+//! decisions. Every arrangement that a call has seen counts as a change, however briefly it lasted.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,7 +21,7 @@ use crate::deployment::hosting::{HeldExperts, Loaded};
 use crate::mesh::MeshView;
 use crate::mesh::releases::Releases;
 
-/// What a home sees of the replicas of some experts, and when it changes.
+/// Watches the replicas of some experts of one layer.
 pub(super) struct ReplicaWatch {
     home: NodeId,
     layer: u16,
@@ -30,12 +30,11 @@ pub(super) struct ReplicaWatch {
     state: watch::Receiver<Arc<MeshState>>,
     peers: watch::Receiver<Peers>,
     releases: Releases,
-    /// The gossiped compute byte of each live host, as of the last look.
+    /// The gossiped compute byte of each live host, as of the latest snapshot.
     compute: Vec<(NodeId, u8)>,
 }
 
 impl ReplicaWatch {
-    /// Of these experts of a layer.
     pub fn new(view: &MeshView, loaded: &Loaded, layer: u16, mut experts: Vec<u16>) -> Self {
         experts.sort_unstable();
         experts.dedup();
@@ -51,12 +50,12 @@ impl ReplicaWatch {
         }
     }
 
-    /// Who could compute the experts now.
+    /// A snapshot of the experts' replicas.
     pub fn replicas(&mut self) -> LayerReplicas {
         self.look().1
     }
 
-    /// The same for a call, whose outputs are those of the arrangement that it sees.
+    /// Like [`Self::replicas`], but also records the arrangement, because a call's outputs depend on it.
     pub fn replicas_to_ask(&mut self, arrangement: &KnownArrangement) -> LayerReplicas {
         let (state, replicas) = self.look();
         arrangement.of(self.home, &state, &replicas.live);
@@ -79,7 +78,7 @@ impl ReplicaWatch {
         (state, replicas)
     }
 
-    /// The gossiped compute byte of each host that was live in the latest replicas.
+    /// The gossiped compute byte of each host that was live in the latest snapshot.
     pub fn compute(&self) -> &[(NodeId, u8)] {
         &self.compute
     }
@@ -89,7 +88,7 @@ impl ReplicaWatch {
         ids::peer_id(&self.state.borrow().members.get(&node)?.peer)
     }
 
-    /// Resolves when [`Self::replicas`] may give something else.
+    /// Resolves when the result of [`Self::replicas`] may have changed.
     pub async fn changed(&mut self) {
         let changed = tokio::select! {
             changed = self.held.changed() => changed,
@@ -97,23 +96,23 @@ impl ReplicaWatch {
             changed = self.peers.changed() => changed,
         };
         if changed.is_err() {
-            // The node is ending, and nothing changes any more.
+            // The node is shutting down, so nothing will change again.
             std::future::pending().await
         }
     }
 }
 
-/// Members that could be asked, and their smoothed round trips where measured.
+/// The live members, and their smoothed round trips where measured.
 type LiveHosts = BTreeMap<NodeId, Option<Duration>>;
 
-/// Who computes the experts of some layers that other nodes have, and how exactly.
+/// Caches the arrangement of some layers: which peers compute their experts, and at which precision.
 pub(super) struct KnownArrangement {
     layers: Range<usize>,
     known: Mutex<Known>,
 }
 
 impl Default for KnownArrangement {
-    /// Of all layers.
+    /// Covers all layers.
     fn default() -> Self {
         Self::new(0..usize::MAX)
     }
@@ -122,7 +121,7 @@ impl Default for KnownArrangement {
 #[derive(Default)]
 struct Known {
     arrangement: Arrangement,
-    /// What it was made of: it is asked for with every batch and every call.
+    /// The cache key: the state and the live hosts. The arrangement is read for every batch and every call.
     from: Option<(Arc<MeshState>, Vec<NodeId>)>,
 }
 
@@ -131,7 +130,7 @@ impl KnownArrangement {
         Self { layers, known: Mutex::default() }
     }
 
-    /// The arrangement of this state, seen from `home`, with those that are live.
+    /// The arrangement as seen from `home`, for this state and these live hosts.
     pub fn of(&self, home: NodeId, state: &Arc<MeshState>, live: &LiveHosts) -> Arrangement {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known =
@@ -146,14 +145,14 @@ impl KnownArrangement {
     }
 }
 
-/// A number for who is asked for each expert of `layers`, which is the same while nothing of that changes.
+/// A hash of the preferred hosts of each expert of `layers`, with their precision.
 fn arrangement(home: NodeId, layers: &Range<usize>, state: &MeshState, live: &LiveHosts) -> u64 {
     let mut hasher = DefaultHasher::new();
     let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
     for (expert, replicas) in placed.filter(|(expert, _)| layers.contains(&usize::from(expert.layer))) {
         let others = replicas.iter().filter(|(node, _)| **node != home && live.contains_key(node));
         let ready: Vec<_> = others.filter_map(|(node, replica)| Some((replica.ready?, *node))).collect();
-        // Only the most exact ones are asked while all is well.
+        // Only the replicas of the highest precision are called while they are healthy.
         let best = ready.iter().map(|(precision, _)| *precision).max();
         let hosts = ready.iter().filter(|(precision, _)| Some(*precision) == best);
         (expert, hosts.collect::<Vec<_>>()).hash(&mut hasher);

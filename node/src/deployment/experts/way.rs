@@ -1,8 +1,8 @@
-//! What calls cost besides the computing.
+//! Estimates the per-call overhead and the bandwidth of the link to a host. Pure.
 //!
-//! Owns [`Way`], which is pure. A call of one row says how much longer than a ping it takes. One of many rows says how many bytes go through
-//! in a second. How far away the host is, pings say, also where it has not been asked for a while. The invariant: the latest calls count
-//! most, and no single one counts much.
+//! Single-row calls measure the latency beyond a ping, and large calls measure bandwidth. The round trip itself comes
+//! from pings, so it stays current for hosts that are not being called. Recent calls weigh most, and no single call
+//! weighs much.
 
 use std::time::Instant;
 
@@ -10,14 +10,14 @@ use coel_model::serve::recent::Recent;
 
 use crate::placement::WayReport;
 
-/// Of what was seen before, so much still counts after each call.
+/// The weight that earlier samples keep after each call.
 const KEPT: f64 = 0.99;
-/// Calls after which there is something to say.
+/// Minimum number of calls for an estimate.
 const CALLS_MIN: u32 = 20;
-/// Rows of a call that says how many bytes go through.
+/// Minimum number of rows in a call that measures bandwidth.
 const PROMPT_ROWS: usize = 16;
 
-/// The way to one host.
+/// Statistics on the link to one host.
 #[derive(Debug, Clone, Copy)]
 pub struct Way {
     of_one_row: Recent,
@@ -32,7 +32,8 @@ impl Default for Way {
 }
 
 impl Way {
-    /// A call of so many rows carried so many bytes in both directions, and took so long besides a ping and the computing.
+    /// Records a call. `bytes` counts both directions, and `seconds` excludes the ping round trip and the host's
+    /// compute time.
     pub fn note(&mut self, rows: usize, bytes: usize, seconds: f64, now: Instant) {
         match rows {
             1 => self.of_one_row.note(bytes as f64, seconds, now),
@@ -41,7 +42,7 @@ impl Way {
         }
     }
 
-    /// What is known of it, once there were enough calls to tell.
+    /// The estimates, once there are enough samples.
     pub fn report(self, now: Instant) -> Option<WayReport> {
         let (small, least_s) = self.of_one_row.mean(now)?;
         let larger = self.of_many.mean(now).filter(|(bytes, seconds)| *bytes > small && *seconds > least_s);

@@ -1,11 +1,12 @@
-//! Expert calls as frames: a small CBOR header, and rows as bytes. Tensors are never CBOR.
+//! The wire format of expert calls: a small CBOR header, followed by the rows as raw bytes.
 //!
-//! A call carries each row once, for all experts that the host has for it, with their weights; the reply is one sum for each row.
-//! [`codec`](coel_model::nn::codec) says how they travel, and [`rounding`](coel_model::nn::rounding) what they may lose. Encoding allocates
-//! nothing, and decoding only what it returns, unless the call has [`CallRequests`].
+//! A call carries each row once, with the routes and weights of all experts that the host is to compute for it. The
+//! reply has one sum for each row. [`codec`](coel_model::nn::codec) defines their encoding, and
+//! [`rounding`](coel_model::nn::rounding) the precision that they may lose. Encoding allocates nothing, and decoding
+//! allocates only its result, unless the call has [`CallRequests`].
 //!
-//! The invariant: a peer's bytes never panic this node, and what is decoded from them is bounded by sizes that were checked
-//! first. Text that may be kept (a class, a refusal) is short and printable. This module does not know who computes what.
+//! Untrusted input never causes a panic, and sizes are validated before anything is decoded. Text that may be stored,
+//! such as a class or the reason for a refusal, is short and printable.
 
 use bytes::{Buf, BufMut, BytesMut};
 use coel_gossip::{Frame, Protocol};
@@ -24,35 +25,35 @@ use crate::mesh::admission::formats::EXPERT_PROTOCOL;
 
 /// Largest frame: [`ROW_BYTES_MAX`] of rows and the longest header.
 pub const PROTOCOL: Protocol = Protocol::new(EXPERT_PROTOCOL, (ROW_BYTES_MAX + HEADER_BYTES_MAX + 64) as u32);
-/// Payload of one call or reply, in bytes. The home cuts a prompt so that both fit.
+/// Maximum payload of one call or reply, in bytes. The home chunks a prompt so that both fit.
 pub const ROW_BYTES_MAX: usize = 16 << 20;
-/// The longest header lists experts that are not held.
+/// Maximum size of a header. The longest is a list of experts that are not held.
 pub const HEADER_BYTES_MAX: usize = 60 << 10;
 /// Most (row, expert) pairs of a call.
 const PAIRS_MAX: usize = 20 << 10;
-/// Bytes of a row's step and of the number of its routes; bytes of a route's expert and weight.
+/// Encoded sizes of a row's prefix (its step and route count) and of a route (its expert and weight).
 const ROW_PREFIX_BYTES: usize = 3;
 const ROUTE_BYTES: usize = 6;
-/// What is kept of a refusal's reason, in bytes.
+/// The reason for a refusal is truncated to this many bytes.
 const REASON_BYTES_MAX: usize = 256;
-/// Most bytes that one value of a sum takes, with its part of what stands before a block.
+/// Maximum encoded size of one value of a sum, including its share of the block header.
 const SUM_BYTES_MAX: usize = 9;
 
-/// What a home asks of a host.
+/// An expert call from a home to a host.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
     /// Tells models apart: see [`model_tag`].
     pub model: u32,
-    /// How the rows travel. [`RowFormat::Quantized`] is for hosts that have sliced experts only.
+    /// The encoding of the rows. [`RowFormat::Quantized`] is valid only if the host holds all the experts as slices.
     pub format: RowFormat,
-    /// How their sums are to come back.
+    /// The encoding of the sums in the reply.
     pub sums: SumFormat,
     /// The rows of a layer, with the experts that the host is to compute for each.
     pub experts: ExpertCall,
 }
 
-/// Model, layer, formats, number of rows, and requests unless they are plain. A CBOR array: names would take more bytes than
-/// everything else.
+/// Model, layer, formats, number of rows, and requests unless they are plain. A CBOR array: names would take more bytes
+/// than everything else.
 #[derive(Serialize, Deserialize)]
 struct CallHeader(
     u32,
@@ -63,11 +64,11 @@ struct CallHeader(
     #[serde(default, skip_serializing_if = "CallRequests::is_plain")] CallRequests,
 );
 
-/// [`ReplyHeader::Done`] in short, where its class has a [number](class::number).
+/// The compact form of [`ReplyHeader::Done`], for a class that has a [number](class::number).
 #[derive(Serialize, Deserialize)]
 struct ShortDone(usize, u32);
 
-/// What a host answers.
+/// The header of a host's reply.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ReplyHeader {
     /// The payload holds one sum for each row of the call.
@@ -76,19 +77,19 @@ pub enum ReplyHeader {
         /// The [kernel class](super::class) that computed them.
         #[serde(rename = "c")]
         class: String,
-        /// Microseconds that the host took, from the call's arrival on. The rest of the home's wait was the way.
+        /// Microseconds from the call's arrival to its reply. The home attributes the rest of its wait to the link.
         #[serde(rename = "t")]
         took_us: u32,
     },
-    /// Some of the experts are held exactly here by now, and need the rows as they are.
+    /// The host now holds some of the experts at exact precision, and needs unquantized rows.
     RowsWanted,
-    /// These experts are not held here, any more or yet; nothing was computed.
+    /// The host does not hold these experts at the moment. Nothing was computed.
     NotHeld(Vec<ExpertId>),
-    /// The call is at fault; the same bytes would be refused again.
+    /// The call failed for this reason. Sending it again would not help.
     Refused(String),
 }
 
-/// Why bytes are no expert call or reply.
+/// An invalid expert call or reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The header does not decode.
@@ -102,7 +103,7 @@ pub enum WireError {
     Invalid(&'static str),
 }
 
-/// Enough of a model's id to tell it from the others of a mesh.
+/// A prefix of the model's id, long enough to tell the models of a mesh apart.
 pub fn model_tag(model: ModelId) -> u32 {
     u32::from_le_bytes(*model.0.first_chunk().expect("an id has 32 bytes"))
 }
@@ -121,12 +122,13 @@ fn call_header(frame: &Frame) -> Result<CallHeader, WireError> {
     Ok(CallHeader(model, layer, format, sums, count, CallRequests::default()))
 }
 
-/// A call as a frame: of each row the step of its sum and its routes, then the rows.
+/// Encodes a call: the fixed-point step and the routes of each row, then the rows.
 pub fn encode_call(call: &Call) -> Frame {
     encode_call_with(call, &CallRequests::default())
 }
 
-/// Like [`encode_call`], with the requests of its rows. Differences take [`RowFormat::Rounded`] and [`SumFormat::Whole`].
+/// Like [`encode_call`], with the requests of its rows. Differences require [`RowFormat::Rounded`] and
+/// [`SumFormat::Whole`].
 pub fn encode_call_with(call: &Call, requests: &CallRequests) -> Frame {
     let Call { model, format, sums, experts: ExpertCall { layer, hidden, rows, routes, steps } } = call;
     let header = CallHeader(*model, *layer, *format, *sums, routes.len() as u16, requests.clone());
@@ -148,10 +150,10 @@ pub fn encode_call_with(call: &Call, requests: &CallRequests) -> Frame {
     })
 }
 
-/// A frame as a call, checked: the payload has what the header announces, and the reply will fit into a frame.
+/// Decodes a call, and checks that the payload matches the header and that the reply will fit in a frame.
 ///
 /// # Errors
-/// [`WireError`]; then nothing of the frame was used. A call with adapters or differences needs [`decode_call_with`].
+/// [`WireError`] if the frame is invalid. A call with adapters or differences needs [`decode_call_with`].
 pub fn decode_call(frame: &Frame) -> Result<Call, WireError> {
     match decode_call_with(frame)? {
         (call, requests) if requests.is_plain() => Ok(call),
@@ -162,7 +164,7 @@ pub fn decode_call(frame: &Frame) -> Result<Call, WireError> {
 /// Like [`decode_call`], with the requests of its rows.
 ///
 /// # Errors
-/// [`WireError`]; then nothing of the frame was used.
+/// [`WireError`] if the frame is invalid.
 pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError> {
     let CallHeader(model, layer, format, sums, count, requests) = call_header(frame)?;
     if !requests.fits(count.into()) {
@@ -204,7 +206,7 @@ pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError
     Ok((Call { model, format, sums, experts }, requests))
 }
 
-/// The reply to a call that was computed.
+/// Encodes a successful reply.
 pub fn encode_done(class: &str, took_us: u32, sums: &ExpertSums, format: SumFormat) -> Frame {
     encode_done_with(class, took_us, sums, format, &CallRequests::default())
 }
@@ -228,16 +230,17 @@ pub fn encode_done_with(
     }
 }
 
-/// A reply that brings no sums.
+/// Encodes a reply without sums.
 pub fn encode_reply(header: &ReplyHeader) -> Frame {
     buffers::frame(header, 0, |_| ())
 }
 
-/// A frame as a reply to `call`, checked; the sums come with [`ReplyHeader::Done`]. A refusal's reason is cut to what may be kept.
+/// Decodes and validates a reply to `call`. Only [`ReplyHeader::Done`] has sums. The reason for a refusal is truncated
+/// and made printable.
 ///
 /// # Errors
-/// [`WireError`]: among others where the sums are more or fewer than were asked for, where the class is long or not printable,
-/// and where more experts are not held than were asked for.
+/// [`WireError`] if, for example, the number of sums is wrong, the class is too long or not printable, or more experts
+/// are reported as not held than were requested.
 pub fn decode_reply(frame: &Frame, call: &Call) -> Result<(ReplyHeader, Option<ExpertSums>), WireError> {
     decode_reply_with(frame, call, &CallRequests::default())
 }
@@ -282,7 +285,7 @@ pub fn decode_reply_with(
     if frame.payload.is_empty() { Ok((header, None)) } else { Err(payload()) }
 }
 
-/// Most rows of a prompt that may go through the decoder at once, so that the calls and replies of one layer fit their frames.
+/// Maximum number of rows in a prefill chunk, such that the calls and replies of one layer fit their frames.
 pub fn rows_max(hidden_size: usize, experts_per_token: usize) -> usize {
     let pairs = experts_per_token.max(1);
     let bytes = hidden_size.max(1) * SUM_BYTES_MAX + pairs * ROUTE_BYTES + ROW_PREFIX_BYTES;
@@ -297,7 +300,7 @@ mod tests {
 
     const CLASS: &str = "cpu-avx2/exact";
 
-    /// Three rows, the second of which needs nothing of the host.
+    /// Three rows, the second of which has no routes to this host.
     fn call(format: RowFormat) -> Call {
         let hidden = 32;
         let rows: Vec<f32> = (0..3 * hidden).map(|index| (index as f32 - 40.0) / 7.0).collect();
@@ -441,9 +444,9 @@ mod tests {
         Truncate { at: usize },
         /// Inserts bytes.
         Insert { at: usize, bytes: Vec<u8> },
-        /// Copies a range over another place, so that fields stand where others belong.
+        /// Overwrites one range with a copy of another, which misplaces fields.
         Splice { from: usize, bytes: usize, at: usize },
-        /// Puts a CBOR head of any kind with a count of eight bytes where a value begins or not.
+        /// Replaces the byte at `at` with a CBOR head of any major type and an eight-byte count.
         Count { at: usize, kind: u8, count: u64 },
     }
 
@@ -501,7 +504,7 @@ mod tests {
         proptest::collection::vec((any::<bool>(), mutation()), 1..4)
     }
 
-    /// What a decoded call promises to those that compute it.
+    /// Checks the guarantees that a decoded call gives the engine.
     fn check_call(frame: &Frame) -> Result<(), TestCaseError> {
         let Ok((Call { experts, .. }, requests)) = decode_call_with(frame) else { return Ok(()) };
         let rows = experts.steps.len();

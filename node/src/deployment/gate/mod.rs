@@ -52,7 +52,7 @@ impl OwnGate {
         self.0.is_some()
     }
 
-    /// What a request that starts now keeps to its end.
+    /// The gate for a request that starts now. The request keeps it until it ends.
     pub fn current(&self) -> Option<Arc<CostGate>> {
         self.0.as_ref()?.state().gate.clone()
     }

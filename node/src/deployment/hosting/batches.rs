@@ -1,6 +1,6 @@
-//! Groups the changes of the held experts, for readers that look at every expert after each. Pure.
+//! Coalesces notifications of changes to the held experts, because subscribers rescan every expert after each. Pure.
 
-/// How many batches one action of hosting is told in.
+/// The number of notifications into which one hosting action is divided.
 const PER_ACTION: usize = 8;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,7 +19,7 @@ impl Batches {
         self.untold * PER_ACTION >= self.moving && self.set_moving(self.moving)
     }
 
-    /// Ends the open batch. Returns whether there is anything to tell.
+    /// Ends the open batch, and sets the size of the next action. Returns whether subscribers need a notification.
     pub(super) fn set_moving(&mut self, experts: usize) -> bool {
         let has_changed = std::mem::take(&mut self.untold) > 0;
         self.number += u64::from(has_changed);

@@ -1,6 +1,7 @@
-//! Which benchmark of a device counts, and when it is repeated. Pure.
+//! Chooses among a device's benchmark results, and decides when to repeat the benchmark. Pure.
 //!
-//! Routes would avoid a device for good if its only benchmark had shared the CPU, for example with another model's loading.
+//! Routes would avoid a device permanently if its only benchmark had shared the CPU, for example with another model's
+//! load.
 
 use coel_model::serve::device::Device;
 

@@ -1,8 +1,9 @@
-//! Gets the blobs of a part: from this node's disk, sliced from exact weights that lie there, or from peers.
+//! Obtains the blobs of a part: from this node's disk, by slicing local exact weights, or from peers.
 //!
-//! Invariants: holding blobs takes no memory, only reading them does; blobs are verified as they are read, and damaged ones are
-//! replaced. Slices are made wherever exact weights lie, even if peers have them: reading the part once costs less than sending it
-//! over a network. Peers make them too, so exact weights travel only where the cloud alone has the part.
+//! Invariants: keeping blobs on disk takes no memory, only reading them does; blobs are verified as they are read, and
+//! damaged ones are replaced. A node that has the exact weights slices them itself even if peers have the slices,
+//! because reading a part once is cheaper than a network transfer. Peers also slice on request, so exact weights are
+//! downloaded for slicing only when the cloud is the sole source.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};
@@ -31,7 +32,7 @@ use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 
 /// A part of the model at a precision.
 pub struct WantedPart<'a> {
-    /// For messages.
+    /// Its name in messages.
     pub what: String,
     /// The expert, if it is one.
     pub expert: Option<ExpertId>,
@@ -51,7 +52,7 @@ impl<'a> WantedPart<'a> {
         Self { what, expert, kind, slices, nesting: Nesting::Nested, precision }
     }
 
-    /// The same part as one of `manifest`, whose precisions may be the rungs of a ladder.
+    /// Adopts the nesting of `manifest`, whose precisions may be the rungs of a ladder.
     pub(crate) fn in_model(self, manifest: &Manifest) -> Self {
         Self { nesting: Nesting::of(manifest), ..self }
     }
@@ -68,7 +69,7 @@ impl<'a> WantedPart<'a> {
         Ok(Self::of(what, PartKind::Expert(ids::to_model(expert)), slices, precision).in_model(&meta.manifest))
     }
 
-    /// A part of the trunk, at `precision` or exactly where it has no slices.
+    /// A part of the trunk, at `precision`, or exact if it has no slices.
     pub fn trunk(part: &'a PartEntry, precision: Precision) -> Self {
         let (what, kind) = (format!("the trunk part {}", part.name), PartKind::Trunk { name: part.name.clone() });
         let precision = part.slices.nearest(precision).0;
@@ -113,7 +114,7 @@ impl HostingHandles {
             let tensors = run_blocking(move || mapped_tensors(&blobs, &entry, &what)).await;
             return Ok(wanted.label(tensors.map_err(|why| HostingError::load(&wanted.what, why))?));
         }
-        // Not on the heap: what is dropped later, by another thread, has to go back to the system for --memory to be hard.
+        // Not on the heap: --memory is a hard limit only if memory that another thread frees later returns to the OS.
         let read = |blobs: &Blobs, entry: &BlobEntry| blobs.read_verified_into(entry, Resident::new);
         let mut read = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
@@ -122,7 +123,7 @@ impl HostingHandles {
         Ok(wanted.label(tensors))
     }
 
-    /// What `read` makes of each blob of a part that was just held. A blob that turns out to be damaged is replaced, once.
+    /// Applies `read` to each blob of a part that was just fetched. A damaged blob is replaced, once.
     pub(super) async fn checked<T: Send + 'static>(
         &self,
         wanted: &WantedPart<'_>,
@@ -148,8 +149,8 @@ impl HostingHandles {
         found.into_iter().collect::<Option<_>>().ok_or_else(damaged)
     }
 
-    /// Gets again what should lie on the disk and does not, although it is loaded: other nodes ask for it, and this one needs it after a
-    /// restart.
+    /// Fetches the missing files of loaded weights again. Peers download them from this node, which also needs them
+    /// after a restart.
     pub(super) async fn restore_files(&self, model: &Hosted) -> Result<(), HostingError> {
         let (meta, state, (held, _)) = (&model.meta, &self.view.mesh(), self.loaded.held_on(model.device));
         let trunk = trunk_parts(meta, &model.role, model.trunk).into_iter().map(Ok);
@@ -169,12 +170,12 @@ impl HostingHandles {
                 Ok(())
             })
             .collect();
-        // What nobody has any more keeps nothing else waiting.
+        // A part without a source must not block the others.
         let restored: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
         restored.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)
     }
 
-    /// Gets to the disk what is missing of the part.
+    /// Ensures that the part's blobs are on disk.
     pub(super) async fn hold(
         &self,
         wanted: &WantedPart<'_>,
@@ -184,7 +185,7 @@ impl HostingHandles {
         self.hold_at(wanted, state, meta, self.priority(wanted, state)).await
     }
 
-    /// The same at this priority.
+    /// Like [`Self::hold`], with an explicit download priority.
     pub(super) async fn hold_at(
         &self,
         wanted: &WantedPart<'_>,
@@ -211,7 +212,7 @@ impl HostingHandles {
         Ok(self.parts.bring(wanted, &missing, &sources, priority).await?)
     }
 
-    /// How much hangs on a part: most where nobody serves it.
+    /// A part's download priority, which is highest if no node serves it.
     fn priority(&self, wanted: &WantedPart<'_>, state: &MeshState) -> Priority {
         let Some(expert) = wanted.expert else { return Priority::Unserved };
         let is_up = |(host, _)| !self.view.down().contains(&host);
@@ -224,18 +225,19 @@ impl HostingHandles {
     }
 }
 
-/// Gets slices of parts to this node's disk. Cloning is cheap; between them, all clones slice one part at a time.
+/// Brings the slices of parts to this node's disk. Cloning is cheap, and all clones together slice one part at a time.
 #[derive(Clone)]
 pub struct PartStore {
     blobs: Arc<Blobs>,
     fetcher: Fetcher,
-    /// Held while a part is sliced: requests are computed on the same cores.
+    /// Held while a part is sliced, because slicing competes with requests for the cores.
     slicing: Arc<Mutex<()>>,
-    /// Held while a model is copied into the room that the disk has left.
+    /// Held while a model is copied into free disk space.
     storing: Arc<Mutex<()>>,
     /// Held while a batch of pending ranges is downloaded and recorded.
     recording: Arc<Mutex<()>>,
-    /// By exact blobs: read-locked while somebody gets one to keep it, write-locked while one is here for a moment only.
+    /// One lock per part, keyed by its exact blob: read-locked while the part is fetched to be kept, and write-locked
+    /// while the blob is here only temporarily.
     claims: Arc<std::sync::Mutex<HashMap<BlobId, Arc<RwLock<()>>>>>,
 }
 
@@ -250,23 +252,23 @@ fn awaits_peer(fault: &FetchError, sources: &[BlobSource], priority: Priority) -
 }
 
 impl PartStore {
-    /// Parts in `blobs`, and those that `fetcher` brings there.
+    /// A store over `blobs`, which downloads missing ones with `fetcher`.
     pub fn new(blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
         let (slicing, storing, recording, claims) = Default::default();
         Self { blobs, fetcher, slicing, storing, recording, claims }
     }
 
-    /// Waits for the part that is being sliced. Slicing goes on when its task is cancelled.
+    /// Waits for the part that is being sliced. Slicing continues even if its task is cancelled.
     pub(crate) async fn until_sliced(&self) {
         drop(self.slicing.lock().await);
     }
 
-    /// Makes models take turns to fill the disk, so that they do not count on the same free space.
+    /// Serializes the models that fill the disk, so that they do not count on the same free space.
     pub(super) async fn storing_turn(&self) -> MutexGuard<'_, ()> {
         self.storing.lock().await
     }
 
-    /// Makes this node's downloads of pending ranges take turns, so that no two read the same one.
+    /// Serializes this node's downloads of pending ranges, so that no range is read twice.
     pub(super) async fn recording_turn(&self) -> OwnedMutexGuard<()> {
         self.recording.clone().lock_owned().await
     }
@@ -275,13 +277,13 @@ impl PartStore {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner).entry(*exact).or_default().clone()
     }
 
-    /// To be held while a part is looked for and brought here to stay, so that nobody discards it meanwhile.
+    /// Protects a part from being discarded while it is looked up and fetched to be kept.
     pub async fn claim(&self, exact: &BlobId) -> OwnedRwLockReadGuard<()> {
         self.claims(exact).read_owned().await
     }
 
-    /// To be held while exact weights are here for a moment, until they are discarded. `None` where they should lie here anyway, or
-    /// somebody brings them to stay: then they must not be discarded.
+    /// Locks exact weights that are here only temporarily, until they are discarded. Returns `None` if they belong on
+    /// this disk or are being fetched to be kept, in which case they must not be discarded.
     pub async fn borrow(&self, exact: &BlobId) -> Option<OwnedRwLockWriteGuard<()>> {
         let alone = self.claims(exact).try_write_owned().ok()?;
         let (fetcher, exact) = (self.fetcher.clone(), *exact);
@@ -289,10 +291,10 @@ impl PartStore {
         (!is_expected).then_some(alone)
     }
 
-    /// Gets slices that are `missing` of a part: made of exact weights that lie here, or from `sources`.
+    /// Obtains the `missing` slices of a part, by slicing local exact weights or from `sources`.
     ///
     /// # Errors
-    /// [`FetchError`]; what had come by then is kept.
+    /// [`FetchError`]. Data that has already arrived is kept.
     pub async fn bring(
         &self,
         wanted: &WantedPart<'_>,
@@ -303,7 +305,7 @@ impl PartStore {
         if wanted.nesting.derives() && self.has(&wanted.slices.exact).await && self.make(wanted, missing).await {
             return Ok(());
         }
-        // Together: a peer that has to make the slices makes both at once.
+        // Fetched concurrently, so that a peer that has to slice the part makes both slices in one pass.
         let fetches = missing.iter().map(|&(slice, entry)| self.fetch(wanted, slice, entry, sources, priority));
         let fetched = join_all(fetches).await;
         let (failed, faults): (Vec<_>, Vec<_>) =
@@ -316,7 +318,7 @@ impl PartStore {
             sources.retain(|known| !is_awaited || matches!(known.source, Source::Peer(_)));
             sources
         };
-        // The cloud has exact weights only, and they have what it takes.
+        // The cloud has only exact weights, from which the slices can be made.
         let is_lost = matches!(fault, FetchError::NoSource { .. } | FetchError::Lost { .. });
         let is_made = is_lost
             && wanted.nesting.derives()
@@ -326,7 +328,7 @@ impl PartStore {
         if is_made { Ok(()) } else { Err(fault) }
     }
 
-    /// Whether the blob lies here, as far as is known of it.
+    /// Whether the blob is on this disk and not known to be damaged.
     pub async fn has(&self, entry: &BlobEntry) -> bool {
         if self.blobs.bytes(&entry.id).is_err() {
             return false;
@@ -346,7 +348,7 @@ impl PartStore {
         self.fetcher.replace(&wanted.what, entry, &sources(slice), priority).await
     }
 
-    /// Makes slices from the exact weights that lie here. Returns whether that worked.
+    /// Makes slices from the local exact weights. Returns whether that succeeded.
     async fn make(&self, wanted: &WantedPart<'_>, missing: &[(Slice, &BlobEntry)]) -> bool {
         let which: Vec<_> = missing.iter().map(|(slice, _)| *slice).filter(|slice| *slice != Slice::Exact).collect();
         if which.len() < missing.len() {

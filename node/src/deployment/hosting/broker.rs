@@ -1,8 +1,8 @@
 //! Divides the node's memory among its models, so that the budget holds whatever the log says.
 //!
-//! Each hosted model has a [`Lease`]. It grows only into bytes that no other lease has, all at once or not at all, and it shrinks
-//! only after the model has freed the memory. Shrinking waits for no other model and no other node, so models that swap their
-//! shares cannot deadlock. [`Leases`] is pure.
+//! Each hosted model has a [`Lease`]. It grows only into bytes that no other lease has, all at once or not at all, and
+//! it shrinks only after the model has freed the memory. Shrinking waits for no other model and no other node, so
+//! models that swap their shares cannot deadlock. [`Leases`] is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +59,7 @@ pub struct Broker {
     devices: Arc<[Limits]>,
     /// Whether the node has made any offer since it started, and the models that it cannot run with its whole budget.
     outcomes: Arc<watch::Sender<(bool, BTreeSet<ModelId>)>>,
-    /// Subscribers hear only of freed memory.
+    /// Subscribers are notified only when memory is freed.
     leases: Arc<watch::Sender<Leases>>,
 }
 
@@ -84,7 +84,7 @@ impl Broker {
         self.devices.iter().copied()
     }
 
-    /// The node has offered `model` so many bytes.
+    /// Records that the node has offered `bytes` to `model`.
     pub(super) fn note_offer(&self, model: ModelId, bytes: u64) {
         self.outcomes.send_modify(|(has_offered, failed)| {
             *has_offered = true;
@@ -92,8 +92,8 @@ impl Broker {
         });
     }
 
-    /// The node cannot run `model`. Returns whether it should exit: it can run none of the `registered` models, and either it has
-    /// only just started or its device needs a new process.
+    /// The node cannot run `model`. Returns whether it should exit: it can run none of the `registered` models, and
+    /// either it has only just started or its device needs a new process.
     pub(super) fn note_failure(&self, model: ModelId, is_device_fault: bool, registered: &BTreeSet<ModelId>) -> bool {
         self.outcomes.send_modify(|(_, failed)| _ = failed.insert(model));
         let (has_offered, failed) = &*self.outcomes.borrow();
@@ -144,7 +144,7 @@ impl Lease {
         leases.budget_bytes - leases.held.values().sum::<u64>()
     }
 
-    /// Tells when some lease returns memory.
+    /// Notifies when some lease returns memory.
     pub(super) fn changes(&self) -> watch::Receiver<Leases> {
         self.leases.subscribe()
     }

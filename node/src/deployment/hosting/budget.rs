@@ -13,7 +13,7 @@ use coel_store::{Precision, Split};
 use crate::budget::ModelSizes;
 use crate::config::{Limits, NodeConfig, Size};
 
-/// What the user asked for.
+/// The limits and the device that the user configured.
 #[derive(Debug, Clone, Copy)]
 pub struct Request {
     pub limits: Limits,
@@ -21,7 +21,7 @@ pub struct Request {
     pub executor: ExecutorKind,
     pub memory_is_default: bool,
     pub kv_tokens_is_default: bool,
-    /// How many devices the node has.
+    /// The number of devices on the node.
     pub devices: u64,
 }
 
@@ -42,7 +42,7 @@ impl Portion {
     }
 }
 
-/// What a node may take on its device.
+/// A node's memory budget on one device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budget {
     /// The limits as users see them, scratch included.
@@ -58,11 +58,11 @@ impl From<Limits> for Budget {
 }
 
 impl Budget {
-    /// What an engine that cannot free memory may take within the budget `next`, if the `peak_bytes` that it has taken of its
-    /// device fit. It keeps its KV cache and its scratch memory.
+    /// The budget within `next` for an engine that cannot free memory, or `None` if its `peak_bytes` on the device do
+    /// not fit. The engine keeps its KV cache and its scratch memory.
     ///
-    /// With offload it has divided the GPU for good, so it stays only if that division is no limit. `host_bytes` is then the most
-    /// that it can need of the host.
+    /// With offload, the engine has partitioned the GPU's memory permanently, so it can stay only if that partition is
+    /// not a constraint. `host_bytes` is then the most host memory that it can need.
     pub fn moved_into(self, next: Self, peak_bytes: u64, host_bytes: Option<u64>) -> Option<Self> {
         let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
         let fits_host = match (self.granted.offload_bytes, next.granted.offload_bytes) {
@@ -73,7 +73,8 @@ impl Budget {
         ((fits || moved == self) && self.granted.kv_tokens <= next.granted.kv_tokens).then_some(moved)
     }
 
-    /// The limits for weights, the KV cache and the ledger's buffers, which the planner and hosting count with.
+    /// The limits without scratch, which the planner and hosting use for weights, the KV cache and the ledger's
+    /// buffers.
     pub fn net(&self) -> Limits {
         let Self { granted, scratch_bytes } = *self;
         let scratch_bytes = scratch_bytes.min(granted.fixed_budget().1);
@@ -84,8 +85,8 @@ impl Budget {
         }
     }
 
-    /// The budget of a GPU without offload that turned out to hold a ledger of only `ledger_bytes`. They include a KV cache of
-    /// `kv_tokens`, which may have grown and cannot shrink, so the planner has to count that too.
+    /// The budget of a GPU without offload that turned out to hold a ledger of only `ledger_bytes`. They include a KV
+    /// cache of `kv_tokens`, which may have grown and cannot shrink, so the planner has to count that too.
     pub fn lowered_to(self, ledger_bytes: u64, kv_tokens: usize) -> Self {
         let bytes = self.granted.memory_bytes.min(ledger_bytes + self.scratch_bytes);
         Self { granted: on_gpu(Limits { kv_tokens, ..self.granted }, bytes, None), ..self }
@@ -125,7 +126,8 @@ impl Request {
         }
     }
 
-    /// The part of the node's request that applies to one of its devices: all of `--vram`, and an equal share of `--memory`.
+    /// The part of the node's request that applies to one of its devices: all of `--vram`, and an equal share of
+    /// `--memory`.
     pub fn on(&self, device: Device) -> Self {
         let limits = match (self.limits.vram_bytes, self.limits.offload_bytes) {
             (Some(vram), Some(host)) => on_gpu(self.limits, vram, Some(host / self.devices)),
@@ -146,8 +148,8 @@ impl Request {
         self.device == Device::Auto && self.limits.vram_bytes.is_none()
     }
 
-    /// What a GPU must be faster on than `threads` of the CPU: the model at the highest accepted precisions. `None` if the user
-    /// has chosen the device.
+    /// The workload on which a GPU must beat `threads` of the CPU: the model at the highest accepted precisions. `None`
+    /// if the user has chosen the device.
     pub(super) fn workload(&self, sizes: &ModelSizes, threads: usize) -> Option<Workload> {
         let (trunk, experts) = (sizes.trunk_bounds(&self.limits).highest(), self.limits.experts.highest());
         let held = [(trunk, sizes.trunk_bytes(trunk)), (experts, sizes.experts_bytes(experts))];
@@ -170,7 +172,8 @@ impl Request {
         }
     }
 
-    /// The limits of a share. Other models have taken some of a GPU's free memory, or will, so it only bounds the share.
+    /// The limits of a share. Other models have taken some of a GPU's free memory, or will, so it only bounds the
+    /// share.
     fn limits_within(&self, gpu: Option<GpuMemory>, portion: Portion) -> Limits {
         let whole = portion.device;
         match (gpu, whole.vram_bytes) {
@@ -194,7 +197,7 @@ impl Request {
         self.budget_within(sizes, gpu, None, 0)
     }
 
-    /// The same for a model that has only a `portion` of the device, and a `floor` on its context.
+    /// Like [`Self::budget`], for a model that has only a `portion` of the device, and a `floor` on its context.
     pub(super) fn budget_within(
         &self,
         sizes: &ModelSizes,
@@ -229,7 +232,8 @@ impl Request {
         {
             budget.granted = on_gpu(budget.granted, vram, None);
         }
-        // burn's working memory grows with the KV cache, so both are sized here, from memory that no placement can need.
+        // burn's working memory grows with the KV cache, so both are sized here, from memory that no placement can
+        // need.
         let is_bounded =
             gpu.is_none() || (budget.granted.vram_bytes.is_some() && budget.granted.offload_bytes.is_none());
         if self.executor == ExecutorKind::Burn && may_resize_kv && is_bounded {

@@ -1,8 +1,8 @@
-//! Keeps what the log says of this node's replicas and stages true: which are ready, and at which precision.
+//! Reports this node's ready replicas and stages, with their precisions, to the log.
 //!
-//! Owns [`follow`], a task of its own, so that loading never waits for the log: without a leader nothing can be reported, and what
-//! is held serves all the same. Decisions are in [`correction`], which is pure. Invariant: what is reported ready was held
-//! when it was reported.
+//! [`follow`] is a separate task, so that loading never waits for the log: without a leader nothing can be reported,
+//! but loaded weights still serve. The decisions are in [`correction`], which is pure. Anything reported as ready was
+//! loaded at the time of the report.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::base::scale;
 pub use crate::compat::views::correction;
 use crate::mesh::MeshView;
 
-/// How long to gather changes for one log entry.
+/// The time for which changes are coalesced into one log entry.
 const GATHER: Duration = Duration::from_millis(200);
-/// The same while a small model's experts are being loaded. Others can use the first before the last have arrived.
+/// That time while a small model's experts are loading. Peers can use the first experts before the last have arrived.
 const GATHER_MAX: Duration = Duration::from_secs(1);
-/// Pause before a report that failed is made again.
+/// The delay before a failed report is retried without a leader.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Reports to the log until the node stops.
@@ -70,8 +70,8 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
     }
 }
 
-/// Waits for more to report, because every entry makes each member look at every expert. It does not hold up what requests may
-/// be waiting for: a complete set, or the last expert that nobody serves.
+/// Waits to coalesce more changes, because every log entry makes each member scan every expert. It returns early when
+/// requests may be waiting: once the node has its complete set, or the last expert that no peer serves.
 async fn gather(view: &MeshView, loaded: &Loaded) {
     let (began, longest) = (Instant::now(), scale::period(GATHER_MAX, view.expert_count()));
     let (mut batches, mut model) = (loaded.batches(), loaded.model_changes());

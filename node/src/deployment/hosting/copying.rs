@@ -18,11 +18,12 @@ use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::census::Census;
 
-/// How long no member must have loaded anything. A load may make the copy unnecessary, and adverts take time to arrive.
+/// The time without loads on any member before copying starts. A load may make the copy unnecessary, and adverts take
+/// time to arrive.
 const SETTLE: Duration = Duration::from_secs(10);
 /// The longest pause after a failure.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// What is fetched between two looks at the mesh, unless one blob is larger.
+/// The size of a batch, after which the mesh is checked again. A larger blob is a batch of its own.
 const BATCH_BYTES: u64 = 32 << 20;
 const BATCH_BLOBS: usize = 32;
 /// Batches that may fail before the rest is put off. Each leaves unfinished files.

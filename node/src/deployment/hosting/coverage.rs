@@ -1,4 +1,4 @@
-//! Where a model's experts can be computed now, summed up for readiness and routes. Pure.
+//! Summarizes where a model's experts can be computed now, for readiness and routing. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use coel_store::{ExpertId, NodeId, Placement, Precision};
 
 use crate::budget::ExpertSizes;
 
-/// What this node holds, and what it knows of the others.
+/// This node's experts, and the liveness of the other members.
 pub(super) struct Hosts<'a> {
     pub own: NodeId,
     pub held: &'a BTreeMap<ExpertId, Precision>,
@@ -19,7 +19,7 @@ pub(super) struct Hosts<'a> {
 /// The experts of one layer.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Layer {
-    /// How many are computed at each precision, and their bytes, by host. `None` is this node.
+    /// The count and bytes of experts, by host and precision. `None` is this node.
     pub hosted: BTreeMap<(Option<NodeId>, Precision), (usize, u64)>,
     pub paged_bytes: u64,
     pub missing: usize,
@@ -27,7 +27,7 @@ pub(crate) struct Layer {
 
 #[derive(Debug, Default)]
 pub(crate) struct Coverage {
-    /// How many placed experts have no live replica.
+    /// The number of placed experts without a live replica.
     pub absent: usize,
     /// Those of them that no live node is loading either, with their holders.
     pub lost: BTreeMap<ExpertId, Vec<NodeId>>,

@@ -1,10 +1,12 @@
-//! Which blobs may be discarded when the disk budget needs room. Pure.
+//! Chooses the blobs to discard when the disk budget needs space. Pure.
 //!
-//! Owns [`to_discard`]. Invariants: no blob goes that this node serves or was assigned, that another node is to fetch (or to slice) while
-//! nobody else serves it, or that every member needs; blobs that others have go before last copies. It sees ids and lengths and does not
-//! delete anything. A pending layout counts like the present one, and the last copy of a trunk part never goes.
+//! [`to_discard`] sees only ids and sizes, and deletes nothing. It never chooses a blob that this node serves or is
+//! assigned, that every member needs, or that another node has yet to fetch or slice while no other serves it. Blobs
+//! that peers have are discarded before last copies. A pending layout counts like the current one, and the last copy of
+//! a trunk part is always kept.
 //!
-//! The caller leaves a ladder's blobs to [eviction](crate::mesh::disk), because the placement does not tell which rungs a disk has.
+//! The caller leaves a ladder's blobs to [eviction](crate::mesh::disk), because the placement does not tell which rungs
+//! a disk has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,46 +19,47 @@ use coel_store::{
 use super::HeldExperts;
 use super::roles::Role;
 
-/// What has to be known of a node and of the others to judge its blobs.
+/// The state of a node and its peers that decides which blobs it may discard.
 pub struct DiskView<'a> {
     /// The model that is served.
     pub model: ModelId,
     /// Its blobs.
     pub manifest: &'a Manifest,
-    /// Who holds what.
+    /// The placement of its experts.
     pub placement: Option<&'a Placement>,
     /// Its layers.
     pub spec: &'a ModelSpec,
-    /// Who runs which of them, now and next.
+    /// Its current and pending stages.
     pub deployment: &'a Deployment,
-    /// The node that needs room.
+    /// The node that needs space.
     pub node: NodeId,
-    /// At which precision it holds the whole trunk under a layout without stages; `None` if it is too small for that.
+    /// The precision of the node's whole trunk under a layout without stages. `None` if the node is too small for that.
     pub trunk: Option<Precision>,
-    /// What it serves.
+    /// The experts that the node serves.
     pub held: &'a HeldExperts,
-    /// The other members that are there.
+    /// The other members that are up.
     pub there: BTreeSet<NodeId>,
     /// Whether one of these has every blob.
     pub complete: bool,
-    /// Whether blobs of another model are being made.
+    /// Whether another model's blobs are being written.
     pub importing: bool,
-    /// Whether a member is short of memory. Precision is then lowered only for a while, so last copies are needed again.
+    /// Whether a member is short of memory. Precision is then lowered only temporarily, so last copies will be needed
+    /// again.
     pub under_pressure: bool,
 }
 
-/// Why a blob may go; the first go first. A blob that must stay has none.
+/// The reason that a blob may be discarded, in the order of discarding. A blob that must stay has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
     /// It belongs to no registered model: the caller leaves out the files of the others.
     Foreign,
-    /// Others have it.
+    /// A peer has it.
     Elsewhere,
     /// No node holds the expert at a precision that it is part of. It is the last copy; the checkpoint still has it.
     Unused,
 }
 
-/// Blobs of `files` that may go, enough to free `wanted_bytes`; as many as may where that is not enough.
+/// Chooses enough of `files` to free `wanted_bytes`, or all that may be discarded if those do not suffice.
 pub fn to_discard(view: &DiskView<'_>, files: &[(BlobId, u64)], wanted_bytes: u64) -> Vec<BlobId> {
     let reasons = view.reasons();
     let reason = |id: &BlobId| match reasons.get(id) {
@@ -64,7 +67,7 @@ pub fn to_discard(view: &DiskView<'_>, files: &[(BlobId, u64)], wanted_bytes: u6
         None => (!view.importing).then_some(Reason::Foreign),
     };
     let mut may_go: Vec<_> = files.iter().filter_map(|(id, bytes)| Some((reason(id)?, *bytes, *id))).collect();
-    // The largest first: fewer of them.
+    // Largest first, so that fewer blobs are discarded.
     may_go.sort_by_key(|&(reason, bytes, id)| (reason, std::cmp::Reverse(bytes), id));
     let mut freed = 0;
     let enough = may_go.into_iter().take_while(|(_, bytes, _)| {
@@ -76,11 +79,11 @@ pub fn to_discard(view: &DiskView<'_>, files: &[(BlobId, u64)], wanted_bytes: u6
 }
 
 impl DiskView<'_> {
-    /// Of every blob of the model why it may go, if it may.
+    /// For every blob of the model, the reason that it may be discarded, if any.
     fn reasons(&self) -> BTreeMap<BlobId, Option<Reason>> {
         let mut reasons = BTreeMap::new();
         let mut judge = |id: BlobId, reason: Option<Reason>| {
-            // One content may be several blobs' of the model: the best reason to stay counts.
+            // Identical parts share a blob, so the most conservative verdict wins.
             let found = reasons.entry(id).or_insert(reason);
             *found = found.zip(reason).map(|(a, b)| a.max(b));
         };
@@ -117,7 +120,7 @@ impl DiskView<'_> {
         let mut stages = layouts.clone().flatten().chain(running());
         let is_needed = stages.any(|(slot, stage)| slot.node == self.node && loads(stage))
             || (self.trunk.is_some_and(is_in) && layouts.any(BTreeMap::is_empty));
-        // At which precision others hold the whole trunk is not in the log, so they do not count.
+        // The log does not have the precision of other nodes' whole trunks, so those do not count.
         let is_elsewhere =
             self.complete || running().any(|(slot, stage)| self.there.contains(&slot.node) && loads(stage));
         (!is_needed && is_elsewhere).then_some(Reason::Elsewhere)
@@ -144,7 +147,7 @@ impl DiskView<'_> {
         if others().any(|(_, replica)| slice.is_part_of(replica.precision)) {
             return None;
         }
-        // Slices that are still to come may have to be made of this.
+        // Slices that are not ready yet may have to be made from this blob.
         let to_come = || nodes.values().any(|replica| replica.ready != Some(replica.precision));
         if slice == Slice::Exact && !self.complete && to_come() {
             return None;
@@ -192,7 +195,7 @@ mod tests {
 
     const NAMES: [&str; 5] = ["head", "0.0", "0.1", "0.2", "0.3"];
 
-    /// Every blob of the manifest, as files, and one that is not of it.
+    /// Every blob of the manifest as a file, plus the manifest itself and a foreign blob.
     fn files() -> Vec<(BlobId, u64)> {
         let all = NAMES.map(slices).into_iter().flat_map(|slices| slices.blobs().cloned().collect::<Vec<_>>());
         let model = [(BlobId([9; 32]), 3), (BlobId::of(b"another model's"), 7)];
@@ -205,8 +208,9 @@ mod tests {
         ids.iter().map(|id| all.iter().find(|name| BlobId::of(name.as_bytes()) == *id).unwrap().clone()).collect()
     }
 
-    /// Node 1 was given 0.0 at Q8 and serves it at Q4, and serves 0.1 exactly though that was taken from it. Node 2 serves 0.1 and
-    /// is to get 0.2 at Q4; nobody else has that. 0.3 was given to nobody that is there.
+    /// Node 1 is assigned 0.0 at Q8 and serves it at Q4. It also still serves 0.1, which it is no longer assigned, at
+    /// exact precision. Node 2 serves 0.1, and is the only node assigned 0.2, at Q4. 0.3 is assigned only to a node
+    /// that is down.
     fn placement() -> Placement {
         let replica = |precision, ready| Replica { precision, ready };
         let (q4, q8, exact) = (Precision::Q4, Precision::Q8, Precision::Exact);
@@ -255,8 +259,8 @@ mod tests {
 
     #[test]
     fn what_is_needed_here_or_awaited_elsewhere_stays() {
-        // So do exact weights of which slices are still to be made.
-        // Of the trunk the other slices stay too: who else needs them is not known.
+        // Exact weights that still have to be sliced are kept too, and so are the trunk's other slices, because it is
+        // not known which nodes need them.
         let may_go = ["another model's", "0.1 base", "0.1 refine", "0.3 base", "0.2 refine", "0.3 refine"];
         let found = check(|_| (), u64::MAX);
         assert_eq!(found[..3], may_go[..3], "others have them");

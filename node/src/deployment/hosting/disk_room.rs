@@ -1,4 +1,4 @@
-//! Keeps the disk within its budget: discards blobs that this node was not assigned, where it is to keep others.
+//! Keeps the disk within its budget, by discarding unassigned blobs when others need the space.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,22 +23,22 @@ use crate::mesh::census::Census;
 use crate::mesh::disk::{Disk, STEPS};
 use coel_transfer::fetch::FETCHES_MAX;
 
-/// Parts that are fetched at once where the disk has a bound: each needs room.
+/// Concurrent part downloads under a disk budget. Each needs its own space.
 const FETCHES_IN_ROOM_MAX: usize = 16;
 
 impl HostingHandles {
-    /// How many parts are fetched at once.
+    /// The maximum number of concurrent part downloads.
     pub(super) fn fetches_max(&self) -> usize {
         if self.blobs.usage().budget_bytes.is_some() { FETCHES_IN_ROOM_MAX } else { FETCHES_MAX }
     }
 
-    /// Whether the disk has so little room that experts are to be fetched one by one, each making room for the next.
+    /// Whether the disk is so full that experts must be fetched one at a time, each freeing space for the next.
     pub(super) fn disk_is_tight(&self, bytes: u64) -> bool {
         self.blobs.usage().room_bytes().is_some_and(|room| room < bytes * FETCHES_IN_ROOM_MAX as u64)
     }
 
-    /// Makes room for `bytes` more, as far as something may be discarded. With 0 bytes, it makes room only where the blobs that lie here
-    /// exceed the budget, because a smaller one was given.
+    /// Frees space for `bytes` more, as far as blobs may be discarded. With 0 bytes, it only trims a disk that exceeds
+    /// its budget, as after the budget was lowered.
     pub(super) async fn make_disk_room(&self, meta: &ModelMeta, bytes: u64) {
         self.discard_weights(meta, bytes, false).await;
         let usage = self.blobs.usage();
@@ -55,8 +55,8 @@ impl HostingHandles {
         Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
     }
 
-    /// Like [`Self::make_disk_room`] without touching adapters, and if `spares_last_copies`, without losing weights that no other
-    /// node has. Other models never lose theirs.
+    /// Like [`Self::make_disk_room`] without touching adapters, and if `spares_last_copies`, without losing weights
+    /// that no other node has. Other models never lose theirs.
     pub(super) async fn discard_weights(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool) {
         let disk = self.disk();
         if !disk.lacks(bytes) {
@@ -76,7 +76,7 @@ impl HostingHandles {
         {
             return;
         }
-        // What a load needs comes before replicas, and last copies do too.
+        // Both a load and last copies take precedence over spare disk replicas.
         self.discard_own(meta, bytes, true, Arc::default()).await;
         disk.make_room(Some(model), bytes).await;
         self.evict_own(meta, bytes, is_protected).await;
@@ -94,7 +94,7 @@ impl HostingHandles {
             && placed.all(|(expert, replica)| held.get(&expert).is_some_and(|at| *at <= replica.precision))
     }
 
-    /// Evicts those spare blobs of this model that `may_go` and are not served.
+    /// Evicts this model's spare blobs that match `may_go` and are not being served.
     async fn evict_own(&self, meta: &ModelMeta, bytes: u64, may_go: impl Fn(&Evictable) -> bool) {
         let manifest = self.registry.get(meta.id).as_deref().unwrap_or(meta).manifest.clone();
         let (model, nesting, mut served) = (meta.id, Nesting::of(&manifest), BTreeSet::new());
@@ -116,7 +116,7 @@ impl HostingHandles {
         self.disk().evict(move |other| other == model, bytes, |blob| may_go(blob) && !served.contains(&blob.id)).await;
     }
 
-    /// Discards blobs of this model, and of none, except for the replicas of `census`.
+    /// Discards blobs that belong to this model or to no model, except for the replicas in `census`.
     async fn discard_own(&self, meta: &ModelMeta, bytes: u64, spares_last_copies: bool, census: Arc<Census>) {
         let usage = self.blobs.usage();
         let Some(budget) = usage.budget_bytes.filter(|&budget| usage.used_bytes + bytes > budget) else {
@@ -126,7 +126,7 @@ impl HostingHandles {
         let (is_slicing, is_unsliced) = (self.view.lacks_any_slices(), self.view.lacks_slices(meta.id));
         let model = meta.id;
         let manifest = self.registry.get(model).as_deref().unwrap_or(meta).manifest.clone();
-        // Judging the blobs looks at all of them, so a large model makes room for many experts at once.
+        // Choosing blobs scans all of them, so a large model frees space for many experts at once.
         let frees_ahead = spares_last_copies && manifest.experts.len() > FEW_EXPERTS;
         let bytes = bytes + if frees_ahead { budget / STEPS } else { 0 };
         let (view, blobs, imports) = (self.view.clone(), self.blobs.clone(), self.imports.clone());
@@ -171,7 +171,7 @@ impl HostingHandles {
             let mut gone = 0;
             for id in going.iter().filter(|id| !blobs.is_marked(id)) {
                 match blobs.discard(id) {
-                    // It is arriving.
+                    // It is being downloaded.
                     Err(BlobError::Busy { .. }) => {}
                     discarded => {
                         discarded?;

@@ -1,14 +1,14 @@
-//! Has routers prefer the experts that this node holds, where people asked for it.
+//! Biases the routers towards the experts that this node holds, if the user has enabled that.
 //!
-//! Owns nothing: it tells the engine what is held whenever that changes. It does not know what the preference costs answers
-//! (docs/design/placement.md).
+//! It passes the held set to the engines whenever that changes. See docs/design/placement.md for the cost in quality.
 
 use coel_model::nn::router::GateBias;
 use tokio::select;
 
 use super::Loaded;
 
-/// Keeps the engine informed until the node stops. Strengths are by layer; the last one holds for all others too.
+/// Updates the engines until the node stops. `strengths` is indexed by layer, and its last value applies to all later
+/// layers.
 pub async fn follow(loaded: Loaded, strengths: Vec<f32>) {
     let (mut models, mut held) = (loaded.model_changes(), loaded.batches());
     loop {

@@ -1,7 +1,7 @@
-//! Which of a model's blobs are on this disk. All of them are examined only after a change.
+//! Tracks which of a model's blobs are on this disk. A full scan runs only after a change.
 //!
-//! The store announces its own changes. Those of other programs are found by a rotating sample that is spread over the model, so
-//! a moved checkpoint or a deleted folder shows in the next one. Every read verifies its blob regardless.
+//! The store announces its own changes. Those of other programs are found by a rotating sample that is spread over the
+//! model, so a moved checkpoint or a deleted folder shows in the next one. Every read verifies its blob regardless.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

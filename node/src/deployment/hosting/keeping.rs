@@ -1,5 +1,7 @@
-//! What a node does for a registered model whether or not it is loaded: it knows the model's files and origin, and tells the
-//! mesh what it has of the weights and how much disk the model may use.
+//! The background tasks of a registered model, whether or not it is loaded.
+//!
+//! They keep the model's files and origin current, and advertise which weights this node has and how much disk the
+//! model may use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +17,9 @@ use crate::base::system::run_blocking;
 use crate::base::{beat, scale};
 use crate::catalog::registry::{ModelMeta, RegistryError};
 
-/// The least time between two looks at a disk that keeps changing.
+/// The minimum interval between two scans of a disk that keeps changing.
 const PERIOD: Duration = Duration::from_secs(2);
-/// How often it is examined anyway: checkpoints and free space come and go unnoticed.
+/// The interval between scans without a notification, because checkpoints and free space change unannounced.
 const RECHECK: Duration = Duration::from_secs(30);
 /// The first pause after the model's files could not be fetched.
 const RETRY: Duration = Duration::from_millis(100);
@@ -95,7 +97,7 @@ impl HostingHandles {
     async fn measure_space(&self, meta: &ModelMeta, found: &Arc<Found>) {
         let (blobs, scan, manifest) = (self.blobs.clone(), found.clone(), meta.manifest.clone());
         let (held, missing) = run_blocking(move || scan.held_and_missing_bytes(&manifest)).await;
-        // Counting what other models can give up takes a question to every peer.
+        // Counting what other models can evict requires a query to every peer.
         let free = match blobs.space_bytes(0) {
             free if free / 2 >= missing => free,
             _ => self.disk().space_for(Some(meta.id)).await,
@@ -138,7 +140,8 @@ impl HostingHandles {
         }
     }
 
-    /// What may be evicted depends on the peers' disks. They are asked only after something has changed.
+    /// Keeps the disk offer current. Evictable space depends on the peers' disks, which are queried only after a
+    /// change.
     async fn keep_disk_offer(&self, model: ModelId) {
         if self.limits.disk_bytes.is_none() {
             return;

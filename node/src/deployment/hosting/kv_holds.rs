@@ -1,7 +1,7 @@
 //! The KV cache that running requests were promised, so that a smaller share does not take it from them.
 //!
-//! Before a pool shrinks, hosting sets a ceiling for new requests and waits for the holds above it. The wait ends, because no new
-//! hold exceeds the ceiling.
+//! Before a pool shrinks, hosting sets a ceiling for new requests and waits for the holds above it. The wait ends,
+//! because no new hold exceeds the ceiling.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(crate) struct KvHold {
 }
 
 impl KvHolds {
-    /// Holds all that a new request may have.
+    /// Takes a hold on the most tokens that a new request may have.
     pub fn hold(&self) -> KvHold {
         let mut id = 0;
         self.0.send_modify(|holds| {
@@ -47,12 +47,12 @@ impl KvHolds {
         KvHold { id, holds: self.0.clone() }
     }
 
-    /// How many of a pool's `tokens` a new request may have.
+    /// The part of a pool's `tokens` that a new request may have.
     pub fn limit(&self, tokens: usize) -> usize {
         self.0.borrow().limit(tokens)
     }
 
-    /// Limits new requests to the next size of the device's pool, or ends that.
+    /// Limits new requests to the next size of the device's pool. `None` lifts the limit.
     pub fn set_ceiling(&self, device: u8, tokens: Option<usize>) {
         self.0.send_if_modified(|holds| {
             match tokens {
@@ -72,7 +72,7 @@ impl KvHolds {
         let _ = self.0.subscribe().wait_for(|holds| holds.tokens.values().all(|held| *held <= tokens)).await;
     }
 
-    /// Waits until the holds of this moment are dropped.
+    /// Waits until all holds that exist now are dropped.
     pub async fn until_present_ended(&self) {
         let later = self.0.borrow().next_id;
         let _ = self.0.subscribe().wait_for(|holds| holds.tokens.range(..later).next().is_none()).await;
@@ -80,12 +80,12 @@ impl KvHolds {
 }
 
 impl KvHold {
-    /// How many of a pool's `tokens` this request may have.
+    /// The part of a pool's `tokens` that this request may have.
     pub fn limit(&self, tokens: usize) -> usize {
         self.holds.borrow().tokens.get(&self.id).map_or(tokens, |held| tokens.min(*held))
     }
 
-    /// The request can reach at most `tokens`.
+    /// Sets the hold to `tokens`, the most that the request can reach.
     pub fn set(&self, tokens: usize) {
         self.holds.send_modify(|holds| _ = holds.tokens.insert(self.id, tokens));
     }

@@ -1,7 +1,7 @@
-//! The model that is loaded on this node: the engine of each device, the experts they hold, the memory being loaded, and how far that is.
+//! The state of a loaded model on this node: its engines, their experts, memory reservations and load progress.
 //!
-//! Owns [`Loaded`]. Hosting alone changes it; everybody else reads. Invariants: an expert is among the held ones only while the engine
-//! has it; experts on disk are among the held ones too.
+//! Only hosting changes [`Loaded`], and everything else reads it. An expert is listed as held only while an engine has
+//! it, in memory or paged from disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -29,14 +29,14 @@ use crate::config::Limits;
 use crate::mesh::MeshView;
 use crate::placement::SpeedReport;
 
-/// A model with one device's engine: the trunk of the engine's layers is loaded, experts come and go.
+/// A model with one device's engine. The trunk of the engine's layers is loaded, while its experts may change.
 #[derive(Clone)]
 pub struct LoadedModel {
     /// The model.
     pub meta: Arc<ModelMeta>,
-    /// Where it computes.
+    /// The device's engine.
     pub engine: Engine,
-    /// At which precision the trunk is loaded.
+    /// The precision of the loaded trunk.
     pub trunk: Precision,
 }
 
@@ -46,8 +46,8 @@ impl LoadedModel {
         !self.engine.layers().is_empty()
     }
 
-    /// Kernel class and precisions of what is computed here, as told to other homes: `cpu/avx512/exact`, or
-    /// `cpu/avx512/q4+q8` where experts of both took part.
+    /// The kernel class to report to other homes for these precisions: `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if
+    /// experts of both took part.
     pub fn class(&self, precisions: &BTreeSet<Precision>) -> String {
         let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
         format!("{}/{}", self.engine.class(), names.join("+"))
@@ -83,17 +83,17 @@ fn device_of(engines: &BTreeMap<u8, Hosted>, layer: u16) -> u8 {
     engines.values().find(runs).map_or(0, |model| model.device)
 }
 
-/// Experts that are held, and at which precision.
+/// The held experts and their precisions.
 pub type HeldExperts = BTreeMap<ExpertId, Precision>;
 
-/// How far this node is with what it was assigned.
+/// This node's progress in loading its assigned weights.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LoadProgress {
     /// Bytes of the assigned blobs.
     pub bytes_assigned: u64,
-    /// Of them, bytes held and verified.
+    /// The bytes of those blobs that are held and verified.
     pub bytes_held: u64,
-    /// A fault that waiting alone does not mend.
+    /// A fault that waiting alone does not fix.
     pub problem: Option<String>,
 }
 
@@ -109,11 +109,11 @@ pub struct Released {
     pub prefix_cache_bytes: u64,
 }
 
-/// What is loaded here. Cloning is cheap; all clones are the same node's.
+/// A handle to the loaded state of one model. Cloning is cheap, and all clones share the state.
 #[derive(Clone, Default)]
 pub struct Loaded(Arc<Inner>);
 
-/// A [`Loaded`] that does not keep the engine alive. What the engine itself calls has one of these.
+/// A [`Loaded`] that does not keep the engine alive. The engine's own callbacks use it to avoid a reference cycle.
 #[derive(Clone)]
 pub struct WeakLoaded(Weak<Inner>);
 
@@ -122,13 +122,13 @@ type CoverageInputs = (u64, Version<MeshState>, Option<Version<ModelMeta>>, [BTr
 
 #[derive(Default)]
 struct Inner {
-    /// The first of `engines`. Its subscribers hear of changes to any of them.
+    /// The first of `engines`. Its subscribers are notified of changes to any of them.
     model: watch::Sender<Option<LoadedModel>>,
     engines: watch::Sender<BTreeMap<u8, Hosted>>,
     /// The stages that routes may use.
     running: watch::Sender<BTreeMap<u8, RunningStage>>,
     held: watch::Sender<Arc<HeldExperts>>,
-    /// Of the held experts, those on disk, which are in memory by turns.
+    /// The held experts that are paged from disk.
     paged: watch::Sender<Arc<BTreeSet<ExpertId>>>,
     batches: watch::Sender<Batches>,
     coverage: Memo<CoverageInputs, Coverage>,
@@ -137,9 +137,9 @@ struct Inner {
     progress: watch::Sender<LoadProgress>,
     released: watch::Sender<Released>,
     budgets: watch::Sender<BTreeMap<u8, Budget>>,
-    /// The budgets of all devices before the share changed, until the model keeps to the new ones.
+    /// The total budget before the share changed, kept until the model is within the new one.
     former: watch::Sender<Option<Limits>>,
-    /// The most that each device's ledger has been since its engine started.
+    /// The peak of each device's ledger since its engine started.
     peaks: watch::Sender<BTreeMap<u8, u64>>,
     /// `None` until hosting has first had a lease.
     share_bytes: watch::Sender<Option<u64>>,
@@ -154,18 +154,18 @@ struct Inner {
 // `Loaded` was released as unwind safe. The adapters' async locks guard no data that a panic could leave inconsistent.
 impl std::panic::RefUnwindSafe for Inner {}
 
-/// What outlasts the engines, so that the next load need not find it out again.
+/// Results that outlive the engines, so that the next load can reuse them.
 #[derive(Clone, Default)]
 pub(super) struct Remembered {
-    /// What was measured of each device, by its position in `--device`.
+    /// The benchmark of each device, by its position in `--device`.
     pub speeds: BTreeMap<u8, Benchmark>,
     pub trunk: Option<LastTrunk>,
-    /// What the precisions in both stand for.
+    /// The rungs that the precisions in the other fields refer to.
     pub rungs: Rungs,
 }
 
 impl WeakLoaded {
-    /// What is loaded; `None` once the node is ending.
+    /// Returns `None` once the node is shutting down.
     pub fn upgrade(&self) -> Option<Loaded> {
         self.0.upgrade().map(Loaded)
     }
@@ -177,7 +177,7 @@ impl Loaded {
         Self(Arc::new(Inner { wire, is_gate_biased, ..Inner::default() }))
     }
 
-    /// How this node was told to round its expert calls.
+    /// The wire mode that this node is configured to use for its expert calls.
     pub(crate) fn wire(&self) -> WireMode {
         self.0.wire
     }
@@ -187,7 +187,7 @@ impl Loaded {
         self.0.is_gate_biased
     }
 
-    /// Tells when a KV pool has been resized, or a device measured again.
+    /// Notifies when a KV pool has been resized, or a device measured again.
     pub(crate) fn profile_changes(&self) -> watch::Receiver<()> {
         self.0.profiles.subscribe()
     }
@@ -223,7 +223,7 @@ impl Loaded {
         *self.0.share_bytes.borrow()
     }
 
-    /// The model keeps within `bytes`.
+    /// Records that the model is now within a share of `bytes`.
     pub(super) fn set_share_bytes(&self, bytes: u64) {
         self.0.share_bytes.send_replace(Some(bytes));
         self.0.former.send_replace(None);
@@ -243,7 +243,7 @@ impl Loaded {
         &self.0.kv_holds
     }
 
-    /// How fast the engine of `device` computes, or how fast the device was when an earlier engine measured it.
+    /// The measured speed of the engine on `device`, or else the device's speed in an earlier engine's benchmark.
     pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
         let at_work = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
         at_work.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.offer.speed)
@@ -262,7 +262,8 @@ impl Loaded {
         self.0.remembered.send_modify(note);
     }
 
-    /// The most that the device's ledger has been at any call of this. A GPU keeps the memory of what was dropped.
+    /// The peak of the device's ledger over all calls of this function. A GPU does not return the memory of dropped
+    /// weights.
     pub(super) fn peak_bytes(&self, device: u8) -> u64 {
         let now = self.0.engines.borrow().get(&device).map_or(0, |model| model.engine.memory().total());
         let peak = now.max(self.0.peaks.borrow().get(&device).copied().unwrap_or(0));
@@ -270,8 +271,8 @@ impl Loaded {
         peak
     }
 
-    /// The devices that hold weights, which are the first and those with layers. Each has the limits of its ledger, and its engine
-    /// once that is loaded. Empty until the budgets are settled.
+    /// The devices that hold weights, which are the first and those with layers. Each has the limits of its ledger, and
+    /// its engine once that is loaded. Empty until the budgets are settled.
     pub(crate) fn in_use(&self) -> Vec<(Limits, Option<Engine>)> {
         let (budgets, engines) = (self.0.budgets.borrow().clone(), self.0.engines.borrow());
         let used =
@@ -284,7 +285,8 @@ impl Loaded {
         self.0.budgets.send_replace((0..).zip(budgets).collect());
     }
 
-    /// The same for running engines. The former budgets are [granted](Self::granted) until [`Self::set_share_bytes`].
+    /// Replaces the budgets of running engines. The former budgets are [granted](Self::granted) until
+    /// [`Self::set_share_bytes`].
     pub(super) fn change_budgets(&self, budgets: Vec<Budget>) {
         let former = self.granted();
         self.0.former.send_replace(former);
@@ -380,17 +382,17 @@ impl Loaded {
         self.0.held.subscribe()
     }
 
-    /// The same changes, a few times for each action of hosting and at its end.
+    /// Changes of the held experts, coalesced to a few for each hosting action and one at its end.
     pub(crate) fn batches(&self) -> watch::Receiver<Batches> {
         self.0.batches.subscribe()
     }
 
-    /// An action that changes this many experts begins, or with 0 ends.
+    /// Marks the start of an action that changes this many experts. 0 marks its end.
     pub(super) fn set_moving(&self, experts: usize) {
         self.0.batches.send_if_modified(|batches| batches.set_moving(experts));
     }
 
-    /// Where the experts of the view's model are, as of the latest [batch](Self::batches).
+    /// The coverage of the view's model, as of the latest [batch](Self::batches).
     pub(crate) fn coverage(&self, view: &MeshView, state: &Arc<MeshState>) -> Arc<Coverage> {
         let (batch, meta) = (self.0.batches.borrow().number, state.default.and_then(|id| view.model_meta(id)));
         let inputs = (batch, Version::of(state), meta.as_ref().map(Version::of), [view.down(), view.unheard()]);
@@ -409,7 +411,7 @@ impl Loaded {
         self.0.paged.borrow().clone()
     }
 
-    /// How far the node is.
+    /// The current load progress.
     pub fn progress(&self) -> LoadProgress {
         self.0.progress.borrow().clone()
     }
@@ -419,7 +421,7 @@ impl Loaded {
         self.0.progress.subscribe()
     }
 
-    /// What was freed under memory pressure.
+    /// The memory freed under pressure so far.
     pub fn released(&self) -> Released {
         *self.0.released.borrow()
     }
@@ -446,7 +448,7 @@ impl Loaded {
         &self.0.reservations
     }
 
-    /// The device's trunk is loaded.
+    /// Publishes a device's engine once its trunk is loaded.
     pub(super) fn set_model(&self, model: Hosted) {
         self.0.engines.send_modify(|engines| _ = engines.insert(model.device, model));
         let first = self.0.engines.borrow().get(&0).map(Hosted::model);
@@ -466,7 +468,7 @@ impl Loaded {
         self.0.model.send_replace(None);
     }
 
-    /// The engine holds the expert in memory.
+    /// Records that the engine holds the expert in memory.
     pub(super) fn add(&self, expert: ExpertId, precision: Precision) {
         self.0.held.send_modify(|held| {
             Arc::make_mut(held).insert(expert, precision);
@@ -475,7 +477,7 @@ impl Loaded {
         self.0.batches.send_if_modified(Batches::add);
     }
 
-    /// The engine holds the expert on disk.
+    /// Records that the engine pages the expert from disk.
     pub(super) fn add_paged(&self, expert: ExpertId, precision: Precision) {
         self.set_paged(expert, true);
         self.0.held.send_modify(|held| {
@@ -484,7 +486,7 @@ impl Loaded {
         self.0.batches.send_if_modified(Batches::add);
     }
 
-    /// The engine no longer holds the expert, or is about to drop it.
+    /// Records that the engine has dropped the expert, or is about to.
     pub(super) fn remove(&self, expert: ExpertId) {
         self.0.held.send_modify(|held| {
             Arc::make_mut(held).remove(&expert);
@@ -504,7 +506,7 @@ impl Loaded {
         });
     }
 
-    /// Bytes assigned to this node, and bytes of them held.
+    /// Sets the bytes assigned to this node, and how many of them it holds.
     pub(super) fn set_bytes(&self, assigned: u64, held: u64) {
         self.0.progress.send_if_modified(|progress| {
             let before = (progress.bytes_assigned, progress.bytes_held);
@@ -513,7 +515,7 @@ impl Loaded {
         });
     }
 
-    /// The fault that waiting alone does not mend; `None` where there is none.
+    /// Sets or clears the fault that waiting alone does not fix.
     pub(super) fn set_problem(&self, problem: Option<String>) {
         self.0.progress.send_if_modified(|progress| {
             let news = progress.problem != problem;

@@ -1,9 +1,10 @@
-//! Follows the deployment: gets the layers and experts that this node was assigned, loads them, and drops what it no longer holds.
-//! [`claims`] reports what is ready.
+//! Follows the deployment: gets the layers and experts that this node was assigned, loads them, and drops what it no
+//! longer holds. [`claims`] reports what is ready.
 //!
-//! The pure [`machine`] decides roles, budgets, the trunk's precision, the KV pool and paging. The [`driver`] carries its actions out.
-//! Each loaded model has one of each, and the [`broker`] keeps their memory within the node's budget. The weights for a change of
-//! layout are downloaded beforehand ([`prefetch`]). A ladder's [`ranges`] get their hashes at their first download.
+//! The pure [`machine`] decides roles, budgets, the trunk's precision, the KV pool and paging. The [`driver`] carries
+//! its actions out. Each loaded model has one of each, and the [`broker`] keeps their memory within the node's budget.
+//! The weights for a change of layout are downloaded beforehand ([`prefetch`]). A ladder's [`ranges`] get their hashes
+//! at their first download.
 //!
 //! Invariants: nothing is held unverified, and loading never waits for the log.
 
@@ -70,47 +71,48 @@ use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
 use coel_transfer::fetch::{FetchError, Fetcher};
 
-/// How often the bytes that have arrived are counted.
+/// The interval at which download progress is counted.
 const COUNT_PERIOD: Duration = Duration::from_millis(500);
-/// Experts that are dropped or paged together. The engine takes this many jobs between two layers, which are long during a prompt.
+/// Experts that are dropped or paged together. The engine takes this many jobs between two layers, which are long
+/// during a prompt.
 const ENGINE_JOBS: usize = 16;
 
-/// What hosting needs of the node.
+/// The node handles that hosting uses.
 #[derive(Clone)]
 pub struct HostingHandles {
-    /// What the node may take.
+    /// The node's resource limits.
     pub limits: Limits,
-    /// Where it computes.
+    /// The device to compute on.
     pub device: Device,
-    /// Compute after other programs.
+    /// Whether compute threads run at low CPU priority.
     pub low_priority: bool,
     /// The mesh.
     pub view: MeshView,
-    /// Models without tensors.
+    /// The metadata of known models.
     pub registry: ModelRegistry,
-    /// Weights on disk.
+    /// The blob store on disk.
     pub blobs: Arc<Blobs>,
-    /// Weights from peers.
+    /// Downloads weights.
     pub fetcher: Fetcher,
-    /// Parts of the model, made here or fetched.
+    /// Slices or fetches the model's parts.
     pub parts: PartStore,
-    /// What this node offers the mesh.
+    /// This node's offer to the mesh.
     pub offer: OwnOffer,
-    /// What is loaded here; hosting alone changes it.
+    /// The loaded state, which only hosting changes.
     pub loaded: Loaded,
-    /// Whether blobs of another model are being made.
+    /// The running imports, which write blobs that no manifest lists yet.
     pub imports: Imports,
-    /// Where the model came from, if that was the cloud.
+    /// The cloud origins of models.
     pub cloud: CloudModels,
-    /// What this home's tokens need.
+    /// The experts that this home's tokens were routed to.
     pub traffic: OwnTraffic,
-    /// What this node counts.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
-    /// How the node ends.
+    /// Stops the node, or marks it as leaving.
     pub lifecycle: Lifecycle,
-    /// This node was admitted in this run of its process.
+    /// Whether this node joined the mesh during this run of its process.
     pub newcomer: bool,
-    /// Where the engine gets the outputs of experts that are not held here.
+    /// The engine's source for the outputs of experts that are not held here.
     pub remote_experts: Arc<dyn ExpertSource>,
     /// Most rows of one expert call, from hidden size and experts per token.
     pub rows_max: fn(usize, usize) -> usize,
@@ -119,7 +121,7 @@ pub struct HostingHandles {
 /// The source of remote experts for an engine that runs these layers.
 pub(crate) type SourceFor = Box<dyn Fn(Range<usize>) -> Arc<dyn ExpertSource> + Send + Sync>;
 
-/// What hosting needs besides its [`HostingHandles`].
+/// Hosting's configuration besides its [`HostingHandles`].
 pub(crate) struct Settings {
     /// For the node as a whole.
     pub request: Request,
@@ -134,7 +136,7 @@ pub(crate) struct Settings {
     pub broker: Broker,
 }
 
-/// Why a pass stopped short.
+/// An error that ends a hosting pass early.
 #[derive(Debug, thiserror::Error)]
 pub enum HostingError {
     #[error(transparent)]
@@ -156,7 +158,7 @@ pub enum HostingError {
 }
 
 impl HostingError {
-    /// A load error of `what`.
+    /// An error that says why `what` cannot be loaded.
     fn load(what: impl Into<String>, why: impl ToString) -> Self {
         Self::Load { what: what.into(), why: why.to_string() }
     }
@@ -196,7 +198,7 @@ impl HostingHandles {
         known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
     }
 
-    /// The verified bytes that have arrived of a blob.
+    /// The verified bytes of a blob that have been received.
     fn arrived(&self, blob: &BlobId) -> u64 {
         self.fetcher.watch().arrived(blob).unwrap_or(0)
     }

@@ -20,7 +20,8 @@ pub(crate) struct DiskProgress {
 }
 
 impl HostingHandles {
-    /// Fetches what is missing of `parts` within the quota, and verifies all of them. They stay until the result is dropped.
+    /// Fetches what is missing of `parts` within the quota, and verifies all of them. They stay until the result is
+    /// dropped.
     pub(crate) async fn keep_on_disk(
         &self,
         meta: &ModelMeta,

@@ -1,10 +1,10 @@
 //! Selects each engine's expert predictor, and keeps what the trained one learns in the data folder.
 //!
-//! An engine holds the trained predictor only while it offloads experts. Whenever it has less training than the file, as after a
-//! restart, the file is loaded. The file is a cache: one that is damaged is replaced.
+//! An engine holds the trained predictor only while it offloads experts. Whenever it has less training than the file,
+//! as after a restart, the file is loaded. The file is a cache: one that is damaged is replaced.
 //!
-//! Each model has its own files, because two models of one shape route differently. The first default model that a node hosts keeps
-//! the plain file name, as in a mesh of one model. The names of the others end in their ids.
+//! Each model has its own files, because two models of one shape route differently. The first default model that a node
+//! hosts keeps the plain file name, as in a mesh of one model. The names of the others end in their ids.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -26,11 +26,11 @@ use crate::mesh::MeshView;
 /// Ends the name of the file that says which model the files without an id belong to.
 const OWNER_SUFFIX: &str = "model";
 const POLL_PERIOD: Duration = Duration::from_millis(500);
-/// The file is written when the predictor has learned from so many more tokens, but not more often than this.
+/// The file is saved after this many new training tokens, and at most once per period.
 const SAVE_TOKENS: u64 = 64;
 const SAVE_PERIOD: Duration = Duration::from_secs(120);
 
-/// What is known of one device's file.
+/// The state of one device's file.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stored {
     /// The tokens that it was trained on; `None` before it was read.
@@ -45,7 +45,7 @@ enum Action {
 }
 
 impl Stored {
-    /// What to do for a predictor that has learned from `tokens`.
+    /// The action that is due for a predictor that has been trained on `tokens`.
     fn action(&self, tokens: u64, now: Instant) -> Option<Action> {
         match self.tokens.and_then(|stored| tokens.checked_sub(stored)) {
             None => Some(Action::Load),

@@ -1,6 +1,7 @@
 //! Downloads this node's part of a pending layout while the present one serves, and reports that to the log.
 //!
-//! It takes no memory, and only the disk space that the present layout leaves. What does not fit is fetched after the change.
+//! It takes no memory, and only the disk space that the present layout leaves. What does not fit is fetched after the
+//! change.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use super::{HostingError, HostingHandles, RETRY};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 
-/// How often a node that has just started checks whether it knows the model and its devices.
+/// The interval at which a starting node checks whether it knows the model and its devices.
 pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);
 
 impl HostingHandles {
@@ -120,7 +121,8 @@ impl HostingHandles {
         let all: u64 = missing.iter().map(|(_, bytes)| bytes).sum();
         self.make_disk_room(meta, all + reserved).await;
         let room = self.blobs.usage().room_bytes().map_or(u64::MAX, |room| room.saturating_sub(reserved));
-        // After the change, last copies could keep that room taken for good: experts move only once the trunks are loaded.
+        // After the change, last copies could occupy that space forever, because experts move only once the trunks are
+        // loaded.
         let trunk_bytes: u64 = missing.iter().filter(|(part, _)| part.expert.is_none()).map(|(_, bytes)| bytes).sum();
         let (_, is_elsewhere) = self.view.others(meta.id);
         if trunk_bytes > room && !is_elsewhere {

@@ -1,7 +1,7 @@
 //! Downloads pending ranges of a ladder from the cloud, once for the mesh, and records their hashes in the log.
 //!
-//! A node claims a group of neighboring parts among its live peers, and holds the claim until the hashes are committed. The
-//! next node to claim the group catches up with the log first, so it reads only what is still pending.
+//! A node claims a group of neighboring parts among its live peers, and holds the claim until the hashes are committed.
+//! The next node to claim the group catches up with the log first, so it reads only what is still pending.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use crate::config::Size;
 
 /// Parts that are claimed together. Each has two open files while it is downloaded.
 const GROUP_PARTS: usize = 32;
-/// How long a small model's downloads are gathered into one batch. Each batch makes every member look at every expert.
+/// The time for which a small model's downloads are gathered into one batch. Each batch makes every member scan every
+/// expert.
 const BATCH_PERIOD: Duration = Duration::from_secs(2);
 
 /// Pending parts of one rung, by their position in the manifest.
@@ -39,7 +40,8 @@ pub(super) struct Pending<'a> {
     pub entry: &'a BlobEntry,
 }
 
-/// The part at this rung, if it is pending. A local file's ranges do not count, because only their importer can read them.
+/// The part at this rung, if it is pending. A local file's ranges do not count, because only their importer can read
+/// them.
 pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision) -> Option<Pending<'a>> {
     let (trunk, experts) = meta.sizes.is_ladder().then_some((&meta.manifest.trunk, &meta.manifest.experts))?;
     let (index, slices) = match kind {
@@ -81,7 +83,8 @@ impl HostingHandles {
         }
     }
 
-    /// Downloads and records the first of `parts` that no peer is reading. If there are none, it waits a moment for the peers.
+    /// Downloads and records the first of `parts` that no peer is reading. If there are none, it waits a moment for the
+    /// peers.
     pub(super) async fn record_batch(
         &self,
         parts: &[(PartKind, Precision)],

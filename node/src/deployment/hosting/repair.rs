@@ -1,7 +1,7 @@
-//! Repairs blobs that were found damaged: by a peer, by a person's check, or by one before the node was started.
+//! Repairs blobs that were reported as damaged by a peer, by a user's check, or by a check before the node started.
 //!
-//! Owns [`follow`]. Anybody's word is only a reason to look: the blob is read and checked here, and what is bad of it is made again or
-//! fetched. A blob that is whole is not looked at again for a while, however often it is complained of.
+//! A report is not trusted: [`follow`] verifies the blob locally, and then slices or fetches it again if necessary. A
+//! blob is checked at most once a minute, however often it is reported.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,30 +20,30 @@ use crate::mesh::MeshView;
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::sources::Priority;
 
-/// Pause before it is asked again which model there is.
+/// The interval at which the registry is polled for a first model.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long a blob that was looked at is left alone.
+/// The minimum time between two checks of the same blob.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// What repairs need of the node.
+/// The node handles that repairs use.
 pub struct RepairHandles {
     /// The mesh.
     pub view: MeshView,
-    /// Models without tensors.
+    /// The metadata of known models.
     pub registry: ModelRegistry,
-    /// Weights from peers.
+    /// Downloads weights.
     pub fetcher: Fetcher,
-    /// Parts of the model, made here or fetched.
+    /// Slices or fetches the model's parts.
     pub parts: PartStore,
 }
 
-/// Looks at what is `damaged` until the node stops.
+/// Checks and repairs the blobs that arrive on `damaged`, until the node stops.
 pub async fn follow(node: RepairHandles, mut damaged: mpsc::Receiver<BlobId>) {
-    // When each was looked at, and whether it has to be again.
+    // The time of each blob's last check, and whether it needs another.
     let mut seen: BTreeMap<BlobId, (Instant, bool)> = BTreeMap::new();
     let fetcher = node.fetcher.clone();
     let mut due = run_blocking(move || fetcher.unchecked()).await;
-    // Which model they are of is known once it is served.
+    // Blobs cannot be matched to a model until one is known.
     while !due.is_empty() && node.registry.find(|_| Some(())).is_none() && !damaged.is_closed() {
         sleep(RETRY).await;
     }
@@ -98,7 +98,7 @@ impl RepairHandles {
             Some((&part.name, *slice, *entry))
         });
         let Some((name, slice, entry)) = found else { return true };
-        // Slices that were made for others do not lie here: there is nothing to repair.
+        // Slices that were made only for peers are not stored here, so there is nothing to repair.
         let fetcher = self.fetcher.clone();
         if !run_blocking(move || fetcher.is_expected(&blob)).await {
             return true;

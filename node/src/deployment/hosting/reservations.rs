@@ -1,20 +1,20 @@
-//! Memory of weights that are being loaded: counted from before they are read until the engine counts them.
+//! Reserves memory for weights from before they are read until the engine counts them.
 //!
-//! Owns [`Reservations`]. Invariant: a reservation was seen to fit beside the others, or was made where it had to be
-//! ([`Reservations::take_anyway`]). How much room there is, the caller knows.
+//! A reservation either fits beside the others or was forced with [`Reservations::take_anyway`]. The caller decides
+//! what fits.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
-/// Bytes that are reserved.
+/// The total of the reserved bytes.
 #[derive(Debug, Default)]
 pub struct Reservations(watch::Sender<u64>, HandedOver);
 
 /// Of the reserved bytes, those that an engine has been given and may be counting already.
 type HandedOver = AtomicU64;
 
-/// Gives its bytes back when it is dropped.
+/// Releases its bytes when it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct Reservation<'a> {
@@ -24,7 +24,8 @@ pub struct Reservation<'a> {
 }
 
 impl Reservations {
-    /// Reserves `bytes` as soon as they `fit` beside the bytes of other reservations; `None` if they do not fit although there are none.
+    /// Waits until `fit` accepts the total of the other reservations, and then reserves `bytes`. `None` if they do not
+    /// fit even without others.
     pub async fn take(&self, bytes: u64, fit: impl Fn(u64) -> bool) -> Option<Reservation<'_>> {
         let mut changes = self.0.subscribe();
         loop {
@@ -44,7 +45,7 @@ impl Reservations {
         }
     }
 
-    /// Reserves `bytes`, whether there is room or not.
+    /// Reserves `bytes` even if they do not fit.
     pub fn take_anyway(&self, bytes: u64) -> Reservation<'_> {
         self.0.send_modify(|taken| *taken += bytes);
         Reservation { from: self, bytes, is_handed_over: false }
@@ -55,14 +56,15 @@ impl Reservations {
         *self.0.borrow()
     }
 
-    /// Those of them that can be added to the engines' ledgers without counting any twice.
+    /// The reserved bytes that can be added to the engines' ledgers without counting any twice.
     pub(super) fn uncounted_bytes(&self) -> u64 {
         self.bytes().saturating_sub(self.1.load(Ordering::Acquire))
     }
 }
 
 impl Reservation<'_> {
-    /// The weights go to the engine now. They stay reserved, but the engine counts them before its reply arrives.
+    /// Marks the weights as passed to the engine. They stay reserved, but the engine counts them before its reply
+    /// arrives.
     pub(super) fn hand_over(&mut self) {
         if !std::mem::replace(&mut self.is_handed_over, true) {
             self.from.1.fetch_add(self.bytes, Ordering::AcqRel);
@@ -95,7 +97,7 @@ mod tests {
             async move {
                 let fits = |others: u64| loaded.load(Ordering::Relaxed) + others + bytes <= BUDGET;
                 let taken = loading.take(bytes, fits).await?;
-                // Read, and then loaded: only then the engine counts it.
+                // The engine counts the weights only after they have been read and loaded.
                 highest.fetch_max(loaded.load(Ordering::Relaxed) + loading.bytes(), Ordering::Relaxed);
                 tokio::task::yield_now().await;
                 loaded.fetch_add(bytes, Ordering::Relaxed);
@@ -103,7 +105,7 @@ mod tests {
                 Some(bytes)
             }
         };
-        // Four at once, as hosting does; each alone fits beside what is loaded, all together do not.
+        // Four at a time, as in hosting. The last load exceeds the budget.
         let each = [10, 10, 10, 10, 10, 10, 10, 10, 10, 10, 10].map(load);
         let done: Vec<_> = stream::iter(each).buffer_unordered(4).collect().await;
         assert_eq!(done.iter().flatten().sum::<u64>(), BUDGET, "what fits is loaded, the last is not: {done:?}");

@@ -1,8 +1,8 @@
-//! Slices that are made here, of exact weights that this node holds, instead of fetched.
+//! Makes slices locally from exact weights, instead of fetching them.
 //!
-//! Owns [`make`]. Slicing gives the same bytes everywhere, so a node that holds a part exactly can make its slices itself: they are
-//! what the manifest says, or they are not kept. Exact weights need no verification beforehand; they are verified when slicing
-//! fails, to find the cause. Memory does not grow with the part. When a slice is made, and when it is fetched, is not known here.
+//! Slicing is deterministic, so [`make`] keeps a slice only if it matches the manifest. The exact weights therefore
+//! need no verification beforehand, and are verified only after a failure, to find its cause. Memory use does not grow
+//! with the size of the part. The caller decides whether to slice or to fetch.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -29,10 +29,10 @@ pub enum MakeError {
     Source(#[from] SourceError),
 }
 
-/// Makes those `wanted` of a part's slices and keeps them. Blocks for as long as it takes to read the part and slice it.
+/// Makes and stores the `wanted` slices of a part. Blocks while it reads and slices the part.
 ///
 /// # Errors
-/// [`MakeError`]; then nothing was kept, or some of what was wanted.
+/// [`MakeError`]. Some of the wanted slices may still have been stored.
 pub fn make(blobs: &Blobs, part: PartKind, slices: &Slices, wanted: &[Slice]) -> Result<(), MakeError> {
     let made = try_make(blobs, part, slices, wanted);
     if made.is_err() {
@@ -47,7 +47,7 @@ fn try_make(blobs: &Blobs, part: PartKind, slices: &Slices, wanted: &[Slice]) ->
     slice_parts(&[part], &source, &mut ManifestSink { blobs, slices, wanted }, |_, _| Ok(()))
 }
 
-/// A sink that keeps those `wanted` of one part's slices, if they are what the manifest says.
+/// A sink that stores the `wanted` slices of one part if they match the manifest.
 struct ManifestSink<'a> {
     blobs: &'a Blobs,
     slices: &'a Slices,
@@ -115,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    /// The bundled model's last expert, its exact blob held in `blobs`, and what its slices are.
+    /// Stores the exact blob of the bundled model's last expert in `blobs`, and returns its kind and expected slices.
     fn expert(blobs: &Blobs) -> (PartKind, Slices) {
         let checkpoint = Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture")).unwrap();
         let part = parts(&checkpoint).pop().unwrap();
@@ -145,7 +145,7 @@ mod tests {
         blobs.verify(&base).unwrap();
         assert_eq!(blobs.usage().used_bytes, slices.blobs().map(|blob| blob.bytes).sum::<u64>());
 
-        // Slices of another version are not these.
+        // A slice that does not match the manifest is rejected.
         let other = Slices { base: Some(BlobEntry::of(b"another format's")), ..slices };
         let refused = make(&blobs, kind, &other, &[Slice::Base]).unwrap_err();
         assert!(matches!(refused, MakeError::Blob(BlobError::MadeOther { .. })), "{refused}");

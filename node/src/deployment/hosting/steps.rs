@@ -1,6 +1,6 @@
-//! What a node does to hold what it was assigned, and in which order. Pure.
+//! Orders the drops and loads that take a node from its held experts to its assigned ones. Pure.
 //!
-//! Invariant: what goes, and what becomes smaller, comes before anything that takes more room, so that budgets hold at every moment.
+//! Drops and precision reductions come before anything that needs more memory, so that budgets hold at every moment.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,19 +12,19 @@ use super::HeldExperts;
 pub use crate::compat::views::assigned;
 use crate::placement::Popularity;
 
-/// The experts of `model` that a node is to hold; `None` while nothing of it is placed.
+/// The experts of `model` that are assigned to a node. `None` while the model has no placement.
 pub(crate) fn assigned_to(state: &MeshState, model: ModelId, node: NodeId) -> Option<HeldExperts> {
     let placement = state.placement_of(model)?;
     Some(placement.of(node).map(|(expert, replica)| (expert, replica.precision)).collect())
 }
 
-/// What has to go first.
+/// The held experts that are no longer assigned. They are dropped first.
 pub fn to_drop(assigned: &HeldExperts, held: &HeldExperts) -> Vec<ExpertId> {
     held.keys().filter(|expert| !assigned.contains_key(expert)).copied().collect()
 }
 
-/// What has to be loaded: first what becomes smaller, then the rest. `in_place` says of an expert that is held whether it lies where it
-/// should.
+/// The experts to load: first those whose precision drops, then the rest. `in_place` says whether a held expert is in
+/// the right tier, memory or disk.
 pub fn to_load(
     assigned: &HeldExperts,
     held: &HeldExperts,
@@ -38,7 +38,8 @@ pub fn to_load(
     [smaller, other]
 }
 
-/// Whether a live node other than `node` serves the expert and keeps it. Two nodes that exchange it must not both drop it.
+/// Whether a live node other than `node` serves the expert and keeps it. Two nodes that exchange it must not both drop
+/// it.
 pub(super) fn stays_elsewhere(state: &MeshState, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
     let replicas = state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
     let mut others =
@@ -46,8 +47,7 @@ pub(super) fn stays_elsewhere(state: &MeshState, expert: ExpertId, node: NodeId,
     others.any(|(host, replica)| *host < node || replica.is_settled())
 }
 
-/// Brings those to the front that tokens are likely to need: by what this home's latest ones needed (`uses`), then by how popular an expert is
-/// in general.
+/// Sorts experts by how likely tokens are to need them: by this home's recent `uses`, then by overall popularity.
 pub fn likeliest_first(experts: &mut [(ExpertId, Precision)], uses: &BTreeMap<ExpertId, u32>, popularity: &Popularity) {
     let likelihood = |expert| (uses.get(&expert).copied().unwrap_or(0), popularity.of(expert));
     experts.sort_by_key(|&(expert, _)| (Reverse(likelihood(expert)), expert));

@@ -1,7 +1,7 @@
-//! A node that only stores weights: it keeps each model exactly, as much of it as its disk budget holds, and computes nothing.
+//! Fills the disk of a store-only node, which keeps as much of each model as its budget holds and computes nothing.
 //!
-//! Exact weights come first, because any slice can be made of them. Where no peer has them any more, slices are kept. Invariant: what is
-//! rarest among the other members is fetched first, so that a small disk is of the greatest use. Of a ladder it keeps the lowest rung.
+//! It prefers exact weights, because any slice can be made from them, and keeps slices if no peer has the exact
+//! weights. Parts are fetched rarest first, so that a small disk is most useful. For a ladder it keeps the lowest rung.
 
 use std::cmp::Reverse;
 
@@ -21,7 +21,7 @@ use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::{Likelihood, Priority};
 
 impl HostingHandles {
-    /// One pass towards a copy of everything.
+    /// Runs one pass that fetches the missing parts that fit.
     pub(super) async fn store(&self) -> Result<(), HostingError> {
         let (Some(meta), state) = (self.obtain().await?, &self.view.mesh()) else { return Ok(()) };
         self.take_inventory(&meta).await;
@@ -66,7 +66,7 @@ impl HostingHandles {
                 self.loaded.set_bytes(all, here + arrived);
             }
         };
-        // A part that nobody has any more keeps no other one waiting.
+        // A part without a source must not block the others.
         let copied: Vec<_> = tokio::select! {
             copied = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => copied,
             () = count => unreachable!("it counts until the rest is done"),
@@ -75,14 +75,14 @@ impl HostingHandles {
         copied.into_iter().collect()
     }
 
-    /// How many other members are known to have the part at its precision.
+    /// The number of other members that are known to have the part at its precision.
     fn others_with(&self, state: &MeshState, meta: &ModelMeta, part: &WantedPart<'_>) -> usize {
         let sources =
             self.view.blob_sources(state, meta.id, part.expert.map(|expert| (expert, slice_of(part.precision))));
         sources.iter().filter(|source| source.likelihood <= Likelihood::Complete).count()
     }
 
-    /// Gets a part's blob here, or its slices if nobody has the exact weights.
+    /// Fetches a part's blob, or its slices if no source has the exact weights.
     async fn copy(
         &self,
         state: &MeshState,

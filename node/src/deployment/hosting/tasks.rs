@@ -9,7 +9,8 @@ use super::budget::Request;
 use super::{HostingHandles, prefetch};
 use crate::base::system::run_blocking;
 
-/// What a registered model needs whether it is loaded or not: its adapters, and its scratch memory in the offer. Never returns.
+/// Maintains a registered model's adapters, and its scratch memory in the offer, whether or not it is loaded. Never
+/// returns.
 pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<Device>) {
     let node = Arc::new(node);
     let adapters = node.loaded.adapters();

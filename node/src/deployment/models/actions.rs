@@ -1,6 +1,7 @@
-//! An operator's load, unload and removal of a model: a wish in the log, and the wait for the planner to meet it.
+//! The operator commands that load, unload and remove a model.
 //!
-//! Dropping one of these futures ends the wait, and leaves the wish.
+//! Each records a [`Wish`] in the log, and waits for the planner to fulfil it. Dropping the future ends the wait, but
+//! does not withdraw the wish.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,9 +15,9 @@ use crate::base::system::run_blocking;
 use crate::deployment::Deployment;
 use crate::placement::Residence;
 
-/// How often a wait checks the quorum, and which members are down.
+/// The interval at which a wait checks the quorum and which members are down.
 const POLL: Duration = Duration::from_millis(250);
-/// How long a removal waits for live members to delete the model. They go on afterwards.
+/// The longest that a removal waits for live members to delete the model. They continue after the timeout.
 const FREEING_MAX: Duration = Duration::from_secs(120);
 
 impl Deployments {
@@ -61,8 +62,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// Removes a model once its requests have ended, and waits until the live members have deleted it. Returns the members that
-    /// have yet to.
+    /// Removes a model once its requests have ended, and waits until the live members have deleted it. Returns the
+    /// members that have not deleted it yet.
     pub async fn remove(&self, id: ModelId) -> Result<BTreeSet<NodeId>, String> {
         self.wish(id, Wish::Remove).await?;
         self.until(|log| (log.record(id).wish != Some(Wish::Remove)).then_some(())).await?;
@@ -90,7 +91,7 @@ impl Deployments {
         }
     }
 
-    /// Waits until the log shows something, for as long as it can advance.
+    /// Waits until `found` matches the log. Fails if the log cannot advance.
     async fn until<T>(&self, found: impl Fn(&MeshState) -> Option<T>) -> Result<T, String> {
         let mut log = self.view().watch_mesh();
         loop {

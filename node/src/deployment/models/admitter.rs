@@ -1,4 +1,6 @@
-//! Lets requests use a model, or has them wait for its load: one model's [`Admission`], shared by its requests and its supervisor.
+//! Admits requests to a model, or queues them until it is loaded.
+//!
+//! Each model has one [`Admission`], shared by its requests and its supervisor.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,9 +20,9 @@ use crate::mesh::progress::WorkStatus;
 use crate::mesh::{MeshView, ModelMember};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 
-/// How often a waiting request checks for what nothing tells it of.
+/// The interval at which a waiting request polls conditions that have no notification.
 const POLL: Duration = Duration::from_millis(250);
-/// How long the planner's verdict on whether the model fits is reused. It can take 100 ms.
+/// The time for which the planner's verdict on whether the model fits is cached. Computing it can take 100 ms.
 const VERDICT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Admits the requests for one model. Cloning is cheap.
@@ -33,7 +35,7 @@ struct Inner {
     readiness: ReadinessView,
     whole_mesh: MeshView,
     lifecycle: Lifecycle,
-    /// Subscribers hear of changes of [`State::news`].
+    /// Subscribers are notified when [`State::news`] changes.
     state: watch::Sender<State>,
     /// Why the model cannot be loaded, and when that was found.
     verdict: Mutex<Option<(Instant, Option<String>)>>,
@@ -151,7 +153,8 @@ impl Admitter {
         self.view().offer().get().store_only
     }
 
-    /// Finds out whether the current load serves requests here, or on a store-only node, anywhere.
+    /// Checks whether the current load serves requests on this node. A store-only node checks whether it does on any
+    /// member.
     pub(super) fn check_ready(&self) -> bool {
         let load = self.with(|state| state.admission.residence().load().filter(|_| state.admission.is_hosting()));
         let ready = load.filter(|_| match self.0.model {
@@ -274,7 +277,7 @@ impl Admitter {
         let waits_for_memory = self.0.readiness.waits_for_memory();
         let of_leader = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(of_peer).or_else(of_leader);
-        // A load that keeps failing begins again and again, which is no progress.
+        // A load that keeps failing restarts repeatedly, which must not count as progress.
         let advance = self
             .0
             .model

@@ -17,7 +17,7 @@ use crate::mesh::residency::Inputs;
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 /// The pause while a decision depends on time, and after a failure to catch up.
 const RETRY: Duration = Duration::from_millis(250);
-/// How long a model stays in memory for the leader to load it.
+/// The longest that a locally loaded model stays in memory while it waits for the leader to load it.
 const HANDOVER_MAX: Duration = Duration::from_secs(30);
 
 impl Deployments {

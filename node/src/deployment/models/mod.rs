@@ -1,11 +1,11 @@
 //! The [`Deployment`] of every registered model.
 //!
-//! - [`admitter`]: lets requests use a model, or has them wait for its load.
-//! - [`waiting`]: when a request that waits gives up.
+//! - [`admitter`]: admits requests to a model, or queues them until it is loaded.
+//! - [`waiting`]: the timeouts of a queued request.
 //! - [`supervisor`]: runs each deployment's tasks, and starts and stops its hosting as the log says.
 //! - [`actions`]: an operator's load, unload and removal.
 //! - [`local`]: enters and leaves local mode.
-//! - [`summary`]: what status, the dashboard and the API show of a model.
+//! - [`summary`]: a model's summary for status, the dashboard and the API.
 //!
 //! The decisions are in [`Admission`](crate::placement::Admission), which is pure.
 
@@ -42,7 +42,7 @@ pub(crate) struct Deployments(Arc<Inner>);
 
 struct Inner {
     node: DeploymentHandles,
-    /// Stands in while no model is registered. It hosts nothing.
+    /// Used while no model is registered. It hosts nothing.
     placeholder: Deployment,
     registered: watch::Sender<BTreeMap<ModelId, Deployment>>,
     /// Deployments of removed models whose tasks have not ended yet.
@@ -67,7 +67,7 @@ impl Deployments {
         &self.0.node.view
     }
 
-    /// The deployment that stands in while there is no model.
+    /// The deployment that is used while no model is registered.
     pub fn placeholder(&self) -> &Deployment {
         &self.0.placeholder
     }
@@ -155,7 +155,7 @@ impl Deployments {
     }
 }
 
-/// Accepts what the API does, and also the beginning of an id.
+/// Resolves any name that the API accepts, or a unique prefix of an id.
 fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
     let default = || state.default.filter(|_| DEFAULT_NAMES.contains(&asked));
     let similar = || {
@@ -166,7 +166,7 @@ fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
         let named = ModelInfo::find(&models, Some(asked)).and_then(|found| state.find(&found.id));
         named.or_else(|| prefixed.next().filter(|_| prefixed.count() == 0).map(|(_, model)| model))
     };
-    // A model is named without the Hub's address that it was pulled by.
+    // A pulled model's name omits the Hub's URL prefix.
     let pulled = || {
         let location = asked.parse::<coel_cloud::Location>().ok()?.to_string();
         state.find(location.strip_prefix("hf://")?)

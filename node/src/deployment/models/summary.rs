@@ -1,4 +1,4 @@
-//! What `coel model ls`, status, the dashboard and the API show of each model.
+//! Summaries of the models, for `coel model ls`, status, the dashboard and the API.
 
 use std::fmt;
 
@@ -80,7 +80,7 @@ pub struct ModelSummary {
     pub unregistered: bool,
     /// Whether it is in memory.
     pub state: ModelState,
-    /// What a load is waiting for.
+    /// The reason that a load has not finished yet.
     pub waiting_for: Option<String>,
     /// A fault that waiting does not fix, or why it cannot be loaded.
     pub problem: Option<String>,
@@ -102,18 +102,18 @@ pub struct ModelSummary {
     pub nodes: Vec<String>,
     /// Bytes of the blobs assigned to the live members.
     pub bytes_assigned: u64,
-    /// Bytes of them that are there.
+    /// The bytes of those blobs that the members hold.
     pub bytes_held: u64,
     /// Requests that use it.
     pub requests_running: u32,
     /// Requests that wait for it to be loaded.
     pub requests_waiting: u32,
-    /// How often this node has loaded it since it started.
+    /// The number of times that this node has loaded it since it started.
     pub loads: u64,
 }
 
 impl ModelSummary {
-    /// The state for people. A load that has a problem is not under way.
+    /// The state as shown to users. A load that has a problem is `unavailable`.
     pub(crate) fn state_in_words(&self) -> &'static str {
         let is_stuck = self.state == ModelState::Loading && self.problem.is_some();
         if is_stuck { "unavailable" } else { self.state.name() }

@@ -1,4 +1,5 @@
-//! Runs each deployment's tasks for as long as its model is registered, and carries out the [duties](Duty) of its admission.
+//! Runs each deployment's tasks for as long as its model is registered, and carries out the [duties](Duty) of its
+//! admission.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::base::beat;
 use crate::deployment::Deployment;
 use crate::placement::Duty;
 
-/// The pause before a report that failed, or that the log does not show yet, is made again.
+/// The delay before repeating a report that failed, or that the log does not show yet.
 const RETRY: Duration = Duration::from_millis(500);
 /// The shortest time between two checks of readiness: while loading, and once ready.
 const CHECK_LOADING: Duration = Duration::from_millis(10);
@@ -87,7 +88,8 @@ fn failure(ended: Result<&str, JoinError>) -> String {
     ended.map_or_else(|error| error.to_string(), |name| format!("the task '{name}' ended"))
 }
 
-/// Starts and stops hosting, until the deployment is retired. A store-only node stores a model whether or not it is loaded.
+/// Starts and stops hosting, until the deployment is retired. A store-only node stores a model whether or not it is
+/// loaded.
 async fn host(deployment: &Deployment) -> Result<(), String> {
     let admitter = &deployment.admitter;
     let (mut changes, mut log) = (admitter.changes(), deployment.view.watch_mesh());
@@ -95,7 +97,7 @@ async fn host(deployment: &Deployment) -> Result<(), String> {
     loop {
         changes.mark_unchanged();
         log.mark_unchanged();
-        // Deciding and noting the decision under one lock keeps a request from starting in between.
+        // Deciding and recording the decision under one lock keeps a request from starting in between.
         let (duty, is_wanted, is_retired) = admitter.with(|state| {
             let duty = state.admission.duty();
             match duty {

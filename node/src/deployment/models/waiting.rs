@@ -6,18 +6,19 @@ use std::time::{Duration, Instant};
 
 use coel_api::service::{LOAD_SILENCE, ServiceError};
 
-/// The time without progress while something is wrong. At each load the leader waits 30 s before it plans around an absent host.
+/// The timeout without progress while there is a known problem. At each load, the leader waits 30 s before it plans
+/// around an absent host.
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
-/// How long a reason to refuse must last. This node hears late that a pin or a training run has ended, or that a voter is back.
-/// It ends well before a stream begins, so that the refusal keeps its status.
+/// A reason to refuse must last this long, because this node learns late that a pin or a training run has ended, or
+/// that a voter is back. It ends well before a response stream begins, so that the refusal keeps its HTTP status.
 const REFUSAL_GRACE: Duration = Duration::from_secs(LOAD_SILENCE.as_secs() / 2);
-/// The time without progress while nothing is known to be wrong.
+/// The timeout without progress while there is no known problem.
 const STALLED_MAX: Duration = Duration::from_secs(600);
 
-/// What a waiting request sees.
+/// The state of a load, as seen by a waiting request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Observed {
-    /// What it waits for, in words.
+    /// A description of what it waits for.
     pub status: String,
     /// Changes whenever the load advances.
     pub progress: u64,
@@ -25,7 +26,7 @@ pub(super) struct Observed {
     pub is_behind_requests: bool,
     /// The load has a problem, or a member is down.
     pub is_troubled: bool,
-    /// Why the load cannot advance: there is no quorum, or all that is left of it keeps failing.
+    /// Why the load cannot advance: there is no quorum, or all of its remaining work keeps failing.
     pub blocked: Option<String>,
     /// Why the live members cannot hold or obtain the model.
     pub unloadable: Option<String>,
@@ -33,7 +34,7 @@ pub(super) struct Observed {
     pub is_refusal_final: bool,
 }
 
-/// One request's wait.
+/// The timers of one waiting request.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     /// The last progress, and when it was first seen.
@@ -43,7 +44,7 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// Fails if the request is not to wait any longer.
+    /// Returns an error once the request should stop waiting.
     pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
         let Observed { status, progress, is_behind_requests, is_troubled, blocked, unloadable, is_refusal_final } =
             observed;

@@ -16,8 +16,8 @@ use super::{StageFailure, Stages};
 use crate::base::ids;
 use crate::deployment::experts::class;
 
-/// A decode step is late after this time plus twice the request's slowest step. Its nodes are then probed, because QUIC does not
-/// report a process that has died.
+/// A decode step is late after this time plus twice the request's slowest step. Its nodes are then probed, because QUIC
+/// does not report a process that has died.
 const LATE_AFTER: Duration = Duration::from_millis(150);
 
 /// One request on the mesh's stages. Dropping it closes its sessions.
@@ -43,7 +43,7 @@ struct Sent {
     result: oneshot::Receiver<Result<Reply, StageFailure>>,
 }
 
-/// The result of an advance, and what it took on all stages.
+/// The result of an advance, with the work of all stages on it.
 #[derive(Debug)]
 pub(crate) struct StageReply {
     pub answer: Answer,
@@ -55,7 +55,7 @@ pub(crate) struct StageReply {
     /// The kernel classes that took part, with their precisions: those of trunks and of experts.
     pub classes: Vec<String>,
     pub route: Arc<Route>,
-    /// Of the whole request so far.
+    /// The request's failovers so far.
     pub failovers: u32,
     /// These describe its last chunk, as in [`coel_pipeline::Profile`].
     pub compute: Duration,
@@ -66,8 +66,8 @@ pub(crate) struct StageReply {
 }
 
 impl Stages {
-    /// Begins a request of at most `capacity` tokens, with one version of an adapter or none, on the best route for `tokens`.
-    /// If there is none, its first advance waits for one.
+    /// Begins a request of at most `capacity` tokens, with one version of an adapter or none, on the best route for
+    /// `tokens`. If there is none, its first advance waits for one.
     pub fn open(&self, model: ModelId, tokens: &[u32], capacity: usize, adapter: Option<BlobId>) -> StageClient {
         // The start time is the request's priority. Clocks that differ a little only change who is preempted.
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
@@ -94,8 +94,9 @@ impl StageClient {
         members.filter_map(|member| ids::peer_id(&member.peer)).for_each(|peer| view.gossip().doubt(peer));
     }
 
-    /// Starts to compute `tokens` from `position` on. With speculation, only the sequence's first `verified` tokens are final, and a
-    /// window that starts where the unanswered ones end is queued behind them. Any other advance cancels them.
+    /// Starts to compute `tokens` from `position` on. With speculation, only the sequence's first `verified` tokens are
+    /// final, and a window that starts where the unanswered ones end is queued behind them. Any other advance cancels
+    /// them.
     pub fn send(&mut self, position: usize, tokens: &[u32], verified: Option<usize>, query: Query) {
         if verified.is_none() || self.unanswered.back().is_some_and(|last| last.end != position) {
             self.unanswered.clear();

@@ -1,7 +1,8 @@
-//! The streams between this node and its peers: one outgoing stream per peer and loaded model, kept open, and whatever peers open to it.
+//! The stage streams between this node and its peers.
 //!
-//! A link never resends. When it breaks, its queue is dropped and the state machines are told, and the next message opens a
-//! new one.
+//! There is one persistent outgoing stream for each peer and loaded model. Peers open the incoming ones. A link never
+//! retransmits: when it breaks, its queue is dropped and the state machines are notified. The next message opens a new
+//! link.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use super::{PROTOCOL, Stages};
 use crate::base::ids;
 use crate::mesh::questions::{model_header, model_of};
 
-/// How long a new stream may take to name its model.
+/// The timeout for a new stream's first frame, which names its model.
 const NAME_WITHIN: Duration = Duration::from_secs(10);
 
 /// The outgoing stream to one peer. Dropping it resets the stream.

@@ -1,7 +1,8 @@
 //! Runs the stage protocol of `coel-pipeline`: this node's requests that use stages, and the stages that it hosts.
 //!
-//! The protocol's state machines sit behind one lock, in [`switchboard`], and whichever task has an event runs them. A decode
-//! step therefore passes through no dispatcher task, and a message between two stages of one node is never encoded.
+//! The protocol's state machines sit behind one lock, in [`switchboard`], and whichever task has an event runs them. A
+//! decode step therefore passes through no dispatcher task, and a message between two stages of one node is never
+//! encoded.
 
 mod client;
 mod link;
@@ -33,13 +34,13 @@ pub(crate) use link::accept;
 use switchboard::Switchboard;
 pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};
 
-/// A stream belongs to the model that the header of its first frame names. The payload of each later frame is one or more
-/// messages. Nothing is sent back.
+/// A stream belongs to the model that the header of its first frame names. The payload of each later frame is one or
+/// more messages. Nothing is sent back.
 pub(crate) const PROTOCOL: Protocol = Protocol::new(STAGE_PROTOCOL, MESSAGE_BYTES_MAX as u32 + 64);
-/// How often timeouts are checked while there are requests or sessions.
+/// The interval at which timeouts are checked while there are requests or sessions.
 const TICK: Duration = Duration::from_millis(100);
 
-/// What stages need of their node.
+/// The node handles that stages use.
 pub(crate) struct StageHandles {
     pub view: MeshView,
     pub loaded: Loaded,
@@ -76,7 +77,8 @@ impl Stages {
         Self(Arc::new(Inner { node, switchboard, busy, uploads, stopped }))
     }
 
-    /// Follows the mesh and keeps time, through any number of loads. Dropping the future ends all links and sessions for good.
+    /// Follows the mesh and drives the timers, across any number of loads. Dropping the future permanently ends all
+    /// links and sessions.
     pub async fn run(&self, uploads: Uploads) {
         struct Stop<'a>(&'a Stages);
         impl Drop for Stop<'_> {
@@ -133,7 +135,7 @@ impl Stages {
         }
     }
 
-    /// Tells the state machines what the mesh looks like now.
+    /// Passes the current topology to the state machines.
     fn refresh(&self) {
         let StageHandles { view, loaded, .. } = &self.0.node;
         // Read under the lock, so that an older view never replaces a newer one.
@@ -142,7 +144,7 @@ impl Stages {
     }
 }
 
-/// Waits for a change after which the node holds all its weights. `false` if there will be none.
+/// Waits for a change after which the node holds all its weights. Returns `false` if the sender is gone.
 async fn until_complete(progress: &mut watch::Receiver<LoadProgress>) -> bool {
     progress.changed().await.is_ok() && progress.wait_for(|it| it.bytes_held >= it.bytes_assigned).await.is_ok()
 }

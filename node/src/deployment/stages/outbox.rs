@@ -1,4 +1,5 @@
-//! The messages that wait for one link. Decode steps overtake other requests' prompt chunks; each request stays in order.
+//! The send queue of one link. Decode steps overtake other requests' prompt chunks, but each request's messages stay in
+//! order.
 
 use std::collections::VecDeque;
 

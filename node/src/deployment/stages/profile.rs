@@ -22,13 +22,14 @@ const LINK_BYTES_S: f64 = 1e8;
 /// The expert loss that lossy calls count as.
 const LOSSY_CALLS: u16 = 50;
 
-/// Where the experts of a stage's layers are.
+/// The locations of the experts of a stage's layers.
 #[derive(Default)]
 struct Experts {
-    /// How many are computed at each precision, and their bytes, by host. `None` is this node.
+    /// The count and bytes of experts, by host and precision. `None` is this node.
     hosted: BTreeMap<(Option<NodeId>, Precision), (usize, u64)>,
     paged_bytes: u64,
-    /// For each layer that lacks some: how many, and the longest round trip to their hosts in whole milliseconds.
+    /// For each layer with remote experts: their count, and the longest round trip to their hosts in whole
+    /// milliseconds.
     remote: BTreeMap<u16, (usize, u32)>,
     missing: usize,
 }
@@ -60,9 +61,10 @@ impl Experts {
     }
 }
 
-/// The seconds that a device takes for a byte of weights in decode, and for a prompt's row in one feed-forward block.
+/// A device's seconds per byte of weights in decode, and per prefill row in one feed-forward block.
 ///
-/// These come from its benchmark. By the speeds at work, a device that has not worked yet would look faster than its equals.
+/// Both come from its benchmark. With speeds measured under load, an unused device would look faster than an identical
+/// busy one.
 fn rates(device: Option<&DeviceOffer>, precision: Precision, sizes: &ModelSizes) -> (f64, f64) {
     let Some((device, speed)) = device.and_then(|device| Some((device, device.speed?))) else {
         return (1.0 / BYTES_S_UNKNOWN, sizes.block_weights() as f64 / MACS_S_UNKNOWN);
@@ -73,7 +75,7 @@ fn rates(device: Option<&DeviceOffer>, precision: Precision, sizes: &ModelSizes)
     (1.0 / bytes_s.max(1) as f64, 100.0 / (speed.rows_s as f64 * f64::from(percent)).max(1.0))
 }
 
-/// The stage of `device`, without its requests.
+/// The profile of the stage on `device`, without its request load.
 pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedModel) -> StageLoad {
     let (sizes, config, experts) = (&*model.meta.sizes, &model.meta.config, Experts::of(view, loaded, model));
     let (state, peers) = (view.mesh(), view.peers());

@@ -1,7 +1,7 @@
 //! Feeds events to the entry and host state machines, and carries out their effects.
 //!
-//! Nothing here waits or computes: effects only wake a link, a session's worker or a generation. Messages for this node are
-//! delivered before the lock is released.
+//! Nothing here waits or computes: effects only wake a link, a session's worker or a generation. Messages for this node
+//! are delivered before the lock is released.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
@@ -33,7 +33,7 @@ struct Hosted {
     host: Host,
     serving: Option<Serving>,
     workers: BTreeMap<SessionKey, Worker>,
-    /// The stage without its requests, as of the last change of the mesh or the engines.
+    /// The stage's profile without its request load, as of the last change of the mesh or the engines.
     profile: Option<StageLoad>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Switchboard {
     links: BTreeMap<NodeId, Link>,
     /// Messages from this node to itself.
     loopback: VecDeque<Message>,
-    /// This model's shares of the node's gauges of sessions and waiting requests, and of its counters.
+    /// This model's contributions to the node's gauges of sessions and waiting requests, and to its counters.
     gauged: [i64; 2],
     counted: [u64; 4],
     load_said_at: Option<Instant>,
@@ -152,7 +152,7 @@ impl Locked<'_> {
         self.deliver_own();
     }
 
-    /// Has the hosts serve what the engines run now, and tells other nodes. Returns whether any engine runs layers.
+    /// Updates the hosts to match the engines, and gossips the result. Returns whether any engine runs layers.
     pub fn follow_engines(&mut self) -> bool {
         let devices: BTreeSet<_> = self.stages.0.node.loaded.stages().iter().map(|(device, _)| *device).collect();
         let known: BTreeSet<_> = self.board.hosts.keys().copied().collect();
@@ -221,7 +221,7 @@ impl Locked<'_> {
         self.report_metrics();
     }
 
-    /// Has the host of `device` serve what its engine runs now.
+    /// Updates the host of `device` to match its engine.
     fn follow_engine(&mut self, device: u8) {
         if usize::from(device) >= Slot::DEVICES_MAX || self.board.is_stopped {
             return;
@@ -336,13 +336,13 @@ impl Locked<'_> {
         metrics.answers_waiting.inc_by(waiting - waiting_before);
     }
 
-    /// Gossips the profile and load of each stage. Returns whether what was said last is current.
+    /// Gossips the profile and load of each stage. Returns `false` if the rate limit has deferred an update.
     fn report_load(&mut self) -> bool {
         let node = &self.stages.0.node;
         let load = |(&device, hosted): (&u8, &Hosted)| {
             let kv_tokens = node.loaded.kv_tokens_offered(&node.loaded.stage(device)?.engine) as u64;
             let entries = occupancy(&hosted.host, &self.board.entry).into_iter();
-            // A stage has some hundred sessions at most, each of at most 2^21 tokens.
+            // A stage has at most a few hundred sessions, each of at most 2^21 tokens.
             let entries: Vec<_> = entries.map(|(node, it)| (node, it.sessions as u16, it.tokens as u32)).collect();
             let sessions = entries.iter().map(|(_, sessions, _)| sessions).sum();
             Some(StageLoad { sessions, entries, kv_tokens, ..hosted.profile.clone()? })

@@ -16,7 +16,7 @@ use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::MeshView;
 use crate::mesh::advert::StageLoad;
 
-/// How messages name a model.
+/// The prefix of a model's id that identifies it in stage messages.
 pub(super) fn model_tag(model: ModelId) -> u64 {
     u64::from_le_bytes(*model.0.first_chunk().expect("an id has 32 bytes"))
 }
@@ -166,8 +166,8 @@ fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
     view.round_trips_us().into_iter().map(|(node, us)| (node, us.min(limit_us(node).unwrap_or(us)))).collect()
 }
 
-/// This node measures its own links. For a link between two others it has their reports only if it leads. Otherwise it takes
-/// the difference of its own round trips to them, which is right for nodes that share a site.
+/// This node measures its own links. Only the leader has reports on the links between other nodes. Without one, the
+/// estimate is the difference of this node's round trips to both ends, which is accurate for nodes that share a site.
 fn round_trips(view: &MeshView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeId), Duration> {
     let (own, reports) = (own_round_trips_us(view), view.reports());
     let mut round_trips: BTreeMap<_, _> = own.iter().map(|(&node, &us)| ((view.node(), node), us)).collect();

@@ -1,7 +1,8 @@
-//! Runs the jobs of one stage session on its engine. Each session has a task, so one that waits for pages holds up no other.
+//! Runs the jobs of one stage session on its engine. Each session has a task, so one that waits for pages holds up no
+//! other.
 //!
-//! A stage with all layers knows the token that it has sampled, and computes it while the entry's next message is under way.
-//! That hides a round trip of up to one step.
+//! A stage with all layers knows the token that it has sampled, and computes it while the entry's next message is under
+//! way. That hides a round trip of up to one step.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -77,7 +78,7 @@ impl Step {
     }
 }
 
-/// What an engine runs, as the protocol describes it.
+/// Describes an engine's model and layers for the protocol.
 pub(super) fn serving(model: &LoadedModel) -> Serving {
     let spec = model.meta.sizes.spec();
     Serving::new(model_tag(model.meta.id), layers_of(model), spec.layers().len() as u16, spec.residual_width())
@@ -313,7 +314,7 @@ async fn answer(
     Ok(answer)
 }
 
-/// Adds what a run took.
+/// Adds a run's pair counts and kernel classes to `outcome`.
 fn count(outcome: &mut Outcome, model: &LoadedModel, advanced: &mut Advanced) {
     outcome.pairs_here += advanced.pairs_here;
     outcome.pairs_elsewhere += advanced.pairs_elsewhere;

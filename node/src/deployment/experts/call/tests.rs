@@ -1,4 +1,4 @@
-//! Calls with plain values: hosts are played by hand, time stands still unless a test moves it.
+//! Tests of [`LayerCall`] with scripted hosts and a manual clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ const HIDDEN: usize = 2;
 const MODEL: ModelId = ModelId([7; 32]);
 const CLASS: &str = "cpu-avx2/exact";
 
-/// A call whose rows begin with their own number.
+/// A call in which the first value of each row is the row's index.
 fn layer_call(rows: &[&[u16]]) -> ExpertCall {
     let routes = |experts: &&[u16]| experts.iter().map(|&expert| Route { expert, weight: 0.5 }).collect();
     let values: Vec<f32> = (0..rows.len()).flat_map(|row| [row as f32, 0.25]).collect();
@@ -39,7 +39,7 @@ fn layer_call(rows: &[&[u16]]) -> ExpertCall {
     }
 }
 
-/// What any node computes of a row for an expert.
+/// The mock output of an expert for a row, the same on every node.
 fn output(row: f32, expert: u16) -> [f32; HIDDEN] {
     [row * 1000.0 + f32::from(expert), -row]
 }
@@ -51,7 +51,7 @@ fn sums_of(call: &ExpertCall) -> ExpertSums {
     call.sums(&outputs.collect::<Vec<_>>())
 }
 
-/// An attempt as the node that got it sees it.
+/// An attempt as received by its host.
 #[derive(Debug, Clone)]
 struct Got {
     attempt: AttemptId,
@@ -69,7 +69,7 @@ impl Got {
         Self { attempt, node, pairs, sums: sums_of(call), deadline }
     }
 
-    /// What an effect asks of a node, if it does.
+    /// The attempt that an effect launches, if any.
     fn of(effect: &CallEffect) -> Option<Self> {
         match effect {
             CallEffect::Send { attempt, host, frame, deadline } => {
@@ -82,7 +82,7 @@ impl Got {
         }
     }
 
-    /// The node has computed what it was asked for.
+    /// The input that reports this attempt's success.
     fn done(&self) -> CallInput {
         if self.node == HOME {
             return CallInput::Computed { attempt: self.attempt, sums: Ok(self.sums.clone()) };
@@ -124,7 +124,7 @@ struct Home {
     wanted: ExpertSums,
 }
 
-/// A home with a call of these routes; `holders` of exact replicas, of whom all peers are live.
+/// A home with a call of these routes. `holders` lists the exact replicas of each expert, and all peers are live.
 fn home(rows: &[&[u16]], holders: &[(u16, &[u64])]) -> Home {
     let exact = |nodes: &[u64]| nodes.iter().map(|&node| (NodeId(node), Precision::Exact)).collect();
     let replicas = LayerReplicas {
@@ -153,7 +153,7 @@ impl Home {
         self.machine.handle(input, &mut self.hosts, self.now, &mut self.rng)
     }
 
-    /// What nodes are asked, and nothing else happens.
+    /// Handles the input and returns the attempts that it launches. Asserts that it has no other effects.
     fn asked(&mut self, input: CallInput) -> Vec<Got> {
         let effects = self.handle(input);
         let asked: Vec<_> = effects.iter().filter_map(Got::of).collect();
@@ -174,14 +174,14 @@ impl Home {
         }
     }
 
-    /// The input completes the call, with the right outputs.
+    /// Asserts that the input completes the call with the correct outputs.
     fn completes(&mut self, input: CallInput) -> ExpertOutputs {
         let outputs = self.finishes(input).unwrap();
         assert_eq!(outputs.sums, self.wanted);
         outputs
     }
 
-    /// The input begins a pause before a second chance.
+    /// Asserts that the input starts a retry timer.
     fn pauses(&mut self, input: CallInput) -> CallInput {
         match self.handle(input).pop() {
             Some(CallEffect::ArmSecondChance { chance, after: SECOND_CHANCE_AFTER }) => {
@@ -247,7 +247,7 @@ fn a_host_that_fails_is_replaced_at_once_while_others_compute() {
     home.completes(three.done());
 }
 
-/// What becomes of an attempt.
+/// Builds the outcome of an attempt.
 type Outcome<'a> = &'a dyn Fn(&Got) -> CallInput;
 
 #[test]
@@ -289,7 +289,7 @@ fn outputs_of_fewer_bits_than_usual_are_marked() {
     let replica = Got::of(&effects[1]).expect("the other one is asked");
     let outputs = home.completes(replica.done_by("cpu-avx2/q4"));
     assert!(outputs.shares[0].is_fallback);
-    // While the usual host is down, the other one is the usual host.
+    // Once the preferred host is known to be down, the other one no longer counts as a fallback.
     home.replicas.live.remove(&NodeId(2));
     let mut home = Home::new(layer_call(&[&[0]]), home.replicas, 1);
     let only = home.asks_one(CallInput::Start);
@@ -354,7 +354,7 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_has_them_exactly_by_now
     let wanted = |attempt| CallInput::Reply { attempt, frame: encode_reply(&ReplyHeader::RowsWanted) };
     let (attempt, sent) = format(&home.handle(wanted(attempt)));
     assert_eq!((sent, home.hosts.is_cooling_down(NodeId(2), home.now)), (RowFormat::F32, false));
-    // A host that has the rows and still wants them has failed.
+    // Asking again for unquantized rows after receiving them is a failure.
     assert!(matches!(home.handle(wanted(attempt))[0], CallEffect::Report { failure: HostFailure::Unasked, .. }));
 }
 
@@ -365,7 +365,7 @@ fn rounded_calls_have_the_same_sums_however_they_are_shared_out() {
     let steps = values.chunks(32).map(SumStep::below).collect();
     let routes = vec![vec![route(0), route(1), route(2)], vec![route(1)]];
     let call = ExpertCall { layer: LAYER, hidden: 32, rows: values, routes, steps };
-    // What each expert returns for a row.
+    // The output of each expert for each row.
     let outputs = |part: &ExpertCall| {
         let rows = part.routes.iter().zip(part.rows.chunks(32));
         let each = rows.flat_map(|(routes, row)| routes.iter().map(move |route| (route.expert, row)));
@@ -498,7 +498,7 @@ fn an_answer_asks_again_once_its_sole_host_is_heard_and_gets_the_same_outputs() 
     let due = first.pauses(three.broken());
     let (missing, _) = unavailable(first.finishes(due));
     assert_eq!(missing.experts.keys().collect::<Vec<_>>(), [&expert(1)]);
-    // What the answer lacks, seen every second of the silence.
+    // The replicas of the missing experts, polled once a second during the outage.
     let lacks = |replicas: &LayerReplicas| {
         let holders = replicas.holders.iter().filter(|(index, _)| **index == 1);
         LayerReplicas { holders: holders.map(|(&index, nodes)| (index, nodes.clone())).collect(), ..replicas.clone() }
@@ -669,7 +669,7 @@ fn an_answer_teaches_the_hosts_pace() {
     assert_eq!(estimate, Duration::from_millis(4), "8 ms beyond the round trip, for two rows");
 }
 
-/// One step of a random history. Numbers choose among what is possible then.
+/// One step of a random history. Its numbers select among the options that exist at that point.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Done(usize),
@@ -678,7 +678,7 @@ enum Step {
     Late(usize),
     Refused(usize),
     Garbage(usize),
-    /// An outcome of an attempt that is over, or was never made.
+    /// An outcome for an attempt that has ended or never existed.
     Stale(usize),
     ChanceDue,
     /// The node dies or comes back.
@@ -707,7 +707,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A call under a random history, and what must hold of it after every input.
+/// Drives a call through a random history, and checks its invariants after every input.
 struct History {
     home: Home,
     open: BTreeMap<AttemptId, Got>,
@@ -791,8 +791,8 @@ impl History {
         self.check()
     }
 
-    /// A call without a host for some experts says that they may come back exactly where each is placed on a node that does not fail
-    /// for good.
+    /// Checks that missing experts are reported as retryable if and only if each is placed on a node that has not
+    /// failed permanently.
     fn check_missing(&self, outcome: &Result<ExpertOutputs, CallError>) -> Result<(), TestCaseError> {
         let (missing, failures, is_retryable) = match outcome {
             Err(CallError::Missing { missing, failures }) => (missing, failures, false),
@@ -820,7 +820,7 @@ impl History {
             prop_assert_eq!(self.home.hosts.rows_in_flight(node), expected, "in flight at {}", node);
         }
         prop_assert!(self.pauses <= SECOND_CHANCES);
-        // An attempt that does not answer excludes its host, or one expert there, until the next second chance.
+        // A failed attempt excludes its host, or one expert on that host, until the next retry.
         let (experts, nodes) = (6, 5);
         let attempts_max = (SECOND_CHANCES as usize + 1) * experts * nodes * (experts + 1);
         prop_assert!(self.attempts <= attempts_max, "{} attempts", self.attempts);
@@ -831,7 +831,7 @@ impl History {
         match step {
             Step::Done(pick) => self.end(self.pick(pick), Got::done),
             Step::NotHeld(pick, expert) => self.end(self.pick(pick), |got| {
-                // One of those asked for, or of a peer sometimes another.
+                // A requested expert, except that a peer sometimes names an unrequested one.
                 let asked = got.pairs[usize::from(expert) % got.pairs.len()].1;
                 got.not_held(if expert == 6 && got.node != HOME { 99 } else { asked })
             }),
@@ -882,7 +882,7 @@ impl History {
         self.pick(pick).filter(|got| got.node != HOME)
     }
 
-    /// Every open attempt gets an outcome, and every pause ends, until the call does.
+    /// Resolves every open attempt and fires every timer, until the call ends.
     fn drain(&mut self, outcomes: &[bool]) -> Result<(), TestCaseError> {
         for answers in outcomes.iter().copied().cycle().take(5000) {
             if self.is_over() {

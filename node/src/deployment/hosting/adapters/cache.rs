@@ -1,4 +1,4 @@
-//! The loaded adapters, and which of them to evict. Pure: time is an argument.
+//! An LRU cache of loaded adapters. Pure: time is an argument.
 //!
 //! An entry that a session or call still holds is never evicted, so [`Cache::bytes`] counts all that are in memory.
 
@@ -48,8 +48,8 @@ impl<T> Cache<T> {
         self.entries.iter().filter(|entry| entry.id == id).map(|entry| entry.bytes).sum()
     }
 
-    /// Evicts the least recently used entries until at most `bytes_max` are left. It spares those that are held, and those that
-    /// were used within the time that `idle` gives for their version.
+    /// Evicts the least recently used entries until at most `bytes_max` are left. It spares those that are held, and
+    /// those that were used within the time that `idle` gives for their version.
     pub fn evict(&mut self, bytes_max: u64, idle: impl Fn(BlobId) -> Duration, now: Instant) {
         self.entries.iter_mut().filter(|entry| Arc::strong_count(&entry.adapter) > 1).for_each(|held| held.used = now);
         while self.bytes() > bytes_max {

@@ -1,4 +1,4 @@
-//! The chat templates that adapters bring.
+//! The chat templates that come with adapters.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub(crate) struct Adapted {
 }
 
 impl Adapted {
-    /// Compiles and tries the templates.
+    /// Compiles and test-renders the templates.
     pub fn new(meta: Arc<ModelMeta>, manifest: &Manifest) -> Result<Self, AdapterError> {
         let Some(format) = &manifest.metadata.chat_format else {
             return Ok(Self { meta, warnings: Vec::new() });

@@ -1,8 +1,8 @@
 //! Loads adapters within the memory budget.
 //!
-//! The planner does not count adapters, so that using one never changes the precision of the base model. A load takes free memory,
-//! then that of idle adapters. For the rest it raises the [reservation](super::Adapters::reserved), and hosting shrinks a grown KV
-//! pool and pages the least popular experts from disk.
+//! The planner does not count adapters, so that using one never changes the precision of the base model. A load takes
+//! free memory, then that of idle adapters. For the rest it raises the [reservation](super::Adapters::reserved), and
+//! hosting shrinks a grown KV pool and pages the least popular experts from disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,15 +19,16 @@ use super::{AdapterError, Registry};
 use crate::base::system::run_blocking;
 use crate::config::Size;
 
-/// An adapter that was used this recently is probably in the middle of a request, whose expert calls hold it only briefly.
+/// An adapter that was used this recently is probably in the middle of a request, whose expert calls hold it only
+/// briefly.
 const IN_USE_FOR: Duration = Duration::from_secs(5);
 /// An adapter is unloaded after this long without a request.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// How long hosting may take to free memory.
+/// The longest wait for hosting to free memory.
 const FREEING_TIMEOUT: Duration = Duration::from_secs(30);
 const FREEING_POLL: Duration = Duration::from_millis(20);
 
-/// The memory that adapters can have, including what they hold.
+/// The memory available to adapters, including what they already hold.
 struct Available {
     now: u64,
     /// Once hosting has freed all that it can.
@@ -140,10 +141,11 @@ impl Registry {
         Available { now: now.saturating_sub(loaded.reservations().bytes()), most }
     }
 
-    /// Unloads idle adapters, and returns their memory to hosting. A removed version goes as soon as no request uses it.
+    /// Unloads idle adapters, and returns their memory to hosting. A removed version goes as soon as no request uses
+    /// it.
     pub(super) fn unload_idle(&self) {
         let Ok(_no_load) = self.adapters.0.loading.try_lock() else { return };
-        // Finding the room looks at every expert.
+        // Computing the available memory visits every expert.
         let most = if self.adapters.loaded_bytes() > 0 { self.available().most } else { u64::MAX };
         let (listed, mut cache) = (self.listed(), self.adapters.cache());
         let before = cache.bytes();

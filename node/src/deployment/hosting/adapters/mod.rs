@@ -6,12 +6,13 @@
 //! | [`registry`] | makes those changes in the log, and lists what it has |
 //! | [`storage`] | reads blobs, and fetches those that are missing or damaged |
 //! | [`replication`] | copies every published version to this node, and deletes removed ones |
-//! | [`cache`] | the loaded adapters, and which to evict (pure) |
+//! | [`cache`] | the LRU cache of loaded adapters (pure) |
 //! | [`memory`] | loads them within the memory budget |
 //! | [`chat`] | their chat templates |
 //!
-//! Invariants: every blob is verified when it is read; a version stays loaded while a session or call holds it, and on disk while a
-//! request has it [pinned](Adapters::pin), even if it was removed; and adapters never lower the precision of the base model.
+//! Invariants: every blob is verified when it is read; a version stays loaded while a session or call holds it, and on
+//! disk while a request has it [pinned](Adapters::pin), even if it was removed; and adapters never lower the precision
+//! of the base model.
 
 mod cache;
 mod chat;
@@ -77,7 +78,8 @@ struct Inner {
     loading: tokio::sync::Mutex<()>,
     /// The memory that hosting must leave to adapters.
     reserved: watch::Sender<u64>,
-    /// The versions that may have blobs on this node's disk: those in the log, and removed ones until their blobs are deleted.
+    /// The versions that may have blobs on this node's disk: those in the log, and removed ones until their blobs are
+    /// deleted.
     manifests: Mutex<BTreeMap<BlobId, Arc<Manifest>>>,
     /// Held while a blob is fetched, stored or deleted.
     writing: tokio::sync::Mutex<()>,
@@ -106,7 +108,8 @@ impl Adapters {
         self.cache().get(id, &layers, Instant::now())
     }
 
-    /// Keeps the blobs of a version on this node even if it is removed, so that a node which takes over a request can fetch them.
+    /// Keeps the blobs of a version on this node even if it is removed, so that a node which takes over a request can
+    /// fetch them.
     pub fn pin(&self, id: BlobId) -> Result<Pinned, AdapterError> {
         Ok(self.registry()?.node.blobs.pin(vec![id]))
     }

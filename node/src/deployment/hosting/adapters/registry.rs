@@ -1,6 +1,6 @@
 //! Publishes, rolls back, removes and lists the adapters in the log.
 //!
-//! Every change names the versions that it was derived from, and is derived again if they have changed, so concurrent changes on
+//! Each change is a compare-and-swap on an adapter's versions, and is retried on conflict, so concurrent changes on
 //! different nodes all take effect.
 
 use std::collections::BTreeMap;
@@ -21,12 +21,12 @@ use crate::mesh::advert::log_of;
 use crate::mesh::updates::UpdateError;
 use crate::mesh::{PROPOSE_DEADLINE, now_ms, routing};
 
-/// How long a peer may take to copy an adapter, before the user is told that none has.
+/// The time that peers have to copy an adapter, before the user is warned that none has.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time is extended as for a link of this speed.
+/// That timeout is extended by the transfer time at this bandwidth.
 const COPY_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// How long a change waits for peers to apply it. It is committed either way.
+/// The longest that a change waits for peers to apply it. It is committed either way.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The adapters of the served model in the mesh.
@@ -50,7 +50,7 @@ pub struct AdapterStatus {
     pub versions: Vec<VersionStatus>,
 }
 
-/// One version of an adapter. What its manifest says is absent until this node has fetched that.
+/// One version of an adapter. The fields from its manifest are empty until this node has fetched it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct VersionStatus {
@@ -58,7 +58,7 @@ pub struct VersionStatus {
     pub version: u32,
     /// The hash of its manifest.
     pub id: String,
-    /// When it was published, in milliseconds since 1970.
+    /// The time of publication, in milliseconds since 1970.
     pub published_ms: u64,
     /// The size of its layers.
     pub bytes: Option<u64>,
@@ -102,7 +102,7 @@ impl Registry {
         versions.map(|version| (version.manifest, *version)).collect()
     }
 
-    /// A version as messages call it.
+    /// The name of a version in messages.
     pub(super) fn label(&self, id: BlobId) -> String {
         let named = self.catalog().into_iter().find_map(|(name, versions)| {
             Some(format!("{name}@{}", versions.iter().find(|version| version.manifest == id)?.number))
@@ -205,8 +205,8 @@ impl Registry {
         Ok(adapters)
     }
 
-    /// Makes the stored manifest `id` of `bytes` the current version of `name`, and waits until a peer has a copy. The caller has
-    /// pinned its blobs.
+    /// Makes the stored manifest `id` of `bytes` the current version of `name`, and waits until a peer has a copy. The
+    /// caller has pinned its blobs.
     pub async fn publish(&self, name: &str, id: BlobId, bytes: u64, manifest: Manifest) -> Result<Published, String> {
         let (now_ms, manifest) = (now_ms(), Arc::new(manifest));
         let was_listed = self.listed().contains_key(&id);
@@ -241,7 +241,8 @@ impl Registry {
         self.outcome(name, current.await?).await
     }
 
-    /// Removes the version that `reference` names, or else the whole adapter. Returns the current version, if any is left.
+    /// Removes the version that `reference` names, or else the whole adapter. Returns the current version, if any is
+    /// left.
     pub async fn remove(&self, reference: &str) -> Result<Option<Published>, String> {
         let (name, asked) = self.parse(reference);
         let current = self.change(name, |versions| {
@@ -285,8 +286,8 @@ impl Registry {
         })
     }
 
-    /// Waits briefly until the peers that are up have applied as much of the log as this node, so that the user's next request sees
-    /// a change wherever it goes.
+    /// Waits briefly until the peers that are up have applied as much of the log as this node, so that the user's next
+    /// request sees a change wherever it goes.
     async fn until_peers_applied(&self) {
         let view = &self.node.view;
         let (index, mut peers) = (view.mesh().applied.index, view.gossip().peers());
@@ -296,7 +297,8 @@ impl Registry {
         let _ = timeout(APPLY_TIMEOUT, peers.wait_for(|peers| !peers.values().any(is_behind))).await;
     }
 
-    /// Commits what `change` makes of the versions of `name`, and waits until this node has applied it. Returns the current one.
+    /// Commits what `change` makes of the versions of `name`, and waits until this node has applied it. Returns the
+    /// current one.
     async fn change(
         &self,
         name: &str,

@@ -1,7 +1,7 @@
 //! Keeps a copy of every published version on this node, and deletes the blobs of removed ones.
 //!
-//! Adapters are small beside their model and exist nowhere else, so every member copies all of them. Under `--disk` they take only
-//! the room that assigned weights leave, and give it back where a peer has a copy.
+//! Adapters are small beside their model and exist nowhere else, so every member copies all of them. Under `--disk`
+//! they take only the room that assigned weights leave, and give it back where a peer has a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -18,11 +18,11 @@ use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::deployment::hosting::HostingHandles;
 
-/// How often removed and idle adapters are looked for, and the first pause after a failed copy.
+/// The interval between checks for removed and idle adapters, and the initial backoff after a failed copy.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How often the copies are checked: files may have been deleted or found damaged.
+/// The interval between checks of the copies, whose files may have been deleted or found damaged.
 const RECHECK: Duration = Duration::from_secs(30);
-/// How long a peer may take to say which blobs it has.
+/// The timeout for asking a peer which blobs it has.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
 const COPY_POLL: Duration = Duration::from_millis(100);
 
@@ -174,7 +174,8 @@ impl Registry {
         }
     }
 
-    /// For each of `versions` whose manifest is known: whether this node has all of it, and how many peers that are up do.
+    /// For each of `versions` whose manifest is known: whether this node has all of it, and how many peers that are up
+    /// do.
     pub(super) async fn copies(&self, versions: &[BlobId]) -> BTreeMap<BlobId, (bool, usize)> {
         let known = self.adapters.manifests().clone();
         let each = versions.iter().filter_map(|id| Some((*id, blobs_of(*id, known.get(id)?).collect::<Vec<_>>())));
@@ -192,7 +193,8 @@ impl Registry {
         each.into_iter().map(count).collect()
     }
 
-    /// Waits up to `patience` until peers have those of `versions` that this node has. Returns the ones that only this node has.
+    /// Waits up to `patience` until peers have those of `versions` that this node has. Returns the ones that only this
+    /// node has.
     pub(super) async fn until_copied(&self, versions: &[BlobId], patience: Duration) -> Vec<BlobId> {
         let deadline = Instant::now() + patience;
         loop {

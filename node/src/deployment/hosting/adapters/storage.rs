@@ -14,7 +14,7 @@ use crate::base::system::run_blocking;
 /// The blobs that belong to adapters, which cleaning up must not take for leftovers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AdapterBlobs {
-    /// What each is, for people.
+    /// A description of each blob, for users.
     pub names: BTreeMap<BlobId, String>,
     /// Whether a manifest on disk is damaged, so that any unknown blob may be one of its layers.
     pub has_unknown: bool,
@@ -87,7 +87,8 @@ impl Registry {
         self.blob(id, BlobId(entry.hash), entry.bytes).await
     }
 
-    /// A blob of at most `bytes`. One that has to be fetched is also stored, if its version is in the log and the disk has room.
+    /// A blob of at most `bytes`. One that has to be fetched is also stored, if its version is in the log and the disk
+    /// has room.
     async fn blob(&self, version: BlobId, id: BlobId, bytes: u64) -> Result<Vec<u8>, AdapterError> {
         if let Some(content) = self.read(id, bytes).await {
             return Ok(content);
@@ -166,7 +167,8 @@ impl Registry {
         self.restore(version.unwrap_or(id), id, bytes).await
     }
 
-    /// The room that `--disk` must have for `bytes` more of adapters. Assigned weights come first, with room to exchange an expert.
+    /// The room that `--disk` must have for `bytes` more of adapters. Assigned weights come first, with room to
+    /// exchange an expert.
     pub(super) fn disk_needed(&self, bytes: u64) -> u64 {
         let progress = self.node.loaded.progress();
         let exchange = self.meta.sizes.largest_expert_bytes(coel_store::Precision::Exact);

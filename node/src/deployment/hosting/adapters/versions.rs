@@ -1,9 +1,9 @@
-//! How the versions of one adapter change. Pure. The current version is the last of the list.
+//! Pure operations on the version list of one adapter. The current version is the last in the list.
 
 use coel_store::{AdapterVersion, BlobId};
 
-/// The list with this manifest as the current version. One that is already listed keeps its number. Beyond the limit, the oldest
-/// version is dropped, unless it was current until now.
+/// The list with this manifest as the current version. One that is already listed keeps its number. Beyond the limit,
+/// the oldest version is dropped, unless it was current until now.
 pub(super) fn publish(versions: &[AdapterVersion], manifest: BlobId, bytes: u64, now_ms: u64) -> Vec<AdapterVersion> {
     if let Some(known) = versions.iter().find(|version| version.manifest == manifest) {
         return make_current(versions, *known);

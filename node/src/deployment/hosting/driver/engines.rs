@@ -1,4 +1,4 @@
-//! Starts, reads and stops engines, and changes their trunks and KV pools.
+//! Starts, inspects and stops engines, and changes their trunks and KV pools.
 
 use std::time::Duration;
 
@@ -23,11 +23,12 @@ use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
 use crate::mesh::foreground::Need;
 
-/// Requests are not waited for once the engines have been idle for so long: their clients do not read.
+/// The wait for running requests ends once the engines have been idle this long, which means that the clients are not
+/// reading.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALL_PERIOD: Duration = Duration::from_millis(100);
 
-/// Tells a GPU's own faults, which another try would meet again, from the others.
+/// Separates GPU faults, which a retry would hit again, from other errors.
 fn engine_fault(device: Device, error: EngineError) -> Stop {
     use EngineError::{Failed, Panicked, Start, Stopped};
     match error {
@@ -63,7 +64,7 @@ impl Driver {
         self.waiting.borrow().iter().all(|model| model.device != index)
     }
 
-    /// The lists of experts are taken from the `unchanged` states, as far as there are any.
+    /// The state of each engine. Expert lists are reused from the `unchanged` states where possible.
     pub(super) fn engine_states(&self, mut unchanged: Vec<EngineState>) -> Vec<EngineState> {
         let each = self.engines().into_iter().map(|Hosted { device: index, role, sizes, engine, trunk, .. }| {
             let (known, offload) = (unchanged.extract_if(.., |it| it.index == index).next(), engine.offload_stats());

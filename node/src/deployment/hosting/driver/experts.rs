@@ -1,4 +1,5 @@
-//! Moves experts into and out of memory, within the budget that the machine gives. A paged expert was verified just before.
+//! Moves experts into and out of memory, within the budget that the machine gives. A paged expert was verified just
+//! before.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
 use crate::placement::Popularity;
 
-/// How long the cache may take to return memory. The batches that need it now are computed long before.
+/// The timeout for the cache to return memory. The batches that are using it finish long before.
 const SHRINK_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) async fn set_cache(model: &Hosted, bytes: u64) -> Result<(), HostingError> {
@@ -63,7 +64,7 @@ impl Driver {
         let each = loads.into_iter().map(|load| self.load_expert(&state, model, load, budget));
         let loaded: Vec<_> = stream::iter(each).buffer_unordered(self.node.fetches_max()).collect().await;
         run_blocking(trim_heap).await;
-        // Of several errors always the same one, so that it is logged once.
+        // Picks deterministically among several errors, so that a repeated failure is logged once.
         let first = loaded.into_iter().filter_map(Result::err).min_by_key(|stop| match stop {
             Stop::Device(..) => (0, String::new()),
             Stop::Interrupted => (1, String::new()),
@@ -114,7 +115,7 @@ impl Driver {
             let shrunk = timeout(SHRINK_DEADLINE, set_cache(model, rest)).await;
             shrunk.map_err(|_| HostingError::load("an expert that was on disk", why()))??;
         } else if before.is_some() && total() > most && is_spare() {
-            // An only replica stays, and exceeds the budget for as long as the exchange takes.
+            // A sole replica is kept instead, and exceeds the budget during the exchange.
             self.drop_experts(model, &[expert]).await?;
         }
         let mut reserved = match reservations.take(bytes, |others| total() + others <= most).await {
@@ -140,7 +141,7 @@ impl Driver {
         Ok(())
     }
 
-    /// An expert is no longer listed by the time the engine forgets it.
+    /// Removes each expert from the held set before the engine drops it.
     pub(super) async fn drop_experts(&self, model: &Hosted, experts: &[ExpertId]) -> Result<(), HostingError> {
         for batch in experts.chunks(ENGINE_JOBS) {
             batch.iter().for_each(|expert| self.node.loaded.remove(*expert));

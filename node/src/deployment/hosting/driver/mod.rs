@@ -1,4 +1,4 @@
-//! Carries out the actions of the hosting [`Machine`], and tells it what happens. No decision is made here.
+//! Executes the actions of the hosting [`Machine`], and reports their outcomes to it. It makes no decisions.
 
 mod engines;
 mod experts;
@@ -28,7 +28,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::mesh::pace::Pace;
 use crate::placement::Allowance;
 
-/// How often the machine is told of time, liveness, adverts and stopped compute threads.
+/// The interval at which the machine is updated on time, liveness, adverts and stopped compute threads.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The resources of one model's hosting.
@@ -40,17 +40,19 @@ struct Driver {
     interrupt: watch::Sender<bool>,
     /// The engines that are not in [`Loaded`](super::Loaded) yet, because they wait for their trunks.
     waiting: watch::Sender<Vec<Hosted>>,
-    /// Every engine that holds memory. The lock is held while one starts, so a stop that interrupts the start still finds it.
+    /// Every engine that holds memory. The lock is held while one starts, so a stop that interrupts the start still
+    /// finds it.
     started: Arc<Mutex<Vec<Engine>>>,
     /// Slots for experts that are being loaded.
     loads: Semaphore,
     /// Held while both forms of an expert are in memory, and while the cache is resized.
     exchange: Mutex<()>,
-    /// Held while an expert is fetched to a nearly full disk, so that what it replaces goes before the next one comes.
+    /// Held while an expert is fetched to a nearly full disk, so that the blobs it replaces can be discarded before the
+    /// next download.
     disk: Mutex<()>,
-    /// What has been read of the trunk that is being loaded.
+    /// The bytes read so far of the trunk that is being loaded.
     trunk_bytes_read: AtomicU64,
-    /// An MTP layer that an engine could not load, and that is not tried again.
+    /// An MTP layer that an engine could not load, and that is not retried.
     refused_mtp: watch::Sender<Option<BlobId>>,
     /// Cancelled when hosting ends, for the tasks that outlast an action.
     ended: CancellationToken,
@@ -69,7 +71,8 @@ impl From<HostingError> for Stop {
     }
 }
 
-/// Hosts the view's model within its share of the node. After `stop` it frees all that it holds, and may then be called again.
+/// Hosts the view's model within its share of the node. After `stop` it frees all that it holds, and may then be called
+/// again.
 pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: CancellationToken) {
     let mut next = Some(settings);
     while let Some(settings) = next {
@@ -171,7 +174,7 @@ impl Driver {
                 })
                 .await;
             loaded.set_moving(action.experts());
-            // That of an earlier pass is shown until this one ends or downloads something.
+            // An earlier pass's stall is shown until this pass ends or downloads something.
             if machine.stall().is_some() || matches!(action, Action::SetProblem(_)) {
                 offer.set_stall(machine.stall());
             }
@@ -206,7 +209,7 @@ impl Driver {
         }
     }
 
-    /// Runs `work` unless the machine abandons the action first. What a download has received stays on the disk.
+    /// Runs `work` unless the machine abandons the action first. A partial download stays on disk.
     async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T, Stop> {
         let mut interrupt = self.interrupt.subscribe();
         tokio::select! {
@@ -326,7 +329,7 @@ impl Driver {
         }
     }
 
-    /// Ends the node if it is of no use for any model.
+    /// Shuts the node down if it can run none of the models.
     async fn give_up(&self, why: String, is_device_fault: bool) -> Result<(), HostingError> {
         let HostingHandles { view, lifecycle, newcomer, .. } = &self.node;
         let registered = view.unscoped().mesh().models.keys().copied().collect();

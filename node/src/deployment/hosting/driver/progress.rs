@@ -1,4 +1,4 @@
-//! How far loading is, for people and for the metrics.
+//! Measures loading progress, for users and for the metrics.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use super::super::{COUNT_PERIOD, steps};
 use super::Driver;
 use crate::catalog::work::{LOADING, TRANSFERRING};
 
-/// Counting visits every expert, so each count is followed by a pause of so many times its duration.
+/// Counting visits every expert, so each count is followed by a pause of this many times its duration.
 const PAUSE_PER_COUNT: u32 = 100;
 
 /// Bytes of the assigned weights.
@@ -28,7 +28,7 @@ pub(super) struct Count {
 }
 
 impl Driver {
-    /// Counts what arrives while `work` runs, and shows it to the mesh unless it is over at once.
+    /// Counts progress while `work` runs, and publishes it to the mesh unless the work ends at once.
     pub(super) async fn counting<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let task = self.meta().ok().map(|meta| self.node.imports.foreground(meta.id));
@@ -51,7 +51,7 @@ impl Driver {
             if let Some(task) = task.as_ref().filter(|_| !is_ladder || count.loaded < count.all) {
                 task.set(what, done, count.all);
             }
-            // An earlier failure is no problem while weights arrive.
+            // An earlier failure is cleared once weights arrive again.
             if count.here > before {
                 self.node.loaded.set_problem(None);
             }
@@ -64,12 +64,12 @@ impl Driver {
         self.trunk_bytes_read.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Notes how many of the assigned bytes are loaded, on the disk or received.
+    /// Records how many of the assigned bytes are loaded, on disk or received.
     pub(super) fn count(&self) -> Count {
         let (node, held, Ok(meta)) = (&self.node, self.node.loaded.held(), self.meta()) else {
             return Count::default();
         };
-        // The manifest and the files are here, or nothing of this would be known.
+        // The manifest and the model's files must already be here, since `meta` exists.
         let files = meta.manifest_bytes + meta.manifest.files.iter().map(|file| file.blob.bytes).sum::<u64>();
         let loaded = files + self.trunk_bytes_read.load(Ordering::Relaxed);
         let mut count = Count { all: files, here: files, loaded, ..Count::default() };

@@ -15,7 +15,7 @@ use super::{Driver, Hosted, HostingError, Stop};
 use crate::base::ids;
 
 const DOWNLOADING: &str = "downloading further precisions, bytes";
-/// How long running requests may finish on the old rungs. After that they continue on the new engines.
+/// The time that running requests have to finish on the old rungs. After that they continue on the new engines.
 const OLD_RUNGS_MAX: Duration = Duration::from_secs(60);
 
 impl Driver {
@@ -83,8 +83,8 @@ impl Driver {
         recorded.and(loaded)
     }
 
-    /// Waits until the rungs are other files than those of `ladder`, and the running requests have ended. The new load number
-    /// does not suffice: a node that leaves local mode keeps its engines. Returns `false` if the log stops.
+    /// Waits until the rungs are other files than those of `ladder`, and the running requests have ended. The new load
+    /// number does not suffice: a node that leaves local mode keeps its engines. Returns `false` if the log stops.
     pub(super) async fn until_other_rungs(&self, ladder: Option<&Ladder>) -> bool {
         let differs = |state: &Arc<MeshState>| match (&state.default_record().details.ladder, ladder) {
             (Some(now), Some(then)) => !now.has_same_files(then),

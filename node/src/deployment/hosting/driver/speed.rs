@@ -12,11 +12,13 @@ use crate::base::beat;
 use crate::base::system::{cpu_time, resident_bytes};
 use crate::budget::DeviceOffer;
 
-/// Batches after which an engine that started with a remembered speed measures its own. Only then does it track its speed at work.
+/// The number of batches after which an engine that started with a remembered speed runs its own benchmark. Only then
+/// does it track its speed under load.
 const BATCHES_UNMEASURED_MAX: u64 = 4096;
 /// A benchmark is disturbed if it waits for a CPU for more than this share of its time.
 const WAIT_SHARE_MAX: f64 = 0.25;
-/// A node is idle once it has used less than this share of a CPU for this long. The period fits between two retries of hosting.
+/// A node is idle once it has used less than this share of a CPU for this long. The period fits between two retries of
+/// hosting.
 const IDLE_SHARE: f64 = 0.1;
 const IDLE_PERIOD: Duration = Duration::from_millis(750);
 
@@ -73,7 +75,7 @@ impl Driver {
     pub(super) async fn measure_again(&self, model: &Hosted) {
         let Ok(_turn) = REPEATING.try_lock() else { return };
         let earlier = self.node.loaded.remembered().speeds.remove(&model.device);
-        // The machine is told of a stopped engine.
+        // A stopped engine is reported to the machine separately.
         let _ = self.measure(model, earlier.filter(Benchmark::needs_repeat)).await;
         self.node.loaded.note_profile_changed();
     }

@@ -15,10 +15,11 @@ pub(super) enum DeviceStep {
     DropUnassigned,
     FitKvPool,
     FlushPrefixCache,
-    /// Pages the next batch of experts that exceed the budget or the limit. It has the number left before the last batch.
+    /// Pages the next batch of experts that exceed the budget or the limit. The value is the number that were left
+    /// before the previous batch.
     PageExcess(usize),
     GrowCache,
-    /// Offers the trunk that suits the mesh, if it compares so to the offered one.
+    /// Offers the trunk precision that suits the mesh, if it differs from the offered one in this direction.
     ReconsiderTrunk(Ordering),
     SwapTrunk,
     BeginPaging,
@@ -55,7 +56,7 @@ impl DeviceStep {
         &[S::RaiseExperts],
         &[S::FetchMtp],
     ];
-    /// What frees memory for another model.
+    /// The steps that free memory for another model.
     pub const SHRINK: &[Self] =
         &[S::UnloadMtp, S::DropUnassigned, S::FitKvPool, S::SwapTrunk, S::PageExcess(usize::MAX), S::GrowCache];
 }
@@ -71,7 +72,7 @@ impl EngineState {
     }
 }
 
-/// An engine beside what the log assigns to it.
+/// An engine together with its assignment in the log.
 pub(super) struct DeviceView<'a> {
     pub machine: &'a Machine,
     pub model: &'a ModelFacts,
@@ -109,7 +110,7 @@ impl<'a> DeviceView<'a> {
     ) -> Option<Self> {
         let (engine, facts) = (engines.iter().find(|engine| engine.index == index)?, &machine.around.facts);
         let is_placed = facts.state.placement_of(model.id).is_some();
-        // What was loaded in local mode stays until the leader has placed the model.
+        // Experts loaded in local mode stay until the leader has placed the model.
         let assigned = if is_placed { &assigned[usize::from(index)] } else { &engine.held };
         let (is_gpu, mut limits) =
             (is_gpu(machine.survey.as_ref()?.devices[usize::from(index)]), machine.budget(index).net());
@@ -169,7 +170,7 @@ impl<'a> DeviceView<'a> {
 
     /// `limits` without the device's part of the memory for adapters.
     pub fn beside_adapters(&self, limits: Limits) -> Limits {
-        // What offload memory needs besides experts is subtracted from the result, and must stay.
+        // The offload overhead is later subtracted from the result, so it must remain in it.
         let most = self.engine.sizes.memory_bytes(&limits, self.engine.trunk);
         Limits {
             memory_bytes: limits.memory_bytes - self.part_of(self.machine.limit().adapter_bytes).min(most),
@@ -203,7 +204,8 @@ impl<'a> DeviceView<'a> {
         exchanged.max().unwrap_or(0)
     }
 
-    /// The most that experts take on the way from those held to those assigned, once the others are dropped.
+    /// The peak memory of the experts while the held ones change to the assigned ones, after unassigned ones are
+    /// dropped.
     pub fn peak_expert_bytes(&self) -> u64 {
         let EngineState { sizes, held, .. } = self.engine;
         let now = self.assigned.keys().filter_map(|expert| Some(sizes.expert_bytes(*expert, *held.get(expert)?)));

@@ -1,7 +1,9 @@
-//! Starts one engine for each device in its [role](super::roles), replaces them all when a role changes, and handles their faults.
+//! Starts one engine for each device in its [role](super::roles), replaces them all when a role changes, and handles
+//! their faults.
 //!
-//! The old engines have freed their memory before new ones start. A GPU that runs out of memory is tried again with less, so the
-//! attempts end. One that cannot run the model is replaced by the CPU if the user left the choice to the node.
+//! The old engines have freed their memory before new ones start. A GPU that runs out of memory is tried again with
+//! less, so the attempts end. One that cannot run the model is replaced by the CPU if the user left the choice to the
+//! node.
 
 use std::sync::Arc;
 
@@ -54,8 +56,8 @@ impl Machine {
         sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, trunk) <= limits.fixed_budget().1
     }
 
-    /// Whether the engines run other layers than the log asks for, one of them is lost or cannot read its trunk, or a GPU lacks
-    /// its reserved context.
+    /// Whether the engines run other layers than the log asks for, one of them is lost or cannot read its trunk, or a
+    /// GPU lacks its reserved context.
     pub(super) fn is_restart_due(&self) -> bool {
         let started = self.around.facts.model.as_ref().zip(self.survey.as_ref()).filter(|_| !self.roles.is_empty());
         started.is_some_and(|(model, survey)| {
@@ -70,7 +72,8 @@ impl Machine {
         })
     }
 
-    /// Engines start before the offer is made, so a device that does not start gets no work, and a plan knows its speed.
+    /// Engines start before the offer is made, so a device that does not start gets no work, and a plan knows its
+    /// speed.
     pub(super) fn start_engines(&mut self, model: &ModelFacts, engines: &[EngineState]) {
         self.goal.is_restart_due = false;
         let Some(survey) = self.survey.as_ref() else { return };
@@ -109,7 +112,8 @@ impl Machine {
         let (layers, limits) = (role.layers(model.sizes.spec()), self.budget(index).net());
         let (device, own) = (survey.devices[usize::from(index)], model.sizes.of_range(layers.clone()));
         let trunk = self.planned_trunk(model, index, role).unwrap_or(Precision::Exact);
-        // The pool starts with what the layers' experts cannot need. A GPU grows it only now, and only within a budget of its own.
+        // The pool starts with what the layers' experts cannot need. A GPU grows it only now, and only within a budget
+        // of its own.
         let is_bounded = !is_gpu(device) || (limits.vram_bytes.is_some() && limits.offload_bytes.is_none());
         let reserved = self.planned_kv_tokens(model, index, role);
         let kv_tokens = match role {
@@ -135,7 +139,7 @@ impl Machine {
         Some(Action::Start(Box::new(start)))
     }
 
-    /// Decides how to go on after `action` has failed.
+    /// Decides how to continue after `action` has failed.
     pub(super) fn failed(&mut self, action: &Action, (fault, why): (Fault, String), engines: &[EngineState]) {
         let rest = std::mem::take(&mut self.actions);
         if self.is_shrinking() || matches!(action, Action::Probe(_) if self.survey.is_some()) {
@@ -198,7 +202,8 @@ impl Machine {
         }
     }
 
-    /// The GPU is full before its budget is. Lowers the budget to what it holds, less one expert, so that the leader plans anew.
+    /// The GPU is full before its budget is. Lowers the budget to what it holds, less one expert, so that the leader
+    /// plans anew.
     fn lower_budget(&mut self, engine: &EngineState) {
         let Some((survey, model)) = self.survey.as_mut().zip(self.around.facts.model.clone()) else { return };
         let budget = &mut survey.budgets[usize::from(engine.index)];

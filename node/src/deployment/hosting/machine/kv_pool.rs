@@ -1,7 +1,7 @@
 //! Sizes the KV pool of a node that was not given `--kv-tokens`.
 //!
-//! Plans leave room for the reserved context, and the pool also takes what else they leave. It shrinks before weights are loaded
-//! into that memory, and reaches a longer reservation once the experts have made room.
+//! Plans leave room for the reserved context, and the pool also takes what else they leave. It shrinks before weights
+//! are loaded into that memory, and reaches a longer reservation once the experts have made room.
 
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::setup::ExecutorKind;
@@ -52,7 +52,8 @@ impl DeviceView<'_> {
     /// Gives the pool the memory that the assigned experts and the planned trunk leave.
     pub fn fit_kv_pool(&self) -> Vec<Action> {
         let (machine, EngineState { sizes, role, kv_tokens: now, .. }) = (self.machine, self.engine);
-        // A stage on a GPU may still have to make room for a larger trunk or for experts of other layers, and any GPU for adapters.
+        // A stage on a GPU may still have to make room for a larger trunk or for experts of other layers, and any GPU
+        // for adapters.
         let is_final = self.is_gpu && *role == Role::Whole && machine.limit().adapter_bytes == 0;
         if !machine.grows_kv() || *role == Role::NoLayers || is_final {
             return vec![Action::SetKvPool(self.index, None)];
@@ -91,7 +92,8 @@ impl DeviceView<'_> {
         missing.any(|expert| hosts(*expert).all(|(node, _)| down.contains(&node)))
     }
 
-    /// Whether to replace the pool with an empty one, which takes no memory until it is written. A GPU would allocate it again.
+    /// Whether to replace the pool with an empty one, which takes no memory until it is written. A GPU would allocate
+    /// it again.
     pub fn flushes_prefix_cache(&self) -> bool {
         let (engine, limit) = (self.engine, self.machine.limit());
         let allowed = || engine.sizes.grown_kv_tokens(&self.allowed(), engine.trunk, engine.bytes_of(&engine.held));

@@ -1,7 +1,7 @@
 //! The memory limit that hosting follows while other programs need the machine.
 //!
-//! The leader sees the same [`Allowance`] and usually moves experts to peers within seconds. A lower limit therefore stops
-//! growth at once, but is enforced by paging only after a grace period.
+//! The leader sees the same [`Allowance`] and usually moves experts to peers within seconds. A lower limit therefore
+//! stops growth at once, but is enforced by paging only after a grace period.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,12 +13,12 @@ use super::Role;
 use crate::budget::Offer;
 use crate::placement::{Allowance, Liveness, ModelFacts};
 
-/// How long the leader has to bring the node within a lower limit before the node pages the excess.
+/// The time that the leader has to bring the node within a lower limit, before the node pages the excess.
 const GRACE: Duration = Duration::from_secs(4);
 /// A node counts as full if fewer experts than this would still fit its allowance.
 const SLACK_EXPERTS: u64 = 4;
 
-/// What memory pressure demands of hosting. The default is no pressure.
+/// The constraints that memory pressure puts on hosting. The default is no pressure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Limit {
     /// Replaces the memory budget.
@@ -27,7 +27,7 @@ pub(super) struct Limit {
     pub critical: bool,
     /// The leader still has time to act on `memory_bytes`.
     pub in_grace: bool,
-    /// The memory to leave to adapters. The leader does not hear of it, so it has no grace period.
+    /// The memory to leave to adapters. The leader is not told of it, so it has no grace period.
     pub adapter_bytes: u64,
 }
 

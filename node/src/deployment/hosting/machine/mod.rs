@@ -1,13 +1,13 @@
 //! One node's hosting of one loaded model, as a pure state machine.
 //!
-//! The driver calls [`Machine::next`] with the [`Event`] that ended the last [`Action`], and carries out the next one. Meanwhile
-//! it reports changes to [`Machine::observe`], which says when to abandon a download or a wait.
+//! The driver calls [`Machine::next`] with the [`Event`] that ended the last [`Action`], and carries out the next one.
+//! Meanwhile it reports changes to [`Machine::observe`], which says when to abandon a download or a wait.
 //!
-//! The machine works in passes. A pass is a list of [`Step`]s, each of which compares the engines with the log when its turn comes.
-//! Passes are idempotent, so after a failure or a new placement the next one starts from what is there.
+//! The machine works in passes. A pass is a list of [`Step`]s, each of which compares the engines with the log when its
+//! turn comes. Passes are idempotent, so after a failure or a new placement the next one starts from what is there.
 //!
-//! Invariants: memory is freed before anything is downloaded or loaded; returning memory waits for neither the leader nor another
-//! model; an expert is served at its old precision until the new one is loaded.
+//! Invariants: memory is freed before anything is downloaded or loaded; returning memory waits for neither the leader
+//! nor another model; an expert is served at its old precision until the new one is loaded.
 
 mod device;
 mod engines;
@@ -51,9 +51,9 @@ use crate::placement::{ModelFacts, Since};
 pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// The pause after a pass that succeeded. Blobs may be damaged or deleted meanwhile.
 const RECHECK: Duration = Duration::from_secs(30);
-/// Passes in a row that may end in a passing fault before it is shown as a problem.
+/// Consecutive passes that may end in a transient fault before it is shown as a problem.
 const FAILURES_MAX: u32 = 5;
-/// How long after outside load the memory of shed experts is kept free for their return.
+/// The time after outside load for which the memory of shed experts is kept free for their return.
 const RETURN_WITHIN: Duration = Duration::from_secs(180);
 
 /// One decision of a pass.
@@ -74,7 +74,7 @@ enum Step {
     Recheck,
 }
 
-/// What a pass works towards. Each field interrupts fewer actions than the one before it.
+/// The target of a pass. A change of each field interrupts fewer actions than a change of the one before it.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Goal {
     allotment: Option<Allotment>,
@@ -120,13 +120,13 @@ pub struct Machine {
     roles: Vec<Role>,
     /// The KV pool of each GPU. It cannot grow.
     gpu_pools: BTreeMap<u8, usize>,
-    /// The GPUs that ran out of memory, and the most that each is taken to have.
+    /// The GPUs that ran out of memory, with the capacity that is assumed for each.
     gpu_bytes_max: BTreeMap<u8, u64>,
     /// The GPU was given up for the CPU.
     is_on_cpu: bool,
     /// Why the model cannot run here, within which allotment, and since when.
     given_up: Option<(String, Allotment, Instant)>,
-    /// When the node was last seen shedding load.
+    /// The time at which the node was last seen shedding load.
     shed_at: Option<Instant>,
     /// The first fault of the present pass.
     fault: Option<(Fault, String)>,
@@ -179,7 +179,7 @@ impl Machine {
         }
     }
 
-    /// What to give the machine of the model's next load.
+    /// The value to pass to [`Self::new`] at the model's next load.
     pub fn last_trunk(&self) -> Option<LastTrunk> {
         self.last_trunk.clone()
     }
@@ -189,7 +189,7 @@ impl Machine {
         self.stall.as_deref()
     }
 
-    /// Takes note of the surroundings. Returns whether the running action is to be abandoned.
+    /// Updates the surroundings. Returns whether the running action should be abandoned.
     pub fn observe(&mut self, around: Surroundings, now: Instant) -> bool {
         (self.around, self.now) = (around, now);
         let Surroundings { facts, adapter_bytes, .. } = &self.around;
@@ -266,7 +266,7 @@ impl Machine {
     fn note(&mut self, action: &Action) {
         match action {
             Action::Offer(offer) => {
-                // One that was lowered for want of a source is chosen again at the next load.
+                // A precision that was lowered for lack of a source is not remembered, so the next load chooses again.
                 let best = self.obtainable_trunk(&Role::Whole, &self.around.facts.down());
                 self.last_trunk = offer
                     .trunk

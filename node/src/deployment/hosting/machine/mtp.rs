@@ -1,7 +1,7 @@
 //! Gives the MTP layer the memory that nothing else wants.
 //!
-//! No plan counts the layer. It is unloaded before experts, adapters or other models need its memory, and an engine drops it by
-//! itself with its trunk or KV pool.
+//! No plan counts the layer. It is unloaded before experts, adapters or other models need its memory, and an engine
+//! drops it by itself with its trunk or KV pool.
 
 use coel_store::Precision;
 

@@ -1,7 +1,8 @@
 //! Decides which of the assigned experts are in memory, and which are paged from disk.
 //!
-//! A node with `--disk` that was given more than its memory holds pages all of them, through a cache that has all the memory for
-//! experts. Any node pages what exceeds its [limit](super::limit), or a budget that has shrunk, until the leader has planned for it.
+//! A node with `--disk` that was given more than its memory holds pages all of them, through a cache that has all the
+//! memory for experts. Any node pages what exceeds its [limit](super::limit), or a budget that has shrunk, until the
+//! leader has planned for it.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ impl DeviceView<'_> {
         self.engine.sizes.paging_bytes_min(highest.copied().unwrap_or(Precision::Exact))
     }
 
-    /// The same, as far as the budget holds it.
+    /// That minimum, capped by the memory for experts.
     fn least_cache(&self) -> u64 {
         self.paging_bytes_min().min(self.expert_room())
     }
@@ -49,7 +50,8 @@ impl DeviceView<'_> {
         self.limits.disk_bytes.is_some() && self.engine.bytes_of(self.assigned) > self.expert_room()
     }
 
-    /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within it.
+    /// The room for resident experts and the cache, if the assigned experts exceed the budget and can be paged within
+    /// it.
     fn room_if_over_budget(&self) -> Option<u64> {
         let (paged, room) = (&self.engine.paged, self.expert_room().saturating_sub(self.exchanged_bytes()));
         // A GPU that has run out of memory has none for a cache either.
@@ -61,8 +63,8 @@ impl DeviceView<'_> {
         (self.peak_expert_bytes() > room && can_page && !is_planned).then_some(room)
     }
 
-    /// The experts that exceed the budget or the limit. `None` while the leader still has time to move them, and the device loads
-    /// nothing that takes more memory.
+    /// The experts that exceed the budget or the limit. `None` while the leader still has time to move them, and the
+    /// device loads nothing that takes more memory.
     pub fn excess(&self) -> Option<BTreeSet<ExpertId>> {
         let (EngineState { sizes, trunk, held, paged, .. }, facts) = (self.engine, &self.machine.around.facts);
         let (limit, in_budget) = (self.machine.limit(), self.room_if_over_budget());
@@ -88,7 +90,8 @@ impl DeviceView<'_> {
         Some(to_page(each.collect(), room, self.least_cache()))
     }
 
-    /// Moves the excess to disk at its present precision. It stops when a batch has freed nothing, because its files are damaged.
+    /// Moves the excess to disk at its present precision. It stops when a batch has freed nothing, because its files
+    /// are damaged.
     pub fn page_excess(&self, left_before: usize) -> (Vec<Action>, Option<DeviceStep>) {
         let (EngineState { sizes, held, paged, ledger, .. }, machine) = (self.engine, self.machine);
         let Some(excess) = self.excess().filter(|excess| !excess.is_empty()) else { return (Vec::new(), None) };
@@ -167,7 +170,7 @@ impl DeviceView<'_> {
         each.collect()
     }
 
-    /// Loads what becomes smaller, and then the rest.
+    /// Loads the experts whose precision drops first, and then the rest.
     pub fn load_experts(&self) -> Vec<Action> {
         let (EngineState { held, paged, .. }, excess, pages_all) = (self.engine, self.excess(), self.pages_all());
         let is_paged = |expert: &ExpertId| excess.as_ref().is_some_and(|excess| pages_all || excess.contains(expert));

@@ -1,4 +1,4 @@
-//! What the [`Machine`](super::Machine) is told, and what it asks for.
+//! The inputs and actions of the hosting [`Machine`](super::Machine).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::Role;
 use crate::budget::{DeviceOffer, ModelSizes, StageOffer};
 use crate::config::Limits;
 
-/// What does not change while the node runs.
+/// The configuration that is constant while the node runs.
 #[derive(Debug, Clone)]
 pub struct Setup {
     pub request: Request,
@@ -65,7 +65,7 @@ pub struct EngineState {
     /// Whether its first [`Action::LoadTrunk`] has succeeded.
     pub is_serving: bool,
     pub ledger: Ledger,
-    /// The most that the ledger has been. A GPU keeps the memory of what was dropped.
+    /// The peak of the ledger. A GPU does not return the memory of dropped weights.
     pub peak_bytes: u64,
     pub kv_tokens: usize,
     pub pool: Activity,
@@ -91,7 +91,7 @@ pub enum Mtp {
     Loaded,
 }
 
-/// What the node offers the planners for one load and share of the model.
+/// The node's offer to the planners, for one load and share of the model.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Offering {
     pub load: u64,
@@ -122,8 +122,8 @@ fn uncached_bytes(ledger: &Ledger) -> u64 {
 }
 
 impl ExpertBudget {
-    /// Whether a resident expert of `bytes` may replace `freed` bytes of `ledger`. The placement may have been made for a larger
-    /// budget or a smaller trunk.
+    /// Whether a resident expert of `bytes` may replace `freed` bytes of `ledger`. The placement may have been made for
+    /// a larger budget or a smaller trunk.
     pub fn admits(&self, ledger: &Ledger, bytes: u64, freed: u64) -> bool {
         bytes <= freed || uncached_bytes(ledger) + bytes - freed <= self.ledger_bytes_max
     }
@@ -146,7 +146,7 @@ pub struct ExpertLoad {
     pub is_paged: bool,
 }
 
-/// What the driver does next. A leading `u8` is the position of a device.
+/// The driver's next action. A leading `u8` is the position of a device.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Do nothing for at most this long.
@@ -159,7 +159,7 @@ pub enum Action {
     Store,
     /// Advertise which of the model's blobs are on the disk.
     TakeInventory,
-    /// The same between passes, when the progress of loading need not be counted again.
+    /// Take the inventory between passes, without counting the load progress again.
     Recheck,
     /// Discard blobs until the disk is within its quota.
     TrimDisk,
@@ -183,7 +183,7 @@ pub enum Action {
     /// Resize the KV pool if a size is given, and lift the limit on new requests.
     SetKvPool(u8, Option<usize>),
     FlushPrefixCache(u8),
-    /// Get the trunk to the disk.
+    /// Download the trunk to disk.
     FetchTrunk(u8, Precision),
     /// Free the engine's trunk if it has one, then fetch and load this one.
     LoadTrunk(u8, Precision),
@@ -211,7 +211,7 @@ pub enum Action {
     Announce(u8),
     /// Unload idle adapters down to this many bytes.
     EvictAdapters(u64),
-    /// Show a fault that waiting does not fix, or that there is none.
+    /// Show or clear a fault that waiting does not fix.
     SetProblem(Option<String>),
     /// The model cannot run here even with the whole budget. Exit if no other model can.
     GiveUp {
@@ -221,7 +221,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// How many of the held experts it may change.
+    /// The number of held experts that it may change.
     pub(crate) fn experts(&self) -> usize {
         match self {
             Self::Load(_, experts, _) => experts.len(),
@@ -247,7 +247,7 @@ pub struct EngineStart {
     pub reuses_speed: bool,
 }
 
-/// How an action ended.
+/// The outcome of an action.
 #[derive(Debug, Clone)]
 pub enum Event {
     Done,
@@ -263,7 +263,7 @@ pub enum Event {
 /// Why an action failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// A peer may return, or a new placement arrive.
+    /// Transient: a peer may return, or a new placement arrive.
     Passing,
     /// Waiting is unlikely to fix it.
     Lasting,

@@ -1,7 +1,7 @@
 //! Raises a ladder's trunk and experts to their planned rungs while they serve.
 //!
-//! Raising comes last in a pass and is optional: a failure is logged and tried again later. It waits for the calibration,
-//! which needs the free memory and would lower many of the experts again.
+//! Raising comes last in a pass and is optional: a failure is logged and tried again later. It waits for the
+//! calibration, which needs the free memory and would lower many of the experts again.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use coel_store::{Epoch, ExpertId, Precision};
 
 use super::{Action, DeviceView, Fault, Machine, Role};
 
-/// How long a calibration is waited for. It is slow beside requests, and the lowest rung should not serve for hours.
+/// The longest wait for a calibration. It is slow while requests run, and the lowest rung should not serve for hours.
 const CALIBRATION_WAIT: Duration = Duration::from_secs(1800);
 /// If the placement has not changed this long after the calibration, the leader has found nothing to change.
 const REPLAN_WAIT: Duration = Duration::from_secs(10);
@@ -18,7 +18,7 @@ const REPLAN_WAIT: Duration = Duration::from_secs(10);
 /// Whether the placement reflects the model's calibration.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Calibration {
-    /// Since when it has been awaited, and the latest placement without it.
+    /// The start of the wait, and the latest epoch without the calibration.
     awaited: Option<(Instant, Epoch)>,
     ended_at: Option<Instant>,
 }
@@ -46,7 +46,8 @@ impl Machine {
         self.around.facts.model.as_ref().is_some_and(|model| model.sizes.is_ladder())
     }
 
-    /// Where rungs can be loaded from. A listed copy may be unreadable, so passes that keep failing try the lowest in turns.
+    /// The sources that rungs can be loaded from. A listed copy may be unreadable, so failing passes alternate between
+    /// all rungs and only the lowest.
     pub(super) fn sources(&self) -> Sources<'_> {
         let sources = Sources::of(&self.around.facts);
         if (self.failures.0 / super::FAILURES_MAX) % 2 == 1 { sources.lowest_only() } else { sources }

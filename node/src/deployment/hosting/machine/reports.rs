@@ -1,4 +1,4 @@
-//! What a node tells the log where that is wrong about its replicas, its stages or its trunk.
+//! Computes the updates that bring the log in line with a node's loaded replicas, stages and trunk.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, U
 
 use super::super::HeldExperts;
 
-/// What a node has loaded of a model.
+/// The parts of a model that a node has loaded.
 pub struct Holding<'a> {
     pub node: NodeId,
     /// The stages that routes may use, by device.
@@ -22,13 +22,14 @@ pub struct Holding<'a> {
 }
 
 impl Holding<'_> {
-    /// The updates to propose, in order. The log refuses reports on an unloaded model, whose engines may be finishing requests.
+    /// The updates to propose, in order. The log refuses reports on an unloaded model, whose engines may be finishing
+    /// requests.
     pub fn reports(self, state: &MeshState) -> Vec<Update> {
         let Self { node, stages, experts, serving, is_whole, is_too_small } = self;
         let is_open = |id: &ModelId| state.resident(*id).is_some() && state.members.contains_key(&node);
         let Some(model) = state.default.filter(is_open) else { return Vec::new() };
         let deployment = state.deployment(model);
-        // An empty list of stages also takes back the whole trunk.
+        // An empty list of stages also withdraws the whole trunk.
         let is_listed = state.placement().is_some_and(|placement| placement.trunk_ready.contains(&node));
         let lost_trunk = (is_listed && is_too_small && !deployment.is_staged()).then(BTreeMap::new);
         let stages = stage_correction(deployment, node, stages).or(lost_trunk);
@@ -52,7 +53,7 @@ pub(crate) fn stage_correction(
     (!is_told).then_some(running)
 }
 
-/// The replicas to report. What is no longer held is taken back first, so that nobody asks in vain.
+/// The replicas to report. Those that are no longer held are withdrawn first, so that peers stop calling them.
 pub(crate) fn correction_with(
     state: &MeshState,
     node: NodeId,
@@ -60,7 +61,8 @@ pub(crate) fn correction_with(
     serving: Option<ModelId>,
     trunk: bool,
 ) -> Option<Command> {
-    // One that has left speaks for itself no more. Each word would be refused, and be one entry more in the log, which is news again.
+    // A node that has left must not report. Each report would be refused but still add a log entry, which would trigger
+    // the next.
     let placement = state.placement().filter(|_| state.members.contains_key(&node))?;
     let serves = serving == Some(placement.model);
     let holds = |expert: &ExpertId| if serves { held.get(expert).copied() } else { None };

@@ -1,8 +1,8 @@
 //! Follows the model's share of the node while it serves, and returns the memory that it no longer has.
 //!
-//! The engines stay if they can. On the CPU the KV pool shrinks, the trunk is swapped and the excess experts are paged from disk
-//! until the leader has planned with the new offer. A GPU and burn allocate once, so they stay only if what they have taken still
-//! fits. Otherwise the engines restart, and requests continue on the new ones.
+//! The engines stay if they can. On the CPU the KV pool shrinks, the trunk is swapped and the excess experts are paged
+//! from disk until the leader has planned with the new offer. A GPU and burn allocate once, so they stay only if what
+//! they have taken still fits. Otherwise the engines restart, and requests continue on the new ones.
 
 use coel_model::budget::gpu::KV_TOKENS_MIN;
 use coel_model::serve::setup::ExecutorKind;
@@ -40,7 +40,8 @@ impl Machine {
         self.around.facts.state.members.keys().copied().filter(has_share)
     }
 
-    /// The allotment in the log. The last one stays while the model is not loaded, and while other models hold the memory.
+    /// The allotment in the log. The last one stays while the model is not loaded, and while other models hold the
+    /// memory.
     pub(super) fn leasable_allotment(&self) -> Option<Allotment> {
         let Surroundings { facts, leased_bytes, unleased_bytes, .. } = &self.around;
         let resident = facts.state.default.and_then(|id| facts.state.resident(id));
@@ -84,7 +85,8 @@ impl Machine {
         }
     }
 
-    /// Gives the running engines the budgets of a new survey and offers those. Returns `None` if the engines cannot stay.
+    /// Gives the running engines the budgets of a new survey and offers those. Returns `None` if the engines cannot
+    /// stay.
     pub(super) fn rebudget(&mut self, mut survey: Survey, model: &ModelFacts, engines: &[EngineState]) -> Option<()> {
         let old = self.survey.as_ref().filter(|old| old.devices == survey.devices)?;
         for engine in engines {
@@ -107,7 +109,7 @@ impl Machine {
         Some(())
     }
 
-    /// The budget and the trunk with which the engine goes on, if it can do so within the survey's budget.
+    /// The budget and trunk with which the engine can continue within the survey's budget, if any.
     fn keep_engine(&self, engine: &EngineState, survey: &Survey) -> Option<(Budget, Precision)> {
         let EngineState { index, sizes, trunk, kv_tokens: pool, .. } = engine;
         // Memory was divided for the offered trunk, which a ladder may not have reached yet.
@@ -175,8 +177,8 @@ impl Machine {
         }
     }
 
-    /// Stops the engines once the present requests have ended. Later ones are limited to the smallest KV pool, so that they can
-    /// continue on any engine.
+    /// Stops the engines once the present requests have ended. Later ones are limited to the smallest KV pool, so that
+    /// they can continue on any engine.
     pub(super) fn retire(&mut self, engines: &[EngineState]) {
         if engines.iter().any(|engine| engine.is_serving && engine.role != Role::NoLayers) {
             let (Limits { kv_tokens, vram_bytes, .. }, request) = (self.budget(0).granted, &self.setup.request);

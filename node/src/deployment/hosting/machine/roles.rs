@@ -1,7 +1,8 @@
 //! Decides from the log which layers each device of this node runs. Pure.
 //!
-//! A deployment without stages says that every node runs all layers, but it says so too before the leader has seen a joiner's
-//! offer. A joiner therefore waits for a plan that has considered that offer, so that it downloads only its own part.
+//! A deployment without stages says that every node runs all layers, but it says so too before the leader has seen a
+//! joiner's offer. A joiner therefore waits for a plan that has considered that offer, so that it downloads only its
+//! own part.
 
 use std::fmt;
 use std::ops::Range;
@@ -58,7 +59,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// What roles depend on.
+/// The inputs that decide a node's roles.
 #[derive(Clone, Copy)]
 pub(super) struct Situation<'a> {
     pub node: NodeId,
@@ -81,8 +82,8 @@ pub(super) struct Situation<'a> {
 }
 
 impl Situation<'_> {
-    /// The role of each device. A stage that no longer `fits`, because the node restarted with a smaller budget, is left to the
-    /// leader to replace.
+    /// The role of each device. A stage that no longer `fits`, because the node restarted with a smaller budget, is
+    /// left to the leader to replace.
     pub fn roles(&self, fits: impl Fn(u8, &Stage) -> bool) -> Vec<Role> {
         let mut roles = vec![Role::NoLayers; self.devices];
         for (device, stage) in self.deployment.stages_of(self.node) {

@@ -1,8 +1,9 @@
-//! Tells that a pass would change nothing, without looking at any expert.
+//! Detects that a pass would change nothing, without visiting any expert.
 
 use super::{EngineState, Surroundings};
 
-/// What a pass depends on besides its goal. If that stayed the same throughout a pass and since, the next one would repeat it.
+/// The inputs of a pass besides its goal. If they have not changed since a pass began, the next one would only repeat
+/// it.
 #[derive(Debug)]
 pub(super) struct Settled {
     around: Surroundings,

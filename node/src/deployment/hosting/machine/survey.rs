@@ -16,10 +16,10 @@ use crate::budget::{DeviceOffer, Offer, StageOffer};
 use crate::config::{Limits, Size};
 use crate::placement::ModelFacts;
 
-/// What the node has found out about its devices.
+/// The node's selected devices, with their budgets and speeds.
 #[derive(Debug, Clone)]
 pub(super) struct Survey {
-    /// What the budgets were settled for.
+    /// The allotment that the budgets were computed for.
     pub allotment: Allotment,
     pub space_bytes: Option<u64>,
     /// As selected, so never [`Device::Auto`].
@@ -30,7 +30,7 @@ pub(super) struct Survey {
     /// The KV pool that it would reserve beside that trunk, and the floor that this was chosen for.
     pub kv_tokens: usize,
     pub context_floor: usize,
-    /// What was first measured of each device.
+    /// The first benchmark of each device.
     pub speeds: BTreeMap<u8, DeviceOffer>,
     pub is_offered: bool,
 }
@@ -45,13 +45,13 @@ impl Machine {
         self.around.facts.state.default_model().map_or("", |(_, registered)| &registered.name)
     }
 
-    /// What the model may take on a device.
+    /// The model's budget on a device.
     pub(super) fn budget(&self, index: u8) -> Budget {
         let index = usize::from(index);
         self.survey.as_ref().map_or(self.setup.devices[index].1.into(), |survey| survey.budgets[index])
     }
 
-    /// What this node advertises, including its disk and the blobs on it.
+    /// This node's advertised offer, including its disk and the blobs on it.
     pub(super) fn own_offer(&self) -> Option<&Offer> {
         self.around.facts.members.get(&self.around.facts.node)?.offer.as_deref()
     }
@@ -126,7 +126,7 @@ impl Machine {
         let (sizes, allotment) = (&model.sizes, self.allotment.clone());
         let (mut budgets, mut whole) = (Vec::<Budget>::new(), Err(String::new()));
         let (context_floor, mut reserved) = (self.around.facts.context_floor(), 0);
-        // What running engines have taken is only estimated, so their budgets must not grow beyond the first measurement.
+        // The memory of running engines is only estimated, so their budgets must not grow beyond the first measurement.
         let is_bounded = allotment.share.is_some() || !engines.is_empty();
         for ((index, &(device, gpu)), &(asked, limits)) in (0..).zip(devices).zip(&self.setup.devices) {
             let (mut request, gpu) = (self.setup.request.on(asked), gpu.map(|gpu| self.usable(index, gpu, engines)));
@@ -185,7 +185,8 @@ impl Machine {
         })
     }
 
-    /// burn's `budget`, or one `with` a longer context that is still reserved beside the working memory that it needs.
+    /// For burn: the budget `with` the longest context that is still reserved once its scratch memory is counted, or
+    /// else `budget`.
     fn with_reserved_scratch(&self, budget: Budget, with: impl Fn(usize) -> Budget) -> Budget {
         let reserved = |beside: &Budget| {
             let limits = Limits { kv_tokens: budget.granted.kv_tokens, ..beside.net() };
@@ -211,7 +212,8 @@ impl Machine {
             0 => explain(short),
             bytes => format!("{}. Another {} of {flag} is set aside for scratch memory", explain(short), Size(bytes)),
         })?;
-        // The kept placement was planned beside the last trunk. Other models may have taken the disk space for it since.
+        // The kept placement was planned beside the last trunk. Other models may have taken the disk space for it
+        // since.
         let last = self.last_trunk.as_ref().filter(|(shares, trunk)| {
             *shares == self.allotment.shares
                 && kv_tokens == limits.kv_tokens
@@ -292,7 +294,7 @@ impl Machine {
 }
 
 impl Survey {
-    /// What the first device's ledger may reach.
+    /// The limit on the first device's ledger.
     pub fn memory_bytes(&self, model: &ModelFacts) -> u64 {
         model.sizes.memory_bytes(&self.budgets[0].net(), self.whole.clone().unwrap_or(Precision::Exact))
     }

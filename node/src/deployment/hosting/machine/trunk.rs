@@ -1,9 +1,10 @@
 //! Chooses the trunk's precision: the one that the mesh's memory calls for, as far as it can be obtained.
 //!
-//! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap once the
-//! assigned experts fit beside it. A stage takes its precision from the log instead of offering one.
+//! A change goes in this order: fetch the new trunk, offer the new precision so that the leader plans with it, and swap
+//! once the assigned experts fit beside it. A stage takes its precision from the log instead of offering one.
 //!
-//! With a ladder, the offer is a target whatever can be obtained, and the loaded trunk is [raised](super::raising) towards it.
+//! With a ladder, the offer is a target whatever can be obtained, and the loaded trunk is [raised](super::raising)
+//! towards it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -44,7 +45,7 @@ impl Machine {
         self.trunk_among(role, &present.map(|(_, member)| member.offer.as_deref()).collect::<Vec<_>>())
     }
 
-    /// The same, but of a ladder the best rung that can be loaded at once.
+    /// Like [`Self::obtainable_trunk`], but for a ladder it is the best rung that can be loaded at once.
     pub(super) fn loadable_trunk(&self, role: &Role, absent: &BTreeSet<NodeId>) -> Option<Precision> {
         self.first_rung(role, Precision::Exact).or_else(|| self.obtainable_trunk(role, absent))
     }
@@ -55,7 +56,8 @@ impl Machine {
         sizes.is_ladder().then(|| self.sources().first_trunk(&role.layers(sizes.spec()), target))
     }
 
-    /// Whether passes keep failing, as they do when the machine is offline. What the members have is then better than waiting.
+    /// Whether passes keep failing, as they do when the machine is offline. A trunk from the members is then better
+    /// than waiting for the cloud.
     fn keeps_failing(&self) -> bool {
         self.failures.0 >= super::FAILURES_MAX
     }
@@ -90,7 +92,8 @@ impl DeviceView<'_> {
         offer.into_iter().chain([Action::LoadTrunk(self.index, trunk)]).collect()
     }
 
-    /// In other roles than the whole one the trunk is only offered, so that the leader can compare both ways to split the model.
+    /// In other roles than the whole one the trunk is only offered, so that the leader can compare both ways to split
+    /// the model.
     pub fn reconsider_trunk(&self, direction: Ordering) -> Option<Vec<Action>> {
         let (machine, Surroundings { facts, .. }) = (self.machine, &self.machine.around);
         let Offering { trunk, is_trunk_fixed, granted, .. } = *machine.offered.as_ref()?;

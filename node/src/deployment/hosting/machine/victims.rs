@@ -1,7 +1,7 @@
 //! Chooses what a node frees under memory pressure. Pure.
 //!
-//! A victim is paged, not dropped. It keeps serving from disk, so the choice needs no agreement with the leader or with other
-//! holders, and a stale view of the mesh costs speed only.
+//! A victim is paged, not dropped. It keeps serving from disk, so the choice needs no agreement with the leader or with
+//! other holders, and a stale view of the mesh costs speed only.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +23,9 @@ pub(super) struct Assigned {
 
 /// The experts to keep on disk so that the others fit into `room` beside a cache of `cache_bytes`.
 ///
-/// Experts that are not resident come first, so that repeated calls do not swap experts back and forth. Then come replicas that
-/// another node has or is fetching, then the least popular. The set is empty if paging would free nothing.
+/// Experts that are not resident come first, so that repeated calls do not swap experts back and forth. Then come
+/// replicas that another node has or is fetching, then the least popular. The set is empty if paging would free
+/// nothing.
 pub(super) fn to_page(mut experts: Vec<Assigned>, room: u64, cache_bytes: u64) -> BTreeSet<ExpertId> {
     let mut resident: u64 = experts.iter().map(|expert| expert.bytes).sum();
     if resident <= room.max(cache_bytes) {
@@ -39,8 +40,8 @@ pub(super) fn to_page(mut experts: Vec<Assigned>, room: u64, cache_bytes: u64) -
     victims.map(|expert| expert.expert).collect()
 }
 
-/// Whether to empty the KV pool to free the prefix cache, where the memory limit leaves room for `allowed_pages`. Running requests
-/// are recomputed afterwards, so they must be small beside what is freed.
+/// Whether to empty the KV pool to free the prefix cache, where the memory limit leaves room for `allowed_pages`.
+/// Running requests are recomputed afterwards, so they must be small beside what is freed.
 pub(super) fn flushes_prefix_cache(pool: &Activity, allowed_pages: usize, critical: bool) -> bool {
     let tolerated = if critical { allowed_pages / 8 } else { allowed_pages };
     pool.pages_cached > 2 * pool.pages_used && pool.pages_cached + pool.pages_used > tolerated
