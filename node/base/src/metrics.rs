@@ -605,7 +605,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tiers_are_counted_once_and_by_layer() {
+    fn offload_stats_are_exported_as_totals_with_recall_by_layer() {
         let metrics = Metrics::default();
         let tally = |pairs, found| Tally { pairs, found };
         let recall = [(tally(0, 0), tally(0, 0)), (tally(8, 4), tally(4, 3)), (tally(0, 0), tally(2, 1))];
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_counted_is_shown() {
+    fn counters_and_gauges_appear_in_the_text() {
         let metrics = Metrics::default();
         metrics.rows_remote.inc_by(12);
         metrics.memory_bytes.set(4096);

@@ -81,13 +81,13 @@ pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
     tokio::select! {
         () = stages => {}
         () = plan => {}
-        () = tell_progress(&deployment) => {}
+        () = publish_progress(&deployment) => {}
     }
     // The log or the network has stopped, and the node's own tasks report that.
     std::future::pending().await
 }
 
-async fn tell_progress(deployment: &Deployment) {
+async fn publish_progress(deployment: &Deployment) {
     let mut changes = deployment.loaded.progress_changes();
     loop {
         let LoadProgress { bytes_assigned, bytes_held, problem } = changes.borrow_and_update().clone();

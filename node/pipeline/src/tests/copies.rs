@@ -111,7 +111,7 @@ fn a_conversation_stays_with_its_cache_if_that_saves_time() {
 }
 
 #[test]
-fn a_request_comes_home_when_its_peer_goes_and_the_peer_is_used_once_it_is_back() {
+fn a_request_fails_over_to_the_own_copy_and_a_recovered_peer_is_reused() {
     let (mut world, tokens) = (pair(80, 20), prompt(301));
     let (id, _) = ask(&mut world, &tokens[..300]);
     world.advance(id, 0, &tokens[..300]).unwrap();

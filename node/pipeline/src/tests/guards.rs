@@ -99,7 +99,7 @@ fn a_cancel_beyond_the_window_ends_the_attempt() {
 }
 
 #[test]
-fn only_the_legitimate_sender_is_heard() {
+fn messages_from_the_wrong_sender_are_ignored() {
     let (mut world, step) = intercepted();
     let (id, stranger) = (step.request, NodeId(9));
     let with = |body| Message { body, ..step.clone() };

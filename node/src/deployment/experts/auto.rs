@@ -10,11 +10,11 @@ use std::time::Duration;
 use coel_model::nn::rounding::WirePrecision;
 
 /// The weight that earlier samples keep after each call.
-const KEPT: f64 = 0.99;
+const DECAY: f64 = 0.99;
 /// Minimum sample weight for a slope estimate.
 const CALLS_MIN: f64 = 4.0;
 /// A finer precision is preferred unless it makes the call slower by more than this factor.
-const SLOWER: f64 = 1.1;
+const SLOWDOWN_MAX: f64 = 1.1;
 /// Seconds that rounding and Rice coding add per value and its sum, at both ends together (`coel-testnet bench calls`).
 const ROUNDING_S: f64 = 2e-9;
 
@@ -42,13 +42,13 @@ struct Regression {
 
 impl Regression {
     fn note(&mut self, x: f64, y: f64) {
-        self.weight = self.weight * KEPT + 1.0;
+        self.weight = self.weight * DECAY + 1.0;
         let (dx, dy) = (x - self.x, y - self.y);
         self.x += dx / self.weight;
         self.y += dy / self.weight;
-        self.xx = self.xx * KEPT + dx * (x - self.x);
-        self.xy = self.xy * KEPT + dx * (y - self.y);
-        self.yy = self.yy * KEPT + dy * (y - self.y);
+        self.xx = self.xx * DECAY + dx * (x - self.x);
+        self.xy = self.xy * DECAY + dx * (y - self.y);
+        self.yy = self.yy * DECAY + dy * (y - self.y);
     }
 
     /// The slope minus three standard errors, so that pure noise gives 0.
@@ -121,7 +121,7 @@ impl CallTimes {
             self.link.at(values * precision.bytes(call.is_sliced)) + self.host.at(call.pairs as f64) + rounding
         };
         let least = coarsest.and_finer().map(seconds).fold(f64::INFINITY, f64::min);
-        coarsest.and_finer().find(|precision| seconds(*precision) <= least * SLOWER).unwrap_or_default()
+        coarsest.and_finer().find(|precision| seconds(*precision) <= least * SLOWDOWN_MAX).unwrap_or_default()
     }
 }
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_rounded_while_it_is_slow_and_never_beyond_the_budget() {
+    fn rounding_applies_only_on_a_slow_link_and_within_the_limit() {
         let (mut times, high) = (CallTimes::default(), WirePrecision::HIGH);
         assert_eq!(count(&answer(&mut times, high, 5e9, 1e-4), WirePrecision::Exact), 2024);
         let slow = answer(&mut times, high, 1.25e6, 1e-3);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_long_link_prompts_are_rounded_and_tokens_are_not() {
+    fn a_high_latency_link_rounds_prefill_but_not_decode() {
         let chosen = answer(&mut CallTimes::default(), WirePrecision::BALANCED, 12.5e6, 0.04);
         assert_eq!(chosen[0], WirePrecision::Exact, "nothing is known yet");
         assert!(chosen[8..24].iter().all(|chosen| matches!(chosen, WirePrecision::Bits(_))), "{:?}", &chosen[..24]);

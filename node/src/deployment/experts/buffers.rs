@@ -12,19 +12,19 @@ use coel_store::cbor;
 use serde::Serialize;
 
 /// Pool size: two batches, each with one frame for each of eight hosts.
-const KEPT_MAX: usize = 16;
+const POOL_BUFFERS_MAX: usize = 16;
 /// The largest buffer that is pooled. Computing the rows of a larger frame takes thousands of times as long as an
 /// allocation.
-const KEPT_BYTES_MAX: usize = 256 << 10;
+const POOLED_BYTES_MAX: usize = 256 << 10;
 /// Capacity reserved for a typical header.
 const HEADER_BYTES: usize = 64;
 
 /// Most recently used first.
-static SPARE: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
+static POOL: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
 
 /// Builds a frame from `header` and the payload that `write` appends. `payload_bytes` is a capacity hint.
 pub(super) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Frame {
-    let spare = || SPARE.lock().unwrap_or_else(PoisonError::into_inner);
+    let spare = || POOL.lock().unwrap_or_else(PoisonError::into_inner);
     let bytes = HEADER_BYTES + payload_bytes;
     let free = {
         let mut spare = spare();
@@ -34,11 +34,11 @@ pub(super) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl F
     cbor::to_writer((&mut buffer).writer(), header).expect("headers are plain data");
     let header_bytes = buffer.len();
     write(&mut buffer);
-    let is_kept = buffer.capacity() <= KEPT_BYTES_MAX;
+    let is_kept = buffer.capacity() <= POOLED_BYTES_MAX;
     let mut payload = buffer.split().freeze();
     if is_kept {
         let mut spare = spare();
-        spare.truncate(KEPT_MAX - 1);
+        spare.truncate(POOL_BUFFERS_MAX - 1);
         spare.push_front(buffer);
     }
     Frame { header: payload.split_to(header_bytes), payload }

@@ -194,7 +194,7 @@ pub struct LayerCall {
     failures: Vec<(NodeId, HostFailure)>,
     /// Pairs that no available node can compute. They wait for a retry.
     stranded: Vec<Pair>,
-    chances_left: u32,
+    retries_left: u32,
     /// The running retry timer.
     chance: Option<ChanceId>,
     /// The wire precision of rows and sums.
@@ -238,7 +238,7 @@ impl LayerCall {
             excluded: Exclusions::default(),
             failures: Vec::new(),
             stranded: Vec::new(),
-            chances_left: SECOND_CHANCES,
+            retries_left: SECOND_CHANCES,
             chance: None,
             shares: Vec::new(),
         }
@@ -331,7 +331,7 @@ impl LayerCall {
         match self.assign(&pairs, turn) {
             Ok(assignments) => assignments.into_iter().for_each(|assignment| self.launch(assignment, turn)),
             Err(missing) => {
-                if self.chance.is_none() && !self.arm_second_chance(turn) {
+                if self.chance.is_none() && !self.schedule_retry(turn) {
                     let error = self.without(missing);
                     return self.finish(Err(error), turn);
                 }
@@ -348,8 +348,8 @@ impl LayerCall {
     /// The error for a call whose `missing` experts have no host left.
     fn without(&mut self, missing: MissingExperts) -> CallError {
         let failures = std::mem::take(&mut self.failures);
-        let fails_for_good = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
-        let is_expected = |expert: &ExpertId| self.replicas.placed(expert.index).any(|node| !fails_for_good(node));
+        let fails_permanently = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
+        let is_expected = |expert: &ExpertId| self.replicas.placed(expert.index).any(|node| !fails_permanently(node));
         if missing.experts.keys().all(is_expected) {
             CallError::Unavailable { missing, failures }
         } else {
@@ -380,12 +380,12 @@ impl LayerCall {
 
     /// Starts the timer after which excluded hosts are retried. Returns `false` if none is excluded or no retry is
     /// left.
-    fn arm_second_chance(&mut self, turn: &mut Turn<'_, impl Rng>) -> bool {
-        if self.chances_left == 0 || self.excluded.is_empty() {
+    fn schedule_retry(&mut self, turn: &mut Turn<'_, impl Rng>) -> bool {
+        if self.retries_left == 0 || self.excluded.is_empty() {
             return false;
         }
-        let chance = ChanceId(self.chances_left);
-        self.chances_left -= 1;
+        let chance = ChanceId(self.retries_left);
+        self.retries_left -= 1;
         self.chance = Some(chance);
         turn.effects.push(CallEffect::ArmSecondChance { chance, after: SECOND_CHANCE_AFTER });
         true

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_without_precisions_is_none() {
+    fn a_class_without_precisions_is_invalid() {
         for bad in ["", "cpu", "cpu/", "cpu/q5", "cpu/exact+q5", "cpu/exact and cuda", "unlisted"] {
             assert!(!check(bad), "{bad:?}");
         }

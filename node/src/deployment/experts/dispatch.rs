@@ -30,7 +30,7 @@ pub use crate::compat::in_dispatch::*;
 
 /// The speedup that justifies contacting one more host, which costs a frame. Estimates within this factor count as
 /// equal.
-const SOONER: f64 = 1.25;
+const SPEEDUP_MIN: f64 = 1.25;
 /// Maximum number of experts listed in an error message.
 const NAMED_MAX: usize = 8;
 
@@ -299,7 +299,7 @@ pub fn assign(
             best.iter().copied().partition(|node| assigned.contains_key(node) || contacted.contains(node));
         let near = near.into_iter().min_by(|a, b| estimate(a).total_cmp(&estimate(b)));
         let host = match (near, soonest(&far, estimate, rng)) {
-            (Some(near), Some(far)) if estimate(&near) > SOONER * estimate(&far).max(ends) => far,
+            (Some(near), Some(far)) if estimate(&near) > SPEEDUP_MIN * estimate(&far).max(ends) => far,
             (Some(near), _) => near,
             (None, Some(far)) => far,
             (None, None) => unreachable!("every expert that is left has a choice"),
@@ -318,7 +318,7 @@ pub fn assign(
 
 /// The faster of two random nodes among those whose estimate is close to the lowest. `None` if `nodes` is empty.
 fn soonest(nodes: &[NodeId], estimate: impl Fn(&NodeId) -> f64, rng: &mut impl Rng) -> Option<NodeId> {
-    let limit = nodes.iter().map(&estimate).reduce(f64::min)? * SOONER;
+    let limit = nodes.iter().map(&estimate).reduce(f64::min)? * SPEEDUP_MIN;
     let alike: Vec<NodeId> = nodes.iter().copied().filter(|node| estimate(node) <= limit).collect();
     alike.choose_multiple(rng, 2).copied().min_by(|a, b| estimate(a).total_cmp(&estimate(b)))
 }
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_here_stays_here() {
+    fn local_experts_are_computed_locally() {
         let mut world = world(&[(0, &[1, 2]), (1, &[2, 3])]);
         world.excluded.failed = nodes([2]);
         assert_eq!(world.hosts(&[&[0, 1]]), [(1, vec![(0, 0)]), (3, vec![(1, 0)])]);
@@ -424,14 +424,14 @@ mod tests {
     }
 
     #[test]
-    fn a_row_goes_once_to_a_host_whatever_it_is_for() {
+    fn a_row_is_sent_once_per_host() {
         let world = world(&[(0, &[2]), (1, &[2])]);
         let call = &world.assign(&[&[0, 1], &[1]], 1).unwrap()[0];
         assert_eq!(call.rows(), [0, 1]);
     }
 
     #[test]
-    fn the_dead_the_failed_and_those_without_the_expert_are_not_asked() {
+    fn dead_failed_and_excluded_hosts_are_skipped() {
         let mut world = world(&[(0, &[2, 3])]);
         world.replicas.live.remove(&NodeId(2));
         assert_eq!(world.chosen().into_keys().collect::<Vec<_>>(), [3]);
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_that_waits_for_a_slow_host_asks_no_other_one() {
+    fn another_host_is_contacted_only_if_the_layer_ends_sooner() {
         let mut world = world(&[(0, &[2]), (1, &[2, 3])]);
         world.replicas.live.insert(NodeId(2), Some(Duration::from_millis(20)));
         assert_eq!(world.hosts(&[&[0, 1]]), [(2, vec![(0, 0), (1, 0)])]);
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_hosts_share_what_both_have() {
+    fn equal_hosts_split_their_common_experts() {
         let mut world = world(&[]);
         for node in [2, 3] {
             (0..8).for_each(|expert| world.hold(expert, node, Precision::Exact));
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_replicas_none_is_asked_that_is_much_farther_than_another() {
+    fn much_more_distant_replicas_are_never_chosen() {
         let mut world = world(&[(0, &[2, 3, 4, 5])]);
         for (node, ms) in [(3, 20), (4, 30), (5, 1)] {
             world.replicas.live.insert(NodeId(node), Some(Duration::from_millis(ms)));
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_host_takes_what_would_queue_longer_at_the_idle_one() {
+    fn a_busy_host_is_chosen_over_a_long_queue_at_an_idle_one() {
         let mut world = world(&[(0, &[2, 3])]);
         world.hosts.gossiped(NodeId(2), 0);
         world.hosts.sent(NodeId(3), 10);
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_precision_is_preferred_whatever_is_faster() {
+    fn precision_outranks_speed() {
         let mut world = world(&[]);
         world.hold(0, 2, Precision::Q4);
         world.hold(0, 3, Precision::Exact);
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_answer_does_not_make_answers_inexact() {
+    fn one_slow_reply_does_not_lower_precision() {
         let mut world = world(&[]);
         world.hold(0, 2, Precision::Q4);
         world.hold(0, 3, Precision::Exact);
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_come_from_the_placement_and_from_what_is_held_here() {
+    fn replicas_include_locally_held_experts() {
         let held = BTreeMap::from([(ExpertId::new(2, 0), Precision::Q8), (ExpertId::new(3, 0), Precision::Q4)]);
         let live = BTreeMap::from([(NodeId(2), None)]);
         let replicas = LayerReplicas::new(NodeId(1), 2, [0, 1], &State::default(), &held, live);
@@ -635,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_counts_as_ready_by_its_nodes_word_and_here_by_what_is_held() {
+    fn readiness_comes_from_the_log_for_peers_and_from_the_engine_locally() {
         let replica = |ready| Replica { precision: Precision::Exact, ready };
         let ready = Some(Precision::Q8);
         let nodes = [(NodeId(1), replica(ready)), (NodeId(2), replica(ready)), (NodeId(3), replica(None))];
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_with_its_holders() {
+    fn the_error_names_missing_experts_and_their_holders() {
         let mut world = world(&[(0, &[2]), (1, &[3])]);
         world.replicas.live.remove(&NodeId(2));
         let error = world.assign(&[&[0, 1, 5]], 1).unwrap_err();

@@ -20,15 +20,15 @@ use super::way::Way;
 use crate::placement::WayReport;
 
 /// Weight of the newest sample in the exponential moving average.
-const NEWEST: f64 = 0.1;
+const EWMA_WEIGHT: f64 = 0.1;
 /// A call may take this many times its estimate, because hosts share their cores with other work.
-const PATIENCE: f64 = 20.0;
+const DEADLINE_FACTOR: f64 = 20.0;
 /// Bounds on the deadline when another replica could take over. The lower one exceeds the scheduling delay of a busy
 /// two-core machine, and the upper one is well below what a user would take for a hang.
 const DEADLINE_MIN: Duration = Duration::from_millis(500);
 const DEADLINE_MAX: Duration = Duration::from_secs(5);
 /// The deadline when no other replica is left. It is long, because a slow reply is better than a failure.
-const DEADLINE_LAST: Duration = Duration::from_secs(30);
+const DEADLINE_LAST_REPLICA: Duration = Duration::from_secs(30);
 /// The time for which a failed host ranks last. Gossip detects a dead node within it.
 const COOL_DOWN: Duration = Duration::from_secs(10);
 /// The time for which a host is sent unquantized rows after asking for them. By then the log lists its precision,
@@ -36,7 +36,7 @@ const COOL_DOWN: Duration = Duration::from_secs(10);
 const ROWS_WANTED_FOR: Duration = Duration::from_secs(10);
 /// The age at which a speed measurement is stale. One slow call in this period costs little, and a host that was busy
 /// may now be the fastest.
-const OLD_AFTER: Duration = Duration::from_secs(2);
+const STALE_AFTER: Duration = Duration::from_secs(2);
 /// The estimate above which a host is overloaded: half of the longest deadline, beyond which a call is likely to time
 /// out.
 const OVERLOADED_AFTER: Duration = DEADLINE_MAX.checked_div(2).expect("two is not zero");
@@ -72,7 +72,7 @@ struct HostRecord {
     times: CallTimes,
     answered_at: Option<Instant>,
     /// Whether the measurements are stale, because the host has not replied recently.
-    is_old: bool,
+    is_stale: bool,
     classes: Vec<Arc<str>>,
     /// The share of its CPU that other programs leave it, while it is busy.
     busy: Option<f64>,
@@ -127,10 +127,10 @@ impl HostTable {
         let computing = took.saturating_sub(round_trip.unwrap_or_default());
         let row_s = computing.as_secs_f64() / (rows_ahead + rows).max(1) as f64;
         let host = self.0.entry(node).or_default();
-        let mean = host.row_s.filter(|_| !host.is_old);
-        host.row_s = Some(mean.map_or(row_s, |mean| mean + NEWEST * (row_s - mean)));
+        let mean = host.row_s.filter(|_| !host.is_stale);
+        host.row_s = Some(mean.map_or(row_s, |mean| mean + EWMA_WEIGHT * (row_s - mean)));
         // One late reply only doubles the bound.
-        let bound = host.round_trip_max.filter(|_| !host.is_old).map_or(took, |before| took.min(2 * before));
+        let bound = host.round_trip_max.filter(|_| !host.is_stale).map_or(took, |before| took.min(2 * before));
         host.round_trip_max = Some(bound.max(ROUND_TRIP_PRIOR)).filter(|bound| Some(*bound) < round_trip);
         host.failed_at = None;
     }
@@ -140,7 +140,7 @@ impl HostTable {
     pub fn travelled(&mut self, node: NodeId, rows: usize, bytes: usize, took: Duration, now: Instant) {
         let host = self.0.entry(node).or_default();
         host.way.note(rows, bytes, took.as_secs_f64(), now);
-        (host.answered_at, host.is_old) = (Some(now), false);
+        (host.answered_at, host.is_stale) = (Some(now), false);
     }
 
     /// The host's latency model.
@@ -156,10 +156,10 @@ impl HostTable {
     /// Marks the measurements of hosts without a recent reply as stale, so that a host that was once slow is tried
     /// again.
     pub fn age(&mut self, now: Instant) {
-        let is_old = |at: Instant| now.saturating_duration_since(at) > OLD_AFTER;
+        let is_stale = |at: Instant| now.saturating_duration_since(at) > STALE_AFTER;
         for host in self.0.values_mut() {
             // A host with rows in flight is still working on them.
-            host.is_old = host.rows_in_flight == 0 && host.answered_at.is_some_and(is_old);
+            host.is_stale = host.rows_in_flight == 0 && host.answered_at.is_some_and(is_stale);
         }
     }
 
@@ -175,7 +175,7 @@ impl HostTable {
     pub(super) fn estimate_if_busy(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Option<Duration> {
         let slowdown = self.0.get(&node)?.busy?.recip().min(SLOWDOWN_MAX);
         let (round_trip, row_s) = (self.round_trip(node, round_trip), self.row_s(node) * slowdown);
-        Some(self.answers_after(node, round_trip, rows, row_s).saturating_add(TIME_SLICE.mul_f64(slowdown - 1.0)))
+        Some(self.latency(node, round_trip, rows, row_s).saturating_add(TIME_SLICE.mul_f64(slowdown - 1.0)))
     }
 
     /// The latency of a one-row call to a host, with its gossiped load but without this home's own queue. Never zero.
@@ -216,16 +216,16 @@ impl HostTable {
     /// The expected latency of a call of `rows` rows sent now: a round trip, plus these rows and those in flight at the
     /// measured speed. An unmeasured host is assumed to have the mean speed of the others.
     pub fn estimate(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Duration {
-        self.answers_after(node, self.round_trip(node, round_trip), rows, self.row_s(node))
+        self.latency(node, self.round_trip(node, round_trip), rows, self.row_s(node))
     }
 
     /// The ping round trip, unless recent calls were faster.
     fn round_trip(&self, node: NodeId, ping: Option<Duration>) -> Option<Duration> {
-        let bound = self.0.get(&node).filter(|host| !host.is_old).and_then(|host| host.round_trip_max);
+        let bound = self.0.get(&node).filter(|host| !host.is_stale).and_then(|host| host.round_trip_max);
         ping.map(|ping| ping.min(bound.unwrap_or(ping)))
     }
 
-    fn answers_after(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, row_s: f64) -> Duration {
+    fn latency(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, row_s: f64) -> Duration {
         let queued = self.rows_in_flight(node) + rows;
         let computing = Duration::try_from_secs_f64(queued as f64 * row_s).unwrap_or(Duration::MAX);
         round_trip.unwrap_or(ROUND_TRIP_PRIOR).saturating_add(computing)
@@ -241,13 +241,13 @@ impl HostTable {
     /// The timeout for a call of `rows` rows sent now. `spare` says whether other replicas could compute them all.
     pub fn deadline(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, spare: bool) -> Duration {
         if !spare {
-            return DEADLINE_LAST;
+            return DEADLINE_LAST_REPLICA;
         }
         // Uses the host's own speed even if it is stale, so that a slow host does not time out.
         let Some(row_s) = self.0.get(&node).and_then(|host| host.row_s) else { return DEADLINE_MAX };
-        let estimate = self.answers_after(node, round_trip, rows, row_s);
-        let patient = Duration::try_from_secs_f64(PATIENCE * estimate.as_secs_f64()).unwrap_or(DEADLINE_MAX);
-        DEADLINE_MIN.saturating_add(patient).min(DEADLINE_MAX)
+        let estimate = self.latency(node, round_trip, rows, row_s);
+        let allowed = Duration::try_from_secs_f64(DEADLINE_FACTOR * estimate.as_secs_f64()).unwrap_or(DEADLINE_MAX);
+        DEADLINE_MIN.saturating_add(allowed).min(DEADLINE_MAX)
     }
 
     /// Interns a kernel class that the host reported. Once it has 64, new ones are not stored, and the result names
@@ -266,7 +266,7 @@ impl HostTable {
     }
 
     fn row_s(&self, node: NodeId) -> f64 {
-        let measured = |host: &HostRecord| host.row_s.filter(|_| !host.is_old);
+        let measured = |host: &HostRecord| host.row_s.filter(|_| !host.is_stale);
         self.0.get(&node).and_then(measured).unwrap_or_else(|| {
             let (count, sum) = self.0.values().filter_map(measured).fold((0, 0.0), |(n, sum), s| (n + 1, sum + s));
             if count == 0 { ROW_SECONDS_PRIOR } else { sum / f64::from(count) }
@@ -298,7 +298,7 @@ mod tests {
         answer(&mut hosts, HOST, 4, 4);
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(80));
         assert_eq!(deadline(&hosts, 1000, true), DEADLINE_MAX);
-        assert_eq!(deadline(&hosts, 4, false), DEADLINE_LAST, "no other host could do it");
+        assert_eq!(deadline(&hosts, 4, false), DEADLINE_LAST_REPLICA, "no other host could do it");
         assert_eq!(hosts.deadline(HOST, Some(ms(10)), 4, true), DEADLINE_MIN + ms(280), "the round trip counts");
         answer(&mut hosts, HOST, 4, 44);
         assert_eq!(deadline(&hosts, 4, true), DEADLINE_MIN + ms(160));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_estimate_is_the_round_trip_and_the_rows_queued_before_and_with_the_call() {
+    fn the_estimate_includes_round_trip_queue_and_new_rows() {
         let mut hosts = HostTable::default();
         answer(&mut hosts, HOST, 4, 8);
         assert_eq!(hosts.estimate(HOST, Some(ms(5)), 3), ms(5 + 3 * 2));
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hosts_cost_follows_its_gossiped_load_and_not_the_own_queue() {
+    fn cost_includes_gossiped_load_but_not_the_queue() {
         let mut hosts = HostTable::default();
         answer(&mut hosts, HOST, 4, 8);
         hosts.sent(HOST, 10);
@@ -371,18 +371,18 @@ mod tests {
         answer(&mut hosts, OTHER, 1, 2);
         answer(&mut hosts, HOST, 1, 50);
         hosts.travelled(HOST, 1, 1, Duration::ZERO, start);
-        hosts.age(start + OLD_AFTER);
+        hosts.age(start + STALE_AFTER);
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(50));
-        hosts.age(start + OLD_AFTER + ms(1));
+        hosts.age(start + STALE_AFTER + ms(1));
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(2), "as fast as the others");
         assert_eq!(hosts.deadline(HOST, NO_DISTANCE, 1, true), DEADLINE_MIN + 20 * ms(50), "it is given its time");
         hosts.sent(HOST, 1);
-        hosts.age(start + 2 * OLD_AFTER);
+        hosts.age(start + 2 * STALE_AFTER);
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(100), "it computes");
         hosts.settled(HOST, 1);
-        hosts.age(start + 2 * OLD_AFTER);
+        hosts.age(start + 2 * STALE_AFTER);
         answer(&mut hosts, HOST, 1, 4);
-        hosts.travelled(HOST, 1, 1, Duration::ZERO, start + OLD_AFTER);
+        hosts.travelled(HOST, 1, 1, Duration::ZERO, start + STALE_AFTER);
         assert_eq!(hosts.estimate(HOST, NO_DISTANCE, 1), ms(4), "and measured anew");
     }
 
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_of_a_hosts_classes_is_bounded() {
+    fn interned_classes_are_bounded_per_host() {
         let mut hosts = HostTable::default();
         let first = hosts.intern_class(HOST, "cpu-avx2/exact");
         assert!(Arc::ptr_eq(&first, &hosts.intern_class(HOST, "cpu-avx2/exact")), "kept once");

@@ -117,7 +117,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_silent_host_is_waited_for_and_asked_as_soon_as_it_is_heard() {
+    fn a_down_host_is_retried_as_soon_as_it_recovers() {
         let (mut waits, start) = (ExpertWait::default(), Instant::now());
         assert_eq!(waits.step(&replicas(&[2]), start), WaitStep::Wait(WAIT_MAX));
         assert_eq!(waits.step(&replicas(&[2]), start + 8 * SECOND), WaitStep::Wait(WAIT_MAX - 8 * SECOND));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_are_there_and_fail_are_asked_after_a_pause() {
+    fn live_hosts_that_fail_are_retried_after_a_pause() {
         let (mut waits, start) = (ExpertWait::default(), Instant::now());
         for round in 0..3 {
             let failed = start + round * 2 * SECOND;
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_add_up_and_what_is_computed_between_them_does_not_count() {
+    fn the_timeout_sums_waits_and_excludes_time_between_them() {
         let (mut waits, start) = (ExpertWait::default(), Instant::now());
         waits.step(&replicas(&[]), start);
         assert_eq!(waits.step(&replicas(ALL), start + 100 * SECOND), WaitStep::Retry);

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arrangement_changes_with_who_is_asked_and_with_nothing_else() {
+    fn an_arrangement_depends_only_on_the_preferred_hosts() {
         let number = |replicas: &[_], there: &[u64]| arrangement(NodeId(1), &(2..3), &state(replicas), &live(there));
         let before = number(&[(2, Q4)], &[2]);
         for same in [&[(2, Q4), (1, EXACT)][..], &[(2, Q4), (3, None)], &[(2, Q4), (3, EXACT)]] {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_that_is_over_is_still_a_change() {
+    fn a_past_outage_still_counts_as_a_change() {
         let (known, state) = (KnownArrangement::default(), state(&[(2, EXACT), (3, Q4)]));
         let seen = |there: &[u64]| known.of(NodeId(1), &state, &live(there));
         let (before, same, during, after) = (seen(&[2, 3]), seen(&[2, 3]), seen(&[3]), seen(&[2, 3]));

@@ -11,7 +11,7 @@ use coel_model::serve::recent::Recent;
 use crate::placement::WayReport;
 
 /// The weight that earlier samples keep after each call.
-const KEPT: f64 = 0.99;
+const DECAY: f64 = 0.99;
 /// Minimum number of calls for an estimate.
 const CALLS_MIN: u32 = 20;
 /// Minimum number of rows in a call that measures bandwidth.
@@ -26,7 +26,7 @@ pub struct Way {
 
 impl Default for Way {
     fn default() -> Self {
-        let none = Recent::new(KEPT, CALLS_MIN);
+        let none = Recent::new(DECAY, CALLS_MIN);
         Self { of_one_row: none, of_many: none }
     }
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_of_prompts_tell_how_much_goes_through_and_those_of_tokens_what_a_call_takes() {
+    fn prefill_calls_measure_bandwidth_and_decode_calls_overhead() {
         let seconds = |bytes: usize| 0.002 + bytes as f64 / 1e7;
         let (mut way, now) = (Way::default(), Instant::now());
         (0..CALLS_MIN).for_each(|_| way.note(256, 1_000_000, seconds(1_000_000), now));

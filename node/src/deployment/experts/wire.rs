@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_arrives_bit_for_bit() {
+    fn a_call_round_trips_exactly() {
         let call = call(RowFormat::F32);
         assert_eq!(decode_call(&encode_call(&call)), Ok(call));
     }
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_arrives_with_its_requests_or_not_at_all() {
+    fn requests_round_trip_and_are_validated() {
         let (call, requests) = with_requests();
         let frame = encode_call_with(&call, &requests);
         assert_eq!(decode_call_with(&frame), Ok((call.clone(), requests.clone())));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_of_sliced_experts_takes_a_quarter_and_little_more_than_its_rows() {
+    fn a_quantized_call_is_about_a_quarter_of_the_f32_size() {
         let mut call = call(RowFormat::Quantized);
         call.experts.hidden = 2048;
         call.experts.rows = vec![0.5; 2048];
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_do_not_add_up_are_refused() {
+    fn inconsistent_calls_are_refused() {
         let refused = |change: fn(&mut Call)| {
             let mut call = call(RowFormat::F32);
             change(&mut call);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_brings_exactly_the_sums_asked_for() {
+    fn a_reply_must_match_the_shape_of_its_call() {
         let call = call(RowFormat::F32);
         let (sums, frame) = done(&call);
         let header = ReplyHeader::Done { class: CLASS.into(), took_us: 70 };
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_kept_of_a_reply_is_bounded() {
+    fn text_and_lists_in_a_reply_are_bounded() {
         let call = call(RowFormat::F32);
         let class = |class: String| decode_reply(&encode_done(&class, 0, &done(&call).0, call.sums), &call);
         assert!(class("cpu-avx2/q4+q8".into()).is_ok() && class("vulkan Some GPU/q4".into()).is_ok());

@@ -9,19 +9,19 @@ pub(crate) struct Batches {
     pub number: u64,
     /// The experts that the running action loads, drops or pages.
     pub moving: usize,
-    untold: usize,
+    pending: usize,
 }
 
 impl Batches {
     /// Counts one change, and returns whether it ends a batch.
     pub(super) fn add(&mut self) -> bool {
-        self.untold += 1;
-        self.untold * PER_ACTION >= self.moving && self.set_moving(self.moving)
+        self.pending += 1;
+        self.pending * PER_ACTION >= self.moving && self.set_moving(self.moving)
     }
 
     /// Ends the open batch, and sets the size of the next action. Returns whether subscribers need a notification.
     pub(super) fn set_moving(&mut self, experts: usize) -> bool {
-        let has_changed = std::mem::take(&mut self.untold) > 0;
+        let has_changed = std::mem::take(&mut self.pending) > 0;
         self.number += u64::from(has_changed);
         std::mem::replace(&mut self.moving, experts) > 0 || has_changed
     }
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_of_any_size_is_told_in_a_few_batches_and_to_its_end() {
+    fn a_load_of_any_size_sends_few_notifications_including_a_final_one() {
         for (experts, loaded, told) in [(0, 3, 3), (96, 96, 8), (30_720, 30_720, 8), (30_720, 5, 1)] {
             let mut batches = Batches::default();
             batches.set_moving(experts);

@@ -185,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_budget_holds_under_any_shares_and_those_that_fit_are_reached(
+        fn leases_stay_within_the_budget_and_converge_to_feasible_shares(
             steps in proptest::collection::vec((0..MODELS, proptest::option::of(0..2 * BUDGET)), 0..80),
             mut cuts in proptest::array::uniform4(0..=BUDGET),
             first in 0..MODELS,

@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_engine_stays_if_all_that_it_ever_took_fits() {
+    fn a_gpu_engine_is_kept_if_its_peak_memory_fits() {
         let budget = |vram, host, kv_tokens| Budget {
             granted: on_gpu(Limits { kv_tokens, ..request(None, None).limits }, vram, host),
             scratch_bytes: 10,

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_held_any_more_is_taken_back_before_anything_is_reported() {
+    fn lost_experts_are_withdrawn_before_new_ones_are_reported() {
         use Precision::{Q4, Q8};
         let state = placed(&[(0, Some(Q8)), (1, None), (2, Some(Q8))], true);
         let back = |experts: &[u16]| {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_is_reported_once_and_taken_back_after_a_restart() {
+    fn a_stage_is_reported_once_and_withdrawn_after_a_restart() {
         let running = |layers, kv_tokens| RunningStage::new(Stage::new(layers, Precision::Q8), kv_tokens);
         let own = |layers, kv_tokens| BTreeMap::from([(1, running(layers, kv_tokens))]);
         let mut deployment = Deployment::default();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_is_reported_at_its_precision_and_once() {
+    fn held_experts_are_reported_once_with_their_precision() {
         use Precision::{Q4, Q8};
         let state = placed(&[(0, Some(Q8)), (1, None), (2, Some(Q4))], true);
         let now = held(&[(0, Q8), (1, Q4), (2, Q8), (7, Q8)]);

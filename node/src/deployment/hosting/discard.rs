@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_needed_here_or_awaited_elsewhere_stays() {
+    fn blobs_needed_locally_or_by_peers_are_kept() {
         // Exact weights that still have to be sliced are kept too, and so are the trunk's other slices, because it is
         // not known which nodes need them.
         let may_go = ["another model's", "0.1 base", "0.1 refine", "0.3 base", "0.2 refine", "0.3 refine"];
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trunk_part_goes_only_if_another_node_has_it_and_no_layout_needs_it_here() {
+    fn a_trunk_part_is_discarded_only_if_replicated_and_unneeded() {
         let (last, mut deployment) = (spec().layers().len() as u16, Deployment::default());
         let head = |deployment: &Deployment, change: fn(&mut DiskView<'_>)| {
             let mut found = check_with(deployment, change, u64::MAX);
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_goes_than_is_wanted_and_what_others_have_goes_first() {
+    fn discards_only_enough_and_replicated_blobs_before_last_copies() {
         assert_eq!(check(|_| (), 0), Vec::<String>::new());
         assert_eq!(check(|_| (), 7), ["another model's"]);
         assert_eq!(check(|_| (), 8), ["another model's", "0.1 base"]);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_keeps_what_is_not_registered_yet_and_nothing_goes_before_there_is_a_placement() {
+    fn imports_missing_placements_and_down_peers_protect_blobs() {
         assert!(!check(|view| view.importing = true, u64::MAX).contains(&"another model's".into()));
         assert_eq!(check(|view| view.placement = None, u64::MAX), ["another model's"]);
         let gone = check(|view| view.there.clear(), u64::MAX);

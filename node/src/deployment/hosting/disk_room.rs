@@ -24,17 +24,17 @@ use crate::mesh::disk::{Disk, STEPS};
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Concurrent part downloads under a disk budget. Each needs its own space.
-const FETCHES_IN_ROOM_MAX: usize = 16;
+const FETCHES_UNDER_QUOTA_MAX: usize = 16;
 
 impl HostingHandles {
     /// The maximum number of concurrent part downloads.
     pub(super) fn fetches_max(&self) -> usize {
-        if self.blobs.usage().budget_bytes.is_some() { FETCHES_IN_ROOM_MAX } else { FETCHES_MAX }
+        if self.blobs.usage().budget_bytes.is_some() { FETCHES_UNDER_QUOTA_MAX } else { FETCHES_MAX }
     }
 
     /// Whether the disk is so full that experts must be fetched one at a time, each freeing space for the next.
     pub(super) fn disk_is_tight(&self, bytes: u64) -> bool {
-        self.blobs.usage().room_bytes().is_some_and(|room| room < bytes * FETCHES_IN_ROOM_MAX as u64)
+        self.blobs.usage().room_bytes().is_some_and(|room| room < bytes * FETCHES_UNDER_QUOTA_MAX as u64)
     }
 
     /// Frees space for `bytes` more, as far as blobs may be discarded. With 0 bytes, it only trims a disk that exceeds

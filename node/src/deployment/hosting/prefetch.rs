@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_fits_the_disk_is_fetched_ahead() {
+    fn prefetch_is_limited_to_free_disk_space() {
         let fetched = |room| within(vec![("trunk", 6), ("large", 5), ("small", 2)], room);
         assert_eq!(fetched(u64::MAX), (vec!["trunk", "large", "small"], 13));
         assert_eq!(fetched(9), (vec!["trunk", "small"], 8));

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn loads_wait_for_each_other_and_never_pass_the_budget() {
+    async fn concurrent_loads_never_exceed_the_budget() {
         const BUDGET: u64 = 100;
         let (loading, loaded, highest) = (Reservations::default(), AtomicU64::new(0), AtomicU64::new(0));
         let load = |bytes: u64| {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_to_be_taken_is_counted_too() {
+    async fn forced_reservations_are_counted() {
         let loading = Reservations::default();
         let forced = loading.take_anyway(70);
         let waiting = loading.take(50, |others| others + 50 <= 100);

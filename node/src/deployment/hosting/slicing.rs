@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_is_what_the_manifest_says() {
+    fn slices_must_match_the_manifest() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(dir.path()).unwrap();
         let (kind, slices) = expert(&blobs);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_exact_weights_give_no_slices_and_are_named() {
+    fn damaged_exact_weights_are_reported_and_yield_no_slices() {
         let dir = tempfile::tempdir().unwrap();
         let blobs = Blobs::open(dir.path()).unwrap();
         let (kind, slices) = expert(&blobs);

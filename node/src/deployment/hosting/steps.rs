@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_frees_room_comes_first() {
+    fn drops_and_precision_reductions_come_first() {
         use Precision::{Exact, Q4, Q8};
         let assigned = experts(&[(0, Q8), (1, Q8), (2, Q8), (3, Exact)]);
         let held = experts(&[(0, Exact), (1, Q8), (2, Q4), (7, Q4)]);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tokens_here_needed_comes_before_what_is_popular() {
+    fn recent_local_use_outranks_popularity() {
         let mut load: Vec<_> =
             experts(&[(0, Precision::Q8), (1, Precision::Q8), (2, Precision::Q8), (3, Precision::Q8)])
                 .into_iter()

@@ -11,7 +11,7 @@ use coel_store::{ModelId, NodeId, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
-use super::waiting::{Observed, Patience};
+use super::waiting::{Observed, WaitTimers};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
 use crate::deployment::readiness::ReadinessView;
@@ -196,7 +196,7 @@ impl Admitter {
         let ticket = self.with(|state| (!state.is_removing).then(|| state.admission.arrive()));
         let ticket = ticket.ok_or_else(|| unknown.clone())?;
         let hold = Hold { admitter: self.clone(), ticket: Some(ticket) };
-        let (mut changes, mut patience) = (self.changes(), Patience::default());
+        let (mut changes, mut timers) = (self.changes(), WaitTimers::default());
         loop {
             changes.mark_unchanged();
             self.check_ready();
@@ -219,7 +219,7 @@ impl Admitter {
                 }
             }
             let observed = Observed { unloadable: self.why_not_loadable(model).await, ..self.observe(turn) };
-            patience.check(observed, Instant::now())?;
+            timers.check(observed, Instant::now())?;
             tokio::select! {
                 _ = changes.changed() => {}
                 () = sleep(POLL) => {}

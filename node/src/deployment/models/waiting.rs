@@ -36,14 +36,14 @@ pub(super) struct Observed {
 
 /// The timers of one waiting request.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct WaitTimers {
     /// The last progress, and when it was first seen.
     progress: Option<(u64, Instant)>,
     troubled_since: Option<Instant>,
     refused_since: Option<Instant>,
 }
 
-impl Patience {
+impl WaitTimers {
     /// Returns an error once the request should stop waiting.
     pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
         let Observed { status, progress, is_behind_requests, is_troubled, blocked, unloadable, is_refusal_final } =
@@ -80,8 +80,8 @@ mod tests {
 
     /// The second at which the request fails, within an hour.
     fn fails_at(observe: impl Fn(u64) -> Observed) -> Option<(u64, ServiceError)> {
-        let (mut patience, start) = (Patience::default(), Instant::now());
-        (0..3600).find_map(|s| Some((s, patience.check(observe(s), start + Duration::from_secs(s)).err()?)))
+        let (mut timers, start) = (WaitTimers::default(), Instant::now());
+        (0..3600).find_map(|s| Some((s, timers.check(observe(s), start + Duration::from_secs(s)).err()?)))
     }
 
     fn seen() -> Observed {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_news_of_a_pin_or_of_the_quorum_fails_no_request() {
+    fn briefly_stale_pin_or_quorum_state_fails_no_request() {
         let at_times = |s: u64| (s % 10 < 2).then(|| "outdated".to_owned());
         assert_eq!(fails_at(|s| Observed { unloadable: at_times(s), progress: s, ..seen() }), None);
         assert_eq!(fails_at(|s| Observed { blocked: at_times(s), progress: s, ..seen() }), None);

@@ -23,7 +23,7 @@ use crate::base::ids;
 use crate::mesh::questions::{model_header, model_of};
 
 /// The timeout for a new stream's first frame, which names its model.
-const NAME_WITHIN: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outgoing stream to one peer. Dropping it resets the stream.
 pub(super) struct Link {
@@ -105,7 +105,7 @@ pub(crate) async fn accept(mut incoming: Incoming, find: impl Fn(ModelId) -> Opt
 
 /// Without the sender or the model in this node's log, the stream is dropped and the sender tries again.
 async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> Option<Stages>) -> Option<()> {
-    let first = timeout(NAME_WITHIN, stream.recv()).await.ok()?.ok()??;
+    let first = timeout(HEADER_TIMEOUT, stream.recv()).await.ok()?.ok()??;
     let stages = find(model_of(&first)?)?;
     let node = stages.0.node.view.mesh().node_of(&ids::peer_key(peer))?;
     if let Err(error) = stages.0.stopped.run_until_cancelled(read(&stages, node, stream)).await? {

@@ -91,7 +91,7 @@ impl Stages {
         self.0.uploads.get_or_init(|| uploads);
         tokio::select! {
             () = self.follow() => {}
-            () = self.keep_time() => {}
+            () = self.run_timers() => {}
         }
     }
 
@@ -124,7 +124,7 @@ impl Stages {
         }
     }
 
-    async fn keep_time(&self) {
+    async fn run_timers(&self) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -52,7 +52,7 @@ pub(super) struct Switchboard {
     /// This model's contributions to the node's gauges of sessions and waiting requests, and to its counters.
     gauged: [i64; 2],
     counted: [u64; 4],
-    load_said_at: Option<Instant>,
+    load_reported_at: Option<Instant>,
     is_stopped: bool,
 }
 
@@ -69,7 +69,7 @@ impl Switchboard {
             loopback: VecDeque::new(),
             gauged: [0; 2],
             counted: [0; 4],
-            load_said_at: None,
+            load_reported_at: None,
             is_stopped: false,
         }
     }
@@ -353,12 +353,12 @@ impl Locked<'_> {
         }
         let offered = |load: &StageLoad| (load.device, load.kv_tokens, load.has_experts);
         if loads.iter().map(offered).eq(said.iter().map(offered))
-            && self.board.load_said_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD)
+            && self.board.load_reported_at.is_some_and(|at| self.now.saturating_duration_since(at) < LOAD_PERIOD)
         {
             self.stages.0.busy.notify_one();
             return false;
         }
-        self.board.load_said_at = Some(self.now);
+        self.board.load_reported_at = Some(self.now);
         node.offer.set_stage_loads(loads);
         true
     }

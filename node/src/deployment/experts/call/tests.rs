@@ -215,7 +215,7 @@ fn expert(index: u16) -> ExpertId {
 }
 
 #[test]
-fn outputs_land_in_their_slots_whoever_answers_first() {
+fn outputs_do_not_depend_on_reply_order() {
     let mut home = home(&[&[0, 1], &[1, 2], &[0, 2]], &[(0, &[2]), (1, &[3]), (2, &[2])]);
     let asked = home.asked(CallInput::Start);
     let [two, three] = asked.try_into().expect("one frame per host");
@@ -228,7 +228,7 @@ fn outputs_land_in_their_slots_whoever_answers_first() {
 }
 
 #[test]
-fn a_call_of_nothing_finishes_at_once() {
+fn an_empty_call_finishes_at_once() {
     let mut home = home(&[&[], &[]], &[]);
     home.completes(CallInput::Start);
 }
@@ -279,7 +279,7 @@ fn a_failure_is_reported_with_its_reason() {
 }
 
 #[test]
-fn outputs_of_fewer_bits_than_usual_are_marked() {
+fn lower_precision_outputs_are_marked_as_fallback() {
     let mut home = home(&[&[0]], &[(0, &[2])]);
     home.replicas.holders.get_mut(&0).unwrap().insert(NodeId(3), Precision::Q4);
     home.handle(home.mesh_changed());
@@ -310,7 +310,7 @@ fn a_late_host_is_replaced_and_its_late_reply_ignored() {
 }
 
 #[test]
-fn a_host_waits_less_long_where_others_could_take_over() {
+fn the_deadline_is_shorter_with_spare_replicas() {
     let mut sole = home(&[&[0]], &[(0, &[2])]);
     let mut one_of_two = home(&[&[0]], &[(0, &[2, 3])]);
     assert!(one_of_two.asks_one(CallInput::Start).deadline < sole.asks_one(CallInput::Start).deadline);
@@ -320,7 +320,7 @@ fn a_host_waits_less_long_where_others_could_take_over() {
 }
 
 #[test]
-fn a_host_that_lost_one_expert_goes_on_with_the_others() {
+fn a_host_that_lost_one_expert_still_computes_the_others() {
     let mut home = home(&[&[0, 1]], &[(0, &[2]), (1, &[2])]);
     home.replicas.holders.get_mut(&0).unwrap().insert(NodeId(3), Precision::Q4);
     home.handle(home.mesh_changed());
@@ -334,7 +334,7 @@ fn a_host_that_lost_one_expert_goes_on_with_the_others() {
 }
 
 #[test]
-fn rows_for_sliced_experts_are_quantized_unless_the_host_has_them_exactly_by_now() {
+fn rows_for_sliced_experts_are_quantized_unless_the_host_refuses_them() {
     let values: Vec<f32> = (0..32).map(|index| (index as f32).sin()).collect();
     let route = Route { expert: 0, weight: 0.5 };
     let steps = vec![SumStep::below(&values)];
@@ -359,7 +359,7 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_has_them_exactly_by_now
 }
 
 #[test]
-fn rounded_calls_have_the_same_sums_however_they_are_shared_out() {
+fn rounded_sums_do_not_depend_on_the_split_among_hosts() {
     let values: Vec<f32> = (0..64).map(|index| (index as f32).sin()).collect();
     let route = |expert| Route { expert, weight: 0.3 };
     let steps = values.chunks(32).map(SumStep::below).collect();
@@ -464,7 +464,7 @@ fn experts_whose_hosts_are_away_or_not_ready_are_unavailable_and_not_missing() {
 }
 
 #[test]
-fn a_host_that_falls_silent_during_the_call_makes_its_expert_unavailable() {
+fn a_host_going_down_mid_call_makes_its_expert_unavailable() {
     let mut home = home(&[&[0]], &[(0, &[2])]);
     let asked = home.asks_one(CallInput::Start);
     home.replicas.live.remove(&NodeId(2));
@@ -475,7 +475,7 @@ fn a_host_that_falls_silent_during_the_call_makes_its_expert_unavailable() {
 }
 
 #[test]
-fn a_host_that_is_heard_again_during_a_pause_computes() {
+fn a_host_that_recovers_during_a_pause_is_used() {
     let mut home = home(&[&[0]], &[(0, &[2])]);
     let asked = home.asks_one(CallInput::Start);
     let away = home.replicas.live.remove(&NodeId(2)).unwrap();
@@ -488,7 +488,7 @@ fn a_host_that_is_heard_again_during_a_pause_computes() {
 }
 
 #[test]
-fn an_answer_asks_again_once_its_sole_host_is_heard_and_gets_the_same_outputs() {
+fn a_retry_after_the_sole_host_recovers_gives_the_same_outputs() {
     let call = || home(&[&[0, 1], &[1]], &[(0, &[2]), (1, &[3])]);
     let (mut first, mut waits) = (call(), ExpertWait::default());
     let [two, three] = first.asked(CallInput::Start).try_into().expect("two hosts");
@@ -517,7 +517,7 @@ fn an_answer_asks_again_once_its_sole_host_is_heard_and_gets_the_same_outputs() 
 }
 
 #[test]
-fn a_host_that_fails_for_good_is_not_waited_for() {
+fn a_permanent_failure_is_not_waited_for() {
     let refused = ReplyHeader::Refused("rows of 3 values".into());
     let for_good: [Outcome<'_>; 3] =
         [&|got| got.reply(&refused), &|got| got.not_held(9), &|got| got.reply(&ReplyHeader::NotHeld(vec![]))];
@@ -533,7 +533,7 @@ fn a_host_that_fails_for_good_is_not_waited_for() {
 }
 
 #[test]
-fn the_last_hosts_get_second_chances_and_then_the_call_fails() {
+fn the_call_fails_once_retries_are_exhausted() {
     let mut home = home(&[&[0]], &[(0, &[2])]);
     let mut asked = home.asks_one(CallInput::Start);
     for _ in 0..SECOND_CHANCES {
@@ -550,7 +550,7 @@ fn the_last_hosts_get_second_chances_and_then_the_call_fails() {
 }
 
 #[test]
-fn a_second_chance_may_succeed() {
+fn a_retry_can_succeed() {
     let mut home = home(&[&[0]], &[(0, &[2])]);
     let first = home.asks_one(CallInput::Start);
     let due = home.pauses(first.not_held(0));
@@ -576,7 +576,7 @@ fn pairs_with_a_replica_do_not_wait_for_those_without() {
 }
 
 #[test]
-fn a_failure_during_a_pause_waits_for_the_same_chance() {
+fn a_failure_during_a_pause_shares_its_retry_timer() {
     let mut home = home(&[&[0, 1]], &[(0, &[2]), (1, &[3])]);
     let [two, three] = home.asked(CallInput::Start).try_into().expect("two hosts");
     let due = home.pauses(two.broken());
@@ -600,7 +600,7 @@ fn a_replica_that_appears_during_a_pause_is_asked_at_once() {
 }
 
 #[test]
-fn what_this_node_holds_after_all_is_computed_here() {
+fn an_expert_loaded_meanwhile_is_computed_locally() {
     let mut home = home(&[&[0, 1], &[0]], &[(0, &[1, 2]), (1, &[2])]);
     let [here, there] = home.asked(CallInput::Start).try_into().expect("here and there");
     assert_eq!((here.node, &*here.pairs), (HOME, &[(0, 0), (1, 0)][..]));
@@ -611,7 +611,7 @@ fn what_this_node_holds_after_all_is_computed_here() {
 }
 
 #[test]
-fn what_this_node_dropped_meanwhile_is_asked_of_a_replica() {
+fn an_expert_dropped_meanwhile_fails_over_to_a_replica() {
     let mut home = home(&[&[0]], &[(0, &[1, 2])]);
     let here = home.asks_one(CallInput::Start);
     let there = home.asks_one(here.not_held(0));
@@ -660,7 +660,7 @@ fn an_outcome_of_the_wrong_kind_is_ignored() {
 }
 
 #[test]
-fn an_answer_teaches_the_hosts_pace() {
+fn a_reply_updates_the_hosts_speed_estimate() {
     let mut home = home(&[&[0], &[0]], &[(0, &[2])]);
     let two = home.asks_one(CallInput::Start);
     home.now += Duration::from_millis(9);
@@ -800,8 +800,9 @@ impl History {
             _ => return Ok(()),
         };
         prop_assert!(!missing.experts.is_empty());
-        let fails_for_good = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
-        let is_expected = |expert: &ExpertId| self.home.replicas.placed(expert.index).any(|node| !fails_for_good(node));
+        let fails_permanently = |node| failures.iter().any(|(failed, why)| *failed == node && !why.is_passing());
+        let is_expected =
+            |expert: &ExpertId| self.home.replicas.placed(expert.index).any(|node| !fails_permanently(node));
         prop_assert_eq!(is_retryable, missing.experts.keys().all(is_expected));
         Ok(())
     }

@@ -217,8 +217,8 @@ impl Registry {
             let top_k = self.meta.config.num_experts_per_tok;
             routing::record_training(&self.node.view, &self.node.traffic, &manifest.metadata.expert_tokens, top_k);
         }
-        let patience = COPY_TIMEOUT + Duration::from_secs(manifest.bytes() / COPY_BYTES_PER_SECOND);
-        let is_sole = !self.until_copied(&[id], patience).await.is_empty();
+        let wait_max = COPY_TIMEOUT + Duration::from_secs(manifest.bytes() / COPY_BYTES_PER_SECOND);
+        let is_sole = !self.until_copied(&[id], wait_max).await.is_empty();
         let mut published = self.outcome(name, current).await?;
         if is_sole && self.node.view.mesh().members.len() > 1 {
             published.warnings.push(
@@ -259,8 +259,8 @@ impl Registry {
     pub async fn hand_over(&self) -> Result<(), String> {
         let known = self.adapters.manifests().clone();
         let bytes: u64 = known.values().map(|manifest| manifest.bytes()).sum();
-        let patience = COPY_TIMEOUT + Duration::from_secs(bytes / COPY_BYTES_PER_SECOND);
-        match self.until_copied(&self.listed().into_keys().collect::<Vec<_>>(), patience).await.first() {
+        let wait_max = COPY_TIMEOUT + Duration::from_secs(bytes / COPY_BYTES_PER_SECOND);
+        match self.until_copied(&self.listed().into_keys().collect::<Vec<_>>(), wait_max).await.first() {
             None => Ok(()),
             Some(id) => Err(format!(
                 "this node has the only copy of {}. Start the other nodes or give one more --disk, or save it with `coel adapter \

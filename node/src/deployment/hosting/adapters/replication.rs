@@ -23,7 +23,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The interval between checks of the copies, whose files may have been deleted or found damaged.
 const RECHECK: Duration = Duration::from_secs(30);
 /// The timeout for asking a peer which blobs it has.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const COPY_POLL: Duration = Duration::from_millis(100);
 
 impl Adapters {
@@ -182,7 +182,7 @@ impl Registry {
         let each: Vec<_> = each.collect();
         let all: Vec<_> = each.iter().flat_map(|(_, blobs)| blobs).copied().collect();
         let peers = if all.is_empty() { Vec::new() } else { self.node.view.members_there() };
-        let asked = peers.iter().map(|(peer, _)| timeout(QUESTION_TIMEOUT, self.node.fetcher.held_by(*peer, &all)));
+        let asked = peers.iter().map(|(peer, _)| timeout(QUERY_TIMEOUT, self.node.fetcher.held_by(*peer, &all)));
         let theirs: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let blobs = self.node.blobs.clone();
         let own: BTreeSet<_> = run_blocking(move || all.into_iter().filter(|blob| blobs.has(blob)).collect()).await;
@@ -193,10 +193,10 @@ impl Registry {
         each.into_iter().map(count).collect()
     }
 
-    /// Waits up to `patience` until peers have those of `versions` that this node has. Returns the ones that only this
+    /// Waits up to `wait_max` until peers have those of `versions` that this node has. Returns the ones that only this
     /// node has.
-    pub(super) async fn until_copied(&self, versions: &[BlobId], patience: Duration) -> Vec<BlobId> {
-        let deadline = Instant::now() + patience;
+    pub(super) async fn until_copied(&self, versions: &[BlobId], wait_max: Duration) -> Vec<BlobId> {
+        let deadline = Instant::now() + wait_max;
         loop {
             let sole = self.copies(versions).await.into_iter().filter(|(_, copies)| *copies == (true, 0));
             let sole: Vec<_> = sole.map(|(id, _)| id).collect();

@@ -79,7 +79,7 @@ impl Machine {
         let Some(survey) = self.survey.as_ref() else { return };
         // A running node stays, since its vote may be needed to change the split back.
         if let (Err(why), false) = (&survey.whole, survey.is_offered)
-            && self.situation(model, survey).is_hopeless(model.sizes.fits_a_layer(&self.budget(0).net()))
+            && self.situation(model, survey).cannot_serve(model.sizes.fits_a_layer(&self.budget(0).net()))
         {
             return self.give_up(why.clone(), false);
         }

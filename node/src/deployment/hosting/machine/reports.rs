@@ -49,8 +49,8 @@ pub(crate) fn stage_correction(
         deployment.stages_of(node).any(|(own, stage)| own == *device && stage.layers == running.stage.layers)
     });
     let listed = deployment.running.iter().filter(|(slot, _)| slot.node == node);
-    let is_told = listed.map(|(slot, stage)| (&slot.device, stage)).eq(&running);
-    (!is_told).then_some(running)
+    let is_reported = listed.map(|(slot, stage)| (&slot.device, stage)).eq(&running);
+    (!is_reported).then_some(running)
 }
 
 /// The replicas to report. Those that are no longer held are withdrawn first, so that peers stop calling them.
@@ -79,6 +79,6 @@ pub(crate) fn correction_with(
         (replica.ready != Some(now)).then_some((expert, now))
     });
     let experts: BTreeMap<_, _> = news.collect();
-    let is_told = experts.is_empty() && (!trunk || placement.trunk_ready.contains(&node));
-    (!is_told).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk })
+    let is_reported = experts.is_empty() && (!trunk || placement.trunk_ready.contains(&node));
+    (!is_reported).then_some(Command::Ready { node, epoch: placement.epoch, experts, trunk })
 }

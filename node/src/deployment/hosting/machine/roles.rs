@@ -92,19 +92,19 @@ impl Situation<'_> {
                 roles[usize::from(device)] = role;
             }
         }
-        if !self.deployment.is_staged() && self.fits_whole && self.is_meant_to_run_all() {
+        if !self.deployment.is_staged() && self.fits_whole && self.should_run_all() {
             roles[0] = Role::Whole;
         }
         roles
     }
 
     /// Whether the node must run all layers and cannot, or is alone and can run none.
-    pub fn is_hopeless(&self, fits_a_layer: bool) -> bool {
+    pub fn cannot_serve(&self, fits_a_layer: bool) -> bool {
         let must_run_all = self.split == Split::Experts && !self.deployment.is_staged();
         !self.fits_whole && (must_run_all || (self.state.members.keys().eq([&self.node]) && !fits_a_layer))
     }
 
-    fn is_meant_to_run_all(&self) -> bool {
+    fn should_run_all(&self) -> bool {
         if self.is_whole || self.split == Split::Experts || (self.is_only_host && self.devices == 1) {
             return true;
         }
@@ -237,19 +237,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_without_memory_for_one_layer_ends_only_if_it_is_alone() {
+    fn a_node_without_memory_for_one_layer_exits_only_if_it_is_alone() {
         let ends = |members: &[u64]| {
-            let tiny = |it: Situation<'_>| Situation { fits_whole: false, ..it }.is_hopeless(false);
+            let tiny = |it: Situation<'_>| Situation { fits_whole: false, ..it }.cannot_serve(false);
             with(&mesh(members, None), &Deployment::default(), tiny)
         };
         assert!(ends(&[2]) && !ends(&[1, 2]));
     }
 
     #[test]
-    fn a_small_node_ends_only_if_it_starts_under_an_expert_split() {
+    fn a_small_node_exits_only_if_it_starts_under_an_expert_split() {
         let (state, mut deployment) = (mesh(&[2], None), Deployment::default());
         let ends = |deployment: &Deployment, split, fits_whole| {
-            with(&state, deployment, |it| Situation { split, fits_whole, ..it }.is_hopeless(true))
+            with(&state, deployment, |it| Situation { split, fits_whole, ..it }.cannot_serve(true))
         };
         assert!(ends(&deployment, Split::Experts, false));
         assert!(!ends(&deployment, Split::Experts, true) && !ends(&deployment, Split::Auto, false));
