@@ -25,7 +25,7 @@ pub const MESSAGE_BYTES_MAX: usize = 4 * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (1 
 #[non_exhaustive]
 pub enum WireError {
     /// The bytes end within a message.
-    #[error("a stage message is cut short")]
+    #[error("a stage message is truncated")]
     Truncated,
     /// A list exceeds its limit.
     #[error("a stage message has {len} {what}; the limit is {max}")]

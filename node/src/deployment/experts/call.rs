@@ -105,7 +105,7 @@ pub enum HostFailure {
     #[error("did not respond within {0:?}")]
     Late(Duration),
     /// It could not be reached, or the connection broke.
-    #[error("could not be asked: {0}")]
+    #[error("is unreachable: {0}")]
     Transport(String),
     /// Its reply is malformed or does not match the call.
     #[error("sent an invalid reply: {0}")]
@@ -544,7 +544,7 @@ impl LayerCall {
                 self.on_not_held(assignment, vec![expert], turn);
             }
             Err(LocalError::NotHeld(expert)) => {
-                let why = format!("it misses expert {expert}, which it was not asked for");
+                let why = format!("it reported expert {expert} as not held, which was not requested");
                 self.finish(Err(CallError::Engine(why)), turn);
             }
             Err(LocalError::Engine(why)) => self.finish(Err(CallError::Engine(why)), turn),

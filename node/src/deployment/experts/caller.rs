@@ -199,10 +199,10 @@ async fn drive(
                     pending.push(due.boxed());
                 }
                 CallEffect::Report { host, failure: HostFailure::NotHeld } => {
-                    debug!(%host, layer, "a host no longer holds an expert; asking a replica");
+                    debug!(%host, layer, "a host no longer holds an expert; failing over to another replica");
                 }
                 CallEffect::Report { host, failure } => {
-                    warn!(%host, layer, %failure, "an expert call failed; asking a replica");
+                    warn!(%host, layer, %failure, "an expert call failed; failing over to another replica");
                     handles.metrics.expert_calls_failed.inc();
                 }
                 CallEffect::Finish(outcome) => {

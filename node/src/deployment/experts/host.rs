@@ -67,7 +67,7 @@ async fn compute(peer: PeerId, frame: &Frame, handles: &Hosts) -> Frame {
     let (Call { model, format, sums: sum_format, experts: call }, requests) = match decode_call_with(frame) {
         Ok(call) => call,
         Err(error) => {
-            debug!(%peer, %error, "a malformed expert call");
+            debug!(%peer, %error, "refused a malformed expert call");
             return encode_reply(&ReplyHeader::Refused(error.to_string()));
         }
     };

@@ -367,7 +367,7 @@ impl PartStore {
                 if repaired > 0 {
                     info!(part = wanted.what, slices = repaired, "damaged slices were rebuilt from exact weights");
                 } else {
-                    debug!(part = wanted.what, slices = missing.len(), "sliced here");
+                    debug!(part = wanted.what, slices = missing.len(), "made slices from local exact weights");
                 }
                 true
             }

@@ -50,7 +50,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
                 Ok(()) = running.changed(), if view.leader().is_none() => continue 'reports,
             };
             if let Err(error) = reported {
-                debug!(%error, "the log has not taken a report; trying again");
+                debug!(%error, "cannot report loaded weights to the log; retrying");
                 // With a leader, the report was most likely made for an earlier placement.
                 sleep(if view.leader().is_some() { GATHER } else { RETRY }).await;
                 continue 'reports;

@@ -85,7 +85,7 @@ impl RepairHandles {
             }
         }
         if is_done {
-            debug!(%blob, "a blob of no known model is said to be damaged");
+            debug!(%blob, "a blob that was reported as damaged belongs to no known model");
         }
         is_done
     }
@@ -106,7 +106,7 @@ impl RepairHandles {
         let what = name.to_string();
         match self.fetcher.held(&what, entry, Blobs::verify).await {
             Ok(Some(())) => {
-                debug!(what, "it is whole");
+                debug!(what, "a blob that was reported as damaged is intact");
                 self.fetcher.note_whole(blob).await;
                 return true;
             }
@@ -141,7 +141,7 @@ impl RepairHandles {
             None => self.fetcher.replace(&what, entry, &sources(slice), Priority::Placed).await,
         };
         match repaired {
-            Ok(()) => info!(what, "a damaged blob is repaired"),
+            Ok(()) => info!(what, "repaired a damaged blob"),
             Err(ref error) => warn!(what, %error, "a damaged blob cannot be repaired yet"),
         }
         repaired.is_ok()

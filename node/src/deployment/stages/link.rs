@@ -51,7 +51,7 @@ impl Link {
         let task = tokio::spawn(async move {
             let error = tokio::select! {
                 biased;
-                () = waiting.overflowed.notified() => "the peer does not read".to_owned(),
+                () = waiting.overflowed.notified() => "the send queue overflowed".to_owned(),
                 Err(error) = write(&stages, node, &waiting) => error,
             };
             debug!(%node, error, "a stage link ended");

@@ -545,7 +545,7 @@ fn the_call_fails_once_retries_are_exhausted() {
     let error = home.finishes(asked.broken());
     let text = error.clone().unwrap_err().to_string();
     assert!(text.contains("expert 5.0 (placed on node 2"), "{text}");
-    assert!(text.ends_with("(node 2 could not be asked: the connection broke)"), "each reason once: {text}");
+    assert!(text.ends_with("(node 2 is unreachable: the connection broke)"), "each reason once: {text}");
     assert_eq!(unavailable(error).1.len(), 1);
 }
 

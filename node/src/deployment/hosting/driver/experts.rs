@@ -136,7 +136,7 @@ impl Driver {
         drop(reserved);
         node.loaded.add(expert, precision);
         if let Some(before) = before {
-            debug!(%expert, from = %before, to = %precision, "exchanged");
+            debug!(%expert, from = %before, to = %precision, "changed an expert's precision");
         }
         Ok(())
     }

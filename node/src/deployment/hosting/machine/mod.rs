@@ -388,7 +388,7 @@ impl Machine {
         };
         self.settled = None;
         if logged.as_ref() != Some(&why) {
-            warn!(error = why, "retrying until it succeeds");
+            warn!(error = why, "cannot host all assigned weights yet; retrying");
         }
         if fault != Fault::Passing || count + 1 >= FAILURES_MAX {
             self.actions.push_back(Action::SetProblem(Some(why.clone())));
