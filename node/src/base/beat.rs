@@ -1,6 +1,6 @@
 //! Drives the timer that a node's periodic tasks share. A task that runs on an idle node uses [`sleep`] or [`timeout`].
 //!
-//! A follower takes its beat from the leader's heartbeats, which wake it anyway.
+//! A follower ticks on the leader's heartbeats, which wake it anyway.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,16 +13,16 @@ use tokio::sync::Notify;
 
 use super::system::cpu_time;
 
-/// How long a follower waits for a late heartbeat before it beats by itself.
+/// Time that a follower waits for a late heartbeat before it ticks by itself.
 const GRACE: Duration = Duration::from_millis(30);
 
-/// How long an idle leader lets the replies to its heartbeats gather.
+/// Time that an idle leader waits so that it handles the replies to its heartbeats in one wakeup.
 const GATHER: Duration = Duration::from_millis(10);
 /// A process that uses less CPU time than this in a period is idle.
 const IDLE_BELOW: Duration = Duration::from_millis(15);
 
 static HEARD: Notify = Notify::const_new();
-/// Whether the worker is doing the work of a beat of an idle node, and whether that has made a Raft call.
+/// Whether the worker is handling a tick of an idle node, and whether that tick has made a Raft call.
 static IS_IDLE_BEAT: AtomicBool = AtomicBool::new(false);
 static HAS_CALLED: AtomicBool = AtomicBool::new(false);
 
@@ -31,7 +31,7 @@ pub(crate) fn expect_reply() {
     HAS_CALLED.store(true, Relaxed);
 }
 
-/// To be called when the mesh's worker has run out of tasks. An idle leader then wakes once for all replies, instead of once for each.
+/// Called when the mesh's worker parks. An idle leader then wakes once for all replies, instead of once for each.
 pub(super) fn gather_replies() {
     if IS_IDLE_BEAT.swap(false, Relaxed) & HAS_CALLED.swap(false, Relaxed) {
         std::thread::sleep(GATHER);
@@ -43,7 +43,7 @@ pub(crate) fn follow() {
     HEARD.notify_one();
 }
 
-/// Beats until it is dropped. If it fails, each task uses a timer of its own.
+/// Ticks until it is dropped. If it fails, each task uses a timer of its own.
 pub(super) async fn run() -> io::Result<()> {
     coel_store::internal::share_timer(|duration| Box::pin(sleep(duration)));
     let (source, alarm) = (Source, Alarm::new()?);
@@ -54,7 +54,7 @@ pub(super) async fn run() -> io::Result<()> {
         source.beat();
         let heartbeat = async {
             HEARD.notified().await;
-            // A log that is being written has many calls in a period.
+            // While entries are being appended, many calls arrive in one period.
             while followed.elapsed() < PERIOD * 3 / 4 {
                 HEARD.notified().await;
             }

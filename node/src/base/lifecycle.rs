@@ -1,14 +1,13 @@
-//! How a node ends: on request, after leaving the mesh, by a fault, or to be started anew.
+//! Signals a node's shutdown and its cause: a request, leaving the mesh, a fatal error or a restart.
 //!
-//! Owns [`Lifecycle`]. Invariants: of several faults the first counts. It does
-//! not know who asks, nor what has to be stopped.
+//! Only the first fatal error is kept. This module knows neither the caller nor the tasks to stop.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-/// The end of one node. Cloning is cheap; all clones are of the same node.
+/// The shutdown state of one node. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Lifecycle(Arc<Inner>);
 
@@ -22,7 +21,7 @@ struct Inner {
 }
 
 impl Lifecycle {
-    /// Cancelled once the node is to stop.
+    /// Cancelled when shutdown begins.
     pub fn stopping(&self) -> &CancellationToken {
         &self.0.stopping
     }
@@ -38,33 +37,33 @@ impl Lifecycle {
         self.stop();
     }
 
-    /// The first fatal fault.
+    /// The first fatal error.
     pub fn fatal(&self) -> Option<String> {
         self.0.fatal.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Stops the node, to be started anew in this process.
+    /// Stops the node so that it restarts in this process.
     pub fn restart(&self) {
         self.0.restarting.store(true, Ordering::Release);
         self.stop();
     }
 
-    /// Whether the node is to be started anew, since nothing else has ended it.
+    /// Whether a restart was requested.
     pub fn is_restarting(&self) -> bool {
         self.0.restarting.load(Ordering::Acquire)
     }
 
-    /// Notes that this node is about to say that it leaves, or stays after all.
+    /// Set before this node proposes to leave, and cleared if the proposal fails.
     pub fn set_leaving(&self, leaving: bool) {
         self.0.leaving.store(leaving, Ordering::Release);
     }
 
-    /// Whether it is by this node's own word if it is no member any more.
+    /// Whether this node asked to leave, as opposed to being removed.
     pub fn is_leaving(&self) -> bool {
         self.0.leaving.load(Ordering::Acquire)
     }
 
-    /// Notes that this node is no longer a member: its data folder forgets the mesh when it stops.
+    /// Records that this node is no longer a member. Its log is deleted when it stops.
     pub fn set_left(&self) {
         self.0.left.store(true, Ordering::Release);
     }

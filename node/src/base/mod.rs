@@ -1,4 +1,4 @@
-//! What every other module may use: id conversions, the operating system, metrics and shutdown.
+//! Utilities for all other modules: id conversions, the operating system, metrics and shutdown.
 
 pub(crate) mod beat;
 pub mod ids;

@@ -1,4 +1,4 @@
-//! The names of a model's precisions in commands, text and JSON. A ladder's are the types of its files.
+//! Names a model's precisions in commands, text and JSON. A ladder uses the quantization types of its files.
 
 use std::collections::BTreeMap;
 
@@ -38,12 +38,12 @@ impl RungNames {
         self.0.values().cloned().reduce(|list, name| format!("{list}, {name}"))
     }
 
-    /// `bounds` as [`parse`](Self::parse) reads them.
+    /// Formats `bounds` in the syntax of [`parse`](Self::parse).
     pub fn bounds_text(&self, bounds: Bounds) -> String {
         map_ends(&bounds.to_string(), |end| end.parse().ok().map(|slot| self.name(slot)))
     }
 
-    /// Reads bounds whose ends are rungs, in any case, or `q4`, `q8` and `exact`.
+    /// Parses bounds whose ends are rung names (case-insensitive), or `q4`, `q8` and `exact`.
     pub fn parse(&self, text: &str) -> Result<Bounds, String> {
         let slot = |end: &str| self.0.iter().find(|(_, name)| name.eq_ignore_ascii_case(end)).map(|(at, _)| at.name());
         let bounds = map_ends(text, slot).parse::<Bounds>();

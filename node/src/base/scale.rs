@@ -1,19 +1,19 @@
-//! Paces work that looks at every expert of a model, and keeps it off the thread that carries heartbeats and tokens.
+//! Paces work that scans every expert of a model, and keeps it off the thread that carries heartbeats and tokens.
 
 use std::time::Duration;
 
 use super::system::run_blocking;
 
-/// Looking at this many experts takes less than a millisecond.
+/// Scanning this many experts takes less than a millisecond.
 pub(crate) const FEW_EXPERTS: usize = 1024;
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 
-/// The period at which such work takes the share of a CPU that it takes for a small model at `least`.
+/// Scales the period `least` with the number of experts, so that the scan's CPU share stays constant.
 pub(crate) fn period(least: Duration, experts: usize) -> Duration {
     least.mul_f64(experts as f64 / FEW_EXPERTS as f64).min(PERIOD_MAX).max(least)
 }
 
-/// Runs `work` on another thread, unless it looks at few experts.
+/// Runs `work` on the blocking pool, or inline for a model with few experts.
 pub(crate) async fn run<T: Send + 'static>(experts: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
     if experts <= FEW_EXPERTS { work() } else { run_blocking(work).await }
 }

@@ -1,4 +1,4 @@
-//! What training takes of this machine, shared with perception so that it is not mistaken for outside load.
+//! Tracks the resources that training uses, so that perception does not mistake them for outside load.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ struct State {
     spare_bytes: Option<u64>,
 }
 
-/// The use of one stage or command.
+/// The resources of one stage or command.
 #[derive(Default)]
 pub(crate) struct Share {
     pub host_bytes: u64,
@@ -55,7 +55,7 @@ impl TrainingLoad {
         self.state().shares.iter().filter_map(|share| share.process).collect()
     }
 
-    /// The memory that neither serving nor other programs need, if it has been measured.
+    /// Free memory that neither serving nor other programs need; `None` until it is measured.
     pub fn spare_bytes(&self) -> Option<u64> {
         self.state().spare_bytes
     }
@@ -64,7 +64,7 @@ impl TrainingLoad {
         self.state().spare_bytes = bytes;
     }
 
-    /// Tells the stages to free their memory. Returns whether any had not been told before.
+    /// Tells the stages to free their memory. Returns whether any stage was newly evicted.
     pub fn evict(&self) -> bool {
         let state = self.state();
         let running = state.shares.iter().filter(|share| share.process.is_none() && !share.evicted.is_cancelled());

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::beat;
 
-/// How long blocking work that is still running may hold up the end.
+/// Maximum time that running blocking tasks may delay the exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn for_clients() -> MutexGuard<'static, Option<Handle>> {

@@ -1,4 +1,4 @@
-//! Which blobs belong to which models. Whatever deletes blobs asks here first, because models may share them.
+//! Maps blobs to the models that use them. Models may share blobs, so every deletion checks here first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,14 +9,15 @@ use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelDeta
 
 use super::registry::{ModelRegistry, held_manifest};
 
-/// How every encoded manifest begins: a map of five, and its first key.
+/// Prefix of every encoded manifest: a CBOR map of five entries, and its first key.
 const MANIFEST_BEGINNING: &[u8] = b"\xa5\x66format";
 
 /// The blobs of some models: their manifests, files, weights and adapters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UsedBlobs {
     pub ids: BTreeSet<BlobId>,
-    /// A model whose manifest is missing or damaged here, or that of one of its adapters. Any blob may be one of its own.
+    /// A model whose manifest, or one of whose adapter manifests, is missing or damaged here. Any blob may belong to
+    /// it.
     pub unknown: Option<ModelId>,
     /// The lengths of the ranges whose hashes are not recorded yet.
     pending: BTreeSet<u64>,
@@ -44,7 +45,7 @@ impl UsedBlobs {
                 used.ids.insert(version.manifest);
                 match adapter_layers(version.manifest, blobs) {
                     Some(layers) => used.ids.extend(layers),
-                    // Its layers are copied after it.
+                    // An adapter's layers are copied after its manifest, so none are here yet.
                     None if blobs.bytes(&version.manifest).is_err() => {}
                     None => used.unknown = Some(model),
                 }
@@ -74,7 +75,7 @@ impl UsedBlobs {
         }
     }
 
-    /// Whether a file is one of the blobs, or may be a range whose hash has yet to reach the log. Otherwise it is a leftover.
+    /// Whether a file is a used blob, or may be a range whose hash is not in the log yet. Any other file is garbage.
     pub fn may_have(&self, id: &BlobId, bytes: u64) -> bool {
         self.has(id) || self.pending.contains(&bytes)
     }
@@ -85,7 +86,8 @@ pub(crate) fn manifest_blobs(model: ModelId, attached: Option<AttachedManifest>)
     attached.map(|attached| attached.id).into_iter().chain([model]).map(|id| BlobId(id.0))
 }
 
-/// A model's attached manifest or else its own, from the registry or else from the disk. Only the registry's includes a ladder.
+/// A model's attached manifest, falling back to its source manifest. The registry is tried before the disk, and only
+/// its manifest includes a ladder.
 pub(crate) fn manifest_of(
     model: ModelId,
     attached: Option<AttachedManifest>,
@@ -111,15 +113,16 @@ pub(crate) fn adapter_layers(version: BlobId, blobs: &Blobs) -> Option<Vec<BlobI
     Some(manifest.layers.iter().map(|layer| BlobId(layer.hash)).collect())
 }
 
-/// A model whose manifest is among the blobs.
+/// A model whose manifest is in the blob store.
 pub(crate) struct OnDisk {
     pub id: ModelId,
     pub attached: Option<AttachedManifest>,
-    /// The attached one, if there is one.
+    /// The attached manifest, if there is one.
     pub manifest: Arc<Manifest>,
 }
 
-/// The models whose manifests are among the blobs, registered or not. Reads the beginning of every blob.
+/// Finds all models in the blob store, registered or not. Reads the first chunk of every blob small enough to be a
+/// manifest.
 pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
     let could_be = |(id, bytes): &(BlobId, u64)| {
         *bytes <= MANIFEST_BYTES_MAX as u64
@@ -129,7 +132,7 @@ pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
     let mut models = BTreeMap::new();
     for (hash, bytes) in found.iter().map(|(blob, bytes)| (ModelId(blob.0), *bytes)) {
         let Some(manifest) = manifest_of(hash, None, blobs, None) else { continue };
-        // Models of earlier releases have no manifest of their source.
+        // Models of earlier releases have no source manifest.
         let source = manifest.source().encode().ok().map(|(_, id)| id);
         let id = source.filter(|id| found.contains_key(&BlobId(id.0))).unwrap_or(hash);
         let attached = (id != hash).then_some(AttachedManifest::new(hash, bytes));

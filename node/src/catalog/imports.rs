@@ -1,6 +1,6 @@
-//! Which import runs on this node, and how far it is.
+//! Serializes this node's imports and tracks their progress.
 //!
-//! Owns [`Imports`]. Invariant: at most one import runs at a time, and it is shown from its beginning to its end.
+//! At most one import runs at a time, and its progress is visible from start to finish.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,18 +12,18 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::work::{Purpose, Step, Task, Work};
 
-/// Where the node that imported a ladder notes its files.
+/// The file in which the importing node records a ladder's rungs.
 pub(crate) fn rungs_path(data: &Path, model: ModelId) -> PathBuf {
     data.join(format!("model-rungs-{model}.cbor"))
 }
 
-/// How far an import is.
+/// The progress of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "ProgressJson", try_from = "ProgressJson")]
 pub struct ImportProgress {
-    /// Where the checkpoint lies.
+    /// The checkpoint's location.
     pub source: String,
-    /// What is being done: what is counted, how many are done, of how many.
+    /// The current phase, and after a comma the unit of `done` and `total`.
     pub what: String,
     pub done: u64,
     pub total: u64,
@@ -65,7 +65,7 @@ impl std::fmt::Display for ImportProgress {
     }
 }
 
-/// The imports of one node. Cloning is cheap; all clones are the same node's.
+/// The imports of one node. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Imports(Arc<Inner>);
 
@@ -76,7 +76,7 @@ struct Inner {
     helped: std::sync::Mutex<Weak<Help>>,
 }
 
-/// What this node pulls for other members.
+/// Progress of the parts that this node pulls for other members.
 #[derive(Debug)]
 struct Help {
     task: Task,
@@ -84,12 +84,12 @@ struct Help {
     total: u64,
 }
 
-/// A member is being helped; over when dropped.
+/// Marks this node as a helper of a pull until it is dropped.
 #[derive(Debug)]
 pub(crate) struct HelpGuard(Arc<Help>);
 
 impl HelpGuard {
-    /// Notes that so many bytes more have come here.
+    /// Adds received bytes to the progress.
     pub fn came(&self, bytes: u64) {
         let Help { task, done, total } = &*self.0;
         let done = done.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -97,7 +97,7 @@ impl HelpGuard {
     }
 }
 
-/// The import that runs; over when dropped.
+/// Holds the import lock until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ImportGuard {
     task: Task,
@@ -105,24 +105,24 @@ pub(crate) struct ImportGuard {
 }
 
 impl ImportGuard {
-    /// Shows how far the import is.
+    /// Reports the import's progress.
     pub fn set(&self, what: &str, done: u64, total: u64) {
         self.task.set(what, done, total);
     }
 }
 
 impl Imports {
-    /// Imports that are shown as part of `work`.
+    /// Reports the progress of imports through `work`.
     pub(crate) fn within(work: Work) -> Self {
         Self(Arc::new(Inner { work, ..Inner::default() }))
     }
 
-    /// Shows work on a registered model that its requests wait for.
+    /// Starts reporting work that the model's requests wait for.
     pub(crate) fn foreground(&self, model: ModelId) -> Task {
         self.0.work.begin(Purpose::Load(model))
     }
 
-    /// Shows work that goes on while the model serves.
+    /// Starts reporting work that runs while the model serves.
     pub(crate) fn background(&self, model: ModelId) -> Task {
         self.0.work.begin(Purpose::Background(model))
     }
@@ -159,7 +159,7 @@ impl Imports {
         }
     }
 
-    /// Notes that this node helps a member to pull so many bytes from `source`.
+    /// Registers this node as a helper of a member's pull of `total` bytes from `source`.
     pub(crate) fn help(&self, source: &str, total: u64) -> HelpGuard {
         let mut helped = self.0.helped.lock().unwrap_or_else(PoisonError::into_inner);
         let guard = HelpGuard(helped.upgrade().unwrap_or_else(|| {
@@ -170,11 +170,11 @@ impl Imports {
         guard
     }
 
-    /// Waits while this node helps another one to pull from `source`, and shows what it has done for it.
+    /// Waits while this node helps with a pull from `source`, and passes its progress to `shown`.
     pub(crate) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&ImportProgress)) {
         let (mut changes, mut last) = (self.0.work.changes(), None);
         while let Some(same) = self.helping().filter(|progress| progress.source == source) {
-            // Showing it may itself be a change of the work.
+            // `shown` may itself trigger a change notification.
             if last.replace(same.done) != Some(same.done) {
                 shown(&same);
             }
@@ -182,16 +182,16 @@ impl Imports {
         }
     }
 
-    /// How far the running import is, or else what this node has done for another's.
+    /// The progress of the local import, or else of the pull that this node helps with.
     pub fn progress(&self) -> Option<ImportProgress> {
         self.running().or_else(|| self.helping())
     }
 
-    /// Begins an import from `source`. An import from the same place that runs already is waited for and `shown`: the next one finds
-    /// what it has done.
+    /// Begins an import from `source`. If one from the same source is running, waits for it and passes its progress to
+    /// `shown`. The new import then reuses its results.
     ///
     /// # Errors
-    /// In words, where another import runs.
+    /// An import from another source is running.
     pub(crate) async fn begin(
         &self,
         source: &str,

@@ -1,4 +1,4 @@
-//! The models that this node knows or is importing, who has their parts, and their checkpoints in the cloud.
+//! Tracks this node's known models, its imports, the holders of each part, and remote checkpoints.
 
 pub(crate) mod blob_users;
 pub mod cloud;

@@ -1,8 +1,8 @@
-//! The models that this node knows, apart from their tensors: manifest, configuration, tokenizer, chat template.
+//! Caches each model's metadata: manifest, configuration, tokenizer and chat template.
 //!
-//! Owns [`ModelRegistry`]. Every member gets these files, small as they are: the leader plans with them, and every node can be a home.
-//! Invariants: what the registry hands out was verified against the model id, except the [extra files](ExtraFiles), which come from
-//! the log; a model's entry is complete or absent. It does not know what a node loads or how much room it has.
+//! Every member fetches these small files, because the leader plans with them and every node can be a home. Entries are
+//! verified against the model id, except for the [extra files](ExtraFiles), which come from the log. An entry is either
+//! complete or absent. The registry knows nothing of loaded weights or budgets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -37,36 +37,36 @@ pub(crate) fn text_files(extra: &ExtraFiles) -> impl Iterator<Item = (String, Ve
 pub struct ModelMeta {
     /// The hash of the manifest that it was registered with.
     pub id: ModelId,
-    /// The blobs, including attached ones and the rungs of a ladder. With those it cannot be encoded.
+    /// The blobs, including attached ones and the rungs of a ladder. A manifest with rungs cannot be encoded.
     pub manifest: Arc<Manifest>,
     /// Length of the encoded manifest.
     pub manifest_bytes: u64,
-    /// What it takes on a node, also at the precisions that are still to be attached.
+    /// Its memory and disk requirements, including precisions that are not attached yet.
     pub sizes: Arc<ModelSizes>,
-    /// `config.json`, as far as a [`ModelConfig`] holds it. [`ModelSizes::spec`] has all of it.
+    /// The fields of `config.json` that a [`ModelConfig`] holds. [`ModelSizes::spec`] has all of them.
     pub config: Arc<ModelConfig>,
     /// Tokenizer and chat template.
     pub text: TextModel,
-    /// Bytes of the longest token: a text of more than the context times this cannot fit.
+    /// Bytes of the longest token. A text longer than this times the context length cannot fit.
     pub token_bytes_max: usize,
 }
 
-/// Why a model is not known here yet.
+/// An error in obtaining a model's metadata.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// Its files have to come from peers, and have not. Retryable.
+    /// Its files could not be fetched from peers. Retryable.
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    /// Its files are as registered, and cannot be run. Fatal for this version of coel.
+    /// Its files are intact, but this version of coel cannot run the model. Not retryable.
     #[error("the registered model cannot be run: {0}")]
     Unusable(String),
 }
 
 impl ModelMeta {
-    /// Puts together what was read of a model.
+    /// Builds the metadata from a manifest and the model's files.
     ///
     /// # Errors
-    /// In words, where the files do not make a model that runs.
+    /// The files do not describe a supported model.
     pub fn new(
         id: ModelId,
         manifest: Manifest,
@@ -76,7 +76,7 @@ impl ModelMeta {
         Self::build(id, manifest, manifest_bytes, files, None)
     }
 
-    /// Like [`Self::new`]. `text` spares parsing the tokenizer again.
+    /// Like [`Self::new`]. Passing `text` avoids parsing the tokenizer again.
     pub(crate) fn build(
         id: ModelId,
         manifest: Manifest,
@@ -95,7 +95,8 @@ impl ModelMeta {
         Ok(Self { id, manifest, manifest_bytes, sizes, config, text, token_bytes_max })
     }
 
-    /// Counts both manifests, and the slices that are announced, so that plans do not depend on when those are attached.
+    /// Adds both manifests and the announced slices to the sizes, so that plans do not depend on when slices are
+    /// attached.
     pub(crate) fn sized_for(self, registered: &Model, details: &ModelDetails) -> Self {
         let sizes = match details.preparation.as_ref().filter(|_| details.awaits_slices()) {
             Some(preparation) => {
@@ -116,7 +117,7 @@ impl ModelMeta {
         Self { sizes: Arc::new(sizes), ..self }
     }
 
-    /// The registered model with all rungs. Hashes do not change the `sizes` of an earlier version.
+    /// The registered model with all rungs. Earlier `sizes` can be reused if only hashes were added.
     fn with_ladder(&self, ladder: &Ladder, sizes: Option<Arc<ModelSizes>>) -> Self {
         let manifest = Arc::new(ladder.combine(&self.manifest));
         let sizes = sizes.unwrap_or_else(|| {
@@ -145,7 +146,7 @@ impl Basis {
     }
 }
 
-/// What an entry was built from.
+/// The inputs from which an entry was built.
 #[derive(Clone)]
 struct Built {
     basis: Basis,
@@ -154,17 +155,17 @@ struct Built {
     ladder: Option<Arc<Ladder>>,
 }
 
-/// The models that this node knows. Cloning is cheap; all clones are the same registry.
+/// The models that this node knows. Clones share them.
 #[derive(Clone)]
 pub struct ModelRegistry {
     fetcher: Fetcher,
     blobs: Arc<Blobs>,
     models: Arc<watch::Sender<BTreeMap<ModelId, Arc<ModelMeta>>>>,
-    /// What each entry was built with. It is written under the lock of `models`.
+    /// The inputs of each entry. Written under the lock of `models`.
     bases: Arc<watch::Sender<BTreeMap<ModelId, Built>>>,
     /// Held while an entry is combined with its ladder, so that an older ladder never replaces a newer one.
     combining: Arc<std::sync::Mutex<()>>,
-    /// Where the log publishes the extra files, once it is open.
+    /// The log's state, which has the extra files. Set once the log is open.
     state: Arc<OnceLock<watch::Receiver<Arc<MeshState>>>>,
     /// Held while a model's files are read, so that its tokenizer is built once.
     reading: Arc<Mutex<BTreeMap<ModelId, Arc<Mutex<()>>>>>,
@@ -174,7 +175,7 @@ pub struct ModelRegistry {
 }
 
 impl ModelRegistry {
-    /// An empty registry, which reads `blobs` and fetches what is not there.
+    /// Creates an empty registry, which reads `blobs` and fetches missing files.
     pub fn new(fetcher: Fetcher, blobs: Arc<Blobs>) -> Self {
         Self {
             fetcher,
@@ -215,12 +216,12 @@ impl ModelRegistry {
         built.or_else(|| self.get(id))
     }
 
-    /// The first that a known model gives.
+    /// The first result of `look` among the known models.
     pub fn find<T>(&self, look: impl Fn(&Arc<ModelMeta>) -> Option<T>) -> Option<T> {
         self.models.borrow().values().find_map(look)
     }
 
-    /// Tells when a model becomes known, or its files on this disk turn out to be unusable.
+    /// Notifies when a model becomes known, or its files on this disk turn out to be unusable.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>> {
         self.models.subscribe()
     }
@@ -244,7 +245,7 @@ impl ModelRegistry {
         });
     }
 
-    /// The model, if it is known and what it was built with `suits`.
+    /// The model, if it is known and `suits` accepts its inputs.
     fn get_if(&self, id: ModelId, suits: impl FnOnce(&Basis) -> bool) -> Option<Arc<ModelMeta>> {
         let (models, bases) = (self.models.borrow(), self.bases.borrow());
         models.get(&id).filter(|_| suits(bases.get(&id).map_or(&Basis::default(), |built| &built.basis))).cloned()
@@ -265,7 +266,7 @@ impl ModelRegistry {
         }
     }
 
-    /// Writes the copy of extra files that the log has accepted.
+    /// Saves a local copy of extra files that the log has accepted.
     pub(crate) async fn keep_copy(&self, id: ModelId, files: &ExtraFiles) {
         if let Some(dir) = self.data_dir.as_ref().filter(|_| !files.is_empty()) {
             let (path, json) = (extra_files_path(dir, id), serde_json::json!(files).to_string());
@@ -325,7 +326,7 @@ impl ModelRegistry {
         let was_sliced_later =
             details.attached.is_some() && details.preparation.as_ref().is_some_and(|it| it.has_slices());
         let obtained = match self.obtain_with(id, registered, details, sources).await {
-            // The exact weights keep serving while the attached manifest is out of reach.
+            // The exact weights keep serving while the attached manifest cannot be fetched.
             Err(RegistryError::Fetch(_)) if was_sliced_later => {
                 let mut earlier = ModelDetails::clone(details);
                 earlier.attached = None;
@@ -355,7 +356,7 @@ impl ModelRegistry {
         sources: &[BlobSource],
     ) -> Result<Arc<ModelMeta>, RegistryError> {
         let wanted = Basis::of(details);
-        // A caller that read the log just before the slices were attached must not take them away again.
+        // A caller that read the log just before the slices were attached must not revert the entry.
         let is_ahead = |basis: &Basis| {
             let logged = self.state.get().and_then(|state| state.borrow().record(id).details.attached);
             logged.is_some() && (basis.attached, &basis.files) == (logged, &wanted.files)
@@ -403,8 +404,8 @@ impl ModelRegistry {
     }
 }
 
-/// The manifest with this `hash`. An attached one must have the source weights of `model`, whose own manifest is then stored
-/// too: it names the model if the log is lost.
+/// Decodes the manifest with this `hash`. An attached manifest must list the source weights of `model`. The source
+/// manifest is then stored too, because it identifies the model if the log is lost.
 fn decode(blobs: &Blobs, bytes: &[u8], hash: ModelId, model: ModelId) -> Result<Manifest, String> {
     let manifest = Manifest::decode_as(bytes, hash).map_err(|error| error.to_string())?;
     if hash != model {

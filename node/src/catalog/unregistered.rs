@@ -1,4 +1,4 @@
-//! Models that were imported without a quorum. Each has a file in the data folder until the log has registered it.
+//! Persists models that were imported without a quorum, one file each, until the log has registered them.
 //!
 //! The file is named after the model's id, so its blobs are kept even if the file is damaged.
 
@@ -25,7 +25,7 @@ pub(crate) struct Unregistered {
     pub aliases: BTreeSet<String>,
     /// Orders the imports, since the first model of a mesh becomes its default.
     pub imported_ms: u64,
-    /// The log had the model, and only attachments were made here. They do not bring it back once it is removed.
+    /// The model was already registered, and only attachments were made locally. These never restore a removed model.
     #[serde(default)]
     pub is_attachment: bool,
 }
@@ -63,7 +63,7 @@ impl Unregistered {
         }
     }
 
-    /// The name that it has or would get in `state`. One that the mesh has given to another model gets the start of the id appended.
+    /// Its current or future name in `state`. If another model has the name, a prefix of the id is appended.
     pub fn name_in(&self, state: &MeshState) -> String {
         let mut name = self.model.name.clone();
         if state.find(&name).is_some() {
@@ -76,7 +76,7 @@ impl Unregistered {
         state.registration(self.id).map_or(name, |known| known.name.clone())
     }
 
-    /// What it has that the registered model's details lack.
+    /// The attachments that the registered model's details lack.
     fn attachments(&self, known: &ModelDetails) -> Vec<Attachment> {
         let own = &self.details;
         let manifest = own.attached.filter(|_| known.attached.is_none());

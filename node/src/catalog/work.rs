@@ -1,6 +1,6 @@
-//! The long steps that this node is taking for models, each with its progress and the time that is left.
+//! Tracks the progress and estimated remaining time of this node's long-running tasks.
 //!
-//! Whoever does the work holds a [`Task`] and counts. Nothing here runs by itself.
+//! Each worker holds a [`Task`] and reports its progress. This module spawns nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,34 +10,34 @@ use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// A rate is taken over one to two of these, so that it follows a link or a machine that gets busy.
+/// The rate is averaged over one to two windows, so that it follows changes in network or CPU load.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
-/// A rate over less time is noise.
+/// A rate over a shorter span is too noisy to use.
 const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
-/// A step that has not counted for so long may have stalled.
+/// An estimate expires after this long without a report, since the step may have stalled.
 const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(120);
 
-/// The step of a node that receives the weights that it was assigned.
+/// The step in which a node downloads its assigned weights.
 pub(crate) const TRANSFERRING: &str = "transferring weights, bytes";
-/// The step of a node that reads them from its own disk.
+/// The step in which it reads them from its own disk.
 pub(crate) const LOADING: &str = "loading weights, bytes";
-/// Begins a progress report that is not a step, but a sentence for the command to print.
+/// Prefix of a progress report that is a message for the command to print.
 pub(crate) const NOTE: &str = "Note: ";
 
-/// What a task is for.
+/// The goal of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// Registering the model at this source.
     Import(String),
     /// Pulling a share of another member's import.
     Help(String),
-    /// Getting a registered model into memory.
+    /// Loading a registered model into memory.
     Load(ModelId),
-    /// What no request waits for.
+    /// Work that no request waits for.
     Background(ModelId),
 }
 
-/// How far a task is. It is gossiped, so fields are only ever added, with a default.
+/// A task's progress. It is gossiped, so fields are only ever added, with a default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub purpose: Purpose,
@@ -50,13 +50,13 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    /// The same step when its count is `age` old.
+    /// The step with its estimate adjusted for a report that is `age` old.
     pub fn aged(self, age: Duration) -> Self {
         Self { left: self.left.filter(|_| age < ESTIMATE_AGE_MAX).and_then(|left| left.checked_sub(age)), ..self }
     }
 }
 
-/// Splits the wording of a step into its phase and its unit.
+/// Splits a step's description into its phase and its unit.
 pub(crate) fn phase_and_unit(what: &str) -> (&str, Option<&str>) {
     what.rsplit_once(", ").map_or((what, None), |(phase, unit)| (phase, Some(unit)))
 }
@@ -70,16 +70,16 @@ pub(crate) fn time_left(left: Duration) -> String {
     }
 }
 
-/// Estimates the time that is left of a phase from its recent rate. Pure.
+/// Estimates the remaining time of a phase from its recent rate. Pure.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     what: String,
-    /// Two earlier counts. The rate is taken since the first, which the second replaces in time.
+    /// Two earlier samples. The rate is measured from the first, which the second replaces after each window.
     marks: Option<[(Instant, u64); 2]>,
 }
 
 impl Pace {
-    /// Takes a count. `None` until there is a rate, and while nothing advances.
+    /// Records a sample and returns the estimate. `None` until there is a rate, and while there is no progress.
     pub fn left(&mut self, what: &str, done: u64, total: u64, now: Instant) -> Option<Duration> {
         if self.what != what || self.marks.is_some_and(|[_, (_, before)]| done < before) {
             *self = Self { what: what.to_owned(), marks: None };
@@ -103,7 +103,7 @@ pub(crate) struct Tasks(BTreeMap<u64, Counted>);
 
 #[derive(Debug, Default)]
 struct Counted {
-    /// The latest count, and its time.
+    /// The latest report, and its time.
     step: Option<(Step, Instant)>,
     pace: Pace,
 }
@@ -119,19 +119,19 @@ impl Work {
         Task { work: self.clone(), key, purpose }
     }
 
-    /// The present step of each task, oldest task first.
+    /// The current step of each task, oldest task first.
     pub fn steps(&self) -> Vec<Step> {
         let tasks = self.0.borrow();
         tasks.0.values().filter_map(|task| task.step.clone()).map(|(step, at)| step.aged(at.elapsed())).collect()
     }
 
-    /// Tells when a step begins, advances or ends.
+    /// Notifies when a step begins, advances or ends.
     pub fn changes(&self) -> watch::Receiver<Tasks> {
         self.0.subscribe()
     }
 }
 
-/// Shown from its first [`set`](Self::set) until it is dropped.
+/// A progress handle. The task is visible from its first [`set`](Self::set) until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Task {
     work: Work,
@@ -140,7 +140,7 @@ pub(crate) struct Task {
 }
 
 impl Task {
-    /// Reports `done` of `total`. `what` is worded as in [`Step::what`].
+    /// Reports `done` of `total`. `what` has the format of [`Step::what`].
     pub fn set(&self, what: &str, done: u64, total: u64) {
         self.work.0.send_if_modified(|Tasks(tasks)| {
             let (task, now) = (tasks.entry(self.key).or_default(), Instant::now());

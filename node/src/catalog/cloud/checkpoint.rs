@@ -1,8 +1,8 @@
-//! A checkpoint that lies in the cloud, read as one that lies here.
+//! Reads a remote checkpoint through the local checkpoint reader.
 //!
-//! Owns [`CloudCheckpoint`]. A folder has the files that describe the model and, of each weight file, the header and a hole as long as
-//! the weights. So the reader of checkpoints reads this one too, and says where each part lies. Invariant: of the weights themselves no
-//! byte comes before it is asked for. Nothing is verified here.
+//! A local folder holds the model's metadata files and a sparse copy of each weight file that contains only the header.
+//! The local reader then gives the byte ranges of each part. Weights are downloaded only on demand, and are not
+//! verified here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -27,35 +27,35 @@ use coel_store::PartKey;
 use coel_base::system::run_blocking;
 
 const CONFIG: &str = "config.json";
-/// Longest file that describes a model: the largest tokenizers have some 40 MB.
+/// Size limit of a metadata file. The largest tokenizers have about 40 MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
-/// What is read first of a weight file; nearly all headers are shorter.
+/// Size of the first read of a weight file. Nearly all headers are shorter.
 const HEADER_BYTES: u64 = 256 << 10;
 /// A header that takes more exact reads than this is finished by reading ahead. Granite's takes 30.
 const EXACT_READS_MAX: usize = 100;
 
-/// How the end of a GGUF header is found, which does not state its length.
+/// Strategy for reading a GGUF header, which does not state its length.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeaderRead {
-    /// In few requests, the last of which includes some weights.
+    /// Reads ahead: few requests, but the last one includes some weights.
     Ahead,
-    /// By asking only for bytes that the header has announced.
+    /// Requests only bytes that are known to be part of the header.
     Exact,
 }
 
-/// Why a checkpoint in the cloud cannot be read.
+/// An error in reading a remote checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum CloudError {
-    /// The cloud does not deliver.
+    /// A request failed.
     #[error(transparent)]
     Cloud(#[from] coel_cloud::Error),
-    /// This node's settings for the cloud are unusable.
+    /// This node's cloud settings are invalid.
     #[error("{0}")]
     Settings(String),
-    /// What lies there is no checkpoint that coel runs.
+    /// The files are not a supported checkpoint.
     #[error("{location}: {why}")]
     Checkpoint { location: String, why: String },
-    /// Its headers cannot be kept here.
+    /// The headers cannot be stored locally.
     #[error("{}", fault::explain(path, source))]
     Io { path: PathBuf, source: io::Error },
 }
@@ -71,7 +71,7 @@ pub struct CloudCheckpoint {
     exact_only: ExactOnly,
     /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
     weight_files: Vec<String>,
-    /// What the content of each is known by, today and tomorrow; one of this opening where the server tells nothing apart.
+    /// A stable version tag for each weight file. If the server gives none, a random tag that differs for each opening.
     states: Vec<String>,
     /// The path of each in the Hugging Face cache, if it was there when the checkpoint was opened.
     cached: Vec<Option<PathBuf>>,
@@ -205,40 +205,40 @@ impl CloudCheckpoint {
         self.cached.iter().cloned().collect()
     }
 
-    /// Its weight files, with what the content of each is known by.
+    /// The version tag of each weight file, by name.
     pub fn states(&self) -> BTreeMap<String, String> {
         self.weight_files.iter().cloned().zip(self.states.iter().cloned()).collect()
     }
 
-    /// Where it lies, pinned to the state that was opened.
+    /// The location, pinned to the revision that was opened.
     pub fn location(&self) -> &Location {
         &self.location
     }
 
-    /// Which of its parts get no slices.
+    /// The parts that get no slices.
     pub(crate) fn exact_only(&self) -> ExactOnly {
         self.exact_only
     }
 
-    /// Where its first file is in the repository, if it is a GGUF model.
+    /// The path of the first file in the repository, for a GGUF model.
     pub(super) fn gguf_file(&self) -> Option<&str> {
         self.weight_files.first().filter(|_| self.checkpoint.is_gguf()).map(String::as_str)
     }
 
-    /// The checkpoint, whose weights are holes.
+    /// The sparse local checkpoint, which has no weights.
     pub fn headers(&self) -> &Checkpoint {
         &self.checkpoint
     }
 
-    /// Its parts, in the order that every node finds them in.
+    /// The parts, in the same order on every node.
     pub fn parts(&self) -> &[Part] {
         &self.parts
     }
 
-    /// Compares the output head with the embeddings, where both are stored and have to be equal: that reads both.
+    /// Checks that a tied output head that is stored separately equals the embeddings. Downloads both.
     ///
     /// # Errors
-    /// [`CloudError::Checkpoint`] where they differ.
+    /// [`CloudError::Checkpoint`] if they differ.
     pub async fn check_head(&self) -> Result<(), CloudError> {
         let Some([head, embeddings]) = self.checkpoint.copied_head() else { return Ok(()) };
         let stream = |view: &TensorView| {
@@ -270,7 +270,7 @@ impl CloudCheckpoint {
         let (constants, mut fetched) = (hash_constants(&self.checkpoint), BTreeMap::new());
         let views: Vec<_> = constants.iter().collect();
         for (name, view) in views {
-            // A longer tensor stays a hole, which the comparison refuses.
+            // An oversized tensor is not fetched, and fails the comparison.
             if view.bytes.len() as u64 <= HEADER_BYTES {
                 let range = view.offset..view.offset + view.bytes.len() as u64;
                 fetched.insert(name, self.repository.read(&self.weight_files[view.source], range).await?.to_vec());
@@ -283,12 +283,12 @@ impl CloudCheckpoint {
         })
     }
 
-    /// A part by what it holds.
+    /// Looks up a part by its kind.
     pub fn part(&self, kind: &PartKind) -> Option<&Part> {
         self.parts.get(*self.positions.get(kind)?)
     }
 
-    /// What identifies the blobs of a part of this checkpoint, in the present format. A file that changes changes only its own parts.
+    /// Cache key for a part's blobs in the current slice format. A changed file affects only the keys of its own parts.
     pub fn part_key(&self, part: &Part) -> PartKey {
         let mut key = blake3::Hasher::new();
         key.update(format!("{FORMAT}\0{}\0{}\0", self.location(), part.kind).as_bytes()).update(&part.header());
@@ -299,17 +299,17 @@ impl CloudCheckpoint {
         *key.finalize().as_bytes()
     }
 
-    /// The bytes of a part's exact blob in `range`, as they come.
+    /// Streams `range` of a part's exact blob.
     pub fn read(&self, part: &Part, range: Range<u64>) -> PartReader<'_> {
         PartReader { from: self, pieces: pieces(part, range), reader: None }
     }
 
-    /// A range of the weight file with this number.
+    /// Streams a range of the weight file with this index.
     pub(super) fn stream(&self, file: usize, range: Range<u64>) -> Reader {
         self.repository.stream(&self.weight_files[file], range)
     }
 
-    /// Bytes of a file that is not weights. Those of a GGUF model are made from its header.
+    /// Reads a range of a metadata file. For a GGUF model, these files are generated from its header.
     ///
     /// # Errors
     /// [`coel_cloud::Error`].
@@ -317,11 +317,11 @@ impl CloudCheckpoint {
         let Some((_, content)) = self.checkpoint.generated_files().iter().find(|(made, _)| made == name) else {
             return self.repository.read(name, range).await;
         };
-        // If it has become shorter, the download finds that it is not what the manifest says.
+        // If the file has become shorter, the download fails verification against the manifest.
         Ok(Bytes::copy_from_slice(content.get(range.start as usize..range.end as usize).unwrap_or_default()))
     }
 
-    /// The bytes of a part's exact blob in `range`, in one piece.
+    /// Reads `range` of a part's exact blob into one buffer.
     ///
     /// # Errors
     /// [`coel_cloud::Error`].
@@ -335,7 +335,7 @@ impl CloudCheckpoint {
     }
 }
 
-/// A fault of the headers in `folder`, which is nobody's business: a person knows the one in the cloud.
+/// Formats a header error without the temporary `folder`, since the user knows only the remote location.
 fn in_the_cloud(error: &LoadError, folder: &Path) -> String {
     let folder = folder.display().to_string();
     error.to_string().replace(&format!("{folder}/"), "").replace(&folder, "it")
@@ -354,7 +354,7 @@ async fn read_header(repository: &Repository, name: &str, bytes: u64) -> Result<
     Ok(header)
 }
 
-/// Reads what it takes to open a GGUF file, as pieces with their offsets.
+/// Reads the ranges needed to open a GGUF file. Returns them with their offsets.
 async fn read_gguf_header(
     repository: &Repository,
     name: &str,
@@ -390,7 +390,7 @@ async fn read_gguf_header(
     Ok(pieces)
 }
 
-/// Makes a file of `bytes` bytes that has these pieces, and holes for the rest.
+/// Creates a sparse file of `bytes` bytes that contains these pieces.
 fn write_sparse(path: &Path, pieces: &[(u64, Vec<u8>)], bytes: u64) -> io::Result<()> {
     std::fs::create_dir_all(path.parent().unwrap_or(path))?;
     let file = std::fs::File::create(path)?;
@@ -399,16 +399,16 @@ fn write_sparse(path: &Path, pieces: &[(u64, Vec<u8>)], bytes: u64) -> io::Resul
     file.set_len(bytes)
 }
 
-/// Where some bytes of a part's exact blob are.
+/// The source of a byte range of a part's exact blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Piece {
-    /// In the blob's own header, which is made here.
+    /// The blob's header, which is generated locally.
     Header(Bytes),
-    /// In a weight file.
+    /// A range of a weight file.
     File { file: usize, bytes: Range<u64> },
 }
 
-/// The pieces of `range`, as few as possible.
+/// Splits `range` into pieces, merging adjacent tensors.
 pub(super) fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
     let header = Bytes::from(part.header());
     let mut pieces = VecDeque::new();
@@ -432,7 +432,7 @@ pub(super) fn pieces(part: &Part, range: Range<u64>) -> VecDeque<Piece> {
     pieces
 }
 
-/// The bytes of an exact blob as they come from the cloud. It holds one piece at a time.
+/// Streams an exact blob from the cloud, with one piece open at a time.
 pub struct PartReader<'a> {
     from: &'a CloudCheckpoint,
     pieces: VecDeque<Piece>,
@@ -440,10 +440,10 @@ pub struct PartReader<'a> {
 }
 
 impl PartReader<'_> {
-    /// The next bytes; none at the end.
+    /// The next bytes, or `None` at the end.
     ///
     /// # Errors
-    /// [`coel_cloud::Error`], after the repeats that could help.
+    /// [`coel_cloud::Error`], once retries are exhausted or cannot help.
     pub async fn next(&mut self) -> Result<Option<Bytes>, coel_cloud::Error> {
         loop {
             if let Some(reader) = &mut self.reader {

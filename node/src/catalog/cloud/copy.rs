@@ -1,7 +1,7 @@
-//! A local copy of a GGUF model from a web server or a bucket, for commands that run without a node.
+//! Downloads a GGUF model from a web server or a bucket, for commands that run without a node.
 //!
-//! A file gets its name once it is complete, and an interrupted download resumes. The copy is replaced if the server says that
-//! the model has changed, or cannot tell.
+//! A file is renamed into place once it is complete, and an interrupted download resumes. The copy is replaced if the
+//! server reports another version of the model, or reports none.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,7 +13,7 @@ use coel_os::file::folder_lock;
 
 use super::checkpoint::{CloudCheckpoint, CloudError, io_error};
 
-/// The file that says which state of the model the others are of.
+/// Records the remote version of the downloaded files.
 const STATE: &str = "state.json";
 
 /// `coel/downloads` in the user's cache folder.
@@ -21,7 +21,7 @@ pub(super) fn folder() -> Option<PathBuf> {
     Some(coel_os::folders::cache()?.join("coel/downloads"))
 }
 
-/// Copies what is missing of the checkpoint's files to a folder in `downloads`, and returns that folder.
+/// Downloads the checkpoint's missing files to a folder in `downloads`, and returns that folder.
 pub(super) async fn download(
     checkpoint: &CloudCheckpoint,
     downloads: &Path,

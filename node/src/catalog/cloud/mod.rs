@@ -1,9 +1,8 @@
-//! Where models come from that no peer has: checkpoints in the cloud.
+//! Opens remote checkpoints and serves their blobs to downloads when no peer has them.
 //!
-//! Owns [`CloudModels`]: the checkpoints that this node has opened there, and which blobs of which model it could read from each.
-//! [`checkpoint`] reads one of them, [`seen`] knows what has changed there. Invariants: a checkpoint is opened once, however many read it;
-//! only exact blobs, rungs and files come from here, since nobody but a node makes slices. It does not know who else has a blob, and verifies
-//! nothing: the download does.
+//! [`checkpoint`] reads one checkpoint, and [`seen`] detects changed files. A checkpoint is opened once and shared by
+//! its readers. The cloud provides only exact blobs, rungs and metadata files, since only nodes make slices. Choosing a
+//! source and verifying chunks are left to the download.
 
 pub mod checkpoint;
 mod copy;
@@ -34,11 +33,11 @@ use coel_placement::ids;
 use coel_transfer::link::ChunkReader;
 use coel_transfer::sources::Place;
 
-/// Folders in the one that is kept for the cloud.
+/// Subfolders of the node's cloud folder.
 const HEADERS: &str = "headers";
 const SEEN: &str = "seen";
 
-/// What this node knows of the cloud. Cloning is cheap; all clones are the same.
+/// This node's remote checkpoints and the origins of its models. Clones share them.
 #[derive(Clone)]
 pub struct CloudModels {
     node: Arc<Inner>,
@@ -47,10 +46,10 @@ pub struct CloudModels {
 
 /// One set of endpoints and credentials, and the checkpoints that were opened with it.
 struct Client {
-    /// Or why there is none.
+    /// The client, or the error in its settings.
     cloud: Result<Cloud, String>,
     opened: Mutex<HashMap<Location, Opening>>,
-    /// When each rung was last refused, and why.
+    /// The time and cause of each rung's last access denial.
     refusals: Mutex<HashMap<Location, (Instant, String)>>,
 }
 
@@ -62,11 +61,11 @@ impl Client {
 }
 
 struct Inner {
-    /// Where headers and notes are kept.
+    /// Holds headers and the recorded file versions.
     folder: PathBuf,
-    /// Where the registered models came from, by [`origin_key`].
+    /// The origins of the registered models, by [`origin_key`].
     origins: Mutex<HashMap<blake3::Hash, Vec<Arc<CloudModel>>>>,
-    /// Where people said to read for now.
+    /// Temporary locations that a command has named.
     places: Mutex<HashMap<Place, Arc<CloudModel>>>,
     borrowed: AtomicU32,
     /// The rungs that were pulled through this node, each with its model and the client of that command.
@@ -75,7 +74,7 @@ struct Inner {
 
 type Opening = Arc<OnceCell<Arc<CloudCheckpoint>>>;
 
-/// What a place in the cloud has of a model.
+/// The blobs of a model that one remote location provides.
 struct CloudModel {
     client: Arc<Client>,
     location: Location,
@@ -83,7 +82,7 @@ struct CloudModel {
     blobs: HashMap<BlobId, Origin>,
 }
 
-/// What a blob is made of.
+/// The file or part that a blob is read from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Origin {
     File(String),
@@ -91,18 +90,18 @@ enum Origin {
 }
 
 impl CloudModels {
-    /// The cloud as this process's environment describes it. Headers and notes are kept in `folder`.
+    /// Takes endpoints and credentials from the process environment. Headers and file versions are kept in `folder`.
     pub fn new(folder: PathBuf) -> Self {
         let cloud = Cloud::new(Environment::of_process(), Limits::default());
-        // Headers of earlier runs: they are read again when they are needed.
+        // Headers from earlier runs are fetched again on demand.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
         let (origins, places, borrowed, pulled_with) = Default::default();
         let node = Arc::new(Inner { folder, origins, places, borrowed, pulled_with });
         Self { node, client: Client::new(cloud) }
     }
 
-    /// The same for one command, whose variables override the node's. They are forgotten when the command ends,
-    /// except for [a ladder that it has pulled](Self::keep_credentials).
+    /// A handle for one command, whose variables override the node's. They are dropped when the command ends, except
+    /// for [a ladder that it has pulled](Self::keep_credentials).
     pub(crate) fn for_command(&self, variables: &Environment) -> Self {
         let cloud = match &self.client.cloud {
             Ok(cloud) => cloud.for_command(variables),
@@ -116,12 +115,12 @@ impl CloudModels {
         self.client.cloud.as_ref().map_or(0, Cloud::bytes_read)
     }
 
-    /// Subscribes to the pauses before this node repeats a request.
+    /// Subscribes to this node's retry delays.
     pub(crate) fn waits(&self) -> Waits {
         self.client.cloud.as_ref().map_or_else(|_| Waits::none(), Cloud::waits)
     }
 
-    /// The checkpoint at a location, opened once.
+    /// Opens the checkpoint at `location`, or returns the one that is already open.
     ///
     /// # Errors
     /// [`CloudError`].
@@ -130,14 +129,14 @@ impl CloudModels {
     }
 
     async fn open_by(&self, location: &Location, how: HeaderRead) -> Result<Arc<CloudCheckpoint>, CloudError> {
-        // Whoever wants the same one waits for it, and nobody else.
+        // One cell per location, so that only callers for the same checkpoint wait.
         let cell = self.opened().entry(location.clone()).or_default().clone();
         let opened = cell.get_or_try_init(|| async {
             let cloud = self.client.cloud.as_ref().map_err(|why| CloudError::Settings(why.clone()))?;
-            // The folder of a repository in Hugging Face's cache stands for its snapshot.
+            // A repository folder in the Hugging Face cache resolves to its snapshot.
             let snapshot = location.folder().map(|folder| Location::from(hub_cache::checkpoint(folder)));
             let repository = cloud.open(snapshot.as_ref().unwrap_or(location)).await?;
-            // A folder of its own: somebody may still read the one before.
+            // A fresh folder, because an earlier opening may still have readers.
             let folder = self.node.folder.join(HEADERS).join(format!("{:016x}", rand::random::<u64>()));
             Ok::<_, CloudError>(Arc::new(
                 CloudCheckpoint::open_temporary(repository, folder, is_model_file, how).await?,
@@ -146,14 +145,14 @@ impl CloudModels {
         opened.await.cloned()
     }
 
-    /// Opens the checkpoint again the next time: what lies there may have changed.
+    /// Drops the cached checkpoint of an unpinned location, whose content may have changed.
     pub fn forget(&self, location: &Location) {
         if !location.is_pinned() {
             self.opened().remove(location);
         }
     }
 
-    /// The weight files of a checkpoint that changed since this was last asked, which is before each pull.
+    /// The weight files that changed since the previous call. Called before each pull.
     pub async fn changed(&self, checkpoint: &Arc<CloudCheckpoint>) -> Vec<String> {
         let (folder, checkpoint) = (self.node.folder.join(SEEN), checkpoint.clone());
         run_blocking(move || seen::changed(&folder, &checkpoint.location().to_string(), &checkpoint.states())).await
@@ -163,7 +162,7 @@ impl CloudModels {
         self.client.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes where a registered model came from. Its blobs can be read from there from now on.
+    /// Records a registered model's origin, from which its blobs can then be read.
     pub fn serve_from(&self, location: Location, manifest: &Manifest) {
         self.set_origins(Some(location), manifest, None);
     }
@@ -180,7 +179,7 @@ impl CloudModels {
         }
     }
 
-    /// Forgets where a removed model came from.
+    /// Forgets the origins of a removed model.
     pub(crate) fn forget_origin(&self, manifest: &Manifest) {
         let models = self.origins().remove(&origin_key(manifest));
         for model in models.unwrap_or_default() {
@@ -192,7 +191,7 @@ impl CloudModels {
         self.node.origins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The model's blobs can be read from another place too, until this is dropped.
+    /// Adds a temporary location for the model's blobs, until the result is dropped.
     pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
         let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
         self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest, None)));
@@ -249,13 +248,13 @@ impl CloudModels {
     }
 }
 
-/// Tells models apart without encoding their manifests.
+/// Identifies a model without encoding its manifest.
 fn origin_key(manifest: &Manifest) -> blake3::Hash {
     blake3::hash(&manifest.blobs().flat_map(|blob| blob.id.0).collect::<Vec<_>>())
 }
 
 impl CloudModel {
-    /// The blobs of `manifest`, or those that are recorded of another `rung` of its model.
+    /// Maps the blobs of `manifest`, or the recorded blobs of another `rung` of its model.
     fn new(client: Arc<Client>, location: Location, manifest: &Manifest, rung: Option<&Rung>) -> Self {
         let rung = rung.filter(|rung| !rung.is_registered);
         let files = manifest.files.iter().filter(|_| rung.is_none());
@@ -269,7 +268,7 @@ impl CloudModel {
     }
 }
 
-/// A place that may be read until this is dropped.
+/// A temporary location, which is unregistered on drop.
 pub struct BorrowedCloud {
     cloud: CloudModels,
     pub place: Place,

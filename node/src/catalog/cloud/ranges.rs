@@ -1,4 +1,4 @@
-//! The first download of parts whose hashes are not known yet.
+//! Downloads parts whose hashes are not known yet.
 //!
 //! A GGUF file stacks a layer's experts in each tensor, so neighboring experts share one request per tensor. No byte of
 //! another part is read.
@@ -18,19 +18,19 @@ use futures::{StreamExt, stream};
 
 use super::checkpoint::{CloudCheckpoint, Piece, pieces};
 
-/// Requests at once, as for chunks.
+/// Maximum concurrent requests, the same as for chunks.
 const READS_MAX: usize = 8;
 
 struct Download {
     kind: PartKind,
     key: PartKey,
     draft: Draft,
-    /// What the draft still lacks.
+    /// The pieces that are still to be appended to the draft.
     pieces: VecDeque<Piece>,
 }
 
 impl Download {
-    /// Whether each of its ranges begins where the same one of `before` ends.
+    /// Whether each of its ranges begins where the corresponding range of `before` ends.
     fn continues(&self, before: &Self) -> bool {
         self.pieces.len() == before.pieces.len()
             && before.pieces.iter().zip(&self.pieces).all(|pair| match pair {

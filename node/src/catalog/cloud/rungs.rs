@@ -11,7 +11,7 @@ use coel_store::ModelId;
 use super::CloudModels;
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
 
-/// How long a refusal stands for further attempts. Otherwise each expert would cost a rate-limited request.
+/// Time for which an access denial is cached. Otherwise each expert would cost a rate-limited request.
 const REFUSAL_AGE: Duration = Duration::from_secs(10);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -45,7 +45,7 @@ impl CloudModels {
         })
     }
 
-    /// Why a rung cannot be read, and what to do. A refusal is remembered for a moment.
+    /// Describes a rung's error and its remedy. An access denial is cached briefly.
     pub(crate) fn explain(&self, rung: &Location, error: &coel_cloud::Error) -> String {
         let problem @ (Problem::Gated | Problem::Denied { .. }) = error.problem() else { return error.to_string() };
         let credentials = if rung.is_on_hub() { "HF_TOKEN" } else { "credentials" };

@@ -1,14 +1,14 @@
-//! Which content the weight files of a checkpoint had when this node last pulled it.
+//! Detects which weight files of a checkpoint have changed since this node last pulled it.
 //!
-//! Owns [`changed`] and its notes, a small file for each place. They only serve to name what changed: what was pulled is found again by
-//! what it was made of. A note that is lost or cannot be read costs a name.
+//! The versions are recorded in one small file per location. They are used only in messages, since pulled parts are
+//! found by their own keys. A lost or unreadable record only means that a changed file is not named.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use coel_store::replace_file;
 
-/// The files at `location` whose content is another one than at the last call, which had `states` of its own.
+/// Records `states` for `location`, and returns the files whose version differs from the previous record.
 pub fn changed(folder: &Path, location: &str, states: &BTreeMap<String, String>) -> Vec<String> {
     let note = folder.join(blake3::hash(location.as_bytes()).to_hex().as_str());
     let before = std::fs::read(&note).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());

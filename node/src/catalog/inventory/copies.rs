@@ -1,7 +1,7 @@
-//! Who has a slice, and what it takes to get it.
+//! Finds the members that have a slice, and the cheapest way to get it.
 //!
-//! Owns [`Copies`], which puts together what the log and gossip say of the other members' disks, and [`Way`]. What it says may be
-//! out of date by a moment: whoever acts on it asks the member itself.
+//! [`Copies`] combines the log and gossip, so it may be slightly stale. Callers confirm with the member before they
+//! rely on a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,16 +12,15 @@ use super::parts::{ModelPart, PartName};
 use super::share::Share;
 use crate::budget::Offer;
 
-/// The disks of the other members.
+/// The other members' copies of one model's weights.
 #[derive(Clone)]
 pub struct Copies<'a> {
-    /// The model.
     pub model: ModelId,
     /// Its placement, if it has one.
     pub placement: Option<&'a Placement>,
-    /// Members that are there, without this node, and what they offer.
+    /// The live members other than this node, with their offers.
     pub others: BTreeMap<NodeId, Option<Arc<Offer>>>,
-    /// Whether exact weights can be read in the cloud, where the model came from.
+    /// Whether exact weights can be read from the model's cloud origin.
     pub cloud: bool,
 }
 
@@ -45,7 +44,7 @@ impl Copies<'_> {
         offer.is_some_and(|offer| offer.has_all_of(self.model) || listed(offer))
     }
 
-    /// Whether the member computes with the slice, or reads the file, as the placement wants it to.
+    /// Whether the placement shows that the member has loaded the slice or file at its assigned precision.
     fn serves(&self, node: NodeId, part: &ModelPart<'_>, slice: Slice) -> bool {
         let Some(placement) = self.placement else { return false };
         let held = match &part.name {
@@ -58,7 +57,7 @@ impl Copies<'_> {
             }
             PartName::Expert(expert) => {
                 let replica = placement.replicas.get(expert).and_then(|nodes| nodes.get(&node));
-                // While it changes its precision, it gives up what it serves now.
+                // A replica that is changing precision is about to drop its current slices.
                 replica.and_then(|replica| replica.ready.filter(|ready| *ready == replica.precision))
             }
         };
@@ -69,7 +68,7 @@ impl Copies<'_> {
 /// [`Copies`] of a model that may be split by layers.
 pub(crate) struct Holders<'a> {
     pub copies: Copies<'a>,
-    /// If the model is split by layers, what the running stages of each member have loaded.
+    /// For a model that is split by layers, the parts that each member's running stages have loaded.
     pub stages: Option<BTreeMap<NodeId, Share>>,
 }
 
@@ -85,7 +84,7 @@ impl Holders<'_> {
         self.copies.others.keys().copied().filter(|node| runs(node) || self.copies.offers(*node, part, slice)).collect()
     }
 
-    /// The cheapest way to get the slice to a node that has the blobs that are `here`, and may be able to read it in the `cloud`.
+    /// The cheapest way to get the slice. `here` tests for a local blob, and `cloud` is whether the origin can be read.
     pub fn way(&self, part: &ModelPart<'_>, slice: Slice, cloud: bool, here: impl Fn(&BlobEntry) -> bool) -> Way {
         let has = |wanted: Slice| part.blob(wanted).is_some_and(&here);
         let (origin, _) = part.origin(slice);
@@ -104,23 +103,23 @@ impl Holders<'_> {
     }
 }
 
-/// How a slice comes to this node's disk.
+/// The source of a slice for this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Way {
-    /// It is there.
+    /// Already on the disk.
     Here,
-    /// It is made of exact weights that are there.
+    /// Derived from local exact weights.
     Made,
-    /// It is fetched from one of these, which have it or make it of exact weights.
+    /// Fetched from one of these nodes, which have the slice or derive it from exact weights.
     Fetched(BTreeSet<NodeId>),
-    /// It is read in the cloud, or made of what is read there.
+    /// Read from the cloud, or derived from exact weights that are read there.
     Cloud,
-    /// No node that is there has it.
+    /// No live node has it.
     Lost,
 }
 
 impl Way {
-    /// Bytes that come over the network; `None` where the slice cannot be had.
+    /// Bytes to transfer; `None` if the slice is unavailable.
     pub fn fetched_bytes(&self, part: &ModelPart<'_>, slice: Slice) -> Option<u64> {
         match self {
             Self::Here | Self::Made => Some(0),
@@ -130,7 +129,7 @@ impl Way {
         }
     }
 
-    /// The nodes to ask.
+    /// The peers to fetch from.
     pub fn sources(&self) -> impl Iterator<Item = NodeId> {
         let nodes = match self {
             Self::Fetched(nodes) => Some(nodes),
@@ -151,7 +150,8 @@ pub(super) mod tests {
 
     pub const MODEL: ModelId = ModelId([9; 32]);
 
-    /// Node 2 serves 0.0 at Q4 and was told to hold 0.1 exactly, which it serves at Q4. Nodes 2 and 3 have the trunk.
+    /// Node 2 serves 0.0 at Q4. It is assigned 0.1 at exact precision, but still serves that at Q4. Nodes 2 and 3 have
+    /// the trunk.
     pub fn placement() -> Placement {
         let replica = |precision, ready| BTreeMap::from([(NodeId(2), Replica { precision, ready })]);
         let replicas = [

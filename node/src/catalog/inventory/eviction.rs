@@ -1,8 +1,8 @@
-//! Which blobs may make room on a full disk. Pure.
+//! Chooses the blobs to evict from a full disk. Pure.
 //!
-//! A blob goes only if another live node has it, or has exact weights to make it from. A model that runs on this node also
-//! keeps what the node is assigned. Two nodes may each count on the other; promises then let only one of them delete its copy.
-//! A ladder's [disposable] ranges need no other copy.
+//! A blob is evictable only if another live node has it, or has exact weights to derive it from. A model that runs on
+//! this node also keeps the parts assigned to the node. If two nodes each rely on the other's copy, promises let only
+//! one of them delete its own. A ladder's [disposable] ranges need no other copy.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,37 +14,37 @@ use super::parts::ModelPart;
 use super::ranges::disposable;
 use super::share::Share;
 
-/// A registered model, as it concerns one node's disk.
+/// A registered model's use of one node's disk.
 pub(crate) struct Tenant<'a> {
     pub manifest: &'a Manifest,
     pub ladder: Option<&'a Ladder>,
-    /// What stays whoever else has it.
+    /// The parts that are never evicted, even if other nodes have them.
     pub needed: Share,
-    /// Orders the tenants from the least recently used.
+    /// Time of last use, for LRU order.
     pub used_at: u64,
 }
 
-/// A blob that may go.
+/// An eviction candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Evictable {
     pub id: BlobId,
     pub bytes: u64,
     /// The nodes to rely on, each with the blob that it has: this one, or its exact weights.
     pub copies: Vec<(NodeId, BlobId)>,
-    /// Whether it may go without relying on any node.
+    /// Whether it can be deleted without a copy on another node.
     pub is_disposable: bool,
     /// Whether it is the lowest rung of a part that is needed at a higher one. Only its own model may evict it.
     pub is_fallback: bool,
 }
 
-/// The `files` that every tenant which lists them can do without, those of the least recently used first.
-/// `held` is what the other live nodes have.
+/// The `files` that all of their tenants allow to be evicted, least recently used first. `held` lists the blobs of the
+/// other live nodes.
 pub(crate) fn evictable(
     tenants: &[Tenant<'_>],
     files: &BTreeMap<BlobId, u64>,
     held: &BTreeMap<NodeId, BTreeSet<BlobId>>,
 ) -> Vec<Evictable> {
-    // Of each blob: its latest use, and the copies that all of its tenants accept.
+    // For each blob: its latest use, and the copies that all of its tenants accept.
     let mut judged: BTreeMap<BlobId, (u64, Evictable)> = BTreeMap::new();
     for tenant in tenants {
         let disposable = disposable(tenant.manifest, tenant.ladder, &tenant.needed);
@@ -96,7 +96,7 @@ mod tests {
         Tenant { manifest, ladder: None, needed, used_at }
     }
 
-    /// What may go of [`NAMES`] while another node has `theirs`.
+    /// The evictable blobs among [`NAMES`] while another node has `theirs`.
     fn going(tenants: &[Tenant<'_>], theirs: &[&str]) -> Vec<&'static str> {
         let files = NAMES.iter().zip([4, 3, 2, 1]).map(|(name, bytes)| (id(name), bytes)).collect();
         let held = [(NodeId(2), theirs.iter().map(|name| id(name)).collect())].into();

@@ -1,8 +1,8 @@
-//! What the weight tools decide. Pure.
+//! Pure decision logic of `coel weights`.
 //!
-//! [`parts`] names what a model consists of and says which of it is meant, [`copies`] who has a slice and what it takes to get it,
-//! `share` which parts one node holds, and [`spare`] what a disk can do without. They see manifests, the log's state and
-//! offers, and touch no disk and no network.
+//! [`parts`] lists and selects a model's parts, [`copies`] finds sources for a slice, `share` describes the parts of
+//! one node, and [`spare`] finds files that can be deleted. Their inputs are manifests, the log's state and offers.
+//! They do no I/O.
 
 pub mod copies;
 pub(crate) mod eviction;

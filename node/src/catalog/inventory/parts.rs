@@ -1,6 +1,6 @@
-//! The parts of a model, and which of them a person means.
+//! Lists the parts of a model, and resolves a user's selection of them.
 //!
-//! Owns [`ModelPart`] and [`Selection`]. Invariant: [`ModelPart::all`] has every blob of the manifest, as often as it is used.
+//! Invariant: [`ModelPart::all`] has every blob of the manifest, once for each use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::share::Share;
 
-/// A part of a model, as people call it.
+/// The user-facing name of a part.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PartName {
     /// A file that describes the model: `config.json`.
@@ -35,16 +35,16 @@ impl fmt::Display for PartName {
 /// A part with its blobs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModelPart<'a> {
-    /// What it is called.
     pub name: PartName,
-    /// Its place among the experts, or among the parts of the trunk.
+    /// Its index among the experts, or among the parts of the trunk.
     pub index: usize,
-    /// Its blobs, the exact one first. That is all a file has. A ladder's part lists its rungs instead, the lowest first.
+    /// Its blobs, the exact one first. A file has only that one. A ladder's part lists its rungs instead, the lowest
+    /// first.
     pub blobs: Vec<(Slice, &'a BlobEntry)>,
 }
 
 impl<'a> ModelPart<'a> {
-    /// Everything that the model consists of.
+    /// All parts in manifest order: files, trunk, experts.
     pub fn all(manifest: &'a Manifest) -> Vec<Self> {
         let sliced = |name, index, slices: &'a Slices| {
             let exact = std::iter::once((Slice::Exact, &slices.exact));
@@ -68,7 +68,7 @@ impl<'a> ModelPart<'a> {
         files.chain(trunk).chain(experts).collect()
     }
 
-    /// Whether a node's list has this slice. A node that makes such a list has the model's files.
+    /// Whether a node's holdings include this slice. A node that advertises holdings has all of the model's files.
     pub(crate) fn is_in(&self, holds: &Holdings, slice: Slice) -> bool {
         match self.name {
             PartName::File(_) => true,
@@ -86,17 +86,19 @@ impl<'a> ModelPart<'a> {
         self.blobs.iter().find_map(|(one, blob)| (*one == slice).then_some(*blob))
     }
 
-    /// Whether its blobs are the rungs of a ladder. Their order tells, because this released type cannot gain a field.
+    /// Whether its blobs are the rungs of a ladder. This is inferred from their order, because this released type
+    /// cannot gain a field.
     pub(crate) fn has_rungs(&self) -> bool {
         matches!(self.blobs.first(), Some((Slice::Base, _)))
     }
 
-    /// The blob from which a slice can be made: the exact one, or for a rung only itself.
+    /// The blob from which a slice can be derived: the exact one, or for a rung the rung itself.
     pub(crate) fn origin(&self, slice: Slice) -> (Slice, &'a BlobEntry) {
         self.blob(slice).filter(|_| self.has_rungs()).map_or((Slice::Exact, self.exact()), |blob| (slice, blob))
     }
 
-    /// The slices that a node needs to hold the part at this precision, or exactly where it has no other.
+    /// The slices needed to hold the part at `precision`. Falls back to the exact blob if the part lacks that
+    /// precision.
     pub fn at(&self, precision: Precision) -> impl Iterator<Item = (Slice, &'a BlobEntry)> {
         let precision = if self.blob(slice_of(precision)).is_some() { precision } else { Precision::Exact };
         let nesting = if self.has_rungs() { Nesting::Separate } else { Nesting::Nested };
@@ -127,7 +129,7 @@ pub(crate) fn stored_precision(manifest: &Manifest) -> Precision {
     if Nesting::of(manifest).derives() { Precision::Exact } else { Precision::Q4 }
 }
 
-/// How people call a slice.
+/// The user-facing name of a slice.
 pub fn slice_name(slice: Slice) -> &'static str {
     match slice {
         Slice::Exact => "exact",
@@ -136,29 +138,28 @@ pub fn slice_name(slice: Slice) -> &'static str {
     }
 }
 
-/// Which parts are meant.
+/// The parts that a command applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Selection {
-    /// What the placement gives to the node, with the trunk of its layers and the files that every node has.
+    /// The experts assigned to the node, the trunk of its layers, and the files that every node has.
     Placed,
     /// The whole model.
     All,
-    /// These experts, and everything of these layers.
+    /// These experts, and all parts of these layers.
     These { experts: Vec<ExpertId>, layers: Vec<u16> },
 }
 
-/// What the placement gives to a node.
+/// A node's assignment in the placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assigned {
-    /// Experts, and at which precision.
+    /// Its experts, each with its precision.
     pub experts: BTreeMap<ExpertId, Precision>,
-    /// At which precision the node holds the trunk.
+    /// The precision at which the node holds the trunk.
     pub trunk: Precision,
 }
 
 impl Selection {
-    /// Whether the part is meant.
     pub(crate) fn includes(&self, part: &PartName, is_placed: bool) -> bool {
         match (self, part) {
             (Self::All, _) => true,
@@ -173,11 +174,11 @@ impl Selection {
         }
     }
 
-    /// The parts that are meant, each with the precision at which it is wanted: the one that is asked for, or else that of the
-    /// placement, or else the [stored one](stored_precision).
+    /// The selected parts, each with its precision: `precision` if given, or else the assigned one, or else the [stored
+    /// one](stored_precision).
     ///
     /// # Errors
-    /// In words, where the model has no such expert or layer.
+    /// The model has no such expert or layer.
     pub(crate) fn choose_for<'a>(
         &self,
         manifest: &'a Manifest,
@@ -194,7 +195,7 @@ impl Selection {
         Ok(parts.map(precise).collect())
     }
 
-    /// Refuses what the model does not have.
+    /// Rejects experts and layers that the model does not have.
     fn check(&self, manifest: &Manifest) -> Result<(), String> {
         let Self::These { experts, layers } = self else { return Ok(()) };
         let trunk = Extent::of_parts(manifest.trunk.iter().map(|part| part.name.as_str()));
@@ -284,7 +285,7 @@ pub(super) mod tests {
         Assigned { experts, trunk }
     }
 
-    /// What is chosen, as `part:slice+slice`.
+    /// The selected slices, as `part:slice+slice`.
     fn chosen(selection: &Selection, precision: Option<Precision>) -> Vec<String> {
         let (manifest, assigned) = (manifest(), assigned(&[("0.1", Precision::Q8)], Precision::Q4));
         let parts = selection.choose(&manifest, &assigned, precision).unwrap();

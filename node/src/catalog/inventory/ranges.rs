@@ -1,4 +1,4 @@
-//! Which ranges of a ladder are only a cache of the cloud. Pure.
+//! Finds the ranges of a ladder that are only a cache of the cloud. Pure.
 
 use std::collections::BTreeSet;
 

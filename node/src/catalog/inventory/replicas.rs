@@ -1,7 +1,7 @@
-//! Which disks keep which weights, so that every part of a model is on several of them. Pure.
+//! Plans disk replication, so that every part of a model is on several disks. Pure.
 //!
-//! Every node makes this plan from the same adverts and fetches its own share. A disk that is switched off counts with what it
-//! has and is given nothing. Progress only raises a disk's rank, so a plan stays the same while it is carried out.
+//! Every node computes this plan from the same adverts and fetches its own share. An offline disk's copies count, but
+//! it is assigned no new ones. Progress only raises a disk's rank, so a plan stays the same while it is carried out.
 //!
 //! Of a ladder, only the lowest rung is counted and copied.
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::parts::{ModelPart, PartName};
 
-/// What a member has said that its disk has of one model.
+/// The blobs of one model that a member has advertised.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Contents {
     Everything,
@@ -43,7 +43,7 @@ impl Contents {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct MemberDisk {
     pub is_up: bool,
-    /// What further copies may take.
+    /// Space available for further copies.
     pub room_bytes: u64,
     pub memory_bytes: u64,
     pub is_store_only: bool,
@@ -65,7 +65,7 @@ impl PartialEq for Stored {
     }
 }
 
-/// All that the plan follows from.
+/// The planner's input.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct DiskFacts {
     pub replicas: usize,
@@ -74,10 +74,10 @@ pub(crate) struct DiskFacts {
     pub disks: BTreeMap<NodeId, MemberDisk>,
 }
 
-/// What a blob on a node's disk means for the number of copies.
+/// The contribution of a local blob to the replica count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Worth {
-    /// Nothing: other blobs are the node's copy of the part.
+    /// None: other blobs form the node's copy of the part.
     Extra,
     /// It belongs to a copy, and enough live members have another.
     Surplus,
@@ -88,13 +88,13 @@ pub(crate) enum Worth {
 /// One node's view of the plan for a model.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ModelPlan {
-    /// What the node should fetch and live members can supply: an index into [`ModelPart::all`], and a slice.
+    /// The slices that the node should fetch and live members can supply, each with its index into [`ModelPart::all`].
     pub fetch: Vec<(usize, Slice)>,
     /// The members that have yet to complete their share.
     pub receivers: BTreeSet<NodeId>,
     /// The parts that only one disk has at the needed precision, with their sizes.
     pub single: Vec<(PartName, u64)>,
-    /// Those disks.
+    /// The nodes that hold those single copies.
     pub sole_holders: BTreeSet<NodeId>,
     /// The best precision at which every part is on two disks.
     pub survives_at: Option<Precision>,
@@ -103,9 +103,9 @@ pub(crate) struct ModelPlan {
 /// One node's view of the plan.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// Without the models whose copies cannot be counted.
+    /// Omits models whose copies cannot be counted.
     pub models: BTreeMap<ModelId, ModelPlan>,
-    /// Of the node's own blobs, and of all higher rungs.
+    /// Covers the node's own blobs and all higher rungs.
     pub worth: BTreeMap<BlobId, Worth>,
 }
 
@@ -153,7 +153,7 @@ fn is_counted(part: &ModelPart<'_>, slice: Slice) -> bool {
     !part.has_rungs() || slice == Slice::Base
 }
 
-/// The blobs that `held` lacks for a copy of `part` at a precision. Exact weights stand for every precision.
+/// The blobs that `held` lacks for a copy of `part` at a precision. Exact weights satisfy every precision.
 fn lacking<'a>(part: &ModelPart<'a>, held: Held, at: Precision) -> impl Iterator<Item = (Slice, &'a BlobEntry)> {
     part.at(at).filter(move |(slice, _)| held & (bit(*slice) | bit(Slice::Exact)) == 0)
 }
@@ -166,10 +166,10 @@ fn best(part: &ModelPart<'_>, held: Held) -> Option<Precision> {
 struct Row<'a> {
     index: usize,
     part: ModelPart<'a>,
-    /// The best precision that exists and may be served, and the lowest one that may.
+    /// The highest precision that exists within the bounds, and the lower bound.
     needed: Precision,
     lowest: Precision,
-    /// By disk: now, and once the plan has been carried out.
+    /// Indexed by disk: the current slices, and those after the plan is carried out.
     held: Vec<Held>,
     planned: Vec<Held>,
 }
@@ -200,7 +200,7 @@ struct Table<'a> {
     nodes: Vec<NodeId>,
     disks: Vec<&'a MemberDisk>,
     rows: Vec<Row<'a>>,
-    /// The disks that have or get a complete copy, and whether it is of use that it is complete.
+    /// The disks that have or get a complete copy, each with whether a complete copy is useful there.
     keepers: BTreeMap<usize, bool>,
 }
 
@@ -240,7 +240,7 @@ impl<'a> Table<'a> {
             let is_surplus = lacks == 0 && own == Some(disk);
             (lacks > 0, is_surplus, !member.is_store_only, lacks > total / 2, Reverse(member.memory_bytes), lacks)
         });
-        // Where the parts have enough copies as it is, a complete one only helps a node that can serve it alone.
+        // If every part already has enough copies, a complete one only helps a node that can serve the model alone.
         let is_short = self.rows.iter().any(|row| row.copies(&row.held, ceiling) < self.replicas);
         for (disk, lacks) in ranked {
             if self.keepers.len() >= self.replicas {
@@ -258,7 +258,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The slices that a keeper has to store beside its copy in order to serve it with fewer bits.
+    /// Bytes of slices that a keeper must store beside its exact copy to serve it at a lower precision.
     fn slice_bytes(&self, disk: usize, ceiling: Precision) -> u64 {
         let exact = self.rows.iter().filter(|row| row.level(ceiling) == Precision::Exact);
         let lacking =
@@ -266,7 +266,8 @@ impl<'a> Table<'a> {
         lacking.map(|(_, blob)| blob.bytes).sum()
     }
 
-    /// Brings every part to `copies` on whichever disks have room, or else none: a fraction of a model protects nothing.
+    /// Brings every part to `copies` on any disks with free space. All or nothing, since a partial copy of a model
+    /// protects nothing.
     fn spread(&mut self, copies: usize, ceiling: Precision, rooms: &mut [u64]) {
         let (mut left, mut chosen) = (rooms.to_vec(), Vec::new());
         for (at, row) in self.rows.iter().enumerate() {
@@ -286,7 +287,7 @@ impl<'a> Table<'a> {
         chosen.into_iter().for_each(|(at, disk)| self.rows[at].assign(disk, ceiling));
     }
 
-    /// What the live disks other than `own` have of a part.
+    /// The part's slices on each live disk other than `own`.
     fn live(&self, row: &Row<'_>, own: usize) -> Vec<Held> {
         (0..self.disks.len())
             .filter(|disk| *disk != own && self.disks[*disk].is_up)

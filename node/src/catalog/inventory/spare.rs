@@ -1,8 +1,8 @@
-//! What a node's disk can do without.
+//! Finds the weight files that a node can delete.
 //!
-//! Owns [`spare`]. Invariants: what the node serves or was assigned stays, and so does the last copy of a blob in the mesh. Slices can be made
-//! of exact weights, so these are copies of them. That not every node counts on another one is seen to by promises ([`coel_store::Blobs::promise`]).
-//! Hosting discards more than this where a budget leaves it no choice.
+//! Blobs that the node serves or is assigned are kept, and so is the last copy of a blob in the mesh. Exact weights
+//! count as a copy of their slices. Promises ([`coel_store::Blobs::promise`]) prevent all holders from deleting a blob
+//! at once. Hosting may discard more than this to meet a budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +16,18 @@ pub use crate::compat::inventory::{Disk, judge};
 /// A file of weights on this node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WeightFile {
-    /// The blob.
     pub id: BlobId,
-    /// The length of the file.
     pub bytes: u64,
-    /// Whether all of the blob is there.
+    /// Whether the blob is complete.
     pub is_whole: bool,
 }
 
-/// What is to become of a file.
+/// The reason to delete or keep a file, ordered from most to least deletable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It may go: the model has no such blob, or it is not complete and nobody waits for it.
+    /// Deletable: the model has no such blob, or it is an unneeded partial download.
     Useless,
-    /// It may go: others have it, or it can be made again of exact weights here.
+    /// Deletable: other nodes have it, or it can be derived from local exact weights.
     Elsewhere,
     /// Nothing here needs it, and no other node has it.
     LastCopy,
@@ -38,13 +36,13 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Whether the file may go.
+    /// Whether the file can be deleted.
     pub fn may_go(self) -> bool {
         self < Self::LastCopy
     }
 }
 
-/// The verdict on each file, the first to go first. A node `needs` what it is assigned and what it serves.
+/// The verdict on each file, in deletion order. `needs` has the parts that the node is assigned or serves.
 pub(crate) fn judge_for(
     manifest: &Manifest,
     needs: &Share,
@@ -66,7 +64,7 @@ pub(crate) fn judge_for(
             } else {
                 Verdict::LastCopy
             };
-            // One content may be several blobs' of the model: the best reason to stay counts.
+            // Several parts may share a blob, so the strongest reason to keep it wins.
             let known = verdicts.entry(blob.id).or_insert(verdict);
             *known = verdict.max(*known);
         }
@@ -82,7 +80,7 @@ pub(crate) fn judge_for(
     judged
 }
 
-/// Of judged files those that go, so that at most `keep_bytes` remain; fewer go where no more may.
+/// The files to delete so that at most `keep_bytes` remain, or all deletable ones if that is not enough.
 pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFile> {
     let mut left: u64 = judged.iter().map(|(file, _)| file.bytes).sum();
     let may_go = judged.iter().filter(|(_, verdict)| verdict.may_go()).map(|(file, _)| *file);
@@ -121,7 +119,8 @@ mod tests {
         WeightFile { id: id(name), bytes: name.len() as u64, is_whole: true }
     }
 
-    /// What node 5 would drop, which was given 1.0 exactly and serves 0.1 at Q4, where node 3 has 1.1 exactly too.
+    /// The files that node 5 would delete. It is assigned 1.0 at exact precision and serves 0.1 at Q4. Node 3 also has
+    /// the exact 1.1.
     fn dropped(change: impl FnOnce(&mut Disk<'_>, &mut Vec<WeightFile>), keep_bytes: u64) -> Vec<String> {
         let (manifest, placement) = (manifest(), placement());
         let others = others(&manifest, &["1.1 exact"]);
@@ -163,7 +162,7 @@ mod tests {
         };
         let elsewhere = verdicts(&["1.1 refine", "1.0 base", "1.0 exact"]);
         assert_eq!([elsewhere[&id("1.1 refine")], elsewhere[&id("1.0 base")]], [Verdict::Elsewhere; 2]);
-        // It is to hold 1.0 exactly, and does not yet.
+        // The node is assigned the exact 1.0, but does not have it yet.
         assert_eq!(verdicts(&["1.0 base"])[&id("1.0 base")], Verdict::LastCopy);
     }
 

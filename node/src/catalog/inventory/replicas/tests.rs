@@ -7,7 +7,7 @@ use super::super::parts::tests::{id, manifest};
 use super::super::ranges::tests::three_rungs;
 use super::*;
 
-/// The model takes 99 bytes exactly, 57 at Q8 and 33 at Q4.
+/// Ample space: the model takes 99 bytes at exact precision, 57 at Q8 and 33 at Q4.
 const AMPLE: u64 = 1000;
 
 fn holdings(has: impl Fn(&ModelPart<'_>, Slice) -> bool) -> Holdings {
@@ -47,7 +47,7 @@ fn seen_by(facts: &DiskFacts, node: u64) -> ModelPlan {
     plan(facts, NodeId(node)).models.remove(&MODEL).unwrap()
 }
 
-/// Has the nodes fetch a blob each in turn, planning anew every time. Returns the bytes that each has fetched.
+/// Lets the nodes fetch one blob each in turn, replanning every time. Returns the bytes that each has fetched.
 fn settle(facts: &mut DiskFacts) -> Vec<u64> {
     let (manifest, mut fetched) = (manifest(), vec![0; facts.disks.len()]);
     let parts = ModelPart::all(&manifest);
@@ -102,7 +102,7 @@ fn a_small_disk_gets_fewer_bits_and_never_a_useless_fraction() {
     assert_eq!(check([whole(), disk(40, &[])], [0, 33]).survives_at, Some(Precision::Q4));
     assert_eq!(check([whole(), disk(30, &[])], [0, 0]).survives_at, None);
     assert_eq!(check([whole(), disk(20, &[]), disk(20, &[])], [0, 18, 15]).survives_at, Some(Precision::Q4));
-    // Exact weights would leave no room for the slices that its memory calls for.
+    // Exact weights would leave no space for the slices that the node needs to fit its memory.
     check([whole(), with_memory(80, disk(110, &[]))], [0, 57]);
 }
 
