@@ -1,4 +1,5 @@
-//! A coel node: joins the mesh, hosts experts, serves chats. A library, and the thin binary `coel`.
+//! A coel node, which joins the mesh, hosts experts and serves requests. The `coel` binary is a thin wrapper around
+//! this library.
 //!
 //! This crate connects [`coel_gossip`] (membership and transport), [`coel_model`] (inference) and [`coel_store`] (the log and
 //! the weights). Parts that need no mesh are crates of their own: [`coel_api`], [`coel_transfer`], [`coel_placement`],
@@ -10,7 +11,7 @@
 //! |---|---|---|
 //! | 1 | `base` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
 //! | 1 | [`config`] | flags, file and environment, validated once |
-//! | 1 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and who has which part |
+//! | 1 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and the holders of each part |
 //! | 2 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
 //! | 3 | [`import`] | turns a checkpoint into a registered model |
 //! | 3 | `deployment` | the serving path of a model: [`hosting`], stages, calls to [`experts`], [`generation`], readiness |
@@ -21,7 +22,7 @@
 //! | 6 | [`runtime`] | startup, wiring and shutdown |
 //! | 7 | [`cli`] | the commands of `coel` |
 //!
-//! Invariant: consensus is off the token's path. The log decides who holds experts; no token waits for it.
+//! Invariant: consensus is off the decode path. The log assigns experts to nodes, but no token waits for it.
 
 // These macros panic if the write fails; use `cli::console::note` or `writeln!`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]

@@ -1,8 +1,7 @@
-//! One node, from the data folder to Ctrl-C: starts its tasks in order, keeps them running, stops them in order.
+//! Runs one node: starts its tasks in order, supervises them, and stops them in order.
 //!
-//! Here every task gets the handles that it needs, and no more. Invariants: one process per data folder; when a task fails the node
-//! stops instead of going on without it; an address that is announced is being listened on; HTTP answers only once commands can
-//! reach the node.
+//! Each task gets only the handles that it needs. Invariants: one process per data folder; a failed task stops the
+//! node; an announced address is being listened on; HTTP responds only once commands can reach the node.
 
 mod api_pull;
 mod open;
@@ -65,28 +64,28 @@ use open::{open, open_log};
 use signals::{Stop, StopSignals};
 use wiring::{Node, wire_up};
 
-/// How long a port is waited for that another process has: it may be about to end.
+/// Time to wait for a port that another process holds, since that may be about to exit.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a port is waited for where the node starts again in the same process, whose connections are still closing. QUIC gives up a
-/// handshake after 10 s.
+/// Time to wait for a port after an in-process restart, while the old connections close. A QUIC handshake times out
+/// after 10 s.
 const OWN_PORT_PATIENCE: Duration = Duration::from_secs(15);
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
-/// How a node gets into a mesh.
+/// The way in which a node enters a mesh.
 #[derive(Debug)]
 pub enum Origin {
-    /// It creates one.
+    /// Creates a new mesh.
     New,
-    /// Its data folder belongs to one.
+    /// Resumes the membership in its data folder.
     Existing,
-    /// It was invited to one.
+    /// Joins with an invite.
     Join(Invite),
 }
 
-/// Why a node did not start, or stopped.
+/// An error that prevented a node from starting, or stopped it.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Another process has the data folder.
+    /// Another process has locked the data folder.
     #[error("the data folder {} is in use by another coel process; stop it, or choose another folder with --data", .0.display())]
     InUse(PathBuf),
     /// The data folder is in a mesh already.
@@ -98,7 +97,7 @@ pub enum RunError {
     /// HTTP cannot listen.
     #[error("the API cannot listen on {address}: {source}; free that port, or choose another address with --api")]
     Api { address: SocketAddr, source: std::io::Error },
-    /// A fault of the operating system.
+    /// An operating system error.
     #[error("{what}: {source}")]
     Io { what: String, source: std::io::Error },
     /// The requested device does not exist.
@@ -116,13 +115,13 @@ pub enum RunError {
     /// The identity is unusable.
     #[error("{0}")]
     Identity(#[from] IdentityError),
-    /// The identity file was removed or exchanged.
+    /// The identity file was removed or replaced.
     #[error(
         "the log in {} belongs to a node with another identity. Restore its identity.key, rejoin with `coel join INVITE`, or, if \
          the mesh's voters are permanently lost, continue from this copy with `coel recover`", .0.display()
     )]
     OtherIdentity(PathBuf),
-    /// Another process of this node is alive.
+    /// Another process is running with this node's identity.
     #[error(
         "another process runs with the identity of this node, {}, and started before this one: the data folder {} is a copy or a \
          restored backup of a running node. This process has stopped; run only one of the two. To make this a separate node, give it \
@@ -130,16 +129,16 @@ pub enum RunError {
         peer, data.display()
     )]
     Duplicate { data: PathBuf, peer: PeerId },
-    /// The log did not open.
+    /// The log could not be opened.
     #[error("{0}")]
     Log(#[from] LogError),
-    /// The blobs did not open.
+    /// The blob store could not be opened.
     #[error("{0}")]
     Blobs(#[from] coel_store::BlobError),
-    /// Not admitted.
+    /// The join failed.
     #[error("{0}")]
     Join(#[from] JoinError),
-    /// A task of the running node failed for good.
+    /// A task of the running node failed permanently.
     #[error("{0}")]
     Fatal(String),
 }
@@ -149,9 +148,9 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> RunError {
     move |source| RunError::Io { what, source }
 }
 
-/// What stops a node besides SIGTERM.
+/// Shutdown triggers other than SIGTERM.
 pub(crate) struct Shutdown {
-    /// Whether SIGINT does.
+    /// Whether SIGINT stops the node.
     pub on_interrupt: bool,
     pub requested: CancellationToken,
 }
@@ -210,7 +209,7 @@ pub(crate) async fn run_until(
     }
     let mut claim = original::claim(&identity);
     if claim.is_none() && Log::exists(&data) && Log::is_alone(&data).await.unwrap_or(false) {
-        // It may have been about to end.
+        // The other process may be about to exit.
         tokio::time::sleep(PORT_PATIENCE).await;
         claim = original::claim(&identity);
         if claim.is_none() {
@@ -228,7 +227,7 @@ pub(crate) async fn run_until(
         run_once(config.clone(), Broker::new(devices.clone()), identity.clone(), origin, kept, &mut tell, &mut signals)
             .await?
     {
-        // Clients find it where it was.
+        // Restart on the same port, so that clients can reconnect.
         config.api = api;
         (origin, kept) = (Origin::Existing, Some(blobs));
     }
@@ -249,13 +248,11 @@ fn limits_on_device(request: Request) -> Result<Limits, RunError> {
     Ok(request.limits_on(gpu_memory(device, request.executor, None)))
 }
 
-/// How a node ended that did not fail.
+/// The outcome of a run that did not fail.
 enum Ended {
-    /// For good.
     Stopped,
-    /// To be started anew, with HTTP at the same address.
+    /// The node restarts, with HTTP at the same address.
     Restart {
-        /// The address.
         api: SocketAddr,
         /// The blob store stays open. Requests and threads of the previous run may hold it, and so its file lock, for any length
         /// of time.
@@ -263,7 +260,8 @@ enum Ended {
     },
 }
 
-/// Runs a node once. The data folder is this process's. `kept` is the blob store of the previous run, if this is a restart.
+/// Runs a node once. The caller holds the data folder's lock. `kept` is the blob store of the previous run, if this is
+/// a restart.
 async fn run_once(
     config: NodeConfig,
     broker: Broker,
@@ -320,7 +318,7 @@ async fn run_once(
     let duplicate = gossip.duplicate();
     gossip.shutdown().await;
     if let Some(duplicate) = duplicate {
-        // Whatever else ended did so for this reason.
+        // Any other error is a consequence of this one.
         return Err(RunError::Duplicate { data, peer: duplicate.peer });
     }
     if lifecycle.has_left() {
@@ -368,12 +366,13 @@ async fn start_network(config: &NodeConfig, identity: Identity, port_patience: D
     }
 }
 
-/// An eighth of the descriptors that this process may have, for each of two kinds: those that are connecting and those that have.
+/// The limit on unauthenticated peers: an eighth of the file descriptor limit each for pending and for established
+/// connections.
 fn strangers_max() -> u32 {
     (open_files_max() / 8).clamp(8, 64) as u32
 }
 
-/// Sets room aside for a start on a full disk, as soon as there is some.
+/// Reserves disk space as soon as some is free, so that the node can start on a full disk.
 async fn keep_ballast(data: PathBuf) {
     loop {
         let folder = data.clone();
@@ -382,16 +381,16 @@ async fn keep_ballast(data: PathBuf) {
     }
 }
 
-/// Makes the folder one that belongs to no mesh. Its weights stay: they are valid in any mesh.
+/// Deletes the log, so that the folder belongs to no mesh. The weights are kept, since they are valid in any mesh.
 fn forget_mesh(data: &Path) -> Result<(), RunError> {
     let log = data.join("log");
     std::fs::remove_dir_all(&log).map_err(io(log.display().to_string()))
 }
 
-/// Takes the data folder for this process, until the file is dropped.
+/// Locks the data folder until the returned file is dropped.
 ///
 /// # Errors
-/// [`RunError::InUse`] where another process has it.
+/// [`RunError::InUse`] if another process holds the lock.
 pub fn lock(data: &Path) -> Result<File, RunError> {
     let path = data.join("lock");
     // Windows cannot lock a file that is open only for appending.
@@ -403,7 +402,7 @@ pub fn lock(data: &Path) -> Result<File, RunError> {
     }
 }
 
-/// Starts the node's tasks and waits until one of them, or a person, ends the node.
+/// Starts the node's tasks, and runs until one of them ends or a stop is requested.
 async fn serve(
     node: Node,
     api: Vec<TcpListener>,
@@ -503,7 +502,7 @@ async fn serve(
         socket,
     };
     file.write(&data).map_err(io("node.json"))?;
-    // Only now: whoever sees /healthz answer may run a command, which needs that file.
+    // Start HTTP only now: a client that sees /healthz respond may run a command, which needs that file.
     let generator = Arc::new(parts.generator);
     let stopping = lifecycle.stopping().clone();
     let mut web =
@@ -528,7 +527,7 @@ async fn serve(
         }
     }
     info!("stopping");
-    // During a rolling upgrade the votes stay, so that the upgraded majority takes over.
+    // During a rolling upgrade the node keeps its vote, so that the upgraded majority takes over.
     let is_upgrading = !parts.view.other_releases().is_empty();
     if !(is_upgrading || lifecycle.is_restarting() || lifecycle.has_left()) {
         tokio::select! {
@@ -542,7 +541,7 @@ async fn serve(
     served.map_err(|error| RunError::Fatal(error.to_string()))
 }
 
-/// What asks this process to end. One that comes while nobody waits for it, as a node starts anew, is not lost.
+/// Stop requests for this process. One that arrives during a restart, while nothing waits for it, is not lost.
 struct Signals {
     signals: StopSignals,
     requested: CancellationToken,
@@ -554,7 +553,7 @@ impl Signals {
         Ok(Self { signals: StopSignals::new(stops)?, requested: shutdown.requested })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next stop request.
     async fn received(&mut self) {
         tokio::select! {
             _ = self.signals.next() => {}
@@ -563,8 +562,8 @@ impl Signals {
     }
 }
 
-/// Binds the control socket beside the data. If that path is too long or not UTF-8, or its file system has no sockets
-/// (exFAT, some shares), binds it in a temporary folder under a name of its hash.
+/// Binds the control socket in the data folder. If that path is too long or not UTF-8, or its file system has no
+/// sockets (exFAT, some shares), binds it in a temporary folder, named by a hash of the path.
 fn bind_control(data: &Path) -> Result<(PathBuf, Listener), RunError> {
     let beside = data.join("node.sock");
     let name = format!("coel-{}.sock", &blake3::hash(beside.as_os_str().as_encoded_bytes()).to_hex()[..16]);

@@ -1,7 +1,8 @@
 //! Control requests for adapters, and the client calls that make them.
 //!
-//! Weights travel over the socket itself, so the node needs no access to the command's files. The receiver of a blob first gets or
-//! sends a [`Reply::Progress`] line, and the blob's bytes follow it. The manifest comes first, then its layers in order.
+//! Weights travel over the socket itself, so the node needs no access to the command's files. In both directions, the
+//! node announces each blob with a [`Reply::Progress`] line, and the blob's bytes follow. The manifest comes first,
+//! then its layers in order.
 
 mod client;
 
@@ -20,7 +21,7 @@ use crate::deployment::adapters::{Adapted, Registry};
 use crate::mesh::MeshView;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
-/// What a command asks about adapters. A `reference` is `NAME` or `NAME@VERSION`.
+/// An adapter command. A `reference` is `NAME` or `NAME@VERSION`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do")]
 pub(super) enum AdapterRequest {
@@ -48,10 +49,10 @@ pub(super) enum AdapterRequest {
 }
 
 impl AdapterRequest {
-    /// How every value of the `do` tag begins.
+    /// The prefix of every `do` tag.
     pub(super) const TAG_PREFIX: &str = "adapter_";
 
-    /// The name of the existing adapter that it concerns.
+    /// The name of the existing adapter that the request refers to.
     fn name(&self) -> Option<&str> {
         let reference = match self {
             Self::List { only } => only.as_ref()?,
@@ -177,7 +178,7 @@ async fn write_blob(conversation: &mut Conversation, blob: &[u8]) -> Result<(), 
     conversation.stream.write_all(blob).await.map_err(|_| "the client has disconnected".into())
 }
 
-/// The line before a blob of `bytes`.
+/// The line that precedes a blob of `bytes` bytes.
 fn announcement(bytes: u64) -> Reply {
     Reply::Progress { what: "blob".into(), done: 0, total: bytes }
 }

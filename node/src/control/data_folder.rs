@@ -1,4 +1,4 @@
-//! Tells a data folder that cannot be reached from one on which no node runs.
+//! Distinguishes an inaccessible data folder from one on which no node runs.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -7,7 +7,7 @@ use std::path::Path;
 use coel_model::weights::input::fault;
 use coel_store::Log;
 
-/// Why a command cannot look into `data`. `None` if it can, or if the folder simply does not exist.
+/// The reason that `data` is inaccessible. `None` if it is accessible or does not exist.
 pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
     let path = data.join("node.json");
     let error = File::open(&path).err()?;
@@ -20,7 +20,7 @@ pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
     Some(format!("cannot use the data folder: {why}"))
 }
 
-/// Why no node was found on `data`.
+/// The error message for finding no node on `data`.
 pub(super) fn no_node(data: &Path) -> String {
     unusable_folder(data).unwrap_or_else(|| {
         let (new, data) = (if Log::exists(data) { "" } else { " --new" }, data.display());

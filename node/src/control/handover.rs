@@ -1,4 +1,4 @@
-//! When the other nodes have taken over from one that leaves. Pure.
+//! Decides whether the other nodes have taken over from a leaving node. Pure.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use coel_store::{BlobId, Deployment, ExpertId, NodeId, Placement, Precision};
 
 use crate::catalog::inventory::parts::{ModelPart, slot_of};
 
-/// The parts that would be less precise without the blobs `here`, by their index, each with the precision to copy. A copy also stands for
-/// the lower precisions, which can be made from it. Each rung of a ladder counts by itself.
+/// The parts that would lose precision without the blobs `here`, by index, each with the precision to copy. A copy also
+/// covers the lower precisions, which can be derived from it. Each rung of a ladder counts separately.
 pub fn last_copies(
     parts: &[ModelPart<'_>],
     here: &BTreeSet<BlobId>,

@@ -14,9 +14,9 @@ use super::weights;
 use crate::deployment::Deployments;
 use crate::mesh::MeshView;
 
-/// How long `leave` waits for others to take over what this node holds: a download of all of it.
+/// Time limit for other nodes to take over, which may mean downloading all of this node's weights.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
-/// How long `leave` waits for answers that are being written here. Longer ones are cut off, and their clients are told.
+/// Time limit for draining running requests. Those that take longer are aborted with an error to their clients.
 const ANSWERS_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The residency of the view's model, if that is loaded.
@@ -79,7 +79,7 @@ async fn handed_over(view: &MeshView, ran_layers: bool) {
             return;
         }
         if !changes.changed().await {
-            // The node is stopping, and the next proposal says so.
+            // The node is stopping, which the next proposal reports.
             return;
         }
     }
@@ -96,7 +96,7 @@ async fn hand_over_last_copies(models: &[CommandHandles]) -> Result<(), String> 
     Ok(())
 }
 
-/// Hands over what this node holds, then leaves. Refused before anything changes where the others could not take it.
+/// Hands over this node's weights, then leaves. If the others lack the capacity, it fails before changing anything.
 pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deployments>) -> Result<(), String> {
     let (view, log) = (&handles.view, handles.view.log());
     let node = view.node();
@@ -123,7 +123,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
         once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
     }
-    // The others may need lower precisions to take over, and making them can take longer than a handover may.
+    // The others may need lower precisions to take over, and slicing can take longer than the handover's time limit.
     for model in view.mesh().residency().into_keys().filter(|_| handles.importer.limits.memory_bytes > 0) {
         if let Err(why) = view.until_sliced(model).await {
             warn!(why, "leaving before the model is sliced");
@@ -137,7 +137,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
                     status` shows why"
             .into());
     }
-    // Other nodes compute for the answers being written here meanwhile. Once this node is no member, none does.
+    // Drain before leaving: peers compute for this node's requests only while it is a member.
     handles.answers.close();
     if timeout(ANSWERS_DEADLINE, handles.answers.idle()).await.is_err() {
         warn!("leaving while requests are still running");
@@ -153,11 +153,11 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
             handles.answers.open();
             return Err(why);
         }
-        // Done; or done, and the answer was lost.
+        // The node has left, even if the reply was lost.
         _ => {}
     }
-    // A voter that stops before its vote has passed on could take the quorum with it. If it is stopped all the same, it goes on with this when
-    // it is started again.
+    // A voter that stops before it is replaced could cost the mesh its quorum. If it is stopped anyway, the transfer
+    // resumes after a restart.
     log.vote_passed_on().await;
     Ok(())
 }

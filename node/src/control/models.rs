@@ -20,10 +20,10 @@ use crate::monitor::q8_gain::Q8Gain;
 /// Names that always mean the default model.
 const RESERVED: [&str; 2] = ["default", "coel"];
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
-/// A shorter wait is not explained.
+/// Delay before the reason for a wait is reported.
 const QUIET_WAIT: Duration = Duration::from_secs(2);
 
-/// What a command asks about the model that its line names.
+/// A command for the model that the request line names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do")]
 pub(crate) enum ModelRequest {
@@ -51,7 +51,7 @@ pub(crate) enum ModelRequest {
     /// Replies with the registered model that this checkpoint (an absolute path) is a copy of, if any.
     #[serde(rename = "model_identify")]
     Identify { dir: PathBuf },
-    /// Replies with a [`Q8Gain`], if there is one worth telling.
+    /// Replies with a [`Q8Gain`], if there is one worth reporting.
     #[serde(rename = "model_q8_gain")]
     Q8Gain,
     /// Keeps the model's load in the foreground until the command closes the connection.
@@ -60,11 +60,11 @@ pub(crate) enum ModelRequest {
 }
 
 impl ModelRequest {
-    /// How every value of the `do` tag begins.
+    /// The prefix of every `do` tag.
     pub(super) const TAG_PREFIX: &str = "model_";
 }
 
-/// A model that the mesh no longer has.
+/// The result of removing a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Removed {
     pub id: String,
@@ -238,7 +238,7 @@ async fn with_progress<T>(
     }
 }
 
-/// Why a change of the model's state is not complete yet.
+/// Describes what a pending change of the model's state is waiting for.
 fn reason(model: &ModelSummary) -> String {
     let name = &model.name;
     match (model.state, model.problem.as_ref().or(model.waiting_for.as_ref())) {

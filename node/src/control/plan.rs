@@ -1,4 +1,4 @@
-//! `coel plan` on the node.
+//! Handles `coel plan` on the node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::mesh::reports::gather;
 use crate::monitor::status::Extended;
 use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
 
-/// What the planner would do with the model of `node`.
+/// Runs the planner for the model of `node` without applying the result.
 pub(super) async fn plan(
     node: &CommandHandles,
     trace: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! What a command addresses: the node on a data folder, and one of its mesh's models.
+//! The target of a command: the node on a data folder, and one of its mesh's models.
 
 use std::path::Path;
 
@@ -30,7 +30,8 @@ impl<'a> Scope<'a> {
         Self { data, model: Some(model) }
     }
 
-    /// The scope of `[MODEL:]NAME[@VERSION]`, and the rest of that reference. A model that was named before takes precedence.
+    /// Splits `[MODEL:]NAME[@VERSION]` into a scope and the rest of the reference. A model that the scope already names
+    /// takes precedence.
     pub fn of_adapter(self, reference: &'a str) -> (Self, &'a str) {
         match reference.rsplit_once(':') {
             Some((model, rest)) if self.model.is_none() => (Self::new(self.data, model), rest),
@@ -38,7 +39,7 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// The request as a line that names the model. Older nodes have one model, and ignore the field.
+    /// Encodes the request as a line that names the model. Older nodes have one model, and ignore the field.
     pub(super) fn line(self, request: impl Serialize) -> serde_json::Result<Vec<u8>> {
         #[derive(Serialize)]
         struct Scoped<'a, T> {
@@ -52,7 +53,7 @@ impl<'a> Scope<'a> {
         Ok(line)
     }
 
-    /// Sends a request and waits for its result; `heard` sees everything before that.
+    /// Sends a request and waits for its result. Intermediate replies go to `heard`.
     pub async fn converse<T: DeserializeOwned>(
         self,
         request: &Request,

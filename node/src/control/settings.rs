@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 use crate::mesh::MeshView;
 
-/// How long a change waits for this node's copy of the log to show it. Another change may have overwritten it.
+/// Time to wait for a change to appear in the local log state. It may never appear if another change overwrote it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What takes the place of the precision settings for a dense model.
+/// The hint given when a precision setting is applied to a dense model.
 pub(super) const DENSE_PRECISION: &str = "each node sets the precision of its layers with `coel up --precision`";
 
 /// Reads or changes a mesh setting. The node replies with the resulting [`MeshSettings`].
@@ -107,7 +107,7 @@ async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState)
     Ok(())
 }
 
-/// Refuses a setting for experts where the model is dense, and says what applies `instead`.
+/// Refuses an expert setting for a dense model, with `instead` as a hint.
 pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> Result<(), String> {
     match view.plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
         true => Err(format!("this setting is for experts, and the model is dense: {instead}")),

@@ -1,4 +1,4 @@
-//! Shows and sets a model's chat template. The user's template is one of the model's extra files, so its id stays.
+//! Shows and sets a model's chat template. A custom template is an extra file, so the model id does not change.
 
 use coel_adapters::ChatFormat;
 use coel_model::internal::{USER_TEMPLATE, template_source, with_chat_format};
@@ -18,7 +18,7 @@ pub(crate) struct ModelTemplate {
     pub template: Option<String>,
     /// Whether the user has set it.
     pub custom: bool,
-    /// Why it renders no chat.
+    /// The error from a trial rendering, if it failed.
     pub problem: Option<String>,
 }
 

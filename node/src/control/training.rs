@@ -9,7 +9,7 @@ use crate::mesh::foreground::Need;
 use crate::training::Training;
 use crate::training::link::Link;
 
-/// The `do` of the request line.
+/// The `do` tag of the request line.
 pub(super) const TAG: &str = "train";
 
 pub(super) async fn converse(mut conversation: Conversation, training: Option<Training>) {

@@ -1,4 +1,4 @@
-//! Whether the mesh takes a checkpoint. Everything here is decided from its headers, before any weights are read.
+//! Checks from a checkpoint's headers whether the mesh can accept it, before any weights are read.
 
 use std::sync::Arc;
 
@@ -17,19 +17,19 @@ use crate::catalog::registry::{ModelMeta, RegistryError};
 use crate::mesh::updates::UpdateError;
 use crate::placement::models::Unloadable;
 
-/// Stands for the id of a new model, which is known only once all its weights are hashed.
+/// Placeholder for the id of a new model, which is known only once all its weights are hashed.
 const NEW_MODEL: ModelId = ModelId([0; 32]);
 
 /// A registered model.
 #[derive(Clone)]
 pub(super) struct Known {
-    /// Of a ladder, only the registered file.
+    /// For a ladder, only the registered file.
     pub meta: Arc<ModelMeta>,
     pub name: String,
 }
 
 impl Known {
-    /// Whether the files that describe the model are these.
+    /// Whether the model has exactly these metadata files.
     pub fn has_files(&self, files: &Files) -> bool {
         let manifest = &self.meta.manifest;
         let is_listed = |name, bytes| manifest.file(name).is_some_and(|blob| blob.id == BlobId::of(bytes));
@@ -38,16 +38,16 @@ impl Known {
     }
 }
 
-/// What a checkpoint is to be called, and the models that it is compared with.
+/// The context of an import: the checkpoint's name, and the registered models to compare it with.
 #[derive(Clone)]
 pub(super) struct Application {
     /// The name that the user gave.
     pub asked: Option<String>,
     /// The name if it is a new model.
     pub called: String,
-    /// The one with that name first.
+    /// The registered models, the one named `called` first.
     pub known: Vec<Known>,
-    /// Models whose manifest no member has any more. The checkpoint may bring one of them back.
+    /// Models whose manifest no member has any more. The checkpoint may restore one of them.
     pub lost: Vec<ModelId>,
     /// The ladder that a new model is registered with. The checkpoint is its lowest rung.
     pub ladder: Option<Arc<Ladder>>,
@@ -55,7 +55,7 @@ pub(super) struct Application {
     pub has_rungs: bool,
     /// Set if the checkpoint was named as a model in Ollama's store.
     pub ollama: Option<OllamaModel>,
-    /// Where the checkpoint is, and the registered model that came from there.
+    /// The checkpoint's location, and the registered model that came from there.
     pub provenance: Provenance,
 }
 
@@ -88,7 +88,7 @@ impl Application {
         }
     }
 
-    /// Only all of its weights can show that a checkpoint is not the new model that the user takes it for.
+    /// Whether the user may mean `model`. A different name asks for a new model, which only a full hash can rule out.
     pub fn may_mean(&self, model: &Known) -> bool {
         self.asked.as_ref().is_none_or(|name| *name == model.name)
     }
@@ -108,7 +108,7 @@ impl Application {
         models
     }
 
-    /// Refuses what could be registered neither as one of the `candidates` that it looks like, nor as a new model.
+    /// Fails if the name is valid neither for one of the matching `candidates` nor for a new model.
     pub fn check_name(&self, importer: &Importer, candidates: &[Known]) -> Result<(), String> {
         if self.predecessor().is_some() {
             return Ok(());
@@ -146,7 +146,7 @@ impl Application {
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();
-        // Only the first model inherits what `coel model precision` was set to.
+        // Only the first model inherits the setting of `coel model precision`.
         let wanted = if state.models.is_empty() { state.precision().bounds } else { Bounds::AUTO };
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             // Its higher rungs have the precisions that this file lacks.
@@ -159,12 +159,12 @@ impl Application {
     }
 }
 
-/// A model must fit the members with all others unloaded. It may wait for more memory if some can be expected: from a member
-/// that is down, or from joiners while the mesh can serve nothing yet.
+/// Checks that the model fits the members with all other models unloaded. A shortage is accepted if more memory can be
+/// expected: from a member that is down, or from joining nodes while the mesh can serve nothing yet.
 pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), String> {
     let mesh = importer.view.model_inputs();
     let is_serving = mesh.state.models.keys().any(|id| mesh.can_hold(*id, Bounds::AUTO).is_ok());
-    // No joiner helps a node that could never take part.
+    // More nodes would not help a sole member that cannot hold even one layer.
     let is_useless = mesh.state.members.len() == 1 && !sizes.fits_a_layer(&importer.limits);
     if !is_serving && (is_useless || mesh.state.settings.split == Split::Experts) {
         sizes.check_memory(name, &importer.limits).map_err(|short| sizes.explain(&short))?;

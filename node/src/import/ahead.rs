@@ -1,4 +1,4 @@
-//! Has peers download their expected layers while the rest of a checkpoint is being hashed.
+//! Lets peers prefetch their expected layers while the rest of a checkpoint is being hashed.
 //!
 //! The importer sends each peer lists of hashed blobs, and an empty list when it has hashed all. The stream ends with the import,
 //! and the peer then deletes what no registered model lists. Failures only cost time: hosting fetches whatever is missing.
@@ -26,14 +26,14 @@ use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::budget::ModelSizes;
 
-/// The hashes of 256 GB take 8 MB.
+/// Size limit of a list. The hashes of 256 GB take 8 MB.
 const LIST_BYTES_MAX: usize = 16 << 20;
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/ahead/1", LIST_BYTES_MAX as u32 + 64);
-/// A smaller checkpoint is hashed in a fraction of a second.
+/// Smaller checkpoints are hashed in a fraction of a second, so they are not prefetched.
 const CHECKPOINT_BYTES_MIN: u64 = 256 << 20;
 /// The most blobs that a node accepts for one import.
 const BLOBS_MAX: usize = 1 << 16;
-/// The pause until a peer accepts streams, or abandoned downloads have closed their files.
+/// Retry delay while a peer does not accept streams yet, or abandoned downloads still have files open.
 const RETRY: Duration = Duration::from_millis(500);
 const TRIES: usize = 20;
 
@@ -41,7 +41,7 @@ const TRIES: usize = 20;
 #[derive(Default)]
 pub(super) struct Ahead {
     peers: Vec<(Vec<bool>, UnboundedSender<Vec<BlobEntry>>)>,
-    /// Whether other programs leave this machine's CPUs to the import.
+    /// Whether this machine has no outside CPU load.
     is_idle: bool,
 }
 
@@ -116,7 +116,7 @@ impl Ahead {
     }
 }
 
-/// The blobs that a frame lists, if it is sound.
+/// Decodes a frame's list of blobs; `None` if any entry is invalid.
 pub fn decode_ahead(payload: &[u8]) -> Option<Vec<BlobEntry>> {
     let list: Vec<BlobEntry> = cbor::from_slice(payload, LIST_BYTES_MAX).ok()?;
     list.iter().all(|blob| blob.check().is_ok()).then_some(list)

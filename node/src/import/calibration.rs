@@ -19,14 +19,14 @@ use crate::base::system::trim_heap;
 use crate::catalog::registry::ModelMeta;
 
 pub(super) const STEP: &str = "calibrating, layers";
-/// Windows that repeat the first one, for wire precisions, fusion and pruning.
+/// Extra runs of the first window, which measure wire precisions, fusion and pruning.
 const TRIALS: usize = 6;
-/// Of each value of a row: the residual, the normed and the sent copy in f32, and the sum in f64.
+/// Bytes per row element: the residual, the normed and the sent copy in f32, and the sum in f64.
 const VALUE_BYTES: usize = 20;
 // The planner scales losses from the error at which they are measured.
 const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 
-/// The popularity of a model before it is measured. Its shape lists the experts.
+/// All-zero popularity for an uncalibrated model. Its shape lists the experts.
 pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
     let config = &meta.config;
     (0..config.num_hidden_layers)
@@ -45,7 +45,7 @@ pub(super) fn memory_bytes(meta: &ModelMeta) -> u64 {
     rows_bytes as u64 + 2 * meta.sizes.largest_expert_bytes(coel_store::Precision::Exact)
 }
 
-/// The measured parts of the model's registration.
+/// Calibrates the model, and returns the measured fields of its registration.
 pub(super) fn calibrate(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Registration, String> {
     reuse::kept_or(meta.id, || {
         let Calibration { survey: found, wire, lossy, gate_energy, .. } = measure(workspace, meta)?;
@@ -84,7 +84,8 @@ fn measure(workspace: &mut dyn Workspace, meta: &ModelMeta) -> Result<Calibratio
     measured.map_err(|error| error.to_string())
 }
 
-/// An n-gram table may have 100 GB, of which few rows are read, so it is not hashed each time.
+/// Verifies a trunk part. An n-gram table may have 100 GB, of which few rows are read, so it is hashed only if it has
+/// changed.
 fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), String> {
     let verified = match table_layer(name) {
         Some(_) => verify_if_changed(blobs, &slices.exact),
@@ -116,7 +117,7 @@ impl Experts<'_> {
         self.workspace.pause().map_err(failed)?;
         let loan = self.workspace.obtain(&PartKind::Expert(id), entry).map_err(failed)?;
         if loan.is_some() {
-            // The buffers of its transfer would stay with their threads.
+            // Otherwise the download's freed buffers would stay in per-thread arenas.
             trim_heap();
         }
         let tensors = Tensors::parse(self.read(entry).map_err(failed)?, &file)?;
@@ -150,7 +151,7 @@ impl SurveySource for Experts<'_> {
     }
 
     fn pause(&mut self) {
-        // A stop is noticed again at the next expert.
+        // A stop request is detected again at the next expert.
         let _ = self.workspace.pause();
     }
 
@@ -159,7 +160,7 @@ impl SurveySource for Experts<'_> {
     }
 }
 
-/// Routed rows and losses of a survey, both `[layers][experts]`, as the log keeps them and the planner reads them.
+/// The routed row counts and losses of a calibration, both `[layers][experts]`, in the log's format.
 pub fn measurements(found: &Survey) -> (Vec<Vec<u32>>, Vec<Vec<Loss>>) {
     (counts(found), losses(found))
 }
@@ -173,11 +174,11 @@ fn losses(found: &Survey) -> Vec<Vec<Loss>> {
 }
 
 fn loss(measured: Option<survey::Loss>) -> Loss {
-    // Where nothing was measured the planner takes the layer's mean.
+    // The planner uses the layer's mean for an unmeasured expert.
     measured.map_or(Loss::default(), |loss| Loss { q4: loss.q4, q8: loss.q8 })
 }
 
-/// Weights that overflow give no measurement, which must not fail the import.
+/// Zeroes values that overflowed, which must not fail the import.
 fn finite_or_zero(energy: &[Vec<f32>]) -> Vec<Vec<f32>> {
     let finite = |&energy: &f32| if energy.is_finite() { energy } else { 0.0 };
     energy.iter().map(|layer| layer.iter().map(finite).collect()).collect()

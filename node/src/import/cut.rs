@@ -1,7 +1,7 @@
-//! Cuts a checkpoint into its exact blobs, which stay in its files.
+//! Splits a checkpoint into exact blobs that reference its files in place.
 //!
-//! Parts are kept in batches, each with a note, so an interrupted import resumes. A note holds only for the very files that
-//! it was made from (paths, lengths, times).
+//! Hashed parts are committed in batches, so an interrupted import resumes. A recorded hash is valid only while its
+//! files have the same paths, lengths and modification times.
 
 use std::path::PathBuf;
 
@@ -18,20 +18,20 @@ use super::ahead::Ahead;
 use super::hash::hash_parts;
 use crate::base::ids;
 
-/// What peers wait for and an interruption may cost, against a sync of the index for each batch.
+/// Batch limits. They trade peers' waiting and the work lost on interruption against one index sync per batch.
 const BATCH_BYTES: u64 = 128 << 20;
 const BATCH_PARTS: usize = 1024;
 
-/// Why a checkpoint was not cut, or not to the end.
+/// An error in hashing a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum CutError {
-    /// The weights cannot be what they should be.
+    /// The weights are invalid.
     #[error("{part}: {source}")]
     Slice { part: PartKind, source: SliceError },
-    /// A weight file, or the folder of the blobs, cannot be read; or a weight file changed.
+    /// A weight file or the blob folder cannot be read, or a weight file has changed.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The blobs cannot be kept.
+    /// The blobs cannot be stored.
     #[error(transparent)]
     Keep(#[from] BlobError),
     /// The node is stopping.
@@ -47,7 +47,7 @@ pub fn slices_in<'a>(manifest: &'a Manifest, part: &PartKind) -> Option<&'a Slic
     }
 }
 
-/// Whether these are the parts of a model, as long as they are there.
+/// Whether `parts` match the manifest's parts in kind and length.
 pub fn are_parts_of(manifest: &Manifest, parts: &[Part]) -> bool {
     let is_there = |part: &Part| {
         let bytes = part.header().len() as u64 + part.data_bytes();
@@ -56,7 +56,7 @@ pub fn are_parts_of(manifest: &Manifest, parts: &[Part]) -> bool {
     parts.len() == manifest.trunk.len() + manifest.experts.len() && parts.iter().all(is_there)
 }
 
-/// A checkpoint on its way into blobs.
+/// An open checkpoint whose parts are to be hashed.
 pub struct Cut<'a> {
     paths: &'a [PathBuf],
     source: SourceFiles,
@@ -74,20 +74,19 @@ impl<'a> Cut<'a> {
         Self::of_files(checkpoint.weight_files(), parts(checkpoint), blobs)
     }
 
-    /// The same for `parts` whose tensors are in the files at `paths`.
+    /// Like [`Self::new`], for `parts` whose tensors are in the files at `paths`.
     pub fn of_files(paths: &'a [PathBuf], parts: Vec<Part>, blobs: &'a Blobs) -> Result<Self, CutError> {
         let source = SourceFiles::open(paths)?;
         let keys = source.part_keys(&parts);
         Ok(Self { paths, source, keys, parts, blobs })
     }
 
-    /// The parts.
     pub fn parts(&self) -> &[Part] {
         &self.parts
     }
 
-    /// Whether this can be the model of `manifest`: it has the same parts, as long, and those of the trunk begin alike. Looks at a
-    /// megabyte of each; two models that differ in experts only look the same from here.
+    /// A quick check for the model of `manifest`: the parts have the same lengths, and each trunk part has the same
+    /// first megabyte. It cannot distinguish models that differ only in experts.
     ///
     /// # Errors
     /// [`CutError::Source`].
@@ -113,11 +112,11 @@ impl<'a> Cut<'a> {
         Ok(true)
     }
 
-    /// Hashes the parts that were not hashed before, and returns the blobs of all. Only those that an earlier release has
-    /// noted come with slices.
+    /// Hashes the parts that were not hashed before, and returns the blobs of all. Only parts recorded by an earlier
+    /// release include slices.
     ///
     /// # Errors
-    /// [`CutError`]; what was kept by then is found again.
+    /// [`CutError`]. Committed batches are reused by the next attempt.
     pub fn run(
         &self,
         ahead: &Ahead,
@@ -153,7 +152,7 @@ impl<'a> Cut<'a> {
         Ok(cut.into_iter().map(|slices| slices.expect("every part was noted or hashed")).collect())
     }
 
-    /// A part whose exact blob stays where it is.
+    /// A part whose exact blob references the checkpoint's files.
     fn part(&self, index: usize, exact: BlobEntry) -> NewPart {
         let part = &self.parts[index];
         let mut segments = vec![Segment::Inline(part.header())];

@@ -1,4 +1,4 @@
-//! The files of a checkpoint other than its weights: those that its id covers, and the extra ones that the log carries.
+//! Reads a checkpoint's metadata files: those that its id covers, and the extra ones that the log carries.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,7 +17,8 @@ use crate::catalog::registry::ExtraFiles;
 /// The files that describe a model, by name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
-/// An extra file that the log cannot carry is left out, so that every node works from the same files.
+/// Reads the metadata files. An extra file that the log cannot carry is left out, so that every node uses the same
+/// files.
 pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, String> {
     let (mut files, mut room) = (Files::new(), ModelDetails::FILE_BYTES_MAX);
     for (name, mut bytes) in checkpoint.read_files().map_err(|error| error.to_string())? {
@@ -46,13 +47,14 @@ pub(super) fn hashed(files: &Files) -> impl Iterator<Item = (&String, &Vec<u8>)>
     files.iter().filter(|(name, _)| !is_extra(name))
 }
 
-/// The others.
+/// The files that the manifest does not list.
 pub(super) fn extra(files: &Files) -> ExtraFiles {
     let extra = files.iter().filter(|(name, _)| is_extra(name));
     extra.map(|(name, bytes)| (name.clone(), String::from_utf8_lossy(bytes).into_owned())).collect()
 }
 
-/// The extra files to register, given those that the log has. No files at all leave the log's unchanged.
+/// The `imported` extra files plus the user's template from the `logged` ones. An empty result leaves the log's files
+/// unchanged.
 pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) -> ExtraFiles {
     let template = logged.get_key_value(USER_TEMPLATE).filter(|_| !imported.is_empty());
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()

@@ -1,10 +1,12 @@
-//! Registers a checkpoint with the mesh. One on this machine is hashed in place ([`cut`]); one in the cloud is fetched by the nodes
-//! together ([`pull`]). One whose log is lost is registered again from the weights on the disk ([`restore`]).
-//! Several GGUF files of one model become its precisions (`ladder`).
+//! Registers a checkpoint with the mesh.
 //!
-//! Nothing is registered before every weight is hashed and checked, so a bad checkpoint leaves no trace in the mesh. Slices and the
-//! calibration follow in the `background`, unless the caller waits for them. The exact weights are not copied: they stay in the
-//! checkpoint's files, which must stay where they are.
+//! A local checkpoint is hashed in place ([`cut`]), and a remote one is downloaded by the nodes together ([`pull`]). If
+//! the log is lost, a model is registered again from the weights on disk ([`restore`]). Several GGUF files of one model
+//! become its precisions (`ladder`).
+//!
+//! Nothing is registered before every weight is hashed and checked, so a bad checkpoint leaves no trace in the mesh.
+//! Slicing and calibration follow in the `background`, unless the caller waits for them. The exact weights are not
+//! copied, so the checkpoint's files must not be moved.
 
 mod admission;
 pub(crate) mod ahead;
@@ -58,7 +60,7 @@ use pull::part::PartPuller;
 use registration::{Hashed, answer_to, register};
 use turn::Turn;
 
-/// How much an import does before it registers the model.
+/// The work that an import completes before it registers the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Until {
     /// Slices and the calibration are left to the background.
@@ -66,41 +68,40 @@ pub(crate) enum Until {
     Complete,
 }
 
-/// What the log stores about a model. Empty parts of the details keep what it already has.
+/// A model's entry in the log. Empty fields of the details leave the logged values unchanged.
 type Registration = (Model, ModelDetails);
 
-/// A step of the import, for progress: what is counted, how many are done, of how many.
+/// Progress callback: the phase and unit, the amount done, and the total.
 pub type Progress<'a> = &'a mut (dyn FnMut(&str, u64, u64) + Send);
 
-/// What an import needs of the node.
+/// The node's handles that an import uses.
 #[derive(Clone)]
 pub struct Importer {
     /// The data folder.
     pub data: PathBuf,
-    /// What the node may take.
+    /// The node's resource limits.
     pub limits: Limits,
-    /// The mesh.
     pub view: MeshView,
-    /// Models without tensors.
+    /// Model metadata.
     pub registry: ModelRegistry,
     /// Weights on disk.
     pub blobs: Arc<Blobs>,
-    /// Weights from peers.
+    /// Downloads weights from peers.
     pub fetcher: Fetcher,
-    /// What this node offers the mesh.
+    /// This node's advertised offer.
     pub offer: OwnOffer,
-    /// The import that runs.
+    /// The import lock and progress.
     pub imports: Imports,
     /// Checkpoints in the cloud.
     pub cloud: CloudModels,
-    /// Pulls parts of them into this node's blobs.
+    /// Pulls their parts into this node's blob store.
     pub pulled: PartPuller,
-    /// Ends work on other threads.
+    /// Cancels work on other threads.
     pub stopping: CancellationToken,
 }
 
 impl Importer {
-    /// The same, whose work ends when the guard is dropped.
+    /// A clone whose work is cancelled when the guard is dropped.
     fn guarded(&self) -> (Self, DropGuard) {
         let stopping = self.stopping.child_token();
         (Self { stopping: stopping.clone(), ..self.clone() }, stopping.drop_guard())
@@ -124,11 +125,11 @@ impl Importer {
     }
 }
 
-/// Imports `dir`, a folder or a GGUF file, under `name`; without one, under the name that the mesh knows the model by, or under the directory's.
-/// The model is sliced and calibrated by then.
+/// Imports `dir`, a folder or a GGUF file, and returns once the model is sliced and calibrated. Without a `name`, a
+/// known model keeps its name, and a new one is named after `dir`.
 ///
 /// # Errors
-/// In words: what is wrong with the checkpoint, the budget or the mesh, and what to do.
+/// A message that gives the problem with the checkpoint, the budget or the mesh, and the remedy.
 pub async fn import(
     importer: &Importer,
     dir: &Path,
@@ -138,7 +139,7 @@ pub async fn import(
     import_until(importer, dir, &[], name, Until::Complete, progress).await
 }
 
-/// With `rungs`, these files and `dir` become a ladder.
+/// Like [`import`], but returns at `until`. If `rungs` is not empty, those files and `dir` become a ladder.
 #[instrument(name = "import", skip(importer, rungs, until, progress))]
 pub(crate) async fn import_until(
     importer: &Importer,
@@ -156,7 +157,7 @@ pub(crate) async fn import_until(
     let source = dir.display().to_string();
     let turn = Turn::begin(&importer.imports, &source, progress).await?;
     let _tracker = importer.blobs.track();
-    // A follower that lags would take a registered checkpoint for a new one, and then find its name taken.
+    // A lagging follower would mistake a registered checkpoint for a new one, and then find its name taken.
     importer.view.catch_up().await;
     if !rungs.is_empty() {
         rungs.insert(0, dir);
@@ -189,7 +190,7 @@ async fn import_checkpoint(
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
     application.locate_path(importer, &dir);
-    // The turn lasts for as long as the work on another thread does, which ends soon after this future.
+    // The closure holds the import lock until the blocking work ends, which is soon after this future is dropped.
     let mut progress = turn.progress();
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
@@ -203,7 +204,7 @@ async fn import_checkpoint(
     register(importer, assembled, turn).await
 }
 
-/// Hashes the checkpoint. Refuses at once what the mesh would not take.
+/// Hashes the checkpoint, after checking that the mesh would accept it.
 fn cut(
     importer: &Importer,
     checkpoint: &Checkpoint,
@@ -216,7 +217,7 @@ fn cut(
     for model in application.known.iter().filter(|model| model.has_files(&files)) {
         candidates.extend(cut.could_be(&model.meta.manifest).map_err(words)?.then(|| model.clone()));
     }
-    // Faults of these are reported before the weights are read.
+    // Report tokenizer and name errors before the weights are read.
     let text = load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
     application.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();

@@ -9,7 +9,7 @@ use std::{fs, io};
 use coel_model::weights::input::{fault, json, path::clean};
 use serde::Deserialize;
 
-/// Without `OLLAMA_MODELS`: the user's store, and that of the Linux service.
+/// The stores used if `OLLAMA_MODELS` is unset: the user's, and that of the Linux service.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
 const REGISTRY: &str = "registry.ollama.ai";
 /// A manifest has about 200 bytes per layer.
@@ -96,7 +96,7 @@ fn find_in(stores: impl IntoIterator<Item = PathBuf>, name: &str) -> Result<Opti
     result
 }
 
-/// The entry of `folder` with this name in any case, as in Ollama. A listing has no `..`, so no name leaves the store.
+/// Finds an entry of `folder` case-insensitively, as Ollama does. A listing has no `..`, so no name escapes the store.
 fn child(folder: &Path, name: &str) -> io::Result<PathBuf> {
     let matching = fs::read_dir(folder)?.flatten().filter(|entry| entry.file_name().eq_ignore_ascii_case(name));
     Ok(matching.max_by_key(|entry| entry.file_name() == name).ok_or(ErrorKind::NotFound)?.path())

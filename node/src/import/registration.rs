@@ -1,4 +1,4 @@
-//! From hashed weights to a registered model: finds its id, and does the slicing and calibration that cannot be left for later.
+//! Registers hashed weights as a model: computes its id, and does the slicing and calibration that cannot be deferred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,12 +28,12 @@ use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
 
-/// How long an update waits for the old version to be removed. Longer requests go on afterwards.
+/// Time that an update waits for the old version to be removed. Longer requests continue afterwards.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
 
 /// A checkpoint whose exact blobs are on the mesh's disks.
 pub(super) struct Hashed {
-    /// It has the slices that happen to exist.
+    /// Lists only the slices that already exist.
     manifest: Manifest,
     announced: Vec<SliceBytes>,
     files: Files,
@@ -116,7 +116,7 @@ impl Hashed {
         let meta = ModelMeta::build(own.id, manifest, stored.bytes, &files, Some(text))?;
 
         let old = old.filter(|_| !state.models.contains_key(&own.id));
-        // A calibration holds for the same weights, and keeps the plan as it is.
+        // The calibration is still valid for identical weights, and reusing it keeps the plan unchanged.
         let weights = |meta: &ModelMeta| Vec::from_iter(meta.manifest.slices().map(|slices| slices.exact.id));
         let inherited = old.filter(|old| weights(&old.meta) == weights(&meta)).map(|old| state.record(old.meta.id));
         let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
@@ -178,7 +178,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     Ok(ModelInfo { id: id.to_string(), name })
 }
 
-/// Makes the name that a model was added by an alias, unless it is in use.
+/// Adds `name`, by which the model was requested, as an alias unless it is in use.
 pub(super) async fn answer_to(importer: &Importer, model: &ModelInfo, name: &str) {
     if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
         return;
@@ -202,7 +202,7 @@ pub(super) async fn update_extra_files(importer: &Importer, id: ModelId, files: 
     Ok(())
 }
 
-/// The manifest of `parts`, which have these `blobs`.
+/// Builds the manifest of `parts`, which have these `blobs`.
 pub(super) fn describe(architecture: &str, files: &Files, parts: &[Part], blobs: Vec<Slices>) -> Manifest {
     let files = files::hashed(files).map(|(name, bytes)| FileEntry { name: name.clone(), blob: BlobEntry::of(bytes) });
     let (mut trunk, mut experts) = (Vec::new(), BTreeMap::new());
@@ -215,7 +215,7 @@ pub(super) fn describe(architecture: &str, files: &Files, parts: &[Part], blobs:
     Manifest { format: FORMAT, architecture: architecture.to_owned(), files: files.collect(), trunk, experts }
 }
 
-/// Takes over the slices that `other` has of the same weights, if they are on this disk.
+/// Reuses the slices that `other` lists for identical exact weights, if they are on this disk.
 pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[SliceBytes], other: &Manifest) {
     for ((own, theirs), bytes) in manifest.slices_mut().zip(other.slices()).zip(announced) {
         if bytes.is_some() && own.base.is_none() && own.exact.same_content(&theirs.exact) {
@@ -227,7 +227,7 @@ pub(super) fn adopt_slices(blobs: &Blobs, manifest: &mut Manifest, announced: &[
     }
 }
 
-/// The disk that the slices of this node's earlier imports may still take.
+/// Disk space reserved for the pending slices of this node's earlier imports.
 pub(super) fn promised_bytes(importer: &Importer, except: Option<ModelId>) -> u64 {
     let state = importer.view.mesh();
     let open = state.models.iter().filter(|(id, record)| Some(**id) != except && record.details.awaits_slices());

@@ -1,4 +1,4 @@
-//! Which registered model a checkpoint is a new version of, and whether it may replace that.
+//! Finds the registered model that a checkpoint is a new version of, and checks that it may be replaced.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::placement::models::Unloadable;
 
-/// Other nodes may have other files at the same paths.
+/// Qualifies a local path, since other nodes may have other files at the same path.
 fn node_prefix(importer: &Importer) -> String {
     format!("node {}: ", importer.view.node())
 }
 
-/// A name for `path` without its commit, if it is in the snapshot of the Hugging Face cache that the default branch is at.
+/// A commit-independent name for `path`, if it is in the Hugging Face cache's snapshot of the default branch.
 fn on_cached_branch(path: &Path) -> Option<String> {
     let repository = path.ancestors().filter(|dir| hub_cache::repository(dir).is_some()).last()?;
     let commit = std::fs::read_to_string(repository.join("refs/main")).ok()?;
@@ -54,14 +54,14 @@ fn files_of(importer: &Importer, model: &Known) -> impl Iterator<Item = PathBuf>
     })
 }
 
-/// A hash of the weight files' versions, if their server has told them.
+/// A hash of the weight files' versions, if their server reports them.
 fn version_of(checkpoint: &CloudCheckpoint) -> Option<BlobId> {
     let versions = checkpoint.states().into_keys().map(|name| checkpoint.repository().version(&name));
     versions.collect::<Option<String>>().map(|all| BlobId::of(all.as_bytes()))
 }
 
-/// Why a version of these `sizes` could not be loaded in place of `old`. One that the whole mesh is too small for may be
-/// replaced by any.
+/// The reason that a version of these `sizes` could not be loaded in place of `old`. If the whole mesh is already too
+/// small for `old`, any version may replace it.
 fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bounds) -> Option<Unloadable> {
     let mut mesh = importer.view.model_inputs();
     if matches!(mesh.can_hold(old, bounds), Err(Unloadable::Short(it)) if it.down.is_empty() && it.pinned.is_empty()) {
@@ -76,7 +76,7 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
 }
 
 impl Application {
-    /// Notes that the checkpoint is at `path`, and looks for the model that was imported from there.
+    /// Records that the checkpoint is at `path`, and looks for the model that was imported from there.
     pub fn locate_path(&mut self, importer: &Importer, path: &Path) {
         // Ollama's store and the Hugging Face cache give the weights of each version another path.
         let ollama = self.ollama.clone();
@@ -96,7 +96,7 @@ impl Application {
         });
     }
 
-    /// The same for a pull of `asked`, which has led to `opened`.
+    /// Like [`Self::locate_path`], for a pull of `asked` that resolved to `opened`.
     pub fn locate(&mut self, importer: &Importer, asked: &Location, opened: &CloudCheckpoint) {
         if let Some(path) = asked.folder() {
             return self.locate_path(importer, path);
@@ -145,7 +145,7 @@ impl Application {
         self.provenance.replaces = self.provenance.replaces.or(found.map(|model| model.meta.id));
     }
 
-    /// Whether an alias of `old` stands for that very version: another Hub revision, or a tag that Ollama has not updated.
+    /// Whether an alias of `old` pins that version: another Hub revision, or a tag that Ollama has not updated.
     fn pins_version(&self, importer: &Importer, old: &Known, alias: &str) -> bool {
         let revision_of = |text: &str| revision(&text.parse().ok()?);
         let tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
@@ -160,7 +160,8 @@ impl Application {
         self.known.iter().find(|model| Some(model.meta.id) == self.provenance.replaces)
     }
 
-    /// Notes the version of the weight files, and returns whether the predecessor had another. Samples miss small changes.
+    /// Records the version of the weight files, and returns whether the predecessor's differs. Sampling misses small
+    /// changes.
     pub fn note_version(&mut self, importer: &Importer, checkpoint: &CloudCheckpoint) -> bool {
         let version = version_of(checkpoint);
         self.provenance.version = version;
@@ -169,7 +170,8 @@ impl Application {
         before.zip(version).is_some_and(|(before, now)| before != now)
     }
 
-    /// What to register for `id`. Importing a second copy of a model does not change its source, but moving it does.
+    /// The provenance to register for `id`. Importing a second copy of a model does not change its source, but moving
+    /// it does.
     pub fn provenance_of(&self, importer: &Importer, id: ModelId) -> Option<Box<Provenance>> {
         let state = importer.view.mesh();
         let is_outdated = |known: &Provenance| {
@@ -181,7 +183,8 @@ impl Application {
         is_due.then(|| Box::new(Provenance { replaces, ..self.provenance.clone() }))
     }
 
-    /// Refuses a new version that would lose something of its predecessor.
+    /// Refuses a new version that would break the predecessor's aliases, adapters, training, rungs or precision, or
+    /// would not fit.
     pub fn check_replacement(&self, importer: &Importer, sizes: &ModelSizes) -> Result<(), String> {
         let Some(known @ Known { meta, name }) = self.predecessor() else { return Ok(()) };
         let mesh = importer.view.model_inputs();
@@ -189,7 +192,7 @@ impl Application {
         let (adapters, bounds) = (&old.deployment.adapters, old.precision.bounds);
         let misfit = BaseModel::of(meta.sizes.spec()).check(sizes.spec()).err().filter(|_| !adapters.is_empty());
         let mut aliases = mesh.state.aliases.iter().filter(|(_, id)| **id == meta.id).map(|(alias, _)| alias);
-        // Of a ladder, `sizes` are those of one file.
+        // For a ladder, `sizes` describe only one file.
         let file_bounds = if self.has_rungs { Bounds::AUTO } else { bounds };
         let (why, remedy) = if let Some(why) = importer.view.quorum_lost() {
             (why, "Repeat the command when the quorum is back")

@@ -1,7 +1,7 @@
-//! Registers a model again whose weights lie on this node's disk, where the log that knew of it is lost.
+//! Registers a model from the weights on this node's disk after the log was lost.
 //!
-//! The manifest is a blob like others, so the disk says which model it is and which blobs belong to it. What was measured on the model was in
-//! the log only: without it all experts count as equally popular. A later import of the checkpoint measures them.
+//! The manifest is itself a blob, so the disk identifies the model and its blobs. The calibration was only in the log,
+//! so all experts count as equally popular until the checkpoint is imported again.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use crate::mesh::updates::UpdateError;
 use coel_api::service::ModelInfo;
 
 const NAME: &str = "model";
-/// Digits of its id that tell a further model from the one called [`NAME`].
+/// Digits of the id that are appended to [`NAME`] if that is taken.
 const ID_DIGITS: usize = 8;
 
 /// Registers every unregistered model on this disk, so that `gc` and the quota spare its weights. The one of which this node has
 /// most experts gets `name`, and is returned.
 ///
 /// # Errors
-/// In words: why there is none, or why the mesh does not take it, and what to do.
+/// There is no model to restore, or the mesh refuses it. The message gives the remedy.
 pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
     let (first, further) = restore_next(importer, name).await?;
     for _ in 0..further {
@@ -39,7 +39,7 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
     Ok(first)
 }
 
-/// Registers one model, and counts those that are left.
+/// Registers one model, and also returns the number that remain.
 async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(ModelInfo, usize), String> {
     let (blobs, log) = (importer.blobs.clone(), importer.view.mesh());
     let mut found = run_blocking(move || find(&blobs)).await;
@@ -81,7 +81,7 @@ async fn restore_next(importer: &Importer, name: Option<String>) -> Result<(Mode
         importer.registry.obtain_with(id, &model, &details, &[]).await.map_err(|error| error.to_string())?;
     }
     let (asker, called) = (importer.clone(), name.clone());
-    // Nothing is downloaded, and its weights are safer in a registered model than beside one.
+    // Only a warning: nothing is downloaded, and registration protects the weights from deletion.
     if let Err(why) = run_blocking(move || check_fit(&asker, &called, &meta.sizes, true)).await {
         warn!("{why}");
     }
@@ -133,7 +133,7 @@ fn find(blobs: &Blobs) -> Vec<Found> {
     found
 }
 
-/// Whether a part lies here at any precision.
+/// Whether a part is on this disk at any precision.
 fn is_held(blobs: &Blobs, slices: &Slices) -> bool {
     blobs.has(&slices.exact.id) || slices.base.as_ref().is_some_and(|base| blobs.has(&base.id))
 }

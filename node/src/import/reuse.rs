@@ -10,12 +10,12 @@ use super::Registration;
 
 static FOLDER: OnceLock<PathBuf> = OnceLock::new();
 
-/// Makes this process's imports keep their calibrations in `folder`, and use those that they find there.
+/// Makes this process's imports cache their calibrations in `folder`.
 pub fn reuse_calibrations(folder: PathBuf) {
     FOLDER.get_or_init(|| folder);
 }
 
-/// The kept calibration of `model`, or else the result of `measure`.
+/// The cached calibration of `model`, or else the result of `measure`.
 pub(super) fn kept_or(
     model: ModelId,
 

@@ -1,6 +1,7 @@
 //! Makes the Q4 and Q8 slices of a model from its exact blobs.
 //!
-//! Slices are noted under their exact blob's id, so an interrupted run resumes, and models share those of equal parts.
+//! Slices are recorded under their exact blob's id, so an interrupted run resumes, and models share the slices of
+//! identical parts.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -21,18 +22,18 @@ use crate::base::system::free_disk_bytes;
 use crate::catalog::blob_users::slices_key;
 use crate::config::Size;
 
-/// What an interruption may cost, against a sync of the index for each batch.
+/// Batch size. It trades the work lost on interruption against one index sync per batch.
 const BATCH_BYTES: u64 = 64 << 20;
 /// Each part of a batch has two files open.
 const BATCH_PARTS: usize = 32;
-/// Room beyond the slices, for the index of the blobs.
+/// Extra disk space for the blob index.
 const INDEX_BYTES: u64 = 4 << 20;
 pub(super) const STEP: &str = "slicing weights, bytes";
 
 /// The lengths of a part's base and refine slice, if it has any.
 pub(super) type SliceBytes = Option<[u64; 2]>;
 
-/// The slices that these parts will have, in the order of their manifest.
+/// The slice lengths that these parts will have, in manifest order.
 pub(super) fn announce(spec: &ModelSpec, parts: &[Part]) -> Vec<SliceBytes> {
     let (exact_only, mut sorted) = (ExactOnly::of(spec, parts), Vec::from_iter(parts));
     sorted.sort_by_key(|part| part.expert().map(ids::to_store));
@@ -150,7 +151,7 @@ fn write<W: Write>(
     let part = source.part(kind.clone()).map_err(|error| failed(&error))?;
     let [base, refine] = &mut out;
     let written = write_part(&part, &source, base, refine);
-    // Last, so that a change during slicing is noticed too.
+    // Verify last, so that a change during slicing is detected too.
     blobs.verify(exact).map_err(|error| failed(&error))?;
     match written {
         Ok(()) => Ok(Some(out)),

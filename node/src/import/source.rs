@@ -18,7 +18,7 @@ pub(super) fn canonical(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// What a model in a folder or a GGUF file of this machine is called unless it is given a name.
+/// The default name of the model in a local folder or GGUF file.
 pub fn default_name(path: &Path) -> Option<String> {
     let path = canonical(path).unwrap_or_else(|_| path.to_owned());
     let own = path.file_name().map(|name| name.to_string_lossy().into_owned());

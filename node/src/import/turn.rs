@@ -1,4 +1,4 @@
-//! The import that runs on this node, and whom it reports its progress to.
+//! Holds the node's import lock, and reports the running import's progress.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,7 +9,7 @@ use crate::catalog::work::NOTE;
 
 type Listener = dyn FnMut(&str, u64, u64) + Send;
 
-/// No other import starts until every clone is dropped, including those on other threads.
+/// The import lock. No other import starts until every clone is dropped, including those on other threads.
 #[derive(Clone)]
 pub(super) struct Turn {
     guard: Arc<ImportGuard>,
@@ -41,7 +41,7 @@ impl Turn {
         move |what, done, total| turn.set(what, done, total)
     }
 
-    /// Has the command print a sentence.
+    /// Sends a message for the command to print.
     pub fn note(&self, text: &str) {
         self.set(&format!("{NOTE}{text}."), 0, 0);
     }

@@ -1,4 +1,4 @@
-//! What slicing and calibration need of the node: exact weights wherever they are, pauses, and a place for progress.
+//! The node's services for slicing and calibration: fetching exact weights, pausing, and reporting progress.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use crate::base::ids;
 pub(super) trait Workspace: Send {
     fn blobs(&self) -> &Blobs;
 
-    /// Gets a part's exact blob onto this disk. If there is a loan, the blob stays only as long as that.
+    /// Fetches a part's exact blob if needed. If a loan is returned, the blob is deleted when that is dropped.
     fn obtain(&mut self, part: &PartKind, exact: &BlobEntry) -> Result<Option<Loan>, String>;
 
-    /// Gives way to other work. Fails once this work is to stop.
+    /// Yields to other work. Fails once this work is cancelled.
     fn pause(&mut self) -> Result<(), String>;
 
     fn report(&mut self, what: &str, done: u64, total: u64);
@@ -31,7 +31,7 @@ pub(super) trait Workspace: Send {
     }
 }
 
-/// Keeps hosting from counting on an exact blob while the guard exists. `None` if hosting wants that blob itself.
+/// Keeps hosting from relying on an exact blob while the guard exists. `None` if hosting needs that blob itself.
 pub(crate) type Borrow = dyn Fn(BlobId) -> BoxFuture<'static, Option<OwnedRwLockWriteGuard<()>>> + Send + Sync;
 
 /// A blob that is deleted when this is dropped.
@@ -47,12 +47,12 @@ impl Drop for Loan {
     }
 }
 
-/// A running node.
+/// The workspace of a running node.
 pub(super) struct OnNode<'a> {
     pub importer: &'a Importer,
     pub runtime: Handle,
     pub model: ModelId,
-    /// Without it, whatever is fetched of a registered model stays.
+    /// If `None`, blobs that are fetched for a registered model are kept.
     pub borrow: Option<&'a Borrow>,
     /// Whether requests or commands wait for the work. Only then may it read the cloud.
     pub is_urgent: bool,
@@ -84,7 +84,7 @@ impl Workspace for OnNode<'_> {
         let fetch = async {
             let loan = |guard| Loan { blobs: blobs.clone(), id: exact.id, _guard: guard };
             let loan = match self.borrow {
-                // Calibration reads the trunk from its start to its end.
+                // The trunk is kept, because calibration reads it throughout.
                 _ if expert.is_none() => None,
                 Some(borrow) => borrow(exact.id).await.map(|guard| loan(Some(guard))),
                 None => (!view.mesh().models.contains_key(&self.model)).then(|| loan(None)),

@@ -1,7 +1,7 @@
-//! What members say of themselves, as gossip carries it.
+//! Defines the advert, the state that each member publishes through gossip.
 //!
-//! An advert describes the node as a whole, and has a part for each registered model (`models`). [`OwnOffer`] holds what this
-//! node says, [`publish`] sends it, and `heard` keeps what the others have said.
+//! An advert describes the node as a whole, and has a section for each registered model (`models`). [`OwnOffer`] holds
+//! this node's advert, [`publish`] sends it, and `heard` caches those of other members.
 
 pub(super) mod activity;
 mod compat;
@@ -33,26 +33,26 @@ pub(crate) use models::{Basis, ModelAdvert};
 pub use own::OwnOffer;
 pub use publisher::publish;
 
-/// What a member says of itself.
+/// A member's self-reported state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Advert {
     pub(crate) offer: Offer,
-    /// How far its log has got; of which mesh, and which node's it is. Older releases send `log`, with another kind of
-    /// digest, and each side would take the other's for a divergence.
+    /// The mesh, node id and progress of its log. Older releases send `log` with another kind of digest, which each
+    /// side would mistake for a divergence.
     #[serde(default, rename = "log2")]
     log: Option<(MeshId, NodeId, Progress)>,
-    /// Its log is not what it was, so it has no vote. Older versions do not say.
+    /// Its log was lost or rolled back, so it may not vote. Absent from older releases.
     #[serde(default)]
     has_lost_log: bool,
-    /// The versions that it speaks. Older releases do not say.
+    /// Its protocol and format versions. Absent from older releases.
     #[serde(default)]
     speaks: Option<String>,
     #[serde(default)]
     about: About,
-    /// Where it listens, if the log may not tell the others: see `publisher::unlogged`.
+    /// Listen addresses that the log may not have: see `publisher::unlogged`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     addresses: Vec<String>,
-    /// What outside load leaves of its offer. Absent without load, and from older releases.
+    /// The part of its offer that remains under outside load. Absent without load, and from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     allowance: Option<Allowance>,
     /// The precisions that its trunk may change to. Absent if the trunk is fixed, and from older releases.
@@ -73,16 +73,16 @@ pub(crate) struct Advert {
     /// This is the last advert of a node that shuts down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_last: bool,
-    /// The long steps that it is taking.
+    /// The progress of its long-running tasks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     work: Vec<Step>,
-    /// For a model that is listed here, this replaces the offer and what belongs to it.
+    /// For a model that is listed here, this overrides the node-wide offer and its related fields.
     #[serde(default)]
     models: ModelAdverts,
 }
 
 impl Advert {
-    /// What applies to a model without a part of its own.
+    /// The node-wide values, which apply to a model without its own section.
     fn whole(&self) -> ModelAdvert {
         ModelAdvert {
             offer: Arc::new(self.offer.clone()),
@@ -97,20 +97,20 @@ impl Advert {
     }
 }
 
-/// What entry nodes need to know of a stage to choose among replicas.
+/// A stage's load and speed, by which entry nodes choose among replicas.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct StageLoad {
     pub device: u8,
     /// Its kernel class.
     pub class: String,
-    /// The requests that it holds. Older releases cannot decode an advert without this.
+    /// Its open requests. Older releases cannot decode an advert without this.
     pub sessions: u16,
     /// Its KV pool, which may have grown beyond the offer.
     pub kv_tokens: u64,
     /// For each entry node, its requests here and the tokens of their prompts.
     pub entries: Vec<(NodeId, u16, u32)>,
-    /// What a decoded token and a token of a prompt take on an idle machine.
+    /// Time per decoded token and per prefilled token on an idle machine.
     pub step_us: u32,
     pub prefill_us: u32,
     /// Whether each of its experts is loaded, here or on a live node.
@@ -121,21 +121,21 @@ pub(crate) struct StageLoad {
     pub kv_bits: u8,
 }
 
-/// What a member says for people to read. Nothing is planned by it.
+/// Display-only information about a member. The planner does not use it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct About {
     /// The release of coel that it runs.
     pub release: String,
-    /// How much of the memory that it offers is a GPU's.
+    /// The part of its offered memory that is on a GPU.
     pub vram_bytes: Option<u64>,
     /// Seconds since it measured its speed.
     pub speed_age_s: Option<u64>,
 }
 
-/// Most characters of a peer's release that are shown.
+/// Maximum displayed length of a peer's release.
 const RELEASE_CHARS_MAX: usize = 32;
 
-/// A member's facts as gossip carries them.
+/// Encodes an advert for gossip.
 pub(crate) fn encode(facts: &Advert) -> bytes::Bytes {
     cbor::to_vec(facts).expect("facts are plain data").into()
 }
@@ -144,7 +144,7 @@ pub(crate) fn decode(view: &PeerView) -> Option<Advert> {
     decoded(view).as_deref().cloned()
 }
 
-/// Keeps the latest adverts decoded. Gossip publishes the same bytes again with every round trip that it measures.
+/// Decodes an advert through a small cache. Gossip republishes the same bytes with every round-trip measurement.
 fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
     const KEPT: usize = 32;
     static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());
@@ -158,22 +158,22 @@ fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
     Some(facts)
 }
 
-/// Where a peer's API listens.
+/// The address of a peer's API.
 pub(super) fn api_of(view: &PeerView) -> Option<ApiAddress> {
     decoded(view)?.api
 }
 
-/// Which node's log a peer has, and how far it has got; `None` until it has said so.
+/// The mesh, node id and progress of a peer's log; `None` until it has advertised them.
 pub fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
     decoded(view)?.log
 }
 
-/// Whether a peer has said that its log is not what it was.
+/// Whether a peer reports that its log was lost or rolled back.
 pub fn has_lost_log(view: &PeerView) -> bool {
     decoded(view).is_some_and(|facts| facts.has_lost_log)
 }
 
-/// The versions that a peer speaks, as [`formats`] lists them, if it has said anything. Older releases say no versions.
+/// A peer's versions, as [`formats`] lists them; `None` without an advert. Older releases report no versions.
 pub fn spoken_by(view: &PeerView) -> Option<String> {
     decoded(view).map(|facts| facts.speaks.clone().unwrap_or_else(|| "older versions".into()))
 }
@@ -183,12 +183,12 @@ pub(crate) fn release_of(view: &PeerView) -> Option<String> {
     Some(decoded(view)?.about.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect())
 }
 
-/// A problem that a peer reports, as short and printable text.
+/// Shortens and sanitizes a problem that a peer reports.
 pub(super) fn printable_problem(said: &str) -> String {
     single_line(&abridged(said, 2 * own::PROBLEM_CHARS_MAX)).into_owned()
 }
 
-/// Addresses of a peer that this node's log may lack. Any member passes them on.
+/// Addresses of a peer that this node's log may lack. Any member relays them.
 pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
     let mut said = decoded(view).map(|facts| facts.addresses.clone()).unwrap_or_default();
     said.truncate(ADDRESSES_MAX);

@@ -21,16 +21,16 @@ use crate::config::{Limits, Size};
 use crate::deployment::{Deployment, Deployments};
 use crate::placement::{Allowance, Governor};
 
-/// How long training gets to free its memory before serving has to give up any.
+/// Time for training to free its memory before serving has to release any.
 const EVICTION_TIME: Duration = Duration::from_secs(1);
 
-/// How often an idle node asks its GPUs for their free memory. A driver may block, so that takes another thread.
+/// Interval at which an idle node queries free GPU memory. A driver may block, so the query needs another thread.
 const IDLE_GPU_PERIOD: Duration = Duration::from_secs(3);
 
-/// What perception needs of its node.
+/// The node's handles that perception uses.
 pub(crate) struct PerceptionHandles {
     pub data: PathBuf,
-    /// The whole budget. It applies unless one model has it all, and has settled its own.
+    /// The node's whole budget. It applies unless a single model has all of it and has settled its own limits.
     pub limits: Limits,
     /// Whether load changes the allowance. The status is gossiped either way.
     pub sheds: bool,
@@ -62,7 +62,7 @@ impl Source {
                     *memories = answers;
                 }
                 training.set_spare_bytes(spare_bytes(&readings, usage.host_bytes));
-                // Training gives way under pressure, so serving could use its memory.
+                // Training is evicted under pressure, so its memory counts as available to serving.
                 let (host_bytes, gpu_bytes) = training.reserved_bytes();
                 usage.host_bytes = usage.host_bytes.saturating_add(host_bytes).saturating_add(commands_bytes);
                 let each = gpus.iter().zip(memories.iter().copied()).map(|((_, usage), memory)| Gpu {
@@ -77,7 +77,7 @@ impl Source {
     }
 }
 
-/// The memory that is free, less the reserve and what the ledger has yet to touch.
+/// Free memory, less the reserve and the ledger's pages that are not yet touched.
 fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
     let untouched_bytes = readings.anonymous_bytes.map_or(0, |held| ledger_bytes.saturating_sub(held));
     let each = readings.memory.iter().map(|it| it.available_bytes().saturating_sub(reserve_bytes(it.limit_bytes)));
@@ -138,9 +138,9 @@ fn is_computing(model: &Deployment) -> bool {
 
 /// The budgets and ledgers of all models.
 struct Survey {
-    /// Of all devices together.
+    /// The sum over all devices.
     usage: Usage,
-    /// Of each GPU that an engine runs on.
+    /// The usage of each GPU that an engine runs on.
     gpus: Vec<(Device, Usage)>,
     /// The memory budget of each model, once it is settled.
     budgets: Vec<Option<u64>>,
@@ -169,7 +169,7 @@ fn survey(whole: Limits, models: &[Deployment], cpu_threads: usize) -> Survey {
         all.threads = all.threads.max(whole.threads);
     }
     if all.gpu_budget_bytes == 0 {
-        // With the weights that are being loaded.
+        // This includes weights that are being loaded.
         all.host_bytes = models.iter().map(|model| model.loaded.ledger_bytes()).sum();
     }
     Survey { usage: all, gpus, budgets }

@@ -31,12 +31,12 @@ const DRIFT_SAMPLES: usize = 11;
 const LOADED_BELOW: u8 = 204;
 const IDLE_FROM: u8 = 230;
 
-/// How much of a memory of this size a node leaves free for other programs. Below half of it, memory is about to run out.
+/// The memory that a node leaves free for other programs, given this limit. Less than half of it available is critical.
 pub fn reserve_bytes(limit_bytes: u64) -> u64 {
     (limit_bytes / 20).min(RESERVE_BYTES_MAX)
 }
 
-/// What other programs leave a node.
+/// The memory and CPU that other programs leave to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Headroom {
@@ -51,12 +51,12 @@ pub struct Headroom {
 pub struct Estimator {
     memory: VecDeque<u8>,
     stalled_samples: usize,
-    /// Of each GPU, the memory that this process held at the last sample, and what was available then.
+    /// For each GPU, the bytes that this process held and the bytes available at the last sample.
     gpus: Vec<Option<(u64, u64)>>,
     compute: ComputeFilter,
 }
 
-/// What a node may use of one memory.
+/// The bytes that a node may use of one memory pool.
 #[derive(Debug, Clone, Copy)]
 struct Usable {
     bytes: u64,
@@ -70,7 +70,7 @@ impl Usable {
             .saturating_sub(memory.used_bytes)
             .saturating_sub(reserve_bytes);
         let critical = held_bytes > 0 && (is_thrashing || memory.available_bytes() < reserve_bytes / 2);
-        // Readings cannot show how much more other programs want of a memory that is full, so give back a quarter.
+        // Readings cannot show other programs' unmet demand once memory is full, so release a quarter.
         Self { bytes: if critical { bytes.min(held_bytes - held_bytes / 4) } else { bytes }, critical }
     }
 
@@ -90,7 +90,7 @@ impl Estimator {
         self.observe_with(readings, usage, &[gpu])
     }
 
-    /// The same for a node with these `gpus`, of which `usage` has the sums.
+    /// Like [`Self::observe`], for a node with these `gpus`. `usage` has their sums.
     pub(super) fn observe_with(&mut self, readings: &Readings, usage: Usage, gpus: &[Gpu]) -> Headroom {
         let (host, gpu) = (self.usable_on_host(readings, usage), self.usable_on_gpus(gpus, usage.gpu_budget_bytes));
         let budget_bytes = usage.host_budget_bytes as f64 + usage.gpu_budget_bytes as f64;

@@ -1,4 +1,4 @@
-//! Takes readings of the real machine. Whatever cannot be read is left out, and so limits nothing.
+//! Takes readings of the real machine. Values that cannot be read are omitted, and impose no limit.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;

@@ -57,7 +57,7 @@ impl ApiPuller {
     }
 }
 
-/// Applies a step of an import, which is worded as `what, unit`.
+/// Applies an import's progress report, whose `what` has the form `phase, unit`.
 fn advance(progress: &mut PullProgress, what: &str, done: u64, total: u64) {
     if let Some(step) = what.strip_suffix(", bytes") {
         (progress.step, progress.done_bytes, progress.total_bytes) = (step.into(), done, total);

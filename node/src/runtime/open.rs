@@ -1,7 +1,7 @@
-//! How a node gets its log: it creates a mesh, joins one, or goes on as the member that it is.
+//! Opens the node's log by creating a mesh, joining one, or resuming its membership.
 //!
-//! Invariant: a join or a readmission that was interrupted is taken up where it was; a log that counts no more is kept under another
-//! name, except that of a node which has left.
+//! Invariants: an interrupted join or readmission resumes; a superseded log is kept under another name, unless the node
+//! has left the mesh.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::mesh::{members, orphan, raft_network, welcome};
 
 use super::{Origin, RunError, forget_mesh, io};
 
-/// How long a node that is a member already waits for the word of the member that invited it.
+/// Time that an existing member waits for the inviter's reply.
 const REJOIN_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Opens the node's log and its blobs. Where the folder belongs to no mesh yet, the node creates one or joins one first.
+/// Opens the node's log and blob store. If the folder belongs to no mesh yet, first creates or joins one.
 pub(super) async fn open(
     config: &NodeConfig,
     origin: Origin,
@@ -36,7 +36,7 @@ pub(super) async fn open(
     Ok((log, Arc::new(Blobs::open_within(data, config.limits.disk_bytes)?)))
 }
 
-/// The same without the blobs.
+/// Like [`open`], without the blob store.
 pub(super) async fn open_log(
     config: &NodeConfig,
     origin: Origin,
@@ -59,9 +59,9 @@ pub(super) async fn open_log(
         Origin::Join(invite) => {
             let own = if Log::exists(data) { own_membership(data).await? } else { None };
             let former = own.map(|(_, mesh)| mesh).filter(|mesh| *mesh != invite.mesh);
-            // Who is alone in a mesh leaves nobody behind.
+            // The sole member of a mesh can abandon it, since no other node depends on it.
             let former = if former.is_some() && Log::is_alone(data).await? { None } else { former };
-            // A join that was interrupted once the mesh had answered is taken up again. Otherwise a member without a log has lost it.
+            // Resume a join that was interrupted after the admission. Any other member without a log has lost it.
             let noted = std::fs::read(joining_path(data)).ok();
             let noted: Option<Readmitted> = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok());
             let resumes = own.is_none() && noted.is_some_and(|noted| noted.mesh == invite.mesh);
@@ -75,7 +75,7 @@ pub(super) async fn open_log(
                 anew,
             };
             let joining = protocol::join(gossip, &invite, me);
-            // A member that starts again can do without an answer.
+            // A restarting member can continue without a reply.
             let joined = match own {
                 Some((_, mesh)) if mesh == invite.mesh && !is_orphan => timeout(REJOIN_DEADLINE, joining)
                     .await
@@ -83,7 +83,7 @@ pub(super) async fn open_log(
                 _ => joining.await,
             };
             match (joined, own) {
-                // A restart with the same command line; the mesh may not be there, and the invite may be used up.
+                // A restart with the same command line. The mesh may be down, and the invite may be used up.
                 (Ok(Admitted { node, members, .. }), Some((same, mesh)))
                     if (node, invite.mesh) == (same, mesh) && !is_orphan =>
                 {
@@ -132,7 +132,8 @@ pub(super) async fn open_log(
     Ok(log)
 }
 
-/// Whether a log that may be outdated accepts calls from the `issuer` of an invite, if that is among the present `members`.
+/// Whether a possibly outdated log accepts calls from an invite's `issuer`. True if the issuer is not among the current
+/// `members`.
 async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greeted]) -> bool {
     let state = mesh_state(log).borrow().clone();
     let is_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
@@ -143,7 +144,7 @@ async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greete
     log.admits(issuer).await
 }
 
-/// The node, and the mesh, that the data folder belongs to; `None` where its log is damaged, so that it says nothing any more.
+/// The node and mesh that the data folder belongs to; `None` if its log is damaged.
 async fn own_membership(data: &Path) -> Result<Option<(NodeId, MeshId)>, LogError> {
     match Log::membership(data).await {
         Ok(own) => Ok(Some(own)),
@@ -187,20 +188,21 @@ async fn open_existing(
         log.shutdown().await;
         return Err(RunError::OtherIdentity(data.to_owned()));
     }
-    // One that was readmitted, and stopped before it could take that up, goes on as what it was until it has asked for another id.
+    // The node was readmitted but stopped before adopting its new id. It keeps the old one until it has requested
+    // another.
     let readmitted = state.node_of(&own).is_some_and(|now| now != node);
     if readmitted {
         return Ok(log);
     }
     let votes = log.voters().borrow().contains(&node);
     if !admitted && state.next_node_id > node.0 && !votes {
-        // It left, and was stopped before it could forget the mesh.
+        // It left the mesh, and was stopped before it deleted its log.
         log.shutdown().await;
         forget_mesh(data)?;
         return Err(RunError::NoMesh(data.to_owned()));
     }
     if !admitted {
-        // It was stopped before its log had reached its own admission: the welcome is all it knows.
+        // It was stopped before its log included its own admission, so only the welcome lists the members.
         welcome::admit(gossip, &welcome::read(data));
     }
     Ok(log)
@@ -210,7 +212,7 @@ fn write_joining(data: &Path, note: Readmitted) -> std::io::Result<()> {
     replace_file(&joining_path(data), &serde_json::to_vec(&note)?)
 }
 
-/// Says as which node of which mesh a folder was admitted, until it belongs to that node.
+/// The file that records the node id and mesh of an admission until the log has been created.
 fn joining_path(data: &Path) -> PathBuf {
     data.join("joining")
 }

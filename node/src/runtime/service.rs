@@ -1,4 +1,4 @@
-//! The node as the HTTP API sees it: each model's requests, together with the metrics and the dashboard.
+//! Implements the HTTP API's view of the node: each model's requests, the metrics and the dashboard.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ impl NodeService {
         Some(format!("{}{adapter}", self.deployments.view().mesh().successor(id.parse().ok()?)?))
     }
 
-    /// Calls the model that is `asked` for. If that is replaced before the call has succeeded, calls its new version.
+    /// Calls the model named `asked`. If that is replaced before the call has succeeded, retries on its new version.
     async fn call_current<T, F: Future<Output = Result<T, ServiceError>>>(
         &self,
         mut asked: String,

@@ -1,4 +1,4 @@
-//! Gives each part of a node the handles that it needs, and no more.
+//! Constructs the node's components, and gives each only the handles that it needs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,10 +37,10 @@ use coel_transfer::downloads::Downloads;
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::serve::FindSlice;
 
-/// Blobs that were found damaged and that wait to be looked at.
+/// Capacity of the queue of damaged blobs awaiting repair.
 const COMPLAINTS_MAX: usize = 64;
 
-/// What the tasks of a node are built on.
+/// The resources from which a node's tasks are built.
 pub(super) struct Node {
     pub config: NodeConfig,
     /// The configured limits on the selected device, before the model is known.
@@ -68,12 +68,12 @@ pub(super) struct Parts {
     pub repairs: RepairHandles,
     pub helper: HelperHandles,
     pub find_slice: Arc<FindSlice>,
-    /// Blobs that were found damaged, and are looked at.
+    /// The queue of damaged blobs awaiting repair.
     pub damaged: mpsc::Receiver<BlobId>,
 }
 
-/// Gives each part of the node the handles it needs. Those for commands, status and the dashboard see the whole mesh, and are scoped
-/// to a model where they are used.
+/// Constructs the node's components. The handles for commands, status and the dashboard cover the whole mesh, and are
+/// scoped to a model where they are used.
 pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let Node { config, limits, broker, gossip, log, blobs, newcomer, lifecycle } = node;
     let limits = *limits;
@@ -139,7 +139,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let helper = HelperHandles { cloud: cloud.clone(), parts: pulled.clone(), imports: imports.clone() };
     let importer = Importer {
         data: config.data.clone(),
-        // Hosting tells whether the GPU holds the model, and may use the CPU instead.
+        // Use the larger budget, since hosting may fall back to the CPU if the model does not fit the GPU.
         limits: std::cmp::max_by_key(limits, config.limits, |limits| limits.fixed_budget().1),
         view: view.clone(),
         registry: registry.clone(),

@@ -1,4 +1,4 @@
-//! Whether a node takes a stage, and how much memory the stage gets.
+//! Admits training stages on a node, and sizes their memory.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -7,16 +7,16 @@ use super::gate::Gate;
 use super::wire::Fault;
 use crate::config::Size;
 
-/// What bounds training memory on one node.
+/// The limits on training memory on one node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Bounds {
     /// The command's `--memory`.
     pub command: Option<u64>,
     /// The node's `--train-memory`.
     pub setting: Option<u64>,
-    /// What the machine has free.
+    /// The machine's free memory.
     pub spare: u64,
-    /// What the GPU has free, if the stage runs on one.
+    /// The GPU's free memory, if the stage runs on one.
     pub gpu: Option<u64>,
 }
 
@@ -82,12 +82,12 @@ impl Runs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether no stage runs here.
+    /// Fails if any stage runs here.
     pub fn check_idle(&self, run: u64) -> Result<(), Fault> {
         self.current().check(run)
     }
 
-    /// Begins one of the `stages` of `run`. It lasts as long as the result.
+    /// Admits one of the `stages` of `run`. It counts until the returned gate is dropped.
     pub fn admit(&self, run: u64, stages: u16, client: &str) -> Result<Arc<Gate>, Fault> {
         let mut current = self.current();
         let checked = current.check(run);

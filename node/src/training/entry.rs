@@ -1,4 +1,4 @@
-//! What a node does for a `coel train` command on its own machine. Each [`Ask`] has a connection of its own.
+//! Serves a `coel train` command on this node's machine. Each [`Ask`] has its own connection.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,7 +24,7 @@ use crate::catalog::registry::text_files;
 use crate::deployment::hosting::on_disk::DiskProgress;
 use crate::deployment::{ModelState, stages};
 
-/// How long a run waits for nodes that are down or loading. The leader moves a dead node's layers within this time.
+/// Time that a run waits for nodes that are down or loading. The leader moves a dead node's layers within this time.
 const ROUTE_WAIT: Duration = Duration::from_secs(120);
 /// A shorter wait is not reported.
 const QUIET_WAIT: Duration = Duration::from_secs(2);
@@ -118,7 +118,7 @@ impl Training {
 }
 
 impl ModelTraining<'_> {
-    /// [`Self::plan`] tells the command if the model cannot be loaded.
+    /// Holds the model loaded, retrying silently. [`Self::plan`] reports to the command if the model cannot be loaded.
     async fn keep_loaded(&self) -> Infallible {
         loop {
             // Set first, so that the planner cancels a drain that the hold would wait for.
@@ -180,7 +180,7 @@ impl ModelTraining<'_> {
                 Err(Fault::Lost(why)) => why,
                 Err(fault) => return Err(fault),
             };
-            // A load on demand takes as long as it takes, while it waits for its turn or weights arrive.
+            // The timeout does not run while an on-demand load is queued or weights are arriving.
             let view = &self.node.view;
             let held = view.members_of(self.model).values().map(|member| u128::from(member.bytes_held)).sum::<u128>();
             if view.resident().is_none() || std::mem::replace(&mut held_bytes, held) < held {
@@ -220,20 +220,20 @@ impl ModelTraining<'_> {
             _ if !view.mesh().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
             _ => Err(match run_blocking(move || view.why_not_loadable(model)).await {
                 Some(why) if self.node.view.down().is_empty() => Fault::Failed(why),
-                // A run outlasts the restart of a node.
+                // Retryable, so that a run survives the restart of a node.
                 why => Fault::Lost(why.unwrap_or_else(|| self.deployment.readiness.of_loaded().to_string())),
             }),
         }
     }
 
-    /// Asks the nodes that run layers, and divides the model among those that are willing.
+    /// Probes the nodes that run layers, and divides the model among those that accept.
     async fn plan(&self, job: Job) -> Result<Plan, Fault> {
         let view = &self.node.view;
         self.check_loaded().await?;
         self.meta()?;
         let deployed = stages::topology(view, &self.node.loaded, job.model);
         let mut nodes: Vec<_> = deployed.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node).collect();
-        // This node first: what it trains itself does not leave the machine.
+        // Prefer this node, since the data for its own layers does not leave the machine.
         nodes.sort_by_key(|node| (*node != view.node(), *node));
         nodes.dedup();
         let answers = join_all(nodes.iter().map(|node| self.ask_capacity(*node, job, deployed.layers))).await;
@@ -285,7 +285,7 @@ impl ModelTraining<'_> {
     }
 }
 
-/// Passes packets both ways until either side has gone. The command itself notices a stage that falls silent.
+/// Relays packets both ways until either side disconnects. The command detects an unresponsive stage itself.
 async fn relay(command: &mut Link, mut stage: Link) -> Result<(), Fault> {
     let mut heartbeats = interval(HEARTBEAT);
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);

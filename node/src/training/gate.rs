@@ -1,4 +1,4 @@
-//! Where a training thread waits between layers while the node serves, and where it learns that its stage has ended.
+//! Pauses a training thread between layers while the node serves, and signals the end of its stage.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Gate {
         self.state().is_closed
     }
 
-    /// Blocks while the node serves, for at most `pause_max`. Returns whether the stage goes on.
+    /// Blocks while the node serves, for at most `pause_max`. Returns `false` if the stage has ended.
     pub fn pass(&self, pause_max: Duration) -> bool {
         let waited =
             self.changed.wait_timeout_while(self.state(), pause_max, |state| state.is_serving && !state.is_closed);

@@ -34,7 +34,7 @@ use crate::deployment::hosting::on_disk::DiskProgress;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const SERVING_POLL: Duration = Duration::from_millis(20);
 
-/// An encoded request, and where its reply goes.
+/// An encoded request and its reply channel.
 type Call = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, StageError>>);
 
 /// A result that the worker's thread has yet to deliver.
@@ -71,7 +71,7 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Runs `work` while the other side waits, and reports how far its downloads are.
+/// Runs `work` while the other side waits, and sends its download progress as heartbeats.
 pub(super) async fn with_progress<T>(
     link: &mut Link,
     progress: &DiskProgress,
@@ -108,7 +108,8 @@ impl ModelTraining<'_> {
         }
     }
 
-    /// Fails if the weights that the node is to serve do not fit its disk quota, which pinned blobs may be the cause of.
+    /// Fails if the weights that the node must serve do not fit its disk quota, which training's pinned blobs may
+    /// cause.
     fn check_disk(&self) -> Result<(), Fault> {
         let LoadProgress { bytes_assigned, bytes_held, problem } = self.node.loaded.progress();
         let is_full = || self.node.blobs.usage().room_bytes().is_some_and(|room| bytes_held + room < bytes_assigned);
@@ -164,7 +165,7 @@ impl ModelTraining<'_> {
             link.send_message(wire::encode(&Ready { description, limit: grant.to_string() })).await?;
             loop {
                 let (request, (reply, replied)) = (link.recv_message(bytes_max).await?, oneshot::channel());
-                // If the thread has ended, so has `reply`.
+                // If the thread has ended, `reply` is dropped, which reports the failure.
                 let _ = calls.send((request, reply));
                 let reply = link.during(outcome(replied), || Packet::Alive).await?;
                 link.send_message(reply).await?;
@@ -197,13 +198,14 @@ impl ModelTraining<'_> {
             command: open.job.memory_bytes,
             setting: self.all.memory_bytes,
             spare: self.all.load.spare_bytes().unwrap_or_else(unmeasured),
-            // Perception takes a GPU for full when less than a twentieth is free.
+            // Perception treats a GPU as full when less than a twentieth is free.
             gpu: gpu.map(|memory| memory.free.saturating_sub((memory.total / 20).min(1 << 30))),
         };
         (cuda.map_or(Device::Cpu { threads: compute_threads() }, Device::Cuda), bounds.grant(open.stages_here))
     }
 
-    /// Starts the worker's thread, which ends with the returned sender. The receiver tells whether the worker could be made.
+    /// Starts the worker's thread, which ends when the returned sender is dropped. The receiver gets the result of
+    /// creating the worker.
     fn spawn(
         &self,
         meta: Arc<ModelMeta>,
@@ -233,8 +235,8 @@ impl ModelTraining<'_> {
         Ok((calls, started))
     }
 
-    /// Tells `gate` whether an engine of any model has work, until serving needs the disk. The training thread does not look itself: at its
-    /// priority it could hold the list of engines for long.
+    /// Tells `gate` whether any model's engine is busy, until serving needs the disk. The training thread does not poll
+    /// this itself, because at its low priority it could hold the engine list's lock for long.
     async fn follow_serving(&self, gate: &Gate) -> Result<Infallible, Fault> {
         loop {
             self.check_disk()?;
@@ -253,7 +255,7 @@ async fn outcome<T>(result: Pending<T>) -> Result<T, Fault> {
     }
 }
 
-/// Lends the worker one layer at a time, once the gate lets it pass.
+/// Maps one layer at a time for the worker, after waiting at the gate.
 fn source(
     blobs: Arc<Blobs>,
     first: usize,

@@ -16,10 +16,10 @@ pub(crate) enum Link {
     Peer {
         stream: Box<FrameStream>,
         metrics: Arc<Metrics>,
-        /// When the peer last sent anything, if it has to send heartbeats.
+        /// The time of the peer's last packet, if it must send heartbeats.
         heard_at: Option<Instant>,
     },
-    /// The operating system tells when the command has gone, so it needs no heartbeats.
+    /// The operating system reports when the command exits, so it needs no heartbeats.
     Command { stream: Stream, received: BytesMut, unsent: Bytes },
 }
 
@@ -119,7 +119,7 @@ impl Link {
         }
     }
 
-    /// Runs `work` for as long as the other side waits for it, and sends `heartbeat` meanwhile.
+    /// Runs `work` and sends `heartbeat` meanwhile. Cancels the work if the other side disconnects.
     pub async fn during<T>(
         &mut self,
         work: impl Future<Output = Result<T, Fault>>,

@@ -85,7 +85,7 @@ impl Training {
         }
     }
 
-    /// For what is the same for all models.
+    /// Handles for the services that all models share.
     fn node(&self) -> HostingHandles {
         self.deployments.default().hosting()
     }

@@ -15,8 +15,8 @@ pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
     if let Some((node, _)) = nodes.iter().find(|(_, disk)| disk.missing_bytes.iter().all(|bytes| *bytes == 0)) {
         return vec![(*node, 0..layers)];
     }
-    // In proportion to what each has, so that no disk fills with the whole model. Failing that, as disks allow. The last resort
-    // relies on nodes to discard weights that they were not assigned.
+    // Prefer ranges in proportion to each node's holdings, so that no disk fills with the whole model. Otherwise use
+    // whatever fits the disks. The last resort relies on nodes to discard weights that they were not assigned.
     let preferred: Vec<_> = nodes.iter().collect();
     let mut by_holdings = preferred.clone();
     by_holdings.sort_by(|(_, a), (_, b)| centre_of_missing(b).total_cmp(&centre_of_missing(a)));
@@ -62,7 +62,7 @@ fn assign(
     (start == layers).then_some((ranges, fetched_bytes))
 }
 
-/// Joins neighbouring ranges of one node, as its devices have them.
+/// Merges adjacent ranges on the same node, such as those of its different devices.
 pub(super) fn join(hops: impl IntoIterator<Item = (NodeId, Range<u16>)>) -> Ranges {
     let mut ranges = Ranges::new();
     for (node, layers) in hops {
@@ -78,7 +78,7 @@ pub(super) fn join(hops: impl IntoIterator<Item = (NodeId, Range<u16>)>) -> Rang
 mod tests {
     use super::*;
 
-    /// Six layers of 12 bytes. Each node has so many bytes of every layer, and so many free.
+    /// Six layers of 12 bytes. Each node is given as its bytes held per layer and its free bytes.
     fn check(disks: &[(u64, u64)]) -> Vec<(u64, Range<u16>)> {
         let disk = |&(held, free_bytes): &(u64, u64)| Capacity {
             missing_bytes: vec![12 - held; 6],

@@ -42,7 +42,7 @@ impl ModelTraining<'_> {
         Ok(wanted)
     }
 
-    /// Fetches the tables, says so with a message, and then answers lookups until the command ends.
+    /// Fetches the tables, signals readiness, and then serves lookups until the command ends.
     pub(super) async fn serve_tables(&self, link: &mut Link, job: Job) -> Result<(), Fault> {
         let (meta, progress) = (self.meta()?, DiskProgress::default());
         let parts = self.table_parts(&meta, &job)?;

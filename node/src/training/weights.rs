@@ -1,4 +1,4 @@
-//! The frozen weights of a stage: which blobs they are, and how they are mapped one layer at a time.
+//! Selects the blobs of a stage's frozen weights, and maps them one layer at a time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub(super) fn map(blobs: &Blobs, parts: &[StoredPart]) -> Result<Tensors, String
     Tensors::merge(all).map_err(|error| error.to_string())
 }
 
-/// Such as `q4+q8`.
+/// Lists the precisions of `parts`, such as `q4+q8`.
 pub(super) fn precisions(meta: &ModelMeta, parts: &[&WantedPart<'_>]) -> String {
     let used: BTreeSet<_> = parts.iter().map(|part| part.precision).collect();
     used.into_iter().map(|precision| meta.sizes.rungs().name(precision)).collect::<Vec<_>>().join("+")
@@ -96,7 +96,7 @@ impl ModelTraining<'_> {
         link.during(async { Ok(self.node.record_ranges(&parts).await?) }, || Packet::Alive).await
     }
 
-    /// What this node's disk has of each layer.
+    /// The bytes of each layer that this node's disk lacks, with its held and free totals.
     pub(super) async fn capacity(&self, meta: &ModelMeta, job: &Job) -> Result<Capacity, Fault> {
         if job.precision.is_some_and(|precision| precision != Precision::Exact) && self.node.view.lacks_slices(meta.id)
         {

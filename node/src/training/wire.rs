@@ -15,28 +15,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::mesh::admission::formats::TRAINING_PROTOCOL;
 
-/// Small, so that a token of a request waits little behind it on a slow link.
+/// Kept small, so that inference traffic is not delayed long behind a chunk on a slow link.
 const CHUNK_BYTES: usize = 256 << 10;
 const HEADER_BYTES_MAX: usize = 8 << 10;
 const TEXT_CHARS_MAX: usize = 1500;
-/// Of a header, its length and a payload.
+/// Size limit of a frame: the header's length, the header and the payload.
 pub(crate) const FRAME_BYTES_MAX: usize = 2 + HEADER_BYTES_MAX + CHUNK_BYTES;
-/// Of a [`Hello`] and of its reply.
+/// Size limit of a [`Hello`] and of its reply.
 pub(crate) const HELLO_BYTES_MAX: usize = 1 << 20;
-/// How often the side that works shows that it is alive.
+/// Interval between heartbeats from the working side.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// After this long without a packet, the other side counts as lost.
 pub(crate) const SILENCE: Duration = Duration::from_secs(30);
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new(TRAINING_PROTOCOL, FRAME_BYTES_MAX as u32);
 
-/// Why a stream ends early.
+/// An error that ends a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Fault {
-    /// Another attempt may succeed.
+    /// Retryable.
     #[error("{0}")]
     Lost(String),
-    /// Another attempt would fail in the same way.
+    /// Not retryable.
     #[error("{0}")]
     Failed(String),
 }
@@ -50,7 +50,7 @@ impl Fault {
         }
     }
 
-    /// With a text that is safe to print.
+    /// Shortens the text and makes it safe to print.
     pub fn sanitized(self) -> Self {
         self.map(|text| single_line(&abridged(&text, TEXT_CHARS_MAX)).into_owned())
     }
@@ -116,13 +116,13 @@ impl Packet {
         [&length.to_le_bytes()[..], &(header.len() as u16).to_le_bytes(), &header, &payload].concat()
     }
 
-    /// How many bytes follow these first four of [`to_bytes`](Self::to_bytes).
+    /// Decodes the length prefix of [`to_bytes`](Self::to_bytes).
     pub fn length(prefix: [u8; 4]) -> Result<usize, Fault> {
         let length = u32::from_le_bytes(prefix) as usize;
         if (2..=FRAME_BYTES_MAX).contains(&length) { Ok(length) } else { Err(Fault::invalid("a frame's length")) }
     }
 
-    /// Reads those bytes.
+    /// Decodes the bytes after the length prefix.
     pub fn from_body(body: Bytes) -> Result<Self, Fault> {
         let end = body.first_chunk().map(|length| 2 + usize::from(u16::from_le_bytes(*length)));
         let end = end.filter(|end| *end <= body.len()).ok_or_else(|| Fault::invalid("a header's length"))?;
@@ -130,7 +130,7 @@ impl Packet {
     }
 }
 
-/// Joins the pieces of one message.
+/// Reassembles one message from its pieces.
 pub(crate) struct Assembler {
     bytes_max: usize,
     total: Option<u64>,
@@ -142,7 +142,7 @@ impl Assembler {
         Self { bytes_max, total: None, bytes: Vec::new() }
     }
 
-    /// Returns the message with its last piece.
+    /// Appends a piece. Returns the message once it is complete.
     pub fn push(&mut self, rest: u64, piece: &[u8]) -> Result<Option<Vec<u8>>, Fault> {
         let total = rest.saturating_add((self.bytes.len() + piece.len()) as u64);
         if total > self.bytes_max as u64 {
@@ -160,13 +160,13 @@ impl Assembler {
 /// The first request on a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Hello {
-    /// Would the node train? The reply is a [`Capacity`] or a fault, and ends the stream.
+    /// Asks whether the node accepts the job. The reply is a [`Capacity`] or a fault, and ends the stream.
     Probe(Job),
     /// Begins a stage. The reply is [`Ready`].
     Open(Open),
 }
 
-/// What `coel train` asks of every node.
+/// The parameters of a `coel train` run, sent to every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Job {
     /// Random, and the same for all attempts of one command.
@@ -174,7 +174,7 @@ pub(crate) struct Job {
     pub model: ModelId,
     /// The command's `--memory`.
     pub memory_bytes: Option<u64>,
-    /// Of the frozen weights; `None` for the precision at which each is served.
+    /// The precision of the frozen weights; `None` for the precision at which each is served.
     pub precision: Option<Precision>,
     /// Whether nodes that serve on CUDA train on it too.
     pub cuda: bool,
@@ -188,7 +188,7 @@ pub(crate) struct Open {
     pub stages_here: u16,
 }
 
-/// What a node's disk has of the model.
+/// A node's holdings of the model and its free disk space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Capacity {
     /// For each layer, the bytes that it would have to fetch.
@@ -203,7 +203,7 @@ pub(crate) struct Capacity {
 pub(crate) struct Ready {
     /// The device, the precisions and the memory, for the user.
     pub description: String,
-    /// What limits the memory, for errors.
+    /// Describes the memory limit, for errors.
     pub limit: String,
 }
 
@@ -237,7 +237,7 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
     false
 }
 
-/// Bytes that [`accepts`] accepts.
+/// Seed inputs for which [`accepts`] returns `true`.
 pub fn samples() -> Vec<Vec<u8>> {
     let job = Job { run: 7, model: ModelId([1; 32]), memory_bytes: Some(1 << 30), precision: None, cuda: false };
     let open = Bytes::from(encode(&Hello::Open(Open { job, layers: 2..5, stages_here: 1 })));

@@ -1,4 +1,4 @@
-//! The command's end of the adapter requests.
+//! The client side of the adapter requests.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ pub(crate) async fn model_spec(scope: Scope<'_>) -> Result<ModelSpec, ControlErr
     ModelSpec::from_bytes(&ask::<Vec<u8>>(scope, AdapterRequest::Model).await?).map_err(broken)
 }
 
-/// The model id that selects exactly the version that `reference` stands for now.
+/// Resolves `reference` to a model id that pins its current version.
 pub(crate) async fn pinned_id(scope: Scope<'_>, reference: &str) -> Result<String, ControlError> {
     let (scope, reference) = scope.of_adapter(reference);
     ask(scope, AdapterRequest::Resolve { reference: reference.into() }).await
@@ -104,7 +104,7 @@ impl Call {
         }
     }
 
-    /// The size of the next blob.
+    /// Reads the size of the next blob.
     async fn announced(&mut self) -> Result<u64, ControlError> {
         match self.line().await? {
             Line::Blob { bytes } => Ok(bytes),

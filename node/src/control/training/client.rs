@@ -1,4 +1,4 @@
-//! The command's side: gives the training loop the mesh's model and its stages. Every call blocks.
+//! The client side of `coel train`, which connects the training loop to the mesh's model and stages. Every call blocks.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
@@ -28,11 +28,11 @@ use crate::training::entry::{Ask, ModelFiles, Plan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
 
-/// Routes that are tried in a row when nodes fail before training begins.
+/// Attempts to open a route when nodes fail before training begins.
 const OPEN_TRIES: u32 = 3;
 const OPEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sees what is being prepared, the bytes that are ready, and all bytes.
+/// Progress callback: the phase, the bytes done and the total.
 type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
 /// A model of the node on a data folder.
@@ -79,7 +79,7 @@ impl Mesh {
         Ok(Self { name, id: id.to_string(), spec, text, model: id, data, run, _connection: connection })
     }
 
-    /// This model, even if another one becomes the default.
+    /// A scope that stays with this model, even if another one becomes the default.
     pub fn scope(&self) -> Scope<'_> {
         Scope::new(&self.data, &self.id)
     }
@@ -177,7 +177,7 @@ impl Mesh {
     }
 }
 
-/// Waits until every stage is ready. It reads them in turns, because heartbeats that nobody reads would block a long download.
+/// Waits until every stage is ready. Reads them round-robin, because unread heartbeats would block a long download.
 fn prepare(remotes: &mut [Remote], progress: Progress<'_>) -> Result<Vec<Ready>, Fault> {
     let mut ready: Vec<Option<Ready>> = vec![None; remotes.len()];
     let mut bytes = vec![(0, 0); remotes.len()];
@@ -210,7 +210,7 @@ struct Remote {
     connection: Connection,
     /// Such as `layers 0-11 on node a`.
     place: String,
-    /// What limits its memory.
+    /// Describes its memory limit, for errors.
     limit: String,
 }
 
@@ -273,7 +273,7 @@ impl Connection {
         Packet::of_message(message.into()).try_for_each(|it| self.0.get_mut().write_all(&it.to_bytes()).map_err(lost))
     }
 
-    /// The next packet that is no fault.
+    /// Reads the next packet. A fault packet becomes an error.
     fn packet(&mut self) -> Result<Packet, Fault> {
         let mut prefix = [0; 4];
         self.0.read_exact(&mut prefix).map_err(lost)?;

@@ -1,7 +1,7 @@
-//! Hashes what lies on the disk, and replaces what is not what it should be.
+//! `coel weights verify`: hashes the blobs on disk, and repairs damaged ones.
 //!
-//! Every blob that the index lists is read: those of a model against its manifest, others against their names. A missing file counts as
-//! damage. Slices are made again where exact weights lie here; everything else comes from peers.
+//! A model's blobs are checked against its manifest, and unknown blobs against their ids. A missing file counts as
+//! damage. Slices are derived again if their exact weights are local. Everything else is fetched from peers.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,14 @@ use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::ModelPart;
 use crate::deployment::hosting::make_slices;
 
-/// Blobs whose checks are noted in one write.
+/// Verification results that are recorded in one write.
 const NOTES: usize = 64;
 
-/// What a blob is to a model.
+/// A blob's role in a model.
 #[derive(Clone, Copy)]
 enum Use<'a> {
     Part(&'a ModelPart<'a>, Slice, &'a BlobEntry),
-    /// With its name for people.
+    /// A blob of an adapter, with its display name.
     Adapter(&'a str),
     Manifest,
 }
@@ -28,7 +28,7 @@ enum Use<'a> {
 /// Hashes every blob but those of other models; with `repair`, replaces damaged ones.
 ///
 /// # Errors
-/// In words, where the index cannot be read.
+/// The index cannot be read.
 pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result<Report, String> {
     let (stock, looking) = (stocks.any(), stocks.clone());
     let (held, others, ranges, adapters) = run_blocking(move || {
@@ -71,7 +71,8 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
             Some(fault) => {
                 talk.did(step(Did::Damaged).because(&fault)).await;
                 if let Some(running) = stock.running.as_ref().filter(|_| !repair) {
-                    // The node sees to it by itself, as where a peer finds it. Where too many wait, the next check says so again.
+                    // Queues a background repair, as when a peer reports damage. If the queue is full, the next check
+                    // reports it again.
                     let _ = running.complain.try_send(id);
                 }
                 if repair && ranges.contains(&id) && !others.has(&id) && drop_range(stock, id).await {
@@ -123,7 +124,7 @@ fn are(blobs: u64) -> String {
     format!("{} {}", count(blobs), if blobs == 1 { "is" } else { "are" })
 }
 
-/// What is wrong with a blob, if something is.
+/// Verifies a blob, and returns the error if it is damaged.
 async fn check(stock: &Stock, id: BlobId, bytes: u64, entry: Option<BlobEntry>) -> Option<BlobError> {
     let blobs = stock.blobs.clone();
     let checked = run_blocking(move || match entry {
@@ -133,7 +134,7 @@ async fn check(stock: &Stock, id: BlobId, bytes: u64, entry: Option<BlobEntry>) 
     checked.await.err()
 }
 
-/// Checks a blob of which only the name is known.
+/// Verifies a blob of which only the id is known.
 fn check_name(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
     let mut hasher = BlobHasher::new();
     for chunk in 0..bytes.div_ceil(CHUNK_BYTES as u64) {
@@ -143,7 +144,7 @@ fn check_name(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
     if got == id { Ok(()) } else { Err(BlobError::OtherContent { id, got }) }
 }
 
-/// Notes when blobs were checked. Where the disk takes no notes, the next check is due earlier.
+/// Records verification times. If that fails, the next check is only due earlier.
 async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
     let blobs = stock.blobs.clone();
     if let Err(error) = run_blocking(move || blobs.note_checked(&checked)).await {
@@ -161,7 +162,7 @@ async fn drop_range(stock: &Stock, id: BlobId) -> bool {
 /// Replaces a damaged blob of the model.
 async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &BlobEntry) -> Result<(), String> {
     if let Some(running) = &stock.running {
-        // It makes way for a good copy, and the node knows that it is to have one.
+        // This discards the damaged blob and records that the node needs a good copy.
         let held = running.fetcher.held(&part.name.to_string(), entry, Blobs::verify).await;
         return match held.map_err(|error| error.to_string())? {
             Some(()) => Ok(()),

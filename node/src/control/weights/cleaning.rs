@@ -1,6 +1,8 @@
-//! Drops weights that the placement does not need here. Which, [`spare`] decides for each model, and a blob that several share
-//! gets the verdict that is most in its favor. A copy goes only if as many other nodes as `coel model replicas` says have verified theirs.
-//! Unused ranges of a ladder's higher cloud rungs need no other copy.
+//! `coel weights gc`: deletes weights that the placement does not need on this node.
+//!
+//! [`spare`] chooses the files, and a blob that several models share gets the strongest verdict to keep it. A copy is
+//! deleted only after as many other nodes as `coel model replicas` specifies have verified theirs. Unused ranges of a
+//! ladder's higher cloud rungs need no other copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +21,13 @@ use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for, spare};
 use crate::config::Size;
 use crate::mesh::census::Census;
 
-/// Drops until no more than `keep_bytes` are left; with `dry_run`, only says what would go.
+/// Deletes files until at most `keep_bytes` remain. With `dry_run`, only reports them.
 ///
 /// # Errors
-/// In words, where the files cannot be read or deleted.
+/// The files cannot be listed or deleted.
 pub(super) async fn clean(stocks: &Stocks, keep_bytes: u64, dry_run: bool, talk: &Talk) -> Result<Report, String> {
     let (stock, judging) = (stocks.any(), stocks.clone());
-    // An import that begins meanwhile may reuse blobs that are of no model now.
+    // An import that begins meanwhile may reuse blobs that belong to no model now.
     let _tracker = stock.blobs.track();
     let mut judged = run_blocking(move || judge_files(&judging)).await.map_err(|error| error.to_string())?;
     offer_inventories(stocks).await;
@@ -120,8 +122,8 @@ async fn offer_inventories(stocks: &Stocks) {
     }
 }
 
-/// The files that go, once other copies of them were read through: one may be damaged, and nobody knows it yet. What has no good copy is judged
-/// anew. Says since when each is known to have one.
+/// Verifies the other copies of the files to delete, since a copy may have undetected damage. A file without enough
+/// good copies gets a new verdict. Returns the verdicts, the files to delete, and the time of each confirmation.
 async fn confirm(
     stocks: &Stocks,
     census: &Census,
@@ -156,7 +158,7 @@ async fn confirm(
     }
 }
 
-/// Those of the blobs that can be made again of exact weights here, which are read through.
+/// The blobs that can be derived again from local exact weights, which are verified first.
 async fn made_here(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
     let (stock, wanted) = (stock.clone(), blobs.clone());
     run_blocking(move || {
@@ -174,7 +176,7 @@ async fn made_here(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> 
     .await
 }
 
-/// Those of the blobs of which enough other members have a good copy now. Adds those members to `holders`.
+/// The blobs of which enough other members have just verified a copy. Adds those members to `holders`.
 async fn verified_elsewhere(
     stock: &Stock,
     shares: &Shares,
@@ -183,7 +185,7 @@ async fn verified_elsewhere(
     holders: &mut BTreeMap<BlobId, BTreeSet<NodeId>>,
 ) -> BTreeSet<BlobId> {
     let Some(running) = &stock.running else { return BTreeSet::new() };
-    // Who has each blob, or exact weights of which it can be made: they come last, and are asked last.
+    // The holders of each blob or of its exact weights. The list is popped, so holders of exact weights are asked last.
     let mut keepers: BTreeMap<BlobId, Vec<(NodeId, BlobId)>> = BTreeMap::new();
     let copies = shares.holders(stock);
     for part in ModelPart::all(&stock.manifest) {
@@ -196,7 +198,7 @@ async fn verified_elsewhere(
         }
     }
     let mut found = BTreeSet::new();
-    // One of the keepers reads a blob; the next one only while too few have a good copy.
+    // Ask one holder per blob at a time, and the next only while too few have a good copy.
     while !keepers.is_empty() {
         let mut asked: BTreeMap<NodeId, BTreeMap<BlobId, Vec<BlobId>>> = BTreeMap::new();
         keepers.retain(|blob, kept| match kept.pop() {
@@ -229,7 +231,7 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
     let Stock { blobs, running, .. } = stocks.any();
     let files = blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) });
     let files: Vec<_> = files.collect();
-    // In this order: when an import ends, the log lists its model.
+    // Check imports before reading the log, which lists an import's model by the time it ends.
     let importing =
         running.as_ref().is_some_and(|running| running.imports.is_running() || running.view.lacks_any_slices());
     let (others, disposable, mut ranges) = (stocks.others(), stocks.disposable(), UsedBlobs::default());
@@ -237,7 +239,7 @@ fn judge_files(stocks: &Stocks) -> Result<Vec<(WeightFile, Verdict)>, BlobError>
     for (stock, shares) in &stocks.models {
         let (mut holders, adapters) = (shares.holders(stock), shares.adapters(stock));
         if running.is_none() {
-            // Nobody can be asked whether a copy is still there.
+            // A stopped node cannot confirm that other copies still exist.
             holders.copies.others.clear();
         }
         let listed: BTreeSet<_> = stock.manifest.blobs().map(|blob| blob.id).chain([BlobId(stock.model.0)]).collect();

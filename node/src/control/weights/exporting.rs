@@ -1,9 +1,11 @@
-//! Writes the model as a Hugging Face checkpoint again.
+//! `coel weights export`: writes the model as a Hugging Face checkpoint.
 //!
-//! Every tensor has the bytes that it had in the checkpoint that was imported. [`Assembly`] says where each lies. Exact weights that are not
-//! here are fetched one part at a time, and go again unless somebody else wants them here. Invariants: a chunk is checked against the
-//! manifest before it is written; a file gets its name once it is complete and on the disk, `config.json` last; memory does not grow with
-//! the model. What an earlier export had written is found by its hashes.
+//! Every tensor is byte-identical to the imported one, and [`Assembly`] gives its position. Missing exact weights are
+//! fetched one part at a time, and deleted afterwards unless the node needs them. An interrupted export resumes by
+//! hashing what it had written.
+//!
+//! Invariants: a chunk is checked against the manifest before it is written; a file gets its final name once it is
+//! complete and synced, `config.json` last; memory use does not grow with the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
@@ -30,22 +32,22 @@ use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
 
-/// What a file is called until it is complete, behind its name.
+/// Suffix of an incomplete weight file.
 const PARTIAL: &str = ".partial";
-/// The same of small files, which are replaced whole.
+/// Suffix of a small file during its atomic replacement.
 const TEMPORARY: &str = ".tmp";
-/// How long an export that was given up may take to end: one file is brought to the disk.
+/// Time to wait for the folder's lock. A cancelled export may still be syncing one file.
 const TURN_LIMIT: Duration = Duration::from_secs(30);
 
 /// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors.
 ///
 /// # Errors
-/// In words: what is missing, or why the folder cannot be written; the same export goes on from there.
+/// Weights are missing, or the folder cannot be written. Repeating the export resumes it.
 pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> Result<Report, String> {
     // The configuration describes the registered file, so that is the rung of a ladder that is written.
     let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
-    // Before anything is fetched.
+    // Check the folder before anything is fetched.
     run_blocking(move || target::check_folder(&folder)).await.map_err(|error| with_remedy(&error))?;
     let files = Arc::new(describing_files(stock).await?);
     let (_, config) = files.iter().find(|(name, _)| name == "config.json").ok_or("the model has no config.json")?;
@@ -56,7 +58,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         check_complete(stock, &weights)?;
     }
     let mut types = Types::new(spec.config().dtype);
-    // Once more where a part turns out to have other types than those that were expected of it.
+    // Start over if a part turns out to have other element types than predicted.
     let target = loop {
         let parts = headers(stock, &spec, &weights, &mut types).await?;
         let (folder, files) = (dir.to_owned(), files.clone());
@@ -71,12 +73,12 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     Ok(Report { outcome, ..talk.report(None) })
 }
 
-/// The precision that is written.
+/// The precision that is exported.
 fn exported(stock: &Stock) -> Precision {
     stock.ladder().map_or(Precision::Exact, |ladder| ladder.registered())
 }
 
-/// The files that describe the model, with `config.json` as the last one.
+/// Reads the model's metadata files, with `config.json` last.
 async fn describing_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, String> {
     let mut files = Vec::new();
     for file in &stock.manifest.files {
@@ -103,7 +105,7 @@ async fn describing_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, Strin
     Ok(files)
 }
 
-/// Refuses to begin where a stopped node does not have all exact weights.
+/// Fails if a stopped node lacks any exact weights.
 fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), String> {
     let missing = weights.iter().map(|part| part.exact()).filter(|exact| !stock.blobs.has(&exact.id));
     let (count, bytes) = missing.fold((0, 0), |(count, bytes), exact| (count + 1, bytes + exact.bytes));
@@ -120,7 +122,7 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> Result<(), Strin
     ))
 }
 
-/// The element types of tensors, learnt from the parts that lie here: layers and experts are alike.
+/// Predicts the element types of missing tensors from local parts, since layers and experts are alike.
 struct Types {
     known: BTreeMap<String, DType>,
     default: DType,
@@ -133,7 +135,7 @@ impl Types {
         Self { known: BTreeMap::new(), default, experts: BTreeMap::new() }
     }
 
-    /// The name without its numbers.
+    /// The tensor name without its digits.
     fn kind(name: &str) -> String {
         name.chars().filter(|c| !c.is_ascii_digit()).collect()
     }
@@ -150,7 +152,8 @@ impl Types {
     }
 }
 
-/// The parts with their tensors: read where they lie here, expected elsewhere. What cannot be as expected is fetched.
+/// The tensor headers of all parts: read from local blobs, or else predicted. A part that cannot be predicted is
+/// fetched.
 async fn headers(
     stock: &Stock,
     spec: &ModelSpec,
@@ -181,7 +184,7 @@ async fn headers(
     parts.into_iter().collect::<Option<_>>().ok_or_else(|| "weights vanished while they were read; export again".into())
 }
 
-/// What the part's exact blob says of its tensors, if it lies here.
+/// Reads the tensor header of a part's exact blob, if that is local.
 async fn header(stock: &Stock, part: &ModelPart<'_>) -> Result<Option<Part>, String> {
     let (kind, _) = stock.slices(&part.name).ok_or("the manifest contradicts itself")?;
     let (blobs, entry) = (stock.blobs.clone(), part.exact().clone());
@@ -193,10 +196,10 @@ async fn header(stock: &Stock, part: &ModelPart<'_>) -> Result<Option<Part>, Str
     Ok(read.await)
 }
 
-/// Gets a part's exact weights here.
+/// Fetches a part's exact weights.
 async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
     let running = stock.running()?;
-    // A damaged blob makes way for a good one.
+    // A damaged blob is discarded first.
     let held = running.fetcher.held(&part.name.to_string(), part.exact(), Blobs::verify).await;
     if held.map_err(|error| error.to_string())?.is_some() {
         return Ok(());
@@ -206,16 +209,16 @@ async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
     got.map_err(|error| format!("{error}. Progress is saved; run the same export again to resume"))
 }
 
-/// How the writing of one part ended.
+/// The outcome of writing one part.
 enum Written {
     Whole,
-    /// The part's tensors are not those that were expected.
+    /// The part's header differs from the predicted one.
     Otherwise,
-    /// The blob here is damaged, or gone.
+    /// The local blob is damaged or missing.
     Damaged,
 }
 
-/// Writes what is missing of the weights. Returns whether they had the tensors that were expected.
+/// Writes the missing weights. Returns `false` if a part's header was mispredicted.
 async fn write_weights(
     stock: &Stock,
     weights: &[&ModelPart<'_>],
@@ -263,16 +266,16 @@ async fn write_weights(
     Ok(true)
 }
 
-/// How far a weight file is.
+/// The state of an output weight file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     /// It has a temporary name.
     Partial,
-    /// It was there, with the header that it should have.
+    /// It already existed under its final name, with the expected header.
     Finished,
 }
 
-/// The folder that is written.
+/// The output folder.
 struct Target {
     dir: PathBuf,
     /// In the order of the manifest.
@@ -280,14 +283,14 @@ struct Target {
     assembly: Assembly,
     /// The weight files. Those that an earlier export has finished are only read.
     files: Vec<(File, State)>,
-    /// The files had nothing in them.
+    /// Whether all files were empty, so that there is nothing to resume.
     is_fresh: bool,
     /// The folder's lock: one export writes to it at a time.
     _turn: File,
 }
 
 impl Target {
-    /// Makes the folder, or takes up an earlier export to it. Nothing that is there under its own name is ever changed.
+    /// Creates the folder, or resumes an earlier export to it. A file that has its final name is never changed.
     fn open(
         dir: &Path,
         parts: Vec<Part>,
@@ -355,7 +358,7 @@ impl Target {
         Ok(Arc::new(Self { dir: dir.to_owned(), parts, assembly, files, is_fresh, _turn: turn }))
     }
 
-    /// Whether an earlier export has written the part: its exact blob can be read from the files.
+    /// Whether an earlier export has written the part, which is checked against the blob's chunk hashes.
     fn has(&self, part: usize, entry: &BlobEntry) -> Result<bool, String> {
         if self.is_fresh {
             return Ok(false);
@@ -405,7 +408,7 @@ impl Target {
         Ok(Written::Whole)
     }
 
-    /// Gives every file its name, and writes the small ones, the last of them last.
+    /// Renames the weight files into place, then writes the index and the small `files` in order.
     fn finish(&self, files: &[(String, Vec<u8>)]) -> Result<(), String> {
         let files_of = self.files.iter().zip(&self.assembly.files).enumerate();
         for (index, ((file, _), of)) in files_of.filter(|(_, ((_, state), _))| *state == State::Partial) {
@@ -415,7 +418,7 @@ impl Target {
         }
         let index = self.assembly.index.iter().map(|index| (INDEX, index));
         for (name, bytes) in index.chain(files.iter().map(|(name, bytes)| (name.as_str(), bytes))) {
-            // This makes the names in the folder durable too.
+            // This also syncs the folder, and so the renames above.
             let path = self.dir.join(name);
             let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
             parent.and_then(|()| replace_file(&path, bytes)).map_err(|error| explain(&path, &error))?;
@@ -428,7 +431,7 @@ impl Target {
     }
 }
 
-/// Locks the folder. Another export to it may just have been given up, and be writing its last.
+/// Locks the folder. Waits for a cancelled export that is still finishing a write.
 fn take_turn(dir: &Path) -> Result<File, String> {
     let (since, folder) = (Instant::now(), folder_lock(dir).map_err(|error| explain(dir, &error))?);
     loop {
@@ -439,7 +442,7 @@ fn take_turn(dir: &Path) -> Result<File, String> {
                 let dir = dir.display();
                 return Err(format!("another export writes to {dir}; wait until it is done, or name another folder"));
             }
-            // Some network shares know no locks.
+            // Some network shares do not support locks.
             Err(TryLockError::Error(_)) => return Ok(folder),
         }
     }
@@ -460,12 +463,12 @@ fn is_own(found: &str, own: &BTreeSet<&str>) -> bool {
     own.contains(name)
 }
 
-/// Why a file of the export cannot be written, and what to do.
+/// Formats a write error with its remedy.
 fn explain(path: &Path, error: &io::Error) -> String {
     with_remedy(&io::Error::new(error.kind(), input::fault::explain(path, error)))
 }
 
-/// Adds what to do to an error that names its path.
+/// Appends a remedy to an error that names its path.
 fn with_remedy(error: &io::Error) -> String {
     let remedy = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free some space there and export again to resume",

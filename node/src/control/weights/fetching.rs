@@ -1,7 +1,7 @@
-//! Gets parts of the model to this node's disk.
+//! `coel weights fetch`: downloads parts of a model to this node's disk.
 //!
-//! What lies there already is hashed, and what comes is hashed as it comes: what is reported as done is on the disk and right. Whatever
-//! arrived before an interruption is found again.
+//! Both existing and downloaded blobs are hashed, so every blob that is reported as done is on disk and verified. An
+//! interrupted fetch resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -21,13 +21,13 @@ use crate::config::Size;
 use crate::mesh::disk::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
 
-/// How often progress is said.
+/// Interval between progress reports.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Gets the chosen parts to the disk.
+/// Fetches the chosen parts.
 ///
 /// # Errors
-/// In words: no such node, or too little room for them.
+/// The source node is unknown, or there is too little disk space.
 pub(super) async fn fetch(
     stock: &Stock,
     shares: &Shares,
@@ -135,7 +135,7 @@ async fn download_pending(
     }
 }
 
-/// Why a range without a hash was not fetched.
+/// The error message for a range that has no hash yet.
 fn why_pending(stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> String {
     let (name, rungs) = (&part.name, stock.rung_names());
     let rung = rungs.name(slot_of(slice));
@@ -147,10 +147,11 @@ fn why_pending(stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> String {
     }
 }
 
-/// Has the mesh serve the experts among them at this precision, before it makes others more exact. Says what follows, if something does.
+/// Asks the mesh to raise the chosen experts to `precision` before any others. Returns a message on the effect, if
+/// there is one.
 ///
 /// # Errors
-/// In words, where the mesh cannot agree on it.
+/// The proposal was not committed.
 pub async fn prefer(
     stock: &Stock,
     chosen: &[(ModelPart<'_>, Precision)],
@@ -203,7 +204,7 @@ pub async fn prefer(
     )))
 }
 
-/// Bytes that the disk still needs for them.
+/// Additional disk space for the chosen parts, after counting partial downloads.
 async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> Result<u64, String> {
     let wanted = chosen.iter().flat_map(|(part, precision)| part.at(*precision));
     let wanted: Vec<_> = wanted.map(|(_, blob)| (blob.id, blob.bytes)).collect();
@@ -217,7 +218,7 @@ async fn needed_bytes(stock: &Stock, chosen: &[(ModelPart<'_>, Precision)]) -> R
     .await
 }
 
-/// Refuses weights for which there is no room: in the budget of the node, if it has one, or on its disk.
+/// Checks that `needed` bytes fit the node's disk budget, if it has one, and the free space.
 fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), String> {
     let needs = |room: u64| format!("these weights need {} more on the disk, and {} ", Size(needed), Size(room));
     match budget {
@@ -233,7 +234,7 @@ fn check_room(needed: u64, budget: Option<u64>, free: u64) -> Result<(), String>
     }
 }
 
-/// What is being done, for the progress: from whom the missing slices may come.
+/// The progress label, which names the possible sources of the missing slices.
 fn what(stock: &Stock, shares: &Shares, chosen: &[(ModelPart<'_>, Precision)], from: &Sources) -> String {
     let (holders, mut nodes, mut clouds) = (shares.holders(stock), BTreeSet::new(), BTreeSet::new());
     for (part, precision) in chosen {
@@ -248,7 +249,7 @@ fn what(stock: &Stock, shares: &Shares, chosen: &[(ModelPart<'_>, Precision)], f
     if names.is_empty() { "checking".into() } else { format!("fetching from {}", names.join(", ")) }
 }
 
-/// Says how far a fetch is.
+/// Reports the progress of a fetch.
 struct Meter<'a> {
     running: &'a Running,
     from: &'a Sources,
@@ -256,7 +257,7 @@ struct Meter<'a> {
     what: String,
     /// Every blob, and its length.
     wanted: BTreeMap<BlobId, u64>,
-    /// Those that lie here.
+    /// The blobs that are complete on disk.
     settled: Mutex<BTreeSet<BlobId>>,
 }
 
@@ -280,7 +281,7 @@ impl Meter<'_> {
     }
 }
 
-/// Gets one part to the disk. With `is_first_read`, this task may just have downloaded it.
+/// Fetches one part. `is_first_read` is set if this task may just have downloaded it as a pending range.
 async fn get(
     stock: &Stock,
     running: &Running,
@@ -298,7 +299,7 @@ async fn get(
             meter.did(step(Did::Failed).because(&why), entry.id).await;
             return Err(why);
         }
-        // A damaged one is removed, and then it is missing.
+        // A damaged blob is discarded, and then counts as missing.
         let held = match running.parts.has(entry).await {
             true => running.fetcher.held(&what, entry, Blobs::verify).await,
             false => Ok(None),

@@ -1,4 +1,4 @@
-//! Before this node leaves, copies to the others what only it has of a model, at every precision.
+//! Copies a model's last copies, at every precision, to other nodes before this one leaves.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +18,13 @@ use crate::control::commands::CommandHandles;
 use crate::control::handover::last_copies;
 use crate::mesh::disk::Disk;
 
-/// How often last copies are handed over again because a peer that took them has dropped them or is leaving too.
+/// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;
 
 /// Copies each part of the model that no peer has at as high a precision.
 ///
 /// # Errors
-/// In words, where a part cannot be copied, even if the model was pulled: its source may be gone. Only a ladder's
+/// A part cannot be copied. This applies to a pulled model too, since its source may be gone. Only a ladder's
 /// disposable ranges are left behind if no peer takes them.
 pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
     let importer = &node.importer;
@@ -49,7 +49,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
         // A peer that begins to leave after this entry finds these copies on its disk, and hands them on.
         node.view.update(Update::Sync).await.map_err(|error| error.to_string())?;
         held.retain(|peer, _| node.view.mesh().members.get(peer).is_some_and(|member| !member.leaving));
-        // Those that have most of the model already come first.
+        // Prefer peers that already have most of the model.
         let mut peers: Vec<_> = held.keys().copied().collect();
         peers.sort_by_key(|peer| std::cmp::Reverse(held[peer].len()));
         let elsewhere = held.into_values().flatten().collect();
@@ -97,7 +97,7 @@ fn check_hashed(stock: &Stock) -> Result<(), String> {
     }
 }
 
-/// Gives the parts away in halves, until a peer has room for each.
+/// Pushes the parts to peers, halving each batch until a peer has space for it.
 async fn spread(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> Result<(), String> {
     let mut open: Vec<_> = parts.chunks(PARTS_MAX).collect();
     while let Some(some) = open.pop() {
@@ -110,7 +110,7 @@ async fn spread(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> 
     Ok(())
 }
 
-/// Has the first peer that can fetch all of the parts do so.
+/// Pushes all of the parts to the first peer that can take them.
 async fn give(stock: &Stock, peers: &[NodeId], parts: &[(u32, Precision)]) -> Result<(), String> {
     let (mut why, (talk, _)) = ("no other node is up".to_owned(), Talk::new());
     for peer in peers {

@@ -1,4 +1,4 @@
-//! Who has which slice, and what it would take to get it here.
+//! `coel weights ls`: lists the holders of each slice and the cost of fetching it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,14 @@ use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_nam
 use crate::catalog::inventory::share::Share;
 use crate::monitor::status::SingleCopy;
 
-/// What `coel weights ls` prints.
+/// The output of `coel weights ls`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     /// The model's id.
     pub model: String,
-    /// The node that was asked, by name.
+    /// The name of the queried node.
     pub node: String,
-    /// Slice by slice, in the order of the model.
+    /// One row per slice, in manifest order.
     pub slices: Vec<SliceRow>,
 }
 
@@ -31,21 +31,21 @@ pub struct SliceRow {
     pub part: String,
     /// `exact`, `base` or `refine`; `file` for a file.
     pub slice: String,
-    /// Its length.
+    /// The blob's length.
     pub bytes: u64,
-    /// Its content.
+    /// The blob's hash.
     pub blob: BlobId,
-    /// Whether the placement wants it on the node that was asked.
+    /// Whether the placement assigns it to the queried node.
     pub wanted: bool,
-    /// Whether it lies there.
+    /// Whether it is on that node's disk.
     pub here: bool,
-    /// When its content was last hashed there and found right, in milliseconds since 1970.
+    /// Time of its last successful verification there, in Unix milliseconds.
     pub verified_ms: Option<u64>,
     /// The other nodes that have it, by name.
     pub others: Vec<String>,
-    /// Bytes to fetch for it: 0 where it is here or can be made here, nothing where no node has it.
+    /// Bytes to download: 0 if it is local or can be derived locally, `None` if it is unavailable.
     pub fetch_bytes: Option<u64>,
-    /// From whom they would come.
+    /// The sources of that download.
     pub from: Vec<String>,
 }
 
@@ -56,11 +56,11 @@ pub(crate) struct FullListing {
     node: String,
     #[serde(default)]
     node_id: Option<NodeId>,
-    /// What tables call each member.
+    /// The display label of each member.
     #[serde(default)]
     labels: BTreeMap<NodeId, String>,
     slices: Vec<FullRow>,
-    /// Of all models. A stopped node cannot tell.
+    /// Covers all models. Empty for a stopped node.
     #[serde(default)]
     pub single_copies: Vec<SingleCopy>,
 }
@@ -87,8 +87,8 @@ struct FullRow {
 }
 
 impl FullListing {
-    /// The listing with labels in place of names, so that nodes of one name are neither confused nor grouped, and with
-    /// rungs in place of slices.
+    /// Replaces node names with unique labels, so that nodes of the same name stay distinct, and slice names with rung
+    /// names.
     pub(crate) fn labelled(mut self) -> Listing {
         let relabel = |(node, name): (&NodeId, &mut String)| {
             self.labels.get(node).into_iter().for_each(|label| name.clone_from(label));
@@ -106,10 +106,11 @@ fn name(stock: &Stock, node: NodeId) -> String {
     stock.state.members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
 }
 
-/// Lists slices of the parts that are meant: all, or those that `node` has; with `missing`, those that the node was given and lacks.
+/// Lists the slices of the selected parts: all of them, or those that `node` has. With `missing`, those that it is
+/// assigned and lacks.
 ///
 /// # Errors
-/// In words, where the model or the mesh has nothing of that name.
+/// The node, expert or layer does not exist.
 pub(super) async fn list(
     stock: &Stock,
     shares: Shares,
@@ -142,7 +143,7 @@ struct Rows<'a> {
     holders: Holders<'a>,
     own: Share,
     single: BTreeSet<PartName>,
-    /// Another node than this one, if the question is about it, and what it is to hold.
+    /// The node that the query is about and its assignment, unless it is this node.
     other: Option<(NodeId, Share)>,
 }
 
@@ -206,17 +207,17 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// Slices of which the same can be said, counted together.
+/// Slices of one kind with the same status, shown as one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group {
     /// `layer.3`, or `64 experts`.
     pub what: String,
-    /// What can be said of them; the lengths are sums, and the time is that of the one that was verified longest ago.
+    /// The combined row, with summed lengths and the oldest verification time.
     pub row: SliceRow,
 }
 
 impl Listing {
-    /// The slices in groups: files, parts of the trunk and experts that the same nodes have.
+    /// Groups the files, trunk parts and experts that have the same holders.
     pub fn groups(&self) -> Vec<Group> {
         let mut groups: Vec<Group> = Vec::new();
         let mut found = BTreeMap::new();

@@ -1,8 +1,10 @@
-//! The weight tools: what `coel weights` asks for, done on a running node, or on the data folder of a stopped one.
+//! Implements `coel weights`, on a running node or on the data folder of a stopped one.
 //!
-//! Owns [`Task`], what may be asked; [`Stock`], the weights that it is done on; and [`Talk`], through which a tool says what it does.
-//! What is decided is in [`crate::catalog::inventory`], which is pure. Invariants: a task that ends early leaves nothing half done, and the same
-//! task goes on where it was; a report without a fault means that everything asked for is on the disk, and its content was hashed.
+//! A [`Task`] is the request, a [`Stock`] the weights that it operates on, and a [`Talk`] its progress channel. The
+//! pure decision logic is in [`crate::catalog::inventory`].
+//!
+//! Invariants: an interrupted task leaves a consistent state, and resumes when it is repeated; a report without a fault
+//! means that all requested blobs are on disk and verified.
 //!
 //! | module | task |
 //! |---|---|
@@ -11,8 +13,8 @@
 //! | [`checking`] | `verify` |
 //! | [`cleaning`] | `gc` |
 //! | [`exporting`] | `export` |
-//! | [`pushing`] | `push`, and what the other node does for it |
-//! | `leaving` | what `coel leave` pushes of models that do not run here |
+//! | [`pushing`] | `push`, on both the sender and the receiver |
+//! | `leaving` | the push of last copies for `coel leave` |
 
 mod checking;
 mod cleaning;
@@ -50,48 +52,48 @@ pub use listing::{Group, Listing, SliceRow};
 use shares::Shares;
 use stocks::{Stocks, Wanted};
 
-/// What may be asked of the weight tools.
+/// A `coel weights` subcommand.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
-    /// Who has what; answers with a [`Listing`]. The others answer with a [`Report`].
+    /// Lists slices and their holders. Replies with a [`Listing`], while all other tasks reply with a [`Report`].
     Ls {
-        /// Of these parts.
+        /// The parts to list.
         which: Selection,
-        /// Only what the node was given and lacks.
+        /// Lists only slices that the node is assigned and lacks.
         missing: bool,
-        /// As this node has it: its id or its name.
+        /// The id or name of a node whose slices are listed.
         node: Option<String>,
     },
-    /// Gets parts to the disk.
+    /// Downloads parts to the disk.
     Fetch {
         which: Selection,
-        /// At this precision, instead of that of the placement; and experts are to be served at it.
+        /// Overrides the placement's precision, and asks the mesh to serve the experts at it.
         precision: Option<Precision>,
         from: FetchFrom,
     },
-    /// Hashes what is on the disk.
+    /// Hashes the blobs on disk.
     Verify {
-        /// Replaces what is damaged.
+        /// Replaces damaged blobs.
         repair: bool,
     },
-    /// Drops what the placement does not need.
+    /// Deletes blobs that the placement does not need.
     Gc {
-        /// Until no more than this is left.
+        /// Stops once at most this many bytes remain.
         keep_bytes: u64,
-        /// Only says what would go.
+        /// Only reports what would be deleted.
         dry_run: bool,
     },
     /// Writes a checkpoint.
     Export {
         /// An absolute path.
         dir: PathBuf,
-        /// Most bytes of a weight file.
+        /// Size limit of a weight file.
         shard_bytes: u64,
     },
     /// Has another node fetch parts from this one.
     Push {
-        /// Its id or its name.
+        /// The receiver's id or name.
         to: String,
         which: Selection,
         precision: Option<Precision>,
@@ -105,49 +107,49 @@ impl Task {
     }
 }
 
-/// From whom weights may come.
+/// The sources that a fetch may use.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FetchFrom {
-    /// From peers; what none of them has, from where the model came from in the cloud.
+    /// Peers, falling back to the model's cloud origin.
     #[default]
     Anyone,
-    /// From peers alone.
+    /// Peers only.
     Peers,
-    /// From this one alone: its id or its name.
+    /// Only the node with this id or name.
     Node(String),
-    /// From peers; what none of them has, from here.
+    /// Peers, falling back to this location.
     Cloud(Location),
 }
 
-/// What became of a blob.
+/// The outcome of a task for one blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Did {
-    /// It lies here, and its content is right.
+    /// It is on disk and matches its hash.
     Verified,
-    /// It came from another node.
+    /// It was downloaded.
     Fetched,
-    /// It was made of exact weights that lie here.
+    /// It was derived from local exact weights.
     Made,
     /// It was written to the exported checkpoint, or was there already.
     Written,
-    /// It lies here, and its content is wrong.
+    /// It is on disk and does not match its hash.
     Damaged,
-    /// A damaged one was replaced.
+    /// It was damaged and has been replaced.
     Repaired,
     /// It was deleted.
     Dropped,
     /// It would be deleted.
     WouldDrop,
-    /// It is not needed here and stays, because no other node has it.
+    /// It is not needed here, but cannot be deleted, usually because no other node has it.
     Kept,
-    /// It could not be had.
+    /// It could not be fetched or repaired.
     Failed,
 }
 
 impl Did {
-    /// For people.
+    /// The label in the command's output.
     pub fn words(self) -> &'static str {
         match self {
             Self::Verified => "verified",
@@ -164,24 +166,24 @@ impl Did {
     }
 }
 
-/// One thing that a tool did.
+/// A task's progress event for one blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// What.
+    /// The outcome.
     pub did: Did,
-    /// To which part of the model; the blob's id where it is of none.
+    /// The part's name, or the blob's id if it belongs to no part.
     pub part: String,
-    /// To which of its slices. For a ladder, a space and the rung's name follow.
+    /// The slice's name. For a ladder, a space and the rung's name follow.
     pub slice: Option<String>,
     /// The blob's length.
     pub bytes: u64,
-    /// From whom it came, or why it failed.
+    /// Details, such as the cause of a failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
 impl Step {
-    /// A step with a slice of a part.
+    /// A step for one slice of a part.
     fn of(did: Did, stock: &stock::Stock, part: &PartName, slice: Slice, bytes: u64) -> Self {
         let rung = stock.rung(part, slice).map(|rung| format!(" {}", rung.name)).unwrap_or_default();
         let slice = (!matches!(part, PartName::File(_))).then(|| format!("{}{rung}", slice_name(slice)));
@@ -198,33 +200,33 @@ impl Step {
     }
 }
 
-/// How many blobs, and how long they are.
+/// A count of blobs and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     pub blobs: u64,
     pub bytes: u64,
 }
 
-/// What a task has done in all.
+/// The summary of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// What it did, and to how much.
+    /// The totals for each outcome.
     pub did: BTreeMap<Did, Tally>,
-    /// What is left to do, and how. Without one, everything is done.
+    /// The reason that the task is incomplete, and the remedy. `None` on success.
     pub fault: Option<String>,
-    /// What follows from it.
+    /// A closing message on the task's effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
 }
 
 impl Report {
-    /// How many blobs that became of.
+    /// The number of blobs with this outcome.
     pub fn blobs(&self, did: Did) -> u64 {
         self.did.get(&did).map_or(0, |tally| tally.blobs)
     }
 }
 
-/// Says what a tool does while it does it, and counts it.
+/// Sends a task's progress events and totals them for its report.
 #[derive(Debug)]
 pub struct Talk {
     to: mpsc::Sender<Reply>,
@@ -232,13 +234,13 @@ pub struct Talk {
 }
 
 impl Talk {
-    /// A talk, and the one who listens.
+    /// Creates the sender and its receiver.
     pub fn new() -> (Self, mpsc::Receiver<Reply>) {
         let (to, heard) = mpsc::channel(64);
         (Self { to, report: Mutex::default() }, heard)
     }
 
-    /// Says one thing that was done. It is counted even if nobody listens any more.
+    /// Reports a step. It is counted even if the receiver is gone.
     async fn did(&self, step: Step) {
         {
             let mut report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
@@ -248,22 +250,22 @@ impl Talk {
         let _ = self.to.send(Reply::Step(step)).await;
     }
 
-    /// Says how far the task is. Only the latest matters: it is skipped where the listener is behind.
+    /// Reports progress. Only the latest value matters, so it is dropped if the channel is full.
     fn progress(&self, what: &str, done: u64, total: u64) {
         let _ = self.to.try_send(Reply::Progress { what: what.to_owned(), done, total });
     }
 
-    /// What was done by now, with what is left to do.
+    /// The totals so far, with `fault`.
     fn report(&self, fault: Option<String>) -> Report {
         let report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
         Report { fault, ..report.clone() }
     }
 }
 
-/// Does the task on `stock`.
+/// Runs the task on `stock`.
 ///
 /// # Errors
-/// In words: why it was not begun, and what to do.
+/// A message with the cause and the remedy.
 pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
     run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
@@ -279,14 +281,15 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> Result<st
     };
     if let Some(model) = node.view.mesh().default.filter(|model| waits && node.view.lacks_slices(*model)) {
         talk.progress("waiting until the model is sliced", 0, 0);
-        // If that fails, these tools are what finds and repairs the cause.
+        // If slicing fails, these tasks must still run, since they find and repair the cause.
         node.view.until_sliced(model).await.or_else(|why| if is_required { Err(why) } else { Ok(()) })?;
         node.view.until_applied_everywhere().await;
     }
     stock::Stock::of(node).await
 }
 
-/// Does a task on the model that is `asked` for. Without one, `verify` and `gc` cover all models, and the others the default one.
+/// Runs a task on the model named `asked`. Without one, `verify` and `gc` cover all models, and the others the default
+/// one.
 pub(crate) async fn run_named(
     node: &CommandHandles,
     deployments: &Deployments,
@@ -314,7 +317,8 @@ pub(crate) async fn run_named(
     run_on(&Stocks::new(stocks).await?, task, talk).await
 }
 
-/// Does the task on the data folder of a stopped node, whose lock the caller holds. `folder` is `data`, or stands in for it.
+/// Runs the task on the data folder of a stopped node, whose lock the caller holds. `folder` is `data`, or a substitute
+/// for it.
 pub(crate) async fn run_stopped(
     folder: &Path,
     data: &Path,
@@ -336,7 +340,8 @@ async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json::
     }
 }
 
-/// Ends a task whose model is removed, so that it fetches nothing after the purge. Returns the message.
+/// Resolves to an error message once the model is removed. That cancels the task, so it fetches nothing after the
+/// purge.
 async fn until_removed(stock: &stock::Stock) -> String {
     if let Some(running) = &stock.running
         && running.view.watch_mesh().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
@@ -380,14 +385,14 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> Result<serde_json:
     serde_json::to_value(report).map_err(|error| error.to_string())
 }
 
-/// The precision that `--precision` means: a rung's type in any case, or `q4`, `q8` or `exact`.
+/// Parses `--precision`: a rung's type (case-insensitive), or `q4`, `q8` or `exact`.
 pub(crate) fn precision_named(rungs: &RungNames, name: &str) -> Result<Precision, String> {
     let Some(list) = rungs.list() else { return name.parse::<Precision>().map_err(|error| error.to_string()) };
     let one = rungs.parse(name).ok().filter(|bounds| bounds.lowest() == bounds.highest());
     one.map(Bounds::lowest).ok_or_else(|| format!("the model has no rung '{name}'; its rungs are {list}"))
 }
 
-/// `of` blobs as people read it.
+/// Formats a number of blobs, such as `3 slices`.
 fn count(blobs: u64) -> String {
     if blobs == 1 { "1 slice".into() } else { format!("{blobs} slices") }
 }

@@ -1,7 +1,8 @@
-//! Has another member fetch slices from this one, before it needs them.
+//! `coel weights push`: asks another member to fetch slices from this one ahead of need.
 //!
-//! The one that gives sends a [`PushRequest`]; the one that takes decides by its own disk, fetches as `coel weights fetch --from` would, and
-//! says meanwhile what it does. Invariant: what a member asks for is bounded, and costs no more than what it gives.
+//! The sender issues a [`PushRequest`]. The receiver checks its own disk space, fetches as `coel weights fetch --from`
+//! would, and streams its progress back. Invariant: a request is bounded, and costs the receiver no more than the
+//! sender uploads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,26 +26,25 @@ use crate::control::Reply;
 use crate::control::commands::CommandHandles;
 use crate::deployment::Deployments;
 
-/// The version in every request; another one is refused by number.
+/// Sent in every request. Other versions are refused.
 const VERSION: u32 = 1;
 const FRAME_BYTES_MAX: usize = 60 << 10;
-/// The protocol.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/push/1", 64 << 10);
-/// Parts that one request may list.
+/// Maximum parts in one request.
 pub(super) const PARTS_MAX: usize = 4096;
-/// Members that may push to this node at once.
+/// Maximum concurrent pushes to this node.
 const PUSHES_MAX: usize = 4;
-/// How long the other node may say nothing. It says how far it is four times a second.
+/// Timeout for the receiver's next message. It reports progress four times a second.
 const SILENCE: Duration = Duration::from_secs(60);
 
-/// Asks a member to fetch parts from the one that asks.
+/// Asks a member to fetch parts from the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct PushRequest {
     version: u32,
     model: ModelId,
     which: Selection,
     precision: Option<Precision>,
-    /// If there are any, these instead: parts by their index in [`ModelPart::all`].
+    /// Parts by their index in [`ModelPart::all`]. If not empty, this overrides `which` and `precision`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     parts: Vec<(u32, Precision)>,
 }
@@ -64,7 +64,7 @@ fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String> {
 /// Has the member called `to` fetch the parts from this node.
 ///
 /// # Errors
-/// In words: no such member, or its own.
+/// There is no such member, it is this node, or it fails to reply or refuses the push.
 pub(crate) async fn push_to(
     stock: &Stock,
     to: &str,
@@ -116,7 +116,7 @@ async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) ->
     }
 }
 
-/// Fetches what members push, until the swarm stops.
+/// Serves push requests until the swarm stops.
 pub(crate) async fn serve_models(incoming: Incoming, node: CommandHandles, deployments: Deployments) {
     accept(incoming, node, Some(deployments)).await;
 }
@@ -161,7 +161,7 @@ async fn answer(
     };
     info!(from = %peer, "another node hands over weights");
     let (talk, mut heard) = Talk::new();
-    // Dropped, and with it the fetch, as soon as the other one cannot be told any more.
+    // The fetch is cancelled as soon as a send to the pushing node fails.
     let work = async {
         let shares = Shares::of(&stock, Deployment::default()).await;
         let all = ModelPart::all(&stock.manifest);

@@ -1,7 +1,7 @@
-//! Weights that come to a running node because a person asked for them.
+//! Downloads weights to a running node on a user's request.
 //!
-//! Owns [`Running`] and [`Sources`]. Invariants: what has come stays, whatever ends a task; the cloud is read for what no peer has, and by one
-//! node for all whose people ask for the same.
+//! Invariants: downloaded data is kept however a task ends; the cloud is read only for blobs that no peer has, and by
+//! only one node if several want the same blob.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -24,22 +24,22 @@ use crate::mesh::{MeshView, OwnOffer};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
-/// How long peers that do not answer are waited for. A node that was stopped for 40 s goes on.
+/// Time to keep retrying unreachable peers. It outlasts a node that is suspended for 40 s.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Pause before they are asked again.
+/// Delay between retries.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Whom to ask for weights.
+/// The permitted sources of one fetch.
 pub struct Sources {
-    /// This node alone.
+    /// Restricts the peers to this node.
     pub only: Option<NodeId>,
-    /// The cloud, for what no peer has.
+    /// The cloud fallback, for blobs that no peer has.
     pub cloud: Option<BlobSource>,
     /// Whether a ladder's rungs may be read at their own locations.
     reads_rungs: bool,
-    /// The place there that was given, read for as long as this is there.
+    /// Keeps a user-supplied cloud location registered.
     _borrowed: Option<BorrowedCloud>,
-    /// Since when nothing has come and a peer has not answered.
+    /// The time at which a peer was first unreachable. Cleared by a successful download.
     silent: Mutex<Option<Instant>>,
 }
 
@@ -50,7 +50,8 @@ impl Sources {
         Self { only, cloud, reads_rungs: false, _borrowed: borrowed, silent: Mutex::default() }
     }
 
-    /// Where in the cloud a slice or its exact weights may be read. A given location replaces only a ladder's registered file.
+    /// The cloud source of a slice or its exact weights. A user-supplied location replaces only a ladder's registered
+    /// file.
     pub(super) fn cloud_of(&self, stock: &Stock, part: &ModelPart<'_>, slice: Slice) -> Option<BlobSource> {
         let is_registered = !part.has_rungs() || stock.rung(&part.name, slice).is_some_and(|rung| rung.is_registered);
         self.cloud.clone().filter(|_| is_registered).or_else(|| {
@@ -59,10 +60,10 @@ impl Sources {
         })
     }
 
-    /// Whether to try again after this fault: a peer that has not answered may be back in a moment.
+    /// Whether to retry after this error. An unreachable peer may return shortly.
     fn may_come_back(&self, fault: &FetchError, state: &MeshState) -> bool {
         let members = state.labels().into_map();
-        // Somebody else may have asked for the same from the cloud.
+        // Only members count: another task may have requested the same blob from the cloud.
         let is_silent = |(name, fault): &(String, SourceFault)| {
             matches!(fault, SourceFault::Unreachable(_)) && members.values().any(|label| label == name)
         };
@@ -78,7 +79,7 @@ impl Sources {
         }
     }
 
-    /// Whether a peer is waited for.
+    /// Whether the fetch is waiting for an unreachable peer.
     pub fn are_silent(&self) -> bool {
         self.silent().is_some()
     }
@@ -88,7 +89,7 @@ impl Sources {
     }
 }
 
-/// What the tools need of a running node.
+/// The handles of a running node that tasks use.
 #[derive(Clone)]
 pub struct Running {
     pub meta: Arc<ModelMeta>,
@@ -99,7 +100,7 @@ pub struct Running {
     pub offer: OwnOffer,
     pub imports: Imports,
     pub cloud: CloudModels,
-    /// Has a blob looked at that was found damaged.
+    /// Queues a damaged blob for repair.
     pub complain: mpsc::Sender<BlobId>,
     pub(super) registry: ModelRegistry,
     /// Downloads the ranges of a ladder that have no hash yet. Pushes have none, since they never read the cloud.
@@ -107,10 +108,10 @@ pub struct Running {
 }
 
 impl Running {
-    /// Whom to ask, where weights may come `from` there.
+    /// Resolves `from` to the permitted sources.
     ///
     /// # Errors
-    /// In words, where that is this node or no node.
+    /// `from` names this node or an unknown one.
     pub fn sources(&self, stock: &Stock, from: FetchFrom) -> Result<Sources, String> {
         Ok(match from {
             FetchFrom::Anyone => {
@@ -132,11 +133,11 @@ impl Running {
         })
     }
 
-    /// Gets slices of a part that are `missing` to the disk. It waits for peers that do not answer, and for another node that reads the same
-    /// from the cloud.
+    /// Fetches the `missing` slices of a part. Waits for unreachable peers, and for another node that is reading the
+    /// same blob from the cloud.
     ///
     /// # Errors
-    /// [`FetchError`]; what had come by then is kept.
+    /// [`FetchError`]. Downloaded data is kept.
     pub async fn bring(
         &self,
         stock: &Stock,
@@ -158,7 +159,7 @@ impl Running {
                     *from.silent() = None;
                     return Ok(());
                 }
-                // Another node reads it for both.
+                // Another node holds the cloud claim, and will have the blob soon.
                 Err(fault) if source.is_some() && cloud.is_none() && fault.blob().is_some() => sleep(RETRY).await,
                 Err(fault) if from.may_come_back(&fault, &stock.state) => sleep(RETRY).await,
                 Err(fault) => return Err(fault),
@@ -201,12 +202,12 @@ impl Running {
         }
     }
 
-    /// The model with the hashes that have been recorded by now.
+    /// The model's metadata, including the hashes recorded since the task began.
     pub(super) fn latest(&self) -> Arc<ModelMeta> {
         self.registry.get(self.meta.id).unwrap_or_else(|| self.meta.clone())
     }
 
-    /// Tells the mesh what lies here now.
+    /// Advertises the model's blobs that are on this disk now.
     pub async fn offer_inventory(&self) {
         let (fetcher, meta) = (self.fetcher.clone(), self.latest());
         let (complete, holds) = run_blocking(move || fetcher.inventory(meta.id, &meta.manifest)).await;

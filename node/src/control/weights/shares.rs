@@ -1,4 +1,4 @@
-//! Which parts of the model each node is assigned and which it holds, whether or not the model is split by layers.
+//! Computes the parts that each node is assigned and holds, whether or not the model is split by layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::catalog::inventory::copies::Holders;
 use crate::catalog::inventory::share::Share;
 use crate::deployment::adapters::AdapterBlobs;
 
-/// The model's deployment as the weight tools see it.
+/// The model's deployment, as `coel weights` needs it.
 #[derive(Clone)]
 pub(super) struct Shares {
     deployment: Deployment,
@@ -22,7 +22,7 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// The shares in the mesh of `stock`. A stopped node goes by `logged`, the deployment in its log.
+    /// The shares in the mesh of `stock`. A stopped node uses `logged`, the deployment in its log.
     pub async fn of(stock: &Stock, logged: Deployment) -> Self {
         let Some(running) = &stock.running else {
             let (config, blobs) = (stock.manifest.file("config.json").cloned(), stock.blobs.clone());
@@ -36,7 +36,7 @@ impl Shares {
         }
     }
 
-    /// What this node is to have, including its part of a pending layout.
+    /// This node's assignment, including its part of a pending layout.
     pub fn own(&self, stock: &Stock) -> Share {
         let assigned = stock.assigned();
         let stores_only = stock.running.as_ref().is_some_and(|running| running.offer.get().store_only);
@@ -46,7 +46,7 @@ impl Shares {
         }
     }
 
-    /// What `node` is to have, if it holds the trunk at `whole` when it runs all layers.
+    /// The assignment of `node`. `whole` is its trunk precision if it runs all layers.
     pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> Share {
         let mut share = Share::files(&stock.manifest);
         let mut add_layers = |stages: &Stages| {
@@ -66,7 +66,7 @@ impl Shares {
         share
     }
 
-    /// What this node cannot do without: what it is to have, and what it has loaded.
+    /// The parts that this node must keep: those assigned to it and those it has loaded.
     pub fn needed(&self, stock: &Stock) -> Share {
         let mut share = self.own(stock);
         share.add_experts(stock.serves());
@@ -86,7 +86,7 @@ impl Shares {
         )
     }
 
-    /// The other members' disks.
+    /// The other members' copies.
     pub fn holders<'a>(&self, stock: &'a Stock) -> Holders<'a> {
         let mut stages = BTreeMap::new();
         if let Some(spec) = &self.spec {

@@ -1,7 +1,6 @@
-//! The weights that a tool works on.
+//! The context of a `coel weights` task: one node's disk, a model, and the mesh's state.
 //!
-//! Owns [`Stock`]: one node's disk, and what is known of the model and of the mesh. Invariant: a stock without a running node knows what
-//! the log said when the node stopped, and asks nobody.
+//! For a stopped node, the state is that of its log at shutdown, and no peer is contacted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,22 +23,20 @@ use crate::control::commands::{CommandHandles, find_member};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
 
-/// One node's weights. Cloning is cheap.
+/// One model's weights on one node. Cloning is cheap.
 #[derive(Clone)]
 pub struct Stock {
     /// The data folder.
     pub data: PathBuf,
-    /// What lies there.
+    /// The folder's blob store.
     pub blobs: Arc<Blobs>,
-    /// The model.
     pub model: ModelId,
-    /// Its blobs.
     pub manifest: Arc<Manifest>,
-    /// What was agreed, as far as this node knows.
+    /// This node's copy of the replicated state.
     pub state: Arc<MeshState>,
     /// The node, if the folder belongs to one.
     pub node: Option<NodeId>,
-    /// The node's parts, while it runs.
+    /// The node's handles, if it is running.
     pub running: Option<Running>,
 }
 
@@ -47,7 +44,7 @@ impl Stock {
     /// The weights of a running node: those of the model that its handles are scoped to, or else of the default one.
     ///
     /// # Errors
-    /// In words, where the mesh has no model, or this node cannot get to know it.
+    /// The mesh has no model, or its metadata cannot be obtained.
     pub async fn of(node: &CommandHandles) -> Result<Self, String> {
         let log = node.view.mesh();
         let model = log.default.ok_or(NO_MODEL)?;
@@ -93,7 +90,7 @@ impl Stock {
         self.ladder().filter(|_| !matches!(part, PartName::File(_)))?.rung(slot_of(slice))
     }
 
-    /// Where in the cloud a slice, or the weights to make it from, can be read.
+    /// The cloud location of a slice, or of the weights to derive it from.
     pub(super) fn source_of(&self, part: &ModelPart<'_>, slice: Slice) -> Option<&String> {
         match self.rung(&part.name, slice).filter(|_| part.has_rungs()) {
             Some(rung) => rung.location.as_ref().or(self.source().filter(|_| rung.is_registered)),
@@ -123,7 +120,7 @@ impl Stock {
         source.into_iter().chain(manifest.encode()).map(|(bytes, id)| (BlobId(id.0), bytes)).collect()
     }
 
-    /// The model's name, or its id where no log knows it.
+    /// The model's name, or its id if it is not registered.
     pub(super) fn model_name(&self) -> String {
         self.state.registration(self.model).map_or_else(|| self.model.to_string(), |model| model.name.clone())
     }
@@ -131,7 +128,7 @@ impl Stock {
     /// The running node.
     ///
     /// # Errors
-    /// In words, where none runs.
+    /// The node is not running.
     pub fn running(&self) -> Result<&Running, String> {
         let data = self.data.display();
         self.running.as_ref().ok_or_else(|| format!("no node runs on {data}; start it with `coel up --data {data}`"))
@@ -142,13 +139,12 @@ impl Stock {
         self.state.placement_of(self.model)
     }
 
-    /// What this node is to have if it runs all layers: what the placement gives to it, or everything, where it only stores
-    /// weights.
+    /// This node's assignment if it runs all layers. A store-only node is assigned the whole model.
     pub fn assigned(&self) -> Assigned {
         let (nesting, default) = (Nesting::of(&self.manifest), stored_precision(&self.manifest));
         if self.running.as_ref().is_some_and(|running| running.offer.get().store_only) {
             let has = |blob: &BlobEntry| self.blobs.has(&blob.id);
-            // Where nobody had exact weights any more, it has the slices.
+            // If the exact weights were no longer available, it has stored the slices.
             let stored = |slices: &Slices| match &slices.base {
                 Some(base) if nesting.derives() && has(base) && !has(&slices.exact) => Precision::Q8,
                 _ => default,
@@ -165,23 +161,23 @@ impl Stock {
             parts.flatten().all(|(_, blob)| self.blobs.has(&blob.id))
         };
         let offered = self.running.as_ref().and_then(|running| running.offer.trunk());
-        // A stopped node's folder does not say how the trunk was held; it shows what there is of it.
+        // A stopped node's trunk precision is not recorded, so infer it from the blobs on disk.
         let trunk = offered.or_else(|| Precision::ALL.into_iter().rev().find(here)).unwrap_or(default);
         Assigned { experts: self.node.map(|node| self.placed(node)).unwrap_or_default(), trunk }
     }
 
-    /// What the placement gives to `node`.
+    /// The experts that the placement assigns to `node`.
     pub fn placed(&self, node: NodeId) -> BTreeMap<ExpertId, Precision> {
         let placed = self.placement().into_iter().flat_map(|placement| placement.of(node));
         placed.map(|(expert, replica)| (expert, replica.precision)).collect()
     }
 
-    /// What this node serves now.
+    /// The experts that this node serves now.
     pub fn serves(&self) -> HeldExperts {
         self.running.as_ref().map(|running| (*running.loaded.held()).clone()).unwrap_or_default()
     }
 
-    /// The other members' disks. Of members of a stopped node's mesh, only the log speaks.
+    /// The other members' copies. A stopped node has no offers, and relies on the log alone.
     pub fn copies(&self) -> Copies<'_> {
         let others = match &self.running {
             Some(running) => {
@@ -199,7 +195,7 @@ impl Stock {
         copies
     }
 
-    /// Where the model came from, if that was the cloud.
+    /// The model's cloud origin, if it was pulled.
     pub fn source(&self) -> Option<&String> {
         self.state.registration(self.model)?.source.as_ref()
     }
@@ -209,15 +205,15 @@ impl Stock {
         self.state.labels().of(node)
     }
 
-    /// The member that is called so, or has that id.
+    /// Finds a member by name or id.
     ///
     /// # Errors
-    /// In words, where there is none or there are several.
+    /// No member or several members match.
     pub fn member(&self, called: &str) -> Result<NodeId, String> {
         find_member(&self.state, called)
     }
 
-    /// The slices of a part of the weights, and what slicing calls it. A file has none.
+    /// The kind and the slices of a part. `None` for a file.
     pub fn slices(&self, part: &PartName) -> Option<(PartKind, &Slices)> {
         slices_of(&self.manifest, part)
     }

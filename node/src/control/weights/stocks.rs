@@ -21,13 +21,13 @@ use crate::catalog::unregistered::{self, Unregistered};
 pub(crate) struct Stocks {
     /// Never empty.
     pub(super) models: Vec<(Stock, Shares)>,
-    /// Why a model that the task should cover is not among them.
+    /// The error of the first model that could not be opened.
     pub skipped: Option<String>,
     /// A stopped node's whole log, if that lists models.
     logged: Option<Arc<MeshState>>,
 }
 
-/// Which models of a data folder to open.
+/// The models of a data folder to open.
 #[derive(Clone, Copy)]
 pub(crate) enum Wanted<'a> {
     Default,
@@ -37,7 +37,8 @@ pub(crate) enum Wanted<'a> {
 }
 
 impl Stocks {
-    /// Of those that could be opened, with each one's deployment in a stopped node's log. An error if there is none.
+    /// Collects the models that could be opened, each with its deployment in a stopped node's log. Fails if there is
+    /// none.
     pub async fn new(opened: Vec<Result<(Stock, Deployment), String>>) -> Result<Self, String> {
         let (mut models, mut skipped) = (Vec::new(), None);
         for stock in opened {
@@ -55,8 +56,8 @@ impl Stocks {
         }
     }
 
-    /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, its models are those whose manifests
-    /// are there, and the default is the one of which it has most.
+    /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, models are found by their
+    /// manifests, and the default is the one with the most bytes on disk.
     pub async fn open(data: &Path, wanted: Wanted<'_>) -> Result<Self, String> {
         let (log, node) = match Log::exists(data) {
             false => Default::default(),
@@ -98,7 +99,7 @@ impl Stocks {
         Ok(Self { logged: is_logged.then_some(log), ..stocks })
     }
 
-    /// Any of them, for what they have in common: the disk and the node.
+    /// Any model's stock, for the fields that all share: the disk and the node.
     pub fn any(&self) -> &Stock {
         &self.models[0].0
     }
@@ -138,7 +139,7 @@ impl Stocks {
         &all - &kept
     }
 
-    /// A step with a part of `stock`'s model, which it names if there are several.
+    /// Prefixes the step's part with the model's name if the task covers several models.
     pub fn labelled(&self, stock: &Stock, step: Step) -> Step {
         match self.models.len() {
             1 => step,
@@ -167,7 +168,7 @@ fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifes
     found.into_iter().rev().map(|model| (model.id, Some(model.manifest))).collect()
 }
 
-/// The model that `asked` means: by the log's names, or by the beginning of its id. The default is the first of `models`.
+/// Resolves `asked` as a name in the log or as an id prefix. The default is the first of `models`.
 fn named(log: &MeshState, models: &[ModelId], asked: &str) -> Result<ModelId, String> {
     let begins = |id: ModelId| !asked.is_empty() && id.to_string().starts_with(asked);
     let is_meant = |id: &&ModelId| begins(**id) || log.record(**id).details.attached.is_some_and(|it| begins(it.id));

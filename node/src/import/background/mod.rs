@@ -1,7 +1,7 @@
 //! Slices and calibrates registered models while they serve, and attaches the results.
 //!
-//! The log says what is left to do, so the work resumes after a restart and moves to another node if the importer is away.
-//! If two nodes do it, the first result stays. One job runs at a time, on a thread of its own.
+//! The log records the remaining work, so it resumes after a restart and moves to another node if the importer is down.
+//! If two nodes do the same job, the first result wins. One job runs at a time, on its own thread.
 
 mod pace;
 
@@ -25,17 +25,17 @@ use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::placement::Liveness;
 
-/// How often the mesh is looked at while a job runs, and while work is left that this node cannot do.
+/// Polling intervals: while a job runs, and while only jobs remain that this node cannot do.
 const PERIOD: Duration = Duration::from_millis(250);
 const PERIOD_WAITING: Duration = Duration::from_secs(2);
-/// The pause after a failure, which doubles.
+/// Bounds of the exponential backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 const RETRY_MAX_URGENT: Duration = Duration::from_secs(5);
-/// What a process may use beyond its memory budget: code, tokenizers and buffers.
+/// Memory that a process may use beyond its budget: code, tokenizers and buffers.
 const OVERHEAD_BYTES: u64 = 150 << 20;
 
-/// In the order of precedence.
+/// Job kinds, highest priority first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     UrgentSlices,
@@ -49,10 +49,10 @@ type Job = (Kind, ModelId);
 pub(crate) struct Background {
     importer: Importer,
     borrow: Arc<Borrow>,
-    /// Of each job that has failed: when, and the pause until its next attempt.
+    /// For each failed job: the time of the failure, and the backoff until its next attempt.
     failures: BTreeMap<Job, (Instant, Duration)>,
     pace: watch::Sender<Pace>,
-    /// The node's memory, if the user has set it. The default leaves room beside it.
+    /// The memory budget, if the user has set it. The default budget leaves enough headroom.
     memory_bytes: Option<u64>,
 }
 
@@ -102,7 +102,7 @@ impl Background {
         each.collect()
     }
 
-    /// Those that this node is to do now, the most pressing first.
+    /// The jobs that this node should run now, highest priority first.
     fn due(&self) -> Vec<Job> {
         let Importer { view, offer, stopping, .. } = &self.importer;
         let is_due = |(job, preparation): &(Job, Preparation)| {
@@ -128,7 +128,7 @@ impl Background {
         self.pace.send_modify(|pace| pace.observe(loads, has_requests, Instant::now()));
     }
 
-    /// Does a job, unless it ceases to be due or an urgent one comes up.
+    /// Runs a job. Cancels it if it is no longer due, or if an urgent one preempts it.
     async fn attempt(&self, job @ (kind, model): Job) -> Result<(), String> {
         let Importer { view, registry, .. } = &self.importer;
         let (state, mut log) = (view.mesh(), view.watch_mesh());
@@ -174,7 +174,7 @@ impl Background {
             self.observe();
         };
         while let Err(why) = self.importer.attach(model, attachment.clone()).await {
-            // A result is worth keeping through an election.
+            // Keep the result and retry while there is no leader.
             if view.leader().is_some() || view.is_local() {
                 return Err(why);
             }
@@ -218,7 +218,7 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
         let members = Vec::from_iter(view.members_of(model).into_values());
         has_requests |= members.iter().any(|member| member.is_in_use);
         let is_ready = members.iter().any(|member| member.is_ready);
-        // A ladder that serves is raised only after this work.
+        // A serving ladder is upgraded to higher rungs only after this work, so that does not count as loading.
         let is_raising = is_ready && record.details.ladder.is_some();
         let is_loading = (!is_raising && members.iter().any(|member| member.bytes_held < member.bytes_assigned))
             || ((record.resident.is_some() || record.wish.is_some()) && !is_ready);
@@ -243,7 +243,7 @@ pub(super) async fn until_loaded(importer: &Importer) {
     }
 }
 
-/// What a job's thread owns.
+/// The state of a job's thread.
 struct Work {
     importer: Importer,
     runtime: Handle,
@@ -281,7 +281,7 @@ impl Work {
             if since.elapsed() >= PERIOD {
                 show(step);
             }
-            // A calibration gives way to other programs by itself.
+            // Calibration yields to other programs by itself.
             if self.kind == Kind::Slices {
                 give_way(1, may_rest);
             }
@@ -302,7 +302,7 @@ impl Work {
         made
     }
 
-    /// Fails before any work is done if some exact weights cannot be had.
+    /// Fails early if some exact weights are unavailable.
     fn check_reachable(&self, workspace: &mut dyn Workspace) -> Result<(), String> {
         let manifest = &self.meta.manifest;
         let parts = slices::kinds(manifest).into_iter().zip(manifest.slices().map(|slices| &slices.exact));
@@ -313,7 +313,7 @@ impl Work {
         let ids: Vec<_> = missing.iter().map(|(_, exact)| exact.id).collect();
         let held = self.runtime.block_on(self.importer.disk().held_by_peers(&ids));
         let lost = missing.iter().find(|(_, exact)| !held.values().any(|blobs| blobs.contains(&exact.id)));
-        // The cloud may have it. Otherwise the attempt says what is wrong.
+        // The cloud may have it. Otherwise the failed fetch gives the error.
         lost.map_or(Ok(()), |(part, exact)| workspace.obtain(part, exact).map(drop))
     }
 
@@ -321,7 +321,7 @@ impl Work {
         let (blobs, mut manifest) = (&self.importer.blobs, self.meta.manifest.source());
         let announced: Vec<_> = self.preparation.slice_bytes().collect();
         let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
-        // Only the importer has set disk aside for all of them.
+        // Only the importer has reserved disk space for all slices.
         let may_store = self.preparation.importer == self.importer.view.node()
             && make_room(&self.importer, &self.runtime, Some(self.meta.id), missing_bytes).is_ok();
         slices::complete(workspace, &mut manifest, &announced, may_store)?;

@@ -1,4 +1,4 @@
-//! Which node does a model's background work, and when that work rests. Pure.
+//! Chooses the node for a model's background work, and throttles that work. Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +10,8 @@ use coel_store::NodeId;
 const SETTLE: Duration = Duration::from_secs(2);
 /// A load that has made no progress for this long is not waited for.
 const STALLED: Duration = Duration::from_secs(30);
-/// Beside requests, work rests this many times as long as it has run, so that a mesh that is never idle still finishes it.
+/// While requests run, work pauses for this multiple of its run time, so that it also finishes on a mesh that is never
+/// idle.
 const REST_FACTOR: u32 = 19;
 
 /// The importer if it is among the `live` members. Otherwise one that has all weights, and then the one with most memory.
@@ -18,10 +19,10 @@ pub(super) fn worker(importer: NodeId, live: &BTreeMap<NodeId, (bool, u64)>) -> 
     live.iter().max_by_key(|(node, merits)| (**node == importer, **merits, Reverse(**node))).map(|(node, _)| *node)
 }
 
-/// What the mesh has been doing.
+/// The mesh's recent load and request activity.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Pace {
-    /// The progress of the loads, and since when it has had that value.
+    /// The progress of the loads, and the time of its last change.
     loads: Option<(u64, Instant)>,
     loaded_at: Option<Instant>,
     served_at: Option<Instant>,
@@ -40,7 +41,7 @@ impl Pace {
         }
     }
 
-    /// Whether work that has run for `worked` and has rested `since` then goes on resting.
+    /// Whether work that ran for `worked` and paused at `since` should stay paused.
     pub fn rests(&self, worked: Duration, since: Instant, now: Instant) -> bool {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + SETTLE);
         is_recent(self.loaded_at) || (is_recent(self.served_at) && now < since + worked * REST_FACTOR)

@@ -1,4 +1,4 @@
-//! The bundled model, cut: whole, interrupted, spoilt.
+//! Hashes and slices the bundled model, including interrupted runs and corrupt weights.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture")
 }
 
-/// The bundled model, its weights changed by `change`: header and data of the safetensors file.
+/// A copy of the bundled model, with the header and data of its safetensors file modified by `change`.
 fn spoilt(change: impl FnOnce(&mut serde_json::Map<String, Value>, &mut Vec<u8>)) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for file in ["config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"] {
@@ -36,12 +36,12 @@ fn spoilt(change: impl FnOnce(&mut serde_json::Map<String, Value>, &mut Vec<u8>)
     dir
 }
 
-/// Where a tensor's data begins.
+/// The offset of a tensor's data.
 fn start(header: &serde_json::Map<String, Value>, tensor: &str) -> usize {
     header[tensor]["data_offsets"][0].as_u64().unwrap() as usize
 }
 
-/// A disk that has every exact blob, and the pauses until its work is stopped.
+/// A workspace that has every exact blob, and stops the work after this many pauses.
 struct Alone<'a>(&'a Blobs, usize);
 
 impl Workspace for Alone<'_> {
@@ -109,7 +109,7 @@ fn an_interrupted_import_goes_on_where_it_stopped() {
     let data = tempfile::tempdir().unwrap();
     let stopped = run(&fixture(), data.path(), Some(70));
     assert_eq!(stopped.unwrap_err(), "stopped");
-    // Batches of 32 parts are kept; those after them were not.
+    // Two full batches of 32 parts were committed, and the partial third was not.
     let kept: BTreeSet<_> = files(data.path());
     assert_eq!(kept.len(), 2 * 64);
     assert_eq!(fs::read_dir(data.path().join("partial")).unwrap().count(), 0, "nothing half-finished is left");
@@ -123,7 +123,7 @@ fn an_interrupted_import_goes_on_where_it_stopped() {
     assert_eq!(run(&fixture(), fresh.path(), None).unwrap().1, resumed);
 }
 
-/// Files of blobs.
+/// The files in the blob store.
 fn files(data: &Path) -> BTreeSet<PathBuf> {
     let folders = fs::read_dir(data.join("blobs")).unwrap().map(|folder| folder.unwrap().path());
     folders.flat_map(|folder| fs::read_dir(folder).unwrap().map(|file| file.unwrap().path())).collect()
@@ -165,7 +165,7 @@ fn weights_beyond_the_slices_are_kept_exactly_only() {
     let without = slices.iter().filter(|slices| slices.base.is_none()).count();
     assert_eq!((without, slices.last().unwrap().base.is_none()), (1, true));
 
-    // An infinity in the next group of the same row, which slicing does not come to any more.
+    // An infinity in the next group of the same row, which slicing no longer reaches.
     let dir = spoilt(|header, data| {
         let at = start(header, EXPERT);
         data[at..][..2].copy_from_slice(&[0x80, 0x71]);
@@ -196,7 +196,6 @@ fn weights_that_changed_after_hashing_give_no_slices() {
     assert!(made.is_err_and(|why| why.contains("model.safetensors")) && files(data.path()).is_empty());
 }
 
-/// What the mesh would know of these parts.
 fn manifest(parts: &[Part], slices: &[Slices]) -> Manifest {
     describe("Test", &Default::default(), parts, slices.to_vec())
 }
@@ -230,7 +229,7 @@ fn slices_that_were_fetched_are_not_made_again() {
     let data = tempfile::tempdir().unwrap();
     let (parts, slices) = run(&fixture(), data.path(), None).unwrap();
     let (manifest, from) = (manifest(&parts, &slices), Blobs::open(data.path()).unwrap());
-    // All slices but those of the last part came from peers, and the disk has just room for these.
+    // All slices except the last part's came from peers, and the budget just fits all of them.
     let node = tempfile::tempdir().unwrap();
     let sliced = |slices: &Slices| [slices.base.clone().unwrap(), slices.refine.clone().unwrap()];
     let bytes = slices.iter().flat_map(sliced).map(|entry| entry.bytes).sum::<u64>();
@@ -250,7 +249,7 @@ fn slices_that_were_fetched_are_not_made_again() {
         assert_eq!((&made, blobs.usage().used_bytes == bytes), (&manifest, may_store));
     }
 
-    // Slices of other weights are not taken for these.
+    // Slices of other weights are not adopted.
     let (mut other, mut made) = (manifest, source.clone());
     other.slices_mut().for_each(|slices| slices.exact = BlobEntry::of(b"other weights"));
     adopt_slices(&blobs, &mut made, &announced, &other);

@@ -1,8 +1,9 @@
-//! Which quantizations of a repository become rungs. Pure; files are given smallest first, and chosen by index.
+//! Chooses the quantizations of a repository that become rungs. Pure; files are given smallest first, and chosen by
+//! index.
 
 use std::collections::BTreeSet;
 
-/// A file must be this much larger than another to be worth a rung beside it.
+/// Minimum size ratio between neighboring rungs.
 const STEP_MIN: f64 = 1.1;
 /// With a middle rung this much larger than the memory, most experts use it and the rest stay on the lowest.
 const MIDDLE_OVER_MEMORY: f64 = 1.1;
@@ -16,7 +17,7 @@ pub(super) struct Offered<'a> {
 }
 
 impl Offered<'_> {
-    /// The nominal bits of a quantized type that coel reads, and a factor for how well it uses its bytes.
+    /// The nominal bits of a supported quantization type, and a factor for its quality per byte.
     fn kind(&self) -> Option<(u32, f64)> {
         let tag = self.tag.to_ascii_uppercase();
         let (family, rest) = tag.trim_start_matches("UD-").split_once(|c: char| c.is_ascii_digit())?;
@@ -44,7 +45,7 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    /// From the nodes' budgets and what a model needs beside its weights.
+    /// Subtracts a model's non-weight overhead from the nodes' budgets.
     pub fn new(budgets: &[u64], overhead_bytes: u64) -> Self {
         let total = budgets.iter().fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
         let largest = budgets.iter().copied().max().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Whether GGUF files hold the same model, and how far each is from the true weights. Pure.
+//! Checks that GGUF files hold the same model, and estimates the quantization error of each. Pure.
 //!
 //! The same elements are decoded from every file. Quantized ones may differ by what their types explain. Norms and routers
 //! are stored as floats and must be equal, which tells fine-tunes apart that quantization noise would hide.
@@ -12,7 +12,7 @@ use coel_model::weights::packed::Encoding;
 use coel_model::weights::parts::{Part, TensorRange};
 use serde_json::Value;
 
-/// A whole number of blocks of every type.
+/// A multiple of every type's block size.
 const SAMPLE_ELEMENTS: u64 = 4096;
 const SAMPLES_PER_GROUP: usize = 10;
 /// The relative squared distance of equal floats: converters may round computed values differently.
@@ -63,7 +63,7 @@ enum Group {
     FloatVectors,
 }
 
-/// Consecutive elements of one tensor.
+/// A range of elements of one tensor.
 #[derive(Debug, Clone)]
 pub(super) struct Sample {
     pub part: usize,
@@ -118,7 +118,7 @@ impl Sample {
         &parts[self.part].tensors[self.tensor]
     }
 
-    /// Where it is in its part's blob.
+    /// The sample's byte range in its part's blob.
     pub fn range(&self, parts: &[Part]) -> Range<u64> {
         let (part, tensor) = (&parts[self.part], self.tensor(parts));
         let start = part.header().len() as u64 + part.tensors[..self.tensor].iter().map(|it| it.bytes).sum::<u64>();
@@ -128,7 +128,7 @@ impl Sample {
         at(self.elements.start)..at(self.elements.end)
     }
 
-    /// The values of the bytes of [`Self::range`].
+    /// Dequantizes the bytes of [`Self::range`].
     pub fn decode(&self, parts: &[Part], bytes: &[u8]) -> Vec<f32> {
         let (tensor, mut values) = (self.tensor(parts), vec![0.0; (self.elements.end - self.elements.start) as usize]);
         match tensor.encoding() {
@@ -157,7 +157,7 @@ fn median(mut values: Vec<f64>) -> Option<f64> {
     values.get(values.len().checked_sub(1)? / 2).copied()
 }
 
-/// Names a tensor that shows that two files were made from different weights.
+/// Fails with a tensor's name if the two files were made from different weights.
 pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) -> Result<(), String> {
     for group in [Group::FloatMatrices, Group::FloatVectors, Group::Experts, Group::Trunk] {
         let (mut excesses, mut outliers, mut worst) = (Vec::new(), 0, (0.0, ""));

@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use super::compare::{Sample, Sampled, check_headers, check_weights, errors};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 
-/// A file, here or in the cloud, that was compared with the other rungs.
+/// A local or remote file that was compared with the other rungs.
 pub(super) struct RungFile {
     pub checkpoint: Arc<CloudCheckpoint>,
     pub rung: Rung,
@@ -27,7 +27,7 @@ impl RungFile {
         if !headers.is_gguf() {
             return Err(format!("{location} is not a GGUF file; only GGUF files can be rungs of a ladder"));
         }
-        // The file's name tells mixes apart that have the same type in their metadata.
+        // The file name distinguishes mixes that have the same type in their metadata.
         let tag = Quantization::tag_of(location.gguf().unwrap_or(location.name()));
         let tag = tag.and_then(|tag| tag.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-').next());
         let largest = || checkpoint.parts().iter().flat_map(|part| &part.tensors).max_by_key(|tensor| tensor.bytes);
@@ -49,7 +49,7 @@ impl RungFile {
     }
 }
 
-/// Two or more files as rungs, smallest first, unless they are not quantizations of one model.
+/// Describes two or more files as rungs, smallest first. Fails unless they are quantizations of one model.
 pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<RungFile>, String> {
     let mut files = opened.into_iter().map(RungFile::new).collect::<Result<Vec<_>, _>>()?;
     files.sort_by_key(|file| file.rung.bytes());

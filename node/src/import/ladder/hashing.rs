@@ -17,11 +17,11 @@ use crate::import::ahead::Ahead;
 use crate::import::background::until_loaded;
 use crate::import::cut::Cut;
 
-/// The pause after a failure, which doubles.
+/// Bounds of the exponential backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// The blobs of a local rung. The caller [tracks](coel_store::Blobs::track) them until they are recorded.
+/// Hashes a local rung. The caller [tracks](coel_store::Blobs::track) its blobs until they are recorded.
 pub(super) async fn hash(
     importer: &Importer,
     model: ModelId,

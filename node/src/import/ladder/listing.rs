@@ -32,13 +32,13 @@ fn offered(listed: &[Quantization]) -> Vec<Offered<'_>> {
     listed.iter().map(|file| Offered { tag: &file.tag, bytes: file.bytes }).collect()
 }
 
-/// What a file has beside its parts, mainly the tokenizer. It is about the same in all quantizations.
+/// Bytes of a file outside its parts, mainly the tokenizer. It is about the same in all quantizations.
 fn header_bytes(file: &CloudCheckpoint) -> i128 {
     let whole: u64 = file.files().iter().map(|file| file.bytes).sum();
     i128::from(whole) - i128::from(lengths(file.parts()).iter().sum::<u64>())
 }
 
-/// How large a quantization of this model may be to fit the live members.
+/// The live members' memory for the weights of this model.
 async fn memory(importer: &Importer, file: &Arc<CloudCheckpoint>) -> Memory {
     let Importer { view, limits, .. } = importer;
     let mut others = view.model_inputs().nodes;
@@ -50,7 +50,7 @@ async fn memory(importer: &Importer, file: &Arc<CloudCheckpoint>) -> Memory {
     memory_of(&budgets, limits, file).await
 }
 
-/// The same for nodes with these `budgets`, and the KV cache of `limits`.
+/// Like [`memory`], for nodes with these `budgets` and the KV cache of `limits`.
 async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>) -> Memory {
     let tables = file.parts().iter().filter(|part| table_layer(&part.kind.to_string()).is_some());
     let table_bytes: u64 = tables.map(|part| part.data_bytes()).sum();
@@ -62,7 +62,7 @@ async fn memory_of(budgets: &[u64], limits: &Limits, file: &Arc<CloudCheckpoint>
     Memory::new(budgets, overhead).with_tables(table_bytes, all_bytes)
 }
 
-/// The listed files that `location` means, among them those that are `kept`.
+/// The indices of the listed files that `location` selects, including the `kept` ones.
 fn choose(
     location: &Location,
     listed: &[Quantization],
@@ -77,7 +77,7 @@ fn choose(
     }
 }
 
-/// The one listed file that `model` could be, given another file of the repository.
+/// The listed file that `model` was most likely made from, given `other`, any file of the repository.
 fn suspect(importer: &Importer, model: &Known, listed: &[Quantization], other: &CloudCheckpoint) -> Option<usize> {
     let manifest = &model.meta.manifest;
     let (name, tokenizer) = other.headers().generated_files().iter().find(|(name, _)| name == "tokenizer.json")?;
@@ -103,8 +103,8 @@ async fn open(
     importer.cloud.open(location).await.map_err(|error| error.to_string())
 }
 
-/// Opens the files that `location` means, at the commit of `first`, which is one of the repository's files. A registered
-/// model's file among them is always chosen, and so are its rungs.
+/// Opens the files that `location` selects, at the commit of `first`, which is one of the repository's files. If a
+/// registered model's file is listed, that file and the model's rungs are always chosen.
 pub(super) async fn resolve(
     importer: &Importer,
     location: &Location,
@@ -163,7 +163,7 @@ pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> R
     Ok(ModelSizes::of_spec(&ladder.combine(&lowest), 0, spec).with_rungs(ladder.rungs()))
 }
 
-/// A sentence with the ladder to pull instead, if `file` is larger than the mesh's memory and a smaller one is not.
+/// Suggests a ladder to pull instead, if `file` exceeds the mesh's memory and a smaller quantization fits.
 pub async fn suggestion(importer: &Importer, asked: &Location, file: &Arc<CloudCheckpoint>) -> Option<String> {
     if !asked.is_on_hub() || asked.is_ladder() || !file.headers().is_gguf() {
         return None;

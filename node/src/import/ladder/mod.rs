@@ -1,4 +1,4 @@
-//! Registers several GGUF files of one model as its precisions, or adds them to the model that one of them is.
+//! Registers several GGUF files of one model as its precisions, or adds them to a model registered from one of them.
 //!
 //! One file is imported or pulled like any checkpoint. Invariants: every rung was compared with that file, and the lowest
 //! rung is whole on the mesh's disks before the log lists it. See `docs/design/ladder.md`.
@@ -121,7 +121,7 @@ async fn add(
     Ok(model)
 }
 
-/// The `known` rungs as they are, and the `named` ones that are new.
+/// Adds the new rungs among `named` to the `known` ones, which stay unchanged.
 fn merge(known: Option<&Ladder>, named: Vec<Rung>) -> Result<Ladder, String> {
     let mut rungs: Vec<_> = known.into_iter().flat_map(Ladder::iter).map(|(_, rung)| rung.clone()).collect();
     for rung in named {
@@ -178,7 +178,7 @@ async fn extend(
         if let Some(path) = file.checkpoint.location().folder().map(PathBuf::from) {
             let local = run_blocking(move || LocalFile::open(&path).map(|(local, _)| local)).await?;
             note.files.insert(rung.name.clone(), local.clone());
-            // The log cannot tell the background that a known rung's file has moved.
+            // A known rung is hashed now, because the log cannot tell the background task that its file has moved.
             let is_known = before.record(model).details.ladder.as_ref().is_some_and(|it| it.slot_of(rung).is_some());
             if is_lowest || is_known || until == Until::Complete {
                 whole.push((rung, hashing::hash(importer, model, rung, local, turn.progress()).await?, None));

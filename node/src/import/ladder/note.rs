@@ -1,4 +1,4 @@
-//! What the importing node keeps of a ladder beside the log: the paths of local rungs, and the rungs for a restore.
+//! The importing node's local record of a ladder: the paths of local rungs, and the rung list for a restore.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::catalog::imports::rungs_path;
 
-/// That of a log entry, which holds the same rungs.
+/// The size limit of a log entry, which holds the same rungs.
 const BYTES_MAX: usize = 4 << 20;
 
 /// A GGUF file on this machine, as it was when it was compared.

@@ -1,7 +1,7 @@
 //! Pulls parts of a checkpoint for another member.
 //!
-//! Owns [`serve`]. Invariants: a member says which parts, this node reads them from the cloud itself; nothing of this machine's own
-//! folders is read for others; while it helps, what it pulled is not discarded as weights of no model.
+//! The member only names the parts, and this node reads them from the cloud itself. Local folders are never read for
+//! another member. While this node helps, its pulled parts are protected from garbage collection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,23 +21,23 @@ use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::imports::HelpGuard;
 use crate::catalog::imports::Imports;
 
-/// Streams served at once: a puller opens a few to each member.
+/// Maximum concurrent streams. A puller opens a few to each member.
 const STREAMS_MAX: usize = 16;
-/// How often the puller hears how much has come.
+/// Interval between progress reports to the puller.
 const REPORT_PERIOD: Duration = Duration::from_millis(500);
 
-/// What helping takes.
+/// The node's handles that a helper uses.
 #[derive(Clone)]
 pub struct HelperHandles {
     /// Checkpoints in the cloud.
     pub cloud: CloudModels,
     /// Pulls parts into this node's blobs.
     pub parts: PartPuller,
-    /// Whether blobs of another model are being made.
+    /// Tracks the help as a running import.
     pub imports: Imports,
 }
 
-/// Helps members until the swarm stops.
+/// Serves pull requests until the swarm stops.
 pub async fn serve(mut incoming: Incoming, helper: HelperHandles) {
     let places = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {
@@ -80,7 +80,7 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
         .map_err(|error| error.to_string())?;
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
         let Ask::Part(index) = decode(&frame)? else { return Err("one checkpoint for each stream".into()) };
-        // What failed may have changed there.
+        // After a failure, reopen the checkpoint, since the remote files may have changed.
         let pulled = pull(stream, helper, helping, &checkpoint, index as usize).await;
         let pulled = pulled.inspect_err(|_| helper.cloud.forget(&location))?;
         stream.send(&pulled).await.map_err(|error| error.to_string())?;
@@ -88,7 +88,7 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
     Ok(())
 }
 
-/// Pulls a part, and meanwhile tells how much has come. A puller that has gone ends it.
+/// Pulls a part and reports its progress. Stops if the puller disconnects.
 async fn pull(
     stream: &mut FrameStream,
     helper: &HelperHandles,

@@ -1,4 +1,4 @@
-//! Compares a checkpoint in the cloud with blobs that are known, by reading samples of it.
+//! Compares a remote checkpoint with known blobs by sampling chunks.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,13 @@ use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::import::cut::{are_parts_of, slices_in};
 
-/// Parts of which a chunk is compared with a registered model, at most.
+/// Maximum number of parts from which a random chunk is compared.
 const COMPARED: usize = 16;
-/// The same for a folder of this machine, which costs no download.
+/// The limit for a local folder, where sampling costs no download.
 const COMPARED_LOCALLY: usize = 256;
 
-/// Whether a checkpoint looks like the model of `manifest`: it has the same parts, as long, and the samples are equal.
+/// Whether a checkpoint appears to be the model of `manifest`: its parts have the same lengths, and all sampled chunks
+/// match.
 pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -> Result<bool, String> {
     let parts = checkpoint.parts();
     if !are_parts_of(manifest, parts) {
@@ -45,7 +46,7 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
     Ok(true)
 }
 
-/// Whether a chunk of the part, any one, is the same in the cloud.
+/// Whether a random chunk of the remote part matches `exact`.
 pub(super) async fn has_chunk_of(checkpoint: &CloudCheckpoint, part: &Part, exact: &BlobEntry) -> Result<bool, String> {
     has_chunk(checkpoint, part, exact, rand::random_range(0..exact.chunks.len().max(1)) as u32).await
 }

@@ -1,9 +1,11 @@
-//! Registers a model that lies in the cloud: the nodes of the mesh fetch it together, one copy in all.
+//! Downloads a remote checkpoint across the mesh's nodes, one copy in total, and registers it.
 //!
-//! Owns [`pull`]. The node that was asked hands out the parts of the checkpoint one by one, to itself and to the members that help, so
-//! each pulls as fast as its line is. A part of a member that fails goes to another one. [`part`] pulls one part, [`helper`] does so for
-//! a member, [`wire`] is what they say to each other. Invariants: every part is pulled once, and a pull that was interrupted goes on
-//! with what lies on any of the nodes; nothing is registered before every part is there.
+//! The node that received the command hands out parts one at a time to itself and to helping members, so each downloads
+//! at the speed of its own link. If a member fails, its part is reassigned. [`part`] pulls one part, [`helper`] does so
+//! for another member, and [`wire`] is their protocol.
+//!
+//! Invariants: every part is pulled once; an interrupted pull resumes with the parts on any of the nodes; nothing is
+//! registered before all parts have arrived.
 
 pub mod helper;
 mod likeness;
@@ -44,28 +46,30 @@ use part::{PartPuller, stored_bytes};
 use spot_checks::SpotChecks;
 use wire::{Answer, Ask, PROTOCOL, VERSION, decode, encode, space_in, wait_in};
 
-/// Parts that one node pulls at once: enough to keep its line busy while one of them is sliced.
+/// Concurrent parts per node: enough to keep its link busy while one of them is sliced.
 const PARTS_AT_ONCE: usize = 3;
-/// Longest silence of a member that helps. It reports twice a second.
+/// Timeout for a helper's next message. It reports twice a second.
 const HELPER_DEADLINE: Duration = Duration::from_secs(30);
-/// Reports of waits that come from one member within this time are shown once.
+/// Retry delays that one member reports within this time are shown once.
 const SAME_WAIT: Duration = Duration::from_secs(1);
-/// Longest time for a part, beside what it takes over the slowest line worth having.
+/// A part's timeout is this plus its transfer time at the minimum rate below.
 const PART_DEADLINE: Duration = Duration::from_secs(600);
 const LEAST_BYTES_S: u64 = 250_000;
-/// Longest wait until a member has read the checkpoint's headers.
+/// Timeout for a member to read the checkpoint's headers.
 const GREETING_DEADLINE: Duration = Duration::from_secs(120);
-/// How long the pull waits for that before it begins: a member may have parts since an earlier pull. Who comes later joins in.
+/// Time to wait for members before the pull starts, since they may have parts from an earlier pull. Slower members join
+/// later.
 const GREETING_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a member that has just joined may take to register the protocol, and how often it is tried meanwhile.
+/// Timeout and retry delay for a newly joined member to register the protocol.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_RETRY: Duration = Duration::from_millis(50);
 
-/// Pulls the model at `location` and registers it under `name`; without one, under the name the mesh knows it by, or its own.
-/// The model is sliced and calibrated by then.
+/// Pulls and registers the model at `location`, and returns once it is sliced and calibrated. Without a `name`, a known
+/// model keeps its name, and a new one is named after `location`.
 ///
 /// # Errors
-/// In words: what is wrong with the checkpoint, the cloud, the budget or the mesh, and what to do. What was pulled is kept.
+/// A message that gives the problem with the checkpoint, the cloud, the budget or the mesh, and the remedy. Downloaded
+/// parts are kept.
 pub async fn pull(
     importer: &Importer,
     location: &Location,
@@ -106,7 +110,7 @@ pub(crate) async fn pull_until(
     Ok(model)
 }
 
-/// Pulls and registers the checkpoint that `location` has led to.
+/// Pulls and registers the checkpoint that `location` resolved to.
 pub(super) async fn pull_checkpoint(
     importer: &Importer,
     location: &Location,
@@ -130,7 +134,7 @@ async fn pull_model(
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
-    // Other machines have other folders.
+    // A local path is no source for other machines.
     let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
     let is_changed = application.note_version(importer, &checkpoint);
     let is_predecessor = |model: &Known| Some(model.meta.id) == application.provenance.replaces;
@@ -156,7 +160,7 @@ async fn pull_model(
     }
     let files = read_files(checkpoint.headers())?;
     let candidates = candidates(&checkpoint, &application, &files).await?;
-    // Faults of these are reported before hours of pulling.
+    // Report tokenizer and name errors before a download that may take hours.
     let text = load_text(checkpoint.headers().config(), &files, false);
     let text = text.map_err(|error| format!("{location}: {error}"))?;
     for model in candidates.iter().filter(|model| is_meant(model) && is_enough(model)) {
@@ -207,7 +211,7 @@ async fn pull_model(
     if (until == Until::Servable || application.ladder.is_some()) && candidates.is_empty() {
         lanes.skip_slices_if_alone();
     }
-    // A checkpoint that is whole in the cache is hashed in place, as by an import.
+    // A fully cached checkpoint is hashed in place, as in an import.
     let cached = checkpoint.cached_paths().filter(|_| importer.pulled.takes_cached(&checkpoint));
     let pulled = if cached.is_some() { Vec::new() } else { lanes.pull(&checkpoint, &what, &mut progress).await? };
     let importing = importer.clone();
@@ -233,13 +237,13 @@ async fn pull_model(
     });
     let (mut assembled, _ahead) = assembled.await.map_err(|why| format!("{location}: {why}"))?;
     assembled.model.source = source;
-    // Members keep what they pulled for as long as they help; then the mesh knows what it is.
+    // Helpers keep their parts while their lanes are open, so close those only after the registration.
     let registered = register(importer, assembled, turn).await;
     drop(lanes);
     registered
 }
 
-/// Pulls all of a further rung of `model`. Members keep their parts until the lanes are dropped.
+/// Pulls a whole additional rung of `model`. Members keep their parts until the lanes are dropped.
 pub(super) async fn pull_rung(
     importer: &Importer,
     checkpoint: &Arc<CloudCheckpoint>,
@@ -256,7 +260,7 @@ pub(super) async fn pull_rung(
     Ok((pulled.into_iter().map(|(slices, _)| slices).collect(), lanes))
 }
 
-/// Whether `model` was pulled from this very file, or looks like it.
+/// Whether `model` was pulled from this exact file, or matches samples of it.
 pub(super) async fn is_file_of(importer: &Importer, file: &CloudCheckpoint, model: &Known) -> Result<bool, String> {
     let source = importer.view.mesh().record(model.meta.id).registration.source.clone();
     if file.location().is_pinned() && source == Some(file.location().to_string()) {
@@ -265,7 +269,7 @@ pub(super) async fn is_file_of(importer: &Importer, file: &CloudCheckpoint, mode
     Ok(model.has_files(&read_files(file.headers())?) && is_like(file, &model.meta.manifest).await?)
 }
 
-/// The registered model that has the files of the checkpoint at `location`, and samples of its weights. Changes nothing.
+/// The registered model whose metadata files and sampled weights match the checkpoint at `location`. Changes nothing.
 pub(crate) async fn registered_as(importer: &Importer, location: &Location) -> Result<Option<ModelInfo>, String> {
     importer.cloud.forget(location);
     let checkpoint = importer.cloud.open(location).await.map_err(|error| error.to_string())?;
@@ -274,7 +278,7 @@ pub(crate) async fn registered_as(importer: &Importer, location: &Location) -> R
     alike.first().map(|model| present(importer, model)).transpose()
 }
 
-/// The registered models that the checkpoint looks like.
+/// The registered models that match the checkpoint's files and samples.
 async fn candidates(
     checkpoint: &CloudCheckpoint,
     application: &Application,
@@ -289,7 +293,7 @@ async fn candidates(
     Ok(alike)
 }
 
-/// The answer to a pull of a model that the mesh has, unless that is being removed.
+/// The result of pulling an already registered model. Fails if that is being removed.
 pub(super) fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
     let (log, id) = (importer.view.mesh(), model.meta.id);
     if !log.models.contains_key(&id) {
@@ -300,36 +304,36 @@ pub(super) fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, S
     Ok(ModelInfo { id: id.to_string(), name: model.name.clone() })
 }
 
-/// A part's blobs, and the member that has them; `None` where that is this node.
+/// A part's blobs, and the member that has them; `None` for this node.
 type Pulled = (Slices, Option<BlobSource>);
 
-/// What was pulled so far of each part.
+/// The result of each part that has been pulled so far.
 type Arrived = Vec<Option<Pulled>>;
 
-/// What a lane reports while it pulls.
+/// A lane's progress event.
 enum Report {
     Came(u64),
-    /// A member waits for the cloud.
+    /// A member is delaying a retry to the cloud.
     Waits {
         member: String,
         message: String,
     },
 }
 
-/// Who pulls parts: this node and members that help, each several at once.
+/// The download slots of this node and of helping members. Each lane pulls one part at a time.
 pub(super) struct Lanes {
     idle: Vec<Lane>,
-    /// Members that have not answered yet whether they help.
+    /// Pending handshakes with members.
     greetings: FuturesUnordered<BoxFuture<'static, (String, Greeted)>>,
-    /// What each node has since an earlier pull, for as long as a lane of it is there.
+    /// The parts that each node has from an earlier pull. An entry expires with the node's last lane.
     kept: Vec<Weak<BTreeSet<usize>>>,
-    /// The disk space of all nodes that take part; `None` if one has not said.
+    /// The total disk space of the participating nodes; `None` if one has not reported it.
     space_bytes: Option<u64>,
-    /// Why members do not help, or no longer.
+    /// The errors of nodes that refused or failed.
     faults: Vec<String>,
 }
 
-/// The lanes of a member, the parts that lie there, and its disk space.
+/// A member's lanes, the parts that it already has, and its disk space.
 type Greeted = Result<(Vec<Puller>, Vec<u32>, Option<u64>), String>;
 
 struct Lane {
@@ -347,7 +351,7 @@ enum Puller {
 }
 
 impl Lanes {
-    /// Asks the members that are there to help.
+    /// Asks the live members to help.
     async fn open(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>) -> Result<Self, String> {
         let kept = importer.pulled.kept(checkpoint).await.map_err(|error| error.to_string())?;
         let greetings = FuturesUnordered::new();
@@ -356,7 +360,7 @@ impl Lanes {
         lanes.add((0..PARTS_AT_ONCE).map(|_| Puller::Here(importer.pulled.clone())).collect(), kept);
         let is_cached = importer.pulled.takes_cached(checkpoint)
             && checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
-        // Other machines have other folders and other caches.
+        // Other machines cannot read this one's folders or cache.
         if checkpoint.location().folder().is_some() || is_cached || checkpoint.repository().is_offline() {
             return Ok(lanes);
         }
@@ -374,8 +378,8 @@ impl Lanes {
         Ok(lanes)
     }
 
-    /// Leaves slices for later, unless members help: each slices its parts while the next ones arrive, and later they would have
-    /// to be sent to one node first.
+    /// Defers slicing unless members help. Helpers slice each part while the next ones arrive, whereas deferred slicing
+    /// would first have to send all parts to one node.
     fn skip_slices_if_alone(&mut self) {
         for lane in self.idle.iter_mut().filter(|_| self.kept.len() == 1 && self.greetings.is_empty()) {
             if let Puller::Here(puller) = &mut lane.puller {
@@ -394,7 +398,7 @@ impl Lanes {
         }
     }
 
-    /// The lanes of one node.
+    /// Adds the lanes of one node.
     fn add(&mut self, pullers: Vec<Puller>, kept: Vec<u32>) {
         let kept = Arc::new(kept.into_iter().map(|index| index as usize).collect());
         self.kept.push(Arc::downgrade(&kept));
@@ -409,7 +413,7 @@ impl Lanes {
         }
     }
 
-    /// Whether some node that is there has this part.
+    /// Whether a participating node already has this part.
     fn lies_somewhere(&self, index: usize) -> bool {
         self.kept.iter().filter_map(Weak::upgrade).any(|kept| kept.contains(&index))
     }
@@ -436,8 +440,8 @@ impl Lanes {
         ))
     }
 
-    /// Whether the lane may take the part. Where members help, this node keeps room for what it has to get from them: the rest of the
-    /// trunk, and an expert to measure it.
+    /// Whether the lane has disk space for the part. If members help, this node reserves space for what it must fetch
+    /// from them: the rest of the trunk, and one expert for calibration.
     fn has_room(&self, lane: &Lane, checkpoint: &CloudCheckpoint, index: usize, pulled: &Arrived) -> bool {
         let Puller::Here(puller) = &lane.puller else { return true };
         let Some(room) = puller.room_bytes().filter(|_| self.kept.iter().filter_map(Weak::upgrade).count() > 1) else {
@@ -448,15 +452,15 @@ impl Lanes {
         let trunk = parts.clone().filter(|(index, part)| part.expert().is_none() && !is_here(*index));
         let trunk: u64 = trunk.map(|(_, part)| part.data_bytes()).sum();
         let expert = parts.filter(|(_, part)| part.expert().is_some()).map(|(_, part)| part.data_bytes()).max();
-        // Its slices have half of its bytes. Other lanes of this node may have begun as much.
+        // Slices add half of a part's size, and each of this node's lanes may be pulling as much.
         let part = checkpoint.parts()[index].data_bytes().max(expert.unwrap_or(0)) * 3 / 2 * PARTS_AT_ONCE as u64;
         room >= part + trunk + expert.unwrap_or(0)
     }
 
-    /// Pulls every part of the checkpoint. `progress` is told how many bytes have come, of how many.
+    /// Pulls every part of the checkpoint. `progress` gets the bytes received and the total.
     ///
     /// # Errors
-    /// In words, where no node is left that could go on.
+    /// No remaining node can pull the missing parts.
     async fn pull(
         &mut self,
         checkpoint: &Arc<CloudCheckpoint>,
@@ -473,7 +477,7 @@ impl Lanes {
         let mut waited = HashMap::<String, Instant>::new();
         let mut open: BTreeSet<usize> = (0..parts.len()).collect();
         loop {
-            // A lane that finds nothing to do may take over later from one that fails.
+            // An idle lane may take over later from one that fails.
             for lane in std::mem::take(&mut self.idle) {
                 match next_part(&open, &lane.kept, |index| self.lies_somewhere(index)) {
                     Some(index) if lane.kept.contains(&index) || self.has_room(&lane, checkpoint, index, &pulled) => {
@@ -525,13 +529,13 @@ impl Lanes {
     }
 }
 
-/// What a lane pulls next, of the parts that are `open`: one that its node has since an earlier pull, or else one that no node has.
+/// The next `open` part for a lane: one that its node has from an earlier pull, or else one that no node has.
 fn next_part(open: &BTreeSet<usize>, kept: &BTreeSet<usize>, elsewhere: impl Fn(usize) -> bool) -> Option<usize> {
     open.intersection(kept).next().or_else(|| open.iter().find(|index| !elsewhere(**index))).copied()
 }
 
 impl Lane {
-    /// Which member has what this lane pulls.
+    /// The member that stores this lane's parts; `None` for this node.
     fn holder(&self) -> Option<BlobSource> {
         match &self.puller {
             Puller::Here(_) => None,
@@ -591,7 +595,7 @@ async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, Str
     Ok(frame.map_err(|error| error.to_string())?.ok_or("it broke off")?)
 }
 
-/// Whether slices are as long as those of this part have to be, if it has any.
+/// Whether the slices, if any, have the lengths that the part's header implies.
 fn has_lengths_of(part: &Part, slices: &Slices) -> bool {
     match (&slices.base, &slices.refine, part_bytes(part)) {
         (Some(base), Some(refine), Ok(bytes)) => (base.bytes, refine.bytes) == (bytes.base, bytes.refine),
@@ -600,7 +604,8 @@ fn has_lengths_of(part: &Part, slices: &Slices) -> bool {
     }
 }
 
-/// Reads a chunk of some parts again: a member whose line or memory is bad must not decide what the model's weights are.
+/// Spot-checks a part against the cloud, so that a member with a faulty link or memory cannot define the model's
+/// weights.
 async fn check_sample(
     checkpoint: &CloudCheckpoint,
     part: &Part,

@@ -1,8 +1,8 @@
-//! One part of a checkpoint, from the cloud to this node's blobs.
+//! Downloads one part of a checkpoint into this node's blob store.
 //!
-//! Owns [`PartPuller`]. The exact blob comes first, each byte once; slices are made of what then lies here. Exact
-//! weights in the Hugging Face cache are referenced in place, as an import does. Invariant: a part that was pulled
-//! is noted after all its blobs are on the disk, and never pulled again by this node while they stay there.
+//! The exact blob is downloaded first, each byte once, and slices are derived from the local copy. Exact weights in the
+//! Hugging Face cache are referenced in place, as in an import. Invariant: a part is recorded only after all its blobs
+//! are on disk, and is not pulled again while they stay there.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -26,29 +26,29 @@ use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::mesh::disk::Disk;
 use coel_transfer::exact::ExactBlob;
 
-/// Parts that are sliced at once: requests are computed on the same cores.
+/// Maximum parts sliced concurrently. Requests run on the same cores.
 const SLICING_MAX: usize = 1;
 
-/// How long a piece may take that is being written, and how often that is looked at.
+/// Timeout and polling interval for a cancelled attempt to finish its last write.
 const PATIENCE: Duration = Duration::from_secs(2);
 const GLANCE: Duration = Duration::from_millis(10);
 
-/// Why a part was not pulled.
+/// An error in pulling a part.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// The cloud did not deliver it.
+    /// The download failed.
     #[error(transparent)]
     Cloud(#[from] Box<coel_cloud::Error>),
-    /// It cannot be kept.
+    /// The blob store failed.
     #[error(transparent)]
     Blob(#[from] BlobError),
     /// Its file cannot be written.
     #[error("{part} cannot be kept: {source}")]
     Write { part: PartKind, source: io::Error },
-    /// What came is not the part.
+    /// The downloaded data is not a valid part.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// Its weights cannot be what they should be.
+    /// Its weights are invalid.
     #[error("{part}: {source}")]
     Slice { part: PartKind, source: SliceError },
 }
@@ -83,10 +83,10 @@ impl PartPuller {
         self.blobs.track()
     }
 
-    /// The most that this node could keep of the parts that it has not finished.
+    /// The most disk space that this node could use for its unfinished parts.
     pub(super) async fn space_bytes(&self, checkpoint: &Arc<CloudCheckpoint>) -> u64 {
         let Some(disk) = self.shared_disk() else {
-            // Whatever is here may be this model's.
+            // With no other models, all stored blobs may belong to this one.
             return self.blobs.space_bytes(self.blobs.usage().used_bytes);
         };
         let (blobs, checkpoint) = (self.blobs.clone(), checkpoint.clone());
@@ -94,7 +94,7 @@ impl PartPuller {
         disk.space_bytes().await.saturating_add(run_blocking(begun).await)
     }
 
-    /// Bytes that may still be kept; `None` for no bound.
+    /// The remaining disk budget; `None` if unlimited.
     pub fn room_bytes(&self) -> Option<u64> {
         self.blobs.usage().room_bytes()
     }
@@ -125,10 +125,10 @@ impl PartPuller {
         .await
     }
 
-    /// Pulls a part; its blobs. `came` is told of bytes as they come.
+    /// Pulls a part and returns its blobs. `came` is called with the size of each piece received.
     ///
     /// # Errors
-    /// [`PullError`]; then the next attempt goes on behind the last chunk that came.
+    /// [`PullError`]. The next attempt resumes after the last complete chunk.
     pub async fn pull(
         &self,
         checkpoint: &Arc<CloudCheckpoint>,
@@ -157,7 +157,7 @@ impl PartPuller {
             came(bytes);
             return Ok(slices);
         }
-        // An attempt that was given up a moment ago may still be writing its last piece.
+        // A cancelled attempt may still be writing its last piece.
         let given_up = async {
             while self.blobs.is_written(&key) {
                 sleep(GLANCE).await;
@@ -235,7 +235,7 @@ impl CachedPart {
     }
 }
 
-/// Makes the slices of a part whose exact blob lies here, and notes them.
+/// Slices a part whose exact blob is local, and records its blobs.
 fn keep_sliced(
     blobs: &Blobs,
     kind: PartKind,
@@ -251,7 +251,7 @@ fn keep_sliced(
     Ok(kept.pop().expect("one part was kept"))
 }
 
-/// The slices of a part, made now; none where it can only be held exactly.
+/// Slices a part. Returns no slices if it can only be held at exact precision.
 fn slice(blobs: &Blobs, part: &Part, source: &(impl ReadAt + ?Sized), is_sliced: bool) -> Result<NewSlices, PullError> {
     let failed = |source| PullError::Slice { part: part.kind.clone(), source };
     if is_sliced && part_bytes(part).is_ok() {
@@ -259,7 +259,7 @@ fn slice(blobs: &Blobs, part: &Part, source: &(impl ReadAt + ?Sized), is_sliced:
         let [base, refine] = &mut made;
         match write_part(part, source, base, refine) {
             Ok(()) => return Ok(NewSlices::Made(made)),
-            // Weights beyond what slices express are rare and not damaged.
+            // Weights outside the range of the slice format are rare, but valid.
             Err(why @ SliceError::Range { .. }) => warn!(part = %part.kind, %why, "no slices of this part"),
             Err(error) => return Err(failed(error)),
         }
@@ -307,7 +307,7 @@ mod tests {
         let mut told = Vec::new();
         let slices = puller.pull(&checkpoint, largest, |bytes| told.push(bytes)).await.unwrap();
         assert_eq!((told[0], told.iter().sum::<u64>(), slices.exact.bytes), (chunk, whole, whole));
-        // The hub may have been about to send a little more the first time.
+        // The hub may have sent a little more for the first attempt after it was cancelled.
         let sent = hub.bytes_sent() - described - before;
         assert!((whole - chunk..whole - chunk / 2).contains(&sent), "{sent} bytes of {whole}");
     }

@@ -1,14 +1,14 @@
-//! Which parts that members pulled have a chunk compared with the cloud.
+//! Chooses the helpers' parts of which one chunk is compared with the cloud. Does no I/O.
 //!
-//! Owns [`SpotChecks`]. The invariant: however the draws fall, the checks of a pull read no more than a fixed share of the checkpoint, or one
-//! chunk. It reads nothing itself.
+//! Invariant: for any random outcome, a pull's checks read at most a fixed fraction of the checkpoint, or one chunk if
+//! that is more.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use coel_store::CHUNK_BYTES;
 use rand::Rng;
 
-/// One of so many parts is checked, and at most one of so many bytes.
+/// One in this many parts is checked, and at most one in this many bytes.
 const SAMPLED: u32 = 32;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -16,12 +16,12 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 pub(super) struct SpotChecks(AtomicU64);
 
 impl SpotChecks {
-    /// For a checkpoint of so many bytes.
+    /// The budget for a checkpoint of this size.
     pub fn of(bytes: u64) -> Self {
         Self((bytes / u64::from(SAMPLED)).max(CHUNK).into())
     }
 
-    /// Whether a part of so many bytes is checked.
+    /// Randomly decides whether to check a part of this size, and charges the budget if so.
     pub fn draw(&self, bytes: u64, rng: &mut impl Rng) -> bool {
         let spend = |left: u64| left.checked_sub(bytes.min(CHUNK));
         rng.random_ratio(1, SAMPLED) && self.0.fetch_update(Relaxed, Relaxed, spend).is_ok()

@@ -1,7 +1,7 @@
-//! What the node that pulls a model and a member that helps it say to each other. Pure.
+//! The protocol between the node that pulls a model and its helpers. Pure.
 //!
-//! The puller asks for one part after the other on a stream; the helper says how much has come, and at the end what the part's blobs
-//! are. Both find the same parts in the checkpoint's headers, so a part is named by its index.
+//! The puller requests one part at a time on each stream. The helper reports progress, and then the part's blobs. Both
+//! derive the same parts from the checkpoint's headers, so a part is identified by its index.
 
 use bytes::Bytes;
 use coel_cloud::Wait;
@@ -10,48 +10,47 @@ use coel_store::{Slices, cbor};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The version of this protocol; another one is refused by number.
+/// The protocol version. Other versions are refused.
 pub const VERSION: u32 = 1;
-/// Longest message: a part of 256 GB has 16 MB of hashes.
+/// Size limit of a message. A part of 256 GB has 16 MB of hashes.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Longest message of a wait that is shown.
+/// Size limit of a retry notice that is shown.
 const WAIT_BYTES_MAX: usize = 512;
 pub const PROTOCOL: Protocol = Protocol::new("/coel/pull/1", MESSAGE_BYTES_MAX as u32 + 64);
 
-/// What the puller asks.
+/// A request from the puller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub enum Ask {
-    /// Which parts of the checkpoint at this location lie there already?
+    /// Asks which parts of the checkpoint at this location the helper already has.
     Kept { version: u32, location: String },
     /// Pull this part.
     Part(u32),
 }
 
-/// What the helper answers.
+/// A reply from the helper.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub enum Answer {
     /// These parts were pulled before.
     Kept(Vec<u32>),
-    /// So many bytes more have come.
+    /// Bytes received since the last report.
     Came(u64),
-    /// The part's blobs lie there.
+    /// The part is stored as these blobs.
     Pulled(Slices),
-    /// It cannot help, or not any more.
+    /// The helper cannot take part, or has failed.
     Refused(String),
 }
 
-/// A message as a frame.
+/// Encodes a message as a frame.
 pub fn encode(message: &impl Serialize) -> Frame {
     Frame { header: Bytes::new(), payload: cbor::to_vec(message).expect("messages are plain data").into() }
 }
 
-/// [`Answer::Came`], and the message of a wait for the cloud if one has begun. That is in the frame's header, which earlier
-/// releases ignore.
+/// Encodes [`Answer::Came`]. A retry notice, if any, goes in the frame's header, which earlier releases ignore.
 pub(crate) fn encode_came(bytes: u64, wait: Option<String>) -> Frame {
     Frame { header: wait.unwrap_or_default().into(), ..encode(&Answer::Came(bytes)) }
 }
 
-/// [`Answer::Kept`], and the disk space that the helper has for the pull. That is in the frame's header too.
+/// Encodes [`Answer::Kept`], with the helper's disk space for the pull in the frame's header.
 pub(crate) fn encode_kept(kept: Vec<u32>, space_bytes: u64) -> Frame {
     Frame { header: space_bytes.to_be_bytes().to_vec().into(), ..encode(&Answer::Kept(kept)) }
 }
@@ -61,15 +60,15 @@ pub(crate) fn space_in(frame: &Frame) -> Option<u64> {
     Some(u64::from_be_bytes(frame.header[..].try_into().ok()?))
 }
 
-/// The message of the wait that a frame reports.
+/// The retry notice that a frame reports.
 pub(crate) fn wait_in(frame: &Frame) -> Option<&str> {
     std::str::from_utf8(&frame.header).ok().filter(|text| text.len() <= WAIT_BYTES_MAX && Wait::is_message(text))
 }
 
-/// The message in a frame.
+/// Decodes the message in a frame.
 ///
 /// # Errors
-/// In words, when it is none.
+/// The message is malformed.
 pub fn decode<T: DeserializeOwned>(frame: &Frame) -> Result<T, String> {
     cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(|error| format!("malformed message: {error}"))
 }
