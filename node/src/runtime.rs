@@ -65,10 +65,10 @@ use signals::{Stop, StopSignals};
 use wiring::{Node, wire_up};
 
 /// Time to wait for a port that another process holds, since that may be about to exit.
-const PORT_PATIENCE: Duration = Duration::from_secs(1);
+const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for a port after an in-process restart, while the old connections close. A QUIC handshake times out
 /// after 10 s.
-const OWN_PORT_PATIENCE: Duration = Duration::from_secs(15);
+const RESTART_PORT_TIMEOUT: Duration = Duration::from_secs(15);
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The way in which a node enters a mesh.
@@ -210,7 +210,7 @@ pub(crate) async fn run_until(
     let mut claim = original::claim(&identity);
     if claim.is_none() && Log::exists(&data) && Log::is_alone(&data).await.unwrap_or(false) {
         // The other process may be about to exit.
-        tokio::time::sleep(PORT_PATIENCE).await;
+        tokio::time::sleep(PORT_TIMEOUT).await;
         claim = original::claim(&identity);
         if claim.is_none() {
             return Err(RunError::Duplicate { data, peer: identity.peer_id() });
@@ -272,12 +272,12 @@ async fn run_once(
     signals: &mut Signals,
 ) -> Result<Ended, RunError> {
     let data = config.data.clone();
-    let port_patience = if kept.is_some() { OWN_PORT_PATIENCE } else { PORT_PATIENCE };
+    let port_timeout = if kept.is_some() { RESTART_PORT_TIMEOUT } else { PORT_TIMEOUT };
     let newcomer = matches!(origin, Origin::Join(_)) && !Log::exists(&data);
     let api = http::bind(config.api).await.map_err(|source| RunError::Api { address: config.api, source })?;
     let address = api[0].local_addr().map_err(io("HTTP"))?;
     let gossip = tokio::select! {
-        started = start_network(&config, identity, port_patience) => started?,
+        started = start_network(&config, identity, port_timeout) => started?,
         () = signals.received() => return Ok(Ended::Stopped),
     };
     original::wait_longer_if_copied(&data, &gossip);
@@ -333,8 +333,8 @@ async fn run_once(
 }
 
 /// Starts the network, once its ports are free. If only a UDP port stays in use, it starts without QUIC.
-async fn start_network(config: &NodeConfig, identity: Identity, port_patience: Duration) -> Result<Handle, RunError> {
-    let deadline = tokio::time::Instant::now() + port_patience;
+async fn start_network(config: &NodeConfig, identity: Identity, port_timeout: Duration) -> Result<Handle, RunError> {
+    let deadline = tokio::time::Instant::now() + port_timeout;
     let mut listen = config.listen.clone();
     let is_tcp = |address: &Multiaddr| address.protocol_stack().any(|name| name == "tcp");
     loop {

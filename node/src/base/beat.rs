@@ -21,7 +21,7 @@ const GATHER: Duration = Duration::from_millis(10);
 /// A process that uses less CPU time than this in a period is idle.
 const IDLE_BELOW: Duration = Duration::from_millis(15);
 
-static HEARD: Notify = Notify::const_new();
+static RAFT_CALL: Notify = Notify::const_new();
 /// Whether the worker is handling a tick of an idle node, and whether that tick has made a Raft call.
 static IS_IDLE_BEAT: AtomicBool = AtomicBool::new(false);
 static HAS_CALLED: AtomicBool = AtomicBool::new(false);
@@ -40,7 +40,7 @@ pub(super) fn gather_replies() {
 
 /// Reports that this node, a follower, has answered a Raft call.
 pub(crate) fn follow() {
-    HEARD.notify_one();
+    RAFT_CALL.notify_one();
 }
 
 /// Ticks until it is dropped. If it fails, each task uses a timer of its own.
@@ -53,10 +53,10 @@ pub(super) async fn run() -> io::Result<()> {
         IS_IDLE_BEAT.store(used < before + IDLE_BELOW, Relaxed);
         source.beat();
         let heartbeat = async {
-            HEARD.notified().await;
+            RAFT_CALL.notified().await;
             // While entries are being appended, many calls arrive in one period.
             while followed.elapsed() < PERIOD * 3 / 4 {
-                HEARD.notified().await;
+                RAFT_CALL.notified().await;
             }
             followed = Instant::now();
         };

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_fault_counts_and_stops_the_node() {
+    fn first_fatal_error_is_kept_and_stops_the_node() {
         let lifecycle = Lifecycle::default();
         assert!(!lifecycle.stopping().is_cancelled());
         lifecycle.fail("the disk is gone".into());

@@ -11,13 +11,13 @@ pub(crate) struct TrainingLoad(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    shares: Vec<Arc<Share>>,
+    shares: Vec<Arc<TrainingShare>>,
     spare_bytes: Option<u64>,
 }
 
 /// The resources of one stage or command.
 #[derive(Default)]
-pub(crate) struct Share {
+pub(crate) struct TrainingShare {
     pub host_bytes: u64,
     pub gpu_bytes: u64,
     /// The process of a `coel train` command, which computes the loss.
@@ -26,10 +26,10 @@ pub(crate) struct Share {
     pub evicted: CancellationToken,
 }
 
-/// Keeps a [`Share`] counted until it is dropped.
+/// Keeps a [`TrainingShare`] counted until it is dropped.
 pub(crate) struct Counted {
     load: TrainingLoad,
-    pub share: Arc<Share>,
+    pub share: Arc<TrainingShare>,
 }
 
 impl TrainingLoad {
@@ -37,7 +37,7 @@ impl TrainingLoad {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn count(&self, share: Share) -> Counted {
+    pub fn count(&self, share: TrainingShare) -> Counted {
         let share = Arc::new(share);
         self.state().shares.push(share.clone());
         Counted { load: self.clone(), share }
@@ -45,7 +45,7 @@ impl TrainingLoad {
 
     /// The memory that is reserved on the host and on GPUs.
     pub fn reserved_bytes(&self) -> (u64, u64) {
-        let add = |(host, gpu): (u64, u64), share: &Arc<Share>| {
+        let add = |(host, gpu): (u64, u64), share: &Arc<TrainingShare>| {
             (host.saturating_add(share.host_bytes), gpu.saturating_add(share.gpu_bytes))
         };
         self.state().shares.iter().fold((0, 0), add)
@@ -85,9 +85,9 @@ mod tests {
     #[test]
     fn stages_are_evicted_once_and_counted_until_they_are_dropped() {
         let load = TrainingLoad::default();
-        let _command = load.count(Share { process: Some(7), ..Share::default() });
+        let _command = load.count(TrainingShare { process: Some(7), ..TrainingShare::default() });
         assert!(!load.evict(), "a command alone has nothing to free, so serving has to respond");
-        let stage = load.count(Share { host_bytes: 5, gpu_bytes: 3, ..Share::default() });
+        let stage = load.count(TrainingShare { host_bytes: 5, gpu_bytes: 3, ..TrainingShare::default() });
         assert_eq!([load.evict(), load.evict(), stage.share.evicted.is_cancelled()], [true, false, true]);
         assert_eq!(load.reserved_bytes(), (5, 3));
         drop(stage);

@@ -10,7 +10,7 @@ use coel_store::{AttachedManifest, BlobEntry, BlobId, Blobs, Manifest, ModelDeta
 use super::registry::{ModelRegistry, held_manifest};
 
 /// Prefix of every encoded manifest: a CBOR map of five entries, and its first key.
-const MANIFEST_BEGINNING: &[u8] = b"\xa5\x66format";
+const MANIFEST_PREFIX: &[u8] = b"\xa5\x66format";
 
 /// The blobs of some models: their manifests, files, weights and adapters.
 #[derive(Debug, Clone, Default)]
@@ -126,7 +126,7 @@ pub(crate) struct OnDisk {
 pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
     let could_be = |(id, bytes): &(BlobId, u64)| {
         *bytes <= MANIFEST_BYTES_MAX as u64
-            && blobs.read_chunk(id, 0).is_ok_and(|first| first.starts_with(MANIFEST_BEGINNING))
+            && blobs.read_chunk(id, 0).is_ok_and(|first| first.starts_with(MANIFEST_PREFIX))
     };
     let found: BTreeMap<_, _> = blobs.list().unwrap_or_default().into_iter().filter(could_be).collect();
     let mut models = BTreeMap::new();
@@ -149,7 +149,7 @@ mod tests {
     use crate::catalog::inventory::ranges::tests::three_rungs;
 
     #[test]
-    fn a_range_is_no_leftover_before_or_after_its_hash_is_recorded() {
+    fn pending_and_recorded_ranges_count_as_used() {
         let mut used = UsedBlobs::default();
         used.add_ladder(Some(&three_rungs().1));
         let stays = |content: &str| used.may_have(&BlobId::of(content.as_bytes()), content.len() as u64);

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_import_says_how_far_it_is() {
+    fn progress_is_displayed_as_a_percentage() {
         let importing = |done, total| {
             let (source, what) = ("/models/a".to_owned(), "cutting weights, bytes".to_owned());
             ImportProgress { source, what, done, total }.to_string()
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_import_runs_at_a_time_and_the_same_directory_waits_for_its_turn() {
+    async fn concurrent_import_waits_for_the_same_source_and_fails_for_another() {
         let imports = Imports::default();
         let guard = imports.begin("/models/a", |_| ()).await.unwrap();
         guard.set("cutting weights, bytes", 1, 4);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_helps_says_how_much_it_has_pulled() {
+    async fn helper_reports_pulled_bytes() {
         let imports = Imports::default();
         let (one, two) = (imports.help("hf://a/b", 400), imports.help("hf://a/b", 400));
         one.came(60);

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_meshs_names_win() {
+    fn name_conflicts_keep_the_registered_name() {
         let (mut state, long) = (MeshState::default(), "é".repeat(NAME_BYTES_MAX / 2));
         for model in [imported(1, "a"), imported(2, "a"), imported(1, "b"), imported(3, &long), imported(4, &long)] {
             for update in model.updates(&state) {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn attachments_reach_a_registered_model_and_revive_no_removed_one() {
+    fn attachments_apply_only_to_a_registered_model() {
         let (mut state, mut later) = (MeshState::default(), Unregistered { is_attachment: true, ..imported(1, "a") });
         later.details.attached = Some(coel_store::AttachedManifest::new(ModelId([2; 32]), 9));
         (later.model.popularity, later.details.gate_energy) = (vec![vec![3]], vec![vec![1.0]]);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_still_names_its_model() {
+    fn damaged_file_still_identifies_its_model() {
         let (folder, model) = (tempfile::tempdir().unwrap(), imported(1, "a"));
         let data = folder.path();
         model.write(data).unwrap();

@@ -99,10 +99,10 @@ impl Pace {
 pub(crate) struct Work(Arc<watch::Sender<Tasks>>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Tasks(BTreeMap<u64, Counted>);
+pub(crate) struct Tasks(BTreeMap<u64, TaskState>);
 
 #[derive(Debug, Default)]
-struct Counted {
+struct TaskState {
     /// The latest report, and its time.
     step: Option<(Step, Instant)>,
     pace: Pace,
@@ -113,7 +113,7 @@ impl Work {
         let mut key = 0;
         self.0.send_if_modified(|Tasks(tasks)| {
             key = tasks.last_key_value().map_or(0, |(last, _)| last + 1);
-            tasks.insert(key, Counted::default());
+            tasks.insert(key, TaskState::default());
             false
         });
         Task { work: self.clone(), key, purpose }
@@ -146,9 +146,9 @@ impl Task {
             let (task, now) = (tasks.entry(self.key).or_default(), Instant::now());
             let left = task.pace.left(what, done, total, now);
             let step = Step { purpose: self.purpose.clone(), what: what.to_owned(), done, total, left };
-            let is_news = task.step.as_ref().is_none_or(|(before, _)| *before != step);
+            let is_changed = task.step.as_ref().is_none_or(|(before, _)| *before != step);
             task.step = Some((step, now));
-            is_news
+            is_changed
         });
     }
 }
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_left_follows_the_recent_rate_of_the_present_phase() {
+    fn estimate_follows_the_recent_rate_of_the_current_phase() {
         let (mut pace, start) = (Pace::default(), Instant::now());
         let mut left = |what, second, done| {
             pace.left(what, done, 10_000, start + Duration::from_secs(second)).map(|left| left.as_secs())
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_task_that_has_counted_is_shown_and_only_changes_are_told() {
+    fn task_is_visible_after_first_report_and_notifies_only_on_change() {
         let (work, purpose) = (Work::default(), Purpose::Load(ModelId([1; 32])));
         let (mut changes, task) = (work.changes(), work.begin(purpose.clone()));
         let mut seen = || {

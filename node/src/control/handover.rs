@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expert_that_is_still_being_fetched_keeps_the_node() {
+    fn handover_waits_for_an_expert_that_is_being_fetched() {
         let is_covered = |ready| {
             let hosts = [(NodeId(2), Replica { precision: Precision::Q4, ready })].into();
             let (replicas, trunk_ready) = ([(ExpertId::new(0, 0), hosts)].into(), [NodeId(2)].into());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_rung_is_no_copy_of_a_lower_one() {
+    fn higher_rung_does_not_cover_a_lower_one() {
         let ids = |names: &[&str]| names.iter().map(|name| BlobId::of(name.as_bytes())).collect();
         let here = ids(&["head", "0.0 low", "0.0 middle", "0.0 highest", "0.1 low"]);
         let last = last_copies(&ModelPart::all(&three_rungs().0), &here, &ids(&["0.0 highest", "0.1 low"]));

@@ -17,7 +17,7 @@ use crate::mesh::MeshView;
 /// Time limit for other nodes to take over, which may mean downloading all of this node's weights.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
 /// Time limit for draining running requests. Those that take longer are aborted with an error to their clients.
-const ANSWERS_DEADLINE: Duration = Duration::from_secs(60);
+const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The residency of the view's model, if that is loaded.
 pub(super) fn resident(view: &MeshView) -> Option<Resident> {
@@ -139,7 +139,7 @@ pub(super) async fn leave(handles: &CommandHandles, deployments: Option<&Deploym
     }
     // Drain before leaving: peers compute for this node's requests only while it is a member.
     handles.answers.close();
-    if timeout(ANSWERS_DEADLINE, handles.answers.idle()).await.is_err() {
+    if timeout(REQUEST_DRAIN_TIMEOUT, handles.answers.idle()).await.is_err() {
         warn!("leaving while requests are still running");
     }
     // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.

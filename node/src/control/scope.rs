@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_names_a_model_is_still_that_request() {
+    fn scoped_line_decodes_as_the_same_request() {
         let line = Scope::new(Path::new("data"), "tiny").line(Request::Status).unwrap();
         assert_eq!(line, b"{\"do\":\"status\",\"model\":\"tiny\"}\n");
         assert_eq!(serde_json::from_slice::<Request>(&line).unwrap(), Request::Status);

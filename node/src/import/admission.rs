@@ -22,13 +22,13 @@ const NEW_MODEL: ModelId = ModelId([0; 32]);
 
 /// A registered model.
 #[derive(Clone)]
-pub(super) struct Known {
+pub(super) struct KnownModel {
     /// For a ladder, only the registered file.
     pub meta: Arc<ModelMeta>,
     pub name: String,
 }
 
-impl Known {
+impl KnownModel {
     /// Whether the model has exactly these metadata files.
     pub fn has_files(&self, files: &Files) -> bool {
         let manifest = &self.meta.manifest;
@@ -40,13 +40,13 @@ impl Known {
 
 /// The context of an import: the checkpoint's name, and the registered models to compare it with.
 #[derive(Clone)]
-pub(super) struct Application {
+pub(super) struct ImportContext {
     /// The name that the user gave.
     pub asked: Option<String>,
     /// The name if it is a new model.
     pub called: String,
     /// The registered models, the one named `called` first.
-    pub known: Vec<Known>,
+    pub known: Vec<KnownModel>,
     /// Models whose manifest no member has any more. The checkpoint may restore one of them.
     pub lost: Vec<ModelId>,
     /// The ladder that a new model is registered with. The checkpoint is its lowest rung.
@@ -59,14 +59,16 @@ pub(super) struct Application {
     pub provenance: Provenance,
 }
 
-impl Application {
+impl ImportContext {
     pub async fn new(importer: &Importer, asked: Option<String>, called: String) -> Self {
         let (mut known, mut lost) = (Vec::new(), Vec::new());
         for (id, model) in importer.view.mesh().registrations() {
             let view = importer.view.for_model(id);
             match importer.registry.obtain(id, model, &view.blob_sources(&view.mesh(), id, None)).await {
-                Ok(meta) => known
-                    .push(Known { meta: importer.registry.registered(id).unwrap_or(meta), name: model.name.clone() }),
+                Ok(meta) => known.push(KnownModel {
+                    meta: importer.registry.registered(id).unwrap_or(meta),
+                    name: model.name.clone(),
+                }),
                 // A checkpoint that this release can read is another model.
                 Err(RegistryError::Unusable(_)) => {}
                 Err(error) => {
@@ -89,19 +91,19 @@ impl Application {
     }
 
     /// Whether the user may mean `model`. A different name asks for a new model, which only a full hash can rule out.
-    pub fn may_mean(&self, model: &Known) -> bool {
+    pub fn may_mean(&self, model: &KnownModel) -> bool {
         self.asked.as_ref().is_none_or(|name| *name == model.name)
     }
 
     /// The models that rungs may be added to: ladders first, and then the smallest.
-    pub fn extensible(&self, importer: &Importer) -> Vec<Known> {
+    pub fn extensible(&self, importer: &Importer) -> Vec<KnownModel> {
         let state = importer.view.mesh();
         let mut models: Vec<_> = self.known.iter().filter(|model| self.may_mean(model)).cloned().collect();
         // A float checkpoint keeps its slices.
         models.retain(|it| {
             it.meta.sizes.spec().quantization().is_some() || state.record(it.meta.id).details.ladder.is_some()
         });
-        models.sort_by_cached_key(|Known { meta, name }| {
+        models.sort_by_cached_key(|KnownModel { meta, name }| {
             let bytes: u64 = meta.manifest.slices().map(|slices| slices.exact.bytes).sum();
             (state.record(meta.id).details.ladder.is_none(), *name != self.called, bytes)
         });
@@ -109,7 +111,7 @@ impl Application {
     }
 
     /// Fails if the name is valid neither for one of the matching `candidates` nor for a new model.
-    pub fn check_name(&self, importer: &Importer, candidates: &[Known]) -> Result<(), String> {
+    pub fn check_name(&self, importer: &Importer, candidates: &[KnownModel]) -> Result<(), String> {
         if self.predecessor().is_some() {
             return Ok(());
         }

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_fetches_what_it_lacks_and_has_room_for_until_it_is_stopped() {
+    async fn peer_prefetches_missing_blobs_that_fit_until_stopped() {
         let lists = [vec![blob(1), blob(2)], vec![blob(9), blob(3)], vec![], vec![blob(4)]];
         let begun = download(stream::iter(lists), 10, |blob| (blob.bytes != 2).then(pending)).await;
         assert_eq!(begun, [blob(1).id, blob(3).id]);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_with_an_unsound_entry_is_refused() {
+    fn list_with_an_invalid_entry_is_rejected() {
         let decode = |blob: BlobEntry| decode_ahead(&cbor::to_vec(&vec![blob]).unwrap());
         assert_eq!([decode(blob(3)), decode(BlobEntry { bytes: u64::MAX, ..blob(3) })], [Some(vec![blob(3)]), None]);
     }

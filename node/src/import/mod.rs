@@ -49,7 +49,7 @@ use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Limits;
 use crate::mesh::disk::Disk;
 use crate::mesh::{MeshView, OwnOffer};
-use admission::Application;
+use admission::ImportContext;
 use ahead::Ahead;
 use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
@@ -57,7 +57,7 @@ use cut::{Cut, CutError};
 use files::{load_text, read_files};
 use ollama::OllamaModel;
 use pull::part::PartPuller;
-use registration::{Hashed, answer_to, register};
+use registration::{Hashed, add_source_alias, register};
 use turn::Turn;
 
 /// The work that an import completes before it registers the model.
@@ -165,11 +165,11 @@ pub(crate) async fn import_until(
     }
     // Ollama's name is only a default: several of its tags may have the same weights.
     let is_tag = ollama.as_ref().is_some_and(|model| model.has_name(&called));
-    let mut application = Application::new(importer, name.filter(|_| !is_tag), called.clone()).await;
-    application.ollama = ollama;
-    let model = import_checkpoint(importer, dir, application, until, &turn).await?;
+    let mut context = ImportContext::new(importer, name.filter(|_| !is_tag), called.clone()).await;
+    context.ollama = ollama;
+    let model = import_checkpoint(importer, dir, context, until, &turn).await?;
     if is_tag {
-        answer_to(importer, &model, &called).await;
+        add_source_alias(importer, &model, &called).await;
     }
     Ok(model)
 }
@@ -185,18 +185,18 @@ fn usable_path(path: &Path) -> Result<PathBuf, String> {
 async fn import_checkpoint(
     importer: &Importer,
     dir: PathBuf,
-    mut application: Application,
+    mut context: ImportContext,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
-    application.locate_path(importer, &dir);
+    context.locate_path(importer, &dir);
     // The closure holds the import lock until the blocking work ends, which is soon after this future is dropped.
     let mut progress = turn.progress();
     let (importing, _guard) = importer.guarded();
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir).map_err(|error| error.to_string())?;
-        let (hashed, ahead) = cut(&importing, &checkpoint, &application, &mut progress)?;
-        let mut assembled = hashed.assemble(&importing, &application, until, &mut progress)?;
+        let (hashed, ahead) = cut(&importing, &checkpoint, &context, &mut progress)?;
+        let mut assembled = hashed.assemble(&importing, &context, until, &mut progress)?;
         assembled.details.mtp = mtp::hash(&importing, &checkpoint);
         Ok::<_, String>((assembled, ahead))
     });
@@ -208,21 +208,21 @@ async fn import_checkpoint(
 fn cut(
     importer: &Importer,
     checkpoint: &Checkpoint,
-    application: &Application,
+    context: &ImportContext,
     progress: Progress<'_>,
 ) -> Result<(Hashed, Ahead), String> {
     let words = |error: CutError| error.to_string();
     let (files, cut) = (read_files(checkpoint)?, Cut::new(checkpoint, &importer.blobs).map_err(words)?);
     let mut candidates = Vec::new();
-    for model in application.known.iter().filter(|model| model.has_files(&files)) {
+    for model in context.known.iter().filter(|model| model.has_files(&files)) {
         candidates.extend(cut.could_be(&model.meta.manifest).map_err(words)?.then(|| model.clone()));
     }
     // Report tokenizer and name errors before the weights are read.
     let text = load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
-    application.check_name(importer, &candidates)?;
+    context.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();
     if candidates.is_empty() {
-        application.check_new(importer, checkpoint, true)?;
+        context.check_new(importer, checkpoint, true)?;
         ahead = Ahead::plan(importer, checkpoint, cut.parts());
     }
     let blobs = cut.run(&ahead, progress, &|| importer.stopping.is_cancelled()).map_err(words)?;

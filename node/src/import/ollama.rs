@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_leads_to_its_blob_or_to_the_cause() {
+    fn name_resolves_to_its_blob_or_a_specific_error() {
         let store = tempfile::tempdir().unwrap();
         let write = |name: &str, text: String| {
             let path = store.path().join(name);

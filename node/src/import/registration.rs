@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::admission::Application;
+use super::admission::ImportContext;
 use super::calibration::{calibrate, unmeasured};
 use super::files::{self, Files};
 use super::slices::{self, SliceBytes, check_room};
@@ -57,7 +57,7 @@ impl Hashed {
     pub fn assemble(
         self,
         importer: &Importer,
-        application: &Application,
+        context: &ImportContext,
         until: Until,
         progress: Progress<'_>,
     ) -> Result<Assembled, String> {
@@ -65,14 +65,14 @@ impl Hashed {
         let (blobs, state, source) = (&importer.blobs, importer.view.mesh(), manifest.source());
         let source_id = id_of(&source)?;
         // A ladder's rungs take the place of slices.
-        let ladder = application.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
+        let ladder = context.ladder.clone().filter(|_| !state.models.contains_key(&source_id));
         if ladder.is_some() || state.record(source_id).details.ladder.is_some() {
             manifest.clone_from(&source);
             announced.fill(None);
         }
-        let mut known = application.known.iter().map(|model| &model.meta);
+        let mut known = context.known.iter().map(|model| &model.meta);
         let same = known.find(|meta| meta.manifest.source().same_content(&source));
-        for meta in application.known.iter().map(|model| &model.meta) {
+        for meta in context.known.iter().map(|model| &model.meta) {
             // Entries of an older manifest are not valid in a new one.
             if meta.manifest.format == FORMAT || same.is_some_and(|same| same.id == meta.id) {
                 adopt_slices(blobs, &mut manifest, &announced, &meta.manifest);
@@ -80,11 +80,10 @@ impl Hashed {
         }
         let missing_bytes = slices::resume(blobs, &mut manifest, &announced);
         // Only its slices can show that this is a lost model of an earlier release.
-        let is_new =
-            application.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
+        let is_new = context.lost.is_empty() && same.is_none_or(|same| state.record(same.id).details.awaits_slices());
         let is_local = || source.slices().all(|slices| blobs.has(&slices.exact.id));
         // Peers keep only those of the old version's slices that the new manifest lists.
-        let old = application.predecessor().filter(|_| same.is_none());
+        let old = context.predecessor().filter(|_| same.is_none());
         let replaces_slices = old.is_some_and(|old| old.meta.manifest.slices().any(|slices| slices.base.is_some()));
         let slices_later = until == Until::Servable
             && !replaces_slices
@@ -136,13 +135,13 @@ impl Hashed {
             details.preparation = Some(Preparation::new(importer.view.node(), &announced).into());
         }
         (details.files, details.attached) = (files::extra(&files), (!is_own).then_some(stored));
-        (details.ladder, details.provenance) = (ladder, application.provenance_of(importer, own.id));
+        (details.ladder, details.provenance) = (ladder, context.provenance_of(importer, own.id));
         let registered = state.registration(own.id).map(|model| &model.name).or(old.map(|old| &old.name));
-        let name = application.asked.as_ref().or(registered).unwrap_or(&application.called).clone();
+        let name = context.asked.as_ref().or(registered).unwrap_or(&context.called).clone();
         let model = Model { name, manifest_bytes: own.bytes, ..measured };
         let meta = meta.sized_for(&model, &details);
         if old.is_some() {
-            application.check_replacement(importer, &meta.sizes)?;
+            context.check_replacement(importer, &meta.sizes)?;
         }
         Ok(Assembled { meta, model, details })
     }
@@ -179,7 +178,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
 }
 
 /// Adds `name`, by which the model was requested, as an alias unless it is in use.
-pub(super) async fn answer_to(importer: &Importer, model: &ModelInfo, name: &str) {
+pub(super) async fn add_source_alias(importer: &Importer, model: &ModelInfo, name: &str) {
     if name.eq_ignore_ascii_case(&model.name) || importer.view.mesh().find(name).is_some() {
         return;
     }

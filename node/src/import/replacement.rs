@@ -10,7 +10,7 @@ use coel_store::internal::{ModelRecord, Provenance};
 use coel_store::{BlobId, Bounds, ModelId, Segment, Wish};
 
 use super::Importer;
-use super::admission::{Application, Known};
+use super::admission::{ImportContext, KnownModel};
 use super::source::{canonical, default_name};
 use crate::budget::ModelSizes;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
@@ -46,7 +46,7 @@ fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
 }
 
 /// The file of each segment that this node has of the exact weights of `model`.
-fn files_of(importer: &Importer, model: &Known) -> impl Iterator<Item = PathBuf> {
+fn files_of(importer: &Importer, model: &KnownModel) -> impl Iterator<Item = PathBuf> {
     let blobs = model.meta.manifest.slices().map(|slices| importer.blobs.lies_in(&slices.exact));
     blobs.flatten().flatten().filter_map(|segment| match segment {
         Segment::File { path, .. } => Some(path),
@@ -75,7 +75,7 @@ fn shortage(importer: &Importer, old: ModelId, sizes: &ModelSizes, bounds: Bound
     mesh.can_hold(old, bounds).err()
 }
 
-impl Application {
+impl ImportContext {
     /// Records that the checkpoint is at `path`, and looks for the model that was imported from there.
     pub fn locate_path(&mut self, importer: &Importer, path: &Path) {
         // Ollama's store and the Hugging Face cache give the weights of each version another path.
@@ -84,7 +84,7 @@ impl Application {
         let path = canonical(&path).unwrap_or(path);
         let place = on_cached_branch(&path).unwrap_or_else(|| path.display().to_string());
         self.provenance.place = node_prefix(importer) + &place;
-        let has_default_name = |model: &Known| match &ollama {
+        let has_default_name = |model: &KnownModel| match &ollama {
             Some(ollama) => ollama.has_name(&model.name),
             // A ladder keeps its name when rungs are added.
             None => model.name.split("..").next() == default_name(&path).as_deref(),
@@ -109,7 +109,7 @@ impl Application {
         // Several tags lead to one file. The first that was pulled is its name, and the others are aliases.
         let state = importer.view.mesh();
         let aliased = state.find(self.provenance.place.trim_start_matches("hf://"));
-        let has_default_name = |model: &Known| {
+        let has_default_name = |model: &KnownModel| {
             let first = state
                 .record(model.meta.id)
                 .details
@@ -132,8 +132,8 @@ impl Application {
     fn find_predecessor(
         &mut self,
         importer: &Importer,
-        has_default_name: impl Fn(&Known) -> bool,
-        has_same_files: impl Fn(&Known, &ModelRecord) -> bool,
+        has_default_name: impl Fn(&KnownModel) -> bool,
+        has_same_files: impl Fn(&KnownModel, &ModelRecord) -> bool,
     ) {
         let state = importer.view.mesh();
         let found = self.known.iter().find(|model| {
@@ -146,7 +146,7 @@ impl Application {
     }
 
     /// Whether an alias of `old` pins that version: another Hub revision, or a tag that Ollama has not updated.
-    fn pins_version(&self, importer: &Importer, old: &Known, alias: &str) -> bool {
+    fn pins_version(&self, importer: &Importer, old: &KnownModel, alias: &str) -> bool {
         let revision_of = |text: &str| revision(&text.parse().ok()?);
         let tag = self.ollama.as_ref().and_then(|new| new.sibling(alias).filter(|tag| tag.file != new.file));
         revision_of(alias).is_some_and(|pinned| Some(pinned) != revision_of(&self.provenance.place))
@@ -156,7 +156,7 @@ impl Application {
     }
 
     /// The model that the checkpoint replaces if it has changed.
-    pub fn predecessor(&self) -> Option<&Known> {
+    pub fn predecessor(&self) -> Option<&KnownModel> {
         self.known.iter().find(|model| Some(model.meta.id) == self.provenance.replaces)
     }
 
@@ -186,7 +186,7 @@ impl Application {
     /// Refuses a new version that would break the predecessor's aliases, adapters, training, rungs or precision, or
     /// would not fit.
     pub fn check_replacement(&self, importer: &Importer, sizes: &ModelSizes) -> Result<(), String> {
-        let Some(known @ Known { meta, name }) = self.predecessor() else { return Ok(()) };
+        let Some(known @ KnownModel { meta, name }) = self.predecessor() else { return Ok(()) };
         let mesh = importer.view.model_inputs();
         let old = mesh.state.record(meta.id);
         let (adapters, bounds) = (&old.deployment.adapters, old.precision.bounds);

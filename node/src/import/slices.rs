@@ -110,7 +110,8 @@ pub(super) fn complete(
         let loan = workspace.obtain(&kind, &exact)?;
         done += exact.bytes;
         if loan.is_some() || !may_store {
-            if let Some([base, refine]) = write(&blobs, &kind, &exact, [Hashed::default(), Hashed::default()])? {
+            if let Some([base, refine]) = write(&blobs, &kind, &exact, [HashWriter::default(), HashWriter::default()])?
+            {
                 (slices.base, slices.refine) = (Some(base.0.finish()), Some(refine.0.finish()));
             }
             continue;
@@ -156,7 +157,7 @@ fn write<W: Write>(
     match written {
         Ok(()) => Ok(Some(out)),
         Err(why @ SliceError::Range { .. }) => {
-            warn!(part = %kind, %why, "no slices of this part");
+            warn!(part = %kind, %why, "cannot slice this part; keeping it exact only");
             Ok(None)
         }
         Err(error) => Err(failed(&error)),
@@ -164,9 +165,9 @@ fn write<W: Write>(
 }
 
 #[derive(Default)]
-struct Hashed(BlobHasher);
+struct HashWriter(BlobHasher);
 
-impl Write for Hashed {
+impl Write for HashWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.update(bytes);
         Ok(bytes.len())

@@ -203,7 +203,7 @@ mod tests {
     use crate::mesh::admission::formats;
 
     #[test]
-    fn facts_are_read_as_they_were_told_and_what_is_not_understood_says_nothing() {
+    fn advert_round_trips_and_garbage_is_rejected() {
         let offer =
             Offer { memory_bytes: 7, disk_bytes: Some(1 << 40), trunk: Some(Precision::Q4), ..Offer::default() };
         let log = Some((MeshId([1; 16]), NodeId(3), Progress::default()));

@@ -94,7 +94,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     let (mut is_idle, mut asked, mut asked_at) = (false, Vec::new(), Instant::now());
     loop {
         let models = deployments.all();
-        let Survey { usage, gpus, budgets } = survey(limits, &models, cpu_threads);
+        let NodeUsage { usage, gpus, budgets } = node_usage(limits, &models, cpu_threads);
         let budget_bytes = usage.host_budget_bytes.saturating_add(usage.gpu_budget_bytes);
         let on_gpus: Vec<_> = gpus.iter().map(|(device, usage)| (*device, usage.gpu_bytes)).collect();
         let headroom;
@@ -137,7 +137,7 @@ fn is_computing(model: &Deployment) -> bool {
 }
 
 /// The budgets and ledgers of all models.
-struct Survey {
+struct NodeUsage {
     /// The sum over all devices.
     usage: Usage,
     /// The usage of each GPU that an engine runs on.
@@ -146,7 +146,7 @@ struct Survey {
     budgets: Vec<Option<u64>>,
 }
 
-fn survey(whole: Limits, models: &[Deployment], cpu_threads: usize) -> Survey {
+fn node_usage(whole: Limits, models: &[Deployment], cpu_threads: usize) -> NodeUsage {
     let (mut all, mut gpus, mut budgets) = (Usage::new(0, 0, 0), Vec::<(Device, Usage)>::new(), Vec::new());
     for model in models {
         let devices = model.loaded.in_use();
@@ -172,7 +172,7 @@ fn survey(whole: Limits, models: &[Deployment], cpu_threads: usize) -> Survey {
         // This includes weights that are being loaded.
         all.host_bytes = models.iter().map(|model| model.loaded.ledger_bytes()).sum();
     }
-    Survey { usage: all, gpus, budgets }
+    NodeUsage { usage: all, gpus, budgets }
 }
 
 fn sum(one: Usage, other: Usage, cpu_threads: usize) -> Usage {

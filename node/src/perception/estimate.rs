@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn exhausted_memory_is_critical_at_once_and_asks_for_a_quarter_or_the_overdraft() {
+    fn exhausted_memory_is_critical_at_once_and_releases_at_least_a_quarter() {
         let (mut estimator, usage) = (Estimator::default(), Usage::new(16 * GIB, 16 * GIB, 1));
         let mut sample = |used| percent(estimator.observe(&memories(&[(24 * GIB, used)]), usage));
         let used = [20 * GIB, 20 * GIB, 24 * GIB - 100 * MIB, 31 * GIB];

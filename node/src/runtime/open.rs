@@ -93,7 +93,7 @@ pub(super) async fn open_log(
                             "no member that this node knows can vouch for the invite's issuer; joining with an empty log"
                         );
                         log.shutdown().await;
-                        orphan::mark(data).map_err(io("the note of a join"))?;
+                        orphan::mark(data).map_err(io("the join record"))?;
                         return Box::pin(open_log(config, Origin::Join(invite), gossip, data)).await;
                     }
                     log
@@ -118,11 +118,11 @@ pub(super) async fn open_log(
                     }
                     welcome::write(data, &admitted.members).map_err(io("the members of the mesh"))?;
                     let note = Readmitted { node: admitted.node, mesh: invite.mesh };
-                    write_joining(data, note).map_err(io("the note of a join"))?;
+                    write_joining(data, note).map_err(io("the join record"))?;
                     welcome::admit(gossip, &admitted.members);
                     let members = welcome::peers(&admitted.members);
                     let log = Log::join(data, admitted.node, invite.mesh, members, transport, timing).await?;
-                    remove_note(&joining_path(data)).map_err(io("the note of a join"))?;
+                    remove_note(&joining_path(data)).map_err(io("the join record"))?;
                     log
                 }
             }
@@ -176,11 +176,11 @@ async fn open_existing(
                 Log::join(data, node, mesh, welcome::peers(&members), transport, timing).await?
             }
         };
-        Readmitted::done(data).map_err(io("the note of who this node has become"))?;
+        Readmitted::done(data).map_err(io("the readmission record"))?;
         return Ok(log);
     }
     let log = Log::open(data, transport, timing).await?;
-    remove_note(&joining_path(data)).map_err(io("the note of a join"))?;
+    remove_note(&joining_path(data)).map_err(io("the join record"))?;
     let (state, node) = (mesh_state(&log).borrow().clone(), log.node_id());
     let own = ids::peer_key(gossip.local_peer_id());
     let admitted = state.members.contains_key(&node);

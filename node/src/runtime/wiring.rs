@@ -38,7 +38,7 @@ use coel_transfer::fetch::Fetcher;
 use coel_transfer::serve::FindSlice;
 
 /// Capacity of the queue of damaged blobs awaiting repair.
-const COMPLAINTS_MAX: usize = 64;
+const DAMAGE_REPORTS_MAX: usize = 64;
 
 /// The resources from which a node's tasks are built.
 pub(super) struct Node {
@@ -170,7 +170,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let dashboard = Dashboard::default();
     let puller = config.api_pull.then(|| ApiPuller { importer: importer.clone() });
     let generator = NodeService::new(deployments.clone(), dashboard.clone(), limits.memory_bytes, puller);
-    let (complain, damaged) = mpsc::channel(COMPLAINTS_MAX);
+    let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
     let commands = CommandHandles {
         complain,
         measurements: deployments.placeholder().measurements(),

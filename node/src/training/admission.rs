@@ -9,7 +9,7 @@ use crate::config::Size;
 
 /// The limits on training memory on one node.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
+pub(super) struct MemoryBounds {
     /// The command's `--memory`.
     pub command: Option<u64>,
     /// The node's `--train-memory`.
@@ -27,7 +27,7 @@ pub(super) struct Grant {
     bound: &'static str,
 }
 
-impl Bounds {
+impl MemoryBounds {
     /// The share of each of a run's `stages` on this node.
     pub fn grant(self, stages: u16) -> Grant {
         // Without a limit, half is left for the command, the page cache and other programs.
@@ -106,9 +106,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tightest_bound_decides_and_is_named() {
+    fn grant_uses_and_names_the_tightest_bound() {
         let grant = |command, setting, gpu, stages| {
-            let Grant { bytes, bound } = Bounds { command, setting, spare: 100, gpu }.grant(stages);
+            let Grant { bytes, bound } = MemoryBounds { command, setting, spare: 100, gpu }.grant(stages);
             (bytes, bound.split(';').next().unwrap())
         };
         assert_eq!(grant(None, None, None, 1), (50, "half of the machine's free memory"));

@@ -19,7 +19,7 @@ use super::wire::{self, Capacity, Fault, HEARTBEAT, HELLO_BYTES_MAX, Hello, Job,
 use super::{ModelTraining, Training};
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::base::training::Share;
+use crate::base::training::TrainingShare;
 use crate::catalog::registry::text_files;
 use crate::deployment::hosting::on_disk::DiskProgress;
 use crate::deployment::{ModelState, stages};
@@ -39,7 +39,7 @@ pub(crate) enum Ask {
     Model,
     /// The same for the model with this name, id or alias.
     NamedModel(String),
-    /// The replies are `Result<Plan, String>`: any number of reasons for waiting, then a [`Plan`].
+    /// The replies are `Result<TrainingPlan, String>`: any number of reasons for waiting, then a [`TrainingPlan`].
     Plan(Job),
     /// The reply is the length of each blob of a part of the trunk, then their verified bytes in any number of messages.
     Trunk { model: ModelId, name: String, precision: Precision },
@@ -58,7 +58,7 @@ pub(crate) struct ModelFiles {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub(crate) struct TrainingPlan {
     /// Each stage's node, by id and name, in layer order.
     pub stages: Vec<(NodeId, String, Open)>,
     pub embedding: Precision,
@@ -70,7 +70,8 @@ pub(crate) struct Plan {
 impl Training {
     /// Serves one connection of the command with this process id, until the command closes it or the node stops.
     pub async fn assist(&self, mut link: Link, process: Option<u32>) {
-        let _counted = process.map(|process| self.load.count(Share { process: Some(process), ..Share::default() }));
+        let _counted = process
+            .map(|process| self.load.count(TrainingShare { process: Some(process), ..TrainingShare::default() }));
         let serve = async {
             let served = self.answer(&mut link).await;
             link.finish(served).await;
@@ -190,7 +191,7 @@ impl ModelTraining<'_> {
                 return Err(Fault::Failed(format!("after waiting {} s: {why}", ROUTE_WAIT.as_secs())));
             }
             if start.elapsed() >= QUIET_WAIT && told.replace(why.clone()).as_ref() != Some(&why) {
-                link.send_message(wire::encode(&Err::<Plan, _>(why))).await?;
+                link.send_message(wire::encode(&Err::<TrainingPlan, _>(why))).await?;
             }
             link.send(&Packet::Alive).await?;
             sleep(RETRY).await;
@@ -208,7 +209,7 @@ impl ModelTraining<'_> {
         };
         let capacity = timeout(PROBE_TIMEOUT, ask).await.map_err(|_| Fault::Lost("it does not respond".into()))??;
         let is_whole = capacity.missing_bytes.len() == usize::from(layers);
-        if is_whole { Ok(capacity) } else { Err(Fault::invalid("it describes another number of layers")) }
+        if is_whole { Ok(capacity) } else { Err(Fault::invalid("wrong number of layers")) }
     }
 
     /// Fails while the model waits for a load, or for the experts whose precisions a run follows.
@@ -227,7 +228,7 @@ impl ModelTraining<'_> {
     }
 
     /// Probes the nodes that run layers, and divides the model among those that accept.
-    async fn plan(&self, job: Job) -> Result<Plan, Fault> {
+    async fn plan(&self, job: Job) -> Result<TrainingPlan, Fault> {
         let view = &self.node.view;
         self.check_loaded().await?;
         self.meta()?;
@@ -271,7 +272,7 @@ impl ModelTraining<'_> {
             let stages_here = ranges.iter().filter(|(other, _)| other == node).count() as u16;
             (*node, labels.of(*node), Open { job, layers: layers.clone(), stages_here })
         };
-        Ok(Plan { stages: ranges.iter().map(stage).collect(), embedding, head, nice: self.nice() })
+        Ok(TrainingPlan { stages: ranges.iter().map(stage).collect(), embedding, head, nice: self.nice() })
     }
 
     /// The cheapest route through the stages that `takes` accepts, given their node and whether they are usable now.

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_lasts_until_serving_ends_the_stage_ends_or_the_limit() {
+    fn pause_ends_on_idle_close_or_timeout() {
         let ends: [(fn(&Gate), _); 2] = [(|gate| gate.set_serving(false), true), (Gate::close, false)];
         for (end, goes_on) in ends {
             let (gate, limit, start) = (Gate::default(), Duration::from_millis(20), Instant::now());

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tracing::info;
 
-use super::admission::{Bounds, Grant};
+use super::admission::{Grant, MemoryBounds};
 use super::gate::Gate;
 use super::link::Link;
 use super::weights::{self, StoredPart};
@@ -24,7 +24,7 @@ use super::wire::{self, Capacity, Fault, HELLO_BYTES_MAX, Hello, Job, Open, Pack
 use super::{ModelTraining, Training};
 use crate::base::metrics::Metrics;
 use crate::base::system::{run_blocking, trim_heap};
-use crate::base::training::{Counted, Share};
+use crate::base::training::{Counted, TrainingShare};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::deployment::hosting::LoadProgress;
@@ -142,8 +142,11 @@ impl ModelTraining<'_> {
         let pinned = with_progress(link, &progress, fetch).await?;
 
         let is_gpu = matches!(device, Device::Cuda(_));
-        let share =
-            Share { host_bytes: grant.bytes, gpu_bytes: if is_gpu { grant.bytes } else { 0 }, ..Share::default() };
+        let share = TrainingShare {
+            host_bytes: grant.bytes,
+            gpu_bytes: if is_gpu { grant.bytes } else { 0 },
+            ..TrainingShare::default()
+        };
         let evicted = share.evicted.clone();
         let metrics = self.node.metrics.clone();
         let source =
@@ -194,7 +197,7 @@ impl ModelTraining<'_> {
         });
         let gpu = run_blocking(move || device::memory(EngineDevice::Cuda(cuda?))).await;
         let unmeasured = || coel_model::system::memory_bytes().saturating_sub(self.all.deployments.ledger_bytes());
-        let bounds = Bounds {
+        let bounds = MemoryBounds {
             command: open.job.memory_bytes,
             setting: self.all.memory_bytes,
             spare: self.all.load.spare_bytes().unwrap_or_else(unmeasured),

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_ends_when_the_other_side_has_gone() {
+    async fn work_is_cancelled_on_disconnect() {
         let (mut host, command) = pair().await;
         drop(command);
         let ended = host.during(std::future::pending::<Result<(), _>>(), || Packet::Alive).await;

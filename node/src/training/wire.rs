@@ -119,13 +119,13 @@ impl Packet {
     /// Decodes the length prefix of [`to_bytes`](Self::to_bytes).
     pub fn length(prefix: [u8; 4]) -> Result<usize, Fault> {
         let length = u32::from_le_bytes(prefix) as usize;
-        if (2..=FRAME_BYTES_MAX).contains(&length) { Ok(length) } else { Err(Fault::invalid("a frame's length")) }
+        if (2..=FRAME_BYTES_MAX).contains(&length) { Ok(length) } else { Err(Fault::invalid("bad frame length")) }
     }
 
     /// Decodes the bytes after the length prefix.
     pub fn from_body(body: Bytes) -> Result<Self, Fault> {
         let end = body.first_chunk().map(|length| 2 + usize::from(u16::from_le_bytes(*length)));
-        let end = end.filter(|end| *end <= body.len()).ok_or_else(|| Fault::invalid("a header's length"))?;
+        let end = end.filter(|end| *end <= body.len()).ok_or_else(|| Fault::invalid("bad header length"))?;
         Self::from_frame(Frame::new(body.slice(2..end), body.slice(end..)))
     }
 }
@@ -150,7 +150,7 @@ impl Assembler {
             return Err(Fault::Failed(format!("a message of {total} bytes exceeds the memory limit of {max} bytes")));
         }
         if *self.total.get_or_insert(total) != total || (piece.is_empty() && rest > 0) {
-            return Err(Fault::invalid("its pieces do not add up"));
+            return Err(Fault::invalid("inconsistent chunk lengths"));
         }
         self.bytes.extend_from_slice(piece);
         Ok((rest == 0).then(|| std::mem::take(&mut self.bytes)))

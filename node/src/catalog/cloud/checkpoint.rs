@@ -130,7 +130,7 @@ impl CloudCheckpoint {
         let hint = if repository.is_offline() { " (HF_HUB_OFFLINE is set, so only cached files count)" } else { "" };
         let malformed = |error: LoadError| CloudError::Checkpoint {
             location: location.to_string(),
-            why: in_the_cloud(&error, folder) + hint,
+            why: without_local_path(&error, folder) + hint,
         };
         let mut wanted: Vec<&str> = bytes.keys().copied().filter(|name| gguf.is_none() && wanted(name)).collect();
         // An unsupported model is refused after this one file.
@@ -261,7 +261,7 @@ impl CloudCheckpoint {
             }
             is_same = one.split_to(common) == other.split_to(common);
         }
-        let why = in_the_cloud(&self.checkpoint.untied(), self.checkpoint.dir());
+        let why = without_local_path(&self.checkpoint.untied(), self.checkpoint.dir());
         Err(CloudError::Checkpoint { location: self.location().to_string(), why })
     }
 
@@ -278,7 +278,7 @@ impl CloudCheckpoint {
         }
         let stored = constants.moved(|name, hole| Ok(fetched.remove(name).map_or_else(|| hole.clone(), Into::into)));
         stored.and_then(|stored| check_hash_constants(&self.checkpoint, &stored)).map_err(|error| {
-            let why = in_the_cloud(&error, self.checkpoint.dir());
+            let why = without_local_path(&error, self.checkpoint.dir());
             CloudError::Checkpoint { location: self.location.to_string(), why }
         })
     }
@@ -336,7 +336,7 @@ impl CloudCheckpoint {
 }
 
 /// Formats a header error without the temporary `folder`, since the user knows only the remote location.
-fn in_the_cloud(error: &LoadError, folder: &Path) -> String {
+fn without_local_path(error: &LoadError, folder: &Path) -> String {
     let folder = folder.display().to_string();
     error.to_string().replace(&format!("{folder}/"), "").replace(&folder, "it")
 }
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_checkpoint_in_the_cloud_has_the_parts_of_the_one_on_disk_and_costs_its_headers() {
+    async fn remote_checkpoint_matches_local_and_reads_only_headers() {
         let (hub, dir) = (Hub::start("coel/tiny", fixture()).await.unwrap(), tempfile::tempdir().unwrap());
         let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
         let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_is_known_again_as_long_as_its_file_is_the_same() {
+    async fn part_keys_are_stable_until_the_file_changes() {
         let (served, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         for file in std::fs::read_dir(fixture()).unwrap().flatten().filter(|file| file.path().is_file()) {
             std::fs::copy(file.path(), served.path().join(file.file_name())).unwrap();
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_odd_in_a_folder_is_odd_in_the_cloud() {
+    async fn tied_head_index_and_lfs_pointer_are_handled_as_in_a_folder() {
         let (served, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         for file in std::fs::read_dir(fixture()).unwrap().flatten().filter(|file| file.path().is_file()) {
             std::fs::copy(file.path(), served.path().join(file.file_name())).unwrap();
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_of_links_is_read_through_them() {
+    async fn symlinked_snapshot_is_readable() {
         let dir = tempfile::tempdir().unwrap();
         let snapshot = dir.path().join("models--coel--tiny/snapshots/0123abcd");
         std::fs::create_dir_all(&snapshot).unwrap();
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn tensors_that_lie_side_by_side_are_read_in_one_piece() {
+    fn adjacent_tensors_are_read_in_one_piece() {
         let part = parts(&Checkpoint::open(&fixture()).unwrap()).pop().unwrap();
         let end = part.header().len() as u64 + part.data_bytes();
         let all = pieces(&part, 0..end);

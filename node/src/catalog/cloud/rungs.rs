@@ -12,7 +12,7 @@ use super::CloudModels;
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
 
 /// Time for which an access denial is cached. Otherwise each expert would cost a rate-limited request.
-const REFUSAL_AGE: Duration = Duration::from_secs(10);
+const DENIAL_TTL: Duration = Duration::from_secs(10);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -36,7 +36,7 @@ impl CloudModels {
 
     /// Like [`Self::open`], but reads no weights along with the header, because a peer may have them.
     pub(crate) async fn open_rung(&self, rung: &Location) -> Result<Arc<CloudCheckpoint>, String> {
-        if let Some((_, why)) = lock(&self.client.refusals).get(rung).filter(|(at, _)| at.elapsed() < REFUSAL_AGE) {
+        if let Some((_, why)) = lock(&self.client.refusals).get(rung).filter(|(at, _)| at.elapsed() < DENIAL_TTL) {
             return Err(why.clone());
         }
         self.open_by(rung, HeaderRead::Exact).await.map_err(|error| match error {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_rung_opens_with_the_token_of_its_pull_and_costs_only_its_header() {
+    async fn rung_uses_its_pull_token_and_reads_only_its_header() {
         let served = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf");
         let (hub, dir) = (Hub::start("coel/tiny", &served).await.unwrap(), tempfile::tempdir().unwrap());
         hub.require_token("command");

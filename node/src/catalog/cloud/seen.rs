@@ -17,7 +17,7 @@ pub fn changed(folder: &Path, location: &str, states: &BTreeMap<String, String>)
         let written = std::fs::create_dir_all(folder)
             .and_then(|()| replace_file(&note, &serde_json::to_vec(states).map_err(std::io::Error::other)?));
         if let Err(error) = written {
-            tracing::debug!(%error, "what was seen in the cloud cannot be noted");
+            tracing::debug!(%error, "cannot record the versions of the remote files");
         }
     }
     let is_other = |(name, state): &(&String, &String)| before.get(*name).is_some_and(|before| before != *state);
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changed_since_the_last_time_is_named_once() {
+    fn changed_file_is_reported_once() {
         let dir = tempfile::tempdir().unwrap();
         let states = |one: &str, two: &str| [("one", one), ("two", two)].map(|(a, b)| (a.into(), b.into())).into();
         let seen = |location, one, two| changed(&dir.path().join("seen"), location, &states(one, two));

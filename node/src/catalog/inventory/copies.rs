@@ -179,7 +179,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_copy_is_where_a_node_serves_it_lists_it_or_has_the_whole_model() {
+    fn copies_include_served_listed_and_complete_models() {
         let (manifest, placement) = (manifest(), placement());
         let mut copies = Copies {
             model: MODEL,
@@ -204,7 +204,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_cheapest_way_is_taken_and_its_cost_known() {
+    fn cheapest_source_is_chosen_with_its_cost() {
         let (manifest, placement) = (manifest(), placement());
         let mut copies = Copies {
             model: MODEL,

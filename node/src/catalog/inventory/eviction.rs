@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn last_copies_files_and_what_a_loaded_model_is_assigned_stay() {
+    fn last_copies_files_and_assigned_parts_are_not_evicted() {
         let manifest = manifest();
         let loaded = [tenant(&manifest, &["0.0"], 0)];
         assert_eq!(going(&loaded, &[]), [""; 0]);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_blob_goes_only_if_every_model_allows_it_and_by_its_latest_use() {
+    fn shared_blob_is_evicted_by_latest_use_if_all_models_allow() {
         let (whole, mut part) = (manifest(), manifest());
         part.experts.retain(|expert, _| expert.layer == 0);
         let tenants = [tenant(&whole, &[], 3), tenant(&part, &["0.0"], 4)];
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ladder_gives_up_cloud_ranges_but_no_last_copy_of_its_lowest_rung() {
+    fn ladder_evicts_cloud_ranges_but_keeps_last_copy_of_lowest_rung() {
         let (manifest, ladder) = three_rungs();
         let mut own = Tenant { ladder: Some(&ladder), ..tenant(&manifest, &[], 0) };
         own.needed.add_experts([("0.0".parse().unwrap(), Precision::Exact)]);

@@ -297,14 +297,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_blob_of_the_manifest_is_of_some_part() {
+    fn parts_cover_every_blob_of_the_manifest() {
         let manifest = manifest();
         let parts: Vec<_> = ModelPart::all(&manifest).into_iter().flat_map(|part| part.blobs).collect();
         assert!(manifest.blobs().eq(parts.into_iter().map(|(_, blob)| blob)));
     }
 
     #[test]
-    fn what_is_placed_is_wanted_as_it_is_placed_unless_something_else_is_said() {
+    fn selection_defaults_to_the_assigned_precision() {
         let placed = ["config.json:exact", "layer.0:base", "layer.1:base", "head:exact", "0.1:base+refine"];
         assert_eq!(chosen(&Selection::Placed, None), placed);
         let one = Selection::These { experts: vec!["0.1".parse().unwrap(), "1.0".parse().unwrap()], layers: vec![] };
@@ -320,7 +320,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_the_model_does_not_have_is_refused_by_name() {
+    fn unknown_expert_or_layer_is_named_in_the_error() {
         let (manifest, assigned) = (manifest(), assigned(&[], Precision::Q4));
         let refused = |selection: Selection| selection.choose(&manifest, &assigned, None).unwrap_err();
         let expert = refused(Selection::These { experts: vec!["1.2".parse().unwrap()], layers: vec![] });

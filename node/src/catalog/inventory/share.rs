@@ -104,7 +104,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_stage_holds_its_layers_and_its_end_of_the_model() {
+    fn stage_holds_its_layers_and_the_embeddings_or_head() {
         use Precision::{Exact, Q4};
         assert_eq!(slices(false, &[]), [""; 0]);
         assert_eq!(slices(false, &[(0..1, Q4)]), ["embeddings base", "layer.0 base"]);

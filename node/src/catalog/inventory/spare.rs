@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_needed_here_and_last_copies_stay() {
+    fn needed_blobs_and_last_copies_are_kept() {
         // Node 2 serves 0.0 at Q4; nobody else has 0.0's refine slice or the exact trunk.
         assert_eq!(dropped(|_, _| (), 0), ["another model's", "1.1 exact", "0.0 base"]);
         assert_eq!(dropped(|disk, _| disk.importing = true, 0), ["1.1 exact", "0.0 base"]);
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn trunk_parts_of_other_stages_go_only_once_those_run() {
+    fn trunk_parts_of_other_stages_are_kept_until_those_run() {
         let (manifest, placement) = (manifest(), placement());
         let share = |layers, trunk| {
             let mut share = Share::files(&manifest);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_goes_than_has_to() {
+    fn deletion_stops_at_keep_bytes() {
         let all: u64 = FILES.iter().map(|name| name.len() as u64).sum();
         assert_eq!(dropped(|_, _| (), all), Vec::<String>::new());
         assert_eq!(dropped(|_, _| (), all - 1), ["another model's"]);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_not_come_whole_is_no_copy() {
+    fn partial_download_is_not_a_last_copy() {
         let begun = |_: &mut Disk<'_>, files: &mut Vec<WeightFile>| {
             files.retain(|file| [id("0.0 refine"), id("1.0 exact")].contains(&file.id));
             files.iter_mut().for_each(|file| file.is_whole = false);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_rung_stays_beside_a_higher_one() {
+    fn lowest_rung_is_kept_as_a_fallback() {
         let (manifest, _) = three_rungs();
         let others = others(&manifest, &["0.0 low", "0.1 highest", "1.0 low"]);
         let copies = Copies { model: MODEL, placement: None, others, cloud: true };

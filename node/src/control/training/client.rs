@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use super::TAG;
 use crate::base::ids;
 use crate::control::{ControlError, NodeFile, Reply, Scope};
-use crate::training::entry::{Ask, ModelFiles, Plan};
+use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
 
@@ -112,7 +112,7 @@ impl Mesh {
     fn try_open(&self, job: Job, progress: Progress<'_>) -> anyhow::Result<MeshRoute> {
         let mut connection = Connection::open(&self.data, &Ask::Plan(job))?;
         let plan = loop {
-            match connection.recv_value::<Result<Plan, String>>(&mut |_, _| ())? {
+            match connection.recv_value::<Result<TrainingPlan, String>>(&mut |_, _| ())? {
                 Ok(plan) => break plan,
                 Err(why) => tracing::warn!("waiting for the mesh: {}", single_line(&why)),
             }

@@ -14,11 +14,11 @@ use crate::catalog::inventory::parts::ModelPart;
 use crate::deployment::hosting::make_slices;
 
 /// Verification results that are recorded in one write.
-const NOTES: usize = 64;
+const RESULTS_PER_WRITE: usize = 64;
 
 /// A blob's role in a model.
 #[derive(Clone, Copy)]
-enum Use<'a> {
+enum BlobRole<'a> {
     Part(&'a ModelPart<'a>, Slice, &'a BlobEntry),
     /// A blob of an adapter, with its display name.
     Adapter(&'a str),
@@ -39,10 +39,10 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
     let parts: Vec<_> = stocks.models.iter().map(|(stock, _)| ModelPart::all(&stock.manifest)).collect();
     let mut uses = BTreeMap::new();
     for (((stock, _), parts), adapters) in stocks.models.iter().zip(&parts).zip(&adapters) {
-        uses.extend(adapters.iter().map(|(id, name)| (*id, (stock, Use::Adapter(name)))));
-        uses.extend(stock.manifests().into_keys().map(|id| (id, (stock, Use::Manifest))));
+        uses.extend(adapters.iter().map(|(id, name)| (*id, (stock, BlobRole::Adapter(name)))));
+        uses.extend(stock.manifests().into_keys().map(|id| (id, (stock, BlobRole::Manifest))));
         for part in parts {
-            uses.extend(part.blobs.iter().map(|(slice, blob)| (blob.id, (stock, Use::Part(part, *slice, blob)))));
+            uses.extend(part.blobs.iter().map(|(slice, blob)| (blob.id, (stock, BlobRole::Part(part, *slice, blob)))));
         }
     }
     let mut held = held.map_err(|error| error.to_string())?;
@@ -55,15 +55,15 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
         let step = |did| {
             let named = |part: String| Step { did, part, slice: None, bytes, note: None };
             match known {
-                Some((stock, Use::Part(part, slice, _))) => {
+                Some((stock, BlobRole::Part(part, slice, _))) => {
                     stocks.labelled(stock, Step::of(did, stock, &part.name, slice, bytes))
                 }
-                Some((stock, Use::Adapter(name))) => stocks.labelled(stock, named(name.into())),
-                Some((stock, Use::Manifest)) => stocks.labelled(stock, named("the manifest".into())),
+                Some((stock, BlobRole::Adapter(name))) => stocks.labelled(stock, named(name.into())),
+                Some((stock, BlobRole::Manifest)) => stocks.labelled(stock, named("the manifest".into())),
                 None => named(id.to_string()),
             }
         };
-        let entry = if let Some((_, Use::Part(_, _, entry))) = known { Some(entry.clone()) } else { None };
+        let entry = if let Some((_, BlobRole::Part(_, _, entry))) = known { Some(entry.clone()) } else { None };
         let fault = check(stock, id, bytes, entry).await;
         notes.push((id, fault.is_none()));
         match fault {
@@ -79,9 +79,9 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
                     talk.did(step(Did::Dropped).because("it is not in use, and the cloud has it")).await;
                 } else if repair {
                     let repaired = match known {
-                        Some((stock, Use::Part(part, slice, entry))) => replace(stock, part, slice, entry).await,
-                        Some((stock, Use::Adapter(_))) => replace_adapter(stock, id, bytes).await,
-                        Some((stock, Use::Manifest)) => replace_other(stock, id).await,
+                        Some((stock, BlobRole::Part(part, slice, entry))) => replace(stock, part, slice, entry).await,
+                        Some((stock, BlobRole::Adapter(_))) => replace_adapter(stock, id, bytes).await,
+                        Some((stock, BlobRole::Manifest)) => replace_other(stock, id).await,
                         None => match others.unknown {
                             Some(model) => {
                                 Err(format!("it may belong to the model {model}, whose manifest is missing"))
@@ -100,7 +100,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> Result
             }
         }
         done += bytes;
-        if notes.len() >= NOTES {
+        if notes.len() >= RESULTS_PER_WRITE {
             note(stock, std::mem::take(&mut notes)).await;
         }
     }
@@ -148,7 +148,7 @@ fn check_name(blobs: &Blobs, id: BlobId, bytes: u64) -> Result<(), BlobError> {
 async fn note(stock: &Stock, checked: Vec<(BlobId, bool)>) {
     let blobs = stock.blobs.clone();
     if let Err(error) = run_blocking(move || blobs.note_checked(&checked)).await {
-        tracing::debug!(%error, "checks are not noted");
+        tracing::debug!(%error, "cannot record verification times");
     }
 }
 

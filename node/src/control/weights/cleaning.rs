@@ -146,7 +146,7 @@ async fn confirm(
         for (stock, shares) in &stocks.models {
             let mut derived = &open - &found;
             derived.retain(|id| census.plan.worth.get(id) != Some(&Worth::Surplus));
-            found.extend(made_here(stock, &derived).await);
+            found.extend(derivable_locally(stock, &derived).await);
             found.extend(verified_elsewhere(stock, shares, census, &(&open - &found), &mut holders).await);
         }
         for (file, verdict) in &mut judged {
@@ -159,7 +159,7 @@ async fn confirm(
 }
 
 /// The blobs that can be derived again from local exact weights, which are verified first.
-async fn made_here(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
+async fn derivable_locally(stock: &Stock, blobs: &BTreeSet<BlobId>) -> BTreeSet<BlobId> {
     let (stock, wanted) = (stock.clone(), blobs.clone());
     run_blocking(move || {
         let mut found = BTreeSet::new();

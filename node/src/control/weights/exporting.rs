@@ -37,7 +37,7 @@ const PARTIAL: &str = ".partial";
 /// Suffix of a small file during its atomic replacement.
 const TEMPORARY: &str = ".tmp";
 /// Time to wait for the folder's lock. A cancelled export may still be syncing one file.
-const TURN_LIMIT: Duration = Duration::from_secs(30);
+const FOLDER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors.
 ///
@@ -49,7 +49,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
     let folder = dir.to_owned();
     // Check the folder before anything is fetched.
     run_blocking(move || target::check_folder(&folder)).await.map_err(|error| with_remedy(&error))?;
-    let files = Arc::new(describing_files(stock).await?);
+    let files = Arc::new(metadata_files(stock).await?);
     let (_, config) = files.iter().find(|(name, _)| name == "config.json").ok_or("the model has no config.json")?;
     let spec = ModelSpec::from_bytes(config).map_err(|error| error.to_string())?;
     let all = ModelPart::all(&stock.manifest);
@@ -79,7 +79,7 @@ fn exported(stock: &Stock) -> Precision {
 }
 
 /// Reads the model's metadata files, with `config.json` last.
-async fn describing_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, String> {
+async fn metadata_files(stock: &Stock) -> Result<Vec<(String, Vec<u8>)>, String> {
     let mut files = Vec::new();
     for file in &stock.manifest.files {
         let bytes = match &stock.running {
@@ -167,8 +167,8 @@ async fn headers(
     parts.iter().flatten().for_each(|part| types.learn(part));
     let mut specs: BTreeMap<PartKind, _> = part_kinds(spec).into_iter().collect();
     for (found, part) in parts.iter_mut().zip(weights).filter(|(found, _)| found.is_none()) {
-        let (kind, _) = stock.slices(&part.name).ok_or("the manifest contradicts itself")?;
-        let specs = specs.remove(&kind).ok_or_else(|| format!("config.json knows no part {}", part.name))?;
+        let (kind, _) = stock.slices(&part.name).ok_or("the manifest is inconsistent")?;
+        let specs = specs.remove(&kind).ok_or_else(|| format!("config.json does not describe part {}", part.name))?;
         let bytes = part.exact().bytes;
         *found = match kind {
             _ if spec.quantization().is_none() => expected(kind, specs, bytes, |name| types.of(name)),
@@ -186,7 +186,7 @@ async fn headers(
 
 /// Reads the tensor header of a part's exact blob, if that is local.
 async fn header(stock: &Stock, part: &ModelPart<'_>) -> Result<Option<Part>, String> {
-    let (kind, _) = stock.slices(&part.name).ok_or("the manifest contradicts itself")?;
+    let (kind, _) = stock.slices(&part.name).ok_or("the manifest is inconsistent")?;
     let (blobs, entry) = (stock.blobs.clone(), part.exact().clone());
     let read = run_blocking(move || {
         let reader = std::cell::RefCell::new(blobs.reader(&entry).ok()?);
@@ -213,7 +213,7 @@ async fn get(stock: &Stock, part: &ModelPart<'_>) -> Result<(), String> {
 enum Written {
     Whole,
     /// The part's header differs from the predicted one.
-    Otherwise,
+    Mispredicted,
     /// The local blob is damaged or missing.
     Damaged,
 }
@@ -252,7 +252,7 @@ async fn write_weights(
             }
             match written {
                 Written::Whole => {}
-                Written::Otherwise => return Ok(false),
+                Written::Mispredicted => return Ok(false),
                 Written::Damaged => return Err(format!("{} is damaged again; check this node's disk", part.name)),
             }
             if let Some(_alone) = borrowed {
@@ -302,7 +302,7 @@ impl Target {
             move |error| explain(&path, &error)
         };
         target::create_folder(dir).map_err(|error| with_remedy(&error))?;
-        let turn = take_turn(dir)?;
+        let turn = lock_output_folder(dir)?;
         let index = assembly.index.iter().map(|index| (INDEX, index));
         let small = describing.iter().map(|(name, bytes)| (name.as_str(), bytes)).chain(index);
         let small: BTreeMap<&str, &Vec<u8>> = small.collect();
@@ -314,8 +314,8 @@ impl Target {
         let nested = small.keys().filter(|name| name.contains('/') && dir.join(name).exists());
         let found = found.map(|name| (!is_own(&name, &own), name)).chain(nested.map(|name| (false, name.to_string())));
         let differs = |name: &str| small.get(name).is_some_and(|bytes| !has_content(&dir.join(name), bytes));
-        if let Some((_, stranger)) = found.into_iter().find(|(is_foreign, name)| *is_foreign || differs(name)) {
-            return Err(occupied(dir, &stranger));
+        if let Some((_, foreign)) = found.into_iter().find(|(is_foreign, name)| *is_foreign || differs(name)) {
+            return Err(occupied(dir, &foreign));
         }
         let (mut missing, mut is_fresh, mut files) = (0, true, Vec::new());
         for file in &assembly.files {
@@ -395,7 +395,7 @@ impl Target {
             let expected = header.get(start as usize..).unwrap_or_default();
             let shared = expected.len().min(bytes.len());
             if bytes[..shared] != expected[..shared] {
-                return Ok(Written::Otherwise);
+                return Ok(Written::Mispredicted);
             }
             for (range, file, offset) in pieces(&self.assembly.runs[part], start, bytes.len()) {
                 let (to, state) = &self.files[file];
@@ -432,15 +432,17 @@ impl Target {
 }
 
 /// Locks the folder. Waits for a cancelled export that is still finishing a write.
-fn take_turn(dir: &Path) -> Result<File, String> {
+fn lock_output_folder(dir: &Path) -> Result<File, String> {
     let (since, folder) = (Instant::now(), folder_lock(dir).map_err(|error| explain(dir, &error))?);
     loop {
         match folder.try_lock() {
             Ok(()) => return Ok(folder),
-            Err(TryLockError::WouldBlock) if since.elapsed() < TURN_LIMIT => sleep(Duration::from_millis(50)),
+            Err(TryLockError::WouldBlock) if since.elapsed() < FOLDER_LOCK_TIMEOUT => sleep(Duration::from_millis(50)),
             Err(TryLockError::WouldBlock) => {
                 let dir = dir.display();
-                return Err(format!("another export writes to {dir}; wait until it is done, or name another folder"));
+                return Err(format!(
+                    "another export is writing to {dir}; wait until it is done, or name another folder"
+                ));
             }
             // Some network shares do not support locks.
             Err(TryLockError::Error(_)) => return Ok(folder),
@@ -485,7 +487,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_taken_up_only_with_files_of_the_export() {
+    fn only_export_files_are_recognized_for_resuming() {
         let own = BTreeSet::from(["config.json", "model.safetensors"]);
         for name in ["config.json", "config.json.tmp", "model.safetensors", "model.safetensors.partial"] {
             assert!(is_own(name, &own), "{name}");
@@ -496,11 +498,11 @@ mod tests {
     }
 
     #[test]
-    fn an_export_waits_for_one_that_is_just_ending() {
+    fn export_waits_for_the_folder_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let (first, path) = (take_turn(dir.path()).unwrap(), dir.path().to_owned());
+        let (first, path) = (lock_output_folder(dir.path()).unwrap(), dir.path().to_owned());
         let (ended, has_ended) = std::sync::mpsc::channel();
-        let second = std::thread::spawn(move || take_turn(&path).map(|_| has_ended.try_recv().is_ok()));
+        let second = std::thread::spawn(move || lock_output_folder(&path).map(|_| has_ended.try_recv().is_ok()));
         sleep(Duration::from_millis(200));
         ended.send(()).unwrap();
         drop(first);
@@ -508,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_of_the_disk_comes_with_what_to_do() {
+    fn disk_errors_include_a_remedy() {
         let said = |kind: io::ErrorKind| explain(Path::new("/mnt/x"), &kind.into());
         assert!(said(io::ErrorKind::StorageFull).contains("free some space"));
         assert!(said(io::ErrorKind::PermissionDenied).contains("may write"));

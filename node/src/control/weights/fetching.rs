@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_is_refused_with_both_numbers_and_a_way_out() {
+    fn space_error_gives_both_sizes_and_a_remedy() {
         assert_eq!(check_room(100, Some(100), 100), Ok(()));
         assert_eq!(check_room(100, None, 100), Ok(()));
         let budget = check_room(3 << 30, Some(1 << 30), u64::MAX).unwrap_err();

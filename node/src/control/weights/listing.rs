@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_counted_together_where_the_same_nodes_have_them() {
+    fn slices_with_the_same_holders_are_grouped() {
         let row = |part: &str, slice: &str, here: bool, others: &[&str], verified_ms| SliceRow {
             part: part.into(),
             slice: slice.into(),

@@ -35,7 +35,7 @@ pub(super) const PARTS_MAX: usize = 4096;
 /// Maximum concurrent pushes to this node.
 const PUSHES_MAX: usize = 4;
 /// Timeout for the receiver's next message. It reports progress four times a second.
-const SILENCE: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks a member to fetch parts from the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,9 +101,10 @@ async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) ->
     let mut stream = running.view.gossip().open(peer, PROTOCOL).await.map_err(|error| broken(&error))?;
     stream.send(&encode(request)?).await.map_err(|error| broken(&error))?;
     loop {
-        let heard = timeout(SILENCE, stream.recv()).await.map_err(|_| broken(&"it has stopped answering"))?;
-        let frame =
-            heard.map_err(|error| broken(&error))?.ok_or_else(|| broken(&"it accepts no more at the moment"))?;
+        let heard = timeout(REPLY_TIMEOUT, stream.recv()).await.map_err(|_| broken(&"it has stopped responding"))?;
+        let frame = heard
+            .map_err(|error| broken(&error))?
+            .ok_or_else(|| broken(&"it is not accepting more pushes at the moment"))?;
         match decode(&frame)? {
             Reply::Progress { what, done, total } => talk.progress(&format!("{name} is {what}"), done, total),
             Reply::Step(step) => talk.did(step).await,
@@ -159,7 +160,7 @@ async fn answer(
         Ok(accepted) => accepted,
         Err(why) => return send(&mut stream, &Reply::Failed(why)).await,
     };
-    info!(from = %peer, "another node hands over weights");
+    info!(from = %peer, "receiving weights pushed by another node");
     let (talk, mut heard) = Talk::new();
     // The fetch is cancelled as soon as a send to the pushing node fails.
     let work = async {
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_arrive_as_they_were_sent() {
+    fn messages_round_trip() {
         let which = Selection::These { experts: vec!["3.17".parse().unwrap()], layers: vec![2] };
         let (precision, parts) = (Some(Precision::Q8), vec![(u16::MAX.into(), Precision::Exact); PARTS_MAX]);
         let request = PushRequest { version: VERSION, model: ModelId([1; 32]), which, precision, parts };

@@ -25,7 +25,7 @@ use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
 /// Time to keep retrying unreachable peers. It outlasts a node that is suspended for 40 s.
-const PATIENCE: Duration = Duration::from_secs(90);
+const UNREACHABLE_PEER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Delay between retries.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -61,7 +61,7 @@ impl Sources {
     }
 
     /// Whether to retry after this error. An unreachable peer may return shortly.
-    fn may_come_back(&self, fault: &FetchError, state: &MeshState) -> bool {
+    fn should_retry(&self, fault: &FetchError, state: &MeshState) -> bool {
         let members = state.labels().into_map();
         // Only members count: another task may have requested the same blob from the cloud.
         let is_silent = |(name, fault): &(String, SourceFault)| {
@@ -74,7 +74,7 @@ impl Sources {
                 if silent.is_none() && tried.iter().any(is_silent) {
                     *silent = Some(Instant::now());
                 }
-                silent.is_some_and(|since| since.elapsed() < PATIENCE)
+                silent.is_some_and(|since| since.elapsed() < UNREACHABLE_PEER_TIMEOUT)
             }
         }
     }
@@ -154,20 +154,20 @@ impl Running {
                 None => None,
             };
             let cloud = source.as_ref().filter(|_| claim.is_some());
-            match self.try_to_bring(stock, part, missing, from.only, cloud).await {
+            match self.bring_once(stock, part, missing, from.only, cloud).await {
                 Ok(()) => {
                     *from.silent() = None;
                     return Ok(());
                 }
                 // Another node holds the cloud claim, and will have the blob soon.
                 Err(fault) if source.is_some() && cloud.is_none() && fault.blob().is_some() => sleep(RETRY).await,
-                Err(fault) if from.may_come_back(&fault, &stock.state) => sleep(RETRY).await,
+                Err(fault) if from.should_retry(&fault, &stock.state) => sleep(RETRY).await,
                 Err(fault) => return Err(fault),
             }
         }
     }
 
-    async fn try_to_bring(
+    async fn bring_once(
         &self,
         stock: &Stock,
         part: &ModelPart<'_>,

@@ -64,7 +64,7 @@ impl Stocks {
             true => match Recovery::open(data).await {
                 Ok(log) => (Arc::new(log.state().clone()), Some(log.node())),
                 Err(error) => {
-                    warn!(%error, "the log has no assignment for this node");
+                    warn!(%error, "cannot read this node's assignment from the log");
                     Default::default()
                 }
             },

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info, warn};
 
-use self::pace::{Pace, worker};
+use self::pace::{Throttle, worker};
 use super::registration::{make_room, put_manifest};
 use super::workspace::{Borrow, OnNode, Workspace};
 use super::{Importer, calibration, ladder, slices};
@@ -51,7 +51,7 @@ pub(crate) struct Background {
     borrow: Arc<Borrow>,
     /// For each failed job: the time of the failure, and the backoff until its next attempt.
     failures: BTreeMap<Job, (Instant, Duration)>,
-    pace: watch::Sender<Pace>,
+    pace: watch::Sender<Throttle>,
     /// The memory budget, if the user has set it. The default budget leaves enough headroom.
     memory_bytes: Option<u64>,
 }
@@ -144,7 +144,7 @@ impl Background {
         let ((sender, mut outcome), (advanced, mut advances)) = (oneshot::channel(), watch::channel(()));
         let (borrow, pace, memory_bytes) = (self.borrow.clone(), self.pace.subscribe(), self.memory_bytes);
         let has_problem = || self.open().get(&job).is_some_and(|it| it.problem.is_some());
-        let work = Work {
+        let work = JobThread {
             importer,
             runtime: Handle::current(),
             borrow,
@@ -232,7 +232,7 @@ fn activity(importer: &Importer) -> (Option<u64>, bool) {
 
 /// Waits while a model is imported or loaded, unless that has stalled.
 pub(super) async fn until_loaded(importer: &Importer) {
-    let mut pace = Pace::default();
+    let mut pace = Throttle::default();
     loop {
         let now = Instant::now();
         pace.observe(activity(importer).0, false, now);
@@ -244,11 +244,11 @@ pub(super) async fn until_loaded(importer: &Importer) {
 }
 
 /// The state of a job's thread.
-struct Work {
+struct JobThread {
     importer: Importer,
     runtime: Handle,
     borrow: Arc<Borrow>,
-    pace: watch::Receiver<Pace>,
+    pace: watch::Receiver<Throttle>,
     /// Notified of each step after the first.
     advanced: watch::Sender<()>,
     kind: Kind,
@@ -257,7 +257,7 @@ struct Work {
     memory_bytes: Option<u64>,
 }
 
-impl Work {
+impl JobThread {
     fn run(self) -> Result<Attachment, String> {
         let (importer, model, is_urgent) = (&self.importer, self.meta.id, self.kind == Kind::UrgentSlices);
         let task = if is_urgent { importer.imports.foreground(model) } else { importer.imports.background(model) };

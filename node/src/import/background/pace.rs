@@ -21,14 +21,14 @@ pub(super) fn worker(importer: NodeId, live: &BTreeMap<NodeId, (bool, u64)>) -> 
 
 /// The mesh's recent load and request activity.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Pace {
+pub(super) struct Throttle {
     /// The progress of the loads, and the time of its last change.
     loads: Option<(u64, Instant)>,
     loaded_at: Option<Instant>,
     served_at: Option<Instant>,
 }
 
-impl Pace {
+impl Throttle {
     /// `loads` is set while a model is imported or loaded, and changes with the progress.
     pub fn observe(&mut self, loads: Option<u64>, has_requests: bool, now: Instant) {
         self.loads =
@@ -60,10 +60,10 @@ mod tests {
     }
 
     #[test]
-    fn work_stops_for_a_load_and_slows_down_for_requests_but_never_starves() {
+    fn work_pauses_for_loads_and_is_throttled_by_requests_without_starving() {
         // The second at which work resumes after running for one.
         let resumes = |loads: fn(u64) -> Option<u64>, has_requests| {
-            let (mut pace, start) = (Pace::default(), Instant::now());
+            let (mut pace, start) = (Throttle::default(), Instant::now());
             (0..600).find(|&second| {
                 let now = start + Duration::from_secs(second);
                 pace.observe(loads(second), has_requests, now);

@@ -20,7 +20,7 @@ fn fixture() -> PathBuf {
 }
 
 /// A copy of the bundled model, with the header and data of its safetensors file modified by `change`.
-fn spoilt(change: impl FnOnce(&mut serde_json::Map<String, Value>, &mut Vec<u8>)) -> tempfile::TempDir {
+fn modified_fixture(change: impl FnOnce(&mut serde_json::Map<String, Value>, &mut Vec<u8>)) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for file in ["config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"] {
         fs::copy(fixture().join(file), dir.path().join(file)).unwrap();
@@ -42,9 +42,9 @@ fn start(header: &serde_json::Map<String, Value>, tensor: &str) -> usize {
 }
 
 /// A workspace that has every exact blob, and stops the work after this many pauses.
-struct Alone<'a>(&'a Blobs, usize);
+struct LocalWorkspace<'a>(&'a Blobs, usize);
 
-impl Workspace for Alone<'_> {
+impl Workspace for LocalWorkspace<'_> {
     fn blobs(&self) -> &Blobs {
         self.0
     }
@@ -73,7 +73,7 @@ fn run(dir: &Path, data: &Path, stop_after: Option<usize>) -> Result<(Vec<Part>,
     let (mut manifest, parts) = (hashed(&checkpoint, &blobs).map_err(|error| error.to_string())?, parts(&checkpoint));
     let announced = announce(checkpoint.spec(), &parts);
     resume(&blobs, &mut manifest, &announced);
-    complete(&mut Alone(&blobs, stop_after.unwrap_or(usize::MAX)), &mut manifest, &announced, true)?;
+    complete(&mut LocalWorkspace(&blobs, stop_after.unwrap_or(usize::MAX)), &mut manifest, &announced, true)?;
     let slices: Vec<_> = parts.iter().map(|part| slices_in(&manifest, &part.kind).unwrap().clone()).collect();
     // A blob's entry is what its content hashes to, whether it was kept as a file or by reference.
     for entry in slices.iter().take(2).chain(slices.last()).flat_map(Slices::blobs) {
@@ -105,7 +105,7 @@ fn every_part_has_three_blobs_that_hold_the_same_weights() {
 }
 
 #[test]
-fn an_interrupted_import_goes_on_where_it_stopped() {
+fn interrupted_import_resumes() {
     let data = tempfile::tempdir().unwrap();
     let stopped = run(&fixture(), data.path(), Some(70));
     assert_eq!(stopped.unwrap_err(), "stopped");
@@ -130,8 +130,8 @@ fn files(data: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[test]
-fn a_changed_checkpoint_is_cut_anew() {
-    let dir = spoilt(|_, _| ());
+fn changed_checkpoint_is_hashed_again() {
+    let dir = modified_fixture(|_, _| ());
     let data = tempfile::tempdir().unwrap();
     let (_, before) = run(dir.path(), data.path(), None).unwrap();
     let weights = dir.path().join("model.safetensors");
@@ -144,11 +144,11 @@ fn a_changed_checkpoint_is_cut_anew() {
 }
 
 #[test]
-fn weights_that_are_no_numbers_are_refused_by_name() {
+fn non_finite_weights_are_rejected_with_the_tensor_name() {
     const EXPERT: &str = "model.layers.3.mlp.experts.7.up_proj.weight";
     const NORM: &str = "model.layers.2.input_layernorm.weight";
     for tensor in [EXPERT, NORM] {
-        let dir = spoilt(|header, data| data[start(header, tensor)..][..2].copy_from_slice(&[0x80, 0x7f]));
+        let dir = modified_fixture(|header, data| data[start(header, tensor)..][..2].copy_from_slice(&[0x80, 0x7f]));
         let data = tempfile::tempdir().unwrap();
         let error = run(dir.path(), data.path(), None).unwrap_err();
         assert!(error.contains(tensor) && error.contains("not a finite number"), "{error}");
@@ -156,17 +156,17 @@ fn weights_that_are_no_numbers_are_refused_by_name() {
 }
 
 #[test]
-fn weights_beyond_the_slices_are_kept_exactly_only() {
+fn out_of_range_weights_get_no_slices() {
     const EXPERT: &str = "model.layers.5.mlp.experts.23.down_proj.weight";
     // 2^100 in BF16.
-    let dir = spoilt(|header, data| data[start(header, EXPERT)..][..2].copy_from_slice(&[0x80, 0x71]));
+    let dir = modified_fixture(|header, data| data[start(header, EXPERT)..][..2].copy_from_slice(&[0x80, 0x71]));
     let data = tempfile::tempdir().unwrap();
     let (_, slices) = run(dir.path(), data.path(), None).unwrap();
     let without = slices.iter().filter(|slices| slices.base.is_none()).count();
     assert_eq!((without, slices.last().unwrap().base.is_none()), (1, true));
 
     // An infinity in the next group of the same row, which slicing no longer reaches.
-    let dir = spoilt(|header, data| {
+    let dir = modified_fixture(|header, data| {
         let at = start(header, EXPERT);
         data[at..][..2].copy_from_slice(&[0x80, 0x71]);
         data[at + 2 * 40..][..2].copy_from_slice(&[0x80, 0x7f]);
@@ -177,7 +177,7 @@ fn weights_beyond_the_slices_are_kept_exactly_only() {
 }
 
 #[test]
-fn a_full_disk_is_told_in_bytes() {
+fn disk_full_error_gives_sizes() {
     let data = tempfile::tempdir().unwrap();
     let text = check_room(&Blobs::open(data.path()).unwrap(), data.path(), 1 << 60).unwrap_err();
     for part in ["B is free", "B is missing", "import again", data.path().to_str().unwrap()] {
@@ -187,12 +187,13 @@ fn a_full_disk_is_told_in_bytes() {
 
 #[test]
 fn weights_that_changed_after_hashing_give_no_slices() {
-    let (dir, data) = (spoilt(|_, _| ()), tempfile::tempdir().unwrap());
+    let (dir, data) = (modified_fixture(|_, _| ()), tempfile::tempdir().unwrap());
     let (blobs, checkpoint) = (Blobs::open(data.path()).unwrap(), Checkpoint::open(dir.path()).unwrap());
     let (mut manifest, parts) = (hashed(&checkpoint, &blobs).unwrap(), parts(&checkpoint));
     let file = fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap();
     coel_os::file::FileExt::write_all_at(&file, &[1, 2], parts[0].tensors[0].offset).unwrap();
-    let made = complete(&mut Alone(&blobs, usize::MAX), &mut manifest, &announce(checkpoint.spec(), &parts), true);
+    let made =
+        complete(&mut LocalWorkspace(&blobs, usize::MAX), &mut manifest, &announce(checkpoint.spec(), &parts), true);
     assert!(made.is_err_and(|why| why.contains("model.safetensors")) && files(data.path()).is_empty());
 }
 
@@ -201,7 +202,7 @@ fn manifest(parts: &[Part], slices: &[Slices]) -> Manifest {
 }
 
 #[test]
-fn another_model_is_told_by_its_first_bytes() {
+fn another_model_is_detected_by_its_first_chunks() {
     let data = tempfile::tempdir().unwrap();
     let (parts, slices) = run(&fixture(), data.path(), None).unwrap();
     let manifest = manifest(&parts, &slices);
@@ -213,7 +214,7 @@ fn another_model_is_told_by_its_first_bytes() {
     };
     assert!(could_be(&fixture(), &manifest));
     const NORM: &str = "model.layers.2.input_layernorm.weight";
-    let other = spoilt(|header, data| data[start(header, NORM)] ^= 1);
+    let other = modified_fixture(|header, data| data[start(header, NORM)] ^= 1);
     assert!(!could_be(other.path(), &manifest));
     let mut fewer = manifest.clone();
     fewer.experts.pop_last();
@@ -245,7 +246,7 @@ fn slices_that_were_fetched_are_not_made_again() {
     for may_store in [false, true] {
         made.clone_from(&source);
         adopt_slices(&blobs, &mut made, &announced, &manifest);
-        complete(&mut Alone(&blobs, usize::MAX), &mut made, &announced, may_store).unwrap();
+        complete(&mut LocalWorkspace(&blobs, usize::MAX), &mut made, &announced, may_store).unwrap();
         assert_eq!((&made, blobs.usage().used_bytes == bytes), (&manifest, may_store));
     }
 

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_gets_an_efficient_middle_unless_it_has_one() {
+    fn range_gets_a_middle_rung_unless_it_has_one() {
         let all = files();
         let range = |files: &[Offered], kept: &[usize], slots| {
             tags(files, of_range(files, kept.iter().copied().collect(), slots))
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_starts_at_a_rung_that_outlasts_the_smaller_node() {
+    fn auto_picks_a_lowest_rung_that_fits_without_the_smaller_node() {
         let files = files();
         let auto = |budgets: &[u64], kept: &[usize]| {
             tags(&files, of_memory(&files, kept.iter().copied().collect(), 3, Memory::new(budgets, 10)))

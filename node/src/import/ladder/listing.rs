@@ -16,7 +16,7 @@ use crate::budget::{Limits, ModelSizes};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::standalone;
 use crate::import::Importer;
-use crate::import::admission::{Application, Known};
+use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::files::Files;
 use crate::import::pull::is_file_of;
 use crate::import::registration::describe;
@@ -24,7 +24,7 @@ use crate::placement::Liveness;
 
 /// The file of a registered model, to which the other files are added.
 pub(super) struct Anchor {
-    pub model: Known,
+    pub model: KnownModel,
     pub location: Location,
 }
 
@@ -78,7 +78,7 @@ fn choose(
 }
 
 /// The listed file that `model` was most likely made from, given `other`, any file of the repository.
-fn suspect(importer: &Importer, model: &Known, listed: &[Quantization], other: &CloudCheckpoint) -> Option<usize> {
+fn suspect(importer: &Importer, model: &KnownModel, listed: &[Quantization], other: &CloudCheckpoint) -> Option<usize> {
     let manifest = &model.meta.manifest;
     let (name, tokenizer) = other.headers().generated_files().iter().find(|(name, _)| name == "tokenizer.json")?;
     if manifest.slices().count() != other.parts().len() || manifest.file(name)?.id != BlobId::of(tokenizer) {
@@ -109,11 +109,11 @@ pub(super) async fn resolve(
     importer: &Importer,
     location: &Location,
     first: &Arc<CloudCheckpoint>,
-    application: &Application,
+    context: &ImportContext,
 ) -> Result<(Vec<Arc<CloudCheckpoint>>, Option<Anchor>), String> {
     let listed = first.repository().quantizations().await.map_err(|error| error.to_string())?;
     let (mut anchor, mut kept, mut slots) = (None, BTreeSet::new(), Ladder::RUNGS_MAX);
-    for model in application.extensible(importer) {
+    for model in context.extensible(importer) {
         let Some(index) = suspect(importer, &model, &listed, first) else { continue };
         let file = open(importer, first, &listed[index].location).await?;
         if is_file_of(importer, &file, &model).await? {

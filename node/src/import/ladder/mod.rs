@@ -21,7 +21,7 @@ use coel_store::{Attachment, ModelId, Precision};
 use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
-use super::admission::Application;
+use super::admission::ImportContext;
 use super::pull::{is_file_of, present, pull_checkpoint, pull_rung};
 use super::turn::Turn;
 use super::{Importer, Until, default_name, import_checkpoint};
@@ -51,18 +51,18 @@ pub(super) async fn import(
         let has_tag = lowest.to_ascii_uppercase().ends_with(&files[0].rung.name);
         if has_tag { format!("{lowest}..{}", files[files.len() - 1].rung.name) } else { lowest }
     });
-    let (mut application, mut anchor) = (Application::new(importer, name, called).await, None);
+    let (mut context, mut anchor) = (ImportContext::new(importer, name, called).await, None);
     for path in files.iter().filter_map(|file| file.checkpoint.location().folder()) {
-        application.locate_path(importer, path);
+        context.locate_path(importer, path);
     }
-    for model in application.extensible(importer) {
+    for model in context.extensible(importer) {
         for file in &files {
             if anchor.is_none() && is_file_of(importer, &file.checkpoint, &model).await? {
                 anchor = Some(Anchor { model: model.clone(), location: file.checkpoint.location().clone() });
             }
         }
     }
-    add(importer, files, anchor, application, until, turn).await
+    add(importer, files, anchor, context, until, turn).await
 }
 
 /// Pulls a range or `auto`. `first` is the file that `location` opens.
@@ -70,18 +70,18 @@ pub(super) async fn pull(
     importer: &Importer,
     location: &Location,
     first: Arc<CloudCheckpoint>,
-    application: Application,
+    context: ImportContext,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
-    let (mut opened, anchor) = listing::resolve(importer, location, &first, &application).await?;
+    let (mut opened, anchor) = listing::resolve(importer, location, &first, &context).await?;
     if opened.len() < 2 {
         let only = opened.pop().unwrap_or(first);
         let file = only.location().gguf().unwrap_or_default();
         turn.note(&format!("no other quantization is worth a rung, so {file} is pulled alone"));
-        return Box::pin(pull_checkpoint(importer, location, only, application, until, turn)).await;
+        return Box::pin(pull_checkpoint(importer, location, only, context, until, turn)).await;
     }
-    add(importer, compare(opened, turn).await?, anchor, application, until, turn).await
+    add(importer, compare(opened, turn).await?, anchor, context, until, turn).await
 }
 
 async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<RungFile>, String> {
@@ -94,7 +94,7 @@ async fn add(
     importer: &Importer,
     mut files: Vec<RungFile>,
     anchor: Option<Anchor>,
-    mut application: Application,
+    mut context: ImportContext,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
@@ -104,17 +104,17 @@ async fn add(
     let known = anchor.as_ref().and_then(|it| before.record(it.model.meta.id).details.ladder.clone());
     let ladder = merge(known.as_deref(), files.iter().map(|file| file.rung.clone()).collect())?;
     let rungs = Vec::from_iter(ladder.iter().map(|(_, it)| format!("{} ({})", it.name, Rounded::Up(it.bytes()))));
-    let name = anchor.as_ref().map_or(&application.called, |it| &it.model.name);
+    let name = anchor.as_ref().map_or(&context.called, |it| &it.model.name);
     turn.note(&format!("the rungs of {name} are {}", rungs.join(", ")));
-    application.has_rungs = true;
-    application.ladder = anchor.is_none().then(|| Arc::new(ladder));
+    context.has_rungs = true;
+    context.ladder = anchor.is_none().then(|| Arc::new(ladder));
 
     let (checkpoint, location) = (files[index].checkpoint.clone(), files[index].checkpoint.location());
     let model = match (location.folder(), &anchor) {
         // Also for a registered file, which may have moved.
-        (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), application, until, turn)).await?,
+        (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
         (None, Some(anchor)) if until == Until::Servable => present(importer, &anchor.model)?,
-        (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, application, until, turn)).await?,
+        (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;
     Box::pin(extend(importer, id, files, &before, until, turn)).await?;

@@ -79,7 +79,7 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
         .await
         .map_err(|error| error.to_string())?;
     while let Some(frame) = stream.recv().await.map_err(|error| error.to_string())? {
-        let Ask::Part(index) = decode(&frame)? else { return Err("one checkpoint for each stream".into()) };
+        let Ask::Part(index) = decode(&frame)? else { return Err("a stream may name only one checkpoint".into()) };
         // After a failure, reopen the checkpoint, since the remote files may have changed.
         let pulled = pull(stream, helper, helping, &checkpoint, index as usize).await;
         let pulled = pulled.inspect_err(|_| helper.cloud.forget(&location))?;

@@ -24,7 +24,7 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
     let is_local = checkpoint.location().folder().is_some();
     let exact = |part: &Part| Some(&slices_in(manifest, &part.kind)?.exact);
     for part in parts.iter().step_by(parts.len().div_ceil(if is_local { COMPARED_LOCALLY } else { COMPARED })) {
-        if !has_chunk_of(checkpoint, part, exact(part).ok_or("the manifest contradicts itself")?).await? {
+        if !has_chunk_of(checkpoint, part, exact(part).ok_or("the manifest is inconsistent")?).await? {
             return Ok(false);
         }
     }
@@ -38,7 +38,7 @@ pub(super) async fn is_like(checkpoint: &CloudCheckpoint, manifest: &Manifest) -
             Some(((*next - tensor.bytes) / CHUNK_BYTES as u64) as u32)
         });
         for chunk in starts.collect::<BTreeSet<_>>() {
-            if !has_chunk(checkpoint, part, exact(part).ok_or("the manifest contradicts itself")?, chunk).await? {
+            if !has_chunk(checkpoint, part, exact(part).ok_or("the manifest is inconsistent")?, chunk).await? {
                 return Ok(false);
             }
         }

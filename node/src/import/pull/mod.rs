@@ -30,9 +30,9 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, instrument, warn};
 
-use super::admission::{Application, Known};
+use super::admission::{ImportContext, KnownModel};
 use super::files::Files;
-use super::registration::{answer_to, update_extra_files};
+use super::registration::{add_source_alias, update_extra_files};
 use super::source::default_name;
 use super::turn::Turn;
 use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, ladder, load_text, read_files, register};
@@ -54,12 +54,12 @@ const HELPER_DEADLINE: Duration = Duration::from_secs(30);
 const SAME_WAIT: Duration = Duration::from_secs(1);
 /// A part's timeout is this plus its transfer time at the minimum rate below.
 const PART_DEADLINE: Duration = Duration::from_secs(600);
-const LEAST_BYTES_S: u64 = 250_000;
+const PULL_BYTES_S_MIN: u64 = 250_000;
 /// Timeout for a member to read the checkpoint's headers.
 const GREETING_DEADLINE: Duration = Duration::from_secs(120);
 /// Time to wait for members before the pull starts, since they may have parts from an earlier pull. Slower members join
 /// later.
-const GREETING_PATIENCE: Duration = Duration::from_secs(10);
+const START_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Timeout and retry delay for a newly joined member to register the protocol.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const STARTUP_RETRY: Duration = Duration::from_millis(50);
@@ -98,14 +98,14 @@ pub(crate) async fn pull_until(
     let called = called.unwrap_or_else(|| location.model_name());
     // The member that this node has just helped may have registered the model.
     importer.view.catch_up().await;
-    let mut application = Application::new(importer, name.clone(), called).await;
-    application.locate(importer, location, &checkpoint);
+    let mut context = ImportContext::new(importer, name.clone(), called).await;
+    context.locate(importer, location, &checkpoint);
     let model = match location.is_ladder() {
-        true => Box::pin(ladder::pull(importer, location, checkpoint, application, until, turn)).await?,
-        false => pull_checkpoint(importer, location, checkpoint, application, until, turn).await?,
+        true => Box::pin(ladder::pull(importer, location, checkpoint, context, until, turn)).await?,
+        false => pull_checkpoint(importer, location, checkpoint, context, until, turn).await?,
     };
     if name.is_none() && location.is_on_hub() {
-        answer_to(importer, &model, location.to_string().trim_start_matches("hf://")).await;
+        add_source_alias(importer, &model, location.to_string().trim_start_matches("hf://")).await;
     }
     Ok(model)
 }
@@ -115,11 +115,11 @@ pub(super) async fn pull_checkpoint(
     importer: &Importer,
     location: &Location,
     checkpoint: Arc<CloudCheckpoint>,
-    application: Application,
+    context: ImportContext,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
-    let model = Box::pin(pull_model(importer, location, checkpoint.clone(), application, until, turn)).await?;
+    let model = Box::pin(pull_model(importer, location, checkpoint.clone(), context, until, turn)).await?;
     if let Ok(id) = model.id.parse() {
         super::mtp::pull(importer, &checkpoint, id, turn).await;
     }
@@ -130,26 +130,26 @@ async fn pull_model(
     importer: &Importer,
     location: &Location,
     checkpoint: Arc<CloudCheckpoint>,
-    mut application: Application,
+    mut context: ImportContext,
     until: Until,
     turn: &Turn,
 ) -> Result<ModelInfo, String> {
     // A local path is no source for other machines.
     let source = Some(checkpoint.location()).filter(|location| location.folder().is_none()).map(ToString::to_string);
-    let is_changed = application.note_version(importer, &checkpoint);
-    let is_predecessor = |model: &Known| Some(model.meta.id) == application.provenance.replaces;
-    let is_meant = |model: &Known| application.may_mean(model) && !is_changed;
+    let is_changed = context.note_version(importer, &checkpoint);
+    let is_predecessor = |model: &KnownModel| Some(model.meta.id) == context.provenance.replaces;
+    let is_meant = |model: &KnownModel| context.may_mean(model) && !is_changed;
     let state = importer.view.mesh();
-    let is_from_there = |model: &&Known| {
+    let is_from_there = |model: &&KnownModel| {
         let registered = state.registration(model.meta.id);
         source.is_some() && registered.is_some_and(|registered| registered.source == source)
     };
-    let is_enough = |model: &&Known| {
+    let is_enough = |model: &&KnownModel| {
         let details = &state.record(model.meta.id).details;
         until == Until::Servable || !(details.awaits_slices() || details.awaits_calibration())
     };
     let is_pinned = checkpoint.location().is_pinned();
-    if let Some(model) = application
+    if let Some(model) = context
         .known
         .iter()
         .filter(is_from_there)
@@ -159,7 +159,7 @@ async fn pull_model(
         return present(importer, model);
     }
     let files = read_files(checkpoint.headers())?;
-    let candidates = candidates(&checkpoint, &application, &files).await?;
+    let candidates = candidates(&checkpoint, &context, &files).await?;
     // Report tokenizer and name errors before a download that may take hours.
     let text = load_text(checkpoint.headers().config(), &files, false);
     let text = text.map_err(|error| format!("{location}: {error}"))?;
@@ -175,15 +175,15 @@ async fn pull_model(
             return present(importer, model);
         }
     }
-    application.check_name(importer, &candidates)?;
+    context.check_name(importer, &candidates)?;
     let is_cached = checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
     if candidates.is_empty() {
-        let advice = match application.ladder {
+        let advice = match context.ladder {
             None => ladder::listing::suggestion(importer, location, &checkpoint).await,
             Some(_) => None,
         };
-        let (importer, checkpoint, application) = (importer.clone(), checkpoint.clone(), application.clone());
-        match (run_blocking(move || application.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
+        let (importer, checkpoint, context) = (importer.clone(), checkpoint.clone(), context.clone());
+        match (run_blocking(move || context.check_new(&importer, checkpoint.headers(), is_cached)).await, advice) {
             (Err(why), Some(advice)) => return Err(format!("{why}. {advice}")),
             (Ok(()), Some(advice)) => turn.note(&advice),
             (checked, None) => checked?,
@@ -199,16 +199,16 @@ async fn pull_model(
         what = what.replacen("weights", &format!("weights of {name}"), 1);
     }
     if !changed.is_empty() {
-        warn!(files = changed, "changed there since the last pull; their weights are pulled again");
+        warn!(files = changed, "files changed since the last pull; their weights are pulled again");
         what = format!("pulling weights again for {changed} which changed, bytes");
     }
     let mut lanes = Lanes::open(importer, &checkpoint).await?;
     let needed_bytes = lanes.needed_bytes(&checkpoint);
     if candidates.is_empty() || is_changed {
-        lanes.check_space(&application.called, needed_bytes)?;
+        lanes.check_space(&context.called, needed_bytes)?;
     }
     importer.disk().make_room(None, needed_bytes).await;
-    if (until == Until::Servable || application.ladder.is_some()) && candidates.is_empty() {
+    if (until == Until::Servable || context.ladder.is_some()) && candidates.is_empty() {
         lanes.skip_slices_if_alone();
     }
     // A fully cached checkpoint is hashed in place, as in an import.
@@ -233,7 +233,7 @@ async fn pull_model(
             None => pulled.into_iter().map(|(slices, _)| slices).collect(),
         };
         let hashed = Hashed::new(headers.spec(), parts, blobs, files, text);
-        Ok::<_, String>((hashed.assemble(&importing, &application, until, &mut progress)?, ahead))
+        Ok::<_, String>((hashed.assemble(&importing, &context, until, &mut progress)?, ahead))
     });
     let (mut assembled, _ahead) = assembled.await.map_err(|why| format!("{location}: {why}"))?;
     assembled.model.source = source;
@@ -261,7 +261,11 @@ pub(super) async fn pull_rung(
 }
 
 /// Whether `model` was pulled from this exact file, or matches samples of it.
-pub(super) async fn is_file_of(importer: &Importer, file: &CloudCheckpoint, model: &Known) -> Result<bool, String> {
+pub(super) async fn is_file_of(
+    importer: &Importer,
+    file: &CloudCheckpoint,
+    model: &KnownModel,
+) -> Result<bool, String> {
     let source = importer.view.mesh().record(model.meta.id).registration.source.clone();
     if file.location().is_pinned() && source == Some(file.location().to_string()) {
         return Ok(true);
@@ -273,19 +277,19 @@ pub(super) async fn is_file_of(importer: &Importer, file: &CloudCheckpoint, mode
 pub(crate) async fn registered_as(importer: &Importer, location: &Location) -> Result<Option<ModelInfo>, String> {
     importer.cloud.forget(location);
     let checkpoint = importer.cloud.open(location).await.map_err(|error| error.to_string())?;
-    let application = Application::new(importer, None, location.model_name()).await;
-    let alike = candidates(&checkpoint, &application, &read_files(checkpoint.headers())?).await?;
+    let context = ImportContext::new(importer, None, location.model_name()).await;
+    let alike = candidates(&checkpoint, &context, &read_files(checkpoint.headers())?).await?;
     alike.first().map(|model| present(importer, model)).transpose()
 }
 
 /// The registered models that match the checkpoint's files and samples.
 async fn candidates(
     checkpoint: &CloudCheckpoint,
-    application: &Application,
+    context: &ImportContext,
     files: &Files,
-) -> Result<Vec<Known>, String> {
+) -> Result<Vec<KnownModel>, String> {
     let mut alike = Vec::new();
-    for model in &application.known {
+    for model in &context.known {
         if model.has_files(files) && is_like(checkpoint, &model.meta.manifest).await? {
             alike.push(model.clone());
         }
@@ -294,7 +298,7 @@ async fn candidates(
 }
 
 /// The result of pulling an already registered model. Fails if that is being removed.
-pub(super) fn present(importer: &Importer, model: &Known) -> Result<ModelInfo, String> {
+pub(super) fn present(importer: &Importer, model: &KnownModel) -> Result<ModelInfo, String> {
     let (log, id) = (importer.view.mesh(), model.meta.id);
     if !log.models.contains_key(&id) {
         return Err("the mesh has just removed this model; pull it again".into());
@@ -311,7 +315,7 @@ type Pulled = (Slices, Option<BlobSource>);
 type Arrived = Vec<Option<Pulled>>;
 
 /// A lane's progress event.
-enum Report {
+enum LaneEvent {
     Came(u64),
     /// A member is delaying a retry to the cloud.
     Waits {
@@ -371,7 +375,7 @@ impl Lanes {
             let (gossip, location) = (importer.view.gossip().clone(), location.clone());
             lanes.greetings.push(async move { (name.clone(), greet(&gossip, peer, &name, location).await) }.boxed());
         }
-        let begin = Instant::now() + GREETING_PATIENCE;
+        let begin = Instant::now() + START_DELAY_MAX;
         while let Ok(Some((name, greeted))) = timeout_at(begin, lanes.greetings.next()).await {
             lanes.greeted(&name, greeted);
         }
@@ -408,19 +412,19 @@ impl Lanes {
     fn note(&mut self, name: &str, why: &str) {
         let fault = format!("{name}: {why}");
         if !self.faults.contains(&fault) {
-            warn!(node = name, why, "is not pulling the model, or has stopped");
+            warn!(node = name, why, "a node refused or dropped out of the pull");
             self.faults.push(fault);
         }
     }
 
     /// Whether a participating node already has this part.
-    fn lies_somewhere(&self, index: usize) -> bool {
+    fn is_on_any_node(&self, index: usize) -> bool {
         self.kept.iter().filter_map(Weak::upgrade).any(|kept| kept.contains(&index))
     }
 
     /// The disk space for the parts that no node has yet.
     fn needed_bytes(&self, checkpoint: &CloudCheckpoint) -> u64 {
-        let missing = checkpoint.parts().iter().enumerate().filter(|(index, _)| !self.lies_somewhere(*index));
+        let missing = checkpoint.parts().iter().enumerate().filter(|(index, _)| !self.is_on_any_node(*index));
         missing.map(|(_, part)| stored_bytes(checkpoint, part)).sum()
     }
 
@@ -479,7 +483,7 @@ impl Lanes {
         loop {
             // An idle lane may take over later from one that fails.
             for lane in std::mem::take(&mut self.idle) {
-                match next_part(&open, &lane.kept, |index| self.lies_somewhere(index)) {
+                match next_part(&open, &lane.kept, |index| self.is_on_any_node(index)) {
                     Some(index) if lane.kept.contains(&index) || self.has_room(&lane, checkpoint, index, &pulled) => {
                         open.remove(&index);
                         running.push(lane.pull(checkpoint, index, &checks, came.clone()));
@@ -492,12 +496,12 @@ impl Lanes {
             }
             tokio::select! {
                 Some(report) = arrivals.recv() => match report {
-                    Report::Came(bytes) => {
+                    LaneEvent::Came(bytes) => {
                         done = done.saturating_add(bytes);
                         progress(what, done.min(total), total);
                     }
-                    Report::Waits { member, .. } if waited.get(&member).is_some_and(|at| at.elapsed() < SAME_WAIT) => {}
-                    Report::Waits { member, message } => {
+                    LaneEvent::Waits { member, .. } if waited.get(&member).is_some_and(|at| at.elapsed() < SAME_WAIT) => {}
+                    LaneEvent::Waits { member, message } => {
                         let message = format!("{message}, on node {member}");
                         warn!("{message}");
                         progress(&message, 0, 0);
@@ -555,19 +559,19 @@ impl Lane {
         checkpoint: &Arc<CloudCheckpoint>,
         index: usize,
         checks: &SpotChecks,
-        reports: UnboundedSender<Report>,
+        reports: UnboundedSender<LaneEvent>,
     ) -> (Self, usize, Result<Slices, String>) {
         let came = |bytes| {
-            let _ = reports.send(Report::Came(bytes));
+            let _ = reports.send(LaneEvent::Came(bytes));
         };
         let outcome = match &mut self.puller {
             Puller::Here(parts) => parts.pull(checkpoint, index, came).await.map_err(|error| error.to_string()),
             Puller::Member { stream, holder } => {
                 let waits = |message: &str| {
-                    let _ = reports.send(Report::Waits { member: holder.name.clone(), message: message.to_owned() });
+                    let _ = reports.send(LaneEvent::Waits { member: holder.name.clone(), message: message.to_owned() });
                 };
                 let bytes = checkpoint.parts()[index].data_bytes();
-                let limit = PART_DEADLINE + Duration::from_secs(bytes / LEAST_BYTES_S);
+                let limit = PART_DEADLINE + Duration::from_secs(bytes / PULL_BYTES_S_MIN);
                 match timeout(limit, ask_for(stream, checkpoint, index, checks, came, waits)).await {
                     Ok(slices) => slices,
                     Err(_) => {
@@ -592,7 +596,7 @@ async fn open_stream(gossip: &Handle, peer: PeerId) -> Result<FrameStream, OpenE
 
 async fn hear(stream: &mut FrameStream, deadline: Duration) -> Result<Frame, String> {
     let frame = timeout(deadline, stream.recv()).await.map_err(|_| "timed out")?;
-    Ok(frame.map_err(|error| error.to_string())?.ok_or("it broke off")?)
+    Ok(frame.map_err(|error| error.to_string())?.ok_or("it closed the stream")?)
 }
 
 /// Whether the slices, if any, have the lengths that the part's header implies.
@@ -648,7 +652,7 @@ async fn ask_for(
             }
             Answer::Pulled(slices) => {
                 return Err(format!(
-                    "{} has other lengths there: {} bytes instead of {bytes}",
+                    "{} has unexpected lengths on that node: {} bytes instead of {bytes}",
                     part.kind, slices.exact.bytes
                 ));
             }
@@ -661,21 +665,21 @@ async fn ask_for(
 /// Asks a member to help.
 async fn greet(gossip: &Handle, peer: PeerId, name: &str, location: String) -> Greeted {
     let holder = BlobSource { source: Source::Peer(peer), name: name.to_owned(), likelihood: Likelihood::Serves };
-    let (mut pullers, mut lying, mut space_bytes) = (Vec::new(), Vec::new(), None);
+    let (mut pullers, mut held_parts, mut space_bytes) = (Vec::new(), Vec::new(), None);
     for _ in 0..PARTS_AT_ONCE {
         let mut stream = open_stream(gossip, peer).await.map_err(|error| error.to_string())?;
         let ask = Ask::Kept { version: VERSION, location: location.clone() };
         stream.send(&encode(&ask)).await.map_err(|error| error.to_string())?;
         let frame = hear(&mut stream, GREETING_DEADLINE).await?;
         match decode(&frame)? {
-            Answer::Kept(kept) => (lying, space_bytes) = (kept, space_in(&frame)),
+            Answer::Kept(kept) => (held_parts, space_bytes) = (kept, space_in(&frame)),
             Answer::Refused(why) => return Err(why),
             _ => return Err("unexpected response".into()),
         }
         pullers.push(Puller::Member { stream: Box::new(stream), holder: holder.clone() });
     }
-    info!(member = name, "helps to pull the model");
-    Ok((pullers, lying, space_bytes))
+    info!(member = name, "a member joined the pull");
+    Ok((pullers, held_parts, space_bytes))
 }
 
 #[cfg(test)]

@@ -30,8 +30,8 @@ use coel_transfer::exact::ExactBlob;
 const SLICING_MAX: usize = 1;
 
 /// Timeout and polling interval for a cancelled attempt to finish its last write.
-const PATIENCE: Duration = Duration::from_secs(2);
-const GLANCE: Duration = Duration::from_millis(10);
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+const LAST_WRITE_POLL: Duration = Duration::from_millis(10);
 
 /// An error in pulling a part.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum PullError {
     #[error(transparent)]
     Blob(#[from] BlobError),
     /// Its file cannot be written.
-    #[error("{part} cannot be kept: {source}")]
+    #[error("cannot write {part}: {source}")]
     Write { part: PartKind, source: io::Error },
     /// The downloaded data is not a valid part.
     #[error(transparent)]
@@ -158,12 +158,12 @@ impl PartPuller {
             return Ok(slices);
         }
         // A cancelled attempt may still be writing its last piece.
-        let given_up = async {
+        let last_write = async {
             while self.blobs.is_written(&key) {
-                sleep(GLANCE).await;
+                sleep(LAST_WRITE_POLL).await;
             }
         };
-        let _ = timeout(PATIENCE, given_up).await;
+        let _ = timeout(LAST_WRITE_TIMEOUT, last_write).await;
         let blobs = self.blobs.clone();
         let mut draft = run_blocking(move || blobs.draft_of(&key)).await?;
         let begun = draft.bytes();
@@ -260,7 +260,9 @@ fn slice(blobs: &Blobs, part: &Part, source: &(impl ReadAt + ?Sized), is_sliced:
         match write_part(part, source, base, refine) {
             Ok(()) => return Ok(NewSlices::Made(made)),
             // Weights outside the range of the slice format are rare, but valid.
-            Err(why @ SliceError::Range { .. }) => warn!(part = %part.kind, %why, "no slices of this part"),
+            Err(why @ SliceError::Range { .. }) => {
+                warn!(part = %part.kind, %why, "cannot slice this part; keeping it exact only")
+            }
             Err(error) => return Err(failed(error)),
         }
     }
@@ -277,7 +279,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_part_that_was_given_up_goes_on_where_it_ended() {
+    async fn cancelled_pull_resumes_after_the_last_chunk() {
         let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture");
         let (hub, dir) = (Hub::start("coel/tiny", &model).await.unwrap(), tempfile::tempdir().unwrap());
         let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_luck_makes_the_checks_read_more_than_their_share() {
+    fn spot_checks_never_exceed_their_budget() {
         let mut rng = SmallRng::seed_from_u64(1);
         for (parts, most) in [(8, 1), (128, 4)] {
             let checked = (0..1000).map(|_| {

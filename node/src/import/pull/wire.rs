@@ -80,21 +80,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_travels_beside_an_unchanged_message() {
+    fn retry_notice_is_carried_in_the_frame_header() {
         let frame = encode_came(3, Some("Waiting 5 s".into()));
         assert_eq!((decode(&frame), wait_in(&frame)), (Ok(Answer::Came(3)), Some("Waiting 5 s")));
         assert_eq!(wait_in(&encode_came(3, None)), None);
     }
 
     #[test]
-    fn disk_space_travels_beside_an_unchanged_message() {
+    fn disk_space_is_carried_in_the_frame_header() {
         let frame = encode_kept(vec![1], 1 << 40);
         assert_eq!((decode(&frame), space_in(&frame)), (Ok(Answer::Kept(vec![1])), Some(1 << 40)));
         assert_eq!(space_in(&encode(&Answer::Kept(vec![1]))), None, "an earlier release does not say");
     }
 
     #[test]
-    fn messages_arrive_as_they_were_sent_and_others_are_refused() {
+    fn messages_round_trip_and_wrong_types_are_rejected() {
         let slices = Slices::exact_only(BlobEntry::of(&[7; 3 << 20]));
         for answer in [Answer::Kept(vec![1, 2]), Answer::Came(3), Answer::Pulled(slices), Answer::Refused("no".into())]
         {

@@ -77,7 +77,7 @@ fn check<const N: usize>(disks: [MemberDisk; N], fetched: [u64; N]) -> ModelPlan
 }
 
 #[test]
-fn one_further_disk_gets_the_whole_model() {
+fn second_replica_is_a_complete_copy_on_one_disk() {
     let (empty, large) = (|| disk(AMPLE, &[]), || with_memory(2 * AMPLE, disk(AMPLE, &[])));
     assert_eq!(check([whole(), empty(), empty()], [0, 99, 0]).single, []);
     check([whole(), empty(), large()], [0, 0, 99]);
@@ -89,7 +89,7 @@ fn one_further_disk_gets_the_whole_model() {
 }
 
 #[test]
-fn a_disk_that_is_off_counts_and_neither_gives_nor_takes() {
+fn offline_disk_counts_as_a_copy_but_transfers_nothing() {
     assert_eq!(check([whole(), off(whole()), disk(AMPLE, &[])], [0; 3]).single, []);
     check([whole(), off(disk(AMPLE, &[])), disk(AMPLE, &[])], [0, 0, 99]);
     let waiting = check([disk(AMPLE, &[]), off(whole())], [0; 2]);
@@ -97,7 +97,7 @@ fn a_disk_that_is_off_counts_and_neither_gives_nor_takes() {
 }
 
 #[test]
-fn a_small_disk_gets_fewer_bits_and_never_a_useless_fraction() {
+fn small_disk_gets_a_lower_precision_or_nothing() {
     assert_eq!(check([whole(), disk(60, &[])], [0, 57]).survives_at, Some(Precision::Q8));
     assert_eq!(check([whole(), disk(40, &[])], [0, 33]).survives_at, Some(Precision::Q4));
     assert_eq!(check([whole(), disk(30, &[])], [0, 0]).survives_at, None);
@@ -139,14 +139,14 @@ fn only_the_lowest_rung_of_a_ladder_is_copied_and_protected() {
 }
 
 #[test]
-fn a_deleted_checkpoint_is_no_copy() {
+fn deleted_checkpoint_does_not_count_as_a_copy() {
     let all = holdings(|_, slice| slice == Slice::Exact);
     let models = [(MODEL, Contents::Listed { holds: all.clone(), lost: Some(all) })].into();
     check([MemberDisk { models, ..whole() }, whole()], [99, 0]);
 }
 
 #[test]
-fn models_do_not_count_on_the_same_room() {
+fn models_do_not_overcommit_a_disk() {
     let (mut facts, second) = (mesh([whole(), disk(100, &[]), disk(100, &[])]), ModelId([1; 32]));
     facts.models.push(Stored { id: second, ..facts.models[0].clone() });
     facts.disks.get_mut(&NodeId(0)).unwrap().models.insert(second, Contents::Everything);
@@ -155,7 +155,7 @@ fn models_do_not_count_on_the_same_room() {
 }
 
 #[test]
-fn a_copy_is_surplus_only_beside_enough_live_ones() {
+fn copy_is_surplus_only_with_enough_live_replicas() {
     let worth = |others: Vec<MemberDisk>| {
         let worth = plan(&mesh([disk(0, &[""])].into_iter().chain(others)), NodeId(0)).worth;
         assert_eq!(worth[&id("0.0 base")], Worth::Extra);
@@ -168,7 +168,7 @@ fn a_copy_is_surplus_only_beside_enough_live_ones() {
 }
 
 #[test]
-fn random_meshes_settle_and_switching_off_copies_nothing() {
+fn random_meshes_converge_and_outages_trigger_no_copies() {
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (mut disks, is_ample) = (vec![whole()], seed % 2 == 0);
