@@ -219,7 +219,8 @@ mod tests {
     #[test]
     fn a_peers_parts_are_hashed_first_and_only_they_are_announced() {
         let (sender, mut lists) = unbounded_channel();
-        let (ahead, mut order) = (Ahead(vec![(vec![false, true, false, true], sender)]), [0, 1, 2, 3]);
+        let ahead = Ahead { peers: vec![(vec![false, true, false, true], sender)], is_idle: false };
+        let mut order = [0, 1, 2, 3];
         ahead.sort(&mut order);
         assert_eq!(order, [1, 3, 0, 2]);
         ahead.announce([(0, &blob(0))].into_iter());
