@@ -1,9 +1,9 @@
 //! A coel node, which joins the mesh, hosts experts and serves requests. The `coel` binary is a thin wrapper around
 //! this library.
 //!
-//! This crate connects [`coel_gossip`] (membership and transport), [`coel_model`] (inference) and [`coel_store`] (the log and
-//! the weights). Parts that need no mesh are crates of their own: [`coel_api`], [`coel_transfer`], [`coel_placement`],
-//! `coel_pipeline` and [`coel_base`].
+//! This crate connects [`coel_gossip`] (membership and transport), [`coel_model`] (inference) and [`coel_store`] (the
+//! log and the weights). Parts that need no mesh are crates of their own: [`coel_api`], [`coel_transfer`],
+//! [`coel_placement`], `coel_pipeline` and [`coel_base`].
 //!
 //! A module imports only modules of lower levels:
 //!

@@ -254,8 +254,8 @@ enum Ended {
     /// The node restarts, with HTTP at the same address.
     Restart {
         api: SocketAddr,
-        /// The blob store stays open. Requests and threads of the previous run may hold it, and so its file lock, for any length
-        /// of time.
+        /// The blob store stays open. Requests and threads of the previous run may hold it, and so its file lock, for
+        /// any length of time.
         blobs: Arc<Blobs>,
     },
 }

@@ -1,7 +1,7 @@
 //! The async threads of a node: one for the mesh, and two for clients' requests and commands.
 //!
-//! Workers of one tokio runtime wake each other whenever two tasks are ready, so the tasks that run on an idle node have a runtime
-//! with a single worker. This also keeps tokenizing and sampling from delaying heartbeats.
+//! Workers of one tokio runtime wake each other whenever two tasks are ready, so the tasks that run on an idle node
+//! have a runtime with a single worker. This also keeps tokenizing and sampling from delaying heartbeats.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

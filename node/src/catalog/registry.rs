@@ -256,7 +256,8 @@ impl ModelRegistry {
         self.get_if(id, |basis| basis.attached == attached)
     }
 
-    /// Rebuilds a known model now if its extra files or its ladder have changed in the log. If that fails, it stays as it is.
+    /// Rebuilds a known model now if its extra files or its ladder have changed in the log. If that fails, it stays as
+    /// it is.
     pub(crate) async fn refresh(&self, id: ModelId) {
         let state = self.state.get().map(|state| state.borrow().clone()).unwrap_or_default();
         if let Some(registered) = state.registration(id).filter(|_| self.get(id).is_some())

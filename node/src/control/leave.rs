@@ -63,7 +63,8 @@ fn runs_layers(view: &MeshView) -> bool {
     placed.any(|placement| Handover { node, placement, deployment: state.deployment(placement.model) }.runs_layers())
 }
 
-/// Waits until this node is assigned nothing of the view's model and other nodes run its layers, or until that is unloaded.
+/// Waits until this node is assigned nothing of the view's model and other nodes run its layers, or until that is
+/// unloaded.
 async fn handed_over(view: &MeshView, ran_layers: bool) {
     let (node, mut changes) = (view.node(), view.changes());
     let mut awaits_layers = ran_layers;

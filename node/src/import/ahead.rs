@@ -1,7 +1,8 @@
 //! Lets peers prefetch their expected layers while the rest of a checkpoint is being hashed.
 //!
-//! The importer sends each peer lists of hashed blobs, and an empty list when it has hashed all. The stream ends with the import,
-//! and the peer then deletes what no registered model lists. Failures only cost time: hosting fetches whatever is missing.
+//! The importer sends each peer lists of hashed blobs, and an empty list when it has hashed all. The stream ends with
+//! the import, and the peer then deletes what no registered model lists. Failures only cost time: hosting fetches
+//! whatever is missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -37,7 +38,8 @@ const BLOBS_MAX: usize = 1 << 16;
 const RETRY: Duration = Duration::from_millis(500);
 const TRIES: usize = 20;
 
-/// The importer's side: for each peer, which parts it gets and the queue of its lists. It must outlive the registration.
+/// The importer's side: for each peer, which parts it gets and the queue of its lists. It must outlive the
+/// registration.
 #[derive(Default)]
 pub(super) struct Ahead {
     peers: Vec<(Vec<bool>, UnboundedSender<Vec<BlobEntry>>)>,
@@ -153,7 +155,8 @@ fn source(node: &Importer, peer: PeerId) -> BlobSource {
     BlobSource { source: Source::Peer(peer), name, likelihood: Likelihood::Serves }
 }
 
-/// Fetches the listed blobs that fit, until a list is empty or a fetch fails. Returns those for which `fetch` gave a future.
+/// Fetches the listed blobs that fit, until a list is empty or a fetch fails. Returns those for which `fetch` gave a
+/// future.
 async fn download<F: Future<Output = bool>>(
     mut lists: impl Stream<Item = Vec<BlobEntry>> + Unpin,
     mut room_bytes: u64,

@@ -60,8 +60,8 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
 }
 
-/// Loads the tokenizer and tries the chat template. Only a new local folder is refused for its template, since the user can edit
-/// that. Any other model can be given a template once it is registered.
+/// Loads the tokenizer and tries the chat template. Only a new local folder is refused for its template, since the user
+/// can edit that. Any other model can be given a template once it is registered.
 pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, String> {
     let text = lenient_text_model(config, files).map_err(|error| error.to_string())?;
     match text.chat.trial_render() {

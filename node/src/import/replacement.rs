@@ -36,8 +36,8 @@ fn revision(location: &Location) -> Option<String> {
     (revision != "main").then(|| revision.to_owned())
 }
 
-/// Whether a model that was pulled from `place` follows the revision of `asked`. Earlier releases recorded only the commit,
-/// whether or not the user had pinned it, so their Hub models are updated only by name.
+/// Whether a model that was pulled from `place` follows the revision of `asked`. Earlier releases recorded only the
+/// commit, whether or not the user had pinned it, so their Hub models are updated only by name.
 fn follows(place: Option<&str>, asked: &Location, is_named: bool) -> bool {
     match place {
         Some(place) => place.parse().is_ok_and(|place| revision(&place) == revision(asked)),

@@ -23,8 +23,8 @@ const NAME: &str = "model";
 /// Digits of the id that are appended to [`NAME`] if that is taken.
 const ID_DIGITS: usize = 8;
 
-/// Registers every unregistered model on this disk, so that `gc` and the quota spare its weights. The one of which this node has
-/// most experts gets `name`, and is returned.
+/// Registers every unregistered model on this disk, so that `gc` and the quota spare its weights. The one of which this
+/// node has most experts gets `name`, and is returned.
 ///
 /// # Errors
 /// There is no model to restore, or the mesh refuses it. The message gives the remedy.

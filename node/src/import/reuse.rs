@@ -1,4 +1,5 @@
-//! Lets the nodes of a test run share calibrations, which depend only on the model. The released binaries never enable it.
+//! Lets the nodes of a test run share calibrations, which depend only on the model. The released binaries never enable
+//! it.
 
 use std::fs;
 use std::path::PathBuf;

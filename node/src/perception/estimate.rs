@@ -1,7 +1,7 @@
 //! Turns readings into the two status bytes. Pure: one call is one sample.
 //!
-//! The memory byte is the share of its budget that the node could use now: what it holds plus what it could still allocate.
-//! The compute byte is the share of its threads' CPU time that other programs leave it.
+//! The memory byte is the share of its budget that the node could use now: what it holds plus what it could still
+//! allocate. The compute byte is the share of its threads' CPU time that other programs leave it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use super::readings::{Gpu, Memory, Readings, Usage};
 pub const SAMPLE_PERIOD: Duration = Duration::from_millis(200);
 
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// Memory is thrashing if tasks stall for this share of the time, in this many consecutive samples, with less than a quarter
-/// of it available. Stalls with more available come from compaction or from reading large files.
+/// Memory is thrashing if tasks stall for this share of the time, in this many consecutive samples, with less than a
+/// quarter of it available. Stalls with more available come from compaction or from reading large files.
 const STALLED: f64 = 0.2;
 const STALLED_SAMPLES: usize = 10;
 /// The memory byte is the median of this many samples.
@@ -106,7 +106,8 @@ impl Estimator {
     }
 
     fn usable_on_host(&mut self, readings: &Readings, usage: Usage) -> Usable {
-        // Untouched KV pages, swapped pages and mapped files are in the ledger, but the system counts them as available.
+        // Untouched KV pages, swapped pages and mapped files are in the ledger, but the system counts them as
+        // available.
         let held_bytes = usage.host_bytes.min(readings.anonymous_bytes.unwrap_or(u64::MAX));
         let is_stalled =
             |memory: &Memory| memory.stalled >= STALLED && memory.available_bytes() < memory.limit_bytes / 4;

@@ -12,8 +12,9 @@ use super::readings::{Cpu, Memory, Readings};
 type MemoryLimit = dyn Fn() -> Option<(u64, u64)> + Send + Sync;
 static EXTRA_LIMIT: OnceLock<Box<MemoryLimit>> = OnceLock::new();
 
-/// Adds a memory limit that the operating system does not report, such as that of an emulated machine, for the nodes of this
-/// process. `reading` returns the limit and the bytes used by all programs, including this one. Only the first call has an effect.
+/// Adds a memory limit that the operating system does not report, such as that of an emulated machine, for the nodes of
+/// this process. `reading` returns the limit and the bytes used by all programs, including this one. Only the first
+/// call has an effect.
 pub fn limit_memory(reading: impl Fn() -> Option<(u64, u64)> + Send + Sync + 'static) {
     EXTRA_LIMIT.get_or_init(|| Box::new(reading));
 }
@@ -32,8 +33,8 @@ impl Sensor {
         self.system.count_as_own(processes)
     }
 
-    /// Reads the machine, and the memory of each of `gpus`. Blocks. CPU use is the mean since the last call, which must be at
-    /// least [`SAMPLE_PERIOD`](super::SAMPLE_PERIOD) ago.
+    /// Reads the machine, and the memory of each of `gpus`. Blocks. CPU use is the mean since the last call, which must
+    /// be at least [`SAMPLE_PERIOD`](super::SAMPLE_PERIOD) ago.
     pub fn read(&mut self, gpus: &[Device]) -> (Readings, Vec<Option<Memory>>) {
         let sample = self.system.read();
         let convert = |sensor::Memory { limit_bytes, used_bytes, stalled }| Memory { limit_bytes, used_bytes, stalled };

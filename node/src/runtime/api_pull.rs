@@ -1,6 +1,7 @@
 //! Downloads that API clients start, with `--api-pull`.
 //!
-//! A client can name only a repository on this node's Hugging Face endpoint: never a folder, a bucket or another server.
+//! A client can name only a repository on this node's Hugging Face endpoint: never a folder, a bucket or another
+//! server.
 
 use coel_api::service::{ModelInfo, Pull, PullProgress, PullRefusal, ServiceError};
 use coel_cloud::{Location, Wait};

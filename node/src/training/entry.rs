@@ -41,11 +41,13 @@ pub(crate) enum Ask {
     NamedModel(String),
     /// The replies are `Result<TrainingPlan, String>`: any number of reasons for waiting, then a [`TrainingPlan`].
     Plan(Job),
-    /// The reply is the length of each blob of a part of the trunk, then their verified bytes in any number of messages.
+    /// The reply is the length of each blob of a part of the trunk, then their verified bytes in any number of
+    /// messages.
     Trunk { model: ModelId, name: String, precision: Precision },
     /// Connects the command to the training protocol of a node, which may be this one.
     Stage(NodeId),
-    /// The reply is `()`, once this node has the model's tables. It then answers each [`Lookup`](super::tables::Lookup).
+    /// The reply is `()`, once this node has the model's tables. It then answers each
+    /// [`Lookup`](super::tables::Lookup).
     Tables(Job),
 }
 
@@ -93,8 +95,8 @@ impl Training {
         }
     }
 
-    /// Sends the model's files, and keeps it loaded until the command ends. The run's other connections hold nothing, because a
-    /// second hold could queue behind a drain that waits for the first.
+    /// Sends the model's files, and keeps it loaded until the command ends. The run's other connections hold nothing,
+    /// because a second hold could queue behind a drain that waits for the first.
     async fn lend(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let why =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";

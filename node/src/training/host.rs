@@ -40,7 +40,8 @@ type Call = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, StageError>>);
 /// A result that the worker's thread has yet to deliver.
 type Pending<T> = oneshot::Receiver<Result<T, StageError>>;
 
-/// Everything that a stage holds. Its thread drops this last, so the next run cannot begin while memory is still in use.
+/// Everything that a stage holds. Its thread drops this last, so the next run cannot begin while memory is still in
+/// use.
 struct Lease {
     _weights: Pinned,
     counted: Counted,

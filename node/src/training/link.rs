@@ -140,8 +140,8 @@ impl Link {
         }
     }
 
-    /// Reports a fault, and discards what arrives until the other side closes the stream. Closing it here could destroy the
-    /// last packet before it is read.
+    /// Reports a fault, and discards what arrives until the other side closes the stream. Closing it here could destroy
+    /// the last packet before it is read.
     pub async fn finish(mut self, result: Result<(), Fault>) {
         if let Err(fault) = result
             && self.send(&Packet::Fault(fault)).await.is_err()

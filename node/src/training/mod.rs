@@ -1,8 +1,8 @@
 //! This node's part in fine-tuning one of the mesh's models.
 //!
-//! The training loop runs in the `coel train` process, which also computes the embedding and the loss. The node that it talks
-//! to ([`entry`]) divides the layers among nodes ([`plan`]) and relays one stream to each. There, [`host`] runs a worker over
-//! those layers, with weights mapped from the blob store. A stage lasts exactly as long as its stream.
+//! The training loop runs in the `coel train` process, which also computes the embedding and the loss. The node that it
+//! talks to ([`entry`]) divides the layers among nodes ([`plan`]) and relays one stream to each. There, [`host`] runs a
+//! worker over those layers, with weights mapped from the blob store. A stage lasts exactly as long as its stream.
 
 mod admission;
 pub(crate) mod entry;

@@ -1,6 +1,7 @@
 //! Divides the layers among nodes when the model is not split into stages. Pure.
 //!
-//! Training needs all experts of a layer on one disk. Stages run one after the other, so more of them are no faster than one.
+//! Training needs all experts of a layer on one disk. Stages run one after the other, so more of them are no faster
+//! than one.
 
 use std::ops::Range;
 
@@ -10,7 +11,8 @@ use super::wire::Capacity;
 
 pub(super) type Ranges = Vec<(NodeId, Range<u16>)>;
 
-/// The layers of each node. `nodes` is not empty, has the most preferred node first, and describes all `layers` of each.
+/// The layers of each node. `nodes` is not empty, has the most preferred node first, and describes all `layers` of
+/// each.
 pub(super) fn divide(nodes: &[(NodeId, Capacity)], layers: u16) -> Ranges {
     if let Some((node, _)) = nodes.iter().find(|(_, disk)| disk.missing_bytes.iter().all(|bytes| *bytes == 0)) {
         return vec![(*node, 0..layers)];

@@ -1,7 +1,7 @@
 //! The packets of a training stream. Peers and the control socket use the same ones.
 //!
-//! A stream carries one request and its reply at a time, each cut into [`Packet::Data`]. The first request is a [`Hello`]. After
-//! an `Open`, requests and replies are those of `coel-train`.
+//! A stream carries one request and its reply at a time, each cut into [`Packet::Data`]. The first request is a
+//! [`Hello`]. After an `Open`, requests and replies are those of `coel-train`.
 
 use std::ops::Range;
 use std::time::Duration;

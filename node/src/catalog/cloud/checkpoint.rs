@@ -99,7 +99,8 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CloudError + '_
 }
 
 impl CloudCheckpoint {
-    /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is dropped.
+    /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is
+    /// dropped.
     pub(super) async fn open_temporary(
         repository: Repository,
         folder: PathBuf,

@@ -55,8 +55,8 @@ impl Download {
 }
 
 impl CloudCheckpoint {
-    /// Downloads `parts`, given in the manifest's order with their pending entries. Each is then [noted](Blobs::noted) under
-    /// its placeholder id. A later call continues where a failed one stopped.
+    /// Downloads `parts`, given in the manifest's order with their pending entries. Each is then [noted](Blobs::noted)
+    /// under its placeholder id. A later call continues where a failed one stopped.
     pub(crate) async fn download(&self, blobs: &Arc<Blobs>, parts: Vec<(PartKind, BlobEntry)>) -> Result<(), Error> {
         let mut runs: Vec<Vec<Download>> = Vec::new();
         for (kind, BlobEntry { id, bytes, .. }) in parts {

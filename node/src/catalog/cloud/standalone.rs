@@ -9,8 +9,8 @@ use coel_model::weights::checkpoint::INDEX;
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
 use super::copy;
 
-/// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the result is
-/// dropped.
+/// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the
+/// result is dropped.
 ///
 /// # Errors
 /// [`CloudError`].
@@ -31,8 +31,8 @@ pub async fn headers(location: &Location) -> Result<CloudCheckpoint, CloudError>
     showing(cloud.waits(), open).await
 }
 
-/// The snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after the headers have
-/// shown that the model is supported. `progress` gets the bytes done and their total.
+/// The snapshot folder of a Hub repository in the Hugging Face cache. Missing files are downloaded first, after the
+/// headers have shown that the model is supported. `progress` gets the bytes done and their total.
 ///
 /// For a GGUF model it is the path of its first file. One that is not on the Hub is copied to coel's own cache.
 ///

@@ -84,8 +84,8 @@ impl Mesh {
         Scope::new(&self.data, &self.id)
     }
 
-    /// Chooses nodes and has them prepare their layers. Without a `precision`, weights are used as they are served. The calling
-    /// thread runs at low priority from here on. Drop the previous route's stages first.
+    /// Chooses nodes and has them prepare their layers. Without a `precision`, weights are used as they are served. The
+    /// calling thread runs at low priority from here on. Drop the previous route's stages first.
     pub fn open(
         &self,
         memory_bytes: Option<u64>,

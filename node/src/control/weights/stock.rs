@@ -113,7 +113,8 @@ impl Stock {
         stored.ok_or_else(|| format!("the manifest of '{}' is no longer on this node", self.model_name()))
     }
 
-    /// The model's manifests, encoded: that of its source, and the attached one. A model of an earlier release has only one.
+    /// The model's manifests, encoded: that of its source, and the attached one. A model of an earlier release has only
+    /// one.
     pub(super) fn manifests(&self) -> BTreeMap<BlobId, Vec<u8>> {
         let Ok(manifest) = self.stored_manifest() else { return BTreeMap::new() };
         let source = manifest.source().encode().ok().filter(|(_, id)| *id == self.model);

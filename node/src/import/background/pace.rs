@@ -14,7 +14,8 @@ const STALLED: Duration = Duration::from_secs(30);
 /// idle.
 const REST_FACTOR: u32 = 19;
 
-/// The importer if it is among the `live` members. Otherwise one that has all weights, and then the one with most memory.
+/// The importer if it is among the `live` members. Otherwise one that has all weights, and then the one with most
+/// memory.
 pub(super) fn worker(importer: NodeId, live: &BTreeMap<NodeId, (bool, u64)>) -> Option<NodeId> {
     live.iter().max_by_key(|(node, merits)| (**node == importer, **merits, Reverse(**node))).map(|(node, _)| *node)
 }

@@ -97,8 +97,8 @@ pub(super) fn of_range(files: &[Offered], mut rungs: BTreeSet<usize>, slots: usi
     rungs
 }
 
-/// `rungs` with those that suit the memory, up to `slots`. The top does not depend on it: unused ranges cost nothing, and
-/// nodes may join.
+/// `rungs` with those that suit the memory, up to `slots`. The top does not depend on it: unused ranges cost nothing,
+/// and nodes may join.
 pub(super) fn of_memory(
     files: &[Offered],
     mut rungs: BTreeSet<usize>,

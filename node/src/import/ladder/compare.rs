@@ -1,7 +1,7 @@
 //! Checks that GGUF files hold the same model, and estimates the quantization error of each. Pure.
 //!
-//! The same elements are decoded from every file. Quantized ones may differ by what their types explain. Norms and routers
-//! are stored as floats and must be equal, which tells fine-tunes apart that quantization noise would hide.
+//! The same elements are decoded from every file. Quantized ones may differ by what their types explain. Norms and
+//! routers are stored as floats and must be equal, which tells fine-tunes apart that quantization noise would hide.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -181,8 +181,8 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
     Ok(())
 }
 
-/// The relative mean squared errors of a file's experts and of its trunk. The headers give the nominal error of its mix of
-/// types, and the distances to the finer types of `top` correct that.
+/// The relative mean squared errors of a file's experts and of its trunk. The headers give the nominal error of its mix
+/// of types, and the distances to the finer types of `top` correct that.
 pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32; 2] {
     let [experts, trunk] = [Group::Experts, Group::Trunk].map(|group| {
         let parts = file.parts.iter().filter(|part| part.expert().is_some() == (group == Group::Experts));

@@ -1,7 +1,7 @@
 //! Registers several GGUF files of one model as its precisions, or adds them to a model registered from one of them.
 //!
-//! One file is imported or pulled like any checkpoint. Invariants: every rung was compared with that file, and the lowest
-//! rung is whole on the mesh's disks before the log lists it. See `docs/design/ladder.md`.
+//! One file is imported or pulled like any checkpoint. Invariants: every rung was compared with that file, and the
+//! lowest rung is whole on the mesh's disks before the log lists it. See `docs/design/ladder.md`.
 
 mod choice;
 mod compare;

@@ -105,7 +105,8 @@ impl PartPuller {
         self.room_bytes().is_none_or(|room| room >= sliced.map(Part::data_bytes).sum::<u64>())
     }
 
-    /// The parts that this node need not download, by their index: those pulled before, and those in the Hugging Face cache.
+    /// The parts that this node need not download, by their index: those pulled before, and those in the Hugging Face
+    /// cache.
     ///
     /// # Errors
     /// [`BlobError`].
@@ -185,7 +186,8 @@ impl PartPuller {
     }
 }
 
-/// The disk space of a part once it is pulled: its exact weights, unless they stay in the Hugging Face cache, and its slices.
+/// The disk space of a part once it is pulled: its exact weights, unless they stay in the Hugging Face cache, and its
+/// slices.
 pub(super) fn stored_bytes(checkpoint: &CloudCheckpoint, part: &Part) -> u64 {
     let exact =
         if checkpoint.cached_files(part).is_some() { 0 } else { part.header().len() as u64 + part.data_bytes() };
