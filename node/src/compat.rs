@@ -35,7 +35,7 @@ pub mod admission {
 
         use crate::mesh::admission::handshake::Handshake;
 
-        /// The proof of knowing the token behind `hash`.
+        /// Proves knowledge of the token whose hash is `hash`.
         pub fn proof(hash: &TokenHash, mesh: MeshId, joiner: PeerId, host: PeerId, nonce: &[u8; 32]) -> [u8; 32] {
             Handshake { mesh, joiner, host, nonce: *nonce }.proof(hash).into()
         }
@@ -74,7 +74,7 @@ pub mod policies {
     use crate::cli::policies::rules;
     use crate::placement::ExpectedLoss;
 
-    /// A rule for choosing the experts that get more bits.
+    /// A policy for choosing which experts get higher precision.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub enum Policy {
         Uniform,
@@ -248,10 +248,10 @@ pub(crate) mod in_runtime {
     use crate::control::NodeFile;
     use crate::runtime::{Origin, RunError, Shutdown, run_until};
 
-    /// Runs a node until it is asked to stop: by a signal, by `coel leave`, or by a fault. Calls `started` once the node listens.
+    /// Runs a node until a signal, `coel leave` or a fatal error stops it. Calls `started` once the node listens.
     ///
     /// # Errors
-    /// [`RunError`]; everything that was started has been stopped again.
+    /// [`RunError`]. Everything that was started has been stopped.
     pub async fn run(config: Config, origin: Origin, started: impl FnOnce(&NodeFile) + Send) -> Result<(), RunError> {
         run_until(config.into(), origin, Shutdown::default(), |file, _| started(file)).await
     }

@@ -17,7 +17,7 @@ use crate::control::adapters::{self, Published};
 use crate::deployment::adapters::{AdapterStatus, VersionStatus};
 use crate::mesh::now_ms;
 
-/// The characters of a version's id that tables show.
+/// Length of the version id prefix shown in tables.
 const ID_CHARS: usize = 12;
 
 /// `coel adapter`.
@@ -174,7 +174,8 @@ impl AdapterCommand {
     }
 }
 
-/// The default name of the adapter in `dir`: that of its repository if it is in the Hugging Face cache, and otherwise the folder's.
+/// The default name of the adapter in `dir`: the repository name if it is in the Hugging Face cache, else the folder
+/// name.
 fn name_of(dir: &Path) -> Result<String, Failure> {
     let named = hub_cache::repository(dir).map_or_else(|| dir.to_owned(), PathBuf::from);
     let name = named.file_name().unwrap_or_default().to_string_lossy();
@@ -234,7 +235,8 @@ impl Merge {
         if self.client.output.json { print::json(&report) } else { Ok(()) }
     }
 
-    /// One input: from the mesh if `source` names one of the `published` adapters or is no path, and otherwise from a folder.
+    /// Loads one input: from the mesh if `source` names a `published` adapter or is not a path, otherwise from a
+    /// folder.
     async fn read(
         source: &Path,
         spec: &ModelSpec,
@@ -251,7 +253,7 @@ impl Merge {
             return Ok(adapters::download(scope, &reference).await?);
         }
         peft::import(source, spec).map_err(|error| match error {
-            // These name the path already.
+            // These errors already include the path.
             AdapterError::Path { .. } | AdapterError::Io(_) => error.into(),
             error => Failure::new(format!("{reference}: {error}")),
         })

@@ -1,7 +1,7 @@
-//! Rewrites flags and their variables into the plain form that each flag's own parser reads.
+//! Normalizes flag values and their environment variables to the form that each flag's parser reads.
 //!
-//! What a flag takes follows from its definition, so a new flag accepts the spellings of `docs/values.md` without further
-//! work. Paths, positional arguments and free text on the command line are not changed.
+//! A flag's value kind is derived from its clap definition, so new flags accept the spellings of `docs/values.md`
+//! automatically. Paths, positional arguments and free text on the command line are not changed.
 
 use std::any::TypeId;
 use std::collections::VecDeque;
@@ -23,13 +23,13 @@ const TOKENS: [&str; 7] = ["kv_tokens", "max_tokens", "prompt", "context", "turn
 const KEYWORDS: [&str; 10] =
     ["device", "executor", "kv", "log_format", "precision", "prefer", "priority", "quality", "split", "trunk"];
 
-/// What a flag takes.
+/// The kind of value that a flag takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Size,
     Rate,
     Time,
-    /// A time as a count of this unit, which is so many seconds long.
+    /// A duration as an integer count of a unit: the unit's name, and its length in seconds.
     Whole(&'static str, u64),
     Tokens,
     Percent,
@@ -39,7 +39,7 @@ enum Kind {
     /// Layers or experts.
     Ranges,
     Keyword,
-    /// An address or other value in which quotes and surrounding spaces cannot be meant.
+    /// An address or other value from which quotes and surrounding spaces can be stripped safely.
     Word,
     Text,
     Path,
@@ -77,7 +77,7 @@ impl Kind {
     /// Whether the shell has split `next` from `value`, as in `--memory 8 GiB` or `--layer 1, 2`.
     fn continues(self, value: &str, next: &str, command: &Command) -> bool {
         let both = format!("{value} {next}");
-        // A longer number is bytes, and what follows it an argument of its own.
+        // A longer number is a byte count, and the next word is a separate argument.
         let is_unit = value.len() <= 6 && !value.contains(char::is_alphabetic) && next.starts_with(char::is_alphabetic);
         let is_item = next == "-" || next.starts_with(|c: char| c.is_ascii_digit() || c == '–');
         match self {
@@ -127,7 +127,8 @@ fn flag(arg: &Arg) -> String {
     format!("--{}", arg.get_long().unwrap_or_default())
 }
 
-/// The value of a variable without what an env file left on it, or `None` if it is empty and so counts as unset.
+/// The variable's value without quotes and line endings left by an env file. `None` if it is empty, which counts as
+/// unset.
 fn from_variable(arg: &Arg, value: &str) -> Result<Option<String>, String> {
     // Quotes may be part of a key, and an empty one must be refused rather than turn authentication off.
     if arg.get_id() == "api_key" {
@@ -150,7 +151,7 @@ fn introduces_invite(text: &str) -> bool {
     invite::is_in(text) || !text.contains(char::is_alphanumeric) || text.split_whitespace().any(is_prose)
 }
 
-/// A command line while it is rewritten.
+/// A command line being rewritten.
 struct Line<'a> {
     /// The program's command, and each subcommand named so far.
     commands: Vec<&'a Command>,
@@ -158,7 +159,7 @@ struct Line<'a> {
     /// The position in `words` after the last subcommand.
     flags_start: usize,
     given: Vec<&'a Arg>,
-    /// The position in `words` of an invite, to which its further pieces are added.
+    /// The position of an invite in `words`. Later pieces of the invite are appended there.
     invite: Option<usize>,
 }
 
@@ -208,7 +209,7 @@ impl<'a> Line<'a> {
         Ok(line)
     }
 
-    /// Adds a word to the invite if it is a piece of it. A piece may start with dashes, which its alphabet has.
+    /// Appends `word` to the invite if it is a piece of it. A piece may start with dashes, which base64url includes.
     fn continues_invite(&mut self, word: &str) -> bool {
         let Some(at) = self.invite.filter(|_| self.flag(word).is_none()) else { return false };
         let so_far = self.words[at].to_string_lossy();

@@ -1,6 +1,6 @@
-//! `coel bench`: this machine's figures for a model, beside llama.cpp's where its programs are given.
+//! `coel bench`: benchmarks a model on this machine, optionally against llama.cpp.
 //!
-//! Every round runs each engine once, so that a machine with other work slows both alike; medians are printed.
+//! Each round runs every engine once, so background load slows them equally. Medians are printed.
 
 mod report;
 
@@ -25,7 +25,7 @@ use super::local::LocalArgs;
 use super::{Failure, Output, print};
 use crate::config::Size;
 
-/// Bytes read to find what memory gives: far beyond any cache.
+/// Buffer size for measuring memory bandwidth; far larger than any CPU cache.
 const READ_BYTES: usize = 1 << 30;
 const READ_ROUNDS: usize = 5;
 
@@ -85,10 +85,10 @@ pub struct BenchArgs {
     output: Output,
 }
 
-/// Prompt of each of the concurrent sequences.
+/// Prompt length of each concurrent sequence, in tokens.
 const CONCURRENT_PROMPT: usize = 64;
 
-/// Rates of one engine, tokens per second, medians of the rounds.
+/// One engine's median throughput, in tokens per second.
 #[derive(Debug, Serialize)]
 struct Rates {
     prefill_tok_s: f64,
@@ -97,18 +97,18 @@ struct Rates {
     concurrent_tok_s: Option<f64>,
 }
 
-/// Decoding with and without `--adapter`, in alternating turns; medians of the rounds.
+/// Median decode speed with and without `--adapter`, measured alternately.
 #[derive(Debug, Serialize)]
 struct AdapterFigures {
     decode_tok_s: f64,
     base_decode_tok_s: f64,
     decode_ratio: f64,
-    /// The most host memory that the adapter takes.
+    /// The adapter's peak host memory.
     bytes: u64,
 }
 
 impl AdapterFigures {
-    /// From each round's rates with and without the adapter. Nothing if the model has none.
+    /// `rounds` holds each round's rates with and without the adapter. `None` if the model has no adapter.
     fn of(model: &LocalModel, rounds: &[[f64; 2]]) -> Option<Self> {
         let of = |figure: fn(&[f64; 2]) -> f64| median(&rounds.iter().map(figure).collect::<Vec<_>>());
         Some(Self {
@@ -131,18 +131,18 @@ struct Report {
     rounds: u32,
     #[serde(flatten)]
     coel: Rates,
-    /// From the command's start to the first token's logits, milliseconds.
+    /// Time from the start of model loading to the first token's logits.
     first_token_ms: f64,
-    /// A chat's next turn to its first token: with what was cached, and as if nothing was.
+    /// Time to first token of a chat's next turn, with and without the prefix cache.
     #[serde(skip_serializing_if = "Option::is_none")]
     turn_ms: Option<[f64; 2]>,
-    /// Packed weights one token reads.
+    /// Packed weights read per token.
     bytes_per_token: u64,
-    /// KV cache that one token reads, at the mean context length of the decode.
+    /// KV cache read per token, at the mean context length of the decode.
     kv_read_bytes_per_token: u64,
-    /// What decoding reads, weights and KV cache.
+    /// Memory bandwidth that decode achieves, counting weights and KV cache.
     memory_gb_s: f64,
-    /// What plain reads get.
+    /// Memory bandwidth of plain reads.
     read_gb_s: f64,
     memory_share: f64,
     resident_bytes: u64,
@@ -161,10 +161,10 @@ struct Report {
     without_llama_cpp: Option<&'static str>,
 }
 
-/// What decoding with experts on disk came to, over all rounds.
+/// Decode statistics for experts offloaded to disk, over all rounds.
 #[derive(Debug, Default, Serialize)]
 struct DiskOffloadFigures {
-    /// Experts that take turns in memory, and the share of all that fits.
+    /// Experts that are paged from disk. `in_memory` of them are cached.
     #[serde(rename = "shelved")]
     on_disk: usize,
     in_memory: usize,
@@ -172,12 +172,13 @@ struct DiskOffloadFigures {
     disk_cache_bytes: u64,
     /// Share of needed experts that were in memory.
     hit_rate: f64,
-    /// Waiting for the disk with nothing to compute.
+    /// Time spent waiting for the disk with nothing to compute.
     stall_ms_per_token: f64,
     read_bytes_per_token: f64,
-    /// Of what was read ahead, the share that was then needed.
+    /// Share of prefetched experts that were used.
     prefetch_used: f64,
-    /// Predicted among the chosen experts, on average over layers, where the layer before waited for some.
+    /// Late recall of expert prediction, averaged over layers. It counts only where the previous layer waited for
+    /// experts.
     recall: Option<f64>,
     recall_layers: Vec<LayerRecall>,
     #[serde(skip)]
@@ -201,24 +202,24 @@ impl DiskOffloadFigures {
     }
 }
 
-/// What decoding with experts in host memory beside a GPU came to, over all rounds.
+/// Decode statistics for experts offloaded from a GPU to host memory, over all rounds.
 #[derive(Debug, Default, Serialize)]
 struct CpuOffloadFigures {
-    /// Experts on the device now, the bytes they take, and those they may.
+    /// Experts currently on the GPU. The next two fields are their size and their budget.
     device_experts: usize,
     device_bytes: u64,
     device_budget_bytes: u64,
     /// Share of needed experts that were on the device.
     device_hit_rate: f64,
-    /// Experts that the CPU computed, a token.
+    /// Experts computed on the CPU per token.
     host_experts_per_token: f64,
-    /// Promoted to the GPU, a token.
+    /// Bytes uploaded to the GPU per token.
     #[serde(rename = "raised_bytes_per_token")]
     promoted_bytes_per_token: f64,
 }
 
 impl CpuOffloadFigures {
-    /// Nothing where all is in one memory.
+    /// `None` if nothing is offloaded.
     fn of(sums: &DeviceStats, tokens: usize) -> Option<Self> {
         let tokens = tokens.max(1) as f64;
         (sums.hits + sums.promoted + sums.on_cpu > 0).then(|| Self {
@@ -232,7 +233,7 @@ impl CpuOffloadFigures {
     }
 }
 
-/// What the rounds came to.
+/// Results over all rounds.
 struct Measured {
     first_token_ms: f64,
     turn_ms: Option<[f64; 2]>,
@@ -254,7 +255,7 @@ fn concurrent(text: &str) -> Result<usize, String> {
 }
 
 impl BenchArgs {
-    /// Prints the figures.
+    /// Runs the benchmark and prints the results.
     pub fn run(mut self) -> Result<(), Failure> {
         if self.report {
             return report::run(self.local, self.output.json);
@@ -267,7 +268,7 @@ impl BenchArgs {
             self.gguf = Some(self.own_gguf()?);
         }
         let threads = self.local.threads();
-        // First, while the memory is still free: a budget holds for measuring too.
+        // Measured before the model is loaded, because the memory budget also applies to this buffer.
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
         let read = read_gb_s(threads, read_bytes, READ_ROUNDS);
         let started = Instant::now();
@@ -282,7 +283,7 @@ impl BenchArgs {
         let first_token_ms = started.elapsed().as_secs_f64() * 1e3;
         let mut coel: [Vec<f64>; 3] = Default::default();
         let mut llama: [Vec<f64>; 3] = Default::default();
-        bench.decode(0, 8)?; // touches what the first token did not
+        bench.decode(0, 8)?; // warm-up: touches pages that the first token did not
         let mut tiers = DiskOffloadFigures::default();
         let mut turns: [Vec<f64>; 2] = Default::default();
         let mut adapted = Vec::new();
@@ -403,7 +404,7 @@ impl BenchArgs {
         }
     }
 
-    /// Prefill and decode of llama.cpp, tokens per second.
+    /// llama.cpp's prefill and decode speeds, in tokens per second.
     fn llama_bench(&self, program: &Path, gguf: &Path, threads: usize) -> Result<[f64; 2], Failure> {
         let mut command = Command::new(program);
         command.arg("-m").arg(gguf).args(["-r", "1", "-o", "json"]);
@@ -420,7 +421,7 @@ impl BenchArgs {
         Ok([rate("n_prompt")?, rate("n_gen")?])
     }
 
-    /// Concurrent decode of llama.cpp, tokens per second of all together.
+    /// llama.cpp's total decode throughput over concurrent sequences, in tokens per second.
     fn llama_batched_bench(
         &self,
         program: &Path,
@@ -473,7 +474,7 @@ fn median(values: &[f64]) -> Option<f64> {
     }
 }
 
-/// Most memory this process ever had resident; 0 where the system does not say.
+/// Peak RSS of this process; 0 if the OS does not report it.
 fn peak_rss_bytes() -> u64 {
     coel_os::process::memory(std::process::id()).map_or(0, |memory| memory.peak_bytes)
 }

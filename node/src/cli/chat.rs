@@ -83,7 +83,7 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         });
     }
     match (&args.adapter, &status) {
-        // By the id of its version, so that a node which takes over continues with the same weights.
+        // Pin the version's id, so that failover continues with the same weights.
         (Some(adapter), Some(_)) => {
             (model_name, request["model"]) = (adapter.clone(), adapters::pinned_id(scope, adapter).await?.into())
         }
@@ -185,7 +185,7 @@ struct Conversation {
 }
 
 impl Conversation {
-    /// Names the machines that slow replies, once for each change.
+    /// Reports the busy nodes that slow replies, whenever that set changes.
     fn note_busy_nodes(&mut self, busy_nodes: Vec<String>) {
         if let Some(slow) = slow_replies(&busy_nodes).filter(|_| busy_nodes != self.busy_nodes) {
             note(format_args!("({slow}.)"));
@@ -261,7 +261,7 @@ impl ReplyPrinter {
         }
     }
 
-    /// Ends the line, if there is one or `even_if_empty`.
+    /// Ends the output line if the reply has content, or if `even_if_empty`.
     fn end(&mut self, even_if_empty: bool) -> io::Result<()> {
         self.end_reasoning();
         if even_if_empty || !self.content.is_empty() {

@@ -1,4 +1,4 @@
-//! Commands that ask the node which runs on a data folder.
+//! Commands that send a request to the node running on a data folder.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, Scope, ask, ask_to_add};
 use coel_api::service::ModelInfo;
 
-/// How often `coel status --watch` looks.
+/// Refresh interval of `coel status --watch`.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 
 /// `coel invite`.
@@ -86,7 +86,7 @@ pub async fn kick(node: String, data: DataArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `coel status`; again and again if `watch`, until Ctrl-C ends the process or the node is gone.
+/// `coel status`. With `watch`, refreshes until Ctrl-C or until the node stops.
 pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<(), Failure> {
     let mut period = tokio::time::interval(WATCH_PERIOD);
     loop {
@@ -135,7 +135,8 @@ pub async fn pull(Pull { location, client, name, wait }: Pull) -> Result<(), Fai
     print_model(&add_model(&request, &[], &client.data.dir, wait).await?, &client)
 }
 
-/// Has the node on `data` pull a model with this command's variables, and shows the progress. Prints nothing on stdout.
+/// Makes the node on `data` pull a model with this process's cloud variables, and shows progress. Prints nothing on
+/// stdout.
 pub async fn pull_model(location: Location, data: &Path, name: Option<String>) -> Result<ModelInfo, Failure> {
     add_model(&Request::Pull { location: paths::location_for_node(location)?, name }, &[], data, false).await
 }

@@ -1,4 +1,4 @@
-//! Messages on stderr, and untrusted text on a terminal.
+//! Writes messages to stderr, and escapes untrusted text for terminals.
 //!
 //! Invariants: a failed write is ignored, where `eprintln!` would panic; and in a node, a reader that stops reading
 //! delays the caller once, by a bounded time.

@@ -1,4 +1,4 @@
-//! `--detach`: runs the same command line again as a background process, and reports how its start went.
+//! `--detach`: reruns the command line as a background process, and reports whether it started.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -22,7 +22,7 @@ const MARKER: &str = "__COEL_DETACHED";
 const LOG_NAME: &str = "coel.log";
 /// A start renames a larger log to `coel.log.1`.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// How long a node that listens but is not ready is watched. It checks its budgets against the model in that time.
+/// Time to watch a node that listens but is not ready. It checks its budgets against the model during this time.
 const WATCH_PERIOD: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
@@ -35,7 +35,7 @@ pub struct DetachArgs {
     pub detach: bool,
 }
 
-/// What this process does for a command that starts a node.
+/// This process's role in a command that starts a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// It runs the node on the user's terminal.
@@ -68,7 +68,7 @@ pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<
     };
     started?;
     let worked = work.await;
-    // If the node failed, that is also why the work did.
+    // If the node failed, report its error: it caused the work to fail.
     if worked.is_err() {
         until_ctrl_c(node.started()).await.transpose()?;
     }

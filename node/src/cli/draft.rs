@@ -1,4 +1,4 @@
-//! `--draft`: loads the draft model before any other, and takes its memory off the budget.
+//! `--draft`: loads the draft model before any other, and subtracts its memory from the budget.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::base::system::run_blocking;
 use crate::config::{NodeConfig, Settings, Size};
 use crate::control::Scope;
 
-/// How a node's warning about its draft model begins.
+/// The prefix of a node's warning about its draft model.
 const FLAG: &str = "--draft";
 const HOW_TO_RESET: &str = "To start without a draft model, leave it out and pass `--reset draft`";
 
@@ -30,7 +30,7 @@ pub(super) fn open(source: &Path, setup: DraftSetup) -> Result<DraftModel, Failu
     Ok(draft)
 }
 
-/// `config` with its draft model loaded, and with the budgets that this leaves.
+/// Loads the draft model of `config`, and reduces the budgets by its size.
 pub(super) async fn load(mut config: NodeConfig) -> Result<NodeConfig, Failure> {
     let Some(source) = config.draft_source.clone() else { return Ok(config) };
     set_cpu_use(config.threads, config.yields);

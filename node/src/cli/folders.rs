@@ -1,4 +1,4 @@
-//! Commands on model directories that compute nothing: inspect, slice, synth. Also finds the directory that a model argument names.
+//! Commands on model directories that run no inference (inspect, slice, synth), and the resolution of model arguments.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -92,7 +92,7 @@ pub struct Inspect {
     output: Output,
 }
 
-/// What `coel model inspect` prints.
+/// The output of `coel model inspect`.
 #[derive(Debug, Serialize)]
 struct Inspection {
     architecture: &'static str,
@@ -127,7 +127,7 @@ struct Budget {
 }
 
 impl Inspect {
-    /// Prints what is there.
+    /// Prints the model's shape and sizes.
     pub fn run(self) -> Result<(), Failure> {
         block_on(async { self.inspect(&open_headers(&self.dir).await?) })
     }

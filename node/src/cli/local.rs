@@ -1,4 +1,4 @@
-//! Commands that compute locally and need no node: one machine, one model directory.
+//! Commands that run a model in this process, without a node.
 
 mod wire;
 
@@ -41,7 +41,7 @@ use super::{Failure, Output, draft, print, stdin};
 use crate::config::Size;
 use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};
 
-/// The context of `eval --qa` and `eval --reference` if the model's own does not fit the memory.
+/// Context length for `eval --qa` and `eval --reference` if the model's full context does not fit in memory.
 const SHORT_CONTEXT_TOKENS: usize = 2048;
 
 /// A model on this machine.
@@ -101,8 +101,8 @@ fn threads(text: &str) -> Result<usize, String> {
 }
 
 impl LocalArgs {
-    /// Replaces a Hub name by its directory in the cache, downloading it if necessary, and the precisions by those at
-    /// which a quantized model is held. Call this before opening the model.
+    /// Resolves a Hub name to its cache directory, downloading it if necessary, and adjusts the precisions to those
+    /// that a quantized model supports. Call this before opening the model.
     pub fn fetch(&mut self) -> Result<(), Failure> {
         self.device()?;
         self.model = model_dir(&self.model)?;
@@ -125,12 +125,12 @@ impl LocalArgs {
         }
     }
 
-    /// How exactly experts are held.
+    /// The experts' precision.
     pub fn precision(&self) -> Precision {
         self.precision
     }
 
-    /// How exactly the trunk is held.
+    /// The trunk's precision.
     pub fn trunk(&self) -> Precision {
         self.trunk.unwrap_or(self.precision)
     }
@@ -145,12 +145,12 @@ impl LocalArgs {
         &self.model
     }
 
-    /// Bytes of memory to take, if that is bounded.
+    /// The memory limit in bytes, if any.
     pub fn memory(&self) -> Option<u64> {
         self.memory.map(|size| size.0)
     }
 
-    /// Bytes of GPU memory to take, if that is bounded.
+    /// The GPU memory limit in bytes, if any.
     pub(crate) fn vram(&self) -> Option<u64> {
         self.vram.map(|size| size.0)
     }
@@ -160,7 +160,7 @@ impl LocalArgs {
         self.device = device.to_string();
     }
 
-    /// The device that was asked for.
+    /// Parses `--device`, which must name a single device.
     pub fn device(&self) -> Result<Device, Failure> {
         crate::config::check_vram(self.vram()).map_err(Failure::usage)?;
         match crate::config::parse_devices(&self.device).map_err(Failure::usage)?[..] {
@@ -172,7 +172,6 @@ impl LocalArgs {
         }
     }
 
-    /// The executor that was asked for.
     pub(crate) fn executor(&self) -> ExecutorKind {
         self.executor
     }
@@ -232,8 +231,8 @@ impl LocalArgs {
         })
     }
 
-    /// Opens the model with a KV cache of so many tokens, or of one full context; `measure_recall` counts how well experts are
-    /// predicted.
+    /// Opens the model with a KV cache of `kv_tokens`, or of one full context. `measure_recall` records the recall of
+    /// expert prediction.
     pub fn open_with(&self, kv_tokens: Option<usize>, measure_recall: bool) -> Result<LocalModel, Failure> {
         let options = LocalOptions { kv_tokens, measure_recall, ..self.options()? };
         self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, self.load_adapter()?)?)
@@ -259,7 +258,7 @@ impl LocalArgs {
         Ok((model, Speculation::on().with_drafter(drafter)))
     }
 
-    /// Opens it at other precisions than were asked for.
+    /// Opens the model at the given precisions, ignoring the precision flags.
     pub fn open_as(
         &self,
         trunk: Precision,
@@ -270,7 +269,7 @@ impl LocalArgs {
         self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, self.load_adapter()?)?)
     }
 
-    /// Threads that compute.
+    /// The number of compute threads.
     pub fn threads(&self) -> usize {
         threads_or_default(self.threads)
     }
@@ -411,7 +410,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Takes the texts through the model, and writes which experts their tokens needed.
+    /// Runs the texts through the model, and writes each token's routing.
     pub fn run(mut self) -> Result<(), Failure> {
         text_file::check(&self.text)?;
         target::check_file(&self.out, &self.text)?;
@@ -451,7 +450,7 @@ fn divergence(text: &str) -> Result<f64, String> {
 }
 
 impl FitGateBias {
-    /// Finds how much routers may prefer near experts in each layer, and prints it as `coel up --gate-bias` takes it.
+    /// Fits each layer's bias towards local experts, and prints it as a `--gate-bias` argument.
     pub fn run(mut self) -> Result<(), Failure> {
         text_file::check([&self.text])?;
         self.local.fetch()?;
@@ -547,7 +546,7 @@ fn bits(text: &str) -> Result<f64, String> {
 }
 
 impl Eval {
-    /// Prints the figures, also when they fail.
+    /// Runs the evaluation. The results are printed even if it fails.
     pub fn run(mut self) -> Result<(), Failure> {
         let kv = *self.local.kv.get_or_insert(KvPrecision::F32);
         let texts = &self.measure.text;
@@ -587,7 +586,8 @@ impl Eval {
         if remote.is_some() {
             return self.at_quality(&model, self.quality.unwrap_or_default());
         }
-        // References are of the exact model: at fewer bits the figures tell how far it is, and nothing passes or fails.
+        // References come from the exact model. At lower precision the results only measure the distance, with no pass
+        // or fail.
         let lossy = [self.local.precision, self.local.trunk()] != [Precision::Exact; 2] || kv != KvPrecision::F32;
         if let Some(file) = &self.measure.reference {
             let report = eval_reference(&model, file)?;
@@ -616,7 +616,7 @@ impl Eval {
         }
     }
 
-    /// The figures of a model whose experts are elsewhere.
+    /// Evaluates the model with remote experts behind a loopback link.
     fn at_quality(&self, whole: &LocalModel, wire: WireSetting) -> Result<(), Failure> {
         let (wire, reductions) = self.lossy.resolve(wire, &self.local.model, &whole.text, self.local.threads)?;
         let (trunk, experts) = (self.local.trunk(), self.local.precision);
@@ -642,7 +642,8 @@ impl Eval {
         self.verdict(&home.model, &fields, Some(report.passed), "the perplexity is not a number")
     }
 
-    /// Prints the figures and fails where they did not pass; where there is nothing to pass, that is not said either.
+    /// Prints the results, and fails with `otherwise` if they did not pass. If `passed` is `None`, that field is
+    /// omitted.
     fn verdict(
         &self,
         model: &LocalModel,

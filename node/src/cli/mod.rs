@@ -1,4 +1,6 @@
-//! The commands of `coel`. Data goes to stdout; progress, logs and errors to stderr. Exit codes: 0 done, 1 failed, 2 wrong usage.
+//! The `coel` command line.
+//!
+//! Data goes to stdout; progress, logs and errors go to stderr. Exit codes: 0 success, 1 failure, 2 usage error.
 
 mod adapter;
 #[doc(hidden)]
@@ -48,7 +50,7 @@ use crate::config::{DataArgs, StartArgs, spelling};
 use crate::control::Scope;
 use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
-/// Precedes the error with which a command ends.
+/// Prefix of a command's final error message.
 const ERROR_PREFIX: &str = "coel: ";
 
 /// Mixture-of-Experts language models, served by the machines you already have.
@@ -351,7 +353,7 @@ impl ScopedArgs {
     }
 }
 
-/// A command that failed: the message, and the exit code.
+/// A failed command's message and exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     message: String,
@@ -379,7 +381,7 @@ pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// The whole program.
+/// The program's entry point.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match arguments::parse_with::<Cli>(help::arrange(command()), args) {
         Ok(cli) => cli,
@@ -470,7 +472,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(command);
-    // File work that is still running must not hold up the end.
+    // Blocking file operations that are still running must not delay the exit.
     runtime.shutdown_background();
     outcome
 }
@@ -496,7 +498,7 @@ async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
     }
 }
 
-/// A time in which somebody can join.
+/// Parses an invite's lifetime.
 fn lifetime(text: &str) -> Result<Duration, String> {
     match spelling::duration(text, Some("s"))? {
         time if time.as_secs() == 0 => Err("the invite's lifetime must be greater than zero seconds, e.g. 30m".into()),

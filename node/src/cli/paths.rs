@@ -1,6 +1,6 @@
 //! Path arguments: cleans them when the command line is parsed, and prepares those that are sent to a node.
 //!
-//! A node has another working directory and other file descriptors than the command, and its requests are UTF-8.
+//! A node has its own working directory and file descriptors, and requests to it must be UTF-8.
 
 use std::any::TypeId;
 use std::fs;
@@ -48,14 +48,14 @@ pub fn is_local(model: &Path) -> bool {
     model.symlink_metadata().is_ok() || model.parent().is_some_and(|parent| parent.is_symlink() && !parent.exists())
 }
 
-/// Where a model argument points. Anything that exists here wins over a Hub name, and a model's file stands for its folder.
+/// Resolves a model argument. A local path takes precedence over a Hub name, and a model's file resolves to its folder.
 pub(super) fn location(text: &Path) -> Result<Location, BoxedError> {
     let cleaned = clean(text)?;
     let path = folder_of(&cleaned);
     let Some(text) = path.to_str().filter(|_| !is_local(path)) else {
         return Ok(path.to_owned().into());
     };
-    // Such as `models/org/name` with a typing error.
+    // For example, a mistyped `models/org/name`.
     let begins_here = path.iter().next().is_some_and(|first| Path::new(first).symlink_metadata().is_ok());
     match Location::from_argument(text) {
         Err(LocationError::Unknown(_)) if begins_here => Ok(cleaned.into()),
@@ -86,7 +86,7 @@ impl PullSource {
     }
 }
 
-/// `path` as a node can be told it.
+/// `path` as an absolute UTF-8 path that can be sent to a node.
 pub(super) fn for_node(path: &Path) -> Result<PathBuf, Failure> {
     let absolute = std::path::absolute(path).map_err(fault::at(path))?;
     match absolute.to_str() {
@@ -97,7 +97,7 @@ pub(super) fn for_node(path: &Path) -> Result<PathBuf, Failure> {
     }
 }
 
-/// The checkpoint folder or GGUF file that `path` names, as a node can be told it.
+/// Like [`for_node`], for the checkpoint folder or GGUF file that `path` names.
 pub(super) fn checkpoint_for_node(path: &Path) -> Result<PathBuf, Failure> {
     let dir = folder_of(path);
     let failure: fn(_) -> Failure = match fs::metadata(dir) {
@@ -110,7 +110,7 @@ pub(super) fn checkpoint_for_node(path: &Path) -> Result<PathBuf, Failure> {
     Checkpoint::open_headers(dir).map_err(failure).and_then(|checkpoint| for_node(checkpoint.dir()))
 }
 
-/// `location` as a node can be told it.
+/// Like [`checkpoint_for_node`] if `location` is local; otherwise unchanged.
 pub(super) fn location_for_node(location: Location) -> Result<Location, Failure> {
     match location.folder() {
         Some(folder) => Ok(checkpoint_for_node(folder)?.into()),
@@ -118,8 +118,8 @@ pub(super) fn location_for_node(location: Location) -> Result<Location, Failure>
     }
 }
 
-/// A file that a node is to read. What only this process can open, such as `/dev/stdin` or `<(...)`, is copied into the
-/// data folder until this is dropped.
+/// A file for a node to read. Input that only this process can open, such as `/dev/stdin` or `<(...)`, is copied into
+/// the data folder. The copy is deleted on drop.
 pub(super) struct FileForNode {
     pub path: PathBuf,
     is_copy: bool,

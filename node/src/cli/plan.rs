@@ -1,4 +1,4 @@
-//! `coel plan`: what the planner would do with the mesh, or with machines that somebody describes.
+//! `coel plan`: runs the planner on the mesh, or on machines described in a file, without applying the result.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use crate::import::ladder_sizes;
 use crate::monitor::status::{Extended, FullPlan, ModelState};
 use crate::placement::{Machine, PipelinePlan, Proposal};
 
-/// Machines for which a plan is made at most.
+/// Maximum number of machines in a `--nodes` file.
 const MACHINES_MAX: u64 = 64;
 
 /// `coel plan`.
@@ -66,7 +66,7 @@ struct Rungs<'a> {
     rungs: &'a RungNames,
 }
 
-/// What the file of `--nodes` holds.
+/// The contents of a `--nodes` file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Nodes {
@@ -74,7 +74,7 @@ struct Nodes {
     node: Vec<NodeTable>,
 }
 
-/// A machine, or some that are alike. What `coel up` takes has the same names here.
+/// One machine, or `count` identical ones. Keys shared with `coel up` have the same names.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NodeTable {
@@ -91,13 +91,13 @@ struct NodeTable {
     precision: Option<Bounds>,
     #[serde(default, deserialize_with = "keys::keyword")]
     trunk: Option<Bounds>,
-    /// How fast it reads its memory.
+    /// Memory bandwidth.
     #[serde(default, deserialize_with = "keys::from_text")]
     reads: Option<Rate>,
-    /// Round trip to the others.
+    /// Round-trip time to the other machines.
     #[serde(default, deserialize_with = "ping_ms")]
     ping_ms: Option<f64>,
-    /// What its link to them carries.
+    /// Bandwidth of its link to the other machines.
     #[serde(default, deserialize_with = "keys::from_text")]
     link: Option<Rate>,
 }
@@ -124,7 +124,6 @@ fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> 
 }
 
 impl Plan {
-    /// Plans and prints.
     pub async fn run(self) -> Result<(), Failure> {
         let answers = self.answers.map(f64::from);
         let Some((file, model)) = self.nodes.as_deref().zip(self.model.as_deref()) else {

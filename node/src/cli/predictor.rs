@@ -125,7 +125,7 @@ impl Train {
         target::check_file(&out, &[text.as_slice(), &self.validation].concat())?;
         let model = local.open_for_texts(Some(WINDOW_TOKENS), 0, true)?;
         let predictor = model.engine.predictor();
-        // Only a file that was named is continued, not the one in the model's folder.
+        // Continue only from an explicit file, not from the one in the model's folder.
         if local.predictor().file.is_none() {
             predictor.reset();
         }
@@ -188,7 +188,7 @@ impl Bench {
         }
         let (mut lookahead, mut trained, mut file, mut progress) = (Vec::new(), Vec::new(), None, Progress::new());
         for (round, passage) in passages(&model, text, rounds, tokens)?.iter().enumerate() {
-            // Each goes first in every other round.
+            // Alternate which predictor runs first.
             for is_trained in [round % 2 == 1, round % 2 == 0] {
                 if is_trained {
                     engine.predictor().reset();

@@ -41,7 +41,7 @@ pub fn json(value: &impl Serialize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A table whose columns from the `numbers`th on are right-aligned.
+/// A table whose columns are right-aligned from index `numbers` on.
 pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
@@ -55,7 +55,7 @@ pub fn table(header: &[&str], numbers: usize, rows: impl IntoIterator<Item = Vec
     table
 }
 
-/// The settings, outside load and latest moves below the table of `coel plan`.
+/// Prints the settings, outside load and latest moves below the table of `coel plan`.
 pub fn placement_details(out: &mut impl Write, details: &PlacementDetails, is_dense: bool) -> Result<(), Failure> {
     let part = if is_dense { "layer" } else { "expert" };
     writeln!(out, "replicas  {} wanted of each {part}", details.replicas_wanted)?;
@@ -66,14 +66,14 @@ pub fn placement_details(out: &mut impl Write, details: &PlacementDetails, is_de
     Ok(moves(out, details, now_ms())?)
 }
 
-/// The JSON field that says what exact means for a quantized model.
+/// The JSON field with a quantized model's source type, which is its `exact` precision.
 #[derive(serde::Serialize)]
 pub(super) struct Source<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_type: Option<&'a str>,
 }
 
-/// The line that names a ladder's rungs, or says what exact means for another quantized model.
+/// Prints a ladder's rungs, or the source type of another quantized model.
 pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>, rungs: &RungNames) -> std::io::Result<()> {
     if let Some(list) = rungs.list() {
         return writeln!(out, "weights   a ladder of {}", single_line(&list));
@@ -111,7 +111,7 @@ pub fn weight_precisions(is_dense: bool, experts: impl Display, trunk: impl Disp
     if is_dense { format!("weights {trunk}") } else { format!("experts {experts}, trunk {trunk}") }
 }
 
-/// What was set by `coel model precision`.
+/// The setting of `coel model precision`, as its arguments.
 pub fn precisions(bounds: Bounds, preference: Preference, rungs: &RungNames) -> String {
     let bounds = line(&rungs.bounds_text(bounds));
     match preference {
@@ -120,7 +120,7 @@ pub fn precisions(bounds: Bounds, preference: Preference, rungs: &RungNames) -> 
     }
 }
 
-/// A value that must stay on the line of its heading.
+/// Escapes a value so that it stays on the line of its label.
 fn line(value: &impl ToString) -> String {
     single_line(&message(&value.to_string())).into_owned()
 }
@@ -129,7 +129,7 @@ pub fn ago(seconds: Option<f64>) -> String {
     seconds.map_or("-".into(), |seconds| format!("{} ago", age(seconds)))
 }
 
-/// A time that has passed, with the unit that says enough.
+/// An elapsed time in a suitable unit.
 fn age(seconds: f64) -> String {
     match seconds {
         ..10.0 => format!("{seconds:.1} s"),
@@ -139,11 +139,11 @@ fn age(seconds: f64) -> String {
     }
 }
 
-/// Shows a text where the one before was, on a terminal; after it elsewhere.
+/// Replaces the screen's contents with `text` on a terminal, and appends it otherwise.
 pub fn redraw(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout();
     if out.is_terminal() {
-        // To the corner; each line over the one that is there; then nothing below. So nothing flickers.
+        // Move the cursor home, overwrite each line, then clear the rest. Clearing first would flicker.
         let lines = text.lines().map(|line| format!("{line}\x1b[K\n"));
         write!(out, "\x1b[H{}\x1b[J", lines.collect::<String>())?;
     } else {
@@ -152,7 +152,7 @@ pub fn redraw(text: &str) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-/// Between two lines of progress where there is no terminal.
+/// Interval between progress lines when stderr is not a terminal.
 pub const LINE_PERIOD: Duration = Duration::from_secs(5);
 
 /// `text` as the message of a progress bar.
@@ -160,18 +160,17 @@ pub fn bar_label(text: &str) -> String {
     single_line(&abridged(text, BAR_LABEL_CHARS_MAX)).into_owned()
 }
 
-/// A progress bar that appears once something takes longer than a second; where there is no terminal, a line now and then.
+/// A progress bar that appears after one second. Without a terminal, it prints a line every [`LINE_PERIOD`].
 pub struct Progress {
     bar: ProgressBar,
     started: Instant,
     what: String,
-    /// The last line.
+    /// Time of the last progress line.
     line: Instant,
     pace: Pace,
 }
 
 impl Progress {
-    /// Nothing is shown yet.
     pub fn new() -> Self {
         Self {
             bar: ProgressBar::hidden(),
@@ -187,7 +186,7 @@ impl Progress {
         self.bar.suspend(|| note(single_line(text)));
     }
 
-    /// `done` of `total` of `what`.
+    /// Reports `done` of `total` units of the phase `what`.
     pub fn set(&mut self, what: &str, done: u64, total: u64) {
         if coel_cloud::Wait::is_message(what) || what.starts_with(NOTE) {
             return self.note(what);
@@ -210,7 +209,7 @@ impl Progress {
             };
             let style = ProgressStyle::with_template(template).expect("constant templates");
             self.bar = ProgressBar::hidden().with_style(style).with_message(label).with_position(done);
-            // What was done before the bar appeared must not count towards the rate.
+            // Progress made before the bar appeared must not count towards the rate.
             self.bar.tick();
             self.bar.reset_eta();
             self.bar.set_draw_target(ProgressDrawTarget::stderr());

@@ -24,9 +24,9 @@ use coel_api::service::ModelInfo;
 const SOURCES: &str =
     "a checkpoint folder, a GGUF file, a Hugging Face name (ORG/NAME), a URL, or a name that `ollama ls` shows";
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// How long a node that has just started may take to hear from the leader. Elections take up to 3 s.
+/// Time for a newly started node to hear from the leader. Elections take up to 3 s.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before a load that has failed is tried again.
+/// Delay before retrying a failed load.
 const LOAD_RETRY: Duration = Duration::from_secs(5);
 /// Time without progress after which the reason is shown.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(3);
@@ -107,7 +107,7 @@ impl fmt::Display for WantedModel {
 
 /// Registers `wanted` unless the mesh has it, and waits until the node serves it.
 ///
-/// Unless it `gives_up`, it waits for as long as it takes: nodes that join later may bring the missing memory.
+/// Without `gives_up` there is no timeout, because nodes that join later may add the missing memory.
 pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let status = interruptible(settled_status(data, wanted)).await?;
     let model = match status.models.is_empty() {
@@ -118,14 +118,14 @@ pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Resul
     let is_removed = async || Scope::from(data).status().await.is_ok_and(|status| !status.models.contains(&model));
     match interruptible(wait_until_ready(Scope::new(data, &model.id), gives_up, |_| false)).await {
         Ok(status) => announce(&model, &status),
-        // That must not stop a long-running node.
+        // Removing the model must not stop a long-running node.
         Err(_) if !gives_up && is_removed().await => note(format_args!("{} was removed from the mesh.", model.name)),
         Err(failure) => return Err(failure),
     }
     Ok(model)
 }
 
-/// The wanted model in a mesh that has some.
+/// Finds the wanted model in a mesh that already has models, or adds it.
 async fn find_or_add(
     data: &Path,
     wanted: &WantedModel,
@@ -234,7 +234,7 @@ fn takes_imports(status: &FullStatus) -> bool {
     status.leader.is_some() || status.extra.local
 }
 
-/// The status once the node can tell whether the mesh has the model. A name may be that of an import which still runs.
+/// Waits until the node knows whether the mesh has the model. The name may belong to an import that is still running.
 async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus, Failure> {
     let (deadline, mut progress) = (Instant::now() + LEADER_TIMEOUT, Progress::new());
     loop {
@@ -266,10 +266,10 @@ async fn wait_until_ready(
     let (mut reached, mut since, mut explained) = (None, Instant::now(), None);
     loop {
         let (asked, status) = (Instant::now(), scope.status().await?);
-        // A status lists every expert, and must not take the CPU from the load.
+        // A status lists every expert, so frequent polling would take CPU time from the load.
         let pause = (10 * asked.elapsed()).clamp(POLL_PERIOD, 10 * POLL_PERIOD);
         let is_unloaded = |model: &ModelSummary| match model.state {
-            // A node may take a model over only on demand.
+            // In local mode, a node may start serving a model only when it is requested.
             ModelState::Loading => model.local,
             state => state != ModelState::Loaded,
         };
@@ -292,7 +292,7 @@ async fn wait_until_ready(
             return Ok(status);
         }
         let (steps, id) = (&status.extra.progress, status.selected_model().map_or("", |model| model.id.as_str()));
-        // A load that keeps failing begins again and again, which is no progress.
+        // A failing load restarts repeatedly, which does not count as progress.
         let is_sound = status.selected_summary().is_some_and(|model| model.problem.is_none());
         let now =
             Some((readiness.bytes_held, readiness.coverage, if is_sound { WorkStatus::advance(steps, id) } else { 0 }));
@@ -317,7 +317,7 @@ async fn wait_until_ready(
     }
 }
 
-/// How long a node in this state may make no progress.
+/// Time without progress that is tolerated in this state.
 fn timeout(status: &FullStatus) -> Duration {
     let stores_only = status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only);
     // Before the trunk is loaded, the planner may only be waiting for this node.

@@ -1,4 +1,4 @@
-//! `coel recover`: a mesh goes on from one member's word, when its voters are lost.
+//! `coel recover`: continues a mesh from one member's log after its voters are lost.
 
 use std::io::Write;
 use std::path::Path;
@@ -14,10 +14,10 @@ use crate::mesh::readmission::Readmitted;
 use crate::mesh::{identity, orphan};
 use crate::runtime::{self, RunError};
 
-/// Says what recovering the mesh from the data folder `data` would do; does it if `yes`.
+/// Describes the recovery of the mesh in the data folder `data`, and applies it if `yes`.
 pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     stored_formats::check(data).map_err(RunError::Fatal)?;
-    // A running node has the folder.
+    // Fails if a node is running on the folder.
     let _lock = runtime::lock(data)?;
     drop_ballast(data);
     let recovery = Recovery::open(data).await?;
@@ -29,7 +29,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     }
     stored_formats::record(data).map_err(RunError::Fatal)?;
     let identity = identity::load_or_create(&data.join("identity.key"))?;
-    // Otherwise the node would go on as whom the former mesh had admitted it anew.
+    // Otherwise the node would resume with the id under which the former mesh readmitted it.
     Readmitted::done(data)?;
     let mesh = recovery.commit(ids::peer_key(identity.peer_id())).await?;
     orphan::unmark(data);
@@ -37,7 +37,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What would be done with the mesh in `state`.
+/// Describes the effects of recovering `state`.
 fn description(state: &MeshState, node: NodeId, last: LogEnd) -> String {
     let others = state.members.iter().filter(|(other, _)| **other != node);
     let others: Vec<_> = others.map(|(id, member)| format!("{} (node {id})", member.name)).collect();

@@ -1,4 +1,4 @@
-//! `coel run`: from a model's name to a chat. A node that it starts runs in this process and stops with it.
+//! `coel run`: serves a model and chats with it. If it starts a node, that runs in this process and stops with it.
 
 use std::path::Path;
 
@@ -57,7 +57,7 @@ impl Run {
     }
 }
 
-/// Says what Q8 would gain, once for each model. The chat goes on whatever fails here.
+/// Suggests Q8 with its predicted speedup, once per model. Errors are ignored, so that the chat can start.
 async fn suggest_q8(data: &Path, model: &ModelInfo, is_own_node: bool) {
     let file = data.join(HINTS_FILE);
     let told = std::fs::read_to_string(&file).unwrap_or_default();

@@ -44,7 +44,7 @@ pub struct Precision {
 #[derive(Debug, Clone)]
 struct BoundsText(String);
 
-/// What `coel model precision --json` prints.
+/// The output of `coel model precision --json`.
 #[derive(Serialize)]
 struct PrecisionSettings<'a> {
     bounds: Bounds,
@@ -64,7 +64,7 @@ impl Precision {
         let sets_bounds = bounds.is_some() || self.prefer.is_some();
         let frozen = match self.freeze || self.unfreeze {
             true => send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen,
-            // It is not printed then, and a node that is still catching up cannot tell.
+            // The value is not printed in this case, and a node that is still catching up does not know it.
             false if sets_bounds && !self.client.output.json => false,
             // A node of an older release cannot be frozen.
             false => ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen),
@@ -86,7 +86,7 @@ impl Precision {
             }
         }
         if let Some(list) = rungs.list() {
-            // `q8` is the middle rung, whatever its type, so say what was understood.
+            // `q8` means the middle rung whatever its type, so show how the argument was interpreted.
             let set = bounds.map(|bounds| format!("Precision is set to '{}'. ", rungs.bounds_text(bounds)));
             note(single_line(&format!("{}The model's rungs are {list}.", set.unwrap_or_default())));
         }
@@ -123,7 +123,7 @@ impl Context {
         let scope = self.client.scope();
         let request = self.floor.map_or(SettingsRequest::Settings, |Floor(tokens)| SettingsRequest::Context { tokens });
         let floor = Some(send(scope, request).await?.context_floor as usize).filter(|tokens| *tokens > 0);
-        // The setting stands even if there is no plan at the moment.
+        // The setting is kept even if no plan can be made at the moment.
         let plan: Option<Stages> = ask_plan(scope, &Request::Plan { trace: None, answers: None }, None).await.ok();
         let plan = plan.map(|plan| plan.pipeline).unwrap_or_default();
         if self.client.output.json {

@@ -1,20 +1,20 @@
-//! Weights on a disk that can only be read any more.
+//! A writable substitute for a data folder on a read-only disk.
 //!
-//! Owns [`StandIn`], a folder that stands for a data folder: the index in it is a copy, since a database has to write; the weights are read
-//! where they lie. The log stays behind, so nothing is known of the mesh.
+//! The index is copied, because the database must write. Blobs are read in place. The log is not copied, so the mesh's
+//! state is unavailable.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Gone when dropped.
+/// A temporary folder that is deleted on drop.
 pub struct StandIn(PathBuf);
 
 impl StandIn {
-    /// A folder for temporary files that stands for `data`.
+    /// Creates the substitute for `data` in the system's temporary folder.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn of(data: &Path) -> io::Result<Self> {
         let own = Self(std::env::temp_dir().join(format!("coel-{:016x}", rand::random::<u64>())));
         copy(&data.join("index"), &own.0.join("index"))?;

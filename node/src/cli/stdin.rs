@@ -1,4 +1,4 @@
-//! Text that is piped to a command beside its prompt.
+//! Reads text that is piped to a command in addition to its prompt.
 //!
 //! Stdin is often open without being meant for this command: a script reads it in a loop, or ssh or a scheduler holds it
 //! and never writes. Invariants: such input is neither consumed nor awaited for long, and no input is skipped silently.
@@ -19,7 +19,7 @@ pub const SHORT_HELP: &str = "Always read stdin to its end and put it before the
 pub const HELP: &str = "Always read stdin to its end and put it before the prompt.\n\n\
                         By default, stdin is used if it is a file or a pipe, unless the calling script reads it too, \
                         or it stays silent for 3 s and no earlier command of the pipeline is running.";
-/// Far beyond any context; it only keeps an endless stream from filling the memory.
+/// Far larger than any context. It only keeps an endless stream from filling memory.
 const BYTES_MAX: u64 = 16 << 20;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const CHUNK_BYTES: usize = 64 << 10;
@@ -74,7 +74,7 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
             return Ok(String::new());
         }
     }
-    // Someone who types is not waiting for us.
+    // A user may type slowly, so a terminal has no timeout.
     let timeout = if stdin.is_terminal() { Duration::MAX } else { SILENCE_TIMEOUT };
     let bytes = collect(&read_chunks(stdin.try_clone()?)?, timeout, |has_begun| {
         let waits = is_forced || has_begun || stdin::pipeline_is_running();
@@ -125,7 +125,7 @@ fn read_chunks(mut input: impl Read + Send + 'static) -> io::Result<Receiver<io:
     Ok(chunks)
 }
 
-/// Joins the chunks. After the first silence of `timeout`, `keeps_waiting` is told whether any have arrived.
+/// Concatenates the chunks. At the first gap of `timeout`, `keeps_waiting` is called with whether any data has arrived.
 fn collect(
     chunks: &Receiver<io::Result<Vec<u8>>>,
     mut timeout: Duration,

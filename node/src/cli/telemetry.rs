@@ -1,4 +1,4 @@
-//! Logs: `tracing` to stderr, as text or JSON. Data goes to stdout and is printed by the commands, never from here.
+//! Sets up `tracing` logs on stderr, as text or JSON. Commands print their own data to stdout.
 
 mod escape;
 
@@ -8,7 +8,7 @@ use tracing_subscriber::EnvFilter;
 use super::console::{LogWriter, note};
 use escape::{JsonLines, TextFields};
 
-/// The filter of a node: what coel does, and warnings of its dependencies, except those that unauthenticated peers can
+/// A node's default filter: coel's own events, and dependency warnings except those that unauthenticated peers can
 /// trigger at will. Targets match by prefix, so `coel` covers all of its crates.
 pub const NODE_FILTER: &str = "warn,coel=info,openraft=off,libp2p_yamux=error,libp2p_identify=error";
 /// The filter of a node that shares its terminal with a chat. The chat itself reports failed requests.

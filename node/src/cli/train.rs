@@ -24,12 +24,12 @@ use super::{Failure, block_on, template};
 use crate::control::training::Mesh;
 use crate::control::{Scope, adapters};
 
-/// Stages that may be lost in a row, with no checkpoint in between, before the command gives up.
+/// Consecutive stage failures without a new checkpoint that are tolerated before the command gives up.
 const LOSSES_MAX: usize = 3;
 /// Signals this close together count as one: `timeout` and `sudo` pass on a signal that the process group also gets.
 const SIGNAL_ECHO: Duration = Duration::from_millis(200);
 const TEXT_BYTES_MAX: usize = 64 << 20;
-/// In the working folder: an adapter that failed the gate, in PEFT's format.
+/// Subfolder of the work folder for an adapter that failed the acceptance gate, in PEFT's format.
 const REFUSED: &str = "refused";
 
 /// The model that is trained, and where its adapter goes.
@@ -84,7 +84,7 @@ impl Train {
         self.deliver(run, &target, &work_dir, resumed_at)
     }
 
-    /// All that is known without the model.
+    /// The parts of the job that do not depend on the model.
     fn job(&self) -> Result<Job, Failure> {
         let mut job = Job::default();
         job.settings = self.settings().map_err(Failure::usage)?;

@@ -24,7 +24,7 @@ use crate::runtime::{self, Origin, RunError, Shutdown};
 
 /// A node that fails this soon counts as a failed start: budgets are checked against the model only once it listens.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
-/// How long to wait for a process that holds the data folder and does not accept commands yet.
+/// Time to wait for another process that holds the data folder but does not accept commands yet.
 const OTHER_START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
@@ -54,7 +54,7 @@ pub struct Up {
     pub node: StartArgs,
 }
 
-/// How long a node that a command starts keeps running.
+/// The lifetime of a node that a command starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lifetime {
     /// Until a signal stops it.
@@ -172,7 +172,7 @@ pub async fn uses_running_node(data: &Path, flags: &Settings) -> Result<bool, Fa
     Ok(true)
 }
 
-/// How to start a node for `model`. A mesh is created only in a folder that has no trace of another one.
+/// Chooses how to start a node for `model`. A mesh is created only in a folder that has no trace of another one.
 pub fn origin_for(model: &WantedModel, data: &Path) -> Result<Origin, Failure> {
     if runtime::has_mesh(data) {
         return Ok(Origin::Existing);
@@ -205,7 +205,7 @@ pub async fn with_node(
     let (listening, listens) = oneshot::channel();
     let mut node = pin!(run_node(startup, config, origin, lifetime, shutdown, listening));
     let work = async {
-        // Without a sender the node has ended, and its result is taken below.
+        // If the sender was dropped, the node has ended; its result is handled below.
         let listens = async { Ok(listens.await.is_ok()) };
         let is_up = if lifetime == Lifetime::Command { interruptible(listens).await } else { listens.await };
         if is_up? { work.await } else { Ok(()) }
@@ -221,12 +221,12 @@ pub async fn with_node(
     if worked.is_err() || lifetime == Lifetime::Command {
         stop.cancel();
     }
-    // If the node failed, that is also why the work did.
+    // If the node failed, report its error: it caused the work to fail.
     node.await?;
     worked
 }
 
-/// Runs the node, and keeps its remembered settings those of the last successful start.
+/// Runs the node. The remembered settings are rolled back if the start fails.
 async fn run_node(
     startup: &Startup,
     config: NodeConfig,
@@ -253,7 +253,7 @@ async fn run_node(
         let _ = listening.send(());
     })
     .await;
-    // A first start has nothing to go back to but defaults, which could exceed the budgets that were asked for.
+    // A first start could roll back only to defaults, which may exceed the requested budgets.
     if outcome.is_err() && is_restart && started.is_some_and(|at| at.elapsed() < STARTUP_PERIOD) {
         remember(&startup.previous);
     }

@@ -1,8 +1,8 @@
-//! `coel weights`: the weights on a node's disk, for people and for programs.
+//! `coel weights`: lists and manages the weights on a node's disk.
 //!
-//! Tasks are done by the node that runs on the data folder. Where none runs, those that need no peers are done here, under the folder's
-//! lock, by the same code. Progress goes to stderr: a bar on a terminal, a line now and then elsewhere. With `--json`, everything goes
-//! to stdout, one event a line.
+//! The node on the data folder runs each task. If no node is running, tasks that need no peers run in this process,
+//! with the same code and under the folder's lock. Progress goes to stderr: a bar on a terminal, periodic lines
+//! otherwise. With `--json`, all output goes to stdout, one event per line.
 
 mod which;
 
@@ -33,7 +33,7 @@ use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
 use which::Which;
 
-/// Between two events of progress under `--json`.
+/// Minimum interval between progress events with `--json`.
 const EVENT_PERIOD: Duration = Duration::from_millis(250);
 
 /// `coel weights`.
@@ -168,7 +168,7 @@ async fn transfer(
 }
 
 impl Weights {
-    /// Does it.
+    /// Runs the subcommand.
     pub async fn run(self) -> Result<(), Failure> {
         let (task, client) = match self {
             Self::Ls { which, missing, node, client } => {
@@ -218,7 +218,7 @@ impl Weights {
     }
 }
 
-/// Has the task done, until Ctrl-C.
+/// Runs the task on the node, or in this process if possible, until Ctrl-C.
 async fn see_to<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
     let work = async {
         let request = Request::Weights { task: task.clone() };
@@ -234,11 +234,11 @@ fn needs_no_peers(task: &Task) -> bool {
     !matches!(task, Task::Fetch { .. } | Task::Push { .. })
 }
 
-/// Does the task on the folder of a node that does not run.
+/// Runs the task on the data folder of a stopped node.
 async fn alone(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
     let failed = |message| Failure { message, code: 1 };
     let denied = |error| failed(format!("{}: {error}; run this as the node's user", data.display()));
-    // Nothing may be created in a folder that is no node's.
+    // Nothing may be created in a folder that is not a data folder.
     match std::fs::read_dir(data.join("index")) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(denied(error)),
@@ -277,13 +277,13 @@ async fn alone(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen
     done.map_err(failed)
 }
 
-/// Where people or programs see what happens.
+/// The output for a task's progress and result.
 enum Screen {
-    /// A bar.
+    /// A progress bar.
     Terminal(ProgressBar),
-    /// Lines; when the last one was written, and how far the task was.
+    /// Periodic lines, with the time and the progress of the last one.
     Lines { last: Instant, done: u64 },
-    /// Events; when the last one of progress was.
+    /// JSON events, with the time of the last progress event.
     Json { last: Option<Instant> },
 }
 
@@ -332,14 +332,14 @@ impl Screen {
         }
     }
 
-    /// Says why nothing was done, or not all.
+    /// Emits a `failed` event with `--json`.
     fn fail(&self, failure: &Failure) {
         if let Self::Json { .. } = self {
             let _ = event("failed", json!({ "message": failure.message }));
         }
     }
 
-    /// Says what was done in all.
+    /// Prints the final report.
     fn end(&mut self, report: &Report) -> Result<(), Failure> {
         match self {
             Self::Json { .. } => event("done", json!(report))?,
@@ -386,7 +386,7 @@ fn fields(step: &Step) -> Value {
     fields
 }
 
-/// What a person wants to know by name.
+/// Whether steps with this outcome are listed individually in text output.
 fn is_news(did: Did) -> bool {
     matches!(did, Did::Damaged | Did::Repaired | Did::Failed | Did::WouldDrop)
 }
@@ -400,7 +400,7 @@ fn line(step: &Step) -> String {
     super::console::single_line(&line).into_owned()
 }
 
-/// A line of progress: `grown` bytes came in the time since the last one.
+/// A progress line. `grown` bytes were added in the time `since` the previous line.
 fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> String {
     let rate = (grown as f64 / since.as_secs_f64().max(1e-3)) as u64;
     let left = match total.saturating_sub(done).checked_div(rate) {
@@ -410,7 +410,7 @@ fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> S
     format!("{what}: {} of {}, {}/s, {left}", Size(done), Size(total), Size(rate))
 }
 
-/// `coel weights ls` for people: `each` slice in a row, or counted together.
+/// Prints the table of `coel weights ls`: one row per slice if `each`, otherwise grouped.
 fn list(listing: &Listing, each: bool) -> Result<(), Failure> {
     let groups = match each {
         true => listing.slices.iter().map(|row| Group { what: row.part.clone(), row: row.clone() }).collect(),

@@ -1,4 +1,4 @@
-//! The released [`Service`] of a node that is built by hand and serves one model.
+//! The released [`Service`] for a manually assembled node that serves one model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,36 +27,36 @@ use crate::monitor::status::{update_loaded, update_placement};
 pub struct Generator {
     requests: Arc<Requests>,
     dashboard: Dashboard,
-    /// The configured memory budget, which is reported until hosting has settled on one.
+    /// The configured memory budget, reported until hosting has determined the effective one.
     memory_bytes: u64,
 }
 
-/// What a generator needs of the node.
+/// The node's handles and settings that a [`Generator`] uses.
 #[derive(Clone)]
 pub struct GeneratorHandles {
     /// The mesh.
     pub view: MeshView,
-    /// What is loaded here.
+    /// The locally loaded model.
     pub loaded: Loaded,
     /// Whether a request would be served.
     pub readiness: ReadinessView,
-    /// Lets answers begin.
+    /// Admits new requests.
     pub answers: AnswerGate,
-    /// What tokens that are written here need.
+    /// Routing statistics of the tokens decoded on this node.
     pub traffic: OwnTraffic,
-    /// What this node counts.
+    /// This node's metrics.
     pub metrics: Arc<Metrics>,
-    /// Where the mesh is seen at a glance.
+    /// The source of the dashboard's overview.
     pub dashboard: Dashboard,
-    /// How the node ends.
+    /// The node's shutdown handle.
     pub lifecycle: Lifecycle,
     /// Routers prefer experts that this node holds.
     pub gate_biased: bool,
-    /// How exactly rows travel to other nodes, and their sums back.
+    /// Wire precision of rows sent to other nodes, and of the sums that they return.
     pub quality: WireMode,
-    /// KV cache that was configured, in tokens.
+    /// The configured KV cache size, in tokens.
     pub kv_tokens: usize,
-    /// Memory for models that was configured, in bytes.
+    /// The configured memory budget for models, in bytes.
     pub memory_bytes: u64,
 }
 

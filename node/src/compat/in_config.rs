@@ -1,4 +1,4 @@
-//! The released forms of a node's configuration, which cannot grow. Re-exported by [`crate::config`].
+//! The released configuration structs, which cannot gain fields. Re-exported by [`crate::config`].
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -162,16 +162,16 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// The invite that the configuration on `data` has.
+    /// The `invite` in the `coel.toml` of the data folder `data`.
     ///
     /// # Errors
-    /// [`ConfigError`], of the file.
+    /// [`ConfigError`] if the file cannot be read or is invalid.
     pub fn invite_on(data: &Path) -> Result<Option<String>, ConfigError> {
         Ok(Flags::in_file(data)?.invite)
     }
 
-    /// The configuration on `data`: the file there, then these arguments (which clap has already put over `COEL_*`).
-    /// Settings that the `coel` program has remembered are not applied.
+    /// Resolves the configuration for `data`. These arguments, into which clap has already merged `COEL_*`, override
+    /// `coel.toml`. Settings that the `coel` program has remembered are not applied.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the value. A list of devices is refused, because a [`Config`] holds only one.
@@ -237,35 +237,35 @@ impl NodeArgs {
     }
 }
 
-/// A checked configuration.
+/// A validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Data folder, absolute.
     pub data: PathBuf,
-    /// Where to listen for peers.
+    /// Listen addresses for peers.
     pub listen: Vec<Multiaddr>,
-    /// Where others reach it besides.
+    /// Additional addresses advertised to peers.
     pub announce: Vec<Multiaddr>,
-    /// Where to serve HTTP.
+    /// Address of the HTTP API.
     pub api: SocketAddr,
-    /// Who may use HTTP, and how.
+    /// Authentication, CORS and strictness of the HTTP API.
     pub http: http::Options,
-    /// Given peers.
+    /// Peers to dial.
     pub peers: Vec<Multiaddr>,
-    /// What it may take, and how exactly it holds weights.
+    /// Resource budgets and precision bounds.
     pub limits: Limits,
-    /// It keeps weights for the others and computes nothing.
+    /// Whether the node only stores weights for others.
     pub store_only: bool,
-    /// Most weights that it sends in a second.
+    /// Bandwidth limit for sending weights.
     pub upload_limit: Option<Rate>,
-    /// Where to compute. Of a list of GPUs, this is the first.
+    /// The compute device, or the first of a list of GPUs.
     pub device: Device,
-    /// How it computes beside other programs.
+    /// CPU priority of the compute threads.
     pub priority: Priority,
-    /// How much its answers prefer experts that it holds, in standard deviations of the router's logits, by layer; the last one
-    /// holds for all others too.
+    /// Routing bias towards local experts for each layer, in standard deviations of the router logits. The last value
+    /// also applies to all later layers.
     pub gate_bias: Vec<f32>,
-    /// How exactly values travel to other nodes and back.
+    /// Wire precision of activations sent between nodes.
     pub quality: WireMode,
     /// Name of the node.
     pub name: String,
@@ -273,18 +273,18 @@ pub struct Config {
     pub mdns: bool,
     /// Whether it relays for members that cannot reach one another.
     pub relay: bool,
-    /// Smallest change of its load that is gossiped, of 255.
+    /// Smallest load change that is gossiped, on a scale of 255.
     pub load_threshold: u8,
 }
 
 impl Config {
-    /// Whether routers of this node prefer experts that it holds, somewhere.
+    /// Whether any layer has a routing bias towards local experts.
     pub fn is_gate_biased(&self) -> bool {
         self.gate_bias.iter().any(|strength| *strength > 0.0)
     }
 }
 
-/// Takes every value as chosen by the user.
+/// Treats every value as set explicitly by the user.
 impl From<Config> for NodeConfig {
     fn from(config: Config) -> Self {
         let executor = ExecutorKind::default();

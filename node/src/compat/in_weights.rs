@@ -23,17 +23,17 @@ use crate::deployment::hosting::HeldExperts;
 pub struct Stock {
     /// The data folder.
     pub data: PathBuf,
-    /// What lies there.
+    /// The folder's blob store.
     pub blobs: Arc<Blobs>,
     /// The model.
     pub model: ModelId,
-    /// Its blobs.
+    /// The model's manifest.
     pub manifest: Arc<Manifest>,
-    /// What was agreed, as far as this node knows.
+    /// The replicated state as this node has applied it.
     pub state: Arc<State>,
     /// The node, if the folder belongs to one.
     pub node: Option<NodeId>,
-    /// The node's parts, while it runs.
+    /// The node's handles, if it is running.
     pub running: Option<Running>,
 }
 
@@ -51,16 +51,16 @@ impl Stock {
     /// The weights of a running node: those of the model that its handles are scoped to, or else of the default one.
     ///
     /// # Errors
-    /// In words, where the mesh has no model, or this node cannot get to know it.
+    /// A message if the mesh has no model, or this node cannot obtain its metadata.
     pub async fn of(node: &CommandHandles) -> Result<Self, String> {
         stock::Stock::of(node).await.map(Self::view)
     }
 
-    /// The default model's weights in the data folder of a node that does not run. The caller holds the folder's lock. Which model
-    /// that is, the log says; without a log, the manifest of which most lies there.
+    /// The default model's weights in the data folder of a stopped node. The caller holds the folder's lock. The log
+    /// determines the model; without a log, it is the one whose manifest is most complete on disk.
     ///
     /// # Errors
-    /// In words, where the folder has no weights, or cannot be read.
+    /// A message if the folder has no weights or cannot be read.
     pub async fn open(data: &Path) -> Result<Self, String> {
         Ok(Self::view(Stocks::open(data, Wanted::Default).await?.any().clone()))
     }
@@ -68,7 +68,7 @@ impl Stock {
     /// The running node.
     ///
     /// # Errors
-    /// In words, where none runs.
+    /// A message if no node is running.
     pub fn running(&self) -> Result<&Running, String> {
         let data = self.data.display();
         self.running.as_ref().ok_or_else(|| format!("no node runs on {data}; start it with `coel up --data {data}`"))
@@ -79,7 +79,7 @@ impl Stock {
         self.state.placement.as_ref().filter(|placement| placement.model == self.model)
     }
 
-    /// Where the model came from, if that was the cloud.
+    /// The model's cloud origin, if any.
     pub fn source(&self) -> Option<&String> {
         self.state.models.get(&self.model)?.source.as_ref()
     }
@@ -89,54 +89,54 @@ impl Stock {
         self.state.labels().of(node)
     }
 
-    /// The member that is called so, or has that id.
+    /// The member with this name or id.
     ///
     /// # Errors
-    /// In words, where there is none or there are several.
+    /// A message if no member or several members match.
     pub fn member(&self, called: &str) -> Result<NodeId, String> {
         member_named(&self.state, called)
     }
 
-    /// What this node is to have if it runs all layers: what the placement gives to it, or everything, where it only stores
-    /// weights.
+    /// The parts assigned to this node if it runs all layers: those of the placement, or everything for a store-only
+    /// node.
     pub fn assigned(&self) -> Assigned {
         self.convert().assigned()
     }
 
-    /// What the placement gives to `node`.
+    /// The experts that the placement assigns to `node`.
     pub fn placed(&self, node: NodeId) -> BTreeMap<ExpertId, Precision> {
         self.convert().placed(node)
     }
 
-    /// What this node serves now.
+    /// The experts that this node currently serves.
     pub fn serves(&self) -> HeldExperts {
         self.convert().serves()
     }
 
-    /// The other members' disks. Of members of a stopped node's mesh, only the log speaks.
+    /// The copies on other members' disks. For a stopped node, they come from the log alone.
     pub fn copies(&self) -> Copies<'_> {
         let Copies { model, others, cloud, .. } = self.convert().copies();
         Copies { model, placement: self.placement(), others, cloud }
     }
 
-    /// The slices of a part of the weights, and what slicing calls it. A file has none.
+    /// A part's kind and slices; `None` for a plain file.
     pub fn slices(&self, part: &PartName) -> Option<(PartKind, &Slices)> {
         stock::slices_of(&self.manifest, part)
     }
 }
 
-/// Does the task on `stock`.
+/// Runs the task on `stock`.
 ///
 /// # Errors
-/// In words: why it was not begun, and what to do.
+/// A message with the reason why the task did not start, and the remedy.
 pub async fn run(stock: &Stock, task: Task, talk: &Talk) -> Result<serde_json::Value, String> {
     run_one(&stock.convert(), task, talk).await
 }
 
-/// Has the member called `to` fetch the parts from this node.
+/// Makes the member named `to` fetch the parts from this node.
 ///
 /// # Errors
-/// In words: no such member, or its own.
+/// A message if `to` is unknown or is this node.
 pub async fn push(
     stock: &Stock,
     to: &str,

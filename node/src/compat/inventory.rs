@@ -1,4 +1,4 @@
-//! The released decisions behind `coel weights`, for a node that runs all layers.
+//! The released inventory functions of `coel weights`, for a node that runs all layers.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,21 @@ use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, Selection}
 use crate::catalog::inventory::share::Share;
 use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for};
 
-/// What has to be known of a node to judge its files.
+/// The inputs for deciding which of a node's files can be deleted.
 pub struct Disk<'a> {
     /// The model that is served.
     pub manifest: &'a Manifest,
-    /// What it is to hold.
+    /// The parts assigned to the node.
     pub assigned: &'a Assigned,
-    /// What it serves now.
+    /// The experts that it currently serves.
     pub serves: &'a BTreeMap<ExpertId, Precision>,
-    /// What the others have.
+    /// The copies on other nodes.
     pub copies: &'a Copies<'a>,
-    /// Whether blobs of another model are being made.
+    /// Whether an import of another model is writing blobs.
     pub importing: bool,
 }
 
-/// The verdict on each file, the first to go first.
+/// The verdict on each file, in deletion order.
 pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)> {
     let mut needed = Share::whole(disk.manifest, disk.assigned);
     needed.add_experts(disk.serves.clone());
@@ -37,14 +37,14 @@ impl<'a> From<&Copies<'a>> for Holders<'a> {
 }
 
 impl Way {
-    /// The cheapest way.
+    /// The cheapest way to obtain a slice.
     pub fn to(part: &ModelPart<'_>, slice: Slice, here: impl Fn(&BlobEntry) -> bool, copies: &Copies<'_>) -> Self {
         Holders::from(copies).way(part, slice, copies.cloud, here)
     }
 }
 
 impl Assigned {
-    /// At which precision the node is to hold the part, if it is.
+    /// The part's assigned precision, if it is assigned.
     pub fn precision(&self, part: &PartName) -> Option<Precision> {
         match part {
             PartName::File(_) => Some(Precision::Exact),
@@ -55,16 +55,15 @@ impl Assigned {
 }
 
 impl Selection {
-    /// Whether the part is meant.
+    /// Whether the part is selected.
     pub fn has(&self, part: &PartName, assigned: &Assigned) -> bool {
         self.includes(part, assigned.precision(part).is_some())
     }
 
-    /// The parts that are meant, each with the precision at which it is wanted: the one that is asked for, or else that of the
-    /// placement, or else exact.
+    /// The selected parts, each with its precision: `precision` if given, else the assigned one, else exact.
     ///
     /// # Errors
-    /// In words, where the model has no such expert or layer.
+    /// A message if the model has no such expert or layer.
     pub fn choose<'a>(
         &self,
         manifest: &'a Manifest,

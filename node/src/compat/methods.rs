@@ -12,13 +12,13 @@ use crate::mesh::Quorum;
 use crate::monitor::status::{Status, StatusView};
 
 impl Quorum {
-    /// Why nothing can be agreed at this moment, if so, and what to do.
+    /// If the log cannot commit at the moment, the reason and the remedy.
     pub fn missing(&self) -> Option<String> {
         self.why_missing(&NodeLabels::default())
     }
 
-    /// Why nothing can be agreed until a voter comes back, if so, and what to do. Then no election can help, and there is nothing to
-    /// wait for.
+    /// If the log cannot commit until a voter returns, the reason and the remedy. No election can help in that case, so
+    /// callers should not wait.
     pub fn lost(&self) -> Option<String> {
         self.why_lost(&NodeLabels::default())
     }
@@ -39,7 +39,7 @@ impl ModelMeta {
 }
 
 impl CloudCheckpoint {
-    /// Reads the headers of `repository` into `folder`, which is made anew.
+    /// Reads the headers of `repository` into `folder`, which is recreated.
     ///
     /// # Errors
     /// [`CloudError`].
@@ -49,7 +49,7 @@ impl CloudCheckpoint {
 }
 
 impl StatusView {
-    /// The node's view, now.
+    /// The node's current status.
     pub fn now(&self) -> Status {
         self.released(&self.deployment())
     }

@@ -21,30 +21,30 @@ use crate::mesh::{MeshView, exclusion, leader};
 use crate::monitor::dashboard::stats::{self, OwnStats};
 use crate::placement::LeaderReport;
 
-/// Does the leader's duties for a mesh with one model, while this node leads, until the node stops. `report` shows what the
-/// leader has to say.
+/// Runs the leader's tasks for a single-model mesh whenever this node leads, until the node stops. The leader's reports
+/// are published on `report`.
 pub async fn lead(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
     tokio::join!(leader::run_membership(view.clone()), leader::run_model(&view, &report));
 }
 
-/// Answers one conversation.
+/// Handles one control connection.
 pub async fn converse(conversation: Conversation, node: CommandHandles) {
     converse_with(conversation, node, None, None).await;
 }
 
-/// Fetches what members push, until the swarm stops.
+/// Fetches the weights that members push, until the swarm stops.
 pub async fn serve_pushes(incoming: Incoming, node: CommandHandles) {
     pushing::accept(incoming, node, None).await;
 }
 
-/// What a host needs of its node.
+/// The node's handles for serving expert calls.
 #[derive(Clone)]
 pub struct HostHandles {
     /// The model that is loaded, with its engine, and the experts held in it.
     pub loaded: Loaded,
     /// Counts the rows that were served.
     pub metrics: Arc<Metrics>,
-    /// Weights that leave this node, which wait for calls.
+    /// Outgoing weight transfers, which yield to expert calls.
     pub uploads: Uploads,
 }
 
@@ -54,7 +54,7 @@ pub async fn serve_experts(incoming: Incoming, handles: HostHandles) {
     host::serve_models(incoming, Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads }).await;
 }
 
-/// Follows the placement until the node stops.
+/// Loads and unloads weights to follow the placement, until the node stops.
 pub async fn host_model(node: HostingHandles) {
     let (limits, device, executor) = (node.limits, node.device, Default::default());
     let request =
@@ -76,17 +76,17 @@ pub async fn host_model(node: HostingHandles) {
     }
 }
 
-/// Tells members what this home has measured, until the swarm stops.
+/// Serves this home's measurements to members, until the swarm stops.
 pub async fn serve_reports(incoming: Incoming, own: OwnMeasurements) {
     reports::serve_models(incoming, move |_| own.clone()).await;
 }
 
-/// Asks now and then whether this node is excluded, until the node stops.
+/// Periodically checks whether this node has been excluded from the mesh, until the node stops.
 pub async fn follow_exclusion(view: MeshView, lifecycle: Lifecycle) {
     exclusion::follow_and_mark(view, lifecycle, None).await;
 }
 
-/// Tells members this node's stats, until the swarm stops.
+/// Serves this node's stats to members, until the swarm stops.
 pub async fn serve_stats(incoming: Incoming, own: OwnStats) {
     stats::serve_from(incoming, move |_| own.clone()).await;
 }

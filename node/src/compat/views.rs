@@ -24,7 +24,7 @@ pub(crate) fn convert(state: &State) -> MeshState {
 }
 
 impl MeshView {
-    /// The agreed state as this node has applied it.
+    /// The replicated state as this node has applied it.
     pub fn state(&self) -> Arc<State> {
         self.log().state().borrow().clone()
     }
@@ -34,55 +34,55 @@ impl MeshView {
         self.log().extensions().borrow().clone()
     }
 
-    /// What this node knows of the mesh now, for the planner.
+    /// This node's current view of the mesh, as planner input.
     pub fn facts(&self) -> MeshFacts {
         let PlanFacts { node, leader, members, model, reports, .. } = self.plan_facts();
         MeshFacts { node, leader, state: self.state(), members, model, reports }
     }
 
-    /// Whether this node's log has come as far as its own admission.
+    /// Whether this node has applied the log up to its own admission.
     pub fn is_caught_up(&self, state: &State) -> bool {
         state.members.contains_key(&self.node())
     }
 
-    /// Where this node may get a blob: from other members, and from the cloud if it is its turn to read that. `None` stands for a blob of
-    /// the trunk or a file.
+    /// The sources of a blob: other members, and the cloud if it is this node's turn to read from it. `expert` is
+    /// `None` for a trunk blob or a file.
     pub fn sources(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Vec<BlobSource> {
         self.blob_sources(&convert(state), model, expert)
     }
 
-    /// The members that may have a blob: nodes that serve this slice of the expert or say that it lies on their disk, nodes that have the
-    /// whole model, those that can make it of exact weights, and the others that are there.
+    /// The members that may have a blob: those that serve the expert's slice or advertise it on disk, those that have
+    /// the whole model, those that can derive it from exact weights, and the other live members.
     pub fn peer_sources(&self, state: &State, model: ModelId, expert: Option<(ExpertId, Slice)>) -> Vec<BlobSource> {
         self.blob_peers(&convert(state), model, expert)
     }
 }
 
 impl Exclusion {
-    /// Host: what this log says of a peer that was the member `node` of `mesh`. Once a log says that a member was removed, it does so for good:
-    /// no id is used twice. One that was put back, or is behind, may not know the member yet, and gives no reason.
+    /// Host side: why this log excludes a peer that was member `node` of `mesh`, if it does. Removal is permanent,
+    /// because ids are never reused. A restored or lagging log may not know the member yet, and gives no reason.
     pub fn find(state: &State, voters: &BTreeSet<NodeId>, mesh: MeshId, node: NodeId, peer: &Peer) -> Option<Self> {
         Self::of(&convert(state), voters, mesh, node, peer)
     }
 }
 
 impl Handshake {
-    /// Host: whether its log has the invite that an answer was made with. Another member may have issued it a moment ago.
+    /// Host side: whether the log has the invite that `answer` proves. Another member may have issued it a moment ago.
     pub fn knows(&self, answer: &Message, state: &State) -> bool {
         self.has_invite(answer, &convert(state))
     }
 
-    /// Host: what the log is told to admit the joiner, by its answer to the challenge.
+    /// Host side: checks the joiner's response to the challenge, and returns the log command that admits it.
     ///
     /// # Errors
-    /// Why it is not admitted, for the joiner.
+    /// The reason for refusal, to send to the joiner.
     pub fn admit(&self, answer: Message, state: &State, now_ms: u64) -> Result<Command, String> {
         self.admission(answer, &convert(state), now_ms)
     }
 }
 
 impl LayerReplicas {
-    /// The replicas of `experts`, by the agreed placement and by what this node holds itself.
+    /// The replicas of `experts`, from the committed placement and the experts that this node holds.
     pub fn new(
         home: NodeId,
         layer: u16,
@@ -96,35 +96,35 @@ impl LayerReplicas {
 }
 
 impl StatusView {
-    /// What is wrong or could go wrong next, and what a person can do about it.
+    /// Current and impending problems, with their remedies.
     pub fn warnings(&self, state: &State) -> Vec<String> {
         self.warnings_at(&convert(state))
     }
 }
 
-/// Host: whether a stranger that begins like this may prove that it was invited.
+/// Host side: checks whether an unauthenticated peer's hello allows it to proceed to the invite proof.
 ///
 /// # Errors
-/// Why not, for the stranger.
+/// The reason for refusal, to send to the peer.
 pub fn check_hello(hello: &Message, mesh: MeshId, state: &State) -> Result<(), String> {
     accept_hello(hello, mesh, &convert(state))
 }
 
-/// The member that `name` means: its id, or its name.
+/// The member with this id or name.
 ///
 /// # Errors
-/// In words, where there is none or there are several.
+/// A message if no member or several members match.
 pub fn member_named(state: &State, name: &str) -> Result<NodeId, String> {
     find_member(&convert(state), name)
 }
 
-/// The experts of `model` that a node is to hold; `None` while nothing of it is placed.
+/// The experts of `model` assigned to `node`; `None` until the model has a placement.
 pub fn assigned(state: &State, model: ModelId, node: NodeId) -> Option<HeldExperts> {
     assigned_to(&convert(state), model, node)
 }
 
-/// What to tell the log where it is wrong about `node`, which holds these experts of the model that it serves. What is no longer held is
-/// taken back first, so that nobody asks in vain.
+/// The log command that corrects the record of which experts `node` holds, if that differs from `held`. Experts that
+/// are no longer held are withdrawn first, so that no calls are sent for them.
 pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Option<ModelId>) -> Option<Command> {
     correction_with(&convert(state), node, held, serving, true)
 }

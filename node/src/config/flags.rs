@@ -247,7 +247,7 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
-    /// These values where they are given, `below` where they are not.
+    /// Merges two layers: values set in `self` override those of `below`.
     pub fn over(self, below: Self) -> Self {
         fn or<T>(above: Vec<T>, below: Vec<T>) -> Vec<T> {
             if above.is_empty() { below } else { above }

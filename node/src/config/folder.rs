@@ -1,15 +1,15 @@
-//! Where a user's files belong, and whether a path can be a data folder.
+//! The default data folder, and checks on a data folder's path.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// The folder for data where `--data` is not given, if the environment says where data belongs.
+/// The default for `--data`, if the environment defines a user data directory.
 pub(super) fn usual() -> Option<&'static Path> {
     static USUAL: LazyLock<Option<PathBuf>> = LazyLock::new(|| Some(coel_os::folders::data()?.join("coel")));
     USUAL.as_deref()
 }
 
-/// What keeps `data` from being a folder: it is a file, or lies below one.
+/// The file that prevents `data` from being a folder: `data` itself, or one of its ancestors.
 pub(super) fn file_in_the_way(data: &Path) -> Option<&Path> {
     data.ancestors().find(|path| path.exists()).filter(|path| !path.is_dir())
 }

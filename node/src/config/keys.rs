@@ -1,4 +1,4 @@
-//! How the values of `coel.toml` and of a file of machines are read: in every spelling that their flags accept.
+//! Deserializers for `coel.toml` and `--nodes` files, which accept the same spellings as the flags.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
-//! A node's configuration: defaults, then remembered settings, `coel.toml` in the data folder, `COEL_*` and flags; checked
-//! once, trusted from then on.
+//! A node's configuration, validated once at startup and trusted afterwards.
+//!
+//! Later layers override earlier ones: defaults, remembered settings, `coel.toml` in the data folder, `COEL_*`, flags.
 
 pub(crate) mod devices;
 pub(crate) mod flags;
@@ -57,7 +58,7 @@ pub const NAME_BYTES_MAX: usize = 64;
 /// Default port for peers, TCP and UDP.
 const PEER_PORT: u16 = 4600;
 
-/// The largest pool of the CPU kernels.
+/// Maximum size of the CPU kernels' thread pool.
 const THREADS_MAX: usize = 256;
 
 /// `--data DIR`, which every command takes that runs or talks to a node.
@@ -70,7 +71,7 @@ pub struct DataArgs {
     pub dir: PathBuf,
 }
 
-/// Sizes are written as text with a unit, or as a number of bytes.
+/// Deserializes a size, written as text with a unit or as a number of bytes.
 pub fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Size>, D::Error> {
     spelling::optional(deserializer, Size::parse_limit)
 }
@@ -95,39 +96,39 @@ impl Priority {
     }
 }
 
-/// A checked configuration.
+/// A validated configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeConfig {
     /// Data folder, absolute.
     pub data: PathBuf,
-    /// Where to listen for peers.
+    /// Listen addresses for peers.
     pub listen: Vec<Multiaddr>,
-    /// Where others reach it besides.
+    /// Additional addresses advertised to peers.
     pub announce: Vec<Multiaddr>,
-    /// Where to serve HTTP.
+    /// Address of the HTTP API.
     pub api: SocketAddr,
-    /// Who may use HTTP, and how.
+    /// Authentication, CORS and strictness of the HTTP API.
     pub http: http::Options,
     /// Whether API clients may start downloads.
     pub api_pull: bool,
-    /// Given peers.
+    /// Peers to dial.
     pub peers: Vec<Multiaddr>,
-    /// What it may take, and how exactly it holds weights.
+    /// Resource budgets and precision bounds.
     pub limits: Limits,
-    /// It keeps weights for the others and computes nothing.
+    /// Whether the node only stores weights for others.
     pub store_only: bool,
-    /// Most weights that it sends in a second.
+    /// Bandwidth limit for sending weights.
     pub upload_limit: Option<Rate>,
-    /// Where to compute. Of a list of GPUs, this is the first.
+    /// The compute device, or the first of a list of GPUs.
     pub device: Device,
     /// From `--priority`.
     pub yields: Yields,
     /// Compute threads; 0 is one per physical core.
     pub threads: usize,
-    /// How much its answers prefer experts that it holds, in standard deviations of the router's logits, by layer; the last one
-    /// holds for all others too.
+    /// Routing bias towards local experts for each layer, in standard deviations of the router logits. The last value
+    /// also applies to all later layers.
     pub gate_bias: Vec<f32>,
-    /// How exactly values travel to other nodes and back.
+    /// Wire precision of activations sent between nodes.
     pub quality: WireMode,
     /// Name of the node.
     pub name: String,
@@ -135,7 +136,7 @@ pub(crate) struct NodeConfig {
     pub mdns: bool,
     /// Whether it relays for members that cannot reach one another.
     pub relay: bool,
-    /// Smallest change of its load that is gossiped, of 255.
+    /// Smallest load change that is gossiped, on a scale of 255.
     pub load_threshold: u8,
     pub kv_tokens_is_default: bool,
     pub memory_is_default: bool,
@@ -155,32 +156,32 @@ pub(crate) struct NodeConfig {
     pub speculates: bool,
     /// `--draft`, unless the node has no use for it.
     pub draft_source: Option<PathBuf>,
-    /// That model, once the command has loaded it and taken its memory off `limits`.
+    /// The draft model, once the command has loaded it and subtracted its memory from `limits`.
     pub draft: Option<DraftModel>,
 }
 
-/// A configuration that cannot be run, with the values at fault.
+/// An invalid configuration. The message names the offending values.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// `coel.toml` is no such file.
+    /// A configuration file cannot be read or is invalid.
     #[error("{}: {message}", .path.display())]
     File { path: PathBuf, message: String },
-    /// A value that is not one.
+    /// A value is invalid, or conflicts with another.
     #[error("{0}")]
     Value(String),
-    /// The data folder is none.
+    /// The data folder's path is a file, or is below one.
     #[error("--data {}: {} is a file; expected a folder, which need not exist yet", .data.display(), .file.display())]
     NoFolder { data: PathBuf, file: PathBuf },
-    /// HTTP beyond this machine without a key.
+    /// The API would listen on a non-loopback address without a key.
     #[error(transparent)]
     Bind(#[from] http::BindRefused),
-    /// A web page that is none.
+    /// A CORS origin is invalid.
     #[error(transparent)]
     Cors(#[from] http::BadOrigin),
 }
 
 impl Flags {
-    /// What the `coel.toml` of the data folder sets.
+    /// Reads the data folder's `coel.toml`.
     pub fn in_file(data: &Path) -> Result<Self, ConfigError> {
         Ok(File::read(&data.join(FILE_NAME))?.args)
     }
@@ -211,7 +212,7 @@ impl Flags {
             api_pull: args.api_pull,
             peers: args.peer,
             limits: Limits {
-                // With a GPU's memory alone, all that the engine holds lies there.
+                // With only --vram, everything that the engine holds is on the GPU.
                 memory_bytes: match (args.memory, args.vram) {
                     (Some(memory), Some(vram)) => memory.0.saturating_add(vram.0),
                     (Some(memory), None) => memory.0,
@@ -259,7 +260,7 @@ impl Flags {
     }
 }
 
-/// What `coel.toml` holds. A missing file is an empty one.
+/// The contents of `coel.toml`. A missing file counts as empty.
 struct File {
     args: Flags,
     /// The keys that it sets.
@@ -272,7 +273,7 @@ impl File {
         let fault = |message: String| ConfigError::File { path: path.to_owned(), message };
         let text = match text::read_at_most(path, toml_file::BYTES_MAX) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            // The error starts with the path, as this one does.
+            // Strip the path from the cause, because `ConfigError::File` adds it.
             read => read.map_err(|error| fault(error.to_string().replacen(&format!("{}: ", path.display()), "", 1)))?,
         };
         let document = Document::new(&text).map_err(fault)?;
@@ -283,7 +284,7 @@ impl File {
             return Err(fault(document.at_key("wire", "this is another name for quality; remove one of them")));
         }
         let mut args: Flags = document.deserialize().map_err(fault)?;
-        // Anything else may be a Hub name.
+        // A path is relative to the file if it exists there. Anything else may be a Hub name.
         let beside = args.draft.as_ref().map(|draft| path.with_file_name(draft)).filter(|draft| draft.exists());
         args.draft = beside.or(args.draft);
         Ok(Self { args, keys, document })
@@ -330,7 +331,7 @@ impl NodeConfig {
         self.sheds
     }
 
-    /// Whether routers of this node prefer experts that it holds, somewhere.
+    /// Whether any layer has a routing bias towards local experts.
     pub fn is_gate_biased(&self) -> bool {
         self.gate_bias.iter().any(|strength| *strength > 0.0)
     }

@@ -58,7 +58,7 @@ impl Settings {
         Self(given.collect())
     }
 
-    /// Reads those of the data folder. Keys that only a later release knows are skipped.
+    /// Reads the data folder's settings. Keys that only a later release knows are skipped.
     pub(super) fn read(data: &Path) -> Result<Self, ConfigError> {
         let read = match std::fs::read(data.join(FILE_NAME)) {
             Ok(bytes) => json::parse::<Self>(&bytes).map_err(|error| error.to_string()),
@@ -69,7 +69,7 @@ impl Settings {
         Ok(read.map_err(|why| invalid(data, &why))?.without(|key| !known.iter().any(|known| known == key)))
     }
 
-    /// Replaces those of the data folder, atomically.
+    /// Atomically replaces the data folder's settings.
     pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
         if Self::read(data).is_ok_and(|stored| stored == *self) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Counts, booleans, times and lists of numbers as people write them, for flags, variables and files alike.
+//! Lenient parsers for counts, booleans, durations and number lists, shared by flags, variables and files.
 //!
 //! Every error names the text and what to write instead. `docs/values.md` lists the spellings.
 

@@ -1,7 +1,7 @@
 //! Combines the layers of a node's configuration. Highest first: flags, `COEL_*`, `coel.toml`, remembered settings, defaults.
 //!
-//! Invariants: only flags and variables are remembered, so a key deleted from `coel.toml` stays deleted; and a remembered
-//! value gives way where it conflicts with a higher layer. Nothing is written here.
+//! Invariants: only flags and variables are remembered, so a key deleted from `coel.toml` stays deleted; and a
+//! remembered value is dropped if it conflicts with a higher layer. Nothing is written here.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
@@ -35,11 +35,11 @@ pub(crate) struct StartArgs {
 #[derive(Debug)]
 pub(crate) struct Startup {
     pub config: NodeConfig,
-    /// What was remembered before this start.
+    /// The settings remembered before this start.
     pub previous: Settings,
     /// The remembered settings that apply to it.
     pub restored: Settings,
-    /// What to remember once it has succeeded.
+    /// The settings to remember once it has succeeded.
     pub next: Settings,
     /// Changes made to remembered settings, for the user.
     pub notes: Vec<String>,
@@ -134,7 +134,7 @@ impl StartArgs {
                 format!("Upload limit: {} MB/s ({} Mbit/s)", bytes as f64 / 1e6, bytes as f64 / 125e3)
             }),
         );
-        // The checks speak of flags. If the value is the file's, its line goes first.
+        // Validation errors name flags. If the value came from the file, prefix the error with its line.
         let locate = |error: ConfigError| {
             let cause = error.to_string();
             let named =

@@ -1,4 +1,4 @@
-//! TOML files as editors save them, with errors in the file's own terms.
+//! Parses TOML leniently, and reports errors by line, without serde's terminology.
 //!
 //! Invariants: valid TOML is never changed, a repair keeps every line number, and an error never quotes a secret.
 
@@ -10,11 +10,11 @@ use toml::de::{DeTable, Error};
 
 use super::spelling;
 
-/// No configuration is this large; a file that is was named by mistake.
+/// A larger file is not a configuration, and was named by mistake.
 pub const BYTES_MAX: usize = 4 << 20;
 /// Endings of keys whose values are not shown.
 const SECRETS: [&str; 5] = ["key", "hf_token", "secret", "password", "invite"];
-/// How much of a line is shown on each side of a fault.
+/// Characters of a line shown on each side of an error.
 const CONTEXT_CHARS: usize = 60;
 const REPEATED: &str = "this is set twice; remove one";
 
@@ -23,7 +23,7 @@ const REPEATED: &str = "this is set twice; remove one";
 pub struct Document(String);
 
 impl Document {
-    /// Checks the syntax. Curly quotes, no-break spaces and backslashes that are no escapes are read as they were meant.
+    /// Checks the syntax. Curly quotes, no-break spaces and backslashes that are not valid escapes are repaired.
     ///
     /// # Errors
     /// The line at fault, and the cause.
@@ -46,12 +46,12 @@ impl Document {
     /// Reads the whole document.
     ///
     /// # Errors
-    /// As [`Self::explain`] words them.
+    /// A message from [`Self::explain`].
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, String> {
         toml::from_str(&self.0).map_err(|error| self.explain(&error))
     }
 
-    /// An error of deserialization as one line: the line's number and text, and the cause without Rust's types.
+    /// Formats a deserialization error as one line: the line's number and text, and the cause without Rust type names.
     pub fn explain(&self, error: &Error) -> String {
         // A key that the document itself lacks has no line.
         let span = error.span().filter(|span| span.end > 0);
@@ -178,7 +178,7 @@ fn repair(text: &str) -> String {
                 (rest[..length].to_owned(), length)
             }
             (_, '"' | '\'') if rest[1..].starts_with("coel1") && rest[1..].contains(first) => {
-                // An invite that a mail has wrapped.
+                // An invite that an email client has wrapped.
                 let invite = rest[1..].split(first).next().unwrap_or_default();
                 (format!("'''{invite}'''"), invite.len() + 2)
             }

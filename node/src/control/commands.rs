@@ -1,6 +1,6 @@
-//! What the node does for a command on this machine that asks through the control socket.
+//! Executes the requests that arrive on the control socket.
 //!
-//! Invariant: a command that is refused has changed nothing, and says why and what to do.
+//! Invariant: a refused request has changed nothing, and its error gives the reason and the remedy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,29 +39,29 @@ use crate::placement::Unplaceable;
 use crate::placement::models::Unloadable;
 use crate::training::Training;
 
-/// Pause before the mesh is asked again to let this node go.
+/// Interval for retrying a member's removal, and for polling until it has taken effect.
 const ASKED_AGAIN: Duration = Duration::from_millis(500);
 
-/// What commands need of the node.
+/// The node's handles that control requests use.
 #[derive(Clone)]
 pub struct CommandHandles {
     /// The mesh.
     pub view: MeshView,
-    /// What this node has measured.
+    /// This node's measurements.
     pub measurements: OwnMeasurements,
     /// The status document.
     pub status: StatusView,
-    /// Imports.
+    /// Runs imports and pulls.
     pub importer: Importer,
-    /// Lets answers begin.
+    /// Admits new generation requests.
     pub answers: AnswerGate,
-    /// Parts of the model, made here or fetched.
+    /// Model parts, derived locally or fetched.
     pub parts: PartStore,
-    /// Has a blob looked at that was found damaged.
+    /// Queues a blob that was found damaged for a check.
     pub complain: mpsc::Sender<BlobId>,
     /// Held while the node leaves.
     pub departure: Departure,
-    /// How the node ends.
+    /// The node's shutdown handle.
     pub lifecycle: Lifecycle,
 }
 
@@ -89,7 +89,7 @@ impl CommandHandles {
     }
 }
 
-/// Answers one conversation. With `deployments`, `node` is not scoped to a model.
+/// Handles one control connection. With `deployments`, `node` is not scoped to a model.
 pub(crate) async fn converse_with(
     mut conversation: Conversation,
     mut node: CommandHandles,
@@ -182,10 +182,10 @@ pub(crate) async fn converse_with(
     conversation.say(&answer.map_or_else(Reply::Failed, Reply::Done)).await;
 }
 
-/// Takes steps of something long: what is counted, how many are done, of how many.
+/// A progress callback: the phase, the units done, and the total.
 type Note = Box<dyn FnMut(&str, u64, u64) + Send>;
 
-/// Does something long and tells how far it is, for as long as somebody listens.
+/// Runs long work and sends its progress. The work is cancelled if the client disconnects.
 async fn tell_progress<T, F>(
     conversation: &mut Conversation,
     waits: Waits,
@@ -196,7 +196,7 @@ where
     F: Future<Output = Result<T, String>>,
 {
     let (sender, progress) = mpsc::channel(16);
-    // A step that finds the channel full is skipped: only the latest matters.
+    // An update is dropped if the channel is full; later ones supersede it.
     let note = move |what: &str, done, total| {
         let _ = sender.try_send(Reply::Progress { what: what.to_owned(), done, total });
     };
@@ -204,7 +204,7 @@ where
     while_heard(conversation, progress, waits, async { json(&work.await?) }).await
 }
 
-/// Runs a weight tool for as long as somebody listens.
+/// Runs a `coel weights` task. It is cancelled if the client disconnects.
 async fn see_to_weights(
     conversation: &mut Conversation,
     node: &CommandHandles,
@@ -222,7 +222,8 @@ async fn see_to_weights(
     while_heard(conversation, said, node.importer.cloud.waits(), work).await
 }
 
-/// Passes on what the work says, and the node's waits for the cloud, until it is done. It ends early where nobody listens any more.
+/// Forwards the work's replies and the node's cloud waits to the client until the work ends. Cancels the work if the
+/// client disconnects.
 async fn while_heard(
     conversation: &mut Conversation,
     mut said: mpsc::Receiver<Reply>,
@@ -252,7 +253,7 @@ pub(super) async fn propose(view: &MeshView, command: Command) -> Result<(), Str
     view.propose_for_person(command).await.map(drop).map_err(|error| error.describe(view))
 }
 
-/// Places what a measurement wants to have placed.
+/// Commits a fixed placement for a benchmark, and suspends the planner.
 async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Result<(), String> {
     let state = view.mesh();
     let model = state.default.ok_or("no model is registered")?;
@@ -266,12 +267,12 @@ async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> Resul
     placed
 }
 
-/// Refuses at once what no majority can agree on.
+/// Fails immediately if the mesh has lost its quorum.
 pub(super) fn check_quorum(view: &MeshView) -> Result<(), String> {
     view.quorum_lost().map_or(Ok(()), Err)
 }
 
-/// Removes a member that is down for good.
+/// Removes a member that is permanently down.
 async fn forget(view: &MeshView, name: &str) -> Result<(), String> {
     check_quorum(view)?;
     let node = to_forget(&view.mesh(), view.node(), &view.unreachable(), name)?;
@@ -285,7 +286,8 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
         node if node == view.node() => Err("this node cannot kick itself; `coel leave` leaves the mesh".into()),
         node => {
             let_go(view, &Command::Kick { node }).await?;
-            // It may still be told what the log says, and so of the next invite, until the others speak to it no more.
+            // The member may still receive log entries, including the next invite, until the others stop replicating to
+            // it.
             let deadline = Instant::now() + PROPOSE_DEADLINE;
             sleep(2 * FAREWELL).await;
             while view.log().peers().contains_key(&node) {
@@ -302,7 +304,7 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
     }
 }
 
-/// The members that `name` may mean: an id comes before a name.
+/// The members that match `name`. An id takes precedence over a name.
 fn members_named(state: &MeshState, name: &str) -> BTreeSet<NodeId> {
     let by_id = name.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
     let named = state.members.iter().filter(|(node, member)| NodeLabels::matches(name, **node, &member.name));
@@ -310,10 +312,10 @@ fn members_named(state: &MeshState, name: &str) -> BTreeSet<NodeId> {
     by_id.map_or_else(|| named.collect(), |node| BTreeSet::from([node]))
 }
 
-/// The member that `name` means: its id, or its name.
+/// The member with this id or name.
 ///
 /// # Errors
-/// In words, where there is none or there are several.
+/// A message if no member or several members match.
 pub(crate) fn find_member(state: &MeshState, name: &str) -> Result<NodeId, String> {
     let found = members_named(state, name);
     match found.iter().collect::<Vec<_>>()[..] {
@@ -329,7 +331,7 @@ fn ambiguous(name: &str, found: &BTreeSet<NodeId>, labels: &NodeLabels) -> Strin
     format!("several members are called '{name}'; give one of {labels}, or one of their ids: {}", ids.join(", "))
 }
 
-/// The member that `name` means, if it may be forgotten.
+/// The member that `name` identifies, if it may be forgotten.
 fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, String> {
     if members_named(state, name).is_empty() {
         let former = state.former.iter().flat_map(|former| &former.members);
@@ -352,7 +354,7 @@ fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str
     }
 }
 
-/// Those that can be used still, the longest valid last, then those that a person ended before their time.
+/// The unexpired invites with uses left, ordered by remaining validity. Revoked ones come last.
 fn invites(state: &MeshState, now_ms: u64) -> Vec<InviteInfo> {
     let info = |(token, invite): (&TokenHash, &Invite)| InviteInfo {
         id: invite_id(token),
@@ -366,15 +368,15 @@ fn invites(state: &MeshState, now_ms: u64) -> Vec<InviteInfo> {
     invites
 }
 
-/// Names an invite to people, who must not read its token: the beginning of the hash.
+/// An invite's public id: a prefix of the token's hash, which does not reveal the token.
 fn invite_id(token: &TokenHash) -> String {
     HEXLOWER.encode(&token.0[..4])
 }
 
-/// The invite that a person means by its id or by the line.
+/// Finds an invite by its id or its full text.
 fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, String> {
     let id = crate::config::spelling::unquote(text).to_ascii_lowercase();
-    // An invite is a secret even if it is damaged or of another mesh, so only an id is repeated.
+    // An invite is secret even if it is damaged or for another mesh, so errors quote only its id.
     let (found, name) = match text.parse::<InviteLine>() {
         Err(_) if id.len() <= 16 => (state.invites.keys().find(|token| invite_id(token) == id).copied(), id),
         line => {
@@ -400,7 +402,7 @@ async fn invite(view: &MeshView, uses: u32, ttl_s: u64) -> Result<String, String
     Ok(invite.to_string())
 }
 
-/// What is `asked` about the mesh, as soon as the facts for it are there.
+/// Evaluates the check `asked`, and retries while the facts that it needs are missing, up to [`PROPOSE_DEADLINE`].
 pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     let mut changes = view.changes();
@@ -417,7 +419,7 @@ pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), U
     }
 }
 
-/// The same verdict in the terms of one model's planner.
+/// Converts the multi-model planner's error to that of the single-model planner.
 pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
     match why {
         Unloadable::NotYet(missing) => Unplaceable::NotYet(missing),
@@ -425,7 +427,7 @@ pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
     }
 }
 
-/// Says at which precisions the mesh is to hold experts. Refused where not every expert would fit.
+/// Sets the experts' precision bounds. Refused if not all experts would fit.
 async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> Result<(), String> {
     check_quorum(view)?;
     settings::check_has_experts(view, settings::DENSE_PRECISION)?;
@@ -433,7 +435,7 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     if let Some(model) = view.plan_facts().model {
         model.sizes.check_expert_bounds(bounds).map_err(|unmet| unmet.to_string())?;
     }
-    // A model's present share says nothing about what it could be given.
+    // A model's current share does not limit the memory that it could be given.
     match view.model().filter(|_| resident(view).is_none_or(|resident| resident.shares.is_some())) {
         Some(model) => once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?,
         None => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
@@ -441,8 +443,8 @@ async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> R
     propose(view, Command::Precisions { bounds, preference }).await
 }
 
-/// Has the mesh let a node go. A member that has just come can take over its vote in a moment, and a leader that has just been elected knows by
-/// then who is up.
+/// Proposes a node's removal, and retries while the node is still needed: a new member may soon take over its vote, and
+/// a new leader soon learns which members are up.
 pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), String> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     loop {

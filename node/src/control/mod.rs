@@ -1,9 +1,11 @@
-//! How a command on this machine talks to the running node: JSON lines over a Unix socket beside the data, or a named pipe on Windows.
+//! The protocol between commands and the local node: JSON lines over a Unix socket in the data folder, or a named pipe
+//! on Windows.
 //!
-//! One request per connection; the node answers with any number of [`Reply::Progress`] lines and one last [`Reply::Done`] or
-//! [`Reply::Failed`]. A request that reads from the cloud carries the command's variables for it, which may hold secrets and are never
-//! stored or logged. A request that concerns one model may name it in a `model` field; otherwise it means the default one. The socket's
-//! file permissions (owner only) are its access control. [`commands`] carries requests out.
+//! Each connection carries one request. The node replies with any number of [`Reply::Progress`] lines and a final
+//! [`Reply::Done`] or [`Reply::Failed`]. A request that reads from the cloud includes the command's cloud variables,
+//! which may hold secrets and are never stored or logged. A request about one model may name it in a `model` field;
+//! otherwise it applies to the default model. Access is controlled by the socket's file permissions (owner only).
+//! [`commands`] executes the requests.
 
 pub(crate) mod adapters;
 pub mod commands;
@@ -35,59 +37,61 @@ use models::ModelRequest;
 pub(crate) use scope::Scope;
 use settings::{MeshSettings, SettingsRequest};
 
-/// Longest request line.
+/// Maximum length of a request line.
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
-/// How long a listener waits that the system gives no descriptor.
+/// Delay after a failed `accept`, for example when the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The tag of an import with `rungs`. Older nodes refuse it, whereas they would ignore the field.
 const IMPORT_LADDER: &str = "import_ladder";
 
-/// What a command asks of the node.
+/// A request from a command to the node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Request {
-    /// The [`crate::monitor::status::Status`] document.
+    /// Returns the [`crate::monitor::status::Status`] document.
     Status,
-    /// A new invite; answers with the line.
+    /// Creates an invite and returns its text.
     Invite { uses: u32, ttl_s: u64 },
-    /// The mesh's invites; answers with a list of [`InviteInfo`].
+    /// Returns the mesh's invites as a list of [`InviteInfo`].
     Invites,
-    /// By how many milliseconds the clocks of other members are ahead of this node's, at least; answers with a map by node.
+    /// Returns a map from node to clock offset: a lower bound, in milliseconds, on how far that member's clock is
+    /// ahead.
     Clocks,
-    /// Ends an invite before its time, given by its id or the line; answers with nothing.
+    /// Revokes an invite, given its id or its text. Returns nothing.
     Revoke { invite: String },
-    /// Registers a checkpoint directory (absolute path); answers with a [`coel_api::service::ModelInfo`]. Like all that takes long, it ends
-    /// early where nobody listens any more.
+    /// Registers a checkpoint directory (absolute path), and returns a [`coel_api::service::ModelInfo`]. Like all long
+    /// requests, it is cancelled if the client disconnects.
     Import { dir: PathBuf, name: Option<String> },
-    /// Registers a checkpoint that lies in the cloud; answers like an import.
+    /// Registers a checkpoint in the cloud. Returns the same as an import.
     Pull { location: Location, name: Option<String> },
-    /// Registers the model whose weights lie on this node's disk, after the log that knew of it is lost; answers like an import.
+    /// Registers the model whose weights are on this node's disk, after the log was lost. Returns the same as an
+    /// import.
     Restore { name: Option<String> },
-    /// Removes a member that is down, by its id or its name; answers with nothing.
+    /// Removes a member that is down, given its id or name. Returns nothing.
     Forget { node: String },
-    /// Removes a member whether it is up or not, by its id or its name, and ends all invites; answers with nothing.
+    /// Removes a member even if it is up, given its id or name, and revokes all invites. Returns nothing.
     Kick { node: String },
-    /// Says at which precisions the mesh is to hold experts, and what counts more within these; answers with nothing.
+    /// Sets the experts' precision bounds, and the preference within them. Returns nothing.
     Precision { bounds: Bounds, preference: Preference },
-    /// What the planner would do now, judged by the tokens of a trace (absolute path) if there is one, and for so many answers at a time, or as
-    /// many as there were lately; answers with a [`crate::placement::Proposal`].
+    /// Runs the planner without applying the result, and returns a [`crate::placement::Proposal`]. Placements are
+    /// evaluated on `trace` (absolute path) if given, for `answers` concurrent requests or else the recent load.
     Plan {
         trace: Option<PathBuf>,
         #[serde(default)]
         answers: Option<f64>,
     },
-    /// Has exactly these nodes hold each expert as in the checkpoint, and the leader plan no more until it starts anew; answers with nothing.
-    /// Only the leader can. For measurements; people are not told of it.
+    /// Places each expert on exactly these nodes at exact precision, and suspends the leader's planner until it
+    /// restarts. Returns nothing. Only the leader accepts it. It is for benchmarks, and is not in the manual.
     Place { replicas: Vec<(ExpertId, Vec<NodeId>)> },
-    /// Sees to weights; answers with what the task says.
+    /// Runs a `coel weights` task and returns its result.
     Weights { task: weights::Task },
-    /// Hands over what this node holds, leaves the mesh and stops.
+    /// Hands over this node's experts, leaves the mesh and stops.
     Leave,
     /// Stops the node.
     Stop,
 }
 
-/// A request line: the fields of the request, and the command's variables. Older nodes ignore these.
+/// A request line: the request's fields, and the command's cloud variables, which older nodes ignore.
 #[derive(Serialize)]
 struct Line<'a> {
     #[serde(flatten)]
@@ -96,41 +100,41 @@ struct Line<'a> {
     environment: Option<&'a Environment>,
 }
 
-/// An invite, as people see it. The line itself is known only to whom it was given.
+/// An invite's public details. Its secret text is known only to its recipient.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteInfo {
-    /// By which it can be revoked.
+    /// The id for revoking it.
     pub id: String,
-    /// How many more nodes may join with it.
+    /// The number of nodes that may still join with it.
     pub uses_left: u32,
-    /// For how many seconds it is valid still.
+    /// Seconds until it expires.
     pub valid_s: u64,
-    /// A person has ended it.
+    /// Whether it has been revoked.
     pub revoked: bool,
 }
 
-/// One line of the node's answer.
+/// One line of the node's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// How far it is: `done` of `total` units of `what`. A [`Wait`] for the cloud is sent as its message, with 0 of 0.
+    /// `done` of `total` units of the phase `what`. A [`Wait`] for the cloud is sent as its message, with 0 of 0.
     Progress { what: String, done: u64, total: u64 },
-    /// Something that a weight tool has done.
+    /// One step of a `coel weights` task.
     Step(weights::Step),
     /// The result.
     Done(serde_json::Value),
-    /// Why there is none.
+    /// The error message.
     Failed(String),
 }
 
-/// What a running node leaves in its data folder for commands to find it.
+/// `node.json`, which a running node keeps in its data folder so that commands can find it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFile {
     /// Process id.
     pub pid: u32,
     /// libp2p identity.
     pub peer_id: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// `http://ADDRESS:PORT`.
     pub api: String,
@@ -138,19 +142,19 @@ pub struct NodeFile {
     pub socket: PathBuf,
 }
 
-/// Why a command got no answer from a node.
+/// A failed control request.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// No node runs there.
+    /// No node is running on the data folder.
     #[error("{}", data_folder::no_node(.0))]
     NotRunning(PathBuf),
-    /// It may not be asked.
+    /// The socket belongs to another user.
     #[error("the node on the data folder {} is another user's; run this as that user", .0.display())]
     Denied(PathBuf),
-    /// The node said no.
+    /// The node refused the request.
     #[error("{0}")]
     Refused(String),
-    /// The conversation broke off.
+    /// The connection failed, or the reply was malformed.
     #[error("the node stopped answering: {0}")]
     Broken(String),
 }
@@ -165,21 +169,21 @@ impl NodeFile {
         serde_json::from_slice(&std::fs::read(Self::path(data)).ok()?).ok()
     }
 
-    /// Writes the file so that a reader sees the whole of it or nothing.
+    /// Writes the file atomically.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// File system errors.
     pub fn write(&self, data: &Path) -> std::io::Result<()> {
         replace_file(&Self::path(data), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Removes the file; a node that has stopped leaves no trace of running.
+    /// Removes the file when the node stops. Errors are ignored.
     pub fn remove(data: &Path) {
         let _ = std::fs::remove_file(Self::path(data));
     }
 }
 
-/// Asks the node on `data` and waits for its last word; `progress` sees how far it is meanwhile.
+/// Sends a request to the node on `data`, and waits for its result. `progress` receives the progress updates.
 ///
 /// # Errors
 /// [`ControlError`].
@@ -191,8 +195,8 @@ pub async fn ask<T: DeserializeOwned>(
     converse(data, request, on_progress(progress)).await
 }
 
-/// The same for a request that registers a model. A pull reaches the cloud with the variables of this process. Older nodes
-/// always finish the model first. `rungs` are the further files of an import.
+/// Like [`ask`], for a request that registers a model. A pull uses this process's cloud variables. Older nodes ignore
+/// `serve_first`, and finish the import before they reply. `rungs` are the additional files of a ladder.
 pub(crate) async fn ask_to_add<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
@@ -267,7 +271,7 @@ fn on_progress(mut progress: impl FnMut(&str, u64, u64)) -> impl FnMut(Reply) {
     }
 }
 
-/// The same; `heard` sees everything that comes before the last word.
+/// Like [`ask`], but `heard` receives every reply before the final one.
 ///
 /// # Errors
 /// [`ControlError`].
@@ -356,7 +360,7 @@ impl Incoming {
     }
 }
 
-/// The node's end of one conversation.
+/// The node's end of one control connection.
 #[derive(Debug)]
 pub struct Conversation {
     stream: Stream,
@@ -365,14 +369,14 @@ pub struct Conversation {
     split: Option<Split>,
     /// The model that the request names.
     model: Option<String>,
-    /// When an import or a pull returns.
+    /// The point at which an import or a pull returns.
     until: Until,
-    /// The further files of an import.
+    /// The additional files of a ladder import.
     rungs: Vec<PathBuf>,
 }
 
 impl Conversation {
-    /// Reads the request, if it is one.
+    /// Reads the request; `None` if it is malformed or the connection fails.
     pub async fn request(&mut self) -> Option<Request> {
         self.read(|line| serde_json::from_str(line)).await
     }
@@ -419,14 +423,14 @@ impl Conversation {
         self.environment.as_ref()
     }
 
-    /// Says one line. A listener that has gone is not an error.
+    /// Sends one reply line. A disconnected client is not an error.
     pub async fn say(&mut self, reply: &Reply) {
         let mut line = serde_json::to_vec(reply).expect("replies are plain data");
         line.push(b'\n');
         let _ = self.stream.write_all(&line).await;
     }
 
-    /// Resolves once the one who asked has gone.
+    /// Resolves when the client disconnects.
     pub async fn closed(&mut self) {
         let mut rest = [0; 64];
         while matches!(self.stream.read(&mut rest).await, Ok(1..)) {}
@@ -437,21 +441,22 @@ impl Conversation {
 #[derive(Debug)]
 pub struct Listener {
     listener: channel::Listener,
-    /// That no connection can be accepted has been said.
+    /// Whether the current run of `accept` failures has been logged.
     is_told: bool,
 }
 
 impl Listener {
-    /// Listens at `path`, which must be no longer than a socket address allows (about 100 bytes), replacing a dead node's socket.
-    /// The caller holds the lock of the data folder, so a socket found there is nobody's.
+    /// Listens at `path`, which must fit a socket address (about 100 bytes). An existing socket is replaced: the caller
+    /// holds the data folder's lock, so it is stale.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Operating system errors.
     pub fn bind(path: &Path) -> std::io::Result<Self> {
         Ok(Self { listener: channel::Listener::bind(path)?, is_told: false })
     }
 
-    /// The next conversation. Where the process has no descriptors left, some are free again soon; that is said once.
+    /// Accepts the next connection. Failures such as running out of file descriptors are temporary, so they are logged
+    /// once and retried.
     pub async fn next(&mut self) -> Conversation {
         loop {
             match self.listener.accept().await {

@@ -1,6 +1,7 @@
-//! How much faster a model that runs on exact weights would decode at Q8, on the same route.
+//! Predicts the decode speedup from exact weights to Q8, on the same route.
 //!
-//! A token takes the time to read its weights and the KV cache at each device's measured speeds, and its round trips.
+//! A token's time is that of reading its weights and KV cache at each device's measured bandwidth, plus its round
+//! trips.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,14 @@ use crate::deployment::Deployment;
 
 /// The gain for which `--prefer speed` gives up precision.
 const GAIN_MIN: f64 = 1.1;
-/// A short chat.
+/// The assumed context length, that of a short chat.
 const CONTEXT_TOKENS: usize = 256;
 
-/// Decode speed at Q8, over the present one.
+/// The ratio of the decode speed at Q8 to the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Q8Gain {
     pub all_weights: f64,
-    /// With an exact trunk, if that is still worth it.
+    /// The gain with an exact trunk, if that is still at least [`GAIN_MIN`].
     pub experts_only: Option<f64>,
     /// Whether the mesh has other members, whose settings matter too.
     pub has_peers: bool,

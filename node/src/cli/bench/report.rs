@@ -1,4 +1,4 @@
-//! `coel bench --report`: one result that the owner of a GPU can paste into a bug report.
+//! `coel bench --report`: a device summary for pasting into a bug report.
 
 use std::io::Write;
 use std::path::Path;
@@ -28,7 +28,7 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
         }
         SYNTHETIC_NAME.to_owned()
     } else {
-        // Only the last part of a path, which may hold a user's name.
+        // Only the last path component: the others may contain a user name.
         let name = local.dir().file_name().unwrap_or(local.dir().as_os_str()).to_string_lossy().into_owned();
         local.fetch()?;
         let is_dense =

@@ -12,14 +12,15 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A stream sends a chunk at least every 5 s. A machine that loses power closes no connection.
+/// A stream sends a chunk at least every 5 s. A timeout is needed because a machine that loses power closes no
+/// connections.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// For messages to the user.
+    /// Display name.
     pub name: String,
     /// Without `/v1`.
     pub url: String,
@@ -80,7 +81,7 @@ pub struct ChatApi {
     api_key: Option<String>,
 }
 
-/// A reply that a node has begun.
+/// A streamed reply whose headers have arrived.
 pub struct ReplyStream {
     response: Response,
     silence_max: Duration,

@@ -13,7 +13,7 @@ use super::api::{ChatApi, Delta, Finished, Node, ReplyError};
 use crate::cli::console::note;
 use crate::deployment::experts::wait::WAIT_MAX;
 
-/// The pause before nodes that are not ready are asked again.
+/// Delay before retrying nodes that are not ready.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Sends each message to the node that served the last one, or else to the first other node that replies.
@@ -43,7 +43,7 @@ impl Failover {
         }
     }
 
-    /// Every known node once, in the order in which they are asked.
+    /// All known nodes without duplicates, in the order in which they are tried.
     fn nodes(&self) -> Vec<Node> {
         let mut nodes = vec![self.current.clone()];
         for node in self.listed.iter().chain(&self.learned).chain(&self.local) {
@@ -123,7 +123,7 @@ impl Failover {
     }
 }
 
-/// What has arrived of a reply.
+/// The part of a reply received so far.
 #[derive(Default)]
 struct PartialReply {
     reasoning: String,

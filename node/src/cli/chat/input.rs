@@ -16,7 +16,7 @@ use crate::base::system::TerminalMode;
 const HISTORY_FILE: &str = "chat_history";
 const HISTORY_LINES: usize = 1000;
 
-/// What the user entered.
+/// The result of one read from the line editor.
 pub enum Line {
     Text(String),
     /// Ctrl-C.

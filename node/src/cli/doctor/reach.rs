@@ -1,6 +1,7 @@
-//! Knocks at the addresses of peers, without being a peer.
+//! Probes peer addresses for reachability, without authenticating.
 //!
-//! Whoever listens by QUIC names its versions to a stranger that speaks an unknown one (RFC 9000, section 6), so no keys are needed.
+//! A QUIC server replies to an unknown version with a Version Negotiation packet (RFC 9000, section 6), so no keys are
+//! needed.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -10,11 +11,11 @@ use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// How long an address may take that does not refuse. Windows retries a refused connection for 2 s.
+/// Timeout for one probe. Windows retries a refused connection for 2 s.
 const PATIENCE: Duration = Duration::from_millis(if cfg!(windows) { 3000 } else { 1500 });
-/// A datagram may be lost.
+/// Attempts per QUIC probe, because datagrams may be lost.
 const DATAGRAMS: u32 = 3;
-/// Shorter ones get no answer.
+/// QUIC servers ignore shorter datagrams.
 const DATAGRAM_BYTES: usize = 1200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,14 +24,14 @@ pub enum Transport {
     Quic,
 }
 
-/// Where a node listens, or would.
+/// A transport address that a node listens on or would listen on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Endpoint {
     pub transport: Transport,
     pub address: SocketAddr,
 }
 
-/// What came back from an endpoint.
+/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
     Answer,
@@ -38,7 +39,7 @@ pub enum Reply {
     Silence,
 }
 
-/// The endpoints among these multiaddresses. Names and relays are left out.
+/// The direct endpoints among these multiaddrs. DNS names and relayed addresses are skipped.
 pub fn endpoints(addresses: &[String]) -> Vec<Endpoint> {
     let endpoint = |address: &String| {
         let parts: Vec<_> = address.split('/').skip(1).collect();
@@ -64,7 +65,7 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Listens there for a moment.
+    /// Checks that the address can be bound, and releases it.
     pub fn bind(&self) -> io::Result<()> {
         match self.transport {
             Transport::Tcp => TcpListener::bind(self.address).map(drop),
@@ -73,7 +74,7 @@ impl Endpoint {
     }
 }
 
-/// Waits for what comes back from an endpoint.
+/// Probes an endpoint.
 pub async fn knock(endpoint: Endpoint) -> (Endpoint, Reply) {
     let answered = match endpoint.transport {
         Transport::Tcp => timeout(PATIENCE, TcpStream::connect(endpoint.address)).await.map(|opened| opened.map(drop)),
@@ -82,20 +83,20 @@ pub async fn knock(endpoint: Endpoint) -> (Endpoint, Reply) {
     let reply = match answered {
         Ok(Ok(())) => Reply::Answer,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Reply::Refusal,
-        // How Windows reports a closed UDP port.
+        // Windows reports a closed UDP port as a reset.
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionReset => Reply::Refusal,
         _ => Reply::Silence,
     };
     (endpoint, reply)
 }
 
-/// Has a QUIC endpoint name its versions.
+/// Triggers QUIC version negotiation, and waits for the reply.
 async fn ask_versions(address: SocketAddr) -> io::Result<()> {
     let any = if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(address).await?;
     let mut question = [0; DATAGRAM_BYTES];
-    // A long header, a version that is reserved for this, and two connection ids of eight bytes.
+    // A long header, a version reserved for forcing negotiation, and two 8-byte connection ids.
     question[..6].copy_from_slice(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8]);
     question[14] = 8;
     let mut answer = [0; DATAGRAM_BYTES];

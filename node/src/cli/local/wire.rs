@@ -1,5 +1,6 @@
-//! `coel eval` with remote experts: what rounding, fusion and pruning cost and save. `auto` is calibrated on the model, as an import
-//! does.
+//! `coel eval` with remote experts: measures the loss and the bytes saved by rounding, fusion and pruning.
+//!
+//! `auto` is calibrated on the model, as during an import.
 
 use std::path::{Path, PathBuf};
 
@@ -55,7 +56,7 @@ impl LossyArgs {
         given.into_iter().find_map(|(flag, is_given)| is_given.then_some(flag))
     }
 
-    /// Refuses what clap cannot, before the model is loaded.
+    /// Checks constraints that clap cannot express, before the model is loaded.
     pub fn check(&self, window: usize, has_text: bool) -> Result<(), Failure> {
         if let Some(tokens) = self.prompt_tokens.filter(|tokens| *tokens as usize >= window) {
             return Err(Failure::usage(format!(
@@ -95,7 +96,7 @@ impl LossyArgs {
         Ok((precision, settings.iter().map(|setting| setting.resolve(wire, costs)).collect()))
     }
 
-    /// The figures of each of `reductions` on `texts`, beside those of rounding alone.
+    /// Evaluates each of `reductions` on `texts`, with rounding alone as the baseline.
     pub fn compare(
         &self,
         home: &Loopback,

@@ -1,7 +1,7 @@
-//! `coel eval --policies`: what each rule of mixing precisions costs at the same bytes.
+//! `coel eval --policies`: compares the loss of mixed-precision policies at equal size.
 //!
-//! Experts are measured on the built-in text, as an import does, and judged on the texts given: what decides and what
-//! judges are never the same.
+//! Experts are calibrated on the built-in text, as during an import, and evaluated on the given texts, so calibration
+//! and evaluation data are separate.
 
 pub(crate) mod rules;
 
@@ -31,26 +31,26 @@ use crate::import::measurements;
 use crate::placement::Popularity;
 use rules::{Measured, Policy, bytes_at};
 
-/// What is compared, and on what.
+/// The inputs and settings of a comparison.
 pub struct Comparison<'a> {
     pub texts: &'a [PathBuf],
     pub questions: Option<&'a Path>,
-    /// Tokens of a window.
+    /// Tokens per window.
     pub window: usize,
-    /// Bits a weight that mixed experts take on average.
+    /// Mean bits per expert weight at mixed precision.
     pub bits: f64,
-    /// How many lots are drawn for the random rule.
+    /// Number of seeds for the random policy.
     pub seeds: u32,
 }
 
-/// What `coel eval --policies` prints.
+/// The output of `coel eval --policies`.
 #[derive(Debug, Serialize)]
 struct Report {
-    /// Everything but experts.
+    /// Trunk precision.
     trunk: &'static str,
-    /// Of the mixed ones.
+    /// Mean bits per expert weight of the mixed policies.
     bits: f64,
-    /// What popularity and sensitivity were measured on.
+    /// The calibration text for popularity and sensitivity.
     measured_on: &'static str,
     predicted: usize,
     policies: Vec<Row>,
@@ -65,14 +65,14 @@ struct Row {
     perplexity: f64,
     kl_divergence: f64,
     same_top: f64,
-    /// Share of the questions, if any were asked.
+    /// Share of correct answers, with `--qa`.
     #[serde(skip_serializing_if = "Option::is_none")]
     accuracy: Option<f64>,
-    /// Of how many runs these are means.
+    /// Number of runs averaged in this row.
     runs: u32,
 }
 
-/// Prints the table.
+/// Evaluates every policy and prints the results.
 pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Result<(), Failure> {
     super::folders::require_experts(local.dir(), "--policies")?;
     let mut progress = Progress::new();
@@ -155,7 +155,7 @@ fn show(report: &Report, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The mean of several runs of one rule.
+/// The mean of several runs of one policy.
 fn mean(rows: &[Row]) -> Option<Row> {
     let first = rows.first()?;
     let mean = |of: fn(&Row) -> f64| rows.iter().map(of).sum::<f64>() / rows.len() as f64;
@@ -169,13 +169,13 @@ fn mean(rows: &[Row]) -> Option<Row> {
     })
 }
 
-/// The exact model beside one whose experts change.
+/// The exact reference model, and a second model whose experts are reloaded for each policy.
 struct Bench<'a> {
     folder: &'a ModelFolder,
     compared: &'a Comparison<'a>,
     exact: LocalModel,
     mixed: LocalModel,
-    /// How each expert of the mixed one is held.
+    /// The current precision of each expert in `mixed`.
     held: BTreeMap<ExpertId, Precision>,
     predicted: usize,
 }
@@ -183,7 +183,7 @@ struct Bench<'a> {
 impl<'a> Bench<'a> {
     fn new(local: &LocalArgs, folder: &'a ModelFolder, compared: &'a Comparison<'a>) -> Result<Self, Failure> {
         let kv_tokens = Some(compared.window.min(folder.config().max_position_embeddings));
-        // Questions are asked of both, and take what they take.
+        // Both models answer the questions, which may need the full context.
         let kv_tokens = kv_tokens.filter(|_| compared.questions.is_none());
         let exact = local.open_as(Precision::Exact, Precision::Exact, kv_tokens)?;
         let mixed = local.open_as(local.trunk(), Precision::Q4, kv_tokens)?;
@@ -191,7 +191,7 @@ impl<'a> Bench<'a> {
         Ok(Self { folder, compared, exact, mixed, held, predicted: 0 })
     }
 
-    /// The exact model's own figures.
+    /// Evaluates the exact model.
     fn exact(&mut self) -> Result<Row, Failure> {
         let window = self.compared.window;
         let reports = self.compared.texts.iter().map(|text| eval_text(&self.exact, text, window));
@@ -207,7 +207,7 @@ impl<'a> Bench<'a> {
         self.hold(&all, name)
     }
 
-    /// Holds experts as `wanted`, and judges that.
+    /// Loads experts at the `wanted` precisions, and evaluates the result.
     fn hold(&mut self, wanted: &BTreeMap<ExpertId, Precision>, name: &'static str) -> Result<Row, Failure> {
         for (&expert, &precision) in wanted {
             if self.held.insert(expert, precision) != Some(precision) {
@@ -237,7 +237,7 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// Popularity and sensitivity on the built-in text, as an import measures them.
+/// Calibrates popularity and sensitivity on the built-in text, as an import does.
 fn measure(folder: &ModelFolder, threads: usize, progress: &mut Progress) -> Result<Measured, Failure> {
     let config = folder.config();
     let text = lenient_text_model(config, &folder.read_files()?.into_iter().collect())?;

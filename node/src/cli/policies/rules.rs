@@ -1,7 +1,7 @@
-//! Rules by which experts get more bits than the fewest, compared at the same number of bytes.
+//! Policies that choose which experts get Q8 instead of Q4 within a byte budget.
 //!
-//! Owns [`Policy`] and the loss that each expects of every expert. Invariant: the planner makes the choice itself
-//! ([`assign_precisions`]) under every policy; policies differ only in the loss it is told to avoid. It measures nothing.
+//! Invariant: every [`Policy`] uses the planner's own assignment ([`assign_precisions`]). Policies differ only in the
+//! expected loss that they give it. Nothing is measured here.
 
 use std::collections::BTreeMap;
 
@@ -12,24 +12,24 @@ use rand::{Rng, SeedableRng};
 use crate::budget::ExpertSizes;
 use crate::placement::{ExpectedLoss, Popularity, assign_precisions};
 
-/// A rule.
+/// A mixed-precision policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// All alike: as many of every layer, evenly spread.
+    /// Upgrades about as many experts in every layer, evenly spread.
     Uniform,
-    /// At random.
+    /// Upgrades random experts.
     Random {
-        /// Same seed, same choice.
+        /// The same seed gives the same choice.
         seed: u64,
     },
-    /// The most popular first: the paper's rule.
+    /// Upgrades the most popular experts first, as in the paper.
     Popularity,
-    /// Popularity times measured sensitivity: what the planner goes by.
+    /// Ranks experts by popularity times measured sensitivity, as the planner does.
     ExpectedLoss,
 }
 
 impl Policy {
-    /// As tables spell it.
+    /// The name shown in tables.
     pub fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -39,9 +39,9 @@ impl Policy {
         }
     }
 
-    /// The loss that this rule expects of each of `experts`, given what was measured.
+    /// The loss that this policy expects for each of `experts`.
     pub fn expected_loss(self, experts: &ExpertSizes, measured: &Measured) -> ExpectedLoss {
-        // Alike in all but their turn: the nth of a sequence that leaves no gaps, or of none.
+        // Synthetic popularity that ranks the nth expert by `turn(n)`, a low-discrepancy or random sequence.
         let turns = |turn: &mut dyn FnMut(u32) -> u32| {
             let layers = experts.keys().map(|expert| usize::from(expert.layer) + 1).max().unwrap_or(0);
             let mut counts = vec![Vec::new(); layers];
@@ -53,7 +53,7 @@ impl Policy {
             ExpectedLoss::new(Popularity::new(counts), Vec::new())
         };
         match self {
-            // Multiples of the golden ratio lie evenly, however many of them are taken.
+            // Multiples of the golden ratio are evenly spread for any count.
             Self::Uniform => turns(&mut |n| n.wrapping_mul(2_654_435_769)),
             Self::Random { seed } => {
                 let mut random = SmallRng::seed_from_u64(seed);
@@ -76,16 +76,17 @@ impl Policy {
     }
 }
 
-/// What a survey found, as the planner reads it.
+/// Calibration results in the planner's format.
 #[derive(Debug, Clone)]
 pub struct Measured {
-    /// How often experts were chosen.
+    /// Routing counts of the experts.
     pub popularity: Popularity,
-    /// What their outputs lose, `[layers][experts]`.
+    /// Quantization loss of each expert's output, `[layers][experts]`.
     pub sensitivity: Vec<Vec<Loss>>,
 }
 
-/// What experts of `q4` bytes at Q4 and `q8` at Q8 take at so many bits a weight, where Q4 is 4.5 and Q8 is 8.5 of them.
+/// The experts' total size at a mean of `bits` per weight, interpolated between `q4` bytes (4.5 bits) and `q8` bytes
+/// (8.5 bits).
 pub fn bytes_at(bits: f64, q4: u64, q8: u64) -> u64 {
     q4 + ((bits - 4.5) / 4.0 * q8.saturating_sub(q4) as f64) as u64
 }
@@ -103,7 +104,7 @@ mod tests {
         all.map(|expert| (expert, SizeByPrecision::new([Some(500), Some(900), Some(1600)]))).collect()
     }
 
-    /// Popular at the end of every layer, sensitive in the first.
+    /// Popularity rises with the index in each layer, and the first layer is the most sensitive.
     fn measured() -> Measured {
         let loss = |layer| Loss { q4: if layer == 0 { 0.3 } else { 0.02 }, q8: 0.0 };
         Measured {

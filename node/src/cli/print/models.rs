@@ -1,4 +1,4 @@
-//! The mesh's models in the text of `coel ls`, `coel ps` and `coel status`.
+//! Model tables for `coel ls`, `coel ps` and `coel status`.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use crate::monitor::status::{FullStatus, ModelState, ModelSummary, RemovalStatus
 
 type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);
 
-/// A table of everything about the models, and a line for each problem.
+/// Prints the full model table, and a line for each problem.
 pub fn list(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
     let columns: [Column<'_>; 8] = [
         ("model", &name),
@@ -27,7 +27,7 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
     problems(out, models)
 }
 
-/// A narrow table of where the models run and with what context, and a line for each problem.
+/// Prints a narrow table of each model's nodes and context length, and a line for each problem.
 pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &FullStatus) -> io::Result<()> {
     let memory = |bytes| if bytes > 0 { Size(bytes).to_string() } else { String::new() };
     let columns: [Column<'_>; 6] = [
@@ -63,12 +63,12 @@ fn problems(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
     Ok(())
 }
 
-/// A line for each member's phase with each model.
+/// Prints each member's current phase for each model.
 pub(in crate::cli) fn progress(out: &mut impl Write, all: &[WorkStatus]) -> io::Result<()> {
     all.iter().try_for_each(|work| writeln!(out, "progress  {}", line(&work.with_model())))
 }
 
-/// A line for each removed model whose weights some nodes still have.
+/// Prints the removed models whose weights are still on some nodes.
 pub fn removals(out: &mut impl Write, removals: &[RemovalStatus]) -> io::Result<()> {
     removals.iter().try_for_each(|RemovalStatus { name, waiting_for, .. }| {
         writeln!(out, "removed   {}: still on the disk of {}", line(name), line(&waiting_for.join(", ")))

@@ -6,10 +6,10 @@ use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, Table, Width};
 
 const WIDTH: u16 = 80;
-/// A labelled line has its value from this column on.
+/// The column at which the value of a labelled line starts.
 const LABEL_WIDTH: u16 = 10;
 
-/// Writes the labelled lines that `lines` produces. A long value continues below its beginning.
+/// Writes the labelled lines that `lines` produces. Long values wrap with a hanging indent.
 pub fn wrapped(out: &mut impl Write, lines: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> io::Result<()> {
     let (mut text, mut table) = (Vec::new(), Table::new());
     lines(&mut text)?;
@@ -34,7 +34,7 @@ pub fn fit(mut table: Table) -> String {
         cells.filter_map(|cell| cell.content().split(' ').map(|word| word.chars().count() as u16).max()).max()
     };
     let words: Vec<_> = (0..widths.len()).map(|column| longest_word(column).unwrap_or(0)).collect();
-    // Each column has one space of padding, and another lies between two columns.
+    // Each column has one space of padding, plus one separator between columns.
     let total: u16 = widths.iter().map(|width| width + 2).sum();
     for _ in WIDTH + 1..total {
         let loosest = widths.iter_mut().zip(&words).max_by_key(|(width, word)| (width.saturating_sub(**word), **width));

@@ -1,4 +1,4 @@
-//! The members in the text of `coel status`.
+//! The member table and member details of `coel status`.
 
 use std::io::{self, Write};
 
@@ -56,7 +56,7 @@ fn memory(node: &NodeStatus) -> Option<String> {
     Some(format!("{}{}", Size(all), gpu.unwrap_or_default()))
 }
 
-/// Labelled lines on a member's role and budgets, and on what was measured of it and when.
+/// Prints a member's role, budgets and measurements, with the age of each.
 pub fn details(out: &mut impl Write, node: &NodeStatus, rungs: &RungNames) -> io::Result<()> {
     let aged = |fact: Option<String>, seconds: Option<f64>| {
         fact.map(|fact| fact + &seconds.map(|seconds| format!(" ({} ago)", age(seconds))).unwrap_or_default())

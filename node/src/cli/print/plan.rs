@@ -1,4 +1,4 @@
-//! The text of `coel plan`.
+//! Text output of `coel plan`.
 
 use std::io::Write;
 
@@ -36,7 +36,7 @@ pub(crate) fn label_machines(machines: &mut [Machine]) {
     }
 }
 
-/// `coel plan` for people.
+/// Prints the plan of a model that is not split by layers.
 pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     if proposal.layers == 0 {
         return dense_proposal(proposal, rungs);
@@ -51,7 +51,7 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
         "bottleneck",
         "routing from",
     ];
-    // Of machines that are in no mesh it is not known how fast they compute.
+    // Compute speed is unknown for machines from a `--nodes` file.
     let knows_prompts = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
     if knows_prompts {
         header.insert(6, "prefill tokens/s");
@@ -125,7 +125,7 @@ fn conclusions(out: &mut impl Write, proposal: &Proposal, rungs: &RungNames) -> 
     Ok(())
 }
 
-/// `coel plan` for a model that is split by layers: what each node would hold, then the route of its requests.
+/// Prints the plan of a model that is split by layers: each node's assignment, then its route.
 pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
     let layers = |stage: &StagePlan| format!("{}-{}", stage.layers[0], stage.layers[1].saturating_sub(1));
     let device = |stage: &StagePlan| {
@@ -178,7 +178,7 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
     conclusions(&mut out, proposal, rungs)
 }
 
-/// `coel plan` for a dense model, which has nothing to place.
+/// Prints the plan of a dense model, which has no experts to place.
 fn dense_proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     let rate = |tokens_s: Option<f64>| tokens_s.map_or("-".into(), |tokens_s| format!("{tokens_s:.1}"));
     let rows = proposal.homes.iter().map(|home| {
@@ -194,7 +194,7 @@ fn dense_proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure>
     conclusions(&mut out, proposal, rungs)
 }
 
-/// What it would bring.
+/// Describes an alternative's effect on speed and precision.
 fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &RungNames) -> String {
     let name = |node| proposal.homes.iter().find(|home| home.node == node).map_or("a node", |home| home.name.as_str());
     let what = match alternative.change {

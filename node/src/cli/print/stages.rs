@@ -1,4 +1,4 @@
-//! The stages and the route in the text of `coel status`.
+//! The stages and the route shown by `coel status`.
 
 use std::io::{self, Write};
 

@@ -1,6 +1,7 @@
-//! `coel service`: the system's service manager runs the node of a data folder.
+//! `coel service`: runs a node under the system's service manager.
 //!
-//! Writes the service's definition and a file for its secrets, and has the manager do the rest. The data folder stays what it is.
+//! Writes the service definition and a file for its secrets, and leaves the rest to the manager. The data folder is not
+//! modified.
 
 mod variables;
 
@@ -63,7 +64,7 @@ pub struct Scope {
 }
 
 impl Service {
-    /// Does it, and says what was done.
+    /// Runs the subcommand and prints its result.
     pub fn run(self) -> Result<(), Failure> {
         let (Self::Install { scope, .. } | Self::Status { scope } | Self::Uninstall { scope }) = self;
         let manager = &*service::manager(scope.system).map_err(Failure::usage)?;
@@ -191,9 +192,9 @@ fn install(manager: &dyn Manager, unit: &Unit) -> Result<(), Failure> {
         let message = format!("{}; select the folder of the service with --data", RunError::NoMesh(unit.data.clone()));
         return Err(Failure::new(message));
     }
-    // Of the service as it was, if there was one.
+    // Stop the previously installed service, if any.
     let _ = manager.stop();
-    // A node that somebody started by hand.
+    // Fails if a manually started node holds the folder.
     drop(runtime::lock(&unit.data)?);
     let dropped = write_files(manager, unit, &path)?;
     let started = manager.start(unit)?;
@@ -231,7 +232,8 @@ fn not_installed(path: &Path) -> Failure {
     Failure::new(format!("{} does not exist; create it with `coel service install`", path.display()))
 }
 
-/// Replaces a file with one that only its owner can read. Whoever has the old one open does not see the new text.
+/// Atomically replaces a file with one that only its owner can read. Processes that have the old file open cannot see
+/// the new text.
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let draft = path.with_file_name(".coel.new");
     let _ = std::fs::remove_file(&draft);

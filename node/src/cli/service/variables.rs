@@ -1,4 +1,4 @@
-//! Which variables of the installing shell a service gets, and which of them are secret. Pure.
+//! Selects the environment variables that a service inherits, and identifies the secret ones. Pure.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -8,7 +8,7 @@ use coel_os::service::Variables;
 
 /// Prefixes of the variables of coel itself, and of GPU drivers and loaders.
 const PREFIXES: [&str; 7] = ["COEL_", "CUDA_", "NVIDIA_", "VK_", "MESA_VK_", "CUBECL_", "WGPU_"];
-/// Where libraries, Ollama's models and certificates are found, and what is logged.
+/// Search paths for libraries, Ollama's models and certificates, and logging settings.
 const NAMES: [&str; 8] = [
     "LD_LIBRARY_PATH",
     "VIRTUAL_ENV",
@@ -31,7 +31,8 @@ const PATH_WORDS: [&str; 10] =
 const PATH_LISTS: [&str; 5] =
     ["LD_LIBRARY_PATH", "SSL_CERT_DIR", "VK_DRIVER_FILES", "VK_ADD_DRIVER_FILES", "VK_ICD_FILENAMES"];
 
-/// Those of `all` that a node reads. Relative paths are resolved against `folder`, since a service starts elsewhere.
+/// The variables in `all` that a node reads. Relative paths are resolved against `folder`, because a service has
+/// another working directory.
 pub fn select(all: impl IntoIterator<Item = (OsString, OsString)>, folder: &Path) -> Result<Variables, String> {
     let named = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
     let wanted: std::collections::BTreeMap<_, _> = named.filter(|(name, _)| is_carried(name)).collect();

@@ -1,4 +1,4 @@
-//! What `coel train` prints: progress on stderr, and the result on stdout.
+//! Output of `coel train`: progress on stderr, and the result on stdout.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -82,7 +82,7 @@ fn introduction(report: &Report) -> String {
     )
 }
 
-/// Where a run's adapter went.
+/// The destination of a trained adapter.
 pub(super) enum Destination {
     Mesh {
         model: String,

@@ -1,4 +1,4 @@
-//! `--layer` and `--expert`: lists and ranges, turned into the parts that a request names one by one.
+//! `--layer` and `--expert`: expands lists and ranges into the individual parts that a request names.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -9,10 +9,10 @@ use coel_store::ExpertId;
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::config::spelling;
 
-/// Ranges that reach this far are compared with the model before they are expanded.
+/// Ranges with an end this high or higher are checked against the model before they are expanded.
 const EXPANDED_MAX: u64 = 1024;
 
-/// A layer and an index, which may be too high for any model.
+/// A layer and an expert index, not yet checked against a model.
 type Expert = (u64, u64);
 
 /// Parts of the model.
@@ -33,7 +33,7 @@ fn layers(text: &str) -> Result<List<u64>, String> {
     if ["all", "*"].contains(&text) {
         return Err("for the whole model, leave out --layer; `fetch` and `push` then take --all".into());
     }
-    // `coel weights ls` calls them so.
+    // `coel weights ls` prints layers as `layer.N`.
     spelling::ranges(&text.replace("layer.", "")).map(List)
 }
 
@@ -73,7 +73,7 @@ impl Which {
         self.layer.iter().flat_map(|list| &list.0)
     }
 
-    /// The parts, unless it takes the model's [`Extent`] to tell them. The node checks that it has them.
+    /// Expands the ranges; `None` if that needs the model's [`Extent`]. The node checks that the parts exist.
     pub fn expand(&self) -> Option<Selection> {
         let small = |number: u64| (number < EXPANDED_MAX).then_some(number as u16);
         let (mut experts, mut layers) = (BTreeSet::new(), BTreeSet::new());
@@ -88,7 +88,7 @@ impl Which {
         Some(Selection::These { experts: Vec::from_iter(experts), layers: Vec::from_iter(layers) })
     }
 
-    /// The parts in a model, which must have both ends of every range.
+    /// Expands the ranges within a model, which must contain both ends of each.
     pub fn within(&self, model: &Extent) -> Result<Selection, String> {
         self.layers().try_for_each(|range| model.check_layer(*range.end()))?;
         let mut ends = self.experts().flat_map(|range| [range.start(), range.end()]);
@@ -107,7 +107,7 @@ impl Which {
 mod tests {
     use super::*;
 
-    /// What these flags select in a model of three layers, of which the last two have three experts.
+    /// The parts that these flags select in a model of three layers, of which the last two have three experts each.
     fn select(layer: &[&str], expert: &[&str]) -> Result<String, String> {
         let which = Which {
             layer: layer.iter().map(|text| layers(text)).collect::<Result<_, _>>()?,

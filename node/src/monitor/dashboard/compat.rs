@@ -5,7 +5,7 @@ use super::{Dashboard, Page, is_watched, show};
 use crate::mesh::pace::Pace;
 use crate::monitor::status::StatusView;
 
-/// Looks at the mesh, and shows it to whoever watches, until the node stops.
+/// Updates the dashboard periodically until the node stops.
 pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
     let (mut page, channel) = (Page::default(), &dashboard.0.overview);
     let mut pace = Pace::new(&status.view);

@@ -1,8 +1,8 @@
-//! What happened in the mesh lately.
+//! The dashboard's list of recent mesh events.
 //!
-//! Owns [`History`]. It finds events by comparing what is known now with what was known a moment before, so it needs nobody to report
-//! them. The invariants: at most [`EVENTS_MAX`] events are kept; and what goes on for a while, such as the loading of experts, is one event
-//! that grows. Pure: time is an argument.
+//! [`History`] derives events by comparing consecutive snapshots, so nothing has to report them. Invariants: at most
+//! [`EVENTS_MAX`] events are kept, and a continuing activity, such as loading experts, is merged into one event. Pure:
+//! time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use serde::Serialize;
 use super::parts::{Machine, Presence};
 
 const EVENTS_MAX: usize = 50;
-/// An event goes on as long as no more time than this lies between two parts of it.
+/// Maximum gap between two events that are merged.
 const PAUSE_MS: u64 = 60_000;
 
-/// What happened.
+/// A change in the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum Event {
@@ -27,22 +27,22 @@ pub enum Event {
     Left { node: NodeId },
     /// A node went down.
     Down { node: NodeId },
-    /// It came back.
+    /// A node came back up.
     Back { node: NodeId },
     /// A node became the leader.
     Leads { node: NodeId },
     /// The placement changed.
     Placed { epoch: u64, added: usize, removed: usize },
-    /// The layers were divided anew, into so many stages; 0 if each node runs all of them.
+    /// The stages changed. `stages` is 0 if each node runs all layers.
     Split { stages: usize },
-    /// A node has loaded experts, or loaded them anew at another precision.
+    /// A node has loaded experts, or reloaded them at another precision.
     Loaded { node: NodeId, experts: usize },
     /// A node has fetched weights.
     Fetched { node: NodeId, bytes: u64 },
 }
 
 impl Event {
-    /// Both as one, where `later` is more of the same.
+    /// Merges `later` into this event if it continues the same activity.
     fn and(self, later: Self) -> Option<Self> {
         match (self, later) {
             (Self::Placed { added, removed, .. }, Self::Placed { epoch, added: more, removed: fewer }) => {
@@ -59,7 +59,7 @@ impl Event {
     }
 }
 
-/// An event, with the time of its latest part.
+/// An event, with the time of its latest update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Entry {
     pub at_ms: u64,
@@ -67,19 +67,18 @@ pub struct Entry {
     pub event: Event,
 }
 
-/// What is known at one moment.
+/// A snapshot of the mesh.
 #[derive(Debug, Clone)]
 pub struct Seen {
     state: Arc<MeshState>,
     leader: Option<NodeId>,
     down: BTreeSet<NodeId>,
     stages: Stages,
-    /// Of nodes that have said it.
+    /// Only for nodes that have reported it.
     fetched_bytes: BTreeMap<NodeId, u64>,
 }
 
 impl Seen {
-    /// What these say.
     pub fn new(state: Arc<MeshState>, leader: Option<NodeId>, machines: &BTreeMap<NodeId, Machine>) -> Self {
         let down = machines.iter().filter(|(_, machine)| machine.presence == Presence::Down);
         let fetched =
@@ -88,27 +87,27 @@ impl Seen {
         Self { state, leader, down, stages: Stages::new(), fetched_bytes: fetched.collect() }
     }
 
-    /// The same, of a model with these stages.
+    /// Sets the model's stages.
     pub fn with_stages(self, stages: Stages) -> Self {
         Self { stages, ..self }
     }
 }
 
-/// The latest events, each under a number that only grows.
+/// The latest events, keyed by an increasing sequence number.
 #[derive(Debug, Default)]
 pub struct History {
     events: BTreeMap<u64, Entry>,
     last: Option<Seen>,
-    /// Of every node that was a member meanwhile.
+    /// The name of every member seen so far, including former ones.
     names: BTreeMap<NodeId, String>,
 }
 
 impl History {
-    /// Takes note of what is known now. The first time there is nothing to compare it with, so nothing has happened.
+    /// Records the events since the previous snapshot. The first call only sets the baseline.
     pub fn note(&mut self, mut now: Seen, now_ms: u64) {
         self.names.extend(now.state.members.iter().map(|(&node, member)| (node, member.name.clone())));
         if let Some(mut last) = self.last.take() {
-            // A newcomer has fetched nothing before.
+            // A new member's counter starts at 0.
             let newcomers = now.state.members.keys().filter(|node| !last.state.members.contains_key(node));
             last.fetched_bytes.extend(newcomers.map(|&node| (node, 0)));
             differences(&last, &now).into_iter().for_each(|event| self.add(event, now_ms));
@@ -131,7 +130,7 @@ impl History {
         }
     }
 
-    /// The events, the latest last.
+    /// The events, oldest first.
     pub fn events(&self) -> &BTreeMap<u64, Entry> {
         &self.events
     }
@@ -144,7 +143,7 @@ impl History {
     }
 }
 
-/// What must have happened between two moments.
+/// The events between two snapshots.
 fn differences(before: &Seen, now: &Seen) -> Vec<Event> {
     let (were, are) = (&before.state.members, &now.state.members);
     let mut events: Vec<_> =
@@ -168,7 +167,7 @@ fn differences(before: &Seen, now: &Seen) -> Vec<Event> {
     events
 }
 
-/// What differs between two placements.
+/// The events between two placements.
 fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
     let Some(now) = now else { return Vec::new() };
     let (mut added, mut kept, mut loaded) = (0, 0, BTreeMap::<NodeId, usize>::new());
@@ -215,7 +214,7 @@ mod tests {
         Seen { state: Arc::new(state), leader: Some(A), down, stages: Stages::new(), fetched_bytes: BTreeMap::new() }
     }
 
-    /// A placement of experts of one layer: for each its holders, and whether they have it.
+    /// A placement of one layer's experts. Each expert lists its holders, and whether they have loaded it.
     fn placement(epoch: u64, experts: &[&[(NodeId, bool)]]) -> Option<Placement> {
         let replica = |(node, ready): &(NodeId, bool)| {
             (*node, Replica { precision: Precision::Q8, ready: ready.then_some(Precision::Q8) })
@@ -282,7 +281,7 @@ mod tests {
         note(1, &[A, B], &[(A, 8)]);
         note(2, &[A, B], &[(B, 100)]);
         note(3, &[A, B], &[(A, 9), (B, 120)]);
-        // It has started anew.
+        // Node A has restarted.
         note(4, &[A, B], &[(A, 0), (B, 120)]);
         let fetched = |node, bytes| Event::Fetched { node, bytes };
         assert_eq!(events(&history), [Event::Joined { node: B }, fetched(A, 4), fetched(B, 120)]);

@@ -1,12 +1,12 @@
-//! The dashboard: what the page at `/` shows of the mesh, and what happened in it.
+//! Produces the mesh overview and event history for the dashboard at `/`.
 //!
-//! - [`stats`]: what only a node itself can say, told to members that ask.
-//! - [`speeds`]: tokens a second, from counts; pure.
-//! - [`history`]: the latest events, found by comparing what is known with what was known before; pure.
-//! - [`parts`]: the overview, put together from all of this; pure.
+//! - [`stats`]: each node's own statistics, served to members on request.
+//! - [`speeds`]: tokens per second, from counters; pure.
+//! - [`history`]: recent events, derived from consecutive snapshots; pure.
+//! - [`parts`]: assembles the overview; pure.
 //!
-//! Invariants: while nobody looks, no overview is put together, and members are only asked now and then, for the history; however many
-//! look, it is done once. The dashboard decides nothing about the mesh.
+//! Invariants: without viewers, no overview is built, and members are polled only occasionally, for the history. All
+//! viewers share one overview. The dashboard never changes the mesh.
 
 mod compat;
 mod history;
@@ -34,14 +34,14 @@ use parts::{Facts, Machine, Presence};
 use speeds::Speeds;
 use stats::{ExpertStats, NodeStats, OwnStats};
 
-/// Time between two looks at the mesh.
+/// Update interval.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Time between two questions to members while nobody looks.
+/// Interval for polling members while there are no viewers.
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
-/// Time between two questions about every expert: the answers are longer, and change slowly.
+/// Interval for polling per-expert statistics, which are larger and change slowly.
 const EXPERTS_PERIOD: Duration = Duration::from_secs(10);
 
-/// Where the overview is shown. Cloning is cheap; all clones are the same node's.
+/// Publishes the overview. Clones are cheap and share the same channels.
 #[derive(Debug, Clone, Default)]
 pub struct Dashboard(Arc<Shown>);
 
@@ -49,15 +49,15 @@ type Channel = watch::Sender<Arc<Overview>>;
 
 #[derive(Debug, Default)]
 struct Shown {
-    /// About whichever model is the default.
+    /// The overview of the current default model.
     overview: Channel,
-    /// About the models that were picked.
+    /// The overviews of explicitly selected models.
     picked: Mutex<BTreeMap<ModelId, Channel>>,
     opened: Notify,
 }
 
 impl Dashboard {
-    /// Has the overview kept up to date for as long as the receiver lives.
+    /// Subscribes to the overview, which is updated as long as the receiver lives.
     pub fn watch(&self) -> watch::Receiver<Arc<Overview>> {
         let receiver = self.0.overview.subscribe();
         self.0.opened.notify_one();
@@ -90,7 +90,7 @@ fn is_watched(channel: &Channel) -> bool {
     channel.receiver_count() > 0
 }
 
-/// Without an overview the channel is emptied, so that the next viewer sees no old figures.
+/// Publishes `overview` if it has changed. `None` empties the channel, so that the next viewer sees no stale figures.
 fn show(channel: &Channel, overview: Option<Overview>) {
     let overview = overview.unwrap_or_default();
     channel.send_if_modified(|shown| {
@@ -102,20 +102,20 @@ fn show(channel: &Channel, overview: Option<Overview>) {
     });
 }
 
-/// What the members have said of themselves.
+/// The members' latest statistics.
 #[derive(Default)]
 struct Answers {
     asked: Option<Instant>,
     stats: BTreeMap<NodeId, NodeStats>,
     experts: BTreeMap<NodeId, ExpertStats>,
     experts_asked: Option<Instant>,
-    /// The parts about experts, and the state of which they are, until other answers come.
+    /// The cached expert parts, and the state that they were built from. Cleared when expert statistics are polled.
     shown: Option<(Arc<MeshState>, Overview)>,
     speeds: Speeds,
 }
 
 impl Answers {
-    /// Asks, if it is time.
+    /// Polls the members if an update is due.
     async fn renew(&mut self, own: &OwnStats, view: &MeshView, is_watched: bool) {
         let is_older = |asked: Option<Instant>, period| asked.is_none_or(|asked| asked.elapsed() >= period);
         if !is_watched && !is_older(self.asked, IDLE_PERIOD) {
@@ -137,7 +137,7 @@ impl Answers {
         }
     }
 
-    /// The parts about experts.
+    /// The overview's expert parts, from the cache if it is current.
     fn parts(&mut self, state: &Arc<MeshState>) -> Overview {
         let shown = self.shown.take().filter(|(of, _)| Arc::ptr_eq(of, state));
         let (_, parts) =
@@ -146,7 +146,7 @@ impl Answers {
     }
 }
 
-/// What the dashboard remembers about one model.
+/// The dashboard's state for one model.
 #[derive(Default)]
 struct Page {
     history: History,
@@ -154,12 +154,12 @@ struct Page {
 }
 
 impl Page {
-    /// Records what has happened, and returns the overview if it `is_watched`.
+    /// Records new events, and returns the overview if it `is_watched`.
     async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
         let (Self { history, answers }, view) = (self, &status.view);
         answers.renew(own, view, is_watched).await;
         if is_watched {
-            // The warnings would otherwise plan it on this thread.
+            // Otherwise the warnings would compute the census on this thread.
             view.take_census().await;
         }
         let (state, leader) = (view.mesh(), view.leader());
@@ -179,7 +179,7 @@ impl Page {
     }
 }
 
-/// Looks at each of the node's models, and shows it to whoever watches, until the node stops.
+/// Updates the dashboard for each of the node's models, until the node stops.
 pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own: OwnStats, deployments: Deployments) {
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
     let mut pace = Pace::new(&status.view.unscoped());

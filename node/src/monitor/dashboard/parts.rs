@@ -1,18 +1,18 @@
-//! The overview that the page shows, put together from what is known. Pure.
+//! Assembles the dashboard's overview from named JSON parts. Pure.
 //!
-//! | part | what it says |
+//! | part | contents |
 //! |---|---|
-//! | `health` | which node speaks, who leads, whether requests are served, the replica and precision settings |
-//! | `words` | the names of model, rungs, machines and devices, warnings, what is waited for, `moves` with names; for key holders only |
+//! | `health` | this node, the leader, readiness, the replica and precision settings |
+//! | `words` | the names of model, rungs, machines and devices, warnings, the reason for not being ready, `moves` with names; for key holders only |
 //! | `models` | every model with its state, and the progress of imports, loads and background work; for key holders only |
-//! | `node/N` | a machine: presence, outside load, memory by kind, tokens a second, round trips |
+//! | `node/N` | a machine: presence, outside load, memory by kind, tokens per second, round-trip times |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | for each machine a letter for each expert of the layer, see [`mark`] |
 //! | `use/N` | how often each expert is chosen, in tenths of the layer's average |
-//! | `event/N` | what happened |
+//! | `event/N` | an entry of the history |
 //! | `moves` | the latest placement changes with their causes, with node ids instead of names |
 //!
-//! The invariant: only `words` and `models` hold text that people or machines chose.
+//! Invariant: only `words` and `models` contain free text from users or machines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,25 +32,25 @@ use crate::mesh::progress::WorkStatus;
 use crate::monitor::status::{DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
 use coel_api::service::{Audience, Overview, Readiness};
 
-/// Once homes have chosen so many experts for each that a layer has, their choices count, and before that those of the import's text.
+/// Mean routing count per expert at which a layer's live statistics replace those of the import's calibration text.
 const CHOICES_PER_EXPERT: u64 = 4;
 
-/// Whether a machine is there.
+/// A machine's liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Presence {
-    /// It is the node that speaks.
+    /// This node.
     Own,
     Up,
-    /// It is slow to answer.
+    /// It is slow to respond.
     Suspect,
     Down,
-    /// Nothing has been heard of it yet.
+    /// No gossip has arrived from it yet.
     Unheard,
 }
 
 impl Presence {
-    /// That of another machine.
+    /// The presence of another machine.
     pub fn of(peer: Option<&PeerView>) -> Self {
         match peer.map(|peer| peer.liveness) {
             Some(coel_gossip::Liveness::Up) => Self::Up,
@@ -61,7 +61,7 @@ impl Presence {
     }
 }
 
-/// What is known of a machine.
+/// A machine's liveness, offer and statistics.
 #[derive(Debug, Clone)]
 pub struct Machine {
     pub presence: Presence,
@@ -72,9 +72,9 @@ pub struct Machine {
     pub tokens_s: Option<f64>,
 }
 
-/// What is known of the mesh.
+/// The inputs of an overview.
 pub struct Facts {
-    /// The node that speaks.
+    /// This node.
     pub node: NodeId,
     pub state: Arc<MeshState>,
     pub leader: Option<NodeId>,
@@ -85,7 +85,7 @@ pub struct Facts {
     pub deployment: DeploymentStatus,
 }
 
-/// Puts the overview together. `experts` are the parts that [`experts`] gives.
+/// Builds the overview. `experts` is the result of [`experts`].
 pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview {
     let Facts { node, state, leader, readiness, warnings, machines, details, deployment } = facts;
     let mut overview = experts;
@@ -138,7 +138,7 @@ pub(super) fn put_models(
     overview.put("models", Audience::KeyHolders, &json!({ "all": all, "importing": importing, "progress": progress }));
 }
 
-/// The parts about experts. They are long, and follow from the log and from what the nodes said of experts alone.
+/// Builds the `layer/N` and `use/N` parts. They are large, and depend only on the log and the nodes' expert statistics.
 pub fn experts(state: &MeshState, said: &BTreeMap<NodeId, ExpertStats>) -> Overview {
     let (mut overview, model) = (Overview::default(), state.default_model());
     for (layer, rows) in state.placement().into_iter().flat_map(|placement| layers(placement, &state.members, said)) {
@@ -223,8 +223,8 @@ fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
     }]
 }
 
-/// How often each of a layer's experts is chosen, in tenths of their average: by the latest tokens of all homes, or, while these are few,
-/// by the text on which the import `counted`.
+/// The routing frequency of each of a layer's experts, in tenths of their mean. It comes from all homes' recent tokens
+/// or, while those are few, from the import's calibration counts, `counted`.
 fn uses(layer: u16, count: usize, counted: Option<&Vec<u32>>, said: &BTreeMap<NodeId, ExpertStats>) -> Vec<u64> {
     let mut chosen = vec![0; count];
     for uses in said.values().filter_map(|stats| stats.uses.get(&layer)) {
@@ -363,7 +363,7 @@ mod tests {
     #[test]
     fn homes_tell_what_they_use_and_where_it_lies() {
         let row = |bytes: &[u8]| BTreeMap::from([(3, ByteBuf::from(bytes))]);
-        // A peer may say too much.
+        // A peer may report more experts than the layer has.
         let experts = ExpertStats { uses: row(&[2, 8, 255]), tiers: row(&[2, 1, 1]) };
         let told = told(&facts(), &[(A, experts)].into(), Audience::Anyone);
         assert_eq!((&told["layer/3"]["1"], &told["use/3"]), (&json!("zA"), &json!([4, 16])));

@@ -1,35 +1,35 @@
-//! Tokens a second of each node, from what it has counted. Pure: time is an argument.
+//! Derives each node's tokens per second from its token counter. Pure: time is an argument.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use coel_store::NodeId;
 
-/// Over how long a speed is taken: long enough that it is readable, short enough to be called now.
+/// Averaging window: long enough for a steady reading, short enough to be current.
 const WINDOW: Duration = Duration::from_secs(4);
 
-/// The latest counts of each node.
+/// Recent counter samples of each node.
 #[derive(Debug, Default)]
 pub struct Speeds(BTreeMap<NodeId, VecDeque<(Instant, u64)>>);
 
 impl Speeds {
-    /// A node has counted `tokens` since its start.
+    /// Records a node's total of `tokens` since it started.
     pub fn note(&mut self, node: NodeId, tokens: u64, now: Instant) {
         let counts = self.0.entry(node).or_default();
-        // It has started anew, or was not asked for a while.
+        // The node has restarted, or has not been polled for a while.
         let is_other =
             |(at, before): &(Instant, u64)| *before > tokens || now.saturating_duration_since(*at) > 2 * WINDOW;
         if counts.back().is_some_and(is_other) {
             counts.clear();
         }
         counts.push_back((now, tokens));
-        // One count from before the window is where the window begins.
+        // Keep one sample from before the window as its starting point.
         while counts.get(1).is_some_and(|(at, _)| now.saturating_duration_since(*at) >= WINDOW) {
             counts.pop_front();
         }
     }
 
-    /// Tokens a second of a node; `None` where that is not known yet, or no more.
+    /// A node's tokens per second; `None` if there are too few samples, or they are stale.
     pub fn of(&self, node: NodeId, now: Instant) -> Option<f64> {
         let counts = self.0.get(&node)?;
         let ((from, before), (to, after)) = (counts.front()?, counts.back()?);

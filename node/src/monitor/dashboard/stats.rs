@@ -1,6 +1,6 @@
-//! What only a node itself can say of its work, told to members that ask for a dashboard.
+//! The protocol by which members fetch each other's [`NodeStats`] for the dashboard.
 //!
-//! Owns [`NodeStats`] and its protocol. What a peer says is only shown, never acted on.
+//! A peer's statistics are only displayed, never acted on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,51 +24,51 @@ use crate::mesh::reports::OwnTraffic;
 use crate::mesh::{MeshView, now_ms, questions};
 use crate::monitor::status::total_ledger;
 
-/// Longest answer: two bytes for each of 500 experts in a thousand layers.
+/// Maximum response size: two bytes for each of 500 experts in 1000 layers.
 const BYTES_MAX: usize = 1 << 20;
-/// The protocol of this module. A question has a byte that is 1 to ask for [`ExpertStats`] too, and then a model id. Both are optional.
+/// A request is one byte, which is 1 to include [`ExpertStats`], followed by a model id. Both are optional.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/stats/1", BYTES_MAX as u32 + 64);
-/// Who takes longer is shown with what it said before.
+/// A member that responds later is shown with its previous statistics.
 const DEADLINE: Duration = Duration::from_secs(1);
-/// How long this node's own engine may take.
+/// Timeout for querying this node's own engine.
 const ENGINE_DEADLINE: Duration = Duration::from_millis(500);
 
-/// What a node has counted and measured.
+/// A node's counters and measurements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStats {
-    /// Tokens that it has written since its start.
+    /// Tokens decoded since the node started.
     pub tokens: u64,
-    /// Bytes of weights that it has fetched since its start.
+    /// Bytes of weights fetched since the node started.
     pub fetched_bytes: u64,
-    /// What its model takes, once there is one.
+    /// The model's memory use, once one is loaded.
     pub ledger: Option<Ledger>,
     /// Memory of weights that are being loaded.
     pub loading_bytes: u64,
-    /// Microseconds of a round trip to other members.
+    /// Round-trip times to other members, in microseconds.
     pub round_trip_us: BTreeMap<NodeId, u32>,
-    /// What its clock says, in milliseconds since the Unix epoch.
+    /// The node's clock, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub clock_ms: Option<u64>,
-    /// On request.
+    /// Included only on request.
     pub experts: Option<ExpertStats>,
 }
 
 /// A byte for each expert, by layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpertStats {
-    /// How many of this home's latest tokens chose it.
+    /// The number of this home's recent tokens that were routed to the expert.
     pub uses: BTreeMap<u16, ByteBuf>,
     /// Its [`Tier`].
     pub tiers: BTreeMap<u16, ByteBuf>,
 }
 
-/// Where a node holds an expert.
+/// The storage tier of an expert on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tier {
-    /// In the machine's memory.
+    /// Host memory.
     Memory = 0,
     Disk = 1,
-    /// In the memory of a GPU.
+    /// GPU memory.
     Gpu = 2,
 }
 
@@ -86,7 +86,7 @@ impl ExpertStats {
         stats
     }
 
-    /// Where the node holds the expert, if it does.
+    /// The expert's tier; [`Tier::Memory`] if none was reported.
     pub fn tier(&self, expert: ExpertId) -> Tier {
         match self.tiers.get(&expert.layer).and_then(|row| row.get(usize::from(expert.index))) {
             Some(1) => Tier::Disk,
@@ -96,27 +96,27 @@ impl ExpertStats {
     }
 }
 
-/// Where a node's own stats come from.
+/// The sources of this node's statistics.
 #[derive(Clone)]
 pub struct OwnStats {
     /// The mesh.
     pub view: MeshView,
-    /// What is loaded here.
+    /// The locally loaded model.
     pub loaded: Loaded,
-    /// What this home's tokens need.
+    /// Routing statistics of this home's tokens.
     pub traffic: OwnTraffic,
-    /// What this node counts.
+    /// This node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
 impl OwnStats {
-    /// The same for one model.
+    /// The same sources, scoped to one model.
     pub(super) fn scoped(&self, deployment: &Deployment) -> Self {
         let Deployment { view, loaded, traffic, .. } = deployment.clone();
         Self { view, loaded, traffic, metrics: self.metrics.clone() }
     }
 
-    /// The stats now.
+    /// The current statistics.
     pub async fn now(&self, with_experts: bool) -> NodeStats {
         let ledger = total_ledger(&self.loaded);
         let experts = if with_experts { Some(self.experts().await) } else { None };
@@ -141,13 +141,13 @@ impl OwnStats {
         let on_gpu = on_gpu.into_iter().flatten().flatten().flatten();
         let paged = self.loaded.paged();
         let tiers = paged.iter().map(|&expert| (expert, Tier::Disk));
-        // One on disk may have a copy on the GPU.
+        // An expert on disk may also have a copy on the GPU, which takes precedence.
         let tiers = tiers.chain(on_gpu.map(|expert| (ids::to_store(expert), Tier::Gpu)));
         ExpertStats::new(&self.traffic.uses(), tiers)
     }
 }
 
-/// Tells members this node's stats about the model that a question names, or else the default one, until the swarm stops.
+/// Serves this node's statistics for the requested model, or else the default one, until the swarm stops.
 pub(crate) async fn serve_models(incoming: Incoming, own: OwnStats, deployments: Deployments) {
     serve_from(incoming, move |model| {
         match model.map_or_else(|| Some(deployments.default()), |id| deployments.get(id)) {
@@ -169,7 +169,7 @@ pub(crate) async fn serve_from(
     questions::serve(incoming, answer).await;
 }
 
-/// The stats of this node, and of each member that answers in time.
+/// The statistics of this node, and of each member that responds in time.
 pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
     let model = own.view.mesh().default.map(|id| id.0);
     let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
@@ -178,7 +178,8 @@ pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, Node
     answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()
 }
 
-/// By how many milliseconds the clock of each member that answers is ahead of this node's, at least; negative where it is behind.
+/// The minimum clock offset of each responding member, in milliseconds: positive if it is ahead of this node, negative
+/// if behind.
 pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     let asked = now_ms();
     let answers = questions::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;
@@ -190,7 +191,7 @@ pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     answers.into_iter().filter_map(offset).collect()
 }
 
-/// How far a clock is from the time between a question and its answer.
+/// The signed distance of `clock_ms` from the interval between a request and its response.
 fn beyond(clock_ms: u64, asked: u64, answered: u64) -> i64 {
     let nearest = clock_ms.clamp(asked, answered.max(asked));
     i64::try_from(i128::from(clock_ms) - i128::from(nearest)).unwrap_or(i64::MAX)

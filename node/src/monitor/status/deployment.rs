@@ -1,4 +1,4 @@
-//! How the model is divided: its stages, this node's route through them, and the layout that is being prepared.
+//! The status of a model's layout: its stages, this node's route through them, and any pending layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,9 +31,9 @@ pub struct DeploymentStatus {
     pub route: Vec<HopStatus>,
     /// The smallest KV pool on that route, in tokens.
     pub kv_tokens: Option<u64>,
-    /// The most tokens of a request on any route.
+    /// The longest context of a request on any route, in tokens.
     pub context_tokens: Option<usize>,
-    /// What would raise that; `None` at the model's limit.
+    /// Advice on raising that limit; `None` at the model's own limit.
     pub context_advice: Option<String>,
     /// The layout that nodes are downloading while this one serves.
     pub pending: Option<PendingStatus>,
@@ -64,7 +64,7 @@ impl HopStatus {
         self.layers[0]..self.layers[1]
     }
 
-    /// The layers for people: `0-11`, or `7`.
+    /// The layers as text: `0-11`, or `7`.
     pub(crate) fn layers_text(&self) -> String {
         match [self.layers[0], self.layers[1].saturating_sub(1)] {
             [first, last] if first == last => first.to_string(),
@@ -128,12 +128,12 @@ pub struct PendingStatus {
     pub waiting: Vec<NodeId>,
 }
 
-/// What a [`DeploymentStatus`] is made from.
+/// The inputs of a [`DeploymentStatus`].
 struct Facts<'a> {
     state: &'a MeshState,
     deployment: &'a Deployment,
     devices: &'a BTreeMap<NodeId, Arc<StageOffer>>,
-    /// Members that have no room for the whole trunk.
+    /// Members with too little memory for the whole trunk.
     too_small: BTreeSet<NodeId>,
     down: BTreeSet<NodeId>,
 }
@@ -165,7 +165,7 @@ impl DeploymentStatus {
         self.stages.iter().filter(move |stage| stage.hop.node == node)
     }
 
-    /// Every place that names a node and a device.
+    /// Every hop in the stages, the route and the pending layout.
     pub(crate) fn hops_mut(&mut self) -> impl Iterator<Item = &mut HopStatus> {
         let pending = self.pending.iter_mut().flat_map(|pending| &mut pending.stages);
         self.stages.iter_mut().map(|stage| &mut stage.hop).chain(&mut self.route).chain(pending)

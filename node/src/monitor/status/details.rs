@@ -1,4 +1,4 @@
-//! Why the placement is what it is: mesh settings, outside load on each node, and recent moves.
+//! The reasons behind the placement: mesh settings, outside load on each node, and recent moves.
 //!
 //! `coel status`, `coel plan`, the metrics and the dashboard all report these.
 
@@ -24,7 +24,7 @@ pub struct PlacementDetails {
     pub replicas_wanted: usize,
     /// Whether the precision of each expert is frozen.
     pub precision_frozen: bool,
-    /// What other programs leave to each member that is not down.
+    /// The resources that other programs leave to each member that is not down.
     pub allowances: Vec<NodeAllowance>,
     /// The latest moves, oldest first.
     pub moves: Vec<MoveStatus>,
@@ -53,7 +53,7 @@ impl Default for PlacementDetails {
     }
 }
 
-/// How much of its machine a node currently offers to the planner.
+/// The resources that a node currently offers to the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeAllowance {

@@ -20,7 +20,7 @@ pub struct DeviceStatus {
     pub layers: [usize; 2],
     /// Tokens that its KV pool holds.
     pub kv_tokens: usize,
-    /// What it has reserved.
+    /// Its reserved memory.
     pub ledger: Ledger,
 }
 

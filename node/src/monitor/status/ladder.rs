@@ -1,4 +1,4 @@
-//! The rungs at which a ladder's experts are served, and why they do not rise.
+//! The rungs at which a ladder's experts are served, and warnings about stalled upgrades.
 
 use coel_store::internal::MeshState;
 use coel_store::{NodeId, Replica};

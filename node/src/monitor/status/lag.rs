@@ -13,11 +13,11 @@ use crate::mesh::{MeshView, now_ms};
 /// A large placement reaches four members over a shared 1 Mbit/s link in about half this time.
 const PERSISTENT: Duration = Duration::from_secs(30);
 
-/// How far a member's log has got.
+/// A member's position in the log.
 struct Position<'a> {
     name: &'a str,
     applied: u64,
-    /// For how long its process has lacked an entry.
+    /// The time for which it has been missing an entry, at most its uptime.
     lag: Duration,
 }
 

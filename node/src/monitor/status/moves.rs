@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Size;
 
-/// What one placement change did on one node, and why.
+/// The effects and cause of one placement change on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MoveStatus {

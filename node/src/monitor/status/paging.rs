@@ -1,4 +1,4 @@
-//! How much of its experts a node has to page when the model is split by layers. Pure.
+//! Computes the bytes of experts that a node must page from disk when the model is split by layers. Pure.
 
 use coel_model::kernels::kv::KvPrecision;
 use coel_store::{NodeId, Placement, Precision};
