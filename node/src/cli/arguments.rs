@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_lose_what_env_files_leave_on_them() {
+    fn variables_are_stripped_of_quotes_and_line_endings() {
         let variables = [
             ("COEL_NAME", "\"the attic\"\r"),
             ("COEL_KV_TOKENS", "'8k'"),

@@ -22,11 +22,11 @@ pub(crate) mod policies;
 mod predictor;
 pub(crate) mod print;
 mod provision;
+mod read_only;
 mod recover;
 mod run;
 mod service;
 mod settings;
-mod stand_in;
 mod stdin;
 mod stop;
 pub(crate) mod telemetry;
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bench_is_of_a_model_or_of_the_kernels() {
+    fn bench_takes_either_a_model_or_kernels() {
         let parses = |flags: &str| Cli::try_parse_from(format!("coel bench {flags}").split_whitespace()).is_ok();
         assert_eq!(["--kernels", "--model x", "", "--kernels --model x"].map(parses), [true, true, false, false]);
     }

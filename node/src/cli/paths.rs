@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_exists_here_wins_over_a_hub_name() {
+    fn a_local_path_wins_over_a_hub_name() {
         // Tests run in the crate's folder.
         for (text, shown) in [
             ("src/cli", "src/cli"),

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::console::note;
 use super::paths;
 use super::print::LINE_PERIOD;
-use super::stand_in::StandIn;
+use super::read_only::ShadowFolder;
 use super::{Failure, ScopedArgs, print, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::config::Size;
@@ -128,7 +128,7 @@ async fn select(which: &Which, rest: Selection, client: &ScopedArgs) -> Result<S
         return Ok(if which.is_any() { named } else { rest });
     }
     let task = Task::Ls { which: Selection::All, missing: false, node: None };
-    let listing: Listing = see_to(client.scope(), task, &mut Screen::new(false)).await?;
+    let listing: Listing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
     which.within(&Extent::of_parts(listing.slices.iter().map(|row| row.part.as_str()))).map_err(Failure::new)
 }
 
@@ -174,7 +174,7 @@ impl Weights {
             Self::Ls { which, missing, node, client } => {
                 let each = which.is_any();
                 let task = Task::Ls { which: select(&which, Selection::All, &client).await?, missing, node };
-                let listing: FullListing = see_to(client.scope(), task, &mut Screen::new(false)).await?;
+                let listing: FullListing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
                 if client.output.json {
                     return print::json(&listing);
                 }
@@ -208,8 +208,8 @@ impl Weights {
             }
         };
         let mut screen = Screen::new(client.output.json);
-        let seen_to = see_to(client.scope(), task, &mut screen).await;
-        let report: Report = seen_to.inspect_err(|failure| screen.fail(failure))?;
+        let outcome = run_task(client.scope(), task, &mut screen).await;
+        let report: Report = outcome.inspect_err(|failure| screen.fail(failure))?;
         screen.end(&report)?;
         match report.fault {
             Some(message) => Err(Failure { message, code: 1 }),
@@ -219,11 +219,11 @@ impl Weights {
 }
 
 /// Runs the task on the node, or in this process if possible, until Ctrl-C.
-async fn see_to<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
+async fn run_task<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
     let work = async {
         let request = Request::Weights { task: task.clone() };
         match scope.converse(&request, |reply| screen.show(&reply)).await {
-            Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => alone(scope, task, screen).await,
+            Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => run_offline(scope, task, screen).await,
             answer => Ok(answer?),
         }
     };
@@ -235,7 +235,7 @@ fn needs_no_peers(task: &Task) -> bool {
 }
 
 /// Runs the task on the data folder of a stopped node.
-async fn alone(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
+async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
     let failed = |message| Failure { message, code: 1 };
     let denied = |error| failed(format!("{}: {error}; run this as the node's user", data.display()));
     // Nothing may be created in a folder that is not a data folder.
@@ -251,9 +251,9 @@ async fn alone(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen
         }
     }
     crate::config::stored_formats::check(data).map_err(RunError::Fatal)?;
-    let (_lock, stand_in) = match runtime::lock(data) {
+    let (_lock, shadow) = match runtime::lock(data) {
         Err(RunError::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => {
-            (None, Some(StandIn::of(data)?))
+            (None, Some(ShadowFolder::of(data)?))
         }
         Err(RunError::Io { source, .. }) if source.kind() == ErrorKind::PermissionDenied => return Err(denied(source)),
         lock => {
@@ -263,7 +263,7 @@ async fn alone(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen
         }
     };
     let (talk, mut heard) = Talk::new();
-    let work = run_stopped(stand_in.as_ref().map_or(data, StandIn::path), data, model, task, &talk);
+    let work = run_stopped(shadow.as_ref().map_or(data, ShadowFolder::path), data, model, task, &talk);
     tokio::pin!(work);
     let done = loop {
         tokio::select! {
@@ -313,14 +313,14 @@ impl Screen {
                 bar.set_length(*total);
                 bar.set_position(*done);
             }
-            (Self::Terminal(bar), Reply::Step(step)) if is_news(step.did) => bar.suspend(|| note(line(step))),
+            (Self::Terminal(bar), Reply::Step(step)) if is_notable(step.did) => bar.suspend(|| note(line(step))),
             (Self::Lines { last, done: before }, Reply::Progress { what, done, total }) => {
                 if last.elapsed() >= LINE_PERIOD {
                     note(progress(what, *done, *total, done.saturating_sub(*before), last.elapsed()));
                     (*last, *before) = (Instant::now(), *done);
                 }
             }
-            (Self::Lines { .. }, Reply::Step(step)) if is_news(step.did) => note(line(step)),
+            (Self::Lines { .. }, Reply::Step(step)) if is_notable(step.did) => note(line(step)),
             (Self::Json { last }, Reply::Progress { what, done, total }) => {
                 if last.is_none_or(|last| last.elapsed() >= EVENT_PERIOD) {
                     let _ = event("progress", json!({ "what": what, "done": done, "total": total }));
@@ -387,7 +387,7 @@ fn fields(step: &Step) -> Value {
 }
 
 /// Whether steps with this outcome are listed individually in text output.
-fn is_news(did: Did) -> bool {
+fn is_notable(did: Did) -> bool {
     matches!(did, Did::Damaged | Did::Repaired | Did::Failed | Did::WouldDrop)
 }
 
@@ -453,14 +453,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_says_rate_and_time_left() {
+    fn progress_shows_rate_and_time_left() {
         let said = progress("fetching from attic", 30 << 20, 100 << 20, 20 << 20, Duration::from_secs(2));
         assert_eq!(said, "fetching from attic: 30.0 MiB of 100.0 MiB, 10.0 MiB/s, 7 s left");
         assert!(progress("x", 1, 2, 0, Duration::from_secs(2)).ends_with("stalled"));
     }
 
     #[test]
-    fn times_are_said_in_the_largest_unit() {
+    fn times_are_shown_in_the_largest_unit() {
         let said = [0, 999, 59_000, 60_000, 7_200_000, 200_000_000].map(ago);
         assert_eq!(said, ["just now", "just now", "59 s ago", "1 min ago", "2 h ago", "2 d ago"]);
     }

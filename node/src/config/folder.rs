@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_no_data_folder_nor_is_anything_below_it() {
+    fn a_file_or_a_path_below_one_cannot_be_a_data_folder() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("file");
         std::fs::write(&file, "").unwrap();

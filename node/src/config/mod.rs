@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_over_the_file_and_the_file_over_defaults() {
+    fn flags_override_the_file_which_overrides_defaults() {
         let flags = NodeArgs { name: Some("flag".into()), ..NodeArgs::default() };
         let file = "name = 'file'\nmemory = '70MiB'\ndisk = '2GiB'\nkv_tokens = 128\nkv = 'f32'\npriority = 'normal'\ntrunk = '..q8'\nupload_limit = '2MB/s'";
         let config = resolve(file, flags).unwrap();
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_checked_to_the_key_and_the_value() {
+    fn unknown_keys_and_bad_values_are_named() {
         let error = resolve("memmory = '70MiB'", NodeArgs::default()).unwrap_err().to_string();
         assert!(error.contains("coel.toml") && error.contains("memmory") && error.contains("`shed`"), "{error}");
         let error = resolve("memory = 'much'", NodeArgs::default()).unwrap_err().to_string();
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_take_what_their_flags_take() {
+    fn keys_accept_the_spellings_of_their_flags() {
         let file = "\u{feff}memory = “1,5 G”\r\ndisk = 8e9\r\nkv_tokens = '32k'\r\nmdns = 'no'\r\nrelay = 0\r\nkv = 'Q8'\r\n\
                     api = 'localhost:81'\r\npeer = '/ip4/10.0.0.1/tcp/1, /ip4/10.0.0.2/tcp/1'\r\ngate_bias = 1\r\n";
         let config = resolve(file, NodeArgs::default()).unwrap();
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_of_any_key_is_refused_in_the_terms_of_serde() {
+    fn errors_never_use_serde_terminology() {
         let mut refused = 0;
         for key in remembered::keys() {
             for value in ["-7.5", "-1", "true", "'a b'", "[]", "[[1]]", "{}", "{ a = 1 }", "2026-01-01"] {
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn the_threshold_of_load_can_be_set_but_not_to_nothing() {
+    fn load_threshold_must_not_be_zero() {
         let threshold = |file| resolve(file, NodeArgs::default()).map(|config| config.load_threshold);
         assert_eq!((threshold("").unwrap(), threshold("load_threshold = 20").unwrap()), (8, 20));
         assert!(threshold("load_threshold = 0").unwrap_err().to_string().contains("between 1 and 255"));
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn http_beyond_this_machine_wants_a_key() {
+    fn a_non_loopback_api_requires_a_key() {
         let open = NodeArgs { api: Some("0.0.0.0:4680".parse().unwrap()), ..NodeArgs::default() };
         let error = resolve("", open.clone()).unwrap_err().to_string();
         assert!(error.contains("0.0.0.0:4680") && error.contains("--api-key"), "{error}");
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpus_memory_is_all_there_is_unless_the_machines_is_given_too() {
+    fn vram_is_the_whole_budget_unless_memory_is_set_too() {
         let config = resolve("vram = '1MiB'", NodeArgs::default()).unwrap();
         assert_eq!((config.limits.memory_bytes, config.limits.offload_bytes), (1 << 20, None));
         assert_eq!(config.limits.fixed_budget(), ("--vram", 1 << 20));

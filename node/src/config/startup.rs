@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_remembered_value_gives_way_to_a_conflicting_one() {
+    fn a_conflicting_remembered_value_is_dropped() {
         for (before, now, remembered) in [
             ("--vram 1GiB --device cuda:0", "--device cpu", "--device cpu"),
             ("--vram 1GiB", "--store-only", "--store-only"),

@@ -40,7 +40,7 @@ use crate::placement::models::Unloadable;
 use crate::training::Training;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.
-const ASKED_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The node's handles that control requests use.
 #[derive(Clone)]
@@ -143,13 +143,13 @@ pub(crate) async fn converse_with(
         Request::Revoke { invite } => revoke(&node.view, &invite).await.and_then(|()| json(&())),
         Request::Import { dir, name } => {
             let rungs = std::mem::take(&mut conversation.rungs);
-            tell_progress(&mut conversation, Waits::none(), |note| {
+            run_with_progress(&mut conversation, Waits::none(), |note| {
                 import_until(&node.importer, &dir, &rungs, name, until, note)
             })
             .await
         }
         Request::Pull { location, name } => {
-            tell_progress(&mut conversation, node.importer.cloud.waits(), |note| {
+            run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
                 pull_until(&node.importer, &location, name, until, note)
             })
             .await
@@ -160,7 +160,7 @@ pub(crate) async fn converse_with(
             async { plan(&scoped()?, trace, answers, split).await }.await
         }
         Request::Place { replicas } => async { json(&place(&scoped()?.view, replicas).await?) }.await,
-        Request::Weights { task } => see_to_weights(&mut conversation, &node, deployments, task).await,
+        Request::Weights { task } => run_weights_task(&mut conversation, &node, deployments, task).await,
         Request::Forget { node: name } => forget(&node.view, &name).await.and_then(|()| json(&())),
         Request::Kick { node: name } => kick(&node.view, &name).await.and_then(|()| json(&())),
         Request::Precision { bounds, preference } => {
@@ -186,7 +186,7 @@ pub(crate) async fn converse_with(
 type Note = Box<dyn FnMut(&str, u64, u64) + Send>;
 
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
-async fn tell_progress<T, F>(
+async fn run_with_progress<T, F>(
     conversation: &mut Conversation,
     waits: Waits,
     work: impl FnOnce(Note) -> F,
@@ -201,11 +201,11 @@ where
         let _ = sender.try_send(Reply::Progress { what: what.to_owned(), done, total });
     };
     let work = work(Box::new(note));
-    while_heard(conversation, progress, waits, async { json(&work.await?) }).await
+    forward_replies(conversation, progress, waits, async { json(&work.await?) }).await
 }
 
 /// Runs a `coel weights` task. It is cancelled if the client disconnects.
-async fn see_to_weights(
+async fn run_weights_task(
     conversation: &mut Conversation,
     node: &CommandHandles,
     deployments: Option<&Deployments>,
@@ -219,12 +219,12 @@ async fn see_to_weights(
             (Some(deployments), asked) => weights::run_named(node, deployments, asked.as_deref(), task, &talk).await,
         }
     };
-    while_heard(conversation, said, node.importer.cloud.waits(), work).await
+    forward_replies(conversation, said, node.importer.cloud.waits(), work).await
 }
 
 /// Forwards the work's replies and the node's cloud waits to the client until the work ends. Cancels the work if the
 /// client disconnects.
-async fn while_heard(
+async fn forward_replies(
     conversation: &mut Conversation,
     mut said: mpsc::Receiver<Reply>,
     mut waits: Waits,
@@ -297,7 +297,7 @@ async fn kick(view: &MeshView, name: &str) -> Result<(), String> {
                          over before you invite another node"
                     ));
                 }
-                sleep(ASKED_AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
             }
             Ok(())
         }
@@ -450,7 +450,7 @@ pub(super) async fn let_go(view: &MeshView, command: &Command) -> Result<(), Str
     loop {
         match view.propose(command.clone()).await {
             Err(ProposalError::Refused { refusal: Refusal::Needed(_) }) if Instant::now() < deadline => {
-                sleep(ASKED_AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
             }
             answer => return answer.map(drop).map_err(|error| error.describe(view)),
         }
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_that_is_down_and_named_without_doubt_is_forgotten() {
+    fn forget_requires_an_unambiguous_member_that_is_down() {
         let member = |id: u8, name: &str| Member {
             peer: Peer(vec![id]),
             name: name.into(),

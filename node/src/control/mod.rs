@@ -40,7 +40,7 @@ use settings::{MeshSettings, SettingsRequest};
 /// Maximum length of a request line.
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
 /// Delay after a failed `accept`, for example when the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The tag of an import with `rungs`. Older nodes refuse it, whereas they would ignore the field.
 const IMPORT_LADDER: &str = "import_ladder";
 
@@ -442,7 +442,7 @@ impl Conversation {
 pub struct Listener {
     listener: channel::Listener,
     /// Whether the current run of `accept` failures has been logged.
-    is_told: bool,
+    has_warned: bool,
 }
 
 impl Listener {
@@ -452,7 +452,7 @@ impl Listener {
     /// # Errors
     /// Operating system errors.
     pub fn bind(path: &Path) -> std::io::Result<Self> {
-        Ok(Self { listener: channel::Listener::bind(path)?, is_told: false })
+        Ok(Self { listener: channel::Listener::bind(path)?, has_warned: false })
     }
 
     /// Accepts the next connection. Failures such as running out of file descriptors are temporary, so they are logged
@@ -461,7 +461,7 @@ impl Listener {
         loop {
             match self.listener.accept().await {
                 Ok(stream) => {
-                    self.is_told = false;
+                    self.has_warned = false;
                     return Conversation {
                         stream,
                         environment: None,
@@ -472,10 +472,10 @@ impl Listener {
                     };
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut self.is_told, true) {
+                    if !std::mem::replace(&mut self.has_warned, true) {
                         tracing::warn!(%error, "the control socket cannot accept a connection; retrying");
                     }
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_and_a_silence_are_told_apart() {
+    async fn a_refusal_is_distinguished_from_a_closed_connection() {
         let data = tempfile::tempdir().unwrap();
         let refused = node(data.path(), vec![Reply::Failed("no quorum".into())]).await;
         let error = ask::<String>(data.path(), &Request::Leave, |_, _, _| ()).await.unwrap_err();
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_requests_are_told_from_others_by_their_tag() {
+    fn settings_requests_are_recognized_by_their_tag() {
         for request in [
             SettingsRequest::Settings,
             SettingsRequest::Replicas { count: 3 },
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_with_variables_is_still_that_request() {
+    fn variables_do_not_affect_request_parsing() {
         let request = Request::Pull { location: "org/name".parse().unwrap(), name: None };
         let environment = Environment::new([("HF_TOKEN", "secret")]);
         let line = serde_json::to_string(&Line { request: &request, environment: Some(&environment) }).unwrap();
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_node_is_said_with_the_remedy() {
+    async fn a_missing_node_is_reported_with_the_remedy() {
         let data = tempfile::tempdir().unwrap();
         let error = ask::<String>(data.path(), &Request::Status, |_, _, _| ()).await.unwrap_err();
         assert!(error.to_string().contains("coel up --data"), "{error}");

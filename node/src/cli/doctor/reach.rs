@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 /// Timeout for one probe. Windows retries a refused connection for 2 s.
-const PATIENCE: Duration = Duration::from_millis(if cfg!(windows) { 3000 } else { 1500 });
+const PROBE_TIMEOUT: Duration = Duration::from_millis(if cfg!(windows) { 3000 } else { 1500 });
 /// Attempts per QUIC probe, because datagrams may be lost.
 const DATAGRAMS: u32 = 3;
 /// QUIC servers ignore shorter datagrams.
@@ -77,8 +77,10 @@ impl Endpoint {
 /// Probes an endpoint.
 pub async fn knock(endpoint: Endpoint) -> (Endpoint, Reply) {
     let answered = match endpoint.transport {
-        Transport::Tcp => timeout(PATIENCE, TcpStream::connect(endpoint.address)).await.map(|opened| opened.map(drop)),
-        Transport::Quic => timeout(PATIENCE, ask_versions(endpoint.address)).await,
+        Transport::Tcp => {
+            timeout(PROBE_TIMEOUT, TcpStream::connect(endpoint.address)).await.map(|opened| opened.map(drop))
+        }
+        Transport::Quic => timeout(PROBE_TIMEOUT, negotiate_version(endpoint.address)).await,
     };
     let reply = match answered {
         Ok(Ok(())) => Reply::Answer,
@@ -91,7 +93,7 @@ pub async fn knock(endpoint: Endpoint) -> (Endpoint, Reply) {
 }
 
 /// Triggers QUIC version negotiation, and waits for the reply.
-async fn ask_versions(address: SocketAddr) -> io::Result<()> {
+async fn negotiate_version(address: SocketAddr) -> io::Result<()> {
     let any = if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(address).await?;
@@ -102,7 +104,7 @@ async fn ask_versions(address: SocketAddr) -> io::Result<()> {
     let mut answer = [0; DATAGRAM_BYTES];
     loop {
         socket.send(&question).await?;
-        if let Ok(answered) = timeout(PATIENCE / DATAGRAMS, socket.recv(&mut answer)).await {
+        if let Ok(answered) = timeout(PROBE_TIMEOUT / DATAGRAMS, socket.recv(&mut answer)).await {
             return answered.map(drop);
         }
     }
@@ -113,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn multiaddresses_that_lead_straight_to_a_port_are_tried() {
+    fn only_direct_ip_addresses_are_probed() {
         let addresses = [
             "/ip4/10.0.0.7/tcp/4600",
             "/ip4/10.0.0.7/udp/4600/quic-v1/p2p/12D3KooW",
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_listens_answers_and_who_does_not_refuses() {
+    async fn an_open_port_answers_and_a_closed_one_refuses() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = Endpoint { transport: Transport::Tcp, address: listener.local_addr().unwrap() };
         assert_eq!(knock(endpoint).await, (endpoint, Reply::Answer));

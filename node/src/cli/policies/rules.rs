@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_upgrades_a_quarter_at_five_and_a_half_bits() {
+    fn every_policy_upgrades_a_quarter_at_five_and_a_half_bits() {
         for policy in [Policy::Uniform, Policy::Random { seed: 1 }, Policy::Popularity, Policy::ExpectedLoss] {
             assert_eq!(upgraded(policy).len(), 36, "{policy:?}");
         }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_upgrade_what_they_say() {
+    fn each_policy_upgrades_the_expected_experts() {
         let in_layer = |experts: &[ExpertId], layer| experts.iter().filter(|expert| expert.layer == layer).count();
         let uniform = upgraded(Policy::Uniform);
         assert!((0..LAYERS).all(|layer| (5..=7).contains(&in_layer(&uniform, layer))), "{uniform:?}");

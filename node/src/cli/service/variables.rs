@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn other_variables_stay_behind() {
+    fn other_variables_are_not_inherited() {
         for name in [
             "PATH",
             coel_os::folders::HOME,

@@ -15,7 +15,7 @@ use super::parts::{Machine, Presence};
 
 const EVENTS_MAX: usize = 50;
 /// Maximum gap between two events that are merged.
-const PAUSE_MS: u64 = 60_000;
+const MERGE_WINDOW_MS: u64 = 60_000;
 
 /// A change in the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -69,7 +69,7 @@ pub struct Entry {
 
 /// A snapshot of the mesh.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct Snapshot {
     state: Arc<MeshState>,
     leader: Option<NodeId>,
     down: BTreeSet<NodeId>,
@@ -78,7 +78,7 @@ pub struct Seen {
     fetched_bytes: BTreeMap<NodeId, u64>,
 }
 
-impl Seen {
+impl Snapshot {
     pub fn new(state: Arc<MeshState>, leader: Option<NodeId>, machines: &BTreeMap<NodeId, Machine>) -> Self {
         let down = machines.iter().filter(|(_, machine)| machine.presence == Presence::Down);
         let fetched =
@@ -97,14 +97,14 @@ impl Seen {
 #[derive(Debug, Default)]
 pub struct History {
     events: BTreeMap<u64, Entry>,
-    last: Option<Seen>,
+    last: Option<Snapshot>,
     /// The name of every member seen so far, including former ones.
     names: BTreeMap<NodeId, String>,
 }
 
 impl History {
     /// Records the events since the previous snapshot. The first call only sets the baseline.
-    pub fn note(&mut self, mut now: Seen, now_ms: u64) {
+    pub fn note(&mut self, mut now: Snapshot, now_ms: u64) {
         self.names.extend(now.state.members.iter().map(|(&node, member)| (node, member.name.clone())));
         if let Some(mut last) = self.last.take() {
             // A new member's counter starts at 0.
@@ -112,13 +112,13 @@ impl History {
             last.fetched_bytes.extend(newcomers.map(|&node| (node, 0)));
             differences(&last, &now).into_iter().for_each(|event| self.add(event, now_ms));
             last.fetched_bytes.append(&mut now.fetched_bytes);
-            now = Seen { leader: now.leader.or(last.leader), fetched_bytes: last.fetched_bytes, ..now };
+            now = Snapshot { leader: now.leader.or(last.leader), fetched_bytes: last.fetched_bytes, ..now };
         }
         self.last = Some(now);
     }
 
     fn add(&mut self, event: Event, now_ms: u64) {
-        let lately = self.events.iter().rev().take_while(|(_, entry)| entry.at_ms + PAUSE_MS >= now_ms);
+        let lately = self.events.iter().rev().take_while(|(_, entry)| entry.at_ms + MERGE_WINDOW_MS >= now_ms);
         let grown = lately.filter_map(|(&number, entry)| Some((number, entry.event.and(event)?))).next();
         let number = self.events.last_key_value().map_or(0, |(number, _)| number + 1);
         if let Some((before, _)) = grown {
@@ -144,7 +144,7 @@ impl History {
 }
 
 /// The events between two snapshots.
-fn differences(before: &Seen, now: &Seen) -> Vec<Event> {
+fn differences(before: &Snapshot, now: &Snapshot) -> Vec<Event> {
     let (were, are) = (&before.state.members, &now.state.members);
     let mut events: Vec<_> =
         are.keys().filter(|node| !were.contains_key(node)).map(|&node| Event::Joined { node }).collect();
@@ -155,7 +155,7 @@ fn differences(before: &Seen, now: &Seen) -> Vec<Event> {
     );
     events.extend(now.leader.filter(|_| now.leader != before.leader).map(|node| Event::Leads { node }));
     let ranges =
-        |seen: &Seen| seen.stages.iter().map(|(slot, stage)| (*slot, stage.layers.clone())).collect::<Vec<_>>();
+        |seen: &Snapshot| seen.stages.iter().map(|(slot, stage)| (*slot, stage.layers.clone())).collect::<Vec<_>>();
     events.extend((ranges(before) != ranges(now)).then_some(Event::Split { stages: now.stages.len() }));
     if !Arc::ptr_eq(&before.state, &now.state) {
         events.extend(placed(before.state.placement(), now.state.placement()));
@@ -199,7 +199,7 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn seen(members: &[NodeId], down: &[NodeId], placement: Option<Placement>) -> Seen {
+    fn seen(members: &[NodeId], down: &[NodeId], placement: Option<Placement>) -> Snapshot {
         let member = |node: &NodeId| {
             let member =
                 Member { peer: Peer(vec![]), name: format!("n{node}"), addresses: vec![], ..Member::default() };
@@ -211,7 +211,13 @@ mod tests {
             ..MeshState::default()
         };
         let down = down.iter().copied().collect();
-        Seen { state: Arc::new(state), leader: Some(A), down, stages: Stages::new(), fetched_bytes: BTreeMap::new() }
+        Snapshot {
+            state: Arc::new(state),
+            leader: Some(A),
+            down,
+            stages: Stages::new(),
+            fetched_bytes: BTreeMap::new(),
+        }
     }
 
     /// A placement of one layer's experts. Each expert lists its holders, and whether they have loaded it.
@@ -229,16 +235,16 @@ mod tests {
     }
 
     #[test]
-    fn members_come_go_and_lead() {
+    fn membership_and_leader_changes_are_recorded() {
         let mut history = History::default();
         history.note(seen(&[A], &[], None), 0);
         assert_eq!(events(&history), [], "there was nothing before");
         history.note(seen(&[A, B], &[], None), 1);
         history.note(seen(&[A, B], &[B], None), 2);
-        history.note(Seen { leader: None, ..seen(&[A, B], &[B], None) }, 3);
+        history.note(Snapshot { leader: None, ..seen(&[A, B], &[B], None) }, 3);
         history.note(seen(&[A, B], &[], None), 4);
-        history.note(Seen { leader: Some(B), ..seen(&[A, B], &[A], None) }, 5);
-        history.note(Seen { leader: Some(B), ..seen(&[B], &[], None) }, 6);
+        history.note(Snapshot { leader: Some(B), ..seen(&[A, B], &[A], None) }, 5);
+        history.note(Snapshot { leader: Some(B), ..seen(&[B], &[], None) }, 6);
         let [joined, down, back] = [Event::Joined { node: B }, Event::Down { node: B }, Event::Back { node: B }];
         let then = [Event::Down { node: A }, Event::Leads { node: B }, Event::Left { node: A }];
         assert_eq!(events(&history), [&[joined, down, back][..], &then].concat());
@@ -246,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn other_layers_are_an_event_and_another_precision_is_not() {
+    fn a_layer_change_is_an_event_but_a_precision_change_is_not() {
         let mut history = History::default();
         let staged =
             |trunk| [(A, 0..2), (B, 2..4)].map(|(node, layers)| (Slot::new(node, 0), Stage::new(layers, trunk)));
@@ -257,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_on_is_one_event() {
+    fn continuing_activity_is_merged_into_one_event() {
         let mut history = History::default();
         let at = |placement| seen(&[A, B], &[], placement);
         history.note(at(None), 0);
@@ -266,16 +272,17 @@ mod tests {
         history.note(at(placement(2, &[&[(A, true)], &[(A, true)]])), 3);
         let loaded = |node, experts| Event::Loaded { node, experts };
         assert_eq!(events(&history), [loaded(B, 1), Event::Placed { epoch: 2, added: 3, removed: 1 }, loaded(A, 2)]);
-        let later = 4 + PAUSE_MS;
+        let later = 4 + MERGE_WINDOW_MS;
         history.note(at(placement(2, &[&[(A, true)], &[(A, true), (B, true)]])), later);
         assert_eq!(events(&history)[3..], [loaded(B, 1)], "another time it is another event");
     }
 
     #[test]
-    fn fetches_are_told_by_what_nodes_have_counted() {
+    fn fetch_events_are_derived_from_counters() {
         let mut history = History::default();
         let mut note = |now_ms, members: &[NodeId], bytes: &[(NodeId, u64)]| {
-            history.note(Seen { fetched_bytes: bytes.iter().copied().collect(), ..seen(members, &[], None) }, now_ms);
+            history
+                .note(Snapshot { fetched_bytes: bytes.iter().copied().collect(), ..seen(members, &[], None) }, now_ms);
         };
         note(0, &[A], &[(A, 5)]);
         note(1, &[A, B], &[(A, 8)]);

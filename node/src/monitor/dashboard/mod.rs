@@ -29,7 +29,7 @@ use crate::mesh::pace::Pace;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
 use coel_api::service::Overview;
-use history::{History, Seen};
+use history::{History, Snapshot};
 use parts::{Facts, Machine, Presence};
 use speeds::Speeds;
 use stats::{ExpertStats, NodeStats, OwnStats};
@@ -104,7 +104,7 @@ fn show(channel: &Channel, overview: Option<Overview>) {
 
 /// The members' latest statistics.
 #[derive(Default)]
-struct Answers {
+struct MemberStats {
     asked: Option<Instant>,
     stats: BTreeMap<NodeId, NodeStats>,
     experts: BTreeMap<NodeId, ExpertStats>,
@@ -114,7 +114,7 @@ struct Answers {
     speeds: Speeds,
 }
 
-impl Answers {
+impl MemberStats {
     /// Polls the members if an update is due.
     async fn renew(&mut self, own: &OwnStats, view: &MeshView, is_watched: bool) {
         let is_older = |asked: Option<Instant>, period| asked.is_none_or(|asked| asked.elapsed() >= period);
@@ -150,7 +150,7 @@ impl Answers {
 #[derive(Default)]
 struct Page {
     history: History,
-    answers: Answers,
+    answers: MemberStats,
 }
 
 impl Page {
@@ -166,7 +166,10 @@ impl Page {
         let machines = machines(view, &state, answers);
         if view.is_member(&state) {
             let stages = state.placement().map(|placement| view.mesh().deployment(placement.model).stages.clone());
-            history.note(Seen::new(state.clone(), leader, &machines).with_stages(stages.unwrap_or_default()), now_ms());
+            history.note(
+                Snapshot::new(state.clone(), leader, &machines).with_stages(stages.unwrap_or_default()),
+                now_ms(),
+            );
         }
         is_watched.then(|| {
             let (readiness, warnings) = (status.readiness.now(), status.warnings_at(&state));
@@ -210,7 +213,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
     }
 }
 
-fn machines(view: &MeshView, state: &MeshState, answers: &Answers) -> BTreeMap<NodeId, Machine> {
+fn machines(view: &MeshView, state: &MeshState, answers: &MemberStats) -> BTreeMap<NodeId, Machine> {
     let (peers, devices) = (view.peers(), view.plan_facts().stage_offers);
     let each = state.members.iter().map(|(&node, member)| {
         let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));

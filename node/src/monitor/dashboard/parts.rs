@@ -246,7 +246,7 @@ mod tests {
     use serde_bytes::ByteBuf;
     use serde_json::Value;
 
-    use super::super::history::Seen;
+    use super::super::history::Snapshot;
     use coel_store::internal::ModelRecord;
 
     use super::*;
@@ -326,15 +326,15 @@ mod tests {
 
     fn told(facts: &Facts, experts: &BTreeMap<NodeId, ExpertStats>, audience: Audience) -> Value {
         let mut history = History::default();
-        history.note(Seen::new(facts.state.clone(), None, &facts.machines), 0);
-        history.note(Seen::new(facts.state.clone(), facts.leader, &facts.machines), 5);
+        history.note(Snapshot::new(facts.state.clone(), None, &facts.machines), 0);
+        history.note(Snapshot::new(facts.state.clone(), facts.leader, &facts.machines), 5);
         let experts = super::experts(&facts.state, experts);
         let news = overview(facts, experts, &history).news(&Overview::default(), audience);
         serde_json::from_str(&news.unwrap()).unwrap()
     }
 
     #[test]
-    fn the_parts_say_what_is_known() {
+    fn overview_parts_reflect_the_facts() {
         let told = told(&facts(), &BTreeMap::new(), Audience::KeyHolders);
         let health = json!({ "self": 1, "leader": 1, "ready": false, "replicas_wanted": 2, "precision_frozen": false });
         assert_eq!(told["health"], health);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn homes_tell_what_they_use_and_where_it_lies() {
+    fn expert_stats_set_usage_and_tier() {
         let row = |bytes: &[u8]| BTreeMap::from([(3, ByteBuf::from(bytes))]);
         // A peer may report more experts than the layer has.
         let experts = ExpertStats { uses: row(&[2, 8, 255]), tiers: row(&[2, 1, 1]) };
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_key_there_are_figures_only() {
+    fn names_are_hidden_without_the_api_key() {
         let told = told(&facts(), &BTreeMap::new(), Audience::Anyone).to_string();
         for private in ["desk", "attic", "tiny", "10.0.0.7", "anna", "cuda"] {
             assert!(!told.contains(private), "{private} in {told}");

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_speed_is_that_of_the_last_seconds() {
+    fn speed_is_averaged_over_the_window() {
         let (mut speeds, start, node) = (Speeds::default(), Instant::now(), NodeId(1));
         let at = |seconds| start + Duration::from_secs(seconds);
         speeds.note(node, 1000, at(0));

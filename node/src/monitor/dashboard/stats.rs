@@ -186,13 +186,13 @@ pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     let answered = now_ms();
     let offset = |(node, answer): (NodeId, Bytes)| {
         let stats: NodeStats = cbor::from_slice(&answer, BYTES_MAX).ok()?;
-        Some((node, beyond(stats.clock_ms?, asked, answered)))
+        Some((node, clock_offset_ms(stats.clock_ms?, asked, answered)))
     };
     answers.into_iter().filter_map(offset).collect()
 }
 
 /// The signed distance of `clock_ms` from the interval between a request and its response.
-fn beyond(clock_ms: u64, asked: u64, answered: u64) -> i64 {
+fn clock_offset_ms(clock_ms: u64, asked: u64, answered: u64) -> i64 {
     let nearest = clock_ms.clamp(asked, answered.max(asked));
     i64::try_from(i128::from(clock_ms) - i128::from(nearest)).unwrap_or(i64::MAX)
 }
@@ -202,14 +202,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_off_by_what_the_way_does_not_explain() {
-        let offsets = [1_000, 1_700, 2_000, 500, 9_000, u64::MAX].map(|clock| beyond(clock, 1_000, 2_000));
+    fn clock_offset_excludes_the_round_trip() {
+        let offsets = [1_000, 1_700, 2_000, 500, 9_000, u64::MAX].map(|clock| clock_offset_ms(clock, 1_000, 2_000));
         assert_eq!(offsets, [0, 0, 0, -500, 7_000, i64::MAX]);
-        assert_eq!(beyond(7, 9, 8), -2, "this node's own clock was set back meanwhile");
+        assert_eq!(clock_offset_ms(7, 9, 8), -2, "this node's own clock was set back meanwhile");
     }
 
     #[test]
-    fn every_expert_has_its_byte() {
+    fn expert_stats_have_one_byte_per_expert() {
         let uses = BTreeMap::from([(ExpertId::new(1, 2), 7), (ExpertId::new(1, 0), 256)]);
         let tiers = [(0, Tier::Disk), (1, Tier::Disk), (1, Tier::Gpu)];
         let tiers = tiers.map(|(index, tier)| (ExpertId::new(0, index), tier));

@@ -28,7 +28,7 @@ fn text(document: &Value, verbose: bool) -> String {
 }
 
 #[test]
-fn it_begins_with_the_model_its_address_its_context_and_the_next_step() {
+fn status_begins_with_model_address_context_and_next_step() {
     let document = document("qwen", "attic");
     let (brief, verbose) = (text(&document, false), text(&document, true));
     let start = "model     qwen, ready\n\

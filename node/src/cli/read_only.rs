@@ -8,9 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// A temporary folder that is deleted on drop.
-pub struct StandIn(PathBuf);
+pub struct ShadowFolder(PathBuf);
 
-impl StandIn {
+impl ShadowFolder {
     /// Creates the substitute for `data` in the system's temporary folder.
     ///
     /// # Errors
@@ -27,7 +27,7 @@ impl StandIn {
     }
 }
 
-impl Drop for StandIn {
+impl Drop for ShadowFolder {
     fn drop(&mut self) {
         // This deletes the link, not what it points to.
         let _ = fs::remove_dir_all(&self.0);
