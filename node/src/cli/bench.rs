@@ -446,13 +446,13 @@ fn output(mut command: Command, program: &Path) -> Result<String, Failure> {
     let output = command.output().map_err(|error| failed(&fault::cause(program, &error)))?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
-        return Err(failed(&format!("{}; it said: {}", output.status, said.lines().last().unwrap_or_default())));
+        return Err(failed(&format!("{}; stderr: {}", output.status, said.lines().last().unwrap_or_default())));
     }
     String::from_utf8(output.stdout).map_err(|error| failed(&error))
 }
 
 fn not_understood(program: &Path, why: &dyn std::fmt::Display) -> Failure {
-    Failure { message: format!("{}: its output is not understood: {why}", program.display()), code: 1 }
+    Failure { message: format!("{}: cannot parse its output: {why}", program.display()), code: 1 }
 }
 
 fn rates([prefill, decode, concurrent]: &[Vec<f64>; 3]) -> Rates {
@@ -537,7 +537,7 @@ impl Report {
         if let Some(tiers) = &self.tiers {
             writeln!(
                 out,
-                "{} of {} experts in memory: {:.0} % of those needed were there, {} read and {:.1} ms waited a token",
+                "{} of {} experts in memory: hit rate {:.0} %, {} read and {:.1} ms stalled per token",
                 tiers.in_memory,
                 tiers.on_disk,
                 tiers.hit_rate * 100.0,
@@ -548,7 +548,7 @@ impl Report {
         if let Some(device) = &self.device {
             writeln!(
                 out,
-                "{} experts on the device, {} of {}: {:.0} % of those needed were there, {:.1} computed by the host and {} brought up a token",
+                "{} experts on the device, {} of {}: hit rate {:.0} %, {:.1} computed on the CPU and {} uploaded per token",
                 device.device_experts,
                 Size(device.device_bytes),
                 Size(device.device_budget_bytes),

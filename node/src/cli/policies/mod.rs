@@ -121,7 +121,11 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
         policies: rows,
     };
     show(&report, output)?;
-    if finite { Ok(()) } else { Err(Failure { message: "a figure is not a number".to_owned(), code: 1 }) }
+    if finite {
+        Ok(())
+    } else {
+        Err(Failure { message: "a perplexity or KL divergence is not finite".to_owned(), code: 1 })
+    }
 }
 
 fn show(report: &Report, output: Output) -> Result<(), Failure> {
@@ -146,7 +150,7 @@ fn show(report: &Report, output: Output) -> Result<(), Failure> {
     writeln!(std::io::stdout(), "{}", print::table(&header, 1, rows))?;
     writeln!(
         std::io::stdout(),
-        "trunk {}; mixed experts at {} bits a weight; {} tokens predicted; measured on {}",
+        "trunk {}; mixed experts at {} bits per weight; {} tokens predicted; measured on {}",
         report.trunk,
         report.bits,
         report.predicted,
