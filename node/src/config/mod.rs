@@ -422,7 +422,7 @@ mod tests {
             (config.name.as_str(), config.limits.memory_bytes, config.limits.kv_tokens),
             ("flag", 70 << 20, 128)
         );
-        assert_eq!((config.yields, config.limits.kv), (Yields::Never, KvPrecision::F32));
+        assert_eq!((config.priority, config.limits.kv), (Priority::Normal, KvPrecision::F32));
         assert_eq!((config.limits.disk_bytes, config.limits.vram_bytes), (Some(2 << 30), None));
         assert_eq!((config.limits.experts, config.limits.trunk.to_string().as_str()), (Bounds::AUTO, "..q8"));
         assert_eq!((config.api.to_string().as_str(), config.upload_limit), ("127.0.0.1:4680", Some(Rate(2_000_000))));
