@@ -1,0 +1,221 @@
+//! `coel eval`: measures a local model's accuracy against a reference, on text, or on questions.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args};
+use coel_model::kernels::kv::KvPrecision;
+use coel_model::nn::wire_costs::WireSetting;
+use coel_model::tools::eval::{
+    LOGIT_ROWS, RemoteExperts, TextReport, WINDOW_TOKENS, eval_qa, eval_reference, eval_text, eval_text_against,
+};
+use coel_model::tools::generate::LocalModel;
+use coel_model::tools::text_file::{self, Rereadable};
+use coel_model::weights::slices::Precision;
+use serde::Serialize;
+
+use super::{LocalArgs, wire};
+use crate::cli::folders::{model_dir, require_experts};
+use crate::cli::policies::{self, Comparison};
+use crate::cli::{Failure, Output, print};
+use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};
+
+/// `coel eval`: one of the three, or policies compared on texts and, if wanted, questions.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("remote").multiple(true)))]
+pub struct Eval {
+    #[command(flatten)]
+    local: LocalArgs,
+    #[command(flatten)]
+    measure: Measure,
+    /// Tokens per window of --text.
+    #[arg(long, value_name = "N", default_value_t = WINDOW_TOKENS, requires = "text", value_parser = window)]
+    window: usize,
+    /// With --text: also print the KL divergence from this model at exact precision on tuned kernels, without --adapter. It is loaded whole, so not with --memory.
+    #[arg(long, value_name = "MODEL", requires = "text", conflicts_with_all = ["reference", "qa"])]
+    against: Option<PathBuf>,
+    /// Evaluate with remote experts at this wire precision: `exact`, `high`, `balanced`, `bf16`, `int4` to `int8`, or `auto[:KL]` (as on
+    /// the slowest link). With --text, also prints the KL divergence from local experts and the bytes sent per token.
+    #[arg(long, value_name = "QUALITY", visible_alias = "wire")]
+    #[arg(group = "remote", conflicts_with_all = wire::CONFLICTS)]
+    quality: Option<WireSetting>,
+    #[command(flatten)]
+    lossy: wire::LossyArgs,
+    /// With --quality, --fuse or --prune: percent of each layer's experts that stay local.
+    #[arg(long, value_name = "PERCENT", default_value_t = 0, requires = "remote", value_parser = clap::value_parser!(u8).range(..100))]
+    held: u8,
+    /// Compare mixed-precision policies at equal bytes, on --text and optionally --qa. The model must be
+    /// a checkpoint; its trunk is exact unless --trunk says otherwise.
+    #[arg(long, requires = "text", conflicts_with_all = ["adapter", "precision", "against", "reference", "memory", "vram", "recall"])]
+    policies: bool,
+    /// With --policies: mean bits per expert weight, from 4.5 (all at q4) to 8.5 (all at q8).
+    #[arg(long, value_name = "N", default_value_t = 6.0, requires = "policies", value_parser = bits)]
+    bits: f64,
+    /// With --policies: number of seeds for the random policy.
+    #[arg(long, value_name = "N", default_value_t = 3, requires = "policies", value_parser = clap::value_parser!(u32).range(1..))]
+    seeds: u32,
+    /// Also print the recall of expert prediction, per layer and on average: early (before the previous layer's routed experts
+    /// are computed) and, with --memory, late (after those in memory are).
+    #[arg(long)]
+    recall: bool,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+struct Measure {
+    /// Safetensors file with input_ids, logits, greedy and, if it has them, routes, made by another implementation.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["text", "qa"])]
+    reference: Option<PathBuf>,
+    /// Text files of any size, or `-` for stdin; prints the perplexity of all together.
+    #[arg(long, value_name = "FILE", num_args = 1..)]
+    text: Vec<PathBuf>,
+    /// JSON lines with question, answer and, if it has it, reference.
+    #[arg(long, value_name = "FILE")]
+    qa: Option<PathBuf>,
+}
+
+fn window(text: &str) -> Result<usize, String> {
+    text.parse().ok().filter(|tokens| *tokens > 1).ok_or_else(|| "write a number of tokens, at least 2".to_owned())
+}
+
+fn bits(text: &str) -> Result<f64, String> {
+    let bits = text.parse::<f64>().ok().filter(|bits| (4.5..=8.5).contains(bits));
+    bits.ok_or_else(|| "write a number from 4.5 to 8.5".to_owned())
+}
+
+impl Eval {
+    /// Runs the evaluation. The results are printed even if it fails.
+    pub fn run(mut self) -> Result<(), Failure> {
+        let kv = *self.local.kv.get_or_insert(KvPrecision::F32);
+        let texts = &self.measure.text;
+        let check_files = || text_file::check(texts.iter().chain(&self.measure.qa).chain(&self.measure.reference));
+        if self.policies {
+            check_files()?;
+            self.local.fetch()?;
+            // Each policy reads them again.
+            let copies = texts.iter().map(|text| Rereadable::new(text)).collect::<Result<Vec<_>, _>>()?;
+            let texts = &copies.iter().map(|copy| copy.path().to_owned()).collect::<Vec<_>>();
+            let questions = self.measure.qa.as_deref().map(Rereadable::new).transpose()?;
+            let questions = questions.as_ref().map(Rereadable::path);
+            let (window, bits, seeds) = (self.window, self.bits, self.seeds);
+            let compared = Comparison { texts, questions, window, bits, seeds };
+            return policies::run(&self.local, &compared, self.output);
+        }
+        if !texts.is_empty() && self.measure.qa.is_some() {
+            return Err(Failure::usage("name either --text or --qa, or compare policies on both with --policies"));
+        }
+        if self.against.is_some() && (self.local.memory.is_some() || self.local.vram.is_some()) {
+            return Err(Failure::usage(
+                "--against holds a second model, whole and exact, which --memory (COEL_MEMORY) and --vram (COEL_VRAM) do not \
+                 bound; leave one of them out",
+            ));
+        }
+        self.lossy.check(self.window, !texts.is_empty())?;
+        check_files()?;
+        self.local.fetch()?;
+        let remote = self.quality.map(|_| "--quality").or(self.lossy.flag());
+        if let Some(flag) = self.recall.then_some("--recall").or(remote) {
+            require_experts(self.local.dir(), flag)?;
+        }
+        self.against = self.against.as_deref().map(model_dir).transpose()?;
+        let window = Some(self.window).filter(|_| !texts.is_empty() && remote.is_none());
+        let logit_rows = if self.measure.qa.is_some() { 0 } else { LOGIT_ROWS };
+        let model = self.local.open_for_texts(window, logit_rows, self.recall)?;
+        if remote.is_some() {
+            return self.at_quality(&model, self.quality.unwrap_or_default());
+        }
+        // References come from the exact model. At lower precision the results only measure the distance, with no pass
+        // or fail.
+        let lossy = [self.local.precision, self.local.trunk()] != [Precision::Exact; 2] || kv != KvPrecision::F32;
+        if let Some(file) = &self.measure.reference {
+            let report = eval_reference(&model, file)?;
+            let passed = (!lossy).then_some(report.passed);
+            return self.verdict(&model, &report, passed, "the model differs from the reference");
+        }
+        if let Some(file) = &self.measure.qa {
+            let report = eval_qa(&model, file)?;
+            let passed = (!lossy).then_some(report.passed);
+            return self.verdict(&model, &report, passed, "too few answers equal the reference");
+        }
+        let exact = self.against.as_ref().map(|dir| LocalModel::open(dir, self.local.device()?).map_err(Failure::from));
+        let exact = exact.transpose()?;
+        let context = model.engine.config().max_position_embeddings;
+        if self.window > context {
+            return Err(Failure::usage(format!("--window {}: the model's context has {context} tokens", self.window)));
+        }
+        let reports = texts.iter().map(|file| match &exact {
+            Some(exact) => eval_text_against(&model, exact, file, self.window),
+            None => eval_text(&model, file, self.window),
+        });
+        let reports = reports.collect::<Result<Vec<_>, _>>()?;
+        match TextReport::together(&reports) {
+            Some(report) => self.verdict(&model, &report, Some(report.passed), "the perplexity is not a number"),
+            None => Err(Failure::usage("name one of --reference, --text, --qa")),
+        }
+    }
+
+    /// Evaluates the model with remote experts behind a loopback link.
+    fn at_quality(&self, whole: &LocalModel, wire: WireSetting) -> Result<(), Failure> {
+        let (wire, reductions) = self.lossy.resolve(wire, &self.local.model, &whole.text, self.local.threads)?;
+        let (trunk, experts) = (self.local.trunk(), self.local.precision);
+        let home = Loopback::open(&self.local.model, whole, LoopbackOptions { held: self.held, trunk, experts, wire })?;
+        if let Some(file) = &self.measure.qa {
+            home.set_reduction(reductions.first().copied().unwrap_or_default());
+            return self.verdict(&home.model, &eval_qa(&home.model, file)?, None, "");
+        }
+        if !reductions.is_empty() {
+            let mut records = self.lossy.compare(&home, whole, &self.measure.text, self.window, &reductions)?;
+            records.iter_mut().for_each(|record| record["wire"] = wire.to_string().into());
+            let passed = records.iter().all(|record| record["passed"] == true);
+            let report = if records.len() == 1 { records.remove(0) } else { records.into() };
+            return self.verdict(&home.model, &report, Some(passed), "the perplexity is not a number");
+        }
+        let texts = self.measure.text.iter();
+        let reports = texts.map(|file| eval_text_against(&home.model, whole, file, self.window));
+        let reports = reports.collect::<Result<Vec<_>, _>>()?;
+        let report = TextReport::together(&reports).ok_or_else(|| Failure::usage("name one of --text, --qa"))?;
+        let mut fields = serde_json::to_value(&report)?;
+        fields["wire"] = wire.to_string().into();
+        fields["bytes_per_token"] = (home.bytes() / report.predicted.max(1) as u64).into();
+        self.verdict(&home.model, &fields, Some(report.passed), "the perplexity is not a number")
+    }
+
+    /// Prints the results, and fails with `otherwise` if they did not pass. If `passed` is `None`, that field is
+    /// omitted.
+    fn verdict(
+        &self,
+        model: &LocalModel,
+        report: &impl Serialize,
+        passed: Option<bool>,
+        otherwise: &str,
+    ) -> Result<(), Failure> {
+        let mut fields = serde_json::to_value(report)?;
+        self.local.describe_source(model, &mut fields);
+        if let (None, Some(fields)) = (passed, fields.as_object_mut()) {
+            fields.remove("passed");
+        }
+        if let (true, Some(fields)) = (self.recall, fields.as_object_mut()) {
+            let stats = model.engine.offload_stats();
+            let [early, late] = stats.mean_recall();
+            fields.insert("recall_early".into(), early.into());
+            fields.insert("recall_late".into(), late.into());
+            fields.insert("recall_layers".into(), serde_json::to_value(stats.recall)?);
+        }
+        if self.output.json {
+            print::json(&fields)?;
+        } else {
+            let records = fields.as_array().map_or(std::slice::from_ref(&fields), Vec::as_slice);
+            for (index, record) in records.iter().enumerate() {
+                if index > 0 {
+                    writeln!(std::io::stdout())?;
+                }
+                for (name, value) in record.as_object().into_iter().flatten() {
+                    writeln!(std::io::stdout(), "{name} {value}")?;
+                }
+            }
+        }
+        if passed.unwrap_or(true) { Ok(()) } else { Err(Failure { message: otherwise.to_owned(), code: 1 }) }
+    }
+}

@@ -1,0 +1,137 @@
+//! `coel generate`: streams one completion from a local model.
+
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
+
+use clap::Args;
+use coel_model::internal::{Speculation, run_speculating, with_chat_format};
+use coel_model::kernels::is_batch_invariant;
+use coel_model::text::chat::Message;
+use coel_model::text::sampling::SamplingParams;
+use coel_model::text::sequence::{GenerateParams, Sequence};
+use coel_model::tools::text_file;
+
+use super::LocalArgs;
+use crate::cli::console::ReplyText;
+use crate::cli::{Failure, Output, print, stdin, template};
+
+/// `coel generate`.
+#[derive(Debug, Args)]
+pub struct Generate {
+    #[command(flatten)]
+    local: LocalArgs,
+    /// Text to continue. Text that is piped to stdin comes before it.
+    prompt: String,
+    #[arg(long, help = stdin::SHORT_HELP, long_help = stdin::HELP)]
+    stdin: bool,
+    /// Treat the prompt as a user message and apply the chat template.
+    #[arg(long)]
+    chat: bool,
+    /// Use this Jinja chat template instead of the model's. Implies --chat.
+    #[arg(long, value_name = "FILE")]
+    chat_template: Option<PathBuf>,
+    /// Maximum number of tokens to generate [default: to the end of the context].
+    #[arg(long, value_name = "N")]
+    max_tokens: Option<usize>,
+    /// Sampling temperature; 0 is greedy.
+    #[arg(long, default_value_t = 0.0)]
+    temperature: f32,
+    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability.
+    #[arg(long, default_value_t = 1.0)]
+    top_p: f32,
+    /// Keep this many of the likeliest tokens; 0 keeps all.
+    #[arg(long, default_value_t = 0)]
+    top_k: usize,
+    /// Keep tokens at least this likely, relative to the likeliest.
+    #[arg(long, default_value_t = 0.0)]
+    min_p: f32,
+    /// Values above 1 penalize tokens that have appeared before.
+    #[arg(long, default_value_t = 1.0)]
+    repetition_penalty: f32,
+    /// Random seed.
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
+    /// Stop sequence; may be repeated.
+    #[arg(long, value_name = "TEXT")]
+    stop: Vec<String>,
+    /// Speculative decoding: verify several drafted tokens in one pass, with identical output [default: on].
+    #[arg(long, env = "COEL_SPECULATE", value_name = "on|off", hide_possible_values = true)]
+    speculate: Option<bool>,
+    /// A small model with the same vocabulary that drafts tokens. It counts against --vram, or else --memory.
+    #[arg(long, value_name = "MODEL")]
+    draft: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+impl Generate {
+    /// Streams the continuation to stdout.
+    pub fn run(mut self) -> Result<(), Failure> {
+        let params = GenerateParams {
+            max_tokens: self.max_tokens,
+            sampling: SamplingParams {
+                temperature: self.temperature,
+                top_p: self.top_p,
+                top_k: self.top_k,
+                min_p: self.min_p,
+                repetition_penalty: self.repetition_penalty,
+                seed: self.seed,
+                ..SamplingParams::default()
+            },
+            stop: self.stop,
+            logprobs: None,
+            ignore_eos: false,
+        };
+        params.validate().map_err(Failure::usage)?;
+        let prompt = stdin::before_prompt(self.prompt, self.stdin)?;
+        let format = template::read(self.chat_template.as_deref())?;
+        self.local.fetch()?;
+        let (mut model, speculation) = match self.speculate.unwrap_or(true) {
+            true => self.local.open_speculating(self.draft.as_deref())?,
+            false => (self.local.open_with(None, false)?, Speculation::off()),
+        };
+        if let Some(format) = &format {
+            model.text = with_chat_format(&model.text, format)
+                .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
+        }
+        text_file::check_prompt(&model, &prompt).map_err(Failure::new)?;
+        let json = self.output.json;
+        let mut reply = ReplyText::new(std::io::stdout().is_terminal());
+        let mut shown = Ok(());
+        let show = |emitted: &coel_model::text::sequence::Emitted| {
+            if !json && shown.is_ok() {
+                let mut stdout = std::io::stdout();
+                shown = write!(stdout, "{}", reply.push(&emitted.text)).and_then(|()| stdout.flush());
+            }
+        };
+        let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
+        let sequence = |prompt| Sequence::new(prompt, params, context, model.text.tokenizer.clone());
+        let sequence = if self.chat || format.is_some() {
+            sequence(model.text.chat_prompt(&vec![Message::user(&prompt)].into())?)?.starting_text().chat_reply()
+        } else {
+            sequence(model.text.tokenizer.encode(&prompt, true)?)?
+        };
+        let (answer, drafts) = run_speculating(&model, sequence, speculation, show)?;
+        shown?;
+        if json {
+            let mut fields = serde_json::json!({
+                "text": answer.text,
+                "tokens": answer.tokens,
+                "finish_reason": answer.finish.as_str(),
+                "prompt_tokens": answer.usage.prompt_tokens,
+                "completion_tokens": answer.usage.completion_tokens,
+                "drafted_tokens": drafts.drafted,
+                "accepted_tokens": drafts.accepted,
+                "kernel_class": model.engine.class(),
+                "other_classes": answer.other_classes,
+                "batch_invariant": is_batch_invariant(model.engine.class()),
+                "precision": self.local.precision.name(),
+                "trunk": self.local.trunk().name(),
+            });
+            self.local.describe_source(&model, &mut fields);
+            return print::json(&fields);
+        }
+        writeln!(std::io::stdout(), "{}", reply.finish())?;
+        Ok(())
+    }
+}
