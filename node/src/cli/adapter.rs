@@ -9,7 +9,7 @@ use coel_model::weights::{config::ModelSpec, hub_cache};
 use serde_json::json;
 
 use super::console::{note, single_line};
-use super::folders::open_headers;
+use super::model_arg::open_headers;
 use super::{ClientArgs, Failure, Output, ScopedArgs, paths, print, template};
 use crate::config::Size;
 use crate::control::Scope;

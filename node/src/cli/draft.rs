@@ -6,7 +6,7 @@ use coel_api::service::ModelInfo;
 use coel_model::internal::{DraftModel, DraftSetup, Yields, set_cpu_use};
 
 use super::console::note;
-use super::folders::model_dir;
+use super::model_arg::model_dir;
 use super::{Failure, interruptible};
 use crate::base::system::run_blocking;
 use crate::config::{NodeConfig, Settings, Size};

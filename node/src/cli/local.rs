@@ -21,7 +21,7 @@ use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::slices::Precision;
 
 use super::console::note;
-use super::folders::model_dir;
+use super::model_arg::model_dir;
 use super::{Failure, draft};
 use crate::config::Size;
 

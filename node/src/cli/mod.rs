@@ -12,9 +12,10 @@ pub mod console;
 mod detach;
 mod doctor;
 mod draft;
-mod folders;
 mod help;
+mod inspect;
 mod local;
+mod model_arg;
 mod models;
 pub mod paths;
 mod plan;
@@ -34,6 +35,7 @@ mod template;
 mod train;
 mod up;
 mod weights;
+mod write_model;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -291,11 +293,11 @@ enum Model {
     /// Show or set how many nodes hold each part of a model, in memory and on disk.
     Replicas(settings::Replicas),
     /// Show a checkpoint's size at each precision, and how much of it fits a node.
-    Inspect(folders::Inspect),
+    Inspect(inspect::Inspect),
     /// Quantize a checkpoint into Q4 and Q8 slices. Resumes if interrupted, and replaces damaged slices.
-    Slice(folders::Slice),
+    Slice(write_model::Slice),
     /// Create a checkpoint with random weights, for benchmarks.
-    Synth(folders::Synth),
+    Synth(write_model::Synth),
     /// Record which experts the tokens of a text are routed to.
     Trace(local::Trace),
     /// Fit per-layer values for --gate-bias within a KL divergence limit.

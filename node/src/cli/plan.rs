@@ -13,7 +13,7 @@ use coel_store::{Bounds, Precision, Split};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::console::{note, single_line};
-use super::folders::open_headers;
+use super::model_arg::open_headers;
 use super::paths::{self, FileForNode};
 use super::{ClientArgs, Failure, print};
 use crate::base::rung_names::{self, RungNames};

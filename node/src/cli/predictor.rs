@@ -15,8 +15,8 @@ use coel_model::weights::input::target;
 use serde_json::json;
 
 use super::console::{message, note, stdout};
-use super::folders::require_experts;
 use super::local::LocalArgs;
+use super::model_arg::require_experts;
 use super::print::{self, Progress};
 use super::{Failure, Output};
 use crate::config::Size;

@@ -18,7 +18,7 @@ use coel_train::{Dataset, Error, Job, LocalModel, Pipeline, Run, StageError, exa
 pub(super) use self::args::Train;
 use self::display::{Destination, Display};
 use super::console::{note, single_line};
-use super::folders::model_dir;
+use super::model_arg::model_dir;
 use super::print::Progress;
 use super::{Failure, block_on, template};
 use crate::control::training::Mesh;

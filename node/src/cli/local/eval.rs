@@ -15,7 +15,7 @@ use coel_model::weights::slices::Precision;
 use serde::Serialize;
 
 use super::{LocalArgs, wire};
-use crate::cli::folders::{model_dir, require_experts};
+use crate::cli::model_arg::{model_dir, require_experts};
 use crate::cli::policies::{self, Comparison};
 use crate::cli::{Failure, Output, print};
 use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};

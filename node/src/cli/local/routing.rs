@@ -10,7 +10,7 @@ use coel_model::weights::input::target;
 
 use super::LocalArgs;
 use crate::cli::console::stdout;
-use crate::cli::folders::require_experts;
+use crate::cli::model_arg::require_experts;
 use crate::cli::{Failure, Output, print};
 
 /// `coel model trace`.

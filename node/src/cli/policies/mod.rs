@@ -74,7 +74,7 @@ struct Row {
 
 /// Evaluates every policy and prints the results.
 pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Result<(), Failure> {
-    super::folders::require_experts(local.dir(), "--policies")?;
+    super::model_arg::require_experts(local.dir(), "--policies")?;
     let mut progress = Progress::new();
     let folder = ModelFolder::open(local.dir())?;
     if let Some(source_type) = folder.spec().quantization() {

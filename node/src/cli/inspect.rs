@@ -1,80 +1,21 @@
-//! Commands on model directories that run no inference (inspect, slice, synth), and the resolution of model arguments.
+//! `coel model inspect`: prints a model's shape, its size at each precision, and how much of it fits a memory budget.
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
-use coel_cloud::{Location, LocationError};
 use coel_model::budget::footprint::Footprint;
 use coel_model::budget::inventory::{FormBytes, Inventory};
-use coel_model::tools::synth::SynthSpec;
-use coel_model::weights::checkpoint::folder_of;
 use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::input::{path, target};
 use coel_model::weights::internal::table_layer;
 use coel_model::weights::parts::parts;
 use coel_model::weights::slices::Precision;
-use coel_model::weights::slicing::slice_checkpoint;
 use serde::Serialize;
 
-use super::print::{self, Progress};
-use super::{Failure, Output, block_on, console, paths};
+use super::model_arg::open_headers;
+use super::{Failure, Output, block_on, console, print};
 use crate::budget::{Fit, ModelSizes};
-use crate::catalog::cloud::standalone;
 use crate::config::{KV_TOKENS, Size};
-
-/// The remote checkpoint that a model argument names; `None` for a path.
-fn remote(model: &Path) -> Result<Option<Location>, Failure> {
-    let Some(text) = model.to_str().filter(|_| !paths::is_local(model)) else { return Ok(None) };
-    match text.parse::<Location>() {
-        Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
-        Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
-        Err(error) => Err(Failure::usage(error)),
-    }
-}
-
-/// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is downloaded if
-/// necessary.
-pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
-    if let Some(found) = paths::in_ollama(model)? {
-        return Ok(found.file);
-    }
-    let mut dir = folder_of(model).to_owned();
-    let Some(location) = remote(model)? else { return Ok(dir) };
-    if !location.is_on_hub() && location.gguf().is_none() {
-        return Err(Failure::usage(format!(
-            "{location}: give a folder or a Hub name, or the address of a GGUF file; `coel model pull` reads other sources"
-        )));
-    }
-    let mut progress = Progress::new();
-    block_on(async {
-        dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
-        Ok(())
-    })?;
-    if let Some(file) = dir.file_name().filter(|_| (location.gguf().is_none() || location.is_ladder()) && dir.is_file())
-    {
-        console::note(format_args!("Using {}; {}:TAG chooses another quantization.", file.display(), location.name()));
-    }
-    Ok(dir)
-}
-
-/// Opens a model argument for its configuration and sizes. Of a remote checkpoint only the headers are read.
-pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
-    let model = &path::clean(model).map_err(|error| Failure::usage(format!("{}: {error}", model.display())))?;
-    let model = &paths::in_ollama(model)?.map_or_else(|| model.clone(), |found| found.file);
-    Ok(match remote(model)? {
-        Some(location) => ModelFolder::Checkpoint(standalone::headers(&location).await?.headers().clone()),
-        None => ModelFolder::open(model)?,
-    })
-}
-
-/// Refuses a dense model in `dir` for `what`, a command or flag that works on experts.
-pub fn require_experts(dir: &Path, what: &str) -> Result<(), Failure> {
-    match ModelFolder::open(dir)?.config().sparse_layers().next() {
-        Some(_) => Ok(()),
-        None => Err(Failure::usage(format!("{what} needs a model with experts, and {} is dense", dir.display()))),
-    }
-}
 
 /// `coel model inspect`.
 #[derive(Debug, Args)]
@@ -249,61 +190,6 @@ impl Inspection {
         let least = budget.fits.iter().map(|fit| fit.fixed_bytes).min().filter(|least| *least > budget.memory_bytes);
         if let Some(least) = least {
             writeln!(out, "nothing fits: trunk, cache and buffers alone take at least {}", Size(least))?;
-        }
-        Ok(())
-    }
-}
-
-/// `coel model slice`.
-#[derive(Debug, Args)]
-pub struct Slice {
-    /// A checkpoint directory, a GGUF file, or a Hub name (ORG/NAME[:TAG]).
-    #[arg(value_name = "MODEL")]
-    dir: PathBuf,
-    /// The directory to write; must not hold another model. If it has these slices already, corrupt ones are replaced.
-    out: PathBuf,
-}
-
-impl Slice {
-    /// Writes the slices, with progress on stderr.
-    pub fn run(self) -> Result<(), Failure> {
-        target::check_folder(&self.out)?;
-        let dir = model_dir(&self.dir)?;
-        let mut progress = Progress::new();
-        Ok(slice_checkpoint(&dir, &self.out, |done, total| progress.set("slicing, bytes of weights", done, total))?)
-    }
-}
-
-/// `coel model synth`.
-#[derive(Debug, Args)]
-pub struct Synth {
-    /// The shape: `qwen1.5-moe-a2.7b`, or a directory with a config.json.
-    #[arg(long, value_name = "SHAPE")]
-    like: String,
-    /// Number of layers [default: the shape's].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
-    layers: Option<u16>,
-    /// Random seed.
-    #[arg(long, default_value_t = 0)]
-    seed: u64,
-    /// Write slices instead of a checkpoint.
-    #[arg(long)]
-    slices: bool,
-    /// The directory to write; must not be a model yet.
-    out: PathBuf,
-}
-
-impl Synth {
-    /// Writes the model, with progress on stderr.
-    pub fn run(self) -> Result<(), Failure> {
-        target::check_folder(&self.out)?;
-        let like = path::clean(&self.like).map_err(|error| Failure::usage(format!("--like {}: {error}", self.like)))?;
-        let spec = SynthSpec::new(&like.to_string_lossy(), self.layers.map(usize::from), self.seed)?;
-        let mut progress = Progress::new();
-        let show = |done, total| progress.set("making weights, bytes", done, total);
-        match self.slices {
-            true => spec.write_sliced(&self.out, show)?,
-            false => spec.write(&self.out, show)?,
         }
         Ok(())
     }

@@ -1,0 +1,65 @@
+//! Resolves a model argument to a local checkpoint, downloading it or only its headers if necessary.
+
+use std::path::{Path, PathBuf};
+
+use coel_cloud::{Location, LocationError};
+use coel_model::weights::checkpoint::folder_of;
+use coel_model::weights::folder::ModelFolder;
+use coel_model::weights::input::path;
+
+use super::print::Progress;
+use super::{Failure, block_on, console, paths};
+use crate::catalog::cloud::standalone;
+
+/// The remote checkpoint that a model argument names; `None` for a path.
+fn remote(model: &Path) -> Result<Option<Location>, Failure> {
+    let Some(text) = model.to_str().filter(|_| !paths::is_local(model)) else { return Ok(None) };
+    match text.parse::<Location>() {
+        Ok(location) => Ok(Some(location).filter(|location| location.folder().is_none())),
+        Err(LocationError::Unknown(_)) if !text.contains("://") => Ok(None),
+        Err(error) => Err(Failure::usage(error)),
+    }
+}
+
+/// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is downloaded if
+/// necessary.
+pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
+    if let Some(found) = paths::in_ollama(model)? {
+        return Ok(found.file);
+    }
+    let mut dir = folder_of(model).to_owned();
+    let Some(location) = remote(model)? else { return Ok(dir) };
+    if !location.is_on_hub() && location.gguf().is_none() {
+        return Err(Failure::usage(format!(
+            "{location}: give a folder or a Hub name, or the address of a GGUF file; `coel model pull` reads other sources"
+        )));
+    }
+    let mut progress = Progress::new();
+    block_on(async {
+        dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
+        Ok(())
+    })?;
+    if let Some(file) = dir.file_name().filter(|_| (location.gguf().is_none() || location.is_ladder()) && dir.is_file())
+    {
+        console::note(format_args!("Using {}; {}:TAG chooses another quantization.", file.display(), location.name()));
+    }
+    Ok(dir)
+}
+
+/// Opens a model argument for its configuration and sizes. Of a remote checkpoint only the headers are read.
+pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
+    let model = &path::clean(model).map_err(|error| Failure::usage(format!("{}: {error}", model.display())))?;
+    let model = &paths::in_ollama(model)?.map_or_else(|| model.clone(), |found| found.file);
+    Ok(match remote(model)? {
+        Some(location) => ModelFolder::Checkpoint(standalone::headers(&location).await?.headers().clone()),
+        None => ModelFolder::open(model)?,
+    })
+}
+
+/// Refuses a dense model in `dir` for `what`, a command or flag that works on experts.
+pub fn require_experts(dir: &Path, what: &str) -> Result<(), Failure> {
+    match ModelFolder::open(dir)?.config().sparse_layers().next() {
+        Some(_) => Ok(()),
+        None => Err(Failure::usage(format!("{what} needs a model with experts, and {} is dense", dir.display()))),
+    }
+}
