@@ -1,0 +1,145 @@
+//! The node's end of the control socket: accepts connections, reads a request from each, and writes the replies.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use coel_cloud::Environment;
+use coel_os::channel::{self, Stream};
+use coel_store::Split;
+use serde::Deserialize;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+
+use super::protocol::{Reply, Request};
+use crate::import::Until;
+
+/// Maximum length of a request line.
+const REQUEST_BYTES_MAX: u64 = 256 << 10;
+/// Delay after a failed `accept`, for example when the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The node's end of one control connection.
+#[derive(Debug)]
+pub struct Conversation {
+    pub(super) stream: Stream,
+    environment: Option<Environment>,
+    /// The `--split` of `coel plan`.
+    pub(super) split: Option<Split>,
+    /// The model that the request names.
+    pub(super) model: Option<String>,
+    /// The point at which an import or a pull returns.
+    pub(super) until: Until,
+    /// The additional files of a ladder import.
+    pub(super) rungs: Vec<PathBuf>,
+}
+
+impl Conversation {
+    /// Reads the request; `None` if it is malformed or the connection fails.
+    pub async fn request(&mut self) -> Option<Request> {
+        self.read(|line| serde_json::from_str(line)).await
+    }
+
+    /// Reads the request line. If `parse` fails, the client is told why.
+    pub(super) async fn read<T>(&mut self, parse: fn(&str) -> serde_json::Result<T>) -> Option<T> {
+        let mut line = String::new();
+        let read = BufReader::new((&mut self.stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await;
+        #[derive(Deserialize)]
+        struct Named {
+            model: Option<String>,
+            #[serde(default)]
+            serve_first: bool,
+            #[serde(default)]
+            rungs: Vec<PathBuf>,
+        }
+        // A malformed name must not select the default model.
+        match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
+            (Ok(_), Ok((request, Named { model, serve_first, rungs }))) => {
+                (self.model, self.rungs) = (model, rungs);
+                self.until = if serve_first { Until::Servable } else { Until::Complete };
+                #[derive(Deserialize)]
+                struct Variables {
+                    environment: Environment,
+                }
+                self.environment = serde_json::from_str(&line).ok().map(|Variables { environment }| environment);
+                #[derive(Deserialize)]
+                struct Wanted {
+                    split: Split,
+                }
+                self.split = serde_json::from_str(&line).ok().map(|Wanted { split }| split);
+                Some(request)
+            }
+            (_, Err(error)) => {
+                self.say(&Reply::Failed(format!("not a request: {error}"))).await;
+                None
+            }
+            (Err(_), _) => None,
+        }
+    }
+
+    /// The variables that came with the request.
+    pub(super) fn environment(&self) -> Option<&Environment> {
+        self.environment.as_ref()
+    }
+
+    /// Sends one reply line. A disconnected client is not an error.
+    pub async fn say(&mut self, reply: &Reply) {
+        let mut line = serde_json::to_vec(reply).expect("replies are plain data");
+        line.push(b'\n');
+        let _ = self.stream.write_all(&line).await;
+    }
+
+    /// Resolves when the client disconnects.
+    pub async fn closed(&mut self) {
+        let mut rest = [0; 64];
+        while matches!(self.stream.read(&mut rest).await, Ok(1..)) {}
+    }
+}
+
+/// The node's socket; removed when dropped.
+#[derive(Debug)]
+pub struct Listener {
+    listener: channel::Listener,
+    /// Whether the current run of `accept` failures has been logged.
+    has_warned: bool,
+}
+
+impl Listener {
+    /// Listens at `path`, which must fit a socket address (about 100 bytes). An existing socket is replaced: the caller
+    /// holds the data folder's lock, so it is stale.
+    ///
+    /// # Errors
+    /// Operating system errors.
+    pub fn bind(path: &Path) -> std::io::Result<Self> {
+        Ok(Self { listener: channel::Listener::bind(path)?, has_warned: false })
+    }
+
+    /// Accepts the next connection. Failures such as running out of file descriptors are temporary, so they are logged
+    /// once and retried.
+    pub async fn next(&mut self) -> Conversation {
+        loop {
+            match self.listener.accept().await {
+                Ok(stream) => {
+                    self.has_warned = false;
+                    return Conversation {
+                        stream,
+                        environment: None,
+                        split: None,
+                        model: None,
+                        until: Until::Complete,
+                        rungs: Vec::new(),
+                    };
+                }
+                Err(error) => {
+                    if !std::mem::replace(&mut self.has_warned, true) {
+                        tracing::warn!(%error, "the control socket cannot accept a connection; retrying");
+                    }
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}
+
+// The released type has this impl. Its field removes the socket.
+impl Drop for Listener {
+    fn drop(&mut self) {}
+}
