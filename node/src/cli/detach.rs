@@ -47,7 +47,8 @@ pub enum Role {
 }
 
 impl DetachArgs {
-    /// Returns the role of this process. A background process leaves the terminal's session, so that it survives a hangup.
+    /// Returns the role of this process. A background process leaves the terminal's session, so that it survives a
+    /// hangup.
     pub fn take_role(self) -> io::Result<Role> {
         match (self.detach, std::env::var_os(MARKER)) {
             (false, _) => Ok(Role::Foreground),

@@ -21,8 +21,8 @@ fn remote(model: &Path) -> Result<Option<Location>, Failure> {
     }
 }
 
-/// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is downloaded if
-/// necessary.
+/// The directory or GGUF file of a model argument: the path itself, Ollama's file, or a copy in a cache, which is
+/// downloaded if necessary.
 pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
     if let Some(found) = paths::in_ollama(model)? {
         return Ok(found.file);

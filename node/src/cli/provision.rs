@@ -1,6 +1,7 @@
 //! Gets a running node to serve the model that `coel run` or `coel up --model` names.
 //!
-//! Invariants: a model that the mesh has is neither downloaded nor imported again, and the mesh keeps its default model.
+//! Invariants: a model that the mesh has is neither downloaded nor imported again, and the mesh keeps its default
+//! model.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -255,7 +256,8 @@ async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus,
     }
 }
 
-/// Waits until the node serves the scope's model, or its status `is_enough`. A model that the scope names is loaded if it is not.
+/// Waits until the node serves the scope's model, or its status `is_enough`. A model that the scope names is loaded if
+/// it is not.
 async fn wait_until_ready(
     scope: Scope<'_>,
     gives_up: bool,

@@ -1,7 +1,8 @@
 //! Reads text that is piped to a command in addition to its prompt.
 //!
-//! Stdin is often open without being meant for this command: a script reads it in a loop, or ssh or a scheduler holds it
-//! and never writes. Invariants: such input is neither consumed nor awaited for long, and no input is skipped silently.
+//! Stdin is often open without being meant for this command: a script reads it in a loop, or ssh or a scheduler holds
+//! it and never writes. Invariants: such input is neither consumed nor awaited for long, and no input is skipped
+//! silently.
 
 use std::io::{self, BufRead, IsTerminal, Read, Seek};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};

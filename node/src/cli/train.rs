@@ -138,8 +138,8 @@ impl Train {
         self.data.dir.join("training").join(name)
     }
 
-    /// The adapter of `--from`, and the folder in which it was trained if that was on this machine. An adapter of the mesh
-    /// wins over a folder of the same name.
+    /// The adapter of `--from`, and the folder in which it was trained if that was on this machine. An adapter of the
+    /// mesh wins over a folder of the same name.
     fn adapter_to_continue(&self, from: &str, target: &Target) -> Result<(Adapter, PathBuf), Failure> {
         let (name, path) = (from.split_once('@').map_or(from, |(name, _version)| name), clean(from)?);
         let is_name = coel_adapters::check_name(name).is_ok();

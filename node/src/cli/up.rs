@@ -108,7 +108,8 @@ impl Up {
         })
     }
 
-    /// Fails, without touching the data folder, if it should hold a mesh and does not. The exit code lets a service manager retry.
+    /// Fails, without touching the data folder, if it should hold a mesh and does not. The exit code lets a service
+    /// manager retry.
     fn check_mesh(&self) -> Result<(), Failure> {
         let marker = self.mesh_marker.as_ref().filter(|marker| marker.exists());
         if !self.require_mesh && marker.is_none() || runtime::has_mesh(&self.data.dir) {

@@ -61,8 +61,8 @@ pub struct GeneratorHandles {
 }
 
 impl Generator {
-    /// A generator for a node that runs all layers of one model itself. Only [`run`](crate::runtime::run) connects a node to the stages and
-    /// the other models of a mesh.
+    /// A generator for a node that runs all layers of one model itself. Only [`run`](crate::runtime::run) connects a
+    /// node to the stages and the other models of a mesh.
     pub fn new(node: GeneratorHandles) -> Self {
         let requests = Requests::new(RequestHandles {
             view: node.view,

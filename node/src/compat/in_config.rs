@@ -1,4 +1,8 @@
 //! The released configuration structs, which cannot gain fields. Re-exported by [`crate::config`].
+//!
+//! [`NodeArgs`] repeats part of `Flags` on purpose. Its fields and help are frozen, while those of `Flags` change.
+//! Flattening it into `Flags` would also reorder `--help`, and serde cannot combine `flatten` with
+//! `deny_unknown_fields`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

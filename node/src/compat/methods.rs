@@ -25,8 +25,8 @@ impl Quorum {
 }
 
 impl ModelMeta {
-    /// The blobs that every node keeps, whatever experts it hosts: files, and the trunk at this precision. The manifest is not among
-    /// them.
+    /// The blobs that every node keeps, whatever experts it hosts: files, and the trunk at this precision. The manifest
+    /// is not among them.
     pub fn fixed_blobs(&self, trunk: Precision) -> impl Iterator<Item = &BlobEntry> {
         let files = self.manifest.files.iter().map(|file| &file.blob);
         let nesting = Nesting::of(&self.manifest);

@@ -1,4 +1,5 @@
-//! Combines the layers of a node's configuration. Highest first: flags, `COEL_*`, `coel.toml`, remembered settings, defaults.
+//! Combines the layers of a node's configuration. Highest first: flags, `COEL_*`, `coel.toml`, remembered settings,
+//! defaults.
 //!
 //! Invariants: only flags and variables are remembered, so a key deleted from `coel.toml` stays deleted; and a
 //! remembered value is dropped if it conflicts with a higher layer. Nothing is written here.

@@ -1,7 +1,7 @@
 //! The versions of everything that a data folder stores, in its `formats.json`.
 //!
-//! Older formats are read in place, so an upgrade writes only this file, atomically and before anything of a newer format.
-//! Invariant: [`check`] runs before a database is opened, because opening one modifies it.
+//! Older formats are read in place, so an upgrade writes only this file, atomically and before anything of a newer
+//! format. Invariant: [`check`] runs before a database is opened, because opening one modifies it.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

@@ -87,7 +87,8 @@ pub struct InviteInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
-    /// `done` of `total` units of the phase `what`. A [`coel_cloud::Wait`] for the cloud is sent as its message, with 0 of 0.
+    /// `done` of `total` units of the phase `what`. A [`coel_cloud::Wait`] for the cloud is sent as its message, with 0
+    /// of 0.
     Progress { what: String, done: u64, total: u64 },
     /// One step of a `coel weights` task.
     Step(weights::Step),

@@ -36,7 +36,8 @@ struct Cost {
 }
 
 impl Q8Gain {
-    /// `None` if the gain is small or unknown, if some weights are not exact, if the user has chosen a precision, or for a ladder.
+    /// `None` if the gain is small or unknown, if some weights are not exact, if the user has chosen a precision, or
+    /// for a ladder.
     pub fn of(Deployment { view, loaded, model, .. }: &Deployment) -> Option<Self> {
         let (id, facts, round_trips_us) = ((*model)?, view.plan_facts(), view.round_trips_us());
         let (meta, state, status) = (view.model_meta(id)?, view.mesh(), DeploymentStatus::of(view, loaded));

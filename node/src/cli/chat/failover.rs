@@ -1,7 +1,7 @@
 //! Continues a reply on another node when the one that was serving it is lost.
 //!
-//! Invariant: requests, and with them the API key, go only to the local node, to addresses that the user listed, and to those
-//! that the local node reports for its mesh. No other node can add an address.
+//! Invariant: requests, and with them the API key, go only to the local node, to addresses that the user listed, and to
+//! those that the local node reports for its mesh. No other node can add an address.
 
 use std::io;
 use std::time::{Duration, Instant};

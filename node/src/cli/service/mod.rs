@@ -124,7 +124,8 @@ fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) 
     })
 }
 
-/// The flags that go into the unit, which every user of the machine can read. The API key is passed as a variable instead.
+/// The flags that go into the unit, which every user of the machine can read. The API key is passed as a variable
+/// instead.
 fn public_flags(flags: Vec<OsString>) -> Result<Vec<String>, String> {
     let (mut flags, mut public) = (flags.into_iter(), Vec::new());
     while let Some(flag) = flags.next() {
@@ -158,7 +159,8 @@ fn carried(unit: &Unit) -> Vec<String> {
     lines.into_iter().flatten().collect()
 }
 
-/// Writes the unit to `path`, and writes or removes its environment file. Returns the variables that only the previous files had.
+/// Writes the unit to `path`, and writes or removes its environment file. Returns the variables that only the previous
+/// files had.
 fn write_files(manager: &dyn Manager, unit: &Unit, path: &Path) -> io::Result<BTreeSet<String>> {
     let file = &unit.environment_file;
     let before = [path, file].map(|path| std::fs::read_to_string(path).unwrap_or_default()).join("\n");

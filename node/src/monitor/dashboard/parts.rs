@@ -207,8 +207,8 @@ fn layers(
     layers
 }
 
-/// `a`, `b` or `c` for a replica at q4, at q8 or exact in memory, `A`, `B` or `C` on disk, `x`, `y` or `z` on a GPU; `-` for one that is
-/// not loaded yet.
+/// `a`, `b` or `c` for a replica at q4, at q8 or exact in memory, `A`, `B` or `C` on disk, `x`, `y` or `z` on a GPU;
+/// `-` for one that is not loaded yet.
 fn mark(replica: &Replica, tier: impl Fn() -> Tier) -> char {
     let Some(precision) = replica.ready else { return '-' };
     let marks = match tier() {

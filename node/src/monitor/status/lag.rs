@@ -21,7 +21,8 @@ struct Position<'a> {
     lag: Duration,
 }
 
-/// One warning for each lagging member, this node included. Members that are down, diverged, restored or on another release are left out.
+/// One warning for each lagging member, this node included. Members that are down, diverged, restored or on another
+/// release are left out.
 pub(super) fn lagging(view: &MeshView, state: &MeshState) -> Vec<String> {
     let (log, peers) = (view.log(), view.peers());
     let other_releases = view.other_releases();

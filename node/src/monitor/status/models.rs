@@ -1,4 +1,5 @@
-//! The status document of a node with several models: one model's document, with the figures of the whole node and a list of all.
+//! The status document of a node with several models: one model's document, with the figures of the whole node and a
+//! list of all.
 
 use coel_api::service::ModelInfo;
 use coel_model::serve::ledger::Ledger;
