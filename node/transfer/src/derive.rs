@@ -1,9 +1,9 @@
 //! Computes slices on demand from local exact weights, for peers that request a slice this node does not store.
 //!
-//! Every chunk is verified against the manifest before it is sent. One lowest-priority thread does all the work, so
-//! inference goes first, and memory use is independent of the part's size. One pass yields both slices, and a cache
-//! shares them between concurrent readers. Nothing is written to disk, which the exact weights may already fill. Access
-//! control and rate limits are left to the caller.
+//! Every chunk is verified against the manifest before it is sent. Unless this machine's user waits for it, the work
+//! runs at the lowest priority, so inference goes first. Memory use is independent of the part's size. One pass yields
+//! both slices, and a cache shares them between concurrent readers. Nothing is written to disk, which the exact weights
+//! may already fill. Access control and rate limits are left to the caller.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
