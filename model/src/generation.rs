@@ -44,8 +44,9 @@ pub trait Driver {
         false
     }
 
-    /// Appends `tokens` to the session and has `query` answered where the logits are. `None` means what it does for
-    /// [`try_advance`](Self::try_advance). A driver that ever [samples remotely](Self::samples_remotely) must implement this.
+    /// Appends `tokens` to the session and evaluates `query` on the node that has the logits. `None` is as for
+    /// [`try_advance`](Self::try_advance). A driver that ever [samples remotely](Self::samples_remotely) must implement
+    /// this.
     fn sample(&mut self, _tokens: &[u32], _query: &Query) -> impl Future<Output = Result<Option<Choice>, Self::Error>> {
         async { Ok(None) }
     }

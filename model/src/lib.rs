@@ -1,27 +1,28 @@
-//! Tokens, tensors, experts, precision: a Mixture-of-Experts decoder on one machine.
+//! Runs a Mixture-of-Experts decoder on one machine.
 //!
-//! | room | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | [`weights`] (a crate) | what a model is on disk and in memory: configuration, tensors, precision slices |
-//! | [`kernels`] (a crate) | the arithmetic of a layer on the CPU, and the boundary that every device implements |
-//! | `coel-common` (a crate) | memory accounting, routes and wire formats, shared with the planner and re-exported in the modules below |
-//! | [`gpu`] (a crate) | the same arithmetic in CubeCL, for CUDA and Vulkan |
-//! | [`nn`] | the network: trunk, router, and the way of a batch through the layers |
-//! | [`lossy`] | token fusion and pruning: fewer bytes in the expert calls of a prompt |
-//! | [`offload`] | experts that do not fit where they are computed: on the CPU beside a GPU, and on disk |
-//! | [`serve`] | an engine: the compute thread, sessions, batches, and experts for peers |
-//! | [`budget`] | what a model takes, and what fits a memory budget |
-//! | [`text`] | tokenizer, chat template, sampling, and a sequence's text |
-//! | `speculation` | drafters, and the sizes of the windows that verify their drafts |
-//! | [`generation`] | the loop that runs a sequence on an engine, for the local tools and the node |
+//! | [`weights`] (a crate) | configuration, tensors and precision slices, on disk and in memory |
+//! | [`kernels`] (a crate) | CPU kernels, and the trait that every device implements |
+//! | `coel-common` (a crate) | memory accounting, routes and wire formats; shared with the planner, re-exported below |
+//! | [`gpu`] (a crate) | the same kernels in CubeCL, for CUDA and Vulkan |
+//! | [`nn`] | the network: trunk, router and the forward pass of a batch |
+//! | [`lossy`] | token fusion and pruning, which shrink expert calls during prefill |
+//! | [`offload`] | expert offload from the GPU to the CPU, and to disk |
+//! | [`serve`] | the engine: compute thread, sessions, batching and expert calls from peers |
+//! | [`budget`] | a model's memory footprint, and fitting it to a budget |
+//! | [`text`] | tokenizer, chat template, sampling and detokenization |
+//! | `speculation` | drafters, and the sizing of verification windows |
+//! | [`generation`] | the generation loop, shared by the local tools and the node |
 //! | [`gate`] | fits a gate that avoids slow expert hosts, under a KL budget |
-//! | [`system`] | system calls: priority, memory of the machine and of this process |
-//! | [`tools`] | a whole model on one machine: generate, evaluate, measure, survey, synthesise |
+//! | [`system`] | process priority and memory statistics |
+//! | [`tools`] | single-machine tools: generation, evaluation, benchmarks, calibration, synthetic models |
 //!
-//! Arrows: `tools` → `generation` → `speculation` → `serve` → `offload`, `lossy` → `nn` → `gpu` → `kernels` → `weights`; `text` needs `weights` and, for
-//! its queries, the plain types of `nn` and `serve`; `budget` needs `weights` and the size of a batch.
+//! Dependencies: `tools` → `generation` → `speculation` → `serve` → `offload`, `lossy` → `nn` → `gpu` → `kernels` →
+//! `weights`. `text` uses `weights` and, for its queries, the plain types of `nn` and `serve`. `budget` uses `weights`
+//! and the batch size.
 //!
-//! Deliberately absent: networking, async runtimes, and any knowledge that an expert may be elsewhere.
+//! The crate has no networking or async runtime, and does not know where remote experts are placed.
 
 pub use coel_gpu as gpu;
 pub use coel_weights as weights;

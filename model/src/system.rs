@@ -14,12 +14,12 @@ pub(crate) fn with_wait_share<T>(work: impl FnOnce() -> T) -> (T, f64) {
     (result, waited_s / began.elapsed().as_secs_f64().max(1e-9))
 }
 
-/// Memory of this machine, bytes.
+/// Physical memory, in bytes.
 pub fn machine_bytes() -> u64 {
     machine::memory_bytes()
 }
 
-/// Memory this process may take, bytes: the machine's, or less where it runs in a container or service that has a limit.
+/// Memory available to this process, in bytes: the physical memory, or the cgroup limit if that is lower.
 pub fn memory_bytes() -> u64 {
     machine_bytes().min(cgroup::memory_limit().unwrap_or(u64::MAX))
 }
@@ -29,7 +29,7 @@ pub fn cgroup_folders(controller: &str) -> Vec<std::path::PathBuf> {
     cgroup::folders(controller)
 }
 
-/// Memory this process has resident, bytes; 0 where the system does not say.
+/// This process's resident set size in bytes, or 0 if unknown.
 pub fn resident_bytes() -> u64 {
     process::memory(std::process::id()).map_or(0, |memory| memory.resident_bytes)
 }

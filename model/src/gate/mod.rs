@@ -32,13 +32,13 @@ const KEPT_SHARE: f64 = 0.75;
 pub struct Fit {
     /// `None` if no gate within the budget saves any time.
     pub gate: Option<Arc<CostGate>>,
-    /// On the samples, with the gate.
+    /// Measured on the samples with the gate.
     pub effect: Effect,
-    /// The same without a gate.
+    /// Measured on the samples without a gate.
     pub baseline: Effect,
 }
 
-/// Samples with the model's own predictions for them.
+/// Holds the samples and the model's ungated predictions for them.
 pub struct Fitter<P> {
     engine: Engine,
     pause: P,
@@ -123,7 +123,7 @@ impl<P: Pause> Fitter<P> {
     }
 }
 
-/// What each of `gates` does on `samples`. `None` stands for the engine's own routing.
+/// Measures the effect of each gate on `samples`. `None` means ungated routing.
 ///
 /// # Errors
 /// The engine's.

@@ -23,7 +23,7 @@ const CHUNK_ROWS: usize = 32;
 /// A reference keeps this many tokens of each prediction. All others count as one, which lowers the divergence slightly.
 const KEPT_TOKENS: usize = 512;
 
-/// Lets a fit give way to other work.
+/// Lets a fit yield to other work.
 pub trait Pause: Sync {
     /// Awaited before each advance.
     fn wait(&self) -> impl Future<Output = ()> + Send;
@@ -91,11 +91,11 @@ fn log_total(logits: &[f32]) -> f32 {
 struct Sample {
     tokens: Vec<u32>,
     predictions: Vec<Prediction>,
-    /// Of each chunk.
+    /// One entry per chunk.
     routes: Vec<Routes>,
 }
 
-/// What the model does on some samples without a gate.
+/// The model's ungated predictions and routes on the samples.
 pub(super) struct Reference(Vec<Arc<Sample>>);
 
 impl Reference {

@@ -1,29 +1,30 @@
-//! Which sessions have pages of the KV pool, and which wait for some: pure.
+//! Admission control and preemption for the paged KV cache. Pure.
 //!
-//! Owns [`Admission`]: the tokens of every session, and the pages that hold their keys and values. A session takes pages
-//! as it grows, not for all that it might come to. Six rules:
+//! [`Admission`] tracks each session's tokens and KV pages. Pages are allocated as a session grows, not reserved for
+//! its capacity.
 //!
-//! - Who came first enters first, with pages for its tokens and [`HEADROOM_TOKENS`] more. It begins with the cached
-//!   pages that fit.
-//! - Who would compute what an earlier one is computing waits for its pages instead, where they are most of what it needs.
-//! - While an earlier session waits for room, a later one enters only if it gets every page that it can ever need. At most
-//!   [`PASSES_MAX`] pass a session that way.
-//! - Where a session needs a page and none is left, another one is preempted: the youngest that may grow further, or the
-//!   youngest of all. The oldest never is, so it always ends. Sessions that a batch has are left alone.
-//! - Who was preempted waits in its old place. What is not cached any more of its tokens is computed again.
-//! - A page is cached once all its rows, and all rows before them, were computed by a known arrangement of experts.
+//! - Sessions are admitted in FIFO order, with pages for their tokens plus [`HEADROOM_TOKENS`], starting from the
+//!   longest cached prefix.
+//! - A session waits for a prefix that another is prefilling, if that saves at least half of its own prefill.
+//! - A session may overtake one that waits for pages only by reserving its full capacity. A waiting session is
+//!   overtaken at most [`PASSES_MAX`] times.
+//! - When pages run out, the youngest session that can still grow is preempted, or else the youngest of all. The
+//!   oldest is never preempted, so it always finishes. Neither is a session in a batch.
+//! - A preempted session keeps its queue position, and recomputes whatever is no longer cached.
+//! - A page enters the prefix cache once its rows and all earlier ones were computed under a known expert arrangement.
 //!
-//! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. A long request trades its
-//! oldest pages for new ones after every batch. If none is free, it waits or preempts like any session that grows.
+//! Sliding-window layers have smaller pools, in which a session holds its window and one batch of rows. A long request
+//! trades its oldest pages for new ones after every batch. If none is free, it waits or preempts like any session that
+//! grows.
 //!
-//! With recurrent layers, a session also needs slots to enter, and keeps them as long as its pages (`state_pool`).
+//! With recurrent layers, admission also needs state slots, which a session holds as long as its pages (`state_pool`).
 //!
-//! Nothing that cannot be undone happens to the rows of unverified tokens (`drafts`).
+//! Irreversible steps never apply to the rows of unverified tokens (`drafts`).
 //!
 //! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself (`stages`).
 //!
-//! Invariants: a page is written by one session, and not once it is cached; a session keeps its pages while a batch has
-//! it. It knows neither the device nor who asks.
+//! Invariants: a page has one writer, and is read-only once cached; a session keeps its pages while it is in a batch.
+//! The module is independent of the device and of the caller.
 
 use std::{collections::BTreeMap, mem};
 
@@ -43,60 +44,60 @@ mod stages;
 
 pub(crate) use stages::{Held, Role};
 
-/// Tokens that a session gets room for beyond those it has, so that it does not need another page at once.
+/// Extra tokens allocated at admission, so that a session does not need another page immediately.
 pub const HEADROOM_TOKENS: usize = 64;
-/// Later sessions that may pass one that waits for room.
+/// The most sessions that may overtake one that waits for pages.
 pub const PASSES_MAX: usize = 32;
 
-/// What a session asks for.
+/// A request to append tokens to a session.
 #[derive(Debug)]
 pub struct Request {
     pub id: RequestId,
     pub session: SessionId,
-    /// Most tokens the session can come to.
+    /// The session's maximum length, in tokens.
     pub capacity: usize,
-    /// Tokens of the session that stay; those after them are forgotten.
+    /// Length of the prefix to keep. Later tokens are discarded.
     pub past: usize,
-    /// What follows them.
+    /// Tokens to append after `past`.
     pub tokens: Vec<u32>,
-    /// Every row is to be computed, and not only the last one.
+    /// Outputs are needed for every row, not only the last.
     pub every_row: bool,
 }
 
-/// A request that can be computed.
+/// An admitted request, ready to be scheduled.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Start {
     pub request: RequestId,
     pub session: SessionId,
     pub rows: usize,
-    /// Of its tokens, those that need not be computed.
+    /// Tokens of the request that were found in the prefix cache.
     pub cached: usize,
-    /// What computed the pages that were found.
+    /// Kernel classes and precisions that computed the cached pages.
     pub origin: Origin,
 }
 
-/// What changes for the scheduler.
+/// Updates for the scheduler.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     pub start: Vec<Start>,
-    /// Started earlier, and preempted: these wait again.
+    /// Preempted requests, which are queued again.
     pub stop: Vec<RequestId>,
 }
 
-/// The next rows of a session, and where they belong.
+/// A session's next chunk, with its position and page table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rows {
     pub tokens: Vec<u32>,
     pub past: usize,
     pub pages: Vec<u32>,
-    /// Whether they complete the request.
+    /// Whether the chunk completes the request.
     pub last: bool,
 }
 
 #[derive(Debug)]
 struct Pending {
     id: RequestId,
-    /// What the request says, until the session takes it.
+    /// The request's `past` and tokens, until they are applied to the session.
     said: Option<(usize, Vec<u32>)>,
     past: usize,
     terms: Terms,
@@ -104,17 +105,17 @@ struct Pending {
     started: bool,
     /// Started at least once.
     begun: bool,
-    /// It preempted itself for lack of window pages. Shared pages would let it enter again, only to run out at the same row.
+    /// It preempted itself for lack of window pages. Shared pages would readmit it, only to run out at the same row.
     outgrew_shared: bool,
 }
 
-/// What computed the rows after the cached pages.
+/// The arrangement that computed the rows after the cached pages.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Tail {
     #[default]
     Empty,
     Of(u64, Origin),
-    /// Different arrangements, or one that is not known: these rows and all that follow are the session's alone.
+    /// Several arrangements, or an unknown one. These rows and all later ones cannot be cached.
     Mixed,
 }
 
@@ -125,18 +126,18 @@ struct Sequence {
     priority: u64,
     /// The length that its prompt will reach, if that arrives in several requests.
     expected: usize,
-    /// The most of its tokens that it has [found](Found::matching) on cached pages.
+    /// The longest prefix [match](Found::matching) so far, in tokens.
     matching: usize,
-    /// Of the input of the request that it took last.
+    /// Lineage of the latest request's input.
     upstream: Lineage,
     /// See [`Terms::cache_end`].
     cache_end: Option<usize>,
     /// See [`Terms::floor`].
     floor: Option<usize>,
-    /// It has only the cached pages that it was resumed with, and has yet to enter.
+    /// It holds only the cached pages that it was resumed with, and has not been admitted yet.
     only_cached: bool,
     tokens: Vec<u32>,
-    /// Of them, those whose keys and values are on the pages.
+    /// The number of tokens whose keys and values are in the KV cache.
     stored: usize,
     table: Tables,
     /// The [key](Lineage::page_key) of each cached page that it has, or had before it was preempted.
@@ -144,13 +145,13 @@ struct Sequence {
     tail: Tail,
     request: Option<Pending>,
     in_batch: bool,
-    /// Nobody has the session any more; it ends with its batch.
+    /// The session was dropped, and is removed when its batch ends.
     closed: bool,
-    /// Later ones that entered while it waited.
+    /// Sessions that overtook it while it waited.
     passes: usize,
-    /// When it last found too little room, by [`Admission::releases`].
+    /// [`Admission::releases`] at its last attempt to be admitted.
     tried: u64,
-    /// What it lacked then.
+    /// The pool that was exhausted at that attempt.
     shortage: Option<Shortage>,
 }
 
@@ -164,7 +165,7 @@ impl Sequence {
         self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
     }
 
-    /// How many of its tokens its request need not compute.
+    /// The longest prefix that its request may take from the cache.
     fn reusable(&self) -> usize {
         match &self.request {
             Some(request) if request.every_row => request.past,
@@ -201,9 +202,9 @@ pub struct Admission {
     role: Role,
     evicted: Vec<RequestId>,
     sequences: BTreeMap<SessionId, Sequence>,
-    /// Whether [`admit`](Self::admit) may find something new.
+    /// Whether [`admit`](Self::admit) needs to run again.
     changed: bool,
-    /// How often pages, or a place in the queue, have come free.
+    /// Counts releases of pages or queue positions. Admission is retried only after it changes.
     releases: u64,
     preempted: u64,
 }
@@ -230,7 +231,7 @@ impl Admission {
         self.pages.full()
     }
 
-    /// Whether [`admit`](Self::admit) may give somebody pages.
+    /// Whether [`admit`](Self::admit) may be able to start a request.
     pub fn has_changed(&self) -> bool {
         self.changed
     }
@@ -240,12 +241,12 @@ impl Admission {
         self.sequences.values().filter(|sequence| sequence.waits()).count()
     }
 
-    /// How often a session was preempted.
+    /// The total number of preemptions.
     pub fn preempted(&self) -> u64 {
         self.preempted
     }
 
-    /// Takes a request. It replaces an earlier one of its session, which must have ended or been cancelled.
+    /// Queues a request. It replaces the session's previous one, which must have ended or been cancelled.
     pub fn ask(&mut self, request: Request) {
         self.ask_with(request, Terms::LOCAL);
     }
@@ -261,7 +262,7 @@ impl Admission {
         self.changed = true;
     }
 
-    /// The request has failed, or nobody wants it any more.
+    /// Removes a failed or cancelled request.
     pub fn cancel(&mut self, session: SessionId, request: RequestId) {
         let sequence = self.sequences.get_mut(&session);
         if sequence.is_some_and(|sequence| sequence.request.take_if(|pending| pending.id == request).is_some()) {
@@ -269,7 +270,7 @@ impl Admission {
         }
     }
 
-    /// The session will not come again.
+    /// Frees a session, after its current batch if it is in one.
     pub fn close(&mut self, session: SessionId) {
         match self.sequences.get_mut(&session) {
             Some(sequence) if sequence.in_batch => sequence.closed = true,
@@ -278,7 +279,7 @@ impl Admission {
         }
     }
 
-    /// Forgets what is on the pages, and every request. Sessions keep their tokens.
+    /// Clears all pages and requests. Sessions keep their tokens.
     pub fn reset(&mut self) {
         self.pages = self.pages.resized(self.kv_tokens());
         self.sequences.retain(|_, sequence| !sequence.closed);
@@ -303,12 +304,12 @@ impl Admission {
         stop
     }
 
-    /// Tokens that the pool holds.
+    /// Pool capacity in tokens.
     pub(crate) fn kv_tokens(&self) -> usize {
         self.pages().total() * self.pages.page_tokens()
     }
 
-    /// Gives pages to those that wait, where experts are now computed by `arrangement`.
+    /// Allocates pages to waiting requests. `arrangement` returns the id of the current expert arrangement.
     pub fn admit(&mut self, arrangement: impl FnOnce() -> u64) -> Changes {
         let mut changes = Changes::default();
         if !mem::take(&mut self.changed) {
@@ -320,7 +321,7 @@ impl Admission {
         waiting.sort_unstable();
         let mut earlier = Vec::new();
         for (_, id) in waiting {
-            // It is put back below: nothing in between ends a session.
+            // Reinserted below. Nothing in between closes a session.
             let Some(mut sequence) = self.sequences.remove(&id) else { continue };
             self.take_tokens(&mut sequence);
             if !self.can_continue(&mut sequence) {
@@ -369,7 +370,7 @@ impl Admission {
         self.pages.chunk_end(&sequence.table, end, length, sequence.forks()) - sequence.stored
     }
 
-    /// The next `rows` rows of a session, which is in a batch from now on.
+    /// Returns a session's next `rows` rows and marks it as in a batch.
     pub fn take_rows(&mut self, session: SessionId, rows: usize) -> Rows {
         let sequence = self.sequences.get_mut(&session).expect("a session with a request");
         sequence.in_batch = true;
@@ -397,8 +398,10 @@ impl Admission {
         self.sequences.get(&session).is_some_and(Sequence::waits)
     }
 
-    /// The youngest session that holds pages without computing and has to yield them, if a request waits for window pages or state slots
-    /// alone, or with `any_pool` for whichever pool. No session yields to a request of a later priority.
+    /// The youngest idle session that must give up its pages to a blocked request.
+    ///
+    /// Only shortages of window pages or state slots count, unless `any_pool` is set. No session yields to a request
+    /// with a higher `priority` value.
     pub(crate) fn idle_blocker(&self, any_pool: bool) -> Option<SessionId> {
         let counts = |shortage| any_pool || shortage != Shortage::Full;
         let ranked = || self.sequences.iter().map(|(id, sequence)| ((sequence.priority, *id), sequence));
@@ -412,7 +415,7 @@ impl Admission {
         yielding.map(|(rank, _)| rank).max().map(|(_, id)| id)
     }
 
-    /// Takes the pages of an [`idle_blocker`](Self::idle_blocker). Returns its request, if that had begun.
+    /// Preempts an [`idle_blocker`](Self::idle_blocker). Returns its request, if that had begun.
     pub(crate) fn preempt_idle(&mut self, session: SessionId) -> Vec<RequestId> {
         let mut stop = Vec::new();
         if let Some(mut sequence) = self.sequences.remove(&session) {
@@ -422,7 +425,8 @@ impl Admission {
         stop
     }
 
-    /// The session's batch has computed its rows: by this arrangement of experts, if it was the same all the time.
+    /// Records that a batch computed `rows` of the session. `by` is the expert arrangement, if it did not change during
+    /// the batch.
     pub fn computed(&mut self, session: SessionId, rows: usize, by: Option<(u64, Origin)>) {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
         sequence.stored += rows;
@@ -451,7 +455,7 @@ impl Admission {
         self.left_batch(session);
     }
 
-    /// The session's batch has ended, whether it computed anything or not.
+    /// Marks the session's batch as ended, successfully or not.
     pub fn left_batch(&mut self, session: SessionId) {
         let Some(sequence) = self.sequences.get_mut(&session) else { return };
         sequence.in_batch = false;
@@ -469,13 +473,13 @@ impl Admission {
         }
     }
 
-    /// Who waits may find room.
+    /// Makes waiting sessions retry admission.
     fn note_release(&mut self) {
         self.releases += 1;
         self.changed = true;
     }
 
-    /// Has the session take the tokens that its request came with, in place of all behind the request's past.
+    /// Truncates the session to its request's `past` and appends the request's tokens.
     fn take_tokens(&mut self, sequence: &mut Sequence) {
         let Some(request) = &mut sequence.request else { return };
         let Some((past, tokens)) = request.said.take() else { return };
@@ -486,11 +490,12 @@ impl Admission {
         sequence.tokens.extend(tokens);
     }
 
-    /// Forgets all but the first `past` tokens of a session. Fewer may remain stored.
+    /// Truncates a session to `past` tokens. The KV cache may keep fewer.
     fn truncate(&mut self, sequence: &mut Sequence, past: usize) {
         let page_tokens = self.pages.page_tokens();
         if sequence.stored > past {
-            // If a window or recurrent state has moved on, nothing is left. The session enters again, with whatever is cached.
+            // If a window or recurrent state has moved on, nothing is left. The session is readmitted from the prefix
+            // cache.
             sequence.stored = self.pages.roll_back(&mut sequence.table, past);
             self.note_release();
         }
@@ -503,7 +508,8 @@ impl Admission {
         sequence.tokens.truncate(past);
     }
 
-    /// Whether most of what a session lacks is computed for another one at the moment, and will be cached.
+    /// Whether another session is prefilling a cacheable prefix that covers at least half of this one's remaining
+    /// tokens.
     fn is_being_computed(&self, sequence: &Sequence) -> bool {
         let page_tokens = self.pages.page_tokens();
         let reusable = sequence.reusable();
@@ -520,8 +526,8 @@ impl Admission {
         })
     }
 
-    /// Gives a session that has no pages, or only cached ones, those that it needs, if there are enough and it is its turn. What
-    /// computed those that were found.
+    /// Admits a session that has no pages or only cached ones, if pages and queue order allow. Returns the origin of
+    /// its cached pages.
     fn enter(&mut self, sequence: &mut Sequence, arrangement: u64, earlier: &[SessionId]) -> Option<Origin> {
         if mem::replace(&mut sequence.tried, self.releases) == self.releases {
             return None;
@@ -567,7 +573,7 @@ impl Admission {
         Some(origin)
     }
 
-    /// Gives a session that has pages those that it needs besides; whether it has them now.
+    /// Grows an admitted session's page table, preempting if necessary. Returns whether it succeeded.
     fn go_on(&mut self, id: SessionId, sequence: &mut Sequence, stop: &mut Vec<RequestId>) -> bool {
         let needed = pages_for(sequence.tokens.len(), self.pages.page_tokens());
         let settled = sequence.settled();
@@ -586,7 +592,7 @@ impl Admission {
             let others = others().filter(|(other, _)| is_oldest || Some(*other) != oldest);
             let youngest = others.map(|(other, sequence)| (may_grow(sequence), other, sequence.in_batch)).max();
             match youngest {
-                // This one is the youngest that may grow.
+                // This session is itself the victim.
                 _ if !is_oldest && youngest.is_none_or(|(grows, other, _)| (grows, other) < (true, rank)) => {
                     // Other stages may need its rows. Older sessions take its pages when they need them.
                     if self.role != Role::Whole {
@@ -604,7 +610,7 @@ impl Admission {
                     self.preempt(&mut other_sequence, stop);
                     self.sequences.insert(other, other_sequence);
                 }
-                // It is in a batch, and preempted after it.
+                // The victim is in a batch, and is preempted after it.
                 _ => return false,
             }
         }
@@ -612,13 +618,13 @@ impl Admission {
         true
     }
 
-    /// Takes all pages of a session that no batch has. Its request waits from now on.
+    /// Frees all pages of a session that is in no batch, and requeues its request.
     fn preempt(&mut self, sequence: &mut Sequence, stop: &mut Vec<RequestId>) {
         self.pages.cut(&mut sequence.table, 0);
         (sequence.stored, sequence.tail, sequence.only_cached) = (0, Tail::Empty, false);
         self.note_release();
         self.preempted += 1;
-        // One that waited for window pages has lost its results too.
+        // A request that was waiting for window pages loses its partial results too.
         if let Some(request) = sequence.request.as_mut().filter(|request| request.begun) {
             request.started = false;
             stop.push(request.id);

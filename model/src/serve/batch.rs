@@ -1,9 +1,7 @@
-//! A batch in flight: plain state.
+//! The state of a batch in flight, shared by the executor and the batch queue.
 //!
-//! Owns [`InFlightBatch`]: a batch of rows, the requests its chunks belong to, and what its layer waits for; and
-//! [`BatchEntry`], what one request has come to since the batch began. The executor computes on it and the queue of
-//! batches keeps it; it knows neither. The invariant: rows belong to entries in their order, and no output depends on
-//! when it came.
+//! Invariants: the batch's rows are in the order of its entries, and results do not depend on the order in which expert
+//! outputs arrive.
 
 use std::{
     collections::BTreeSet,
@@ -27,14 +25,14 @@ use crate::{
     offload::{disk::ClaimId, meter::LayerRecall, predict::Prediction, trained::Guess},
 };
 
-/// One chunk of a batch: what it has come to since the batch began. Dropped if the batch fails.
+/// One request's chunk of a batch, with its results so far. Dropped if the batch fails.
 pub(super) struct BatchEntry {
     pub(super) chunk: ScheduledChunk,
     pub(super) session: SessionId,
     pub(super) watch: bool,
-    /// Its last so many rows are unverified.
+    /// The number of trailing rows that are unverified drafts.
     pub(super) drafts: usize,
-    /// For each draft, last first, the pairs that were computed elsewhere. Empty if there are none.
+    /// For each draft, last first, the (row, expert) pairs computed remotely. Empty if there are none.
     pub(super) drafts_elsewhere: Vec<u64>,
     /// Some expert was not computed by its usual host.
     pub(super) has_fallback: bool,
@@ -62,7 +60,7 @@ impl BatchEntry {
     }
 }
 
-/// Every (row, expert) pair of a layer, with the entry its row belongs to.
+/// Visits every (row, expert) pair of a layer with its row's entry.
 pub(super) fn each_route(
     entries: &mut [BatchEntry],
     routes: &[Vec<Route>],
@@ -84,7 +82,7 @@ pub(super) fn count_routes(entries: &[BatchEntry], layer: u16, mut routes: &[Vec
     }
 }
 
-/// Shows a layer's routes to those who watch.
+/// Copies a layer's routes into the entries that have `watch` set.
 pub(super) fn show_routes(entries: &mut [BatchEntry], layer: u16, routes: &[Vec<Route>]) {
     let layer = usize::from(layer);
     let mut rows = routes.iter();
@@ -99,23 +97,22 @@ pub(super) fn show_routes(entries: &mut [BatchEntry], layer: u16, routes: &[Vec<
     }
 }
 
-/// A batch on its way through the layers.
 pub(super) struct InFlightBatch {
     pub(super) batch: Batch,
     pub(super) entries: Vec<BatchEntry>,
     pub(super) since: Instant,
-    /// How experts were computed when it began.
+    /// The expert arrangement when the batch began.
     pub(super) arrangement: Arrangement,
-    /// Outputs of the layer that have come, while others have not; `None` before the layer's experts were begun.
+    /// The current layer's partial outputs. `None` until its experts are dispatched.
     pub(super) layer: Option<PendingLayer>,
-    /// Pins experts that are on disk, once one was needed.
+    /// Pins experts read from disk. Created on first use.
     pub(super) claim: Option<ClaimId>,
     pub(super) prediction: Prediction,
-    /// The trained predictor's, for layers that are yet to come.
+    /// The trained predictor's output for later layers.
     pub(super) guesses: Vec<Guess>,
 }
 
-/// A layer some of whose experts were begun.
+/// A layer whose experts are dispatched but not all computed.
 pub(super) struct PendingLayer {
     pub(super) outputs: LayerOutputs,
     /// Experts on disk that are not computed yet.
@@ -123,13 +120,13 @@ pub(super) struct PendingLayer {
     pub(super) remote: Option<RemoteOutputs>,
 }
 
-/// Experts that are computed elsewhere.
+/// A pending call to remote experts.
 pub(super) struct RemoteOutputs {
     pub(super) slots: Vec<u32>,
     /// The rows that were not sent.
     pub(super) reduced: ReducedCall,
     answer: oneshot::Receiver<Result<ExpertOutputs, SourceError>>,
-    /// The answer, once it has come.
+    /// The reply, once it has arrived.
     pub(super) result: Option<Result<ExpertOutputs, SourceError>>,
 }
 
@@ -160,7 +157,7 @@ impl InFlightBatch {
         Self { batch, entries, since, arrangement, layer, claim, prediction, guesses }
     }
 
-    /// Ready when an answer from elsewhere has come.
+    /// Ready when the remote experts have replied.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(PendingLayer { remote: Some(remote), .. }) = &mut self.layer else { return Poll::Pending };
         if remote.result.is_none() {
@@ -171,7 +168,7 @@ impl InFlightBatch {
         Poll::Ready(())
     }
 
-    /// Whether there is something to compute without anything that only the executor knows of.
+    /// Whether the batch can make progress. Ignores disk reads, which only the executor tracks.
     pub(super) fn can_step(&self) -> bool {
         self.layer.as_ref().is_none_or(PendingLayer::has_answer)
     }
@@ -184,14 +181,14 @@ impl InFlightBatch {
         self.entries.iter().map(|entry| entry.chunk).collect()
     }
 
-    /// In the last layer, leaves out the experts that no logits depend on, unless someone watches them.
+    /// Skips the last layer's experts for rows that need no logits, unless their routes are watched.
     pub(super) fn spare_unwanted(&mut self) {
         let Self { batch, entries, .. } = self;
         batch.spare_unwanted(|chunk| !entries[chunk].watch);
     }
 
-    /// How much of the layer's routes had been predicted: for rows that decode, since prompts need most experts anyway,
-    /// or for all rows.
+    /// The predictor's recall for this layer. Unless `all_rows` is set, only decode rows count, since prefill needs
+    /// most experts anyway.
     pub(super) fn take_recall(&mut self, all_rows: bool) -> LayerRecall {
         let prediction = std::mem::take(&mut self.prediction);
         let rows = self.entries.iter().map(|entry| (entry.chunk.rows <= entry.drafts + 1, entry.chunk.rows));
@@ -215,7 +212,7 @@ impl InFlightBatch {
         }
     }
 
-    /// Counts the pairs that were computed elsewhere for the entries they belong to.
+    /// Attributes remotely computed pairs to their entries.
     pub(super) fn note_remote(&mut self, outputs: &ExpertOutputs, slots: &[u32]) {
         let mut ends = Vec::new();
         let (mut slot, mut rows) = (0, self.batch.routes().iter());

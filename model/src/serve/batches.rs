@@ -1,10 +1,11 @@
-//! Requests of sessions, and the batches they are in.
+//! Continuous batching: tracks open requests and steps the batches in flight.
 //!
-//! Owns [`Batches`]: what sessions have asked for, the batches in flight, and what each request has come to so far. One
-//! [`turn`](Batches::turn) computes at most one layer of one batch, so that whoever drives it can serve others in
-//! between. While a batch waits for experts another one may begin. Invariants: a request is answered exactly once, or
-//! nobody waits for it; when a batch of several requests fails, each of them is tried alone, so that only those fail that
-//! must. Which requests have pages is [`Admission`]'s decision, which rows form a batch is the scheduler's.
+//! One [`turn`](Batches::turn) computes at most one layer of one batch, so the worker can serve other jobs in between.
+//! A second batch may start while the first waits for experts. [`Admission`] allocates pages, and the scheduler forms
+//! the batches.
+//!
+//! Invariants: a request gets exactly one reply unless it is cancelled. When a batch of several requests fails, each is
+//! retried alone, so an error reaches only the requests that cause it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -39,32 +40,34 @@ use crate::{
     },
 };
 
-/// Batches in flight at once, where some wait for experts: one computes while another waits. More would only be smaller.
+/// Two batches overlap compute with the wait for experts. More would only make each batch smaller.
 const BATCHES_MAX: usize = 2;
-/// Rows of prompts beside tokens in one batch. A batch that reads most weights anyway takes some rows for little;
-/// this many cost as much again as reading them.
+/// The most prefill rows in a batch with decode rows. Decode is memory-bound, so extra rows are cheap: this many cost
+/// about as much as reading the weights.
 const PROMPT_ROWS_BESIDE: usize = 64;
-/// Rows that prompts leave free where batches overlap.
+/// Rows reserved for decode when batches overlap.
 const DECODE_ROWS_KEPT: usize = 32;
-/// After this long without a batch, an idle session loses its pages to a request that might otherwise wait for ever. Sessions that
-/// fit the full pool together may not fit a window's or the state slots, and one caller may own them all. In a chain of engines, two sessions can each
-/// hold the pages that the other waits for. A session that decodes is back much sooner.
+/// Time without a batch after which an idle session is preempted, to break a deadlock.
+///
+/// Sessions that fit the full pool together may not fit a window pool or the state slots, and one caller may own them
+/// all. In a pipeline, two sessions can each hold pages that the other waits for. A decoding session returns much
+/// sooner than this.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
 
-/// What to do after a turn.
+/// The worker's next action after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// Take another one.
+    /// Take another turn immediately.
     Again,
-    /// Wait for a job or an answer, but not longer than this.
+    /// Wait for a job or an expert reply, until the deadline if there is one.
     Wait(Option<Instant>),
 }
 
-/// A session's request and what it has come to.
+/// A session's request with its partial result.
 struct OpenRequest {
     session: SessionId,
     options: SessionOptions,
-    /// Position of its first token. Earlier ones may have to be computed again.
+    /// Position of its first token. Earlier ones may need recomputing.
     past: usize,
     /// Position after its last token.
     end: usize,
@@ -80,18 +83,18 @@ pub(super) struct Batches {
     admission: Admission,
     scheduler: Scheduler,
     requests: BTreeMap<RequestId, OpenRequest>,
-    /// The one that has waited longest for its turn first.
+    /// Round-robin order: the batch that has waited longest is first.
     in_flight: VecDeque<InFlightBatch>,
     next_id: u64,
-    /// No batch begins; those in flight finish.
+    /// No new batch starts, but those in flight finish.
     paused: bool,
-    /// They wait for the batch of a cancelled request to end.
+    /// A resume waits here while a cancelled request of its session is still in a batch.
     resumes: Vec<(Resume, JobReply<Resumed>)>,
     /// Set unless the engine has the model's last layer.
     saved_rows: Option<SavedRows>,
-    /// Since when nothing has run while an idle session blocked a request.
+    /// Start of the current period in which nothing has run and an idle session blocks a request.
     blocked_since: Option<Instant>,
-    /// Of the sessions that have drafts in recurrent layers.
+    /// For sessions that have drafts in recurrent layers.
     journals: BTreeMap<SessionId, Journal>,
     load: Load,
 }
@@ -124,7 +127,7 @@ impl Batches {
         }
     }
 
-    /// Takes a request.
+    /// Queues a request for admission.
     pub(super) fn ask(&mut self, advance: Advance, reply: JobReply<Option<Verified>>) {
         // Its session may have been dropped, and would never be closed again.
         if reply.is_closed() {
@@ -138,7 +141,7 @@ impl Batches {
         }
         let id = RequestId(self.next_id);
         self.next_id += 1;
-        // It has come back, and may have to wait for pages.
+        // The scheduler must stop waiting for this session, which may now block on pages.
         self.scheduler.gone(session);
         let every_row = matches!(kind, StepKind::Final { want, watch } if watch || want == Want::All);
         let terms = Terms { floor: kind.floor(end), sampled: kind.sampled(tokens.len()), ..terms };
@@ -147,7 +150,7 @@ impl Batches {
             .insert(id, OpenRequest { session, options, past, end, kind, rows, reply, result: Verified::default() });
     }
 
-    /// Takes a request to resume a session. The next turn answers it.
+    /// Queues a request to resume a session. The next turn replies.
     pub(super) fn resume(&mut self, resume: Resume, reply: JobReply<Resumed>) {
         self.resumes.push((resume, reply));
     }
@@ -181,7 +184,7 @@ impl Batches {
         Some(self.admission.stored(session, positions)?.0)
     }
 
-    /// The session was dropped, with `verified` final rows.
+    /// Closes a dropped session whose first `verified` rows are final.
     pub(super) fn gone(&mut self, session: SessionId, verified: usize) {
         self.scheduler.gone(session);
         self.admission.close_verified(session, verified);
@@ -189,7 +192,7 @@ impl Batches {
         self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
     }
 
-    /// Tells who waits, and who has the pages.
+    /// Fills in the queue lengths and page counts.
     pub(super) fn count(&self, activity: &mut Activity) {
         let pages = self.admission.pages();
         activity.waiting_for_pages = self.admission.waiting();
@@ -198,8 +201,8 @@ impl Batches {
         activity.preempted = self.admission.preempted();
     }
 
-    /// Computes a layer, or says that there is nothing to compute. The clock is read again after computing, which can take
-    /// longer than answered sessions are waited for.
+    /// Computes one layer if possible. The clock is read again afterwards, because a layer can take longer than the
+    /// scheduler's batching timeout.
     pub(super) fn turn(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         self.drop_cancelled(executor);
         self.answer_resumes();
@@ -241,13 +244,13 @@ impl Batches {
                 Turn::Again
             }
             Decision::WaitUntil(until) => Turn::Wait(Some(until)),
-            // A session gave its pages back while others were looked at.
+            // Pages were released during admission.
             Decision::Idle if self.admission.has_changed() => Turn::Again,
             Decision::Idle => self.unblock(clock()),
         }
     }
 
-    /// With nothing to begin: preempts an idle session that has blocked a request for [`IDLE_GRACE`].
+    /// Called when no batch can start. Preempts an idle session that has blocked a request for [`IDLE_GRACE`].
     fn unblock(&mut self, now: Instant) -> Turn {
         let is_chained = !self.state.runs_all_layers();
         let Some(session) = self.admission.idle_blocker(is_chained).filter(|_| self.in_flight.is_empty()) else {
@@ -262,7 +265,7 @@ impl Batches {
         Turn::Again
     }
 
-    /// Ready when experts have come from elsewhere.
+    /// Ready when any batch has a reply from remote experts.
     pub(super) fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut answered = Poll::Pending;
         for batch in &mut self.in_flight {
@@ -283,10 +286,10 @@ impl Batches {
         self.in_flight.iter().any(InFlightBatch::waits_for_disk)
     }
 
-    /// Fails every request, in a batch or not, and forgets all batches and all that is on pages. Sessions go on. The claims of
-    /// batches are the caller's to release.
+    /// Fails every request, and clears all batches and KV pages. Sessions stay open. The caller must release the
+    /// batches' claims.
     pub(super) fn fail_all(&mut self, error: impl Fn() -> EngineError) {
-        // A fresh queue: what the old one counted as in a batch may be in none.
+        // The old scheduler may count requests as in flight that are in no batch.
         self.scheduler = Scheduler::new(self.scheduler.limits());
         self.in_flight.clear();
         self.admission.reset();
@@ -315,10 +318,10 @@ impl Batches {
         }
     }
 
-    /// A request was preempted.
+    /// Unschedules a preempted request.
     fn stop(&mut self, id: RequestId) {
         self.scheduler.cancel(id);
-        // Every row that is asked for is computed again.
+        // All requested rows will be recomputed.
         if let Some(request) = self.requests.get_mut(&id) {
             request.result.ran.advanced.logits.clear();
             request.result.ran.routes.clear();
@@ -326,7 +329,7 @@ impl Batches {
         }
     }
 
-    /// Gives pages to requests that wait for them.
+    /// Runs admission and submits the admitted requests to the scheduler.
     fn admit(&mut self, executor: &Executor) {
         let changes = self.admission.admit(|| executor.state().arrangement().id);
         changes.stop.into_iter().for_each(|id| self.stop(id));
@@ -352,7 +355,7 @@ impl Batches {
         }
     }
 
-    /// Forgets requests that nobody waits for, and batches that consist of such.
+    /// Drops cancelled requests, and batches that have no other requests.
     fn drop_cancelled(&mut self, executor: &mut Executor) {
         let (scheduler, admission) = (&mut self.scheduler, &mut self.admission);
         self.requests.retain(|id, request| {
@@ -466,7 +469,7 @@ impl Batches {
                 let _ = reply.send(Ok(result));
             }
         }
-        // A request that found no window pages for its next rows starts again when it has them.
+        // A request without window pages for its next rows is resubmitted once it has them.
         for (chunk, _) in chunks.iter().zip(sessions).filter(|(_, session)| self.admission.waits(*session)) {
             self.scheduler.cancel(chunk.request);
         }
@@ -509,7 +512,7 @@ impl OpenRequest {
         }
     }
 
-    /// Whoever asked may have gone.
+    /// The receiver may have been dropped.
     fn fail(self, error: EngineError) {
         let _ = self.reply.send(Err(error));
     }

@@ -1,4 +1,4 @@
-//! Waiting for a future on a thread of one's own, without any runtime.
+//! Blocks the current thread on a future, without an async runtime.
 
 use std::{
     pin::pin,
@@ -16,13 +16,13 @@ impl Wake for Unpark {
     }
 }
 
-/// Runs a future to its end on this thread. For sync callers of an engine; not inside an async task.
+/// Runs a future to completion on this thread. For synchronous callers; do not call it in an async task.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     block_until(future, None, None).expect("there is no deadline")
 }
 
-/// Runs a future on this thread until it ends or `deadline` has come. Before `poll_until`, the thread yields instead of
-/// sleeping.
+/// Runs a future on this thread until it completes or `deadline` passes. Before `poll_until`, the thread yields instead
+/// of parking.
 pub(crate) fn block_until<F: Future>(
     future: F,
     deadline: Option<Instant>,

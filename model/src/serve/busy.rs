@@ -1,11 +1,11 @@
-//! Whether the compute thread has worked lately.
+//! Tracks whether the compute thread was recently active.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
-/// How long an engine counts as busy after a computation. It spans sampling, and a round trip to another stage or host.
+/// An engine stays busy this long after a computation, to span sampling and a round trip to another stage or host.
 const LINGER: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]

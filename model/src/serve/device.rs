@@ -1,7 +1,7 @@
-//! Which device computes, whether it works, and how much memory it has.
+//! Device selection, self-checks and memory queries.
 //!
-//! [`select`] turns the [`Device`] that was asked for into one that works, and [`open_with`] starts its kernels. A machine without
-//! a GPU starts quietly on its CPU.
+//! [`select`] resolves the requested [`Device`] to a working one, and [`open_with`] starts its kernels. A machine
+//! without a GPU uses its CPU without a warning.
 
 pub use coel_gpu::hardware::DeviceMemory;
 use coel_gpu::pools::Pools;
@@ -31,7 +31,7 @@ impl Device {
 /// The tuned kernels of a [resolved](Device::resolve) device; see [`open_with`].
 ///
 /// # Errors
-/// In words, where the device does not open.
+/// A message, if the device cannot be opened.
 pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, String> {
     open_with(device, ExecutorKind::Tuned, threads)
 }

@@ -1,10 +1,10 @@
-//! The names of devices, as users write them.
+//! Parses and prints device names.
 
 use std::{fmt, str::FromStr};
 
 use coel_gpu::{internal::WGPU_API, reclaim::Gpu};
 
-/// The device asked for.
+/// A compute device, as requested by the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Device {
     /// The first GPU that works and is faster than the CPU, CUDA before Vulkan; or else the CPU.
@@ -16,8 +16,8 @@ pub enum Device {
     /// The Vulkan device of this number, as the drivers list them. A software one only if it is asked for.
     /// On macOS this is a Metal device, written `metal:N`.
     Vulkan(usize),
-    /// A stand-in for a machine that reads so many megabytes and does so many million operations in a second. Its answers mean
-    /// nothing. For measurements of a mesh; people are not told of it.
+    /// A mock device with the given memory bandwidth (MB/s) and compute rate (MFLOP/s), for benchmarking a mesh. Its
+    /// outputs are meaningless, and the user manual omits it.
     Emulated {
         mb_s: u32,
         mflop_s: u32,

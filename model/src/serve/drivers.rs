@@ -1,4 +1,4 @@
-//! Asks this machine's drivers about their GPUs, and opens devices. Every wait for an answer is bounded.
+//! Queries the GPU drivers and opens devices. Every query has a timeout.
 
 use std::{
     sync::{Mutex, OnceLock, PoisonError},
@@ -27,7 +27,7 @@ use super::{
 /// A software renderer can take many minutes for one batch.
 const SOFTWARE_LIMIT: Duration = Duration::from_secs(3600);
 
-/// Answers that were found once. A caller waits while another finds one.
+/// A memoization table. Callers block while another computes an entry.
 pub(super) struct Answers<K, V>(Mutex<Vec<(K, V)>>);
 
 impl<K: PartialEq, V: Clone> Answers<K, V> {
@@ -72,7 +72,7 @@ pub(crate) fn gpus() -> Vec<(Device, GpuInfo)> {
     cuda.chain((0..).map(Device::Vulkan).zip(vulkan_gpus().unwrap_or_default())).collect()
 }
 
-/// What a GPU is, provided that it exists and that kernels can be compiled for it.
+/// Describes a GPU, after checking that it exists and that kernels compile for it.
 pub(crate) fn probe(device: Device) -> Result<GpuInfo, String> {
     static KNOWN: Answers<Device, Result<GpuInfo, String>> = Answers::new();
     KNOWN.get(device, || match device {
@@ -86,7 +86,7 @@ pub(crate) fn probe(device: Device) -> Result<GpuInfo, String> {
     })
 }
 
-/// How long one step of work on a GPU may take. Other devices have no limit.
+/// The timeout for one step of work on a GPU. Other devices have none.
 pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, String> {
     if device.gpu().is_none() {
         return Ok(None);
@@ -94,7 +94,7 @@ pub(crate) fn work_limit(device: Device) -> Result<Option<Duration>, String> {
     limit(if probe(device)?.kind == GpuKind::Software { SOFTWARE_LIMIT } else { WORK_LIMIT }).map(Some)
 }
 
-/// Why an executor cannot use a device, whatever the machine.
+/// Rejects combinations of executor and device that no machine supports.
 pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), String> {
     match (executor, device) {
         (ExecutorKind::Burn, Device::Vulkan(_)) => {
@@ -104,8 +104,8 @@ pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), Str
     }
 }
 
-/// The kernels of `executor` on a [selected](super::device::select) device. On the CPU they use `threads` threads, or one for each core if that
-/// is 0. An emulated device computes nothing, and ignores the executor.
+/// The kernels of `executor` on a [selected](super::device::select) device. On the CPU they use `threads` threads, or
+/// one per core if that is 0. An emulated device computes nothing, and ignores the executor.
 ///
 /// # Errors
 /// Why the device does not open.
@@ -141,7 +141,7 @@ pub(crate) fn retire_this_thread(device: Device) {
 /// The memory of a resolved GPU now, after that of ended engines has been freed. `None` for other devices, and if the driver
 /// does not report it or does not respond.
 pub fn memory(device: Device) -> Option<DeviceMemory> {
-    /// Asking these again would leave another thread behind each time.
+    /// Querying these again would leak a thread each time.
     static UNRESPONSIVE: Mutex<Vec<Device>> = Mutex::new(Vec::new());
     let unresponsive = || UNRESPONSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let gpu = device.gpu().filter(|_| probe(device).is_ok() && !unresponsive().contains(&device))?;

@@ -1,9 +1,9 @@
-//! A device and the thread that owns it, behind a handle.
+//! [`Engine`], the cloneable handle to a device's compute thread.
 //!
-//! Owns [`Engine`], which is cloneable. All tensors belong to one compute thread (`worker`); jobs reach it through a
-//! bounded queue and answers come back through a oneshot, so async callers await and never compute, and sync callers use
-//! [`block_on`](super::block_on::block_on). The invariant: the [`Ledger`] is known before anything is allocated. An
-//! engine knows only its own experts, and perhaps a source of others.
+//! One compute thread (`worker`) owns all tensors. Jobs reach it through a bounded queue and replies return through
+//! oneshot channels, so async callers never compute. Synchronous callers use [`block_on`](super::block_on::block_on).
+//! The [`Ledger`] is known before anything is allocated. An engine knows only its own experts, and reaches others
+//! through an optional [`ExpertSource`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,11 +53,11 @@ use crate::{
     offload::{meter::OffloadStats, trained::PredictorHandle},
 };
 
-/// What came of an expert call.
+/// The result of an expert call.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Summed {
     pub sums: ExpertSums,
-    /// The CPU's kernel class and precisions, where the CPU computed experts that a GPU does not hold.
+    /// The CPU's kernel class and precisions, if it computed experts that the GPU does not hold.
     pub cpu_class: Option<String>,
 }
 
@@ -71,7 +71,7 @@ pub struct Engine {
     footprint: Arc<Footprint>,
     next_session: Arc<AtomicU64>,
     base: Arc<BaseModel>,
-    /// For the sessions that this handle opens.
+    /// Defaults for the sessions that this handle opens.
     sessions: SessionOptions,
 }
 
@@ -134,7 +134,7 @@ impl Engine {
         Self { sessions: options, ..self.clone() }
     }
 
-    /// What this handle opens sessions with.
+    /// The default options of this handle's sessions.
     pub fn session_options(&self) -> &SessionOptions {
         &self.sessions
     }
@@ -144,7 +144,7 @@ impl Engine {
         self.device
     }
 
-    /// The kernel class: engines of one class give equal bits.
+    /// The kernel class. Engines of one class give bit-identical results.
     pub fn class(&self) -> &str {
         &self.class
     }
@@ -166,7 +166,7 @@ impl Engine {
         self.queue.state.layers()
     }
 
-    /// Of the layers that this engine runs.
+    /// The memory footprint of this engine's layers.
     pub fn footprint(&self) -> &Footprint {
         &self.footprint
     }
@@ -176,8 +176,8 @@ impl Engine {
         self.queue.is_closed()
     }
 
-    /// Fails all present and future work with [`EngineError::Stopped`], whoever still holds handles or sessions. Returns once the
-    /// compute thread has dropped its tensors, or has been given up as hung.
+    /// Fails all current and future work with [`EngineError::Stopped`], even if other handles or sessions exist.
+    /// Returns once the compute thread has dropped its tensors or is declared hung.
     pub async fn shut_down(&self) {
         let state = &self.queue.state;
         state.shut_down();
@@ -204,10 +204,10 @@ impl Engine {
         })
     }
 
-    /// The experts that are in the memory of a GPU at the moment.
+    /// The experts currently in GPU memory.
     ///
     /// # Errors
-    /// Why the compute thread has ended.
+    /// Fails if the compute thread has ended.
     pub async fn on_gpu(&self) -> Result<BTreeSet<ExpertId>, EngineError> {
         match self.device {
             Device::Cuda(_) | Device::Vulkan(_) => self.queue.ask(|reply| Job::ListOnDevice { reply }).await,
@@ -222,7 +222,7 @@ impl Engine {
         })
     }
 
-    /// What offloading experts to disk and to the CPU has done, and how well experts were predicted.
+    /// Statistics of disk offload, CPU offload and expert prediction.
     pub fn offload_stats(&self) -> OffloadStats {
         let state = &self.queue.state;
         let (on_disk, budget_bytes) = state.accounts(|accounts| (accounts.on_disk.len(), accounts.disk_cache_bytes));
@@ -236,7 +236,7 @@ impl Engine {
         &self.queue.state.predictor
     }
 
-    /// Bytes accounted for now.
+    /// Current memory accounting.
     pub fn memory(&self) -> Ledger {
         let state = &self.queue.state;
         if state.is_shut_down() && state.has_ended() {
@@ -262,13 +262,13 @@ impl Engine {
         })
     }
 
-    /// What was done so far, and how full the pool is.
+    /// Cumulative counters and KV pool occupancy.
     pub fn activity(&self) -> Activity {
         self.queue.state.activity()
     }
 
-    /// Whether the engine computes, or did so a moment ago. It stays true between the tokens of a reply, so background work can
-    /// yield to serving.
+    /// Whether the engine is computing or did so a moment ago. It stays true between the tokens of a completion, so
+    /// background work can yield to serving.
     pub fn is_busy(&self) -> bool {
         self.queue.state.busy.is_busy(Instant::now())
     }
@@ -291,27 +291,28 @@ impl Engine {
         self.queue.state.routed(|routed| std::mem::replace(routed, empty))
     }
 
-    /// Measures how fast the device computes experts. Takes some tenths of a second; the thread does nothing else meanwhile.
+    /// Benchmarks expert throughput. Blocks the compute thread for a few tenths of a second.
     ///
     /// # Errors
-    /// Why the compute thread has ended.
+    /// Fails if the compute thread has ended.
     pub async fn measure_speed(&self) -> Result<ExpertSpeed, EngineError> {
         let measured = self.queue.ask(|reply| Job::MeasureSpeed { reply }).await?;
         self.queue.state.pace(|pace| pace.set_measured(measured));
         Ok(measured)
     }
 
-    /// Has routers prefer near experts from the next batch on, or none any more.
+    /// Sets or clears the router bias toward nearby experts, starting with the next batch.
     pub fn set_gate_bias(&self, bias: Option<GateBias>) {
         self.queue.state.set_gate_bias(bias);
     }
 
-    /// How fast the device computes experts at work, or as it was measured where it has not done enough to tell. `None` before it was measured.
+    /// Expert throughput observed while serving, or the benchmark's until there is enough data. `None` before the
+    /// benchmark.
     pub fn speed(&self) -> Option<ExpertSpeed> {
         self.queue.state.pace(|pace| pace.speed(Instant::now()))
     }
 
-    /// How many times as fast the device prefills with Q4 and with Q8 weights as with exact ones; 1 before it was measured.
+    /// Prefill speedup of Q4 and Q8 weights over exact ones; 1 before the benchmark.
     pub fn prefill_speedup(&self) -> [f64; 2] {
         self.queue.state.pace(|pace| pace.prefill_speedup)
     }
@@ -324,7 +325,7 @@ impl Engine {
         self.queue.state.pace(|pace| pace.wait_share)
     }
 
-    /// Where to turn for experts that are not held here, from now on. Without a source they are [`EngineError::NotHeld`].
+    /// Sets the source of remote experts. Without one, a missing expert is an [`EngineError::NotHeld`].
     pub fn set_source(&self, source: Arc<dyn ExpertSource>) {
         self.queue.state.set_source(source);
     }
@@ -336,13 +337,14 @@ impl Engine {
         self.load_trunk_tensors(Tensors::merge(parts.collect::<Result<Vec<_>, _>>()?)?).await
     }
 
-    /// Loads the trunk from tensors that lie somewhere already, such as a mapped checkpoint. An engine for a range of layers takes
-    /// exactly their [`range_tensors`](layout::range_tensors).
+    /// Loads the trunk from parsed tensors, such as a mapped checkpoint. An engine for a range of layers takes exactly
+    /// their [`range_tensors`](layout::range_tensors).
     pub async fn load_trunk_tensors(&self, tensors: Tensors) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: false, reply }).await
     }
 
-    /// The same, but the embedding table stays in its files and is read row by row, unless it is the output head too.
+    /// Like [`load_trunk_tensors`](Self::load_trunk_tensors), but reads embedding rows from disk on demand, unless the
+    /// table is tied to the output head.
     pub async fn load_trunk_without_embedding(&self, tensors: Tensors) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: true, reply }).await
     }
@@ -366,13 +368,13 @@ impl Engine {
         self.queue.state.has_mtp()
     }
 
-    /// What an MTP layer takes besides its tensors; `None` if this engine cannot use one.
+    /// Cache bytes of an MTP layer, excluding its weights. `None` if this engine cannot use one.
     #[doc(hidden)]
     pub fn mtp_cache_bytes(&self) -> Option<u64> {
         self.queue.state.mtp_plan().map(|(spec, pool)| pool.mtp_bytes(&spec))
     }
 
-    /// Tokens that the KV pool holds.
+    /// KV pool capacity in tokens.
     pub fn kv_tokens(&self) -> usize {
         self.activity().pages * self.queue.state.options.page_tokens
     }
@@ -390,29 +392,32 @@ impl Engine {
         self.load_expert_tensors(id, tensors).await
     }
 
-    /// Loads expert `id` from tensors that lie somewhere already.
+    /// Loads expert `id` from parsed tensors.
     pub async fn load_expert_tensors(&self, id: ExpertId, tensors: Tensors) -> Result<(), EngineError> {
         self.check_expert(id)?;
         self.queue.ask(|reply| Job::LoadExpert { id, tensors, reply }).await
     }
 
-    /// Holds expert `id` on disk: it comes to memory when it is needed, in turn with others ([`EngineOptions::disk_cache_bytes`]).
-    /// The blobs must be whole files, [mapped sparsely](coel_weights::memory::WeightBytes::map_sparsely); they are not kept mapped.
-    /// One held already, in whichever way, is replaced.
+    /// Registers expert `id` on disk, to be loaded on demand into the cache of [`EngineOptions::disk_cache_bytes`].
+    /// Replaces any copy already held.
+    ///
+    /// The blobs must be whole files, [mapped sparsely](coel_weights::memory::WeightBytes::map_sparsely). They do not
+    /// stay mapped.
     pub async fn load_expert_on_disk(&self, id: ExpertId, blobs: impl Into<PartBlobs>) -> Result<(), EngineError> {
         let tensors = Tensors::parse_part(blobs.into(), &id.to_string())?;
         self.load_expert_tensors_on_disk(id, tensors).await
     }
 
-    /// Holds expert `id` on disk, where its tensors lie in files.
+    /// Registers expert `id` on disk, from file-backed tensors.
     pub async fn load_expert_tensors_on_disk(&self, id: ExpertId, tensors: Tensors) -> Result<(), EngineError> {
         self.check_expert(id)?;
         self.queue.ask(|reply| Job::LoadExpertOnDisk { id, tensors, reply }).await
     }
 
-    /// Gives experts on disk another budget of memory, and waits until they keep within it. More serves at once; of less, what is
-    /// needed at the moment stays until it was computed: the [ledger](Self::memory) counts it until then. The wait ends early
-    /// where yet another budget is set.
+    /// Resizes the memory cache for experts on disk, and waits until it fits.
+    ///
+    /// Growing takes effect at once. When shrinking, pinned experts stay until they are computed, and the
+    /// [ledger](Self::memory) counts them until then. A later call ends the wait early.
     pub async fn set_disk_cache_bytes(&self, bytes: u64) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::SetDiskCacheBytes { bytes, reply }).await
     }
@@ -435,16 +440,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Forgets expert `id`; whether it was held.
+    /// Unloads expert `id`, and returns whether it was held.
     pub async fn drop_expert(&self, id: ExpertId) -> Result<bool, EngineError> {
         self.queue.ask(|reply| Job::DropExpert { id, reply }).await
     }
 
-    /// Opens a session that can come to `capacity_tokens`. It takes pages of the KV pool as it grows, and waits for them where
-    /// there are none.
+    /// Opens a session of up to `capacity_tokens`. It allocates KV pages as it grows, and waits if none are free.
     ///
     /// # Errors
-    /// [`EngineError::TooLong`] if so many tokens can never be had here, and [`EngineError::Call`] unless the engine runs all layers.
+    /// [`EngineError::TooLong`] if the pool or the context is too small, and [`EngineError::Call`] unless the engine
+    /// runs all layers.
     pub fn open_session(&self, capacity_tokens: usize) -> Result<Session, EngineError> {
         self.open_session_with(capacity_tokens, self.sessions.clone())
     }
@@ -495,8 +500,8 @@ impl Engine {
         self.queue.state.set_pipeline_depth(stages);
     }
 
-    /// Runs experts of one layer: for each `(expert, row indices)` one f32 row of `hidden_size` per index, in call
-    /// order. `rows` is `[n, hidden_size]`. Everything is checked.
+    /// Runs experts of one layer on `rows`, `[n, hidden_size]`. Each call is `(expert, row indices)`, and yields one
+    /// output row per index, in call order. All arguments are validated.
     pub async fn run_experts(
         &self,
         layer: u16,
@@ -506,8 +511,8 @@ impl Engine {
         Ok(self.compute_experts(layer, rows, RowFormat::F32, calls).await?.outputs)
     }
 
-    /// Runs the experts of a call, and adds up their outputs for each row, which travelled in `format`. Everything is checked: the call may be a
-    /// peer's.
+    /// Runs the experts of a call and sums their weighted outputs per row. `format` is the wire format that the rows
+    /// arrived in. The call may come from a peer, so it is fully validated.
     pub async fn sum_experts(&self, call: ExpertCall, format: RowFormat) -> Result<Summed, EngineError> {
         self.sum_adapted_experts(call, format, &[]).await
     }
@@ -590,7 +595,7 @@ impl Engine {
             }
             pairs += indices.len();
         }
-        // Each row is routed to so many experts and no more: this bounds the answer's size.
+        // A row has at most top-k experts, which bounds the size of the reply.
         let pairs_max = n * config.num_experts_per_tok;
         if pairs > pairs_max {
             return malformed(format!("{pairs} outputs for {n} rows, at most {pairs_max} are routed"));

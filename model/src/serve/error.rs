@@ -1,4 +1,4 @@
-//! Why an engine refuses or fails a job.
+//! The engine's error type.
 
 use coel_kernels::fault::DeviceFault;
 use coel_weights::{error::LoadError, layout::ExpertId, memory::ReadError};
@@ -14,7 +14,7 @@ use crate::{
 pub enum EngineError {
     #[error(transparent)]
     Device(#[from] DeviceError),
-    /// This job is lost. The compute thread goes on if the device still works.
+    /// The job failed. The compute thread continues if the device still works.
     #[error(transparent)]
     Fault(#[from] DeviceFault),
     #[error(transparent)]
@@ -43,10 +43,10 @@ pub enum EngineError {
     Call(String),
     #[error("the compute thread cannot be started: {0}")]
     Start(String),
-    /// This job is lost. The compute thread goes on, or says later why it could not.
+    /// The job failed. The compute thread continues, or later jobs report why it could not.
     #[error("the compute thread panicked over this request: {0}")]
     Panicked(String),
-    /// The compute thread has ended for good.
+    /// The compute thread has ended permanently.
     #[error("the compute thread has failed: {0}; restart the process")]
     Failed(String),
     #[error("the compute thread has stopped")]

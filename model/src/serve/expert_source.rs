@@ -1,8 +1,8 @@
-//! Where an engine turns for experts it does not hold.
+//! [`ExpertSource`], the engine's interface to experts that it does not hold.
 //!
-//! Owns [`ExpertSource`], which whoever runs several machines implements, and what goes to and fro: a call as plain
-//! values, and one sum per row with a word on who computed it. The invariant: every request is answered once;
-//! one that is dropped counts as failed. The engine knows nothing of hosts, and the source nothing of sessions.
+//! A request carries an expert call. Its reply has one sum per row, and says which hosts computed it. Every request
+//! gets one reply, and a dropped request counts as failed. The engine knows nothing of hosts, and the source nothing of
+//! sessions.
 
 use tokio::sync::oneshot;
 
@@ -11,13 +11,13 @@ use crate::{
     nn::{adapter::RowAdapter, expert_call::ExpertCall, sums::ExpertSums},
 };
 
-/// Computes experts elsewhere.
+/// Computes experts on other nodes.
 pub trait ExpertSource: Send + Sync {
-    /// Takes a request and returns at once: the compute thread calls this. It never has more requests open than an
-    /// engine has batches in flight.
+    /// Submits a request. Runs on the compute thread, so it must not block. At most one request per batch in flight is
+    /// open.
     fn ask(&self, request: ExpertRequest);
 
-    /// How experts are computed elsewhere: while it is the same, the usual host of each computes it with the same kernels at the same
+    /// The arrangement of remote experts. While it is unchanged, each expert's usual host uses the same kernels and
     /// precision. Called for every batch.
     fn arrangement(&self) -> Arrangement;
 
@@ -33,24 +33,24 @@ pub trait ExpertSource: Send + Sync {
     }
 }
 
-/// How experts are computed: two that are equal compute every row alike.
+/// Identifies a placement of experts. Equal arrangements compute identical rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Arrangement {
-    /// By which experts are held at which precision, and by whom.
+    /// A hash of the experts' hosts and precisions.
     pub id: u64,
-    /// Counts changes: what changed and changed back was not the same all the time.
+    /// A change counter, which detects a change that was later reverted.
     pub changes: u64,
 }
 
-/// Expert outputs wanted from elsewhere.
+/// A request to compute remote experts.
 #[derive(Debug)]
 pub struct ExpertRequest {
-    /// Rows of a layer, with none but the experts wanted in their routes; a row may have none.
+    /// A layer's rows, routed only to the requested experts. A row may have no routes.
     pub call: ExpertCall,
     pub reply: ExpertReply,
 }
 
-/// Where the answer goes.
+/// The reply channel of an [`ExpertRequest`].
 #[derive(Debug)]
 pub struct ExpertReply {
     answer: oneshot::Sender<Result<ExpertOutputs, SourceError>>,
@@ -58,32 +58,32 @@ pub struct ExpertReply {
     requests: Vec<usize>,
 }
 
-/// What came of a request.
+/// The result of an [`ExpertRequest`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpertOutputs {
-    /// Of all outputs of the call, a sum for each of its rows.
+    /// The sum of the expert outputs for each row.
     pub sums: ExpertSums,
-    /// Who computed them.
+    /// The slots, grouped by the host that computed them.
     pub shares: Vec<Share>,
 }
 
 /// Slots that were computed by one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// Kernel class and precision, if it was not this machine after all.
+    /// The host's kernel class and precision, or `None` if it was this machine.
     pub elsewhere: Option<String>,
-    /// Whether another one would have been asked, had all been well: then its outputs are no prefix for others.
+    /// The host stood in for the usual one, so its outputs must not enter the prefix cache.
     pub is_fallback: bool,
     pub slots: Vec<u32>,
 }
 
-/// Why experts cannot be had.
+/// A failure to compute remote experts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// Nobody has some of them; the text names them and who should.
+    /// No node holds some of the experts. The message names them and their assigned hosts.
     #[error("{0}")]
     Missing(String),
-    /// Those who have these experts of the layer are away and expected back; the text names them. The same request may succeed later.
+    /// The hosts of these experts are temporarily down, so a retry may succeed. The message names them.
     #[error("{why}")]
     Unavailable { layer: u16, experts: Vec<u16>, why: String },
     #[error("{0}")]
@@ -108,18 +108,18 @@ impl ExpertReply {
         &self.adapters
     }
 
-    /// The call's rows belong to these sessions, one after the other: the number of rows of each.
+    /// The number of consecutive rows of the call that belong to each session.
     pub fn requests(&self) -> &[usize] {
         &self.requests
     }
 
-    /// Ends the request.
+    /// Sends the result.
     pub fn answer(self, result: Result<ExpertOutputs, SourceError>) {
         // The batch may have been cancelled meanwhile.
         let _ = self.answer.send(result);
     }
 
-    /// Resolves when nobody waits for the answer any more.
+    /// Resolves when the request is cancelled.
     pub async fn given_up(&mut self) {
         self.answer.closed().await;
     }

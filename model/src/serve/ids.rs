@@ -1,6 +1,6 @@
 //! The ids of sessions and their requests.
 
-/// A sequence with a cache of its own.
+/// A sequence with its own KV cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 

@@ -1,7 +1,7 @@
-//! What the compute thread can be asked, and what it answers.
+//! The job queue between engine handles and the compute thread.
 //!
-//! Owns [`Job`] and [`JobQueue`], a handle's way to the thread. Every job but [`Job::Wake`] carries its reply. The
-//! invariant: a job is answered once, or its asker is told why it was not. A job's values were checked by its sender.
+//! Every [`Job`] except [`Job::Wake`] carries a reply channel. The sender validates the arguments, and gets either one
+//! reply or an error that says why there was none.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -19,12 +19,11 @@ use super::{
     verify::Verified,
 };
 
-/// Jobs that may wait for the compute thread. Each may hold a chunk of rows, so the number bounds memory too.
+/// Queue capacity. A job may hold a chunk of rows, so this also bounds memory.
 pub(crate) const JOBS_MAX: usize = 16;
 
 pub(crate) type JobReply<T> = oneshot::Sender<Result<T, EngineError>>;
 
-/// What the compute thread can be asked.
 pub(crate) enum Job {
     LoadTrunk {
         tensors: Tensors,
@@ -79,11 +78,11 @@ pub(crate) enum Job {
         count: usize,
         reply: JobReply<Vec<(u32, f32)>>,
     },
-    /// Which experts are in the memory of the device.
+    /// Lists the experts in device memory.
     ListOnDevice {
         reply: JobReply<BTreeSet<ExpertId>>,
     },
-    /// How fast experts are computed.
+    /// Benchmarks expert throughput.
     MeasureSpeed {
         reply: JobReply<ExpertSpeed>,
     },
@@ -91,7 +90,7 @@ pub(crate) enum Job {
         call: RemoteCall,
         reply: JobReply<Computed>,
     },
-    /// Look around: a session was dropped, or something has come.
+    /// Wakes the thread, because a session was dropped or an awaited result has arrived.
     Wake,
 }
 
@@ -102,7 +101,7 @@ pub(crate) enum Reconfiguration {
     UnloadTrunk,
 }
 
-/// A handle's way to the compute thread.
+/// The sending side of the queue.
 #[derive(Clone, Debug)]
 pub(crate) struct JobQueue {
     pub(crate) state: Arc<EngineState>,
@@ -110,13 +109,13 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    /// The queue, and the end that the thread takes jobs from.
+    /// Returns the queue and the compute thread's receiver.
     pub(crate) fn new(state: Arc<EngineState>) -> (Self, mpsc::Receiver<Job>) {
         let (jobs, receiver) = mpsc::channel(JOBS_MAX);
         (Self { state, jobs }, receiver)
     }
 
-    /// Hands a job over and waits for its answer.
+    /// Submits a job and waits for its reply.
     pub(crate) async fn ask<T>(&self, job: impl FnOnce(JobReply<T>) -> Job) -> Result<T, EngineError> {
         let (reply, answer) = oneshot::channel();
         let asked = async {
@@ -134,7 +133,7 @@ impl JobQueue {
         self.ask(|reply| Job::Propose { session, held, token, count, reply }).await.unwrap_or_default()
     }
 
-    /// Has the thread look around. A full queue needs no nudge: the thread looks before every turn.
+    /// Wakes the compute thread. If the queue is full, the thread is about to run anyway.
     pub(crate) fn wake(&self) {
         let _ = self.jobs.try_send(Job::Wake);
     }

@@ -1,4 +1,4 @@
-//! Identifies what computed a sequence's hidden rows, so that later stages can cache what they compute from them.
+//! Hashes the provenance of hidden rows, so that later stages can cache results derived from them.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -24,12 +24,12 @@ impl Lineage {
         Self(hash(causes).max(2))
     }
 
-    /// The same input, computed in a way that `cause` sets apart.
+    /// Derives a distinct lineage for the same input computed under `cause`.
     pub(super) fn under(self, cause: &impl Hash) -> Self {
         if self == Self::UNCACHEABLE { self } else { Self::of(&(self, cause)) }
     }
 
-    /// What pages are cached under if an `arrangement` of experts computes them from rows of this lineage.
+    /// The prefix-cache key of pages that `arrangement` computes from rows of this lineage.
     pub(super) fn page_key(self, arrangement: u64) -> u64 {
         if self == Self::TOKENS { arrangement } else { hash(&(self, arrangement)) }
     }

@@ -1,10 +1,10 @@
-//! Which sessions compete for an engine. An open session may be idle, as a standby is.
+//! Counts an engine's active sessions. An open session may be idle, as a standby is.
 
 use std::collections::BTreeMap;
 
 use super::ids::SessionId;
 
-/// A session counts for this many batches after its request. On a pipeline, it is in one batch of as many as there are stages.
+/// A session stays active for this many batches after its request. In a pipeline of n stages, it is in every nth batch.
 const BATCHES_REMEMBERED: u64 = 8;
 
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// A batch begins while the sessions `asking` have requests.
+    /// Records the start of a batch. `asking` are the sessions with open requests.
     pub(super) fn begin_batch(&mut self, asking: impl Iterator<Item = SessionId>) {
         self.batches += 1;
         self.last_seen.extend(asking.map(|session| (session, self.batches)));

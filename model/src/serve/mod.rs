@@ -1,4 +1,4 @@
-//! An engine: one device, the thread that owns it, and the handles on it.
+//! The serving engine: one device, its compute thread, and the handles to it.
 //!
 //! A module imports only those before it in this table. `tests/it/tidy.rs` has the exact order.
 //!

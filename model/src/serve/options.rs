@@ -1,41 +1,41 @@
-//! How an engine is set up.
+//! Engine configuration.
 
 use coel_common::PAGE_TOKENS;
 use coel_kernels::kv::KvPrecision;
 
 use crate::{nn::batch::CHUNK_ROWS, offload::predict::Predictor};
 
-/// How an engine is set up.
+/// The sizes, budgets and threading of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
     /// Tokens of KV cache all sessions together may reserve; rounded up to whole pages. Sliding-window layers store fewer.
     /// It also sets the [slots](coel_common::slots::StateSlots) of recurrent layers.
     pub kv_tokens: usize,
-    /// How exactly keys and values are stored; as they are computed unless something else is asked for.
+    /// Storage precision of the KV cache. The default is f32, as computed.
     pub kv: KvPrecision,
-    /// Tokens of a page. It changes no result.
+    /// Tokens per KV page. It does not affect results.
     pub page_tokens: usize,
-    /// Most rows of one expert call; a larger one is refused.
+    /// The most rows in one expert call. Larger calls are rejected.
     pub rows_max: usize,
-    /// Threads that compute, where the device is the CPU, or the CPU takes part; 0 means one for each core this process may use.
+    /// Threads for CPU compute and CPU offload; 0 means one per available core.
     pub threads: usize,
-    /// Run the compute thread below the priority of everything that answers in time.
+    /// Runs the compute thread at a lower priority than latency-sensitive work.
     pub low_priority: bool,
-    /// Bytes of a GPU's memory that experts may take; the others stay in host memory, where the CPU computes them unless
-    /// they are worth moving. `None` puts all on the GPU. It means nothing where the device is the CPU.
+    /// GPU memory for experts, in bytes. The rest stay in host memory and run on the CPU, unless promoting them pays
+    /// off. `None` puts all on the GPU. Ignored on the CPU.
     pub device_expert_bytes: Option<u64>,
-    /// Memory that experts on disk take by turns, bytes; at 0 none can be kept on disk. `Engine::set_disk_cache_bytes`
-    /// changes it.
+    /// Size of the memory cache for experts on disk; 0 disables disk offload. `Engine::set_disk_cache_bytes` changes
+    /// it.
     pub disk_cache_bytes: u64,
     /// Threads that read experts from disk.
     pub readers: usize,
-    /// How the experts of the next layer are predicted.
+    /// The method for predicting the next layer's experts.
     pub predictor: Predictor,
-    /// Predict for all rows and count how well, also where nothing is on disk.
+    /// Predicts for all rows and measures recall, even without disk offload.
     pub measure_recall: bool,
 }
 
-/// Reading threads by default. Disks that are at their best with more are given more by whoever knows them.
+/// Default reader threads. Callers can raise this for disks that need a deeper queue.
 const READERS: usize = 2;
 
 impl Default for EngineOptions {

@@ -1,7 +1,7 @@
-//! How fast experts are computed at work.
+//! Estimates expert throughput while serving. Pure: durations are arguments.
 //!
-//! Owns [`Pace`], which corrects what was measured when the device started: other programs, heat and other requests take their share. Pure:
-//! the time that work took is an argument. The invariant: what was done last counts most, and no single call counts much.
+//! [`Pace`] corrects the startup benchmark for other programs, thermal throttling and concurrent requests. It uses
+//! exponential moving averages, so no single call has much weight.
 
 use std::{array, time::Instant};
 
@@ -10,17 +10,17 @@ use coel_weights::slices::Precision;
 
 use super::recent::Recent;
 
-/// Of what was seen before, so much still counts after each call.
+/// Decay factor of the averages, per call.
 const KEPT: f64 = 0.999;
-/// Calls after which there is something to say.
+/// Calls needed before an average replaces the benchmark.
 const CALLS_MIN: u32 = 256;
-/// Rows of an expert from which on arithmetic is the bound, and not memory.
+/// From this many rows per expert, a call is compute-bound instead of memory-bound.
 const PROMPT_ROWS: f64 = 16.0;
 
-/// Experts that were computed in one go.
+/// The experts computed in one call.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Work {
-    /// Experts.
+    /// Their number, in routed-expert widths.
     pub experts: f64,
     /// Their bytes, by precision.
     pub bytes: [f64; 3],
@@ -29,7 +29,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    /// With an expert that is as wide as so many of the others.
+    /// Adds an expert that is `experts` times as wide as a routed one.
     pub(crate) fn with(mut self, experts: f64, precision: Precision, bytes: f64, rows: usize) -> Self {
         self.bytes[precision as usize] += bytes;
         self.rows[precision as usize] += experts * rows as f64;
@@ -37,15 +37,15 @@ impl Work {
     }
 }
 
-/// What was measured at the start, and what work took since.
+/// The startup benchmark and the throughput observed since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
     measured: Option<ExpertSpeed>,
-    /// Bytes that were read, by precision.
+    /// Decode bandwidth in bytes, by precision.
     reading: [Recent; 3],
-    /// Rows of prompts, counted as the rows that exact weights take as long for.
+    /// Prefill rate in rows, normalized to exact weights.
     rows: Recent,
-    /// Of Q4 and Q8 weights over exact ones.
+    /// Speedup of Q4 and Q8 weights over exact ones.
     pub(crate) prefill_speedup: [f64; 2],
     /// The share of the benchmark for which its thread waited for a CPU.
     pub(crate) wait_share: f64,
@@ -59,7 +59,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// The device was measured. The fastest benchmark counts, since a disturbance can only slow one down.
+    /// Records a benchmark and resets the averages. The fastest benchmark wins, since noise can only slow one down.
     pub(crate) fn set_measured(&mut self, measured: ExpertSpeed) {
         let exact = Precision::Exact as usize;
         let measured =
@@ -68,14 +68,14 @@ impl Pace {
         *self = Self { measured: Some(measured), reading, rows, ..*self };
     }
 
-    /// Some work took so long.
+    /// Records that `work` took `seconds`.
     pub(crate) fn note(&mut self, work: Work, seconds: f64, now: Instant) {
         let Some(measured) = self.measured else { return };
         let rows: f64 = work.rows.iter().sum();
         if rows == 0.0 {
-            // Every expert of the layer is elsewhere.
+            // Every expert of the layer is remote.
         } else if rows <= work.experts {
-            // Where precisions come together, each gets the share of the time that it would have had.
+            // Split the time between precisions in proportion to their benchmarked cost.
             let each_s: [f64; 3] = array::from_fn(|precision| work.bytes[precision] / measured.bytes_s[precision]);
             let all_s: f64 = each_s.iter().sum();
             for ((reading, bytes), expected_s) in self.reading.iter_mut().zip(work.bytes).zip(each_s) {
@@ -89,7 +89,7 @@ impl Pace {
         }
     }
 
-    /// How fast experts are computed; `None` before anything was measured.
+    /// The current estimate, or `None` before the first benchmark.
     pub(crate) fn speed(self, now: Instant) -> Option<ExpertSpeed> {
         self.measured.map(|measured| ExpertSpeed {
             bytes_s: array::from_fn(|precision| {

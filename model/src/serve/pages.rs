@@ -1,13 +1,12 @@
-//! Who has which pages of the KV pool, and what is still on those that nobody has.
+//! The KV page allocator and its prefix cache.
 //!
-//! Owns [`Pages`], the accounting of a fixed number of pages of equal size, and [`PageTable`], the pages of one session
-//! in the order of its positions. A page whose positions are all computed can be [cached](Pages::cache): it is never
-//! written again, so every sequence that begins alike may have it. In no table it stays until its room is needed, least
-//! recently used first. This is the prefix cache; it takes no memory besides the pool.
+//! [`Pages`] tracks a fixed number of equal pages, and a [`PageTable`] lists one session's pages in order. A full page
+//! can be [cached](Pages::cache), which makes it read-only and shareable between sequences with the same prefix.
+//! Unreferenced cached pages are evicted in LRU order, so the prefix cache needs no memory beyond the pool. The kernels
+//! define the layout within a page.
 //!
-//! Invariants: a page is free, or cached, or in one table, or cached and in tables; only cached pages are in several.
-//! Pages are found by everything that their contents hang on ([`Contents`]), compared value by value: no collision of
-//! hashes can give a sequence another's past. What lies on a page, and where, is the kernels' business.
+//! Invariants: a page is free, in one table, or cached and in any number of tables. Lookups compare the full key
+//! ([`Contents`]), so a hash collision cannot return another sequence's page.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -16,11 +15,11 @@ use std::{
 
 pub use coel_common::PAGE_TOKENS;
 
-/// While minor pages are more than one in this many unused ones, they are evicted first.
+/// Low-priority (minor) pages are evicted first while they are more than one in this many unused pages.
 const MINOR_SHARE: usize = 3;
 
-/// The pages of one session: the positions `i * page_tokens..` lie on the `i`-th. It cannot be copied, and its pages
-/// come back only by [`Pages::cut`].
+/// One session's pages. Page `i` stores the positions from `i * page_tokens`. A table cannot be cloned, and only
+/// [`Pages::cut`] frees its pages.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PageTable(Vec<u32>);
 
@@ -30,12 +29,12 @@ impl PageTable {
     }
 }
 
-/// What a page's contents hang on.
+/// The prefix-cache key: everything that a page's contents depend on.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Contents {
-    /// The page before it, by the number it was cached under; 0 for the first page of a sequence.
+    /// The cache number of the previous page; 0 for the first page of a sequence.
     after: u64,
-    /// How experts were computed ([`EngineState::arrangement`](super::state::EngineState::arrangement)).
+    /// See [`EngineState::arrangement`](super::state::EngineState::arrangement).
     arrangement: u64,
     tokens: Box<[u32]>,
 }
@@ -48,40 +47,40 @@ impl Contents {
 
 #[derive(Debug)]
 struct Cached<T> {
-    /// Never used twice.
+    /// Unique, and never reused.
     number: u64,
     contents: Arc<Contents>,
     note: T,
-    /// Its place among the unused ones while it is in no table.
+    /// Its key in the LRU list while it is in no table.
     unused: u64,
 }
 
 #[derive(Debug)]
 struct Page<T> {
-    /// Tables it is in.
+    /// Reference count.
     tables: u32,
     cached: Option<Cached<T>>,
 }
 
-/// A pool's pages. With each cached one goes a note.
+/// A pool of pages. Each cached page carries a note of type `T`.
 #[derive(Debug)]
 pub struct Pages<T> {
     page_tokens: usize,
     pages: Vec<Page<T>>,
-    /// Last given back, first taken: what was touched lately is in some cache, and what never was takes no memory.
+    /// LIFO: a recently used page is warm in the hardware caches, and an untouched one takes no physical memory.
     free: Vec<u32>,
-    /// Cached pages in no table, by when they were last in one.
+    /// Cached pages in no table, in LRU order.
     unused: BTreeMap<u64, u32>,
     /// The keys in `unused` of the pages that are unlikely to be needed again.
     minor: BTreeSet<u64>,
     by_contents: HashMap<Arc<Contents>, u32>,
     /// The numbers of all cached pages.
     numbers: HashSet<u64>,
-    /// Counts pages that were cached or given back.
+    /// A logical clock that ticks when a page is cached or released.
     clock: u64,
 }
 
-/// Pages that hold `tokens` tokens.
+/// The number of pages needed for `tokens`.
 pub fn pages_for(tokens: usize, page_tokens: usize) -> usize {
     tokens.div_ceil(page_tokens)
 }
@@ -104,7 +103,7 @@ impl<T> Pages<T> {
         self.pages.len()
     }
 
-    /// Pages in no table: free ones, and cached ones that make room.
+    /// Pages in no table, whether free or evictable.
     pub fn available(&self) -> usize {
         self.free.len() + self.unused.len()
     }
@@ -119,7 +118,7 @@ impl<T> Pages<T> {
         self.unused.len()
     }
 
-    /// Adds pages to a table until it has `wanted`, or changes nothing. Whether it has them.
+    /// Grows a table to `wanted` pages. Returns false and changes nothing if too few are available.
     pub fn grow(&mut self, table: &mut PageTable, wanted: usize) -> bool {
         let missing = wanted.saturating_sub(table.0.len());
         let fits = missing <= self.available();
@@ -131,18 +130,18 @@ impl<T> Pages<T> {
         fits
     }
 
-    /// Takes all but the first `kept` pages back.
+    /// Releases all but the first `kept` pages.
     pub fn cut(&mut self, table: &mut PageTable, kept: usize) {
-        // The last first: a page is of no use without those before it, so it is the first to make room.
+        // In reverse, so that later pages are evicted first: they are useless without the earlier ones.
         table.0.drain(kept.min(table.0.len())..).rev().for_each(|page| self.release(page, false));
     }
 
-    /// Takes the first `count` pages back. `is_minor` tells by its index whether a page should be evicted early.
+    /// Releases the first `count` pages. `is_minor` tells by its index whether a page should be evicted early.
     pub(super) fn cut_front(&mut self, table: &mut PageTable, count: usize, is_minor: impl Fn(usize) -> bool) {
         table.0.drain(..count).enumerate().for_each(|(index, page)| self.release(page, is_minor(index)));
     }
 
-    /// Takes a page out of one table.
+    /// Drops one reference to a page.
     fn release(&mut self, page: u32, is_minor: bool) {
         let state = &mut self.pages[page as usize];
         state.tables -= 1;
@@ -158,8 +157,8 @@ impl<T> Pages<T> {
         }
     }
 
-    /// Caches the `index`-th page of a table, which holds `tokens`, as many as a page has, and all pages before which are
-    /// cached. Where another page has the same contents already, that one takes its place in the table.
+    /// Caches page `index` of a table. `tokens` must fill the page, and all earlier pages must be cached. If an
+    /// identical page is already cached, it replaces this one in the table.
     pub fn cache(&mut self, table: &mut PageTable, index: usize, arrangement: u64, tokens: &[u32], note: T) {
         assert_eq!(tokens.len(), self.page_tokens, "a whole page");
         let after = if index == 0 { 0 } else { self.number(table.0[index - 1]).expect("the page before is cached") };
@@ -193,8 +192,8 @@ impl<T> Pages<T> {
         table.0.get(index).is_some_and(|page| self.number(*page).is_some())
     }
 
-    /// The cached pages of the longest beginning of `tokens`, each with the arrangement that `arrangement` says. `note` sees what
-    /// was noted of each.
+    /// Returns a table of the longest cached prefix of `tokens`. `arrangement` gives the required arrangement by page
+    /// index, and `note` is called with each page's note.
     pub fn find(&mut self, tokens: &[u32], arrangement: impl Fn(usize) -> u64, mut note: impl FnMut(&T)) -> PageTable {
         let (mut table, mut after) = (PageTable::default(), 0);
         for (index, tokens) in tokens.chunks_exact(self.page_tokens).enumerate() {
@@ -209,7 +208,7 @@ impl<T> Pages<T> {
         table
     }
 
-    /// Of a table's `index`-th page, which is cached: a key that no other contents ever have, and the note.
+    /// The unique key and the note of a table's cached page `index`.
     pub(super) fn cached(&self, table: &PageTable, index: usize) -> (u64, &T) {
         let cached = self.pages[table.0[index] as usize].cached.as_ref().expect("the page is cached");
         (cached.number, &cached.note)
@@ -235,7 +234,7 @@ impl<T> Pages<T> {
         self.pages[page as usize].cached.as_ref().map(|cached| cached.number)
     }
 
-    /// Puts a cached page into one table more.
+    /// Adds a reference to a cached page.
     fn hold(&mut self, page: u32) {
         let state = &mut self.pages[page as usize];
         state.tables += 1;
@@ -245,7 +244,7 @@ impl<T> Pages<T> {
         }
     }
 
-    /// Takes the page that has been unused for longest out of the cache, or the oldest minor one.
+    /// Evicts the least recently used page, or the oldest minor one.
     fn evict(&mut self) -> u32 {
         let minor = self.minor.first().filter(|_| self.minor.len() * MINOR_SHARE > self.unused.len());
         let oldest = minor.and_then(|at| self.unused.remove_entry(at)).or_else(|| self.unused.pop_first());

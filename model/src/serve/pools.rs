@@ -19,7 +19,7 @@ use super::{
 };
 use crate::nn::{kv_cache::WindowPages, window::Window};
 
-/// Stands in a page table for the pages that the window has left.
+/// Fills the page table entries that have slid out of the window.
 const PLACEHOLDER: u32 = 0;
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl Tables {
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) tables: Tables,
-    /// What computed it.
+    /// Kernel classes and precisions that computed it.
     pub(super) origin: Origin,
     /// The tokens that the full pool has. The prefix is shorter if another pool lacks them.
     pub(super) matching: usize,
@@ -85,9 +85,9 @@ pub(super) struct Found {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shortage {
     Full,
-    /// The full pool has enough.
+    /// A window pool, while the full pool has enough.
     Window,
-    /// Every session that the slots of recurrent state allow is running.
+    /// All recurrent-state slots are reserved by running sessions.
     Slots,
 }
 
@@ -173,7 +173,7 @@ impl Pools {
         self.windows.iter().all(|pool| pages.min(pool.window.session_pages()) <= pool.pages.available())
     }
 
-    /// Gives back the window pages that no row from `position` on can see, and returns whether there were any.
+    /// Releases the window pages that no row from `position` on attends to, and returns whether there were any.
     pub(super) fn slide(&mut self, tables: &mut Tables, position: usize) -> bool {
         let (mut released, page_tokens) = (false, self.page_tokens());
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
@@ -189,7 +189,7 @@ impl Pools {
         released
     }
 
-    /// Forgets the positions from `limit` on, and as many before as it must. Returns how many are left.
+    /// Truncates to the last reachable position up to `limit`, and returns that position.
     pub(super) fn roll_back(&mut self, tables: &mut Tables, limit: usize) -> usize {
         let Some(position) = self.reachable(tables, limit) else {
             self.cut(tables, 0);
@@ -207,7 +207,7 @@ impl Pools {
     fn reachable(&self, tables: &Tables, limit: usize) -> Option<usize> {
         let state_at = |limit| tables.state.as_ref().map_or(Some(limit), |state| state.reachable(limit));
         let mut position = state_at(limit)?;
-        // A cached page is not written again: its rows are computed anew on another one.
+        // A cached page is read-only, so its rows are recomputed on a new one.
         if self.is_cached(tables, position / self.page_tokens()) {
             position -= position % self.page_tokens();
         }
@@ -216,7 +216,7 @@ impl Pools {
         (has_windows && state_at(position) == Some(position)).then_some(position)
     }
 
-    /// Gives back all pages from the `kept`-th on. Only [`roll_back`](Self::roll_back) keeps any.
+    /// Releases all but the first `kept` pages. Only [`roll_back`](Self::roll_back) keeps any.
     pub(super) fn cut(&mut self, tables: &mut Tables, kept: usize) {
         self.full.cut(&mut tables.full, kept);
         for (pool, table) in self.windows.iter_mut().zip(&mut tables.windows) {
@@ -236,7 +236,7 @@ impl Pools {
         state.map_or(end, |(pool, table)| pool.chunk_end(table, end, length, forks))
     }
 
-    /// A batch is about to compute the session's `rows`.
+    /// Prepares for a batch that computes the session's `rows`.
     pub(super) fn begin(&mut self, tables: &mut Tables, rows: Range<usize>, pass: Pass) {
         if let Pass::Final(forks) = pass {
             let reached = forks.positions(self.page_tokens()).into_iter().filter(|at| rows.contains(at));
@@ -248,7 +248,8 @@ impl Pools {
         }
     }
 
-    /// The session's batch has computed its rows up to `position`, and its pages are [cached](Self::cache) as far as they can be.
+    /// Ends a batch that computed up to `position`. Its full pages must already be [cached](Self::cache) where
+    /// possible.
     pub(super) fn end(&mut self, tables: &mut Tables, position: usize) {
         if tables.state.as_mut().is_some_and(|table| !table.end_tentative(position)) {
             self.commit(tables, position);
@@ -325,7 +326,7 @@ impl Pools {
         Found { tables, origin, matching: keys.len() * page_tokens }
     }
 
-    /// What computed a session's first `count` pages, which are cached.
+    /// The combined origin of a session's first `count` pages, which must be cached.
     pub(super) fn origin(&self, tables: &Tables, count: usize) -> Origin {
         let mut origin = Origin::default();
         (0..count).for_each(|index| origin.add(self.full.cached(&tables.full, index).1));

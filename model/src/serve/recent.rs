@@ -1,15 +1,13 @@
-//! What calls took lately.
+//! An exponential moving average of throughput. Pure: times are arguments.
 //!
-//! Owns [`Recent`], a mean of calls that are alike. Pure: the time that a call took is an argument. The invariant: the latest calls count
-//! most, no single one counts much, and none counts long after the last one: what a device or a link did while it was busy says little of it
-//! later.
+//! The average expires after a long pause, because old samples say little about a device or link.
 
 use std::time::{Duration, Instant};
 
-/// How long calls count where no others follow.
+/// The average expires this long after its last sample.
 const OLD_AFTER: Duration = Duration::from_secs(600);
 
-/// Calls that are alike: an amount of something over the time that it took.
+/// A moving average of the amount and duration of similar calls.
 #[derive(Clone, Copy, Debug)]
 pub struct Recent {
     kept: f64,
@@ -22,12 +20,12 @@ pub struct Recent {
 }
 
 impl Recent {
-    /// Of what was seen before, a share of `kept` still counts after each call. There is something to say after `calls_min`.
+    /// `kept` is the decay factor per call. The average is available after `calls_min` calls.
     pub const fn new(kept: f64, calls_min: u32) -> Self {
         Self { kept, calls_min, calls: 0, weight: 0.0, amount: 0.0, seconds: 0.0, last: None }
     }
 
-    /// A call of this amount took so long.
+    /// Records a call that processed `amount` in `seconds`.
     pub fn note(&mut self, amount: f64, seconds: f64, now: Instant) {
         if self.is_old(now) {
             *self = Self::new(self.kept, self.calls_min);
@@ -39,13 +37,13 @@ impl Recent {
         self.seconds = self.seconds * self.kept + seconds;
     }
 
-    /// The amount and the seconds of one call.
+    /// The mean amount and seconds per call.
     pub fn mean(self, now: Instant) -> Option<(f64, f64)> {
         (self.calls >= self.calls_min && !self.is_old(now))
             .then(|| (self.amount / self.weight, self.seconds / self.weight))
     }
 
-    /// The amount in a second.
+    /// The mean amount per second.
     pub fn per_s(self, now: Instant) -> Option<f64> {
         self.mean(now).filter(|(_, seconds)| *seconds > 0.0).map(|(amount, seconds)| amount / seconds)
     }

@@ -1,8 +1,7 @@
-//! Expert calls of peers.
+//! Tracks peers' expert calls that wait for experts from disk.
 //!
-//! Owns [`RemoteCalls`]: calls whose experts are not all in memory, and what was computed of each so far. The invariant:
-//! every call is answered once, and its outputs are in the call's order, however its experts came. At most
-//! [`PENDING_MAX`] wait; whoever feeds the compute thread then waits too.
+//! Every call gets one reply, with outputs in call order. With [`PENDING_MAX`] calls waiting, the compute thread stops
+//! taking jobs, which applies backpressure.
 
 use super::{
     error::EngineError,
@@ -12,7 +11,7 @@ use super::{
     results::Computed,
 };
 
-/// Calls that may wait at once: as many again as may wait for the compute thread.
+/// The most waiting calls. Equal to the job queue's capacity.
 const PENDING_MAX: usize = JOBS_MAX;
 
 #[derive(Default)]
@@ -23,7 +22,7 @@ impl RemoteCalls {
         self.0.len() >= PENDING_MAX
     }
 
-    /// Answers a call at once if it can, else as soon as its experts have come.
+    /// Starts a call, and replies at once if its experts are in memory.
     pub(super) fn take(&mut self, call: RemoteCall, reply: JobReply<Computed>, executor: &mut Executor) {
         match executor.begin_call(call) {
             Ok(pending) => {
@@ -34,7 +33,7 @@ impl RemoteCalls {
         }
     }
 
-    /// Computes what can be computed by now.
+    /// Advances every waiting call.
     pub(super) fn step_all(&mut self, executor: &mut Executor) {
         let mut index = 0;
         while index < self.0.len() {
@@ -42,8 +41,8 @@ impl RemoteCalls {
         }
     }
 
-    /// Computes what can be computed of one call; whether the call is over, and gone from here. It stays here while it is
-    /// computed, so that it is failed with the others if that panics.
+    /// Advances one call, and returns whether it finished and was removed. It stays in the list while it runs, so that
+    /// a panic fails it with the others.
     fn step(&mut self, index: usize, executor: &mut Executor) -> bool {
         let (pending, reply) = &mut self.0[index];
         let done = match reply.is_closed() {
@@ -59,7 +58,7 @@ impl RemoteCalls {
         true
     }
 
-    /// Fails all calls. Their claims are the caller's to release.
+    /// Fails all calls. The caller must release their claims.
     pub(super) fn fail_all(&mut self, error: impl Fn() -> EngineError) {
         for (_, reply) in std::mem::take(&mut self.0) {
             answer(reply, Err(error()));
@@ -67,7 +66,7 @@ impl RemoteCalls {
     }
 }
 
-/// The asker may have gone; its answer is then dropped.
+/// Sends a reply, ignoring a dropped receiver.
 fn answer(reply: JobReply<Computed>, result: Result<Computed, EngineError>) {
     let _ = reply.send(result);
 }

@@ -1,4 +1,4 @@
-//! What sessions and peers ask of an engine.
+//! The requests that sessions and peers send to an engine.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use crate::{
     nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
 };
 
-/// Which rows of a session's prompt were [fused and pruned](crate::lossy), if any.
+/// Records which rows of a session's prompt were [fused and pruned](crate::lossy), if any.
 #[derive(Clone, Copy, Debug)]
 pub struct PromptTreatment(pub(super) Option<ReducedPrompt>);
 
-/// How a session is computed, for its whole life.
+/// Options that are fixed for a session's lifetime.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct SessionOptions {
@@ -56,7 +56,7 @@ impl SessionOptions {
         self
     }
 
-    /// What keys the pages of a session whose input has the lineage `upstream`. The defaults leave it unchanged.
+    /// Mixes these options into `upstream`, to key the session's pages. The defaults leave it unchanged.
     pub(super) fn lineage(&self, upstream: Lineage) -> Lineage {
         if self.is_uncached {
             return Lineage::UNCACHEABLE;
@@ -67,19 +67,19 @@ impl SessionOptions {
     }
 }
 
-/// What admission needs to know about a request, besides its tokens.
+/// A request's admission parameters, besides its tokens.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
     /// Lower is older. Sessions of equal priority are ordered by their ids.
     pub(crate) priority: u64,
-    /// Of the input, and of the [options](SessionOptions::lineage) that it is computed with.
+    /// Lineage of the input, including the [options](SessionOptions::lineage).
     pub(crate) upstream: Lineage,
     /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning stop there, and would go on in a
     /// longer prompt of the same tokens.
     pub(crate) cache_end: Option<usize>,
     /// See [`Verify::floor`]. The prefix cache, sliding windows and committed recurrent state stay behind it.
     pub(crate) floor: Option<usize>,
-    /// The last so many rows are computed even if they are cached. The last one always is.
+    /// The number of trailing rows to compute even if they are cached. The last row always is.
     pub(crate) sampled: usize,
 }
 
@@ -89,7 +89,7 @@ impl Terms {
         Self { priority: 0, upstream: Lineage::TOKENS, cache_end: None, floor: None, sampled: 0 };
 }
 
-/// Tokens of which a session is to keep or find as many as it can.
+/// A request to restore the longest available prefix of `tokens`.
 pub(crate) struct Resume {
     pub(crate) session: SessionId,
     pub(crate) capacity: usize,
@@ -97,14 +97,14 @@ pub(crate) struct Resume {
     pub(crate) tokens: Vec<u32>,
 }
 
-/// Tokens to be appended to a session.
+/// A request to append tokens to a session.
 pub(crate) struct Advance {
     pub(crate) session: SessionId,
-    /// Most tokens the session can come to.
+    /// The session's maximum length, in tokens.
     pub(crate) capacity: usize,
     pub(crate) terms: Terms,
     pub(crate) options: SessionOptions,
-    /// Tokens that the session has.
+    /// Position of the first new token.
     pub(crate) past: usize,
     pub(crate) tokens: Vec<u32>,
     /// A row for each token, where the engine does not have the model's first layer.
@@ -112,7 +112,7 @@ pub(crate) struct Advance {
     pub(crate) kind: StepKind,
 }
 
-/// What an [`Advance`] returns, and whether its tokens are final.
+/// Selects the outputs of an [`Advance`], and whether its tokens are final.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StepKind {
     /// With `watch`, the routes of all rows are returned.
@@ -140,7 +140,7 @@ impl StepKind {
         }
     }
 
-    /// How many of the last `rows` yield logits.
+    /// The number of trailing `rows` that yield logits.
     pub(super) fn sampled(self, rows: usize) -> usize {
         match self {
             Self::Final { want, .. } => want.of(rows),
@@ -148,7 +148,7 @@ impl StepKind {
         }
     }
 
-    /// How many of each row's largest logits suffice.
+    /// The number of top logits needed per row, or `None` for all.
     pub(super) fn top(self) -> Option<usize> {
         match self {
             Self::Final { want: Want::Top(count), .. } => Some(count),
@@ -167,14 +167,14 @@ impl StepKind {
     }
 }
 
-/// Experts of one layer to be computed for somebody else's rows.
+/// A peer's request to compute experts of one layer.
 pub(crate) struct RemoteCall {
     pub(crate) layer: u16,
     /// `[n, hidden]`
     pub(crate) rows: Vec<f32>,
-    /// How they travelled: exact experts must not compute on [quantized](RowFormat::Quantized) ones.
+    /// The wire format of `rows`. Exact experts must not compute on [quantized](RowFormat::Quantized) rows.
     pub(crate) format: RowFormat,
-    /// Experts, each with its rows.
+    /// Expert indices, each with its row indices.
     pub(crate) experts: Vec<(u16, Vec<u32>)>,
     /// The low-rank terms of each of `experts`. It may be empty if none has any.
     pub(crate) terms: Vec<Option<Arc<GatedPairs>>>,

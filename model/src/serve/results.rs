@@ -1,4 +1,4 @@
-//! What an engine returns.
+//! The results that an engine returns.
 
 use std::collections::BTreeSet;
 
@@ -7,39 +7,38 @@ use coel_weights::slices::Precision;
 use super::lineage::Lineage;
 use crate::{lossy::ReducedRows, nn::router::Route};
 
-/// What came of an expert call.
+/// The result of an expert call.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Computed {
     /// One row for each row index of the call, in its order.
     pub outputs: Vec<f32>,
-    /// The CPU's kernel class and precisions, where the CPU computed experts that a GPU does not hold.
+    /// The CPU's kernel class and precisions, if it computed experts that the GPU does not hold.
     pub cpu_class: Option<String>,
 }
 
-/// For each layer and row its routes, ascending by expert; nothing for a layer without experts.
+/// Routes by layer and row, sorted by expert. Empty for a dense layer.
 pub type Routes = Vec<Vec<Vec<Route>>>;
 
-/// What an advance brought, and what it took.
+/// The logits and statistics of an advance.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Advanced {
-    /// As wanted: `[vocab]`, `[n, vocab]`, or one for each token of the shortlist.
+    /// Depending on `Want`: `[vocab]`, `[n, vocab]`, or one per token of the shortlist.
     pub logits: Vec<f32>,
-    /// The tokens that the logits belong to, ascending, where they are not all. Only for `Want::Top`.
+    /// The token ids of `logits`, ascending, if those are a subset of the vocabulary. Only for `Want::Top`.
     pub shortlist: Option<Vec<u32>>,
-    /// Of the tokens, those that were found in the prefix cache and not computed.
+    /// Tokens found in the prefix cache.
     pub cached_tokens: usize,
     /// (row, expert) pairs computed on this machine.
     pub pairs_here: u64,
-    /// At which precisions.
+    /// Precisions of the experts computed on this machine.
     pub precisions: BTreeSet<Precision>,
-    /// (row, expert) pairs computed elsewhere.
+    /// (row, expert) pairs computed on other nodes.
     pub pairs_elsewhere: u64,
-    /// Kernel classes and precisions of everything else that computed, each once: other machines, and the CPU where it
-    /// computes experts that a GPU does not hold.
+    /// The distinct kernel classes and precisions of other nodes, and of the CPU under CPU offload.
     pub classes: Vec<String>,
 }
 
-/// What computed some rows, as [`Advanced`] names it.
+/// The precisions and kernel classes that computed some rows, as in [`Advanced`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
     pub precisions: BTreeSet<Precision>,
@@ -66,7 +65,7 @@ impl Advanced {
         Origin { precisions: self.precisions.clone(), classes: self.classes.clone() }
     }
 
-    /// Names what computed rows that this advance goes on from.
+    /// Adds the origin of the earlier rows that this advance continues from.
     pub(crate) fn add_origin(&mut self, origin: &Origin) {
         self.precisions.extend(&origin.precisions);
         origin.classes.iter().for_each(|class| self.note_class(class.clone()));
@@ -85,11 +84,11 @@ impl Advanced {
 pub struct Resumed {
     /// The number of leading tokens that the stage need not compute.
     pub held: usize,
-    /// How many of them were just found in the prefix cache.
+    /// The part of `held` that was just found in the prefix cache.
     pub cached: usize,
-    /// Of the held rows or, if there are none, of those that the stage would compute now.
+    /// Lineage of the held rows or, if there are none, of those that the stage would compute now.
     pub lineage: Lineage,
-    /// What computed the held rows, as far as it is known.
+    /// Origin of the held rows, as far as it is known.
     pub origin: Origin,
 }
 
@@ -101,7 +100,7 @@ pub struct Ran {
     pub advanced: Advanced,
     /// `[tokens, residual_width]`, or nothing on the last stage.
     pub rows: Vec<f32>,
-    /// Of all rows that the session has returned or held since it was resumed.
+    /// Lineage of all rows that the session has returned or held since it was resumed.
     pub lineage: Lineage,
     /// The chosen experts, if the run had a single token.
     pub routes: Routes,

@@ -12,7 +12,7 @@ type Row = Vec<Vec<Route>>;
 pub(super) struct RouteLog {
     /// The number of leading rows of the session that are final.
     verified: usize,
-    /// With their positions, ascending. The engine has not counted them.
+    /// Unconfirmed rows with their positions, ascending. The engine has not counted them.
     drafts: VecDeque<(usize, Row)>,
     /// The latest final rows. Those beyond [`CHUNK_ROWS`] are dropped if nobody takes them.
     decoded: VecDeque<Row>,

@@ -1,23 +1,20 @@
-//! Which rows go through the layers together, and when: pure, the time is an argument.
+//! Forms batches from queued requests, with chunked prefill. Pure: the time is an argument.
 //!
-//! Owns [`Scheduler`]. Sessions hand in requests (rows to be computed), [`Scheduler::next`] forms the next batch of
-//! them, and whoever computes it says how it ended. A batch reads every weight once for all of its rows, so it takes
-//! whoever is ready: requests of few rows (sessions that decode) first, then pieces of long ones (prompts). Five rules:
+//! Callers submit row counts, take batches from [`Scheduler::next`], and report how each ended. A batch reads every
+//! weight once for all its rows, so it includes every ready request that fits: decode first, then prefill chunks.
 //!
-//! - Beside sessions that decode, prompts get so many rows and no more, so that a long prompt slows tokens down by a
-//!   bounded factor and never stops them; and some rows are kept for prompts however many sessions decode.
-//! - Where batches overlap, because some wait for others' work, prompts leave a few rows free, so that whoever decodes
-//!   need not wait for a batch full of prompts.
-//! - Prompts share their rows evenly: a short one need not wait for the end of a long one.
-//! - A session that has just been answered is expected back with its next token: the next batch waits for it, but
-//!   only for a fraction of what the last batch took. So concurrent requests fall into step, and a lone one waits for
-//!   nobody.
-//! - Within each kind the order is first come, first served, and what was served queues again at the end.
+//! - A batch with decode rows has a cap on prefill rows, so a long prompt slows decode by a bounded factor. Some rows
+//!   are always reserved for prefill.
+//! - When batches overlap, prefill leaves a few rows free, so decode need not wait for a full prefill batch.
+//! - Prompts share the prefill rows evenly, so a short one does not wait for a long one.
+//! - The next batch waits briefly for sessions that just got a result to submit their next token. Concurrent
+//!   requests thus synchronize, and a lone request never waits.
+//! - Decode and prefill are each FIFO. A partly served request goes to the back of the queue.
 //!
 //! On a stage of a pipeline, sessions are divided into groups and prompts are taken in order instead (`pipeline`).
 //!
-//! Invariants: a session is in at most one batch; the rows of all batches never exceed [`Limits::rows`]; a request that
-//! is not cancelled is computed until its rows are done or its batch of one has failed. It knows no tokens and no pages.
+//! Invariants: a session is in at most one batch; all batches together never exceed [`Limits::rows`]; a request runs
+//! until it completes, is cancelled, or fails in a batch of its own. The scheduler knows neither tokens nor pages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,41 +26,41 @@ pub use super::ids::{RequestId, SessionId};
 
 mod pipeline;
 
-/// Requests of at most so many rows are taken whole and first, as are windows of drafts.
+/// Requests of at most this many rows count as decode, as do windows of drafts. They are scheduled first and whole.
 const FEW_ROWS: usize = 8;
-/// Prompts get no smaller share than this while more is wanted: below it a batch reads all weights for next to nothing.
+/// The minimum prefill chunk. A smaller one would read all weights for very little work.
 const SHARE_MIN: usize = 16;
-/// How long the next batch waits for sessions that are expected back: a half of what the last one took, in these
-/// bounds. The lower is what handing a token over takes on a busy machine, the upper what nobody notices.
+/// Bounds on the wait for returning sessions, which is half the last batch's duration. The minimum covers handing over
+/// a token on a busy machine, and the maximum is imperceptible.
 const PATIENCE_MIN: Duration = Duration::from_millis(1);
 const PATIENCE_MAX: Duration = Duration::from_millis(10);
 
-/// How large batches may be.
+/// Batch size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Most rows of all batches together.
+    /// The most rows in all batches together.
     pub rows: usize,
-    /// Most rows of prompts in a batch that also decodes.
+    /// The most prefill rows in a batch that also decodes.
     pub prompt_rows_beside: usize,
-    /// Of `rows`, those that prompts never take: 0 where batches do not overlap.
+    /// The part of `rows` reserved for decode; 0 if batches do not overlap.
     pub decode_rows_kept: usize,
 }
 
-/// The next rows of a request, as many as are computed at once.
+/// The rows of one request in one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScheduledChunk {
     pub request: RequestId,
     pub rows: usize,
 }
 
-/// What to do now.
+/// The result of [`Scheduler::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Compute these together.
+    /// Run these chunks as one batch.
     Run(Vec<ScheduledChunk>),
-    /// Ask again then, or when something has changed.
+    /// Call again at this time, or after any change.
     WaitUntil(Instant),
-    /// Ask again when something has changed.
+    /// Call again after any change.
     Idle,
 }
 
@@ -71,11 +68,11 @@ pub enum Decision {
 struct QueuedRequest {
     id: RequestId,
     session: SessionId,
-    /// Still to be computed.
+    /// Rows remaining.
     rows: usize,
-    /// Its batch failed with others in it: it is computed by itself next.
+    /// Its last batch failed with other requests in it, so it is retried alone.
     alone: bool,
-    /// Each of its chunks but the last has a multiple of so many rows.
+    /// Every chunk but the last has a multiple of this many rows.
     multiple: usize,
     has_drafts: bool,
 }
@@ -93,21 +90,21 @@ struct Batched {
     cancelled: bool,
 }
 
-/// Requests that wait, are in a batch, or are about to come.
+/// Tracks queued requests, batches in flight, and sessions that are expected back.
 #[derive(Debug)]
 pub struct Scheduler {
     limits: Limits,
     /// In the order in which they are served.
     waiting: Vec<QueuedRequest>,
     in_flight: Vec<Batched>,
-    /// Sessions expected back, and until when.
+    /// Sessions expected to submit their next token, with the deadline for each.
     expected: BTreeMap<SessionId, Instant>,
     /// Set if sessions pass through other stages before they come back.
     pipeline: Option<Pipeline>,
 }
 
 impl Limits {
-    /// Shares a batch of at most `room` rows out among `ready`, which are in the order of service.
+    /// Fills a batch of at most `room` rows from `ready`, in queue order.
     fn fill(&self, room: usize, ready: &[QueuedRequest]) -> Vec<ScheduledChunk> {
         let (few, long): (Vec<&QueuedRequest>, Vec<&QueuedRequest>) =
             ready.iter().partition(|request| request.is_decode());
@@ -116,7 +113,8 @@ impl Limits {
         let mut chunks = Vec::new();
         let mut left = room - SHARE_MIN.min(beside).min(room / 2);
         for request in few {
-            // In order: whoever does not fit is first next time. A batch of nothing but a small limit takes a part of one.
+            // Strict FIFO: a request that does not fit is first next time. Only the first is split, if the limit is
+            // tiny.
             let rows = if chunks.is_empty() { request.rows.min(left) } else { request.rows };
             if rows == 0 || rows > left {
                 break;
@@ -131,8 +129,7 @@ impl Limits {
     }
 }
 
-/// Shares `room` rows out evenly among the first few of `long`: none gets more than it wants, and what it leaves goes to
-/// the others.
+/// Divides `room` rows among the first few of `long`, max-min fairly.
 fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
     let mut sharing: Vec<&QueuedRequest> = long.iter().take((room / SHARE_MIN).max(1)).copied().collect();
     sharing.sort_by_key(|request| request.rows);
@@ -183,13 +180,13 @@ impl Scheduler {
         self.limits
     }
 
-    /// From now on batches overlap: prompts leave `rows` rows free.
+    /// Reserves `rows` rows for decode, for use once batches overlap.
     pub fn keep_decode_rows(&mut self, rows: usize) {
         assert!(self.limits.rows > rows, "prompts need rows too");
         self.limits.decode_rows_kept = rows;
     }
 
-    /// From now on, sessions pass through `depth` stages for each token, of which this one may be the first.
+    /// Sets the number of pipeline stages, and whether this is the first.
     pub(crate) fn set_pipeline(&mut self, depth: usize, is_first: bool) {
         match depth {
             0 | 1 => self.pipeline = None,
@@ -197,17 +194,17 @@ impl Scheduler {
         }
     }
 
-    /// Until when a stage should poll for its next batch instead of sleeping, while decoding sessions are on other stages.
+    /// The time until which a stage should poll instead of sleeping, while decoding sessions are on other stages.
     pub(crate) fn poll_until(&self) -> Option<Instant> {
         self.pipeline.as_ref()?.poll_until()
     }
 
-    /// Requests that are in no batch.
+    /// The number of requests that are in no batch.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// `rows` rows of `session` are to be computed. `id` was never used before.
+    /// Queues `rows` rows of `session`. `id` must be new.
     pub fn submit(&mut self, id: RequestId, session: SessionId, rows: usize) {
         self.submit_in_multiples(id, session, rows, 1);
     }
@@ -228,14 +225,14 @@ impl Scheduler {
         self.waiting.push(request);
     }
 
-    /// Nobody wants the request any more. If it is in a batch its session stays busy until the batch has ended.
+    /// Cancels a request. If it is in a batch, its session stays busy until the batch ends.
     pub fn cancel(&mut self, id: RequestId) {
         self.waiting.retain(|request| request.id != id);
         let batched = self.in_flight.iter_mut().filter(|batched| batched.chunk.request == id);
         batched.for_each(|batched| batched.cancelled = true);
     }
 
-    /// The session will not come again.
+    /// Stops waiting for a session to return.
     pub fn gone(&mut self, session: SessionId) {
         self.expected.remove(&session);
         if let Some(pipeline) = &mut self.pipeline {
@@ -284,7 +281,7 @@ impl Scheduler {
         batched.for_each(|batched| batched.chunk = *chunk);
     }
 
-    /// A batch that took `took` has ended well. Returns the requests that are done.
+    /// Records a successful batch of duration `took`, and returns the completed requests.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
         let patience = (took / 2).clamp(PATIENCE_MIN, PATIENCE_MAX);
         let mut prompts = self.in_flight.iter().filter(|it| it.chunk.rows > FEW_ROWS && !it.request.has_drafts);
@@ -310,8 +307,8 @@ impl Scheduler {
         done
     }
 
-    /// A batch has ended and computed nothing. Returns the request that has failed: the only one in it. Several are
-    /// each tried by themselves, at once.
+    /// Records a failed batch. If it had a single request, returns it as failed. Otherwise each request is retried
+    /// alone, ahead of the queue.
     pub fn failed(&mut self, chunks: &[ScheduledChunk]) -> Option<RequestId> {
         let requests = self.take_out(chunks);
         if chunks.len() == 1 {
@@ -321,7 +318,7 @@ impl Scheduler {
         None
     }
 
-    /// Takes the requests of a batch out of it, without those that were cancelled.
+    /// Removes a batch from those in flight, and returns its requests that were not cancelled.
     fn take_out(&mut self, chunks: &[ScheduledChunk]) -> Vec<(ScheduledChunk, QueuedRequest)> {
         let each = chunks.iter().filter_map(|chunk| {
             let place = self

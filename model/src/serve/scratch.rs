@@ -53,7 +53,7 @@ pub fn gpu_memory(device: Device, executor: ExecutorKind, model: Option<&ModelSp
     Some(GpuMemory { free: memory.free, total: memory.total, is_shared: memory.shares_host_memory, overhead })
 }
 
-/// What a GPU needs beyond the ledger and [`executor_bytes`].
+/// GPU memory needed beyond the ledger and [`executor_bytes`].
 fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &ModelSpec) -> u64 {
     let (config, footprint) = (spec.config(), Footprint::of_spec(spec));
     match executor {

@@ -1,8 +1,7 @@
-//! One sequence on an engine.
+//! [`Session`], the handle to one sequence on an engine.
 //!
-//! Owns [`Session`]: a handle that knows how far the sequence is. Its tokens and its pages of the KV pool are the compute
-//! thread's, which may take the pages and compute the same again later. The invariant: an advance that fails or is
-//! cancelled leaves the session as it was.
+//! The handle tracks only the position. The compute thread owns the tokens and KV pages, and may preempt and recompute
+//! them. A failed or cancelled advance leaves the session unchanged.
 
 pub use super::requests::{PromptTreatment, SessionOptions};
 use super::{
@@ -20,7 +19,7 @@ use crate::{
     nn::batch::{DecodeError, Want, check_tokens},
 };
 
-/// One sequence. Dropping it frees its pages, at the end of the batch it is in if it is in one.
+/// One sequence. Dropping it frees its pages, after its current batch if it is in one.
 #[derive(Debug)]
 pub struct Session {
     queue: JobQueue,
@@ -37,12 +36,12 @@ impl Session {
         Self { queue, id, capacity, options, used: 0, reduced: ReducedRows::default(), routes: RouteLog::default() }
     }
 
-    /// Most tokens it can come to.
+    /// The maximum length, in tokens.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// Tokens that it has been advanced by.
+    /// The current length, in tokens.
     pub fn used(&self) -> usize {
         self.used
     }
@@ -57,12 +56,12 @@ impl Session {
         PromptTreatment(self.options.prompt)
     }
 
-    /// Appends `tokens` and computes the logits wanted, together with whatever other sessions want at the moment.
+    /// Appends `tokens` and computes the requested logits, batched with other sessions.
     pub async fn advance(&mut self, tokens: &[u32], want: Want) -> Result<Advanced, EngineError> {
         Ok(self.request(tokens, StepKind::Final { want, watch: false }).await?.ran.advanced)
     }
 
-    /// Like [`advance`](Self::advance), and tells which experts were chosen.
+    /// Like [`advance`](Self::advance), and also returns the routes.
     pub async fn advance_watched(&mut self, tokens: &[u32], want: Want) -> Result<(Advanced, Routes), EngineError> {
         let ran = self.request(tokens, StepKind::Final { want, watch: true }).await?.ran;
         Ok((ran.advanced, ran.routes))

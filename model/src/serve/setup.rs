@@ -1,4 +1,4 @@
-//! Which executor an engine uses, and which layers it runs.
+//! Selects an engine's executor and layer range.
 
 use std::{fmt, ops::Range, str::FromStr};
 

@@ -1,7 +1,7 @@
-//! What an engine's handles and its compute thread share besides the channel.
+//! State shared between an engine's handles and its compute thread.
 //!
-//! Owns [`EngineState`]: which experts are held, which sessions have ended, what was counted, and why the thread has ended
-//! if it has. The invariant: no lock is held across an allocation of tensors or a wait. It owns no tensor and no page.
+//! [`EngineState`] records held experts, closed sessions, counters and faults. It owns no tensors or pages, and no lock
+//! is held across a tensor allocation or a wait.
 
 use std::{
     collections::BTreeMap,
@@ -43,55 +43,55 @@ use crate::{
     system::guest::Foreground,
 };
 
-/// What an engine has done, and how full it is.
+/// An engine's cumulative counters and KV pool occupancy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
-    /// Batches begun.
+    /// Batches started.
     pub batches: u64,
-    /// Chunks of them, each of one session.
+    /// Chunks in those batches, one per session and batch.
     pub chunks: u64,
-    /// Rows of them.
+    /// Rows in those batches.
     pub rows: u64,
-    /// Requests of sessions that are in no batch.
+    /// Requests that are in no batch.
     pub waiting: usize,
-    /// Of them, those that wait for pages of the KV pool.
+    /// The part of `waiting` that waits for KV pages.
     pub waiting_for_pages: usize,
-    /// Pages that sessions have.
+    /// Pages held by sessions.
     pub pages_used: usize,
-    /// Pages that no session has, and that are kept for one that begins alike.
+    /// Pages held only by the prefix cache.
     pub pages_cached: usize,
     pub pages: usize,
     /// Tokens that were found in the prefix cache.
     pub cached_tokens: u64,
-    /// How often a session's pages were taken for another one.
+    /// The number of preemptions.
     pub preempted: u64,
-    /// What a GPU was asked for, up to the end of the latest batch.
+    /// GPU queue counters, as of the end of the latest batch.
     pub device: QueueCounts,
 }
 
-/// An expert that is held: at which precision, and its bytes.
+/// The precision and byte size of a held expert.
 pub(crate) type HeldExpert = (Precision, u64);
 
-/// What is held and reserved.
+/// Memory accounting for loaded weights and the disk cache.
 #[derive(Clone, Debug)]
 pub(crate) struct Accounts {
-    /// Once the trunk is loaded.
+    /// Set once the trunk is loaded.
     pub(crate) trunk_bytes: Option<u64>,
     /// The weights and the cache of the MTP layer.
     pub(crate) mtp_bytes: u64,
-    /// Experts that are in memory for good.
+    /// Resident experts.
     pub(crate) in_memory: BTreeMap<ExpertId, HeldExpert>,
     /// Their total size.
     pub(crate) in_memory_bytes: u64,
-    /// Experts that are on disk and take turns in memory.
+    /// Experts on disk, loaded on demand.
     pub(crate) on_disk: BTreeMap<ExpertId, HeldExpert>,
-    /// Memory that experts on disk take by turns, bytes.
+    /// Budget of the memory cache for experts on disk.
     pub(crate) disk_cache_bytes: u64,
     /// The engine's layers. Experts of other layers are only served to peers, and change none of its own rows.
     layers: Range<usize>,
     /// The number of held experts in these layers.
     held_count: usize,
-    /// Combines the hash of each of them, its precision and its size. The size tells apart two rungs that had the same label.
+    /// XOR of the hashes of their ids, precisions and sizes. The size distinguishes two rungs with the same label.
     held_hash: u64,
     held_changes: u64,
 }
@@ -113,7 +113,7 @@ impl Accounts {
         }
     }
 
-    /// Notes that an expert is held otherwise, or not any more.
+    /// Removes an expert's old entry, and updates the count and hash for its new state `held`.
     fn hold(&mut self, id: ExpertId, held: Option<HeldExpert>) {
         let before = self.in_memory.get(&id).or(self.on_disk.get(&id)).copied();
         if before != held && self.layers.contains(&id.layer.into()) {
@@ -137,7 +137,7 @@ struct Locked {
     closed: Vec<(SessionId, usize)>,
     /// The last panic of the compute thread that it survived.
     panicked: Option<String>,
-    /// Why the compute thread has ended.
+    /// The fault that ended the compute thread.
     fault: Option<String>,
 }
 
@@ -158,15 +158,14 @@ pub(crate) struct EngineState {
     has_ended: watch::Sender<bool>,
     pace: Mutex<Pace>,
     routed: Mutex<RoutedRows>,
-    /// With a number that stands for it.
+    /// The bias with its hash.
     gate_bias: Mutex<Option<(u64, Arc<GateBias>)>>,
     locked: Mutex<Locked>,
     source: Mutex<Option<Arc<dyn ExpertSource>>>,
     foreground: Mutex<Foreground>,
 }
 
-/// Each change under these locks is one assignment or one call that is atomic by itself, so a poisoned lock guards a
-/// whole value.
+/// Ignores poisoning. Each update under these locks is atomic by itself, so the value stays consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -275,7 +274,7 @@ impl EngineState {
         with(&mut lock(&self.routed))
     }
 
-    /// How experts are computed now.
+    /// The current arrangement: local experts, remote experts and gate bias.
     pub(crate) fn arrangement(&self) -> Arrangement {
         let (id, changes, held) =
             self.accounts(|accounts| (accounts.held_hash, accounts.held_changes, accounts.held_count));
@@ -306,7 +305,7 @@ impl EngineState {
         self.source().filter(|_| self.accounts(|accounts| accounts.held_count) < self.routed_experts())
     }
 
-    /// What is held and reserved at this moment.
+    /// Reads the accounts under the lock.
     pub(crate) fn accounts<T>(&self, read: impl FnOnce(&Accounts) -> T) -> T {
         read(&lock(&self.locked).accounts)
     }
@@ -323,7 +322,7 @@ impl EngineState {
         lock(&self.gate_bias).as_ref().map(|(_, bias)| bias.clone())
     }
 
-    /// How fast experts are computed.
+    /// Accesses the throughput estimate under its lock.
     pub(crate) fn pace<T>(&self, with: impl FnOnce(&mut Pace) -> T) -> T {
         with(&mut lock(&self.pace))
     }
@@ -369,7 +368,7 @@ impl EngineState {
         lock(&self.locked).accounts.disk_cache_bytes = bytes;
     }
 
-    /// Whether a session can come to `wanted` tokens.
+    /// Checks that a session of `wanted` tokens can be opened.
     pub(crate) fn check_capacity(&self, wanted: usize) -> Result<(), EngineError> {
         if self.is_shut_down() {
             return Err(self.stopped());
@@ -398,12 +397,12 @@ impl EngineState {
         lock(&self.source).clone()
     }
 
-    /// The compute thread survived a panic.
+    /// Records a panic that the compute thread may survive.
     pub(crate) fn set_panicked(&self, why: &str) {
         lock(&self.locked).panicked = Some(why.to_owned());
     }
 
-    /// The compute thread ends for this reason.
+    /// Records the fault that ends the compute thread.
     pub(crate) fn set_fault(&self, why: String) {
         lock(&self.locked).fault = Some(why);
     }
@@ -421,7 +420,7 @@ impl EngineState {
         self.is_shut_down.load(Ordering::SeqCst)
     }
 
-    /// The compute thread has dropped all tensors.
+    /// Signals that the compute thread has dropped all tensors.
     pub(crate) fn set_ended(&self) {
         self.has_ended.send_replace(true);
     }
@@ -443,13 +442,13 @@ impl EngineState {
         *self.has_ended.borrow()
     }
 
-    /// Why a job could not be handed over.
+    /// The error for a job that could not be queued.
     pub(crate) fn stopped(&self) -> EngineError {
         self.fault().map_or(EngineError::Stopped, EngineError::Failed)
     }
 
-    /// Why a job that was handed over got no answer. A thread drops a reply only when it is shut down or panics; the asker may
-    /// hear of a panic before the thread has noted why.
+    /// The error for a queued job whose reply channel was dropped, which happens only on shutdown or panic. The caller
+    /// may get here before the thread has recorded the panic.
     pub(crate) fn unanswered(&self) -> EngineError {
         let locked = lock(&self.locked);
         match (&locked.fault, &locked.panicked) {

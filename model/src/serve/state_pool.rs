@@ -1,4 +1,4 @@
-//! Which slot holds which recurrent state: pure.
+//! Allocates slots for recurrent state, and caches snapshots of it. Pure.
 //!
 //! Recurrent state cannot be truncated, and a step that overwrote it could not be repeated. A batch therefore reads a session's
 //! committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch succeeds. Until the next
@@ -40,24 +40,24 @@ struct Snapshot {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
-    /// Tables that have it. Only a snapshot is in several.
+    /// Reference count. Only a snapshot is in several tables.
     tables: u32,
-    /// Of them, those that are not [running](StateTable::is_running).
+    /// References from tables that are not [running](StateTable::is_running).
     waiting: u32,
     snapshot: Option<Snapshot>,
 }
 
-/// Names a snapshot without holding it.
+/// A weak reference to a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark {
     key: u64,
     position: usize,
 }
 
-/// The positions of a session at which other prompts are likely to part from it.
+/// The positions at which other prompts are likely to diverge from a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Forks {
-    /// Where it parted from the cached pages.
+    /// The position at which it diverged from the prefix cache.
     pub(super) cached: usize,
     pub(super) prompt_end: usize,
 }
@@ -69,7 +69,7 @@ impl Forks {
     }
 }
 
-/// What writes a slot.
+/// The kind of pass that writes a slot.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Pass {
     Final(Forks),
@@ -83,17 +83,17 @@ pub(super) enum Pass {
 pub(super) struct StateTable {
     /// Whether two slots are reserved for it. Until then, it has at most the snapshot that it found.
     is_running: bool,
-    /// The tokens that `committed` has seen.
+    /// The number of tokens that `committed` covers.
     position: usize,
     /// `None` at position 0.
     committed: Option<u32>,
     /// The slot that its batch writes, or else the one that its latest batch read.
     other: Option<u32>,
-    /// Where its latest batch began, while that batch can be undone.
+    /// Start position of its latest batch, while that batch can be undone.
     undo: Option<usize>,
     /// The rows after `position` that are in the session's journal.
     journaled: usize,
-    /// Of its current or latest batch.
+    /// Whether its current or latest batch has drafts.
     is_tentative: bool,
     /// Whether `other` has the state after the journaled rows.
     is_ahead: bool,
@@ -106,7 +106,7 @@ pub(super) struct StateTable {
     kept: usize,
     /// The minor snapshots that it kept during prefill, in order. Some may be evicted or major by now.
     of_prompt: Vec<Mark>,
-    /// The same during decode.
+    /// The minor snapshots that it kept during decode.
     of_reply: Vec<Mark>,
     /// The key of the last snapshot that it made major.
     major: Option<u64>,
@@ -144,7 +144,8 @@ impl StateTable {
         self.is_ahead && position == self.position + self.journaled
     }
 
-    /// Its batch has succeeded, and ended at `position`. Returns false if that batch has to be [committed](StatePool::commit).
+    /// Records a successful batch that ended at `position`. Returns false if that batch has to be
+    /// [committed](StatePool::commit).
     pub(super) fn end_tentative(&mut self, position: usize) -> bool {
         if self.is_tentative {
             (self.journaled, self.is_ahead) = (position - self.position, true);
@@ -213,7 +214,7 @@ impl StatePool {
         table.ancestor.into_iter().for_each(|key| self.promote(key));
     }
 
-    /// Where a chunk that would end at `end` has to end for the sake of a snapshot. The request ends at `length`.
+    /// Moves a chunk's `end` earlier if a snapshot is worth taking there. The request ends at `length`.
     pub(super) fn chunk_end(&self, table: &StateTable, end: usize, length: usize, forks: Forks) -> usize {
         let latest = table.latest.filter(|mark| self.slot_of(mark.key).is_some()).map(|mark| mark.position);
         let pays = |at: &usize| latest.is_none_or(|latest| *at >= latest + GAIN_MIN);
@@ -268,7 +269,7 @@ impl StatePool {
         }
     }
 
-    /// The table's batch has succeeded, and ended at `position`. If a cached page ends there, `key` is its key.
+    /// Commits a successful batch that ended at `position`. If a cached page ends there, `key` is its key.
     pub(super) fn commit(&mut self, table: &mut StateTable, position: usize, key: Option<u64>) {
         let [_, written] = table.slots();
         std::mem::swap(&mut table.committed, &mut table.other);
@@ -282,7 +283,7 @@ impl StatePool {
         table.replaced = table.latest.replace(Mark { key, position });
     }
 
-    /// Takes a table back to a position that it can [reach](StateTable::reachable).
+    /// Rolls a table back to a [reachable](StateTable::reachable) position.
     pub(super) fn roll_back(&self, table: &mut StateTable, position: usize) {
         (table.journaled, table.is_ahead) = (position.saturating_sub(table.position), false);
         if position >= table.position {
@@ -296,7 +297,7 @@ impl StatePool {
         }
     }
 
-    /// Takes all of a table's slots back.
+    /// Releases all of a table's slots.
     pub(super) fn release(&mut self, table: StateTable) {
         let StateTable { is_running, committed, other, latest, major, .. } = table;
         for slot in committed.into_iter().chain(other) {

@@ -20,13 +20,13 @@ pub fn unverified_rows_max(spec: &ModelSpec) -> usize {
     if is_recurrent { JOURNAL_ROWS - 1 } else { UNVERIFIED_ROWS_MAX }
 }
 
-/// Which tokens of a step are drafts, and which logits it returns.
+/// Marks a step's draft tokens, and selects its logits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verify {
     /// The number of final tokens at the start of the sequence. They may end before, within or after the step.
     pub verified: usize,
-    /// The step returns the logits of its last so many rows. Only the last stage reads this.
+    /// The number of trailing rows whose logits are returned. Only the last stage reads this.
     pub sampled: usize,
     /// As in [`Want::Top`](crate::nn::batch::Want::Top), for each of them.
     pub top: Option<usize>,

@@ -1,7 +1,7 @@
-//! Bounds the wait for a GPU driver that has hung.
+//! Timeouts for hung GPU drivers.
 //!
-//! A call into a driver cannot be interrupted. The calling thread is left behind, and whoever waits for it gets an error. A
-//! single call runs [`within`] a limit. A compute thread reports its steps to a [`Watchdog`].
+//! A driver call cannot be interrupted, so its thread is abandoned and the waiters get an error. A single call runs
+//! [`within`] a limit. A compute thread reports its steps to a [`Watchdog`].
 
 use std::{
     env,
@@ -75,7 +75,7 @@ pub(crate) fn in_ticks<T>(
     }
 }
 
-/// What a panic says.
+/// The message of a panic payload.
 pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref().map(coel_kernels::fault::DeviceFault::to_string));
@@ -91,7 +91,7 @@ struct Step {
     taken: Duration,
 }
 
-/// Tells whether the compute thread is stuck, and releases those who wait for it.
+/// Detects a stuck compute thread, and wakes the tasks that wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     step: Mutex<Option<Step>>,
@@ -104,12 +104,12 @@ impl Watchdog {
         self.step.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The compute thread begins a step, which may take `grace` longer than others.
+    /// Starts timing a step, which may exceed the limit by `grace`.
     pub(crate) fn begin(&self, grace: Duration) {
         *self.step() = Some(Step { grace, taken: Duration::ZERO });
     }
 
-    /// The compute thread waits for something other than the device.
+    /// Stops timing while the compute thread waits for something other than the device.
     pub(crate) fn rest(&self) {
         *self.step() = None;
     }

@@ -1,17 +1,14 @@
-//! The compute thread of an engine.
+//! An engine's compute thread.
 //!
-//! Owns every tensor of a device, through the [`Executor`]. The thread takes jobs from a bounded queue, answers them, and
-//! computes batches layer by layer; between two layers it serves the jobs that have come, so that a peer that waits for an
-//! expert of ours waits for one layer of our own work and no more. Nothing else ever touches its state, so there is no
-//! lock around a tensor.
+//! The thread alone owns the [`Executor`], so tensors need no locks. It computes batches layer by layer and serves
+//! queued jobs in between, so a peer's expert call waits for at most one layer of local work.
 //!
-//! The invariant: every job is answered or fails by name, also when computing it panics. [`Worker::guarded`] is the one
-//! place where a panic is caught. All who wait get [`EngineError::Panicked`], or the [`DeviceFault`] that it was.
-//! If the panic struck while the device computed,
-//! a small computation shows whether it still works, and the thread goes on. Otherwise it ends, and the engine says why
-//! ([`Engine::fault`](super::engine::Engine::fault)). The thread does not know who asks.
+//! Every job gets a reply or a specific error, even after a panic. [`Worker::guarded`] catches panics, and fails all
+//! pending work with [`EngineError::Panicked`] or the [`DeviceFault`]. After a panic in a kernel, the thread continues
+//! if the device passes a test computation. Otherwise it ends, and [`Engine::fault`](super::engine::Engine::fault)
+//! reports why.
 //!
-//! On a GPU, a second thread watches this one. If a step never ends, it fails everyone who waits ([`watchdog`](super::watchdog)).
+//! On a GPU, a [`watchdog`](super::watchdog) thread fails all pending work if a step hangs.
 
 use std::{
     any::Any,
@@ -74,13 +71,13 @@ pub(super) fn start_with(
     }
     let (ready, started) = sync_mpsc::channel();
     let run = move || {
-        // A stand-in waits, and has to wake up in time.
+        // An emulated device sleeps, and must wake on time.
         let yielding = (state.options.low_priority && !matches!(device, Device::Emulated { .. })).then(|| {
             lower_priority();
             Yielding::new(device, &state)
         });
         let _ended = EndedOnDrop(state.clone());
-        // A core that has slept computes more slowly for a while. A node with low priority leaves it to others all the same.
+        // Polling keeps the core warm, since it is slower for a while after a sleep. Low-priority nodes never poll.
         let may_poll = device == Device::Cpu && !state.options.low_priority;
         if run(open, state.clone(), queue, ready, may_poll, yielding) {
             retire_this_thread(device);
@@ -123,7 +120,7 @@ fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
     thread.map(drop).map_err(|error| EngineError::Start(error.to_string()))
 }
 
-/// Returns whether the thread ended in order, with the device still working.
+/// Returns whether the thread exited cleanly, with the device still working.
 fn run(
     open: impl FnOnce() -> Result<Box<dyn DynKernels>, String>,
     state: Arc<EngineState>,
@@ -132,7 +129,7 @@ fn run(
     may_poll: bool,
     mut yielding: Option<Yielding>,
 ) -> bool {
-    // A device backend may panic where a driver is broken: that is a device that does not start, no more.
+    // A broken driver can make the backend panic. Treat that as a failed start.
     let first = catch_unwind(AssertUnwindSafe(|| {
         let mut kernels = open()?;
         kernels.works().then_some(kernels).ok_or_else(|| "its first computation gave a wrong result".to_owned())
@@ -144,7 +141,7 @@ fn run(
             return false;
         }
     };
-    let _ = ready.send(Ok(kernels.class())); // whoever started the thread waits for this
+    let _ = ready.send(Ok(kernels.class())); // `start_with` waits for this
     let _fault = FaultOnPanic(state.clone());
     let mut worker = Worker::new(kernels, state);
     let mut job = None;
@@ -162,7 +159,7 @@ fn run(
             let came = batches.poll_answers(context).is_ready() | executor.poll_disk(context).is_ready();
             match came {
                 true => Poll::Ready(Some(Job::Wake)),
-                // A full thread takes no more jobs, but it notices when the askers are gone.
+                // Backpressure: take no jobs while the list of waiting calls is full.
                 false if remote_calls.are_full() => Poll::Pending,
                 false => queue.poll_recv(context),
             }
@@ -177,7 +174,7 @@ fn run(
             None => {}
         }
     }
-    // Before the device is let go of, which may take long where it is lost: no job is accepted any more.
+    // Reject new jobs before dropping the device, which can be slow if it is lost.
     queue.close();
     // Unlike dropping the queue, this also waits for jobs that are being sent.
     while block_on(queue.recv()).is_some() {}
@@ -186,7 +183,7 @@ fn run(
     state.fault().is_none()
 }
 
-/// A panic outside of [`Worker::guarded`] ends the thread; the engine then says so.
+/// Records a fault if a panic outside [`Worker::guarded`] ends the thread.
 struct FaultOnPanic(Arc<EngineState>);
 
 impl Drop for FaultOnPanic {
@@ -210,13 +207,13 @@ struct Worker {
     executor: Executor,
     batches: Batches,
     remote_calls: RemoteCalls,
-    /// Waits until experts on disk keep within their budget of memory.
+    /// Gets its reply once the disk cache fits its new budget.
     shrinking: Option<JobReply<()>>,
-    /// Wait until no batch is in flight.
+    /// Applied once no batch is in flight.
     reconfigurations: VecDeque<(Reconfiguration, JobReply<()>)>,
 }
 
-/// The asker may have gone; its answer is then dropped.
+/// Sends a reply, ignoring a dropped receiver.
 fn answer<T>(reply: JobReply<T>, result: Result<T, EngineError>) {
     let _ = reply.send(result);
 }
@@ -233,14 +230,14 @@ impl Worker {
         }
     }
 
-    /// A [round](Self::round) that survives a panic, if the device does. Nothing if the thread is to end.
+    /// Runs a [round](Self::round), recovering from a panic if possible. Returns `None` if the thread must exit.
     fn guarded(
         &mut self,
         job: Option<Job>,
         queue: &mut mpsc::Receiver<Job>,
         clock: &dyn Fn() -> Instant,
     ) -> Option<Turn> {
-        // If it is hung, the driver came back too late: the engine has already failed.
+        // After a hang, the engine has already failed, even if the driver has returned since.
         if self.executor.state().watchdog.is_hung() || self.executor.state().is_shut_down() {
             return None;
         }
@@ -250,7 +247,7 @@ impl Worker {
         }
     }
 
-    /// Serves the jobs that have come, then computes at most one layer. Nothing if all who could send jobs are gone.
+    /// Serves queued jobs, then computes at most one layer. Returns `None` on shutdown or once all senders are dropped.
     fn round(
         &mut self,
         job: Option<Job>,
@@ -346,8 +343,10 @@ impl Worker {
         }
     }
 
-    /// Fails everything that is under way, and tries the device if the panic struck while it computed. Whether the thread can
-    /// go on: a panic elsewhere, while experts changed places, may have left their accounts torn.
+    /// Fails all work in progress after a panic, and returns whether the thread can continue.
+    ///
+    /// It can if the panic was in a kernel and the device still works. A panic while moving experts may have left their
+    /// bookkeeping inconsistent.
     fn recover(&mut self, cause: &(dyn Any + Send)) -> bool {
         let (state, why) = (self.executor.state().clone(), panic_message(cause));
         state.set_panicked(&why);

@@ -1,11 +1,11 @@
-//! How often a drafter is right, and whether one that takes time is worth asking. Pure.
+//! Tracks a drafter's acceptance rate, and pauses it when drafting does not pay off. Pure.
 
 use super::costs::{Costs, Median};
 
-/// How far one draft moves the correction of the log-odds, and the range of that.
+/// Learning rate and range of the log-odds correction.
 const BIAS_RATE: f32 = 0.2;
 const BIAS_RANGE: (f32, f32) = (-8.0, 3.0);
-/// The hit rate is a running mean. It starts as if from the first number of drafts, and spans at most the second.
+/// The hit rate is a running mean. These are the weight of its prior and its maximum span, in drafts.
 const HIT_RATE_DRAFTS: (f32, f32) = (3.0, 16.0);
 const HIT_RATE_ASSUMED: f32 = 0.7;
 /// The most drafts that a model is asked for at once.
@@ -23,7 +23,7 @@ pub(super) struct Acceptance {
     drafts: f32,
     /// Seconds per draft.
     drafting: Median,
-    /// Calls after which it did not pay, less those after which it did.
+    /// Unprofitable calls minus profitable ones.
     losses: usize,
     paused_until: usize,
 }
@@ -55,7 +55,7 @@ impl Acceptance {
         self.hit_rate += (hit - self.hit_rate) / self.drafts;
     }
 
-    /// A call at `position` has made `drafts` in `seconds`.
+    /// Records a call at `position` that produced `drafts` in `seconds`.
     pub fn note_call(&mut self, costs: Costs, position: usize, drafts: usize, seconds: f32) {
         self.drafting.add(seconds / drafts.max(1) as f32);
         if drafts == 0 {
@@ -71,7 +71,7 @@ impl Acceptance {
         }
     }
 
-    /// How many drafts to ask for at `position`.
+    /// The number of drafts to request at `position`.
     pub fn wanted(&self, costs: Costs, position: usize) -> usize {
         self.profitable_drafts(costs).max(usize::from(position >= self.paused_until))
     }
@@ -96,7 +96,7 @@ mod tests {
         }
     }
 
-    /// At how many of 1,000 positions a drafter is asked. Its first call is slow.
+    /// Counts the calls to a drafter over 1,000 positions. Its first call is slow.
     fn calls(seconds: f32, is_right: impl Fn(usize) -> bool) -> usize {
         let (costs, mut record) = (measured(0.4, 0.0).costs(1, false).unwrap(), Acceptance::default());
         let is_asked = |position: &usize| {

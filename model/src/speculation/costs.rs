@@ -1,4 +1,5 @@
-//! What a window costs, from measured passes, and the size that yields the most tokens per second. Pure; times are in seconds.
+//! A cost model for verification windows, which picks the size with the most tokens per second. Pure; times are in
+//! seconds.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,7 @@ const ROWS_EXPONENT: f32 = 0.8;
 const SLOPE_SHARED: f32 = 0.5;
 /// After this many single rows, a high slope is measured again on two rows. Otherwise a slow spell would end speculation for good.
 const PROBE_PASSES: usize = 32;
-/// What cancelling a stale window costs, in steps. A guess: stages stop at the end of a layer.
+/// The cost of cancelling a stale window, in steps. A guess: stages stop at the end of a layer.
 const CANCEL_STEPS: f32 = 0.1;
 /// The work that is kept in flight, over what would just keep the slowest stage busy.
 const FILL: f32 = 1.25;
@@ -41,9 +42,9 @@ pub(super) struct Pass {
     pub rows: usize,
     /// Summed over the stages.
     pub compute: f32,
-    /// Of the slowest stage.
+    /// Compute time of the slowest stage.
     pub slowest: f32,
-    /// From sending to the answer, unless it waited behind another window.
+    /// Round-trip time, unless it was queued behind another window.
     pub latency: Option<f32>,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct Measurements {
     link: Median,
     share: Median,
     single_passes: usize,
-    /// Under which the steps were measured.
+    /// The load under which `step` was measured.
     load: usize,
 }
 
@@ -112,7 +113,7 @@ pub(super) struct Costs {
     step: f32,
     slope: f32,
     rows_max: usize,
-    /// The time of a pass in which no stage computes it.
+    /// The part of a pass's latency that is not compute.
     link: f32,
     /// The slowest stage's share of the compute time.
     share: f32,

@@ -36,14 +36,14 @@ use crate::{
 
 /// The size of the KV cache. A session that would outgrow it starts again from half as many tokens.
 const CONTEXT_TOKENS: usize = 2048;
-/// How many tokens of two vocabularies are compared. Every request does that, and a miss costs only speed.
+/// Tokens sampled to compare two vocabularies. Every request does that, and a missed difference costs only speed.
 const SAMPLED_TOKENS: usize = 1024;
 /// Models of one family differ in their padding and special tokens.
 const DIFFERING_PERCENT_MAX: usize = 1;
 /// A token whose logit is this far below the largest is left out of the softmax.
 const LOGIT_RANGE: f32 = 12.0;
 
-/// Where and how a draft model runs.
+/// The device, threads and memory budget of a draft model.
 #[derive(Clone, Copy, Debug)]
 pub struct DraftSetup {
     pub device: Device,
@@ -69,7 +69,7 @@ impl DraftModel {
     /// Loads a model at the precision of its files.
     ///
     /// # Errors
-    /// It cannot be read or run, or leaves nothing of the budget.
+    /// Fails if the model cannot be read or run, or needs the whole budget.
     pub fn open(dir: &Path, setup: DraftSetup) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let folder = ModelFolder::open(dir)?;
         let (spec, config, inventory) = (folder.spec(), folder.config(), Inventory::of(&folder));
@@ -114,7 +114,7 @@ impl DraftModel {
     }
 
     /// # Errors
-    /// How its vocabulary differs from the `target` model's. The message starts with `--draft`.
+    /// Describes how its vocabulary differs from the `target` model's. The message starts with `--draft`.
     pub fn check(&self, target: &Tokenizer) -> Result<(), String> {
         let (own_size, target_size) = (self.vocab_size, target.vocab_size());
         let mut differing = self.samples.iter().filter(|(token, text)| target.token_bytes(*token) != text);

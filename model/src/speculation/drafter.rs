@@ -9,7 +9,7 @@ pub type Drafting<'a> = Pin<Box<dyn Future<Output = Vec<(u32, f32)>> + Send + 'a
 pub struct DraftRequest<'a> {
     /// The prompt, the reply and the drafts in flight.
     pub tokens: &'a [u32],
-    /// So many of them are the same in every later request.
+    /// The number of leading tokens that are final.
     pub verified: usize,
     /// The most drafts wanted.
     pub count: usize,
@@ -17,7 +17,7 @@ pub struct DraftRequest<'a> {
     pub floor: f32,
 }
 
-/// Guesses the next tokens of one completion. It may go unasked for many tokens.
+/// Proposes the next tokens of one completion. Many tokens may pass between calls.
 pub trait Drafter: Send {
     /// A drafter that fails returns nothing.
     fn draft<'a>(&'a mut self, request: DraftRequest<'a>) -> Drafting<'a>;

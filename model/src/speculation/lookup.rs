@@ -10,7 +10,7 @@ use super::drafter::{DraftRequest, Drafter, Drafting};
 /// The tokens in the keys of each index. The long key finds a passage that later occurrences of the short one would hide.
 const KEY_TOKENS: [usize; 2] = [2, 6];
 const BUCKET_BITS: u32 = 14;
-/// How many of a bucket's latest entries are compared.
+/// The most entries of a bucket that are compared, latest first.
 const CHAIN_MAX: usize = 48;
 /// A longer match is no better evidence.
 const MATCH_MAX: usize = 64;

@@ -5,7 +5,7 @@ use crate::text::grammar::{Allowed, Constraint};
 pub(crate) struct Masks {
     /// `None` after a failure. If the reply gets that far, its own constraint reports it.
     constraint: Option<Constraint>,
-    /// Of the latest row. There is none before the first row, whose token the constraint has accepted already.
+    /// The latest row's mask. There is none before the first row, whose token the constraint has accepted already.
     latest: Option<Allowed>,
 }
 

@@ -1,4 +1,4 @@
-//! What the generation loop and a backend tell each other about windows.
+//! The types that the generation loop and a backend exchange to verify drafts.
 
 use std::{
     ops::Range,
@@ -28,7 +28,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// One that takes a window at a time.
+    /// A backend that verifies one window at a time.
     pub fn new(spec: &ModelSpec, capacity: usize, load: usize, has_mtp: bool) -> Self {
         let (vocab, unverified_max) = (spec.config().vocab_size, unverified_rows_max(spec));
         Self { vocab, unverified_max, capacity, load, has_mtp, stages: None }
@@ -45,7 +45,7 @@ impl Verifier {
 #[derive(Clone, Debug)]
 pub struct Window {
     pub positions: Range<usize>,
-    /// So many of the sequence's first tokens are final.
+    /// The number of leading tokens of the sequence that are final.
     pub verified: usize,
     pub query: Query,
 }

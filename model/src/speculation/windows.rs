@@ -1,4 +1,4 @@
-//! The windows of one completion: what to send next, and what a verdict leaves in flight.
+//! Plans the verification windows of one completion, and tracks those in flight.
 //!
 //! Windows in flight are contiguous. The oldest starts with the last verified token, and all other rows are drafts. The first row of
 //! a later window is checked against the last sample of the window before it.
@@ -151,12 +151,12 @@ impl Speculation {
         &self.tokens
     }
 
-    /// Since the last call.
+    /// Returns and resets the counts.
     pub(crate) fn take_counts(&mut self) -> DraftCounts {
         std::mem::take(&mut self.counts)
     }
 
-    /// The backend was replaced. Its windows are lost, and the next one has other costs.
+    /// Discards the windows in flight and the cost measurements, as needed when the backend is replaced.
     pub(crate) fn restart(&mut self) {
         self.in_flight.clear();
         self.guesses.clear();

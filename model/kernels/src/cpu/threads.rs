@@ -1,12 +1,11 @@
-//! A small pool for regions of a few microseconds.
+//! A work-stealing thread pool for parallel regions of a few microseconds.
 //!
-//! Owns [`Pool`]: the caller and some helpers, which run one closure together. In [`Pool::each`] workers steal pieces of
-//! work from one another until none is left. A helper that comes late finds nothing to do, and a region ends without it:
-//! the caller waits only for helpers that entered. A helper spins for [`SPIN`] in wait for the next region and then
-//! sleeps, so an idle pool costs nothing.
+//! The caller and the helper threads run one closure together. The caller waits only for helpers that entered the
+//! region, so a late helper never delays it. Helpers spin for [`SPIN`] between regions and then park, so an idle pool
+//! uses no CPU.
 //!
-//! The invariant: when [`Pool::run`] returns, or unwinds, no helper is inside the closure. A panic anywhere in it
-//! becomes a panic of the caller. Which worker does which piece is not determined, so results must not depend on it.
+//! Invariant: when [`Pool::run`] returns or unwinds, no helper is inside the closure. A helper's panic propagates to
+//! the caller. The assignment of items to workers is nondeterministic, so results must not depend on it.
 
 use std::{
     any::Any,
@@ -25,15 +24,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a helper spins in wait for the next region: longer than the gaps within a layer, shorter than anything that
-/// another process on the machine would notice.
+/// Spin time before a helper parks. Longer than the gaps within a layer, but too short for other processes to notice.
 const SPIN: Duration = Duration::from_micros(50);
-/// Spins between two readings of the clock.
+/// Spin iterations between clock reads.
 const LOOKS: u32 = 32;
-/// Largest number of threads of a pool.
 const THREADS_MAX: usize = 256;
 
-/// Bit of [`Shared::state`]: helpers may enter. Below it the number of helpers inside, above it the region's number.
+/// Set in [`Shared::state`] while helpers may enter. Lower bits count the helpers inside; higher bits number the
+/// region.
 const OPEN: u64 = 1 << 16;
 const REGION: u64 = 1 << 17;
 
@@ -45,7 +43,7 @@ struct Shared {
     task: UnsafeCell<Option<Task<'static>>>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
     stop: AtomicBool,
-    /// For each helper, whether it sleeps or is about to.
+    /// Per helper: it is parked or about to park.
     asleep: Vec<AtomicBool>,
 }
 
@@ -106,7 +104,7 @@ impl Pool {
         self.helpers.len() + 1
     }
 
-    /// Calls `task` with the caller's worker number, 0, and with that of each helper that enters before the caller is done.
+    /// Calls `task(worker)` on the caller (worker 0) and on every helper that enters before the caller is done.
     pub fn run(&mut self, task: Task<'_>) {
         if self.helpers.is_empty() {
             return task(0);
@@ -138,10 +136,10 @@ impl Pool {
         }
     }
 
-    /// Calls `f(worker, piece)` for every piece of `0..count`, `grain` neighbours at a time.
+    /// Calls `f(worker, piece)` for every piece in `0..count`, in chunks of `grain`.
     ///
-    /// Each worker begins with a run of neighbouring pieces of its own, because memory is fastest read in long runs, and goes
-    /// on with the second half of what another worker has left.
+    /// Each worker starts with its own contiguous range, because sequential reads are fastest. It then steals the
+    /// second half of another worker's remaining range.
     pub fn each(&mut self, count: usize, grain: usize, f: impl Fn(usize, usize) + Sync) {
         let grain = grain.max(1);
         if self.helpers.is_empty() || count <= grain {
@@ -176,8 +174,8 @@ impl Pool {
     }
 }
 
-/// The pieces that one worker has left, on a cache line of its own. Pieces never return to a run that they have left,
-/// except as the very same run, so a compare-and-swap suffices.
+/// A worker's remaining range, on its own cache line. A packed value can only recur with the same meaning, so
+/// compare-and-swap has no ABA problem.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Run(AtomicU64);
@@ -188,7 +186,7 @@ impl Run {
         (pieces.start as u64) << 32 | pieces.end as u64
     }
 
-    /// Gives an empty run something to do.
+    /// Refills an empty range.
     fn put(&self, pieces: Range<usize>) {
         self.0.store(Self::of(pieces), Ordering::Relaxed);
     }
@@ -217,7 +215,7 @@ impl Run {
         })
     }
 
-    /// The second half of the pieces, for another worker.
+    /// Steals the second half of the range.
     fn halve(&self) -> Option<Range<usize>> {
         self.split(|pieces| {
             let cut = pieces.start + pieces.len() / 2;
@@ -263,7 +261,7 @@ impl Shared {
         }
     }
 
-    /// Waits for a region after `seen` and returns its number; `None` at the end.
+    /// Waits for a region after `seen` and returns its number, or `None` on shutdown.
     fn next(&self, index: usize, seen: u64) -> Option<u64> {
         let asleep = &self.asleep[index];
         let mut until = Instant::now() + SPIN;
@@ -278,7 +276,7 @@ impl Shared {
             if Instant::now() < until {
                 continue;
             }
-            // Set before the last look: a caller that opens a region after that look sees it and wakes this helper.
+            // Set before the final check, so a caller that opens a region after that check unparks this helper.
             asleep.store(true, Ordering::SeqCst);
             if self.state.load(Ordering::SeqCst) / REGION == seen && !self.stop.load(Ordering::SeqCst) {
                 thread::park();
@@ -292,7 +290,7 @@ impl Shared {
     }
 }
 
-/// A slice that several workers write to, each its own elements.
+/// A slice whose disjoint parts are written by several workers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shares<'a, T> {
     start: *mut T,
@@ -344,7 +342,7 @@ impl<'a, T> Shares<'a, T> {
         unsafe { slice::from_raw_parts_mut(self.start.add(first), len) }
     }
 
-    /// The same for reading, which several workers may do at once.
+    /// Like [`Self::part`], but read-only, so workers may overlap.
     ///
     /// # Safety
     /// Nobody writes the elements while the result is used.
@@ -388,7 +386,7 @@ mod tests {
         }
         let helped = AtomicBool::new(false);
         pool.run(&|worker| match worker {
-            // The caller's part lasts until the helper was there.
+            // Keep the region open until the helper has entered.
             0 => {
                 while !helped.load(Ordering::SeqCst) {
                     thread::yield_now();

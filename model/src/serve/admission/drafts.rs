@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::{Admission, Sequence, SessionId};
 
 impl Sequence {
-    /// The number of stored rows that no rejected draft takes back.
+    /// The number of stored rows that a rejected draft cannot roll back.
     pub(super) fn settled(&self) -> usize {
         self.floor.map_or(self.stored, |floor| floor.min(self.stored))
     }

@@ -20,11 +20,11 @@ pub(crate) enum Role {
     Later,
 }
 
-/// What a resumed session has.
+/// The prefix that a resumed session holds.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) tokens: usize,
-    /// Of them, those that were just found in the prefix cache.
+    /// The part of `tokens` that was just found in the prefix cache.
     pub(crate) cached: usize,
     /// The key that all its rows were computed under. Without rows, the key that they would be computed under.
     pub(crate) key: Option<u64>,
@@ -49,13 +49,13 @@ impl Admission {
         Self { role, ..self }
     }
 
-    /// Whether a batch still has the session, whose request may have been cancelled.
+    /// Whether the session is still in a batch, even if its request was cancelled.
     pub(crate) fn is_in_batch(&self, session: SessionId) -> bool {
         self.sequences.get(&session).is_some_and(|sequence| sequence.in_batch)
     }
 
-    /// Leaves a session with the longest prefix of the tokens that it or the prefix cache has. It must be in no batch and have
-    /// no request.
+    /// Truncates or extends a session to the longest prefix of the tokens that it or the prefix cache holds. The
+    /// session must be in no batch and have no request.
     pub(crate) fn resume(&mut self, resume: &Resume, arrangement: u64) -> Held {
         let Resume { session, capacity, terms, tokens } = resume;
         let (page_tokens, key) = (self.pages.page_tokens(), terms.upstream.page_key(arrangement));
@@ -113,7 +113,7 @@ impl Admission {
             self.note_release();
             return false;
         }
-        // It finds these pages again when it enters, or recomputes them. Until then they block nobody.
+        // Admission finds these pages again or recomputes them. Until then they must not block other sessions.
         if mem::take(&mut sequence.only_cached) {
             self.pages.cut(&mut sequence.table, 0);
             sequence.stored = 0;

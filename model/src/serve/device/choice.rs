@@ -1,4 +1,4 @@
-//! Which device `auto` selects, and why it skips the others. Pure: a [`Machine`] supplies the facts.
+//! The selection policy for `--device auto`. Pure: a [`Machine`] supplies the facts.
 
 use coel_gpu::hardware::{GpuKind, Unavailable};
 
@@ -7,10 +7,10 @@ use crate::serve::{drivers::supports, setup::ExecutorKind};
 
 /// A GPU must beat the CPU by this factor, so that noise in the measurement does not decide.
 const SPEEDUP_MIN: f64 = 1.1;
-/// Tokens of prompt for each generated one, in the request by which devices are compared. A guess.
+/// Prompt tokens per generated token in the request used to compare devices. A guess.
 const PROMPT_RATIO: f64 = 2.0;
 
-/// The seconds that the matmuls of one token take.
+/// Matmul time per token, in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TokenTimes {
     pub(super) decode_s: f64,
@@ -23,7 +23,7 @@ impl TokenTimes {
     }
 }
 
-/// The facts that the choice needs. Finding them is slow, so it asks only for those that it must know.
+/// Hardware queries. They are slow, so the policy makes only those it needs.
 pub(super) trait Machine {
     /// The kinds of the CUDA devices, by number.
     fn cuda(&self) -> Result<Vec<GpuKind>, Unavailable>;
@@ -37,7 +37,7 @@ pub(super) trait Machine {
     fn time(&self, device: Device) -> Result<TokenTimes, String>;
 }
 
-/// How much a skipped device matters to the user.
+/// The reason for skipping a device, which sets the log level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// There is no such hardware.

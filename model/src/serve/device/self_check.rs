@@ -45,7 +45,7 @@ const EXPERTS: usize = 4;
 const PROMPT_TOKENS: u32 = 19;
 const PAGE_TOKENS: usize = 16;
 
-/// One model, and how it is held.
+/// A synthetic model and its precisions.
 struct Case {
     name: &'static str,
     /// Qwen2-MoE has biases and a shared expert, and Qwen3-MoE has norms of queries and keys. Qwen3.5's first layer is DeltaNet.
@@ -139,7 +139,7 @@ const MIXED_STREAMS: Case = Case {
     tolerance: 1e-3,
 };
 
-/// How far a GPU's logits were from the CPU's.
+/// The error of a GPU's logits against the CPU's.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Comparison {
     /// The precision and the phase, such as `exact decode`.
@@ -202,7 +202,7 @@ fn run_cases<'a>(
     Ok(SelfCheck(comparisons))
 }
 
-/// The cause of an error without the engine's advice, because whoever selects the device gives its own.
+/// The cause of an error without the engine's advice, because device selection adds its own.
 fn reason(error: EngineError) -> String {
     let why = match error {
         EngineError::Start(why) | EngineError::Failed(why) | EngineError::Panicked(why) => why,
@@ -211,7 +211,7 @@ fn reason(error: EngineError) -> String {
     why.trim_end_matches("; --device cpu works without it").to_owned()
 }
 
-/// The results of the prompt and of the tokens after it.
+/// Prefill and decode results.
 type Outputs = [Vec<Advanced>; 2];
 
 fn compare(case: &Case, expected: &Outputs, found: &Outputs) -> [Comparison; 2] {
@@ -300,7 +300,7 @@ impl Model {
         let (open, limit) = (move || open_with(device, executor, 1), work_limit(device).map_err(EngineError::Start)?);
         let (_, thread) = worker::start_with(device, open, limit, queue.state.clone(), jobs)?;
         let outputs = block_on(self.compute(queue))?;
-        // The thread has answered everything, so it is not hung.
+        // The thread has replied to every job, so the join cannot hang.
         let _ = thread.join();
         Ok(outputs)
     }

@@ -62,7 +62,7 @@ impl Sample {
         Self { blocks: (0..(weights / block_weights).max(1)).map(block).collect(), hidden, block_weights }
     }
 
-    /// The seconds that this type takes of a token.
+    /// Seconds per token spent on this tensor type.
     fn token_s(&self, kernels: &mut dyn DynKernels, phase: Phase) -> f64 {
         if phase.weights == 0 {
             return 0.0;
@@ -81,7 +81,7 @@ impl Sample {
             black_box(kernels.download(kernels.select(&output, &[(0, 1)])));
             since.elapsed()
         };
-        // This one compiles kernels.
+        // Warm-up, which compiles the kernels.
         pass(1);
         let (began, mut calls, mut call_s) = (Instant::now(), 1, f64::INFINITY);
         for _ in (0..).take_while(|passes| *passes < 2 || began.elapsed() < PHASE) {
@@ -114,7 +114,7 @@ fn weight(kind: TensorType, rows: usize, cols: usize) -> Option<Weight> {
     }
 }
 
-/// A copy in memory that returns to the system afterwards, which heap memory might not.
+/// Copies `bytes` to an anonymous mapping, which unlike heap memory is sure to return to the OS.
 fn mapped(bytes: &[u8]) -> WeightBytes {
     let Ok(mut pages) = Resident::new(bytes.len()) else { return bytes.to_vec().into() };
     pages.as_mut().copy_from_slice(bytes);

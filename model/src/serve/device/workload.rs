@@ -1,4 +1,4 @@
-//! The matmuls of one token, by tensor type: what `auto` times devices on. Pure.
+//! The matmuls of one token by tensor type, which `auto` uses to time devices. Pure.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::{budget::footprint::measured_blocks, nn::batch::CHUNK_ROWS};
 /// A type with less than this fraction of a token's weights is not timed.
 const SHARE_DIVISOR: usize = 50;
 
-/// How a matrix is stored.
+/// The storage format of a matrix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TensorType {
     Float(DType),
@@ -26,7 +26,7 @@ pub(super) enum TensorType {
 }
 
 impl TensorType {
-    /// Bytes of a weight.
+    /// Bytes per weight.
     pub(super) fn bytes(self) -> f64 {
         match self {
             Self::Float(dtype) => dtype.size() as f64,
@@ -36,8 +36,8 @@ impl TensorType {
         }
     }
 
-    /// The main type of weights that take so many `bytes` each in a file that is named after `quantization`. Many files store
-    /// their trunk in a wider type than their name says.
+    /// Infers the dominant type from a file's `quantization` name and its `bytes` per weight. Many files store their
+    /// trunk in a wider type than their name says.
     fn infer(quantization: &str, bytes: Option<f64>) -> Self {
         use Encoding::{IQ2_S, IQ3_S, Q2_K, Q3_K, Q4_K, Q5_K, Q6_K, Q8_0};
         let mut names = Encoding::ALL.iter().map(|it| (it.name(), *it)).chain([("IQ2", IQ2_S), ("IQ3", IQ3_S)]);
@@ -69,12 +69,12 @@ pub(super) struct Phase {
     pub(super) rows: usize,
 }
 
-/// What a model asks of a device.
+/// A model's matmul load on a device.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Workload {
     pub(super) hidden: usize,
     pub(super) parts: Vec<Part>,
-    /// Of the CPU; 0 is one for each core.
+    /// CPU threads; 0 means one per core.
     pub(super) threads: usize,
 }
 
@@ -90,7 +90,7 @@ fn tensors(spec: &ModelSpec) -> [Vec<TensorSpec>; 2] {
 }
 
 impl Workload {
-    /// Of a local model, with the `precisions` of its trunk and of its experts.
+    /// The workload of a local model, given the `precisions` of its trunk and experts.
     pub(crate) fn of_folder(folder: &ModelFolder, precisions: [Precision; 2], threads: usize) -> Self {
         let stored = |name: &str| {
             let ModelFolder::Checkpoint(checkpoint) = folder else { return None };
@@ -106,8 +106,8 @@ impl Workload {
         })
     }
 
-    /// Of a model whose weights have not been fetched. For the trunk and for all experts, `held` has the name of their precision
-    /// or rung, and their bytes if those are known.
+    /// The workload of a model whose weights have not been fetched. For the trunk and for all experts, `held` has the
+    /// name of their precision or rung, and their bytes if known.
     pub fn inferred(spec: &ModelSpec, held: [(&str, Option<u64>); 2], threads: usize) -> Self {
         let [trunk, experts] = tensors(spec).map(|tensors| tensors.iter().map(weights).sum::<usize>() as f64);
         let counts = [trunk, experts * spec.config().num_experts as f64];

@@ -1,7 +1,7 @@
-//! Expert calls of peers.
+//! Computes expert calls from peers.
 //!
-//! A call whose experts are all in memory is one call of the kernels. Otherwise each expert is computed as it arrives
-//! from disk. The invariant: outputs are in the call's order.
+//! A call whose experts are all in memory takes one kernel call. Otherwise each expert is computed as it arrives from
+//! disk. Outputs are always in call order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,14 +19,14 @@ use crate::{
     serve::{error::EngineError, requests::RemoteCall, results::Computed},
 };
 
-/// A call that was begun: plain state.
+/// A call in progress.
 pub(crate) struct PendingCall {
     call: RemoteCall,
     /// Pins experts that are on disk, if some are.
     claim: Option<ClaimId>,
-    /// Of each expert of the call, its outputs once it was computed.
+    /// The outputs of each expert, once computed.
     outputs: Vec<Option<Vec<f32>>>,
-    /// Precisions of experts that the CPU computed beside a GPU.
+    /// Precisions of the experts computed under CPU offload.
     on_cpu: BTreeSet<Precision>,
 }
 
@@ -34,7 +34,7 @@ impl PendingCall {
     pub(crate) fn finish(self) -> Computed {
         let names: Vec<_> = self.on_cpu.iter().map(|precision| precision.name()).collect();
         let cpu_class = (!names.is_empty()).then(|| format!("{}/{}", CpuOffload::class(), names.join("+")));
-        // As a rule the first has them all, and nothing is copied.
+        // Usually the first entry has all outputs, and nothing is copied.
         let mut parts = self.outputs.into_iter().flatten();
         let mut outputs = parts.next().unwrap_or_default();
         parts.for_each(|part| outputs.extend(part));
@@ -43,10 +43,10 @@ impl PendingCall {
 }
 
 impl Executor {
-    /// Takes a call whose experts are all held.
+    /// Starts a call. Fails unless all its experts are held.
     pub(crate) fn begin_call(&mut self, call: RemoteCall) -> Result<PendingCall, EngineError> {
         let ids = call.experts.iter().map(|(index, _)| ExpertId { layer: call.layer, index: *index });
-        // Checked before anything is computed: a stale placement costs the caller no time.
+        // Check first, so that a caller with a stale placement fails fast.
         if let Some(id) = ids.clone().find(|id| self.precision(*id).is_none()) {
             return Err(EngineError::NotHeld(id));
         }
@@ -59,13 +59,13 @@ impl Executor {
         Ok(PendingCall { call, claim, outputs, on_cpu: BTreeSet::new() })
     }
 
-    /// Computes the experts that are in memory; whether the call is complete.
+    /// Computes the experts that are in memory, and returns whether the call is complete.
     pub(crate) fn step_call(&mut self, pending: &mut PendingCall) -> Result<bool, EngineError> {
         let Some(claim) = pending.claim else {
             self.promote_for_call(pending);
             let PendingCall { call, outputs, .. } = pending;
             let computed = self.run_experts(call, 0..call.experts.len())?;
-            // All outputs together stand in the first expert's place.
+            // The first entry stores the outputs of all experts.
             if let Some((first, rest)) = outputs.split_first_mut() {
                 *first = Some(computed);
                 rest.fill(Some(Vec::new()));
@@ -73,7 +73,7 @@ impl Executor {
             return Ok(true);
         };
         let id = |layer: u16, index: u16| ExpertId { layer, index };
-        // Among them may be experts that were on the GPU when the call came, and were demoted since.
+        // This includes experts that were demoted from the GPU after the call arrived.
         let open = pending.call.experts.iter().zip(&pending.outputs).filter(|(_, output)| output.is_none());
         let missing = open.map(|((index, _), _)| id(pending.call.layer, *index));
         let missing: Vec<_> = missing.filter(|id| self.comes_from_disk(*id)).collect();
@@ -104,8 +104,8 @@ impl Executor {
         }
     }
 
-    /// Promotes to the GPU the call's open experts in host memory that are worth it, and notes the precisions of those
-    /// that the CPU will compute.
+    /// Promotes the call's remaining experts to the GPU where that pays off, and records the precisions of those left
+    /// to the CPU.
     fn promote_for_call(&mut self, pending: &mut PendingCall) {
         if !self.has_cpu_offload() {
             return;
@@ -121,7 +121,8 @@ impl Executor {
         pending.on_cpu.extend(on_cpu.into_iter().filter_map(|id| self.precision(id)));
     }
 
-    /// Computes the experts at some `places` of a checked call, all of which must be in memory. The outputs in the call's order.
+    /// Computes the experts at indices `places` of a validated call, and returns their outputs in order. All must be in
+    /// memory.
     fn run_experts(&mut self, call: &RemoteCall, places: Range<usize>) -> Result<Vec<f32>, EngineError> {
         self.compute(|executor| executor.run_experts_now(call, places))
     }
@@ -135,7 +136,7 @@ impl Executor {
         let (experts, mut device_terms) = (&experts[places.clone()], Vec::new());
         for (place, (index, rows)) in places.zip(experts) {
             let (id, terms) = (ExpertId { layer, index: *index }, terms.get(place).and_then(Option::as_deref));
-            // It may have been exchanged while the call waited.
+            // The expert may have been replaced while the call waited.
             if format == RowFormat::Quantized && self.needs_floats.get(&id) == Some(&true) {
                 return Err(EngineError::RowsWanted(id));
             }
@@ -153,7 +154,7 @@ impl Executor {
             let input = self.kernels.upload(rows.to_vec(), hidden);
             gated(&mut *self.kernels, &input, &work, &device_terms)
         });
-        // The CPU computes while the device does.
+        // Overlap CPU and device work.
         if !on_cpu.is_empty() {
             self.flush();
         }

@@ -1,9 +1,8 @@
-//! One layer of a batch.
+//! Steps a batch through one layer.
 //!
-//! Experts in memory are computed at once, while others are read from disk or computed elsewhere; those follow as they
-//! arrive. So a layer can need more experts than fit into memory. The experts of the next layer are predicted and
-//! prefetched. The invariant: a layer ends when it has every output, and no result depends on the order in which
-//! outputs arrived.
+//! Resident experts are computed immediately. Those on disk or on other nodes are added as they arrive, so a layer can
+//! use more experts than fit in memory. The next layer's experts are predicted and prefetched. A layer ends when it has
+//! every output, and results do not depend on arrival order.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -59,8 +58,8 @@ impl Executor {
         batch.can_step() || comes_from_disk()
     }
 
-    /// Computes the layer's experts that are in memory. Once all outputs are there, goes on to the next layer's
-    /// experts, or to the logits at the end.
+    /// Computes the layer's resident experts. Once all outputs have arrived, advances to the next layer's experts, or
+    /// returns the logits after the last layer.
     pub(crate) fn step(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         batch.batch.wants_final_rows = self.mtp.is_some();
         if batch.batch.is_between_layers() {
@@ -103,7 +102,7 @@ impl Executor {
         })
     }
 
-    /// Queues the work that a turn ends with. If the device refuses it, that shows here, and not in the next job.
+    /// Queues a turn's final work and flushes it, so that a device error surfaces here and not in the next job.
     fn queue<T>(
         &mut self,
         work: impl FnOnce(&mut ForwardContext<'_>) -> Result<T, DecodeError>,
@@ -125,7 +124,7 @@ impl Executor {
         }
     }
 
-    /// Asks for the layer's experts that are not in memory and computes those that are.
+    /// Requests the layer's remote and on-disk experts, and computes the resident ones.
     fn begin_layer(&mut self, batch: &mut InFlightBatch) -> Result<PendingLayer, EngineError> {
         let launched = self.read_routes(&mut batch.batch)?;
         self.note_passed(batch);
@@ -192,7 +191,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Adds outputs for `slots` that were computed elsewhere.
+    /// Adds the remote outputs for `slots`.
     fn add_remote(
         &mut self,
         batch: &mut InFlightBatch,
@@ -210,8 +209,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Promotes to the GPU the `wanted` experts in host memory that are worth it, and names the CPU's kernel class in
-    /// the entries whose rows the CPU will compute.
+    /// Promotes `wanted` experts to the GPU where that pays off, and records the CPU's kernel class in the entries
+    /// whose rows the CPU will compute.
     fn promote_for_batch(
         &mut self,
         entries: &mut [BatchEntry],
@@ -245,7 +244,7 @@ impl Executor {
         }
     }
 
-    /// Counts the routes of the layers that the device has computed alone.
+    /// Counts the routes of layers that ran entirely on the device.
     fn note_passed(&mut self, batch: &mut InFlightBatch) {
         for (layer, routes) in batch.batch.take_passed() {
             self.state.routed(|routed| count_routes(&batch.entries, layer, &routes, routed));
@@ -255,8 +254,8 @@ impl Executor {
         }
     }
 
-    /// Counts the layer's pairs as computed here and shows its routes to the entries that watch them. The experts that
-    /// are not held here, and those that come from disk.
+    /// Counts the layer's pairs as local and copies its routes to watching entries. Returns the experts that are not
+    /// held and those that must be read from disk.
     fn note_routes(
         &self,
         entries: &mut [BatchEntry],

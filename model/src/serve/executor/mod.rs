@@ -1,10 +1,8 @@
-//! All tensors of a device, and what is computed with them.
+//! [`Executor`], which owns a device's kernels, trunk, KV cache and experts, including offloaded ones.
 //!
-//! Owns [`Executor`]: kernels, trunk, KV cache and experts, with those that are offloaded to the CPU and to disk. The
-//! compute thread owns the one executor, so nothing here is locked. It runs a batch through a layer (`layer`) and
-//! serves calls of peers (`calls`); both hand it plain state. The invariant: an expert is in memory for good, or on
-//! disk, or not held, and every expert that is held is in the ledger. A batch or a call pins the experts on disk that
-//! it needs with a claim, and computes them when they have arrived.
+//! Only the compute thread uses it, so it has no locks. It steps batches (`layer`) and serves expert calls from peers
+//! (`calls`). An expert is resident, on disk or not held, and every held expert is in the ledger. A batch or call pins
+//! the on-disk experts that it needs with a claim, and computes them as they load.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -57,7 +55,7 @@ mod mtp;
 mod on_device;
 mod prefetch;
 
-/// Of a wider dense block only this much is measured: a whole one can take hundreds of megabytes, which no budget counts.
+/// Caps the width of a benchmarked dense block. A whole one can take hundreds of megabytes, outside any budget.
 const MEASURED_WIDTH_MAX: usize = 1024;
 
 pub(crate) struct Executor {
@@ -65,25 +63,25 @@ pub(crate) struct Executor {
     state: Arc<EngineState>,
     trunk: Option<(Trunk, KvCache)>,
     mtp: Option<Mtp>,
-    /// Experts in the device's memory, for good or loaded from disk.
+    /// Experts in device memory, either resident or cached from disk.
     experts: DeviceExperts,
     /// For each expert that is held, whether it [`needs_float_rows`].
     needs_floats: HashMap<ExpertId, bool>,
     /// Set if the device may not hold all experts.
     cpu: Option<CpuOffload>,
-    /// Set since the first expert was put on disk.
+    /// Created when the first expert is put on disk.
     disk: Option<DiskOffload>,
-    /// Those that weights were loaded from, and may still be read from.
+    /// Mapped files that weights may still be read from.
     files: MappedFiles,
-    /// The kernels compute, and no account of experts is being changed.
+    /// Set while kernels run, during which expert bookkeeping does not change.
     computing: bool,
-    /// As it was when the latest batch began.
+    /// Snapshot from the start of the latest batch.
     gate_bias: Option<Arc<GateBias>>,
     /// Whether the trained predictor runs.
     is_trained: bool,
 }
 
-/// Takes experts that were loaded from disk to the memory that computes them.
+/// Moves experts read from disk into device or CPU-offload memory.
 struct Sink<'a> {
     kernels: &'a dyn DynKernels,
     spec: &'a ModelSpec,
@@ -148,10 +146,11 @@ impl Executor {
         &self.state
     }
 
-    /// Runs `compute`, which must change no account of experts: a panic in it can be recovered from.
+    /// Runs `compute`, which must not change expert bookkeeping, so that a panic in it is recoverable.
     ///
     /// # Errors
-    /// Its own; [`DeviceFault::Full`]; or [`Lost`](coel_weights::memory::ReadError::Lost) where mapped weights were gone.
+    /// Those of `compute`, [`DeviceFault::Full`], or [`Lost`](coel_weights::memory::ReadError::Lost) if mapped weights
+    /// became unreadable.
     fn compute<T>(&mut self, compute: impl FnOnce(&mut Self) -> Result<T, EngineError>) -> Result<T, EngineError> {
         self.computing = true;
         self.state.busy.begin();
@@ -160,7 +159,7 @@ impl Executor {
         let computed = computed.unwrap_or_else(|cause| match cause.downcast_ref() {
             Some(full @ DeviceFault::Full { .. }) => Err(full.clone().into()),
             Some(failed) => {
-                // Unwinding drops the reply of a job, and its asker then looks for the reason.
+                // Unwinding drops the job's reply channel, and the caller then looks up the reason.
                 self.state.set_panicked(&failed.to_string());
                 resume_unwind(cause)
             }
@@ -171,12 +170,12 @@ impl Executor {
         computed
     }
 
-    /// Whether the kernels computed when it panicked. Asked once.
+    /// Whether the last panic happened inside [`compute`](Self::compute). Clears the flag.
     pub(crate) fn was_computing(&mut self) -> bool {
         std::mem::take(&mut self.computing)
     }
 
-    /// Releases every claim: nobody needs an expert any more.
+    /// Releases every claim, unpinning all experts.
     pub(crate) fn release_all(&mut self) {
         if let Some((disk, mut sink)) = self.disk() {
             disk.release_all(&mut sink);
@@ -192,7 +191,7 @@ impl Executor {
         self.experts.keys().copied().collect()
     }
 
-    /// How fast experts are computed: by the device, and by the CPU where the device does not hold all.
+    /// Benchmarks expert throughput, blending in the CPU's if the device cannot hold all experts.
     pub(crate) fn measure_speed(&mut self) -> Result<ExpertSpeed, EngineError> {
         let token = measured_blocks(&self.state.spec);
         if self.state.config.sparse_layers().next().is_none() {
@@ -234,7 +233,7 @@ impl Executor {
         Ok(ExpertSpeed { rows_s: speed.rows_s * token.intermediate_size as f64 / width as f64, ..speed })
     }
 
-    /// Loads the trunk, but for its embedding table if that is to stay on disk.
+    /// Loads the trunk. With `embedding_on_disk`, the embedding table stays on disk.
     pub(crate) fn load_trunk(&mut self, tensors: &Tensors, embedding_on_disk: bool) -> Result<(), EngineError> {
         if self.trunk.is_some() {
             return Err(EngineError::TrunkLoaded);
@@ -284,7 +283,7 @@ impl Executor {
         self.trunk.is_some()
     }
 
-    /// Holds an expert in memory for good. It replaces another one of this id.
+    /// Makes an expert resident, replacing any other copy.
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         let precision = tensors.precision();
         let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
@@ -312,7 +311,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Holds an expert on disk, from where it is read when it is needed. It replaces another one of this id.
+    /// Registers an expert on disk, to be read on demand. Replaces any other copy.
     pub(crate) fn load_expert_on_disk(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         // Only shapes and types are needed here. Converting each expert would read the whole model.
         let weights = match blank_expert(&self.state.spec, id, tensors) {
@@ -342,7 +341,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Sets the bytes of memory in which experts on disk take turns.
+    /// Resizes the memory cache for experts on disk.
     pub(crate) fn set_disk_cache_bytes(&mut self, bytes: u64) {
         self.state.set_disk_cache_bytes(bytes);
         if let Some((disk, mut sink)) = self.disk() {
@@ -352,14 +351,13 @@ impl Executor {
         self.note_disk();
     }
 
-    /// Whether the experts on disk take no more memory than they may. They do while a computation needs them. What they take
-    /// is in the ledger then.
+    /// Whether the disk cache fits its budget. Pinned experts can keep it above, and the ledger then counts the excess.
     pub(crate) fn is_disk_cache_within_budget(&self) -> bool {
         self.note_disk();
         self.disk.as_ref().is_none_or(|disk| disk.bytes() <= disk.capacity())
     }
 
-    /// Drops an expert; whether it was held.
+    /// Drops an expert, and returns whether it was held.
     pub(crate) fn drop_expert(&mut self, id: ExpertId) -> bool {
         self.state.expert_dropped(id);
         self.needs_floats.remove(&id);
@@ -399,19 +397,18 @@ impl Executor {
         self.disk.as_ref().is_some_and(|disk| disk.precision(id).is_some())
     }
 
-    /// Whether an expert has to be claimed from disk, even if it is in memory now. A copy on the GPU beside host memory
-    /// needs no claim.
+    /// Whether an expert must be claimed from the disk cache, even if it is cached now. Under CPU offload, a copy on
+    /// the GPU needs no claim.
     fn comes_from_disk(&self, id: ExpertId) -> bool {
         self.is_on_disk(id) && !(self.cpu.is_some() && self.experts.contains_key(&id))
     }
 
-    /// Whether experts may be in host memory beside a GPU.
     fn has_cpu_offload(&self) -> bool {
         self.cpu.is_some()
     }
 
-    /// Promotes to the GPU those of `needs`, each needed by so many of a layer's `rows`, that are in host memory and
-    /// worth it. The others in host memory are returned: the CPU will compute them.
+    /// Promotes experts from host memory to the GPU where that pays off, and returns those left to the CPU. `needs`
+    /// gives each expert's count of the layer's `rows`.
     fn promote(&mut self, needs: &[(ExpertId, usize)], rows: usize) -> Vec<ExpertId> {
         let Some((cpu, kernels, experts)) = self.cpu() else { return Vec::new() };
         let in_memory = |id: &ExpertId| experts.contains_key(id) || cpu.weights(*id).is_some();
@@ -427,8 +424,8 @@ impl Executor {
         on_cpu
     }
 
-    /// Promotes to the GPU those of `ids`, predicted for the next layer, that are worth it. The layer before must not
-    /// need any expert on the GPU any more.
+    /// Promotes the next layer's predicted experts to the GPU where that pays off. The current layer must be done with
+    /// its experts on the GPU.
     fn promote_predicted(&mut self, ids: &[ExpertId]) {
         let Some((cpu, kernels, experts)) = self.cpu() else { return };
         if cpu.prefetch(ids, kernels, experts) {
@@ -444,12 +441,12 @@ impl Executor {
     /// Whether the experts of the next layer are predicted.
     fn predicts(&self) -> bool {
         let on_cpu = || self.cpu.as_ref().is_some_and(CpuOffload::holds_any);
-        // A cache that was shrunk to nothing is out of use, and a prediction costs an attention pass.
+        // A cache of size zero is unused, and a prediction costs an attention pass.
         let on_disk = self.disk.as_ref().is_some_and(|disk| disk.capacity() > 0);
         on_disk || on_cpu() || self.state.options.measure_recall
     }
 
-    /// A batch begins.
+    /// Advances the offload caches' clocks at the start of a batch.
     fn tick(&mut self) {
         if let Some(disk) = &mut self.disk {
             disk.tick();
@@ -464,14 +461,14 @@ impl Executor {
         self.disk.as_mut().map(DiskOffload::claim)
     }
 
-    /// `claim` needs these experts from disk now.
+    /// Pins experts for `claim`, and reads those that are not cached.
     fn need(&mut self, claim: ClaimId, ids: &[ExpertId]) {
         if let Some((disk, mut sink)) = self.disk() {
             disk.need(claim, ids, &mut sink);
         }
     }
 
-    /// These experts are predicted for `claim`: prefetches those that have to come from disk.
+    /// Prefetches those of the predicted experts that are on disk.
     fn prefetch_from_disk(&mut self, claim: ClaimId, ids: &[ExpertId]) {
         let ids: Vec<ExpertId> = ids.iter().copied().filter(|id| self.comes_from_disk(*id)).collect();
         if let Some((disk, mut sink)) = self.disk() {
@@ -488,9 +485,9 @@ impl Executor {
         self.disk.as_ref().is_some_and(|disk| disk.is_ready(claim))
     }
 
-    /// `claim` has computed these experts, each for a share of its rows.
+    /// Reports experts as computed for `claim`, each with its fraction of the rows.
     fn computed(&mut self, claim: ClaimId, ids: &[(ExpertId, f64)]) {
-        // The GPU computed an expert that has a copy there: this is no reason to keep it in host memory.
+        // A use on the GPU is no reason to keep the expert in host memory.
         let has_cpu = self.cpu.is_some();
         let share = |id: &ExpertId, share: f64| if has_cpu && self.experts.contains_key(id) { 0.0 } else { share };
         let ids: Vec<_> = ids.iter().map(|(id, of)| (*id, share(id, *of))).collect();
@@ -499,19 +496,18 @@ impl Executor {
         }
     }
 
-    /// Ends `claim`.
     fn release(&mut self, claim: ClaimId) {
         if let Some((disk, mut sink)) = self.disk() {
             disk.release(claim, &mut sink);
         }
     }
 
-    /// Ready when a load from disk has ended, which [`settle`](Self::settle) takes in.
+    /// Ready when a disk read has finished. Call [`settle`](Self::settle) next.
     pub(crate) fn poll_disk(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.disk.as_mut().map_or(Poll::Pending, |disk| disk.poll(context))
     }
 
-    /// Takes in the loads from disk that have ended.
+    /// Adds finished disk reads to the cache.
     pub(crate) fn settle(&mut self) {
         let Some((disk, mut sink)) = self.disk() else { return };
         disk.settle(&mut sink);
@@ -530,7 +526,7 @@ impl Executor {
         });
     }
 
-    /// Counts what is on the GPU, for the ledger.
+    /// Updates the GPU figures in the ledger.
     fn note_device(&self) {
         let Some(cpu) = &self.cpu else { return };
         self.state.meter.update(|stats| {
@@ -549,7 +545,6 @@ impl Executor {
         });
     }
 
-    /// What a batch borrows while it runs.
     fn context(&mut self) -> Result<ForwardContext<'_>, EngineError> {
         let (trunk, cache) = self.trunk.as_mut().ok_or(EngineError::NoTrunk)?;
         Ok(ForwardContext { kernels: &mut *self.kernels, trunk, cache, gate_bias: self.gate_bias.as_deref() })
@@ -621,7 +616,7 @@ impl Executor {
         }
         let (trunk, cache) = self.trunk.as_mut().ok_or(EngineError::NoTrunk)?;
         let mut context = ForwardContext { kernels: &mut *self.kernels, trunk, cache, gate_bias: None };
-        // Read before the device is busy: it works in order.
+        // Download first, because the device's queue is in order.
         let rows = (!on_cpu.is_empty()).then(|| context.rows(batch));
         let experts = &self.experts;
         let held = |index| {
@@ -637,7 +632,7 @@ impl Executor {
         if let Some(on_cpu) = on_cpu {
             add(&mut outputs.sums, &weighted, &on_cpu);
         }
-        // Nobody has waited for the experts that the device routed, so this was not their time.
+        // The host did not wait for device-routed experts, so the elapsed time is not theirs.
         if batch.is_on_device() {
             return Ok(outputs);
         }
@@ -647,14 +642,14 @@ impl Executor {
         Ok(outputs)
     }
 
-    /// Has the device begin with what is queued, since this thread turns to other work.
+    /// Submits queued work to the device before this thread turns to other work.
     fn flush(&mut self) {
         if let Some(routing) = self.kernels.routing() {
             routing.flush();
         }
     }
 
-    /// Takes note of how long experts took, each with so many rows, and the layer's shared expert with its own.
+    /// Records a throughput sample for the `computed` experts with their row counts, and for the shared expert.
     fn note_pace(
         &self,
         computed: impl Iterator<Item = (ExpertId, usize)>,

@@ -29,7 +29,7 @@ impl Executor {
         self.state.mtp_loaded(0);
     }
 
-    /// Shows the layer a batch that has been through the model.
+    /// Runs the MTP layer over a completed batch, to keep its cache current.
     pub(crate) fn update_mtp(&mut self, batch: &Batch) {
         self.with_mtp(|mtp, kernels, trunk| {
             let rows = batch.normed_rows(kernels);

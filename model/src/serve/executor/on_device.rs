@@ -1,7 +1,7 @@
-//! Layers on a device that routes by itself.
+//! Runs layers with on-device routing.
 //!
-//! Decides when the host waits for routes. It does not while the device holds all experts of a layer: then a token takes one round
-//! trip. The invariant: routes are accounted for in the turn that computed them, so no expert is exchanged in between.
+//! The host does not wait for routes while the device holds all experts of a layer, so a token can take a single round
+//! trip. Routes are counted in the turn that computed them, so no expert is replaced in between.
 
 use coel_kernels::DeviceExpert;
 use coel_weights::layout::ExpertId;
@@ -17,13 +17,13 @@ use crate::{
     serve::error::EngineError,
 };
 
-/// Up to so many rows, a round trip to the device costs a layer much of its time.
+/// Up to this many rows, a round trip to the device is a large part of a layer's time.
 pub(super) const FEW_ROWS: usize = 32;
 
 impl Executor {
-    /// Takes a batch through the layers whose experts are all on the device, as far as there are such.
+    /// Runs a batch through consecutive layers whose experts are all on the device.
     pub(super) fn pass_layers(&mut self, batch: &mut Batch) -> Result<Step, EngineError> {
-        // Calls of peers queue behind all of it, and a prompt takes too long for them.
+        // Peers' calls would queue behind all these layers, which is too long during prefill.
         let keeps_peers_waiting = || batch.rows() > FEW_ROWS && self.state.source().is_some();
         if !batch.is_on_device() || self.disk.is_some() || self.state.options.measure_recall || keeps_peers_waiting() {
             return Ok(Step::NeedExperts);
@@ -41,7 +41,7 @@ impl Executor {
         Ok(Step::NeedExperts)
     }
 
-    /// Waits for the layer's routes. The device goes on with its experts meanwhile, unless it pays to promote others first.
+    /// Waits for the layer's routes. The device computes its experts meanwhile, unless it pays to promote others first.
     pub(super) fn read_routes(&mut self, batch: &mut Batch) -> Result<Option<Launched>, EngineError> {
         if !batch.is_on_device() {
             return Ok(None);
@@ -52,7 +52,7 @@ impl Executor {
         })
     }
 
-    /// Has the device begin with its experts of the layer.
+    /// Launches the layer's experts that are on the device.
     pub(super) fn launch(&mut self, batch: &Batch) -> Result<Option<Launched>, EngineError> {
         if !batch.is_on_device() {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Predicts a batch's experts, and tells the offloads what to read, keep and promote.
+//! Predicts a batch's experts, to drive disk prefetch, cache eviction and GPU promotion.
 //!
 //! Lookahead predicts the next layer while this one waits. The trained predictor works in every layer: it forecasts the next
 //! token's experts before this layer's are read, and the coming layers' once the experts in memory are computed.
@@ -22,11 +22,11 @@ use crate::{
     },
 };
 
-/// The probability from which an expert is prefetched. A wrong read costs the disk as much as a needed one.
+/// The minimum probability for prefetching an expert. A wrong read costs the disk as much as a needed one.
 const CONFIDENCE: f32 = 0.85;
 /// A layer that waits for fewer reads would not hide the time of an attention pass.
 const ATTENTION_READS_MIN: usize = 4;
-/// The trained predictor learns from the last so many rows of a prompt's batch, which bounds what it adds to prefill.
+/// The trained predictor learns from this many trailing rows of a prefill batch, which bounds its overhead.
 const LEARNED_ROWS_MAX: usize = 128;
 
 impl Executor {
@@ -49,7 +49,8 @@ impl Executor {
         });
     }
 
-    /// Shows the trained predictor the layer's routes, and the disk cache its forecast. This comes before any eviction for the layer.
+    /// Feeds the layer's routes to the trained predictor, and its forecast to the disk cache. Must precede any eviction
+    /// for the layer.
     pub(super) fn forecast(&mut self, batch: &mut InFlightBatch) -> Result<(), EngineError> {
         if !self.is_trained {
             return Ok(());

@@ -35,7 +35,7 @@ pub(super) struct Pipeline {
     took: Duration,
     /// Set while a batch waits for the rest of its group.
     waiting_since: Option<Instant>,
-    /// Until when the sessions of the latest decode batch are worth polling for.
+    /// Deadline for polling for the sessions of the latest decode batch.
     poll_until: Option<Instant>,
 }
 
@@ -52,12 +52,12 @@ impl Pipeline {
         }
     }
 
-    /// The session has come back, or never will.
+    /// Stops tracking a session that has returned or closed.
     pub(super) fn forget(&mut self, session: SessionId) {
         self.away.remove(&session);
     }
 
-    /// A batch without prompts has ended.
+    /// Records the end of a decode-only batch.
     pub(super) fn decoded(&mut self, now: Instant, took: Duration) {
         self.took = took.max(PATIENCE_MIN);
         self.poll_until = Some(now + (took * POLLED_BATCHES).min(POLL_MAX));
@@ -67,7 +67,7 @@ impl Pipeline {
         self.poll_until.filter(|_| !self.away.is_empty())
     }
 
-    /// How long a batch waits for the rest of its group.
+    /// The time that a batch waits for the rest of its group.
     fn timeout(&self, has_prompts: bool) -> Duration {
         match self.is_first && !has_prompts {
             true => self.took * self.depth.min(WAITED_BATCHES_MAX) as u32,
