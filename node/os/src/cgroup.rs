@@ -1,17 +1,16 @@
-//! The memory that control groups leave this process. Containers and services are such groups.
+//! Finds this process's cgroups and their memory limit, as set by containers and services.
 //!
-//! Owns [`memory_limit`]. Invariant: no group of this process, as far as it can see them, allows less. It does not know processors: the
-//! standard library counts those that the groups allow.
+//! CPU limits are not handled here, because the standard library's `available_parallelism` respects them.
 
 use std::{
     iter,
     path::{Path, PathBuf},
 };
 
-/// What bounds the memory of a group: two files in version 2 (beyond `memory.high` its processes are slowed down), one in version 1.
+/// The limit files: two in cgroup v2, where `memory.high` throttles, and one in v1.
 const LIMITS: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
-/// The least limit of this process' group and of the groups around it, bytes.
+/// The lowest limit of this process's cgroup and its visible ancestors, in bytes.
 pub fn memory_limit() -> Option<u64> {
     memory_limit_by(|file| crate::procfs::read(file))
 }
@@ -33,7 +32,7 @@ fn folders_by(controller: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<P
     mounts.lines().filter_map(|mount| group_folders(controller, mount, &groups)).flatten().collect()
 }
 
-/// Those folders under one line of `mountinfo`, the innermost first.
+/// The cgroup folders under one `mountinfo` entry, innermost first.
 fn group_folders(controller: &str, mount: &str, groups: &str) -> Option<impl Iterator<Item = PathBuf> + use<>> {
     let (place, kind) = mount.split_once(" - ")?;
     let mut place = place.split(' ').skip(3);

@@ -1,4 +1,4 @@
-//! Names that one process holds at a time, until it drops them or ends.
+//! Named locks that one process holds at a time, until it drops them or exits.
 //!
 //! On Linux a name is an abstract socket, which all users of a network namespace see. Elsewhere it is a lock on an empty file
 //! in the user's temporary folder.

@@ -61,7 +61,7 @@ mod system {
     }
 }
 
-/// How long the calling thread has waited for a CPU. Only Linux reports that.
+/// The calling thread's total run-queue wait. Only Linux reports it.
 pub fn thread_wait_time() -> Option<Duration> {
     crate::procfs::read("/proc/thread-self/schedstat")?.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
 }

@@ -1,4 +1,4 @@
-//! The CPUs that this process may use: how many physical cores they are, and how their time is spent.
+//! Physical core counts and time accounting for the CPUs that this process may use.
 
 use std::collections::BTreeSet;
 

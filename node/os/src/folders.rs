@@ -1,4 +1,4 @@
-//! Where a user's files belong. The XDG variables count on every system.
+//! The user's home, data and cache folders. The XDG variables apply on every system.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ fn usual(variable: &str, linux: &str, macos: &str, windows: &str) -> Option<Path
     user_folder(variable, if cfg!(target_os = "macos") { macos } else { linux })
 }
 
-/// Where the user's files of one kind belong: by an XDG variable, or below the home folder.
+/// The folder in the XDG `variable`, or else `below_home` in the home folder.
 pub fn user_folder(variable: &str, below_home: &str) -> Option<PathBuf> {
     folder_by(|name| std::env::var_os(name), variable, below_home)
 }

@@ -1,7 +1,7 @@
-//! What coel needs of Linux, macOS and Windows, behind one interface. It is unsupported outside coel, and may change in any release.
+//! The platform layer for Linux, macOS and Windows. It is unsupported outside coel, and may change in any release.
 //!
-//! A hint that a system lacks does nothing there, and a reading that it lacks is `None`. This crate knows nothing of models or
-//! meshes. `docs/design/os.md` lists what each system provides.
+//! Unsupported hints are no-ops, and unavailable readings are `None`. This crate knows nothing of models or meshes.
+//! `docs/design/os.md` lists what each system provides.
 
 pub mod access;
 pub mod beacon;

@@ -1,4 +1,4 @@
-//! The machine's size and names.
+//! The machine's memory, CPUs and identity.
 
 use sysinfo::System;
 

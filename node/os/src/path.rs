@@ -1,4 +1,4 @@
-//! How systems spell paths.
+//! Platform differences in path syntax.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ pub fn canonicalize(path: impl AsRef<Path>) -> io::Result<PathBuf> {
     dunce::canonicalize(path)
 }
 
-/// The inverse of `as_encoded_bytes`. On Windows, what is not UTF-8 is replaced.
+/// The inverse of `as_encoded_bytes`. On Windows, invalid UTF-8 is replaced.
 pub fn from_bytes(bytes: &[u8]) -> PathBuf {
     #[cfg(unix)]
     return <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(bytes).into();
@@ -32,7 +32,7 @@ pub fn is_standard_stream(path: &Path) -> bool {
     path == "/dev/stdin" || path == "/dev/stdout"
 }
 
-/// Whether this system takes a name without separators for something other than a file of that name.
+/// Whether a file name has a special meaning on this system, such as a device or a stream.
 pub fn is_reserved(name: &str) -> bool {
     HAS_DRIVES && is_reserved_on_windows(name)
 }

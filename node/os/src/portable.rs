@@ -1,4 +1,5 @@
-//! What replaces `/proc`: readings through `sysinfo`. They are compiled everywhere, so that tests on Linux can compare the two.
+//! Readings through `sysinfo`, for systems without `/proc`. They are compiled everywhere, so that tests on Linux can
+//! compare the two.
 
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -11,7 +11,7 @@ pub(crate) fn read(path: impl AsRef<Path>) -> Option<String> {
     EXISTS.then(|| std::fs::read_to_string(path).ok()).flatten()
 }
 
-/// What follows `key` and a separator on the first such line.
+/// The value on the first line that starts with `key`.
 pub(crate) fn field<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     Some(text.lines().find_map(|line| line.strip_prefix(key))?.trim_matches([' ', '\t', ':', '=', '"']))
 }

@@ -35,7 +35,7 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Renames `from` over a file that can be made again: on Windows, a crash may leave `to` missing if it was in use.
+/// Renames `from` over `to`, which must be reproducible: on Windows, a crash may leave it missing if it was in use.
 pub fn rename_over(from: &Path, to: &Path) -> io::Result<()> {
     if cfg!(windows) && to.is_file() && from.is_file() {
         if fs::rename(from, to).is_ok() {

@@ -49,12 +49,12 @@ pub(crate) fn open_any(path: &Path, options: &mut OpenOptions) -> io::Result<Fil
     options.custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 
-/// Terminated UTF-16.
+/// Encodes `text` as NUL-terminated UTF-16.
 pub(crate) fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
     text.as_ref().encode_wide().chain([0]).collect()
 }
 
-/// The same for a path, in the form that is not limited to 260 characters.
+/// Like [`wide`], with the verbatim prefix that lifts the limit of 260 characters.
 pub(crate) fn wide_path(path: &Path) -> io::Result<Vec<u16>> {
     let path = std::path::absolute(path)?;
     let (prefix, replaced) = match path.components().next() {

@@ -1,4 +1,4 @@
-//! Sessions on a pool that is too small for all of them. Keys and values are played by hashes of all tokens so far.
+//! Admission with an oversubscribed pool. A hash of the token prefix stands for each position's keys and values.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,7 @@ mod windows;
 
 const PAGE: usize = 4;
 
-/// An admission with the memory of its pages, and requests numbered as they come.
+/// An [`Admission`] with simulated page memory and sequential request ids.
 struct Sim {
     admission: Admission,
     memory: Vec<[u64; PAGE]>,
@@ -43,7 +43,7 @@ impl Sim {
         id
     }
 
-    /// The sessions that start now, each with its rows.
+    /// Runs admission, and returns the started sessions with their row counts.
     fn admit(&mut self) -> Vec<(u64, usize)> {
         let changes = self.admission.admit(|| self.arrangement);
         for id in changes.stop {
@@ -56,7 +56,7 @@ impl Sim {
         start.collect()
     }
 
-    /// Takes rows of a session into a batch: checks that its past is its own, and writes its rows.
+    /// Starts a chunk: checks the session's stored prefix, and writes the new rows.
     fn begin(&mut self, session: u64, rows: usize, tokens: &[u32]) -> bool {
         let taken = self.admission.take_rows(SessionId(session), rows);
         assert_eq!(taken.tokens, tokens[taken.past..taken.past + rows]);
@@ -117,7 +117,7 @@ fn a_session_begins_with_what_is_cached_and_computes_at_least_one_row() {
     sim.arrangement = 1;
     sim.ask(3, 40, 0, &prompt);
     assert_eq!(sim.admit(), [(3, 16)], "experts are computed otherwise now");
-    // Who wants every row gets every row.
+    // `every_row` bypasses the prefix cache.
     let request = Request {
         id: RequestId(99),
         session: SessionId(4),
@@ -143,7 +143,7 @@ fn who_begins_alike_waits_for_pages_that_are_being_computed() {
     assert_eq!(sim.admit(), []);
     sim.end(1, 24);
     assert_eq!(sim.admit(), [], "the most of what is left is still being computed");
-    // Whoever waits goes on by itself where the other one does not.
+    // The waiting session computes the rest itself once the other closes.
     sim.admission.close(SessionId(1));
     assert_eq!(sim.admit(), [(2, 16)]);
     sim.run(2, &prompt);
@@ -181,7 +181,7 @@ fn an_advance_that_was_given_up_is_overwritten_but_no_cached_page_is() {
     sim.ask(1, 40, 0, &kept);
     assert_eq!(sim.admit(), [], "a batch still writes its pages");
     sim.end(1, 10);
-    // Two pages are cached by now, and the new tokens begin like the first.
+    // Two pages are cached by now, and the new tokens match the first.
     assert_eq!(sim.admit(), [(1, 5)]);
     sim.run(1, &kept);
     sim.ask(2, 40, 0, &given_up);
@@ -198,7 +198,7 @@ fn the_youngest_is_preempted_and_goes_on_where_it_was() {
     }
     assert_eq!(sim.admit().len(), 3, "17 pages each");
     (1..=3).for_each(|session| sim.run(session, &each[session as usize - 1][..4]));
-    // The first grows: the third makes room, although it was started.
+    // The first session grows and preempts the third, although that has started.
     sim.ask(3, 100, 4, &each[2][4..5]);
     assert_eq!(sim.admit(), [(3, 1)]);
     sim.ask(1, 100, 4, &each[0][4..80]);
@@ -250,8 +250,8 @@ fn after_a_fault_every_session_computes_its_past_again() {
 }
 
 proptest! {
-    /// Sessions that begin alike or not, longer together than the pool, in batches of any sizes, some given up: each past is its own,
-    /// and all end.
+    /// Sessions with and without shared prefixes oversubscribe the pool, with random chunk sizes and early closes. Each
+    /// must read its own prefix and finish.
     #[test]
     fn everybody_ends_with_its_own_past(
         sessions in vec((0usize..60, 1usize..40, 0u32..3, prop::bool::weighted(0.2)), 1..12),
@@ -285,7 +285,7 @@ proptest! {
             for (session, _, rows) in &batch {
                 sim.begin(*session, *rows, &all[*session as usize]);
             }
-            // Meanwhile others may want pages.
+            // Admission also runs while the batch is in flight.
             sim.admit();
             for (session, id, rows) in batch {
                 sim.end(session, rows);

@@ -1,4 +1,4 @@
-//! Pages come, go, and are found again.
+//! Page allocation, prefix lookup and eviction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,7 +81,7 @@ fn two_that_computed_the_same_come_to_share_it() {
 }
 
 proptest! {
-    /// Tables grow, are cached and cut; no page is ever lost, invented, or written by two.
+    /// Random operations never leak or duplicate a page, or give it two writers.
     #[test]
     fn pages_are_conserved(total in 1usize..40, moves in vec((0usize..4, 0usize..8, 0usize..9, 0u32..3), 1..120)) {
         let mut pages = Pages::<()>::for_tokens(total, 1);

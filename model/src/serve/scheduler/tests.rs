@@ -1,4 +1,4 @@
-//! Decisions in virtual time.
+//! Scheduler decisions in simulated time.
 
 use std::time::{Duration, Instant};
 
@@ -75,7 +75,7 @@ fn who_was_answered_is_waited_for_briefly_and_only_once() {
     let (chunks, shown) = sim.launch();
     assert_eq!(shown.len(), 8);
     sim.complete(&chunks, 12 * MS);
-    // They come back one after the other; the batch waits for the last.
+    // The sessions return one by one, and the batch waits for the last.
     let answered = sim.now;
     for session in (1..=8).rev() {
         sim.ask(session, 1);
@@ -88,7 +88,7 @@ fn who_was_answered_is_waited_for_briefly_and_only_once() {
     }
     let chunks: Vec<_> = (1..=8).map(|session| ScheduledChunk { request: RequestId(200 + session), rows: 1 }).collect();
     sim.complete(&chunks, 12 * MS);
-    // One stays away: the others wait half a batch, once.
+    // One does not return. The others wait half a batch's duration, and only once.
     (1..=7).for_each(|session| _ = sim.ask(session, 1));
     assert_eq!(sim.scheduler.next(sim.now), Decision::WaitUntil(sim.now + 6 * MS));
     sim.now += 6 * MS;
@@ -300,7 +300,7 @@ proptest! {
         prop_assert_eq!((sim.scheduler.waiting(), sim.scheduler.next(sim.now)), (0, Decision::Idle));
     }
 
-    /// A prompt's rows per batch never fall below its share while sessions decode, nor do theirs wait.
+    /// Every batch has the prompt's full share of rows and every decoding session.
     #[test]
     fn neither_prompts_nor_tokens_starve(prompt in 100usize..2000, decoding in 1u64..30) {
         let mut sim = sim();

@@ -1,4 +1,4 @@
-//! A compute thread that never comes back, as with a hung driver.
+//! A compute thread that hangs, as with a stuck driver.
 
 use std::{path::Path, sync::Barrier};
 
@@ -36,7 +36,7 @@ fn a_device_that_never_opens_fails_the_start() {
     assert!(matches!(&error, EngineError::Start(why) if why.starts_with(MESSAGE)), "{error}");
 }
 
-/// Meets the test once when the compute thread gets stuck in a layer, and once more to let it go.
+/// Blocks the compute thread inside a layer. The first barrier wait signals that, and the second releases it.
 struct Trap(Barrier);
 
 impl ExpertSource for Trap {

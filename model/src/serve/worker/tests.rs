@@ -1,4 +1,4 @@
-//! The compute thread's loop, round by round: real sessions, no thread, and a clock that stands still.
+//! Steps the worker loop round by round, with real sessions, no thread and a manual clock.
 
 use std::{
     path::Path,
@@ -44,7 +44,7 @@ use crate::{
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixture");
 
-/// The bundled model on a worker that is driven by hand.
+/// The bundled model on a worker that the test steps.
 struct Bench {
     engine: Engine,
     worker: Worker,
@@ -55,7 +55,7 @@ struct Bench {
 
 type Result2 = Result<(Advanced, Routes), EngineError>;
 
-/// A session's request under way. It owns the session, as a task would.
+/// A request in progress. It owns the session, as a task would.
 type Request = Pin<Box<dyn Future<Output = (Session, Result2)>>>;
 
 impl Bench {
@@ -63,7 +63,7 @@ impl Bench {
         Self::with(Box::new(CpuKernels::default()), None)
     }
 
-    /// With so many bytes for experts above the memory of the host, which is the same kernel class here.
+    /// With a device budget for experts. The rest use CPU offload, which has the same kernel class here.
     fn with_room(device_expert_bytes: Option<u64>) -> Self {
         Self::with(Box::new(CpuKernels::default()), device_expert_bytes)
     }
@@ -76,7 +76,7 @@ impl Bench {
         Self::over(Path::new(FIXTURE), kernels, device_expert_bytes, kv_tokens)
     }
 
-    /// The same with another model.
+    /// Like `build`, with the model in `dir`.
     fn over(dir: &Path, kernels: Box<dyn DynKernels>, device_expert_bytes: Option<u64>, kv_tokens: usize) -> Self {
         let checkpoint = Checkpoint::open(dir).unwrap();
         let options = EngineOptions { kv_tokens, page_tokens: 16, device_expert_bytes, ..EngineOptions::default() };
@@ -95,7 +95,7 @@ impl Bench {
         self.worker.guarded(None, &mut self.queue, &|| self.now).expect("the thread goes on")
     }
 
-    /// Rounds until there is nothing to compute; the clock moves as far as it must.
+    /// Runs rounds until the worker is idle, advancing the clock as needed.
     fn rest(&mut self) {
         loop {
             match self.round() {
@@ -106,7 +106,7 @@ impl Bench {
         }
     }
 
-    /// Asks in the name of a session, which must then be polled.
+    /// Submits an advance, and returns the future to poll for its result.
     fn ask(&self, mut session: Session, tokens: &[u32]) -> Request {
         let tokens = tokens.to_vec();
         let mut request: Request = Box::pin(async move {
@@ -121,7 +121,7 @@ impl Bench {
         self.engine.open_session(capacity).unwrap()
     }
 
-    /// The logits after `tokens`, and where they went, from a session that is alone.
+    /// The logits and routes of `tokens`, computed in an unbatched session.
     fn alone(&mut self, tokens: &[u32]) -> (Vec<f32>, Routes) {
         let mut request = self.ask(self.open(tokens.len()), tokens);
         self.rest();
@@ -211,7 +211,7 @@ fn who_is_late_is_waited_for_until_patience_ends() {
     drop(requests);
     let mut first = bench.ask(sessions.pop().unwrap(), &[7]);
     assert!(matches!(bench.round(), Turn::Wait(Some(until)) if until > bench.now));
-    // One comes, one goes: nobody is left to wait for.
+    // One session returns and the other closes, so the batch need not wait.
     let mut second = bench.ask(sessions.pop().unwrap(), &[8]);
     drop(sessions);
     let before = bench.engine.activity();
@@ -241,7 +241,7 @@ fn only_those_fail_that_need_a_missing_expert_and_they_are_as_before() {
         assert!(advanced.logits == *logits && seen == *routes);
         assert_eq!(advanced.pairs_here, 2 * 24, "counted once, though computed twice");
     }
-    // Once the expert is there, the session goes on.
+    // Once the expert is loaded, the session continues.
     let id = ExpertId { layer: 4, index: missing };
     bench.worker.executor.load_expert(id, &bench.checkpoint.expert(id)).unwrap();
     let mut again = bench.ask(session, &inputs[0]);
@@ -263,7 +263,7 @@ fn pages_are_kept_while_they_fly_and_no_longer() {
     let (session, result) = poll(&mut stays).unwrap();
     assert!(result.unwrap().0.logits == bench.alone(&tokens(3, 2)).0);
     drop(session);
-    // A batch that nobody waits for any more is cancelled.
+    // A batch whose requests are all cancelled is dropped.
     let all = bench.ask(bench.open(160), &tokens(160, 1));
     bench.round();
     drop(all);
@@ -289,7 +289,7 @@ fn an_advance_that_was_given_up_leaves_the_session_as_it_was() {
     assert!(result.unwrap().0.logits == bench.alone(&tokens(20, 4)).0);
 }
 
-/// Keeps what it is asked until the test answers.
+/// A mock source that queues requests for the test to reply to.
 #[derive(Default)]
 struct Held(Mutex<Vec<ExpertRequest>>);
 
@@ -309,7 +309,7 @@ impl Held {
     }
 }
 
-/// Experts over rows, on a bench that holds all of them in memory.
+/// Runs an expert call on a bench that has all its experts in memory.
 fn compute(bench: &mut Bench, layer: u16, rows: Vec<f32>, experts: Vec<(u16, Vec<u32>)>) -> Vec<f32> {
     let (reply, mut answer) = oneshot::channel();
     bench.worker.work(Job::RunExperts {
@@ -343,7 +343,7 @@ fn apart() -> (Bench, Bench, Arc<Held>) {
     (bench, other, source)
 }
 
-/// What `bench` has for a call, in the call's order.
+/// The outputs of `call` on `bench`, in slot order.
 fn outputs(bench: &mut Bench, call: &ExpertCall) -> Vec<f32> {
     let pairs = by_expert(&call.routes);
     let calls = pairs.iter().map(|(index, pairs)| (*index, pairs.iter().map(|pair| pair.row).collect()));
@@ -355,7 +355,7 @@ fn outputs(bench: &mut Bench, call: &ExpertCall) -> Vec<f32> {
     values
 }
 
-/// Answers a request with what `bench` has, as a host of some class.
+/// Replies to a request with the outputs of `bench`, as a host of kernel class `class`.
 fn serve(bench: &mut Bench, request: ExpertRequest, class: &str) {
     let sums = request.call.sums(&outputs(bench, &request.call));
     let slots = (0..request.call.slots() as u32).collect();
@@ -402,7 +402,7 @@ fn while_one_batch_waits_another_computes() {
         bench.rest();
     }
     assert_eq!((source.0.lock().unwrap().len(), bench.engine.activity().waiting), (2, 1), "two batches and no more");
-    // The second batch is answered first all the way; the third begins in its place.
+    // Serve the second batch to completion first. The third then takes its place.
     let mut first = source.0.lock().unwrap().remove(0);
     while poll(&mut requests[1]).is_none() {
         source.take().into_iter().for_each(|request| serve(&mut other, request, "x"));
@@ -454,7 +454,7 @@ fn what_cannot_be_had_elsewhere_fails_those_who_need_it_in_the_sources_words() {
     );
     assert_eq!(session.used(), 0);
     assert!(poll(&mut requests[1]).unwrap().1.unwrap().0.logits == expected[1].0);
-    // A source that drops a request, or answers with too little, has failed.
+    // A dropped request or an incomplete reply is a source failure.
     let mut request = bench.ask(session, &inputs[0]);
     bench.rest();
     drop(source.take());
@@ -479,7 +479,7 @@ fn wherever_experts_are_one_class_gives_the_same_bits() {
         assert!(run(&mut bench) == expected, "mapped, room for {room}");
         let before = bench.engine.offload_stats().device;
         assert!(before.bytes <= room * expert, "{before:?}");
-        // Weights in memory of the process's own are given up above, and come back.
+        // Owned weights are freed on promotion, and copied back on demotion.
         for id in layout::experts(bench.checkpoint.config()) {
             let tensors = bench.checkpoint.expert(id).moved(|_, bytes| bytes.owned()).unwrap();
             bench.worker.executor.load_expert(id, &tensors).unwrap();
@@ -512,18 +512,18 @@ fn a_call_takes_experts_from_both_memories() {
     }
 }
 
-/// What a device does when it is told to compute experts, and what it was told.
+/// Fault injection switches and counters for [`Faulty`].
 #[derive(Default)]
 struct Switches {
     panics: AtomicBool,
     lost: AtomicBool,
-    /// What the next operation raises.
+    /// Raised by the next operation.
     fault: Mutex<Option<DeviceFault>>,
     /// Rows whose logits were computed.
     logit_rows: AtomicUsize,
 }
 
-/// CPU kernels that panic on demand, once or for good.
+/// CPU kernels that panic on demand, once or permanently.
 struct Faulty {
     inner: Box<dyn DynKernels>,
     switches: Arc<Switches>,
@@ -647,7 +647,7 @@ fn a_panic_fails_what_is_under_way_and_nothing_after_it() {
     let (mut bench, switches) = Faulty::bench();
     let (short, long) = (tokens(20, 4), tokens(300, 5));
     let expected = [bench.alone(&short).0, bench.alone(&long).0];
-    // A batch that is as large as may be, and one that waits.
+    // One full batch, one shared batch, and a batch with more rows queued.
     for prompts in [vec![256], vec![30, 30, 30], vec![300, 1]] {
         let mut requests: Vec<_> =
             prompts.iter().zip(0..).map(|(count, salt)| bench.ask(bench.open(320), &tokens(*count, salt))).collect();
@@ -765,7 +765,7 @@ fn an_expert_whose_file_is_gone_is_not_held() {
     let (id, gone) = (ExpertId { layer: 5, index: 23 }, Checkpoint::open(dir.path()).unwrap());
     let file = std::fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap();
     file.set_len(4096).unwrap();
-    // As a copy to the device would find it.
+    // Read the truncated mapping, as an upload to the device would.
     let tensors = gone.expert(id);
     assert!(tensors.iter().all(|(_, view)| view.bytes.as_slice().iter().all(|byte| *byte == 0)));
 

@@ -1,4 +1,4 @@
-//! Who may use a file: modes on Unix, and access control lists on Windows.
+//! File permissions: modes on Unix, and access control lists on Windows.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ mod users;
 
 pub use system::{check_writable, create_private_folder, home_of, is_private, owner_id, ownership};
 
-/// What to do with a file that exists. It keeps its permissions.
+/// The action if the file already exists. It keeps its permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
     Truncate,
@@ -21,7 +21,7 @@ pub enum Open {
     New,
 }
 
-/// What explains a denied access.
+/// Details for explaining a permission error.
 pub struct Ownership {
     /// The user of this process.
     pub user: String,

@@ -31,7 +31,7 @@ pub fn ownership(found: &Metadata) -> Option<Ownership> {
     Some(Ownership { user: name(users::own_id()), owner: name(found.uid()), mode: found.mode() & 0o7777 })
 }
 
-/// The home folder of a user, or of this process's, without a look at the environment.
+/// The home folder of `user`, or of the current user, from the user database instead of the environment.
 pub fn home_of(user: Option<&[u8]>) -> Option<PathBuf> {
     user.map_or_else(|| users::by_id(users::own_id()), users::by_name).map(|user| user.home)
 }
@@ -44,7 +44,7 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
     if unsafe { libc::faccessat(libc::AT_FDCWD, path.as_ptr(), mode, libc::AT_EACCESS) } == 0 {
         return Ok(());
     }
-    // Some sandboxes refuse the question itself. The write will tell.
+    // Some sandboxes block `faccessat` itself. Leave the check to the actual write.
     let error = io::Error::last_os_error();
     if matches!(error.raw_os_error(), Some(libc::EACCES | libc::EROFS)) { Err(error) } else { Ok(()) }
 }

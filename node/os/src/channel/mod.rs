@@ -1,6 +1,6 @@
-//! Byte streams between the processes of one user, found through a path: Unix sockets, or named pipes on Windows.
+//! Local IPC streams addressed by a path: Unix sockets, or named pipes on Windows.
 //!
-//! Invariant: only the user who listens can connect. Another one gets `PermissionDenied`.
+//! Only the listener's user can connect. Other users get `PermissionDenied`.
 
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]

@@ -1,4 +1,4 @@
-//! Child processes that outlive this one, and ones that cannot.
+//! Spawns detached child processes, and children that die with this process.
 
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]
@@ -30,7 +30,7 @@ fn groups() -> MutexGuard<'static, BTreeMap<u32, system::Group>> {
     GROUPS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Kills every [`Tied`] child, with whatever it started.
+/// Kills every [`Tied`] child and its descendants.
 pub fn kill_all() {
     groups().values_mut().for_each(|group| group.signal(Signal::Kill));
 }
@@ -58,7 +58,7 @@ impl Tied {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the child has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             let mut groups = groups();
@@ -70,7 +70,7 @@ impl Tied {
         self.ended
     }
 
-    /// Signals it and whatever it started. Windows suspends and resumes only the child itself.
+    /// Signals the child and its descendants. Windows suspends and resumes only the child itself.
     pub fn signal(&mut self, signal: Signal) {
         if self.ended().is_none()
             && let Some(group) = groups().get_mut(&self.pid())

@@ -33,7 +33,8 @@ pub fn sync_data(file: &File) -> io::Result<()> {
     if cfg!(target_os = "macos") { sync(file) } else { file.sync_data() }
 }
 
-/// Brings a file to the disk before any later write. It is durable after the next [`sync`] or [`sync_folder`] on that disk.
+/// A write barrier: the file reaches the disk before any later write. It is durable after the next [`sync`] or
+/// [`sync_folder`] on that disk.
 pub fn sync_ordered(file: &File) -> io::Result<()> {
     #[cfg(target_os = "macos")]
     {
@@ -57,7 +58,7 @@ pub fn sync_folder(path: &Path) -> io::Result<()> {
     sync_folder_with(path, sync)
 }
 
-/// The same for several folders of one file system.
+/// Like [`sync_folder`], for several folders of one file system.
 pub fn sync_folders(folders: &[PathBuf]) -> io::Result<()> {
     match folders.split_last() {
         Some((last, others)) if !sync_together(last, folders.len()) => {

@@ -1,4 +1,4 @@
-//! Brings many files to the disk with one flush of the device.
+//! Syncs many files with one device flush.
 //!
 //! An fsync costs about as much for 10 KiB as for 1 MiB. `syncfs` covers any number of files, but also waits for what other programs
 //! have written, and some file systems ignore it. Callers fall back to one fsync per file.
@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::path::Path;
 
-/// Starts writing the file's changed pages, and leaves them in the page cache. This makes nothing durable.
+/// Starts writeback of the file's dirty pages, and leaves them in the page cache. This makes nothing durable.
 pub fn begin_writing(_file: &File) {
     // SAFETY: the call takes only numbers, and the descriptor is open.
     #[cfg(target_os = "linux")]
@@ -43,7 +43,7 @@ mod linux {
     use super::{File, Path};
 
     const COUNT_MIN: usize = 12;
-    /// The machine's unwritten data that is accepted for each fsync saved.
+    /// System-wide dirty data that is tolerated per fsync saved.
     const DIRTY_KIB_PER_FILE: u64 = 4 << 10;
     /// ext4, XFS, Btrfs and F2FS.
     const FILE_SYSTEMS: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];

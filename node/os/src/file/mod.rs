@@ -12,24 +12,24 @@ pub use system::{
     FileExt, NULL, allocate, create, folder_lock, is_link_loop, link_file, link_folder, make_sparse, open, space,
 };
 
-/// What tells a file from its copies and from its earlier contents.
+/// Distinguishes a file from its copies and from its earlier contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     pub device: u64,
     pub inode: u64,
     pub allocated_bytes: u64,
-    /// Since 1970. It moves with every write, and copying does not preserve it.
+    /// The change time since the Unix epoch. Every write updates it, and copying does not preserve it.
     pub changed_ns: i128,
 }
 
 impl Stamp {
-    /// Of a file or a folder. Follows links.
+    /// Reads the stamp of a file or folder, following links.
     pub fn of(path: &Path) -> io::Result<Self> {
         system::stamp(path)
     }
 }
 
-/// Of a file system. Blocks that are reserved for other users are neither used nor available.
+/// File system usage. Blocks that are reserved for other users are neither used nor available.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
     /// 0 if it reports no sizes.

@@ -12,12 +12,12 @@ use crate::access::{Open, open_private};
 /// The path of a file that is always empty.
 pub const NULL: &str = "/dev/null";
 
-/// [`File::open`], which knows `/dev/stdin` on every system.
+/// Like [`File::open`], but accepts `/dev/stdin` on every system.
 pub fn open(path: &Path) -> io::Result<File> {
     File::open(path)
 }
 
-/// [`File::create`], which knows `/dev/stdout` on every system.
+/// Like [`File::create`], but accepts `/dev/stdout` on every system.
 pub fn create(path: &Path) -> io::Result<File> {
     File::create(path)
 }

@@ -1,22 +1,21 @@
-//! Mapped files that can no longer be read: they became shorter, or their disk or network share is gone.
+//! Survives SIGBUS on mapped files that were truncated or whose disk or network share is gone.
 //!
-//! The system answers such a read with a signal (SIGBUS), which would end the process without a word. Owns the handler that puts zeros
-//! where the file was, notes which mapping that is, and lets the read go on; and [`Watch`], which tells of it. The invariant: whoever
-//! computes with mapped weights, or copies them, asks whether they were there before the result is used. Signals that have another
-//! cause do what they did before.
+//! The handler maps zeros over the unreadable pages and marks the mapping as lost, so the read completes instead of
+//! killing the process. Code that computes with or copies mapped weights must therefore check the [`Watch`] before
+//! using the result. A SIGBUS at any other address goes to the previous handler.
 
 use std::sync::{
     Mutex, MutexGuard, Once, OnceLock, PoisonError,
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
-/// Mappings that are watched at most; there is one for each expert that lies in files of its own.
+/// The most mappings that can be watched. Each expert stored in its own files needs one.
 const RANGES: usize = 1 << 16;
 
 /// A multiple of the page size of every machine coel runs on.
 const PAGE: usize = 1 << 16;
 
-/// A mapping, as the handler sees it. It may not lock or allocate.
+/// A mapping's address range. Atomics, because the handler may not lock or allocate.
 struct Range {
     start: AtomicUsize,
     end: AtomicUsize,
@@ -25,12 +24,12 @@ struct Range {
 
 static WATCHED: [Range; RANGES] =
     [const { Range { start: AtomicUsize::new(0), end: AtomicUsize::new(0), lost: AtomicBool::new(false) } }; RANGES];
-/// How many of the ranges were ever in use.
+/// High-water mark of the used entries of `WATCHED`.
 static USED: AtomicUsize = AtomicUsize::new(0);
-/// Whether some range was ever lost: asked after every computation, so it must cost nothing.
+/// Whether any mapping was ever lost. A fast path for the check after every computation.
 static ANY_LOST: AtomicBool = AtomicBool::new(false);
 
-/// The ranges that were in use and no longer are.
+/// The free list of entries in `WATCHED`.
 fn free() -> MutexGuard<'static, Vec<usize>> {
     static FREE: Mutex<Vec<usize>> = Mutex::new(Vec::new());
     FREE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -40,7 +39,7 @@ fn free() -> MutexGuard<'static, Vec<usize>> {
 pub(super) struct Watch(usize);
 
 impl Watch {
-    /// Watches the mapping at these addresses; `None` where too many are watched.
+    /// Watches the mapping at these addresses. Returns `None` if the table is full.
     pub(super) fn new(start: *const u8, bytes: usize) -> Option<Self> {
         static HANDLER: Once = Once::new();
         HANDLER.call_once(handle);
@@ -56,12 +55,12 @@ impl Watch {
         Some(Self(index))
     }
 
-    /// Its number among all that are watched now.
+    /// An index that is unique among the current watches.
     pub(super) fn index(&self) -> usize {
         self.0
     }
 
-    /// Whether something of the mapping could not be read.
+    /// Whether any part of the mapping could not be read.
     pub(super) fn is_lost(&self) -> bool {
         WATCHED[self.0].lost.load(Ordering::Acquire)
     }
@@ -110,7 +109,7 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
         }
         range.lost.store(true, Ordering::Release);
         ANY_LOST.store(true, Ordering::Release);
-        // Everything behind the address is gone too, or will be found so.
+        // Treat the rest of the mapping as lost too.
         let page = (address / PAGE * PAGE).max(start);
         // SAFETY: the pages belong to this read-only mapping of ours, which its owner unmaps later as a whole; mapping others in their
         // place is one system call.
@@ -122,7 +121,7 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
             return;
         }
     }
-    // Not ours: the read is made again, and finds what was there before.
+    // Not a watched mapping. Restore the previous handler, which gets the fault when the read is retried.
     // SAFETY: the action was valid when it was read; without one, the default one ends the process.
     unsafe {
         match BEFORE.get() {

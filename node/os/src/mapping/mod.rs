@@ -1,4 +1,4 @@
-//! Mapped files, and memory that comes straight from the system.
+//! File mappings and anonymous mappings.
 
 use std::fs::File;
 use std::io;
@@ -18,10 +18,10 @@ pub use resident::Resident;
 /// Granularity of a release. Linux maps files in folios of up to 2 MiB, so reading a tensor also maps its neighbours.
 const RELEASE_BYTES: usize = 2 << 20;
 
-/// A whole file, read-only.
+/// A read-only mapping of a whole file.
 ///
-/// On Unix, what can no longer be read of it reads as zeros. On Windows it cannot be truncated, and the loss of its disk ends the
-/// process.
+/// On Unix, pages that become unreadable read as zeros. On Windows the file cannot be truncated, and losing its disk
+/// ends the process.
 pub struct MappedFile {
     // The fields are dropped in this order.
     #[cfg(unix)]
@@ -88,7 +88,7 @@ impl MappedFile {
         Ok(())
     }
 
-    /// A small number that no other mapping has now, if a loss of this one would be noticed.
+    /// A small index that is unique among current mappings, or `None` if this one is not watched for loss.
     pub fn watch_index(&self) -> Option<usize> {
         #[cfg(unix)]
         return self.watch.as_ref().map(lost::Watch::index);

@@ -10,7 +10,7 @@ mod uncached;
 #[cfg(target_os = "linux")]
 pub use uncached::read as read_uncached;
 
-/// Only Linux tells what is cached, so an ordinary read is always next.
+/// Only Linux reports what is cached, so callers always fall back to an ordinary read.
 #[cfg(not(target_os = "linux"))]
 pub fn read_uncached(_: &File, _: u64, _: &mut [u8]) -> io::Result<bool> {
     Ok(false)

@@ -1,4 +1,4 @@
-//! Reads that bypass the page cache for what is not in it.
+//! Direct I/O for ranges that are not in the page cache.
 //!
 //! Weights that are loaded or uploaded are read once. Caching them costs more CPU time than the read, and on a machine that the model
 //! nearly fills it evicts the weights that come next.
@@ -35,8 +35,8 @@ fn huge_page() -> Option<&'static mut [u8]> {
     }
 }
 
-/// Fills `target` straight from the disk if most of it is not cached. Returns whether it did; if not, an ordinary read is next.
-/// No other thread may use `file` meanwhile.
+/// Fills `target` with direct I/O if most of it is not cached. If this returns false, the caller must do an ordinary
+/// read. No other thread may use `file` meanwhile.
 pub fn read(file: &File, offset: u64, target: &mut [u8]) -> io::Result<bool> {
     let is_cold = target.len() >= BYTES_MIN
         && cached_bytes(file, offset, target.len()).is_some_and(|bytes| bytes < target.len() / 2);

@@ -1,4 +1,4 @@
-//! Samples the use of memory and CPUs. Whatever cannot be read is left out, and so limits nothing.
+//! Samples memory and CPU usage. Unavailable readings are omitted, and so impose no limit.
 //!
 //! `sysinfo` provides per-core use, and memory without `/proc`. It sees only the root of the mounted cgroup hierarchy and counts
 //! its page cache as used, so cgroups are read here.
@@ -17,7 +17,7 @@ mod files;
 mod pressure;
 mod usage;
 
-/// How often the process's cgroups are looked up again. It can be moved to another one.
+/// Interval for looking up the process's cgroups again, since it can be moved to another one.
 const CGROUPS_PERIOD: Duration = Duration::from_secs(2);
 const MACHINE_PRESSURE: &str = "/proc/pressure/memory";
 
@@ -26,7 +26,7 @@ pub struct Sample {
     pub machine: Option<Memory>,
     /// Each cgroup with a limit.
     pub groups: Vec<Memory>,
-    /// Of this process and those that count as it.
+    /// Anonymous memory of this process and of those that are counted as part of it.
     pub anonymous_bytes: Option<u64>,
     /// Each cgroup's quota, then the allowed cores. Empty in the first sample.
     pub cpu: Vec<Cpu>,

@@ -1,4 +1,4 @@
-//! How busy the machine's CPUs are.
+//! Samples CPU utilization.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ impl Usage {
     }
 }
 
-/// The last idle, kernel and user times. `sysinfo` reads performance counters, and takes one that fails for a busy CPU.
+/// The last idle, kernel and user times. `sysinfo` is not used, because it reports a failed performance counter as a
+/// busy CPU.
 #[cfg(windows)]
 #[derive(Default)]
 pub(super) struct Usage([u64; 3]);

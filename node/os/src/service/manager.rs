@@ -1,4 +1,4 @@
-//! What the service managers have in common.
+//! The interface and helpers that all service managers share.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,15 +8,15 @@ use super::Unit;
 use crate::child::without_console;
 
 pub trait Manager {
-    /// Fails if it does not run on this machine.
+    /// Fails if the service manager is not running on this machine.
     fn check(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// Where the service's definition belongs.
+    /// The path of the service definition.
     fn path(&self) -> io::Result<PathBuf>;
 
-    /// Where the file for secrets belongs.
+    /// The path of the file for secrets.
     fn environment_path(&self) -> io::Result<PathBuf> {
         Ok(self.path()?.with_file_name("coel.env"))
     }
@@ -38,16 +38,16 @@ pub trait Manager {
     /// Returns once the node has ended.
     fn stop(&self) -> io::Result<()>;
 
-    /// Stops the service for good, and calls `remove_files`.
+    /// Stops and disables the service, and calls `remove_files`.
     fn uninstall(&self, remove_files: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
         self.stop()?;
         remove_files()
     }
 
-    /// Such as "enabled and active".
+    /// The state for display, such as "enabled and active".
     fn state(&self) -> String;
 
-    /// Where the node's log is, or the command that shows it.
+    /// The path of the node's log, or the command that shows it.
     fn logs(&self) -> io::Result<String>;
 }
 

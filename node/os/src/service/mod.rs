@@ -1,7 +1,7 @@
-//! Has the system start a node: systemd on Linux, launchd on macOS, the Startup folder on Windows.
+//! Installs a node as a service: systemd on Linux, launchd on macOS, the Startup folder on Windows.
 //!
-//! A manager says what its files are and runs its commands; the caller writes the files. All three are built and tested on
-//! every system.
+//! A manager generates the file contents and runs the system's commands; the caller writes the files. All three are
+//! built and tested on every system.
 
 mod launchd;
 mod manager;
@@ -14,7 +14,7 @@ use std::io;
 pub use manager::Manager;
 pub use unit::{Unit, Variables};
 
-/// This system's manager of the machine's services, or of the user's.
+/// This platform's manager for system services, or for user services.
 pub fn manager(is_system: bool) -> io::Result<Box<dyn Manager>> {
     Ok(match std::env::consts::OS {
         "windows" if is_system => {

@@ -98,7 +98,7 @@ fn assignments(variables: &[(String, String)]) -> String {
     variables.iter().map(|(name, value)| format!("set \"{name}={}\"\n", value.replace('%', "%%"))).collect()
 }
 
-/// A word without double quotes, as a program reads it back. Backslashes before the closing quote are doubled.
+/// Quotes an argument that contains no double quotes. Backslashes before the closing quote are doubled.
 fn argument(word: &str) -> String {
     format!("\"{}{}\"", word.replace('%', "%%"), &word[word.trim_end_matches('\\').len()..])
 }

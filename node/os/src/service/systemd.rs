@@ -66,7 +66,7 @@ impl Manager for Systemd {
     }
 
     fn state(&self) -> String {
-        // These fail where the answer is no, and say so.
+        // These commands print the state even when they exit with an error.
         let says = |question| {
             ask(self.systemctl().args([question, UNIT])).map_or_else(|error| error.to_string(), |(_, answer)| answer)
         };
@@ -113,12 +113,12 @@ impl Systemd {
     }
 }
 
-/// A word of a command line, in which a dollar sign would name a variable.
+/// Quotes a command-line argument, in which a dollar sign would name a variable.
 fn argument(word: &str) -> String {
     quoted(word).replace('$', "$$")
 }
 
-/// A word as systemd reads it back.
+/// Quotes and escapes a value for a unit file.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
     let escape = |c: char| if c.is_ascii_control() { format!("\\x{:02x}", u32::from(c)) } else { c.into() };

@@ -1,4 +1,4 @@
-//! What a service runs, for any manager. Pure.
+//! A service description that is independent of the service manager. Pure.
 
 use std::path::PathBuf;
 
@@ -13,20 +13,19 @@ pub struct Variables {
     pub private: Vec<(String, String)>,
 }
 
-/// A node as a service manager is to run it.
+/// The command line, environment and user of a node's service.
 #[derive(Debug)]
 pub struct Unit {
-    /// The program `coel`.
+    /// The path of the `coel` executable.
     pub program: PathBuf,
     /// The node's data folder.
     pub data: PathBuf,
-    /// What `coel up` is given besides.
+    /// Additional arguments for `coel up`.
     pub flags: Vec<String>,
-    /// Its environment.
     pub variables: Variables,
-    /// Where the private variables are stored.
+    /// The file that stores the private variables.
     pub environment_file: PathBuf,
-    /// As whom it runs, where it is not the user's own.
+    /// The id of the user to run as. `None` for a user service.
     pub owner: Option<u32>,
 }
 

@@ -1,4 +1,4 @@
-//! How a process learns that it is to stop, and how it ends after cleaning up.
+//! Receives stop signals, and exits with the signal's status after cleanup.
 
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]
@@ -9,7 +9,7 @@ use std::task::Poll;
 
 pub use system::{end_on_closed_pipe, is_stdout_closed};
 
-/// Why a process is to end.
+/// A signal that ends a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stop {
@@ -30,7 +30,7 @@ impl Stop {
     }
 }
 
-/// Listens for the signals that ask a process to stop. One that comes while nobody waits for it is not lost.
+/// Listens for stop signals. One that arrives between calls to `next` is not lost.
 #[derive(Debug)]
 pub struct StopSignals(Vec<(Stop, system::Receiver)>);
 

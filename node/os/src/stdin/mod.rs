@@ -1,4 +1,4 @@
-//! What stdin is connected to, and who else uses it.
+//! Detects the kind of stdin, and other processes that share it.
 
 mod processes;
 

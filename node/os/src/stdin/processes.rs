@@ -1,4 +1,4 @@
-//! Finds out from /proc who else holds the pipe on stdin. Where that cannot be seen, nobody does.
+//! Uses /proc to find other processes that hold the pipe on stdin. Without /proc, it finds none.
 
 use std::fs;
 use std::path::{Path, PathBuf};

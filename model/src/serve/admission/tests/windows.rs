@@ -9,10 +9,10 @@ use crate::nn::batch::CHUNK_ROWS;
 
 mod recurrent;
 
-/// A session as its owner sees it.
+/// The caller's view of a session.
 #[derive(Default)]
 struct Client {
-    /// What it has been advanced by, then what it has asked for.
+    /// The `used` tokens, then those of the open request.
     tokens: Vec<u32>,
     used: usize,
     request: Option<RequestId>,
@@ -27,7 +27,7 @@ struct World {
     /// By slot.
     states: BTreeMap<u32, u64>,
     capacity: usize,
-    /// Of the next requests.
+    /// Applies to later requests.
     every_row: bool,
     clients: BTreeMap<SessionId, Client>,
     /// Requests that may compute, with the rows that they have left.
@@ -103,7 +103,7 @@ impl World {
         self.started.keys().copied().filter(|session| !self.in_batch.contains_key(session))
     }
 
-    /// Takes rows into a batch: checks what they see in every pool, and writes them.
+    /// Starts a chunk: checks the positions that it attends to in every pool, and writes its rows.
     fn begin(&mut self, session: SessionId, most: usize) {
         let (client, count) =
             (&self.clients[&session], self.admission.chunk_rows(session, self.started[&session].min(most)));

@@ -7,7 +7,7 @@ use crate::serve::scheduler::{RequestId, Scheduler};
 
 const LIMITS: Limits = Limits { rows: 256, prompt_rows_beside: 64, decode_rows_kept: 32 };
 const HOP_US: u64 = 300;
-/// Between two requests of a batch, on their way to the next stage.
+/// Delay between two requests of a batch on their way to the next stage.
 const SPREAD_US: u64 = 40;
 
 /// A batch reads all weights once and computes each row.

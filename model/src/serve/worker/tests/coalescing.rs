@@ -9,7 +9,7 @@ fn requests_that_begin_at_different_times_share_the_calls_of_a_layer() {
     let (mut bench, mut other, source) = apart();
     let (mut requests, mut written, mut rows) = (Vec::new(), 0, Vec::new());
     while written < SESSIONS * TOKENS {
-        // One more comes with each round trip, while the others are somewhere in their layers.
+        // One session joins per round trip, while the others are mid-pass.
         if requests.len() < SESSIONS {
             requests.push(bench.ask(bench.open(64), &tokens(1, requests.len() as u32)));
         }

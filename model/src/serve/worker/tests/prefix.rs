@@ -1,4 +1,4 @@
-//! The prefix cache, and sessions whose pages were taken: whatever was cached, a row has the bits of a cold run.
+//! The prefix cache and preemption must give results that are bit-identical to a cold run.
 
 use std::sync::atomic::AtomicU64;
 
@@ -6,8 +6,8 @@ use coel_weights::folder::ModelFolder;
 
 use super::*;
 
-/// Runs a request of a session of its own to its end. One that is not `cold` takes what is cached. `answer` answers what was asked of
-/// other machines, if something was.
+/// Runs `tokens` in a new session, bypassing the prefix cache if `cold`. `answer` serves any pending remote expert
+/// calls.
 fn advance(bench: &mut Bench, tokens: &[u32], cold: bool, mut answer: impl FnMut() -> bool) -> Advanced {
     let (mut session, tokens) = (bench.open(tokens.len()), tokens.to_vec());
     let mut request = Box::pin(async move {
@@ -91,10 +91,10 @@ fn after_a_change_of_precision_nothing_older_is_used() {
     let coarse = warm(&mut bench, &first);
     assert_eq!((exact.cached_tokens, coarse.cached_tokens), (0, 0));
     assert!(exact.logits != coarse.logits && coarse.logits == bench.alone(&first).0);
-    // What comes from the cache is named as what was computed: the last rows alone may have met no such expert.
+    // The result includes the precisions of cached rows, since the new rows may use no Q4 expert.
     let again = warm(&mut bench, &first);
     assert_eq!((again.cached_tokens, again.precisions.contains(&Precision::Q4)), (32, true));
-    // In the middle of a prompt: its rows are of both, and nobody else's.
+    // After a change in the middle of a prompt, its rows are mixed and must not be cached.
     let mut request = bench.ask(bench.open(300), &third);
     (0..3).for_each(|_| _ = bench.round());
     hold(&mut bench, Precision::Exact);
@@ -104,13 +104,13 @@ fn after_a_change_of_precision_nothing_older_is_used() {
     for turn in [&second, &third] {
         assert!(warm(&mut bench, turn).logits == bench.alone(turn).0);
     }
-    // The same precisions again: what was computed with them is right again.
+    // Restoring the precisions makes their cached pages valid again.
     hold(&mut bench, Precision::Q4);
     assert_eq!(warm(&mut bench, &first).cached_tokens, 32);
     assert!(warm(&mut bench, &third).logits == bench.alone(&third).0);
 }
 
-/// A source that says by which arrangement it answers.
+/// A mock source with a settable arrangement.
 #[derive(Default)]
 struct Elsewhere {
     held: Held,
@@ -156,12 +156,12 @@ fn rows_of_another_class_are_used_while_a_cold_run_would_have_them_too() {
     let later = run(&second, false, "other/exact", false);
     assert!(later.logits == run(&second, true, "other/exact", false).logits);
     assert_eq!((later.cached_tokens, later.classes), (32, vec!["other/exact".to_owned()]));
-    // Another host has them now.
+    // The experts move to another host.
     source.arrangement.store(1, Ordering::Relaxed);
     let changed = run(&second, false, "test/exact", false);
     assert!(changed.logits == run(&second, true, "test/exact", false).logits && changed.logits != later.logits);
     assert_eq!((changed.cached_tokens, changed.classes), (0, vec!["test/exact".to_owned()]));
-    // It failed for a moment, and another one helped out: from there on nothing is for others.
+    // A fallback host serves one run, whose new rows must not be cached.
     let helped = run(&third, false, "other/exact", true);
     let after = run(&third, false, "test/exact", false);
     assert_eq!((helped.cached_tokens, after.cached_tokens), (128, 128));
@@ -177,7 +177,7 @@ fn what_was_computed_during_a_short_outage_is_for_nobody_else() {
     let mut run = |outage: u64| {
         let answer = || {
             let asked = source.held.take();
-            // The usual host goes and comes back while one layer is computed.
+            // The usual host leaves and returns within one layer.
             source.changes.fetch_add(outage, Ordering::Relaxed);
             let some = !asked.is_empty();
             for ExpertRequest { call, reply } in asked {
@@ -209,7 +209,7 @@ fn rows_that_are_computed_again_have_no_logits() {
     let mut begun = bench.ask(bench.open(45), &all[..40]);
     bench.rest();
     let (session, _) = poll(&mut begun).expect("it has landed");
-    // After a panic nothing that was computed is trusted.
+    // A panic clears the KV cache.
     let mut other = bench.ask(bench.open(8), &tokens(3, 1));
     switches.panics.store(true, Ordering::Relaxed);
     bench.rest();
@@ -241,7 +241,7 @@ fn sessions_that_do_not_fit_together_take_turns_and_get_what_they_would_alone() 
                 assert!(routes.iter().all(|layer| layer.len() == rows), "routes of its own rows and no others");
                 answer.push(greedy(&advanced.logits));
                 moved = true;
-                // Who has ended lets go of its pages.
+                // A finished session is dropped, which frees its pages.
                 if answer.len() < MORE {
                     *request = bench.ask(session, &answer[answer.len() - 1..]);
                 }

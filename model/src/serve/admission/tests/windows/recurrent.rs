@@ -1,4 +1,4 @@
-//! Which recurrent states survive. [`World`] checks that every chunk reads the state of its own past.
+//! Snapshot retention for recurrent layers. [`World`] checks that every chunk reads the state of its own prefix.
 
 use super::*;
 use crate::serve::requests::Resume;
@@ -115,7 +115,7 @@ fn a_session_waits_for_slots_and_an_idle_one_yields_them() {
     assert_eq!(world.ready().collect::<Vec<_>>(), [SessionId(5)]);
 }
 
-/// Resumed sessions hold their snapshots before they enter, and running ones must still find a slot for every batch.
+/// Resumed sessions hold their snapshots before admission, and running ones must still find a slot for every batch.
 #[test]
 fn waiting_stage_sessions_hold_only_the_slots_of_snapshots() {
     let mut world = world();
