@@ -1,8 +1,8 @@
-//! The time of each GPU kernel, at the shape of Qwen1.5-MoE-A2.7B. For a whole model, run `coel bench --report`.
+//! Times each GPU kernel at the shape of Qwen1.5-MoE-A2.7B. For a whole model, run `coel bench --report`.
 //!
-//! `cargo run --release -p coel-model --example gpu -- --device cuda:0 [--layers 4] [--calls 200] [--rows 1,8,32,256]` prints two
-//! tables: the operations of a layer one by one, and experts against what the device's memory gives to a copy. Times are medians
-//! of three rounds.
+//! `cargo run --release -p coel-model --example gpu -- --device cuda:0 [--layers 4] [--calls 200] [--rows 1,8,32,256]`
+//! prints two tables: the time of each operation of a layer, and expert bandwidth relative to a device memory copy.
+//! Times are medians of three rounds.
 
 use std::{collections::BTreeSet, error::Error, time::Instant};
 
@@ -27,7 +27,7 @@ use rand_chacha::ChaCha8Rng;
 const D: usize = 2048;
 const HEADS: usize = 16;
 const VOCAB: usize = 151_936;
-/// Experts of a layer, those of a token, their width, and that of the shared one.
+/// Experts per layer and per token, and the widths of routed and shared experts.
 const EXPERTS: usize = 60;
 const TOP_K: usize = 4;
 const WIDTH: usize = 1408;
@@ -35,9 +35,9 @@ const SHARED_WIDTH: usize = 5632;
 
 struct Options {
     device: Device,
-    /// Layers of experts that take turns.
+    /// Layers of experts to cycle through.
     layers: usize,
-    /// Calls of an operation that are queued in a row.
+    /// Calls queued back to back in each measurement.
     calls: usize,
     rows: Vec<usize>,
 }
@@ -94,7 +94,7 @@ fn routing(kernels: &mut dyn DynKernels) -> &mut dyn Routing {
     kernels.routing().expect("a GPU")
 }
 
-/// Random rows as a norm leaves them, and their routes.
+/// Random normalized rows, and their routes.
 fn routed_rows(
     kernels: &mut dyn DynKernels,
     n: usize,
@@ -112,7 +112,7 @@ fn median(mut values: [f64; 3]) -> f64 {
     values[1]
 }
 
-/// Microseconds that one of so many `calls` takes to queue, and until it is done.
+/// Mean microseconds per call to queue it, and to complete it.
 fn time(kernels: &mut dyn DynKernels, calls: usize, call: &mut dyn FnMut(&mut dyn DynKernels)) -> [f64; 2] {
     call(kernels); // compiles
     kernels.wait();
@@ -175,7 +175,7 @@ fn bandwidth(kernels: &mut dyn DynKernels, router: Router<'_>, options: &Options
     for precision in Precision::ALL {
         let weights = expert(precision, WIDTH, rng);
         let bytes: usize = weights.each().map(Weight::bytes).iter().sum();
-        // Layers and rows take turns, so that no cache holds the weights.
+        // Cycle through layers and inputs, so that no cache holds the weights.
         let experts: Vec<DeviceExpert> =
             (0..options.layers * EXPERTS).map(|_| kernels.expert(weights.clone())).collect();
         let layers: Vec<Vec<_>> =

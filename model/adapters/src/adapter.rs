@@ -1,4 +1,4 @@
-//! A whole adapter, and what identifies the model it was made for.
+//! [`Adapter`], its metadata, and the shape signature of its base model.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -78,7 +78,7 @@ impl std::fmt::Display for BaseModel {
     }
 }
 
-/// What is known about an adapter beside its weights. Only `chat_format` affects the model's output.
+/// An adapter's training and provenance metadata. Only `chat_format` affects the model's output.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

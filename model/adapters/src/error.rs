@@ -1,4 +1,4 @@
-//! Why an adapter is refused.
+//! The crate's error type.
 
 use std::{io, path::PathBuf};
 

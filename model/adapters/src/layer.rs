@@ -25,11 +25,11 @@ pub struct LayerAdapter {
     pub key: Option<Lora>,
     pub value: Option<Lora>,
     pub output: Option<Lora>,
-    /// Of the dense block or the shared expert, as are `up` and `down`.
+    /// `gate`, `up` and `down` belong to the dense block or the shared expert.
     pub gate: Option<Lora>,
     pub up: Option<Lora>,
     pub down: Option<Lora>,
-    /// Of the targets that have no field. No entry stays `None`.
+    /// Updates of the targets that have no field. No entry stays `None`.
     others: BTreeMap<Target, Option<Lora>>,
     /// By the index of the routed expert.
     pub experts: BTreeMap<u16, ExpertAdapter>,

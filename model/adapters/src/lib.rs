@@ -7,7 +7,7 @@
 //! | `layer` | [`LayerAdapter`], the updates of one layer |
 //! | `piece` | an update's parts for the matrices that executors hold |
 //! | `adapter` | [`Adapter`], its [`Metadata`], and the [`BaseModel`] it was made for |
-//! | `name` | which names an adapter may have |
+//! | `name` | validation of adapter names |
 //! | [`stored`] | the stored format: a manifest and one blob per layer |
 //! | [`peft`] | import and export of PEFT folders |
 //! | `merge` | [`merge()`], the weighted combination of adapters |

@@ -9,7 +9,7 @@ pub const RANK_MAX: usize = 1024;
 
 /// The update `scale * B A` of a matrix of shape `[outputs, inputs]`.
 ///
-/// A is `[rank, inputs]`. **B is held transposed**, as `[rank, outputs]`, so that both products of a row run over long
+/// A is `[rank, inputs]`. **B is stored transposed**, as `[rank, outputs]`, so that both matmuls run over long
 /// contiguous vectors. Both are row-major. The rank is between 1 and [`RANK_MAX`], and neither matrix is empty.
 #[derive(Clone, PartialEq)]
 pub struct Lora {
@@ -84,7 +84,7 @@ impl Lora {
         Self { rank: self.rank, scale: self.scale, a: vec![0.0; self.a.len()], bt: vec![0.0; self.bt.len()] }
     }
 
-    /// Without the rank components whose row of A or column of B is zero, as padding is. Keeps at least one.
+    /// Drops the rank components whose row of A or column of B is zero, such as padding. Keeps at least one.
     pub(crate) fn trimmed(self) -> Self {
         let components = || self.a.chunks(self.inputs()).zip(self.bt.chunks(self.outputs()));
         let (a, bt): (Vec<_>, Vec<_>) = components().filter(|(a, b)| !is_zero(a) && !is_zero(b)).unzip();

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Adapter, AdapterError, Lora, Metadata, RANK_MAX, Target, lora::check_rank};
 
-/// How [`merge`] combines adapters.
+/// Options for [`merge`].
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct MergeOptions {
@@ -26,7 +26,7 @@ pub struct MergeOptions {
 #[non_exhaustive]
 pub struct Merged {
     pub adapter: Adapter,
-    /// The Frobenius norm of what truncation removed, relative to that of the exact result, over all updates.
+    /// Relative truncation error in the Frobenius norm, over all updates.
     pub error: f64,
 }
 
@@ -109,7 +109,7 @@ fn check(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<(), Adapt
     }
 }
 
-/// What each input's update of `target` is multiplied by.
+/// The coefficient of each input's update of `target`.
 fn coefficients(inputs: &[(&Adapter, f32)], options: &MergeOptions, layer: usize, target: Target) -> Vec<f64> {
     let weights: Vec<_> = inputs.iter().map(|(_, weight)| f64::from(*weight)).collect();
     if options.sum {

@@ -1,7 +1,7 @@
 //! Adapter folders as Hugging Face's PEFT saves them: `adapter_config.json` and `adapter_model.safetensors`.
 //!
-//! The tensors decide which matrices have updates; the configuration supplies their scales. Anything that would make coel
-//! compute something other than PEFT does is refused by name.
+//! The tensors determine which matrices have updates, and the configuration supplies their scales. Any feature that
+//! coel would compute differently from PEFT is rejected with an error that names it.
 
 mod config;
 mod export;
@@ -23,7 +23,7 @@ use crate::{BaseModel, Metadata};
 /// The key of the safetensors metadata that holds an [`Origin`] as JSON.
 const ORIGIN_KEY: &str = "coel";
 
-/// What coel knows of an adapter and PEFT's format has no place for.
+/// coel's own metadata, for which PEFT's format has no fields.
 #[derive(Serialize, Deserialize)]
 struct Origin {
     base: BaseModel,

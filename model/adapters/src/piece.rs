@@ -1,4 +1,4 @@
-//! How an update of one of transformers' matrices applies to the matrices that executors hold.
+//! Maps an update of a transformers matrix onto the matrices that executors hold.
 
 use std::{borrow::Cow, collections::BTreeMap};
 

@@ -15,19 +15,19 @@ pub enum Target {
     Key,
     Value,
     Output,
-    /// Of the dense block or the shared expert, as are `Up` and `Down`.
+    /// `Gate`, `Up` and `Down` belong to the dense block or the shared expert.
     Gate,
     Up,
     Down,
-    /// Of latent or compressed attention, as is the next.
+    /// `QueryDown` and `KeyValueDown` belong to latent or compressed attention.
     QueryDown,
     KeyValueDown,
-    /// Of a delta net, as are the next three. Qwen3-Next has its gate in this matrix, and alpha in `DeltaBeta`.
+    /// The four `Delta` targets belong to DeltaNet. Qwen3-Next has its gate in this matrix, and alpha in `DeltaBeta`.
     DeltaInput,
     DeltaGate,
     DeltaBeta,
     DeltaAlpha,
-    /// Of compressed attention, as is the next.
+    /// `PoolValue` and `PoolGate` belong to compressed attention.
     PoolValue,
     PoolGate,
     /// A routed expert's gate and up as one matrix, `[2 * width, hidden]`, with the gate's outputs first.

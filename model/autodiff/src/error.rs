@@ -1,4 +1,4 @@
-//! Why a pass failed.
+//! The crate's error type.
 
 use coel_weights::error::LoadError;
 

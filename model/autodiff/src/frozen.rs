@@ -1,4 +1,4 @@
-//! How a graph refers to frozen matrices without keeping them in memory.
+//! Weak references that let a graph use frozen matrices without keeping them in memory.
 
 use std::{
     collections::BTreeMap,
@@ -43,7 +43,7 @@ pub(crate) fn trunk_matrices<M>(matrices: BTreeMap<Role, Vec<Weight>>, load: imp
     matrices.into_iter().map(|(role, each)| (Site::Trunk(role), each.into_iter().map(&load).collect())).collect()
 }
 
-/// The same for a layer's routed experts.
+/// Like [`trunk_matrices`], for a layer's routed experts.
 pub(crate) fn expert_matrices<M>(
     spec: &ModelSpec,
     layer: usize,

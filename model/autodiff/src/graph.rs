@@ -35,7 +35,7 @@ pub(crate) fn is_tracked<B: Backend>(var: &Var<B>) -> bool {
     var.0.is_tracked()
 }
 
-/// From an operation's output gradient, those of its inputs. The flags say which are needed.
+/// Maps an operation's output gradient to its input gradients. The flags say which are needed.
 type Derivative<B, const N: usize> = Box<dyn FnOnce(Array<B>, [bool; N]) -> [Option<Array<B>>; N] + Send>;
 
 struct Step<B: Backend, const N: usize>(Derivative<B, N>);
@@ -88,7 +88,7 @@ pub(crate) fn tie<B: Backend>(output: Var<B>, unused: Var<B>) -> Var<B> {
     })
 }
 
-/// Where one update is in a leaf: A, then the transpose of B.
+/// The location of one update in a leaf: A, then the transpose of B.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) piece: Piece,

@@ -7,11 +7,11 @@
 //! |---|---|
 //! | `model` | [`Model`], which checks arguments and picks a backend |
 //! | `passes`, `loss` | the forward and backward passes over layers, and the head's loss |
-//! | `operations`, `sequences` | what those blocks ask for: weights with updates, and earlier rows |
+//! | `operations`, `sequences` | the traits that those blocks need: weights with updates, and earlier rows |
 //! | `routes`, `sight`, `lookups` | each row's experts, keys and table entries, which have no gradient |
 //! | `primitives` | the costly operations: in burn's own operations, and fused for the CPU |
 //! | `graph` | one layer's autodiff graph, and custom operations |
-//! | `source`, `frozen` | where weights come from, and how a graph refers to them |
+//! | `source`, `frozen` | weight loading, and a graph's weak references to weights |
 //! | `batch` | sequences without padding that share prefixes |
 //! | `memory` | an upper bound on working memory |
 //!

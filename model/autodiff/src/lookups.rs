@@ -1,4 +1,4 @@
-//! What layers find by token: n-gram embeddings, and the experts of a hashed router.
+//! Layer inputs that are looked up by token id: n-gram embeddings, and the experts of a hashed router.
 //!
 //! A stage receives no tokens, so the process that has them looks these up and sends the results with the stage's input.
 
@@ -25,7 +25,7 @@ fn hashed(layer: &LayerSpec) -> Option<&Experts> {
     layer.experts().filter(|experts| experts.router.hashed)
 }
 
-/// Values that a layer looks up for each row: of the embedding, and experts.
+/// Values that a layer looks up per row: the n-gram embedding's width, and the number of hashed experts.
 pub(crate) fn widths(layer: &LayerSpec) -> [usize; 2] {
     [layer.ngrams.as_ref().map_or(0, |ngrams| ngrams.width()), hashed(layer).map_or(0, |experts| experts.router.top_k)]
 }
@@ -40,7 +40,8 @@ pub(crate) fn check_token(spec: &ModelSpec, token: u32) -> Result<(), Error> {
     require((token as usize) < vocab, || format!("token {token} is outside the model's vocabulary of {vocab}"))
 }
 
-/// What [`Model::forward`](crate::Model::forward) needs for `layer` besides its rows, given the token of each row of `batch`.
+/// The extra input that [`Model::forward`](crate::Model::forward) needs for `layer`, given the token of each row of
+/// `batch`.
 ///
 /// It is empty unless the layer [reads tokens](LayerSpec::reads_tokens). Then `tensors` must have the layer's tables.
 pub fn look_up(
@@ -80,7 +81,7 @@ pub(crate) struct Lookups {
 }
 
 impl Lookups {
-    /// Takes those of `layers` from the end of `input`, which has `rows` times their [`input_width`].
+    /// Splits the lookups of `layers` off the end of `input`, which has `rows` times their [`input_width`].
     pub(crate) fn split_off(
         spec: &ModelSpec,
         layers: Range<usize>,
@@ -105,7 +106,7 @@ impl Lookups {
         Ok(all)
     }
 
-    /// In the form that the blocks take, on the device of the layer's input `x`.
+    /// Converts to the blocks' input type, on the device of the layer's input `x`.
     pub(crate) fn beside<B: Backend>(self, x: &Var<B>) -> FromTokens<Autodiff<B>> {
         let (Self { ngrams, experts }, [rows, _]) = (self, x.dims());
         let shape = [rows, ngrams.len() / rows];

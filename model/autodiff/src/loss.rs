@@ -24,7 +24,7 @@ use crate::{
 /// Logits in a chunk. Each chunk reads the whole head, so small chunks are bound by memory bandwidth.
 const LOGITS: usize = (32 << 20) / size_of::<f32>();
 
-/// What a row should predict.
+/// A row's training label.
 #[derive(Clone, Copy, Debug)]
 pub enum Label<'a> {
     /// The loss is the cross-entropy for this token.

@@ -32,13 +32,13 @@ pub fn lent_bytes(spec: &ModelSpec, stored: u64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Memory {
-    /// What the forward and the backward pass of one layer work with.
+    /// Working memory of one layer's forward and backward pass.
     pub layer: u64,
-    /// For each layer on a tape.
+    /// The saved input of each layer on a tape.
     pub input: u64,
     /// In addition, for each layer whose activations are kept.
     pub activations: u64,
-    /// What the embedding and the loss work with, including their results.
+    /// Working memory of the embedding and the loss, including their results.
     pub head: u64,
 }
 
@@ -107,7 +107,7 @@ struct Work {
 }
 
 impl Work {
-    /// The values that [`primitives::Fused`] keeps for a layer, and the most that it holds besides.
+    /// Value counts for a layer under [`primitives::Fused`]: saved activations, and peak temporaries.
     fn fused(&self, sizes: &Sizes) -> [f64; 2] {
         let (&Self { rows, longest, rank, threads }, &Sizes { hidden, head_dim, q, kv, block, top_k, expert, .. }) =
             (self, sizes);
@@ -126,7 +126,7 @@ impl Work {
         [kept, rows * (4.0 * hidden + 2.0 * rank + 16.0) + mixer.max(feed_forward) + rank * sizes.updates]
     }
 
-    /// The same for [`primitives::Generic`], which keeps most intermediate values, and the weights of attention.
+    /// The same counts under [`primitives::Generic`], which saves most intermediate values and the attention weights.
     fn generic(&self, sizes: &Sizes) -> [f64; 2] {
         let (&Self { rows, rank, .. }, &Sizes { hidden, heads, q, kv, block, top_k, expert, .. }) = (self, sizes);
         // A block of queries sees at most the rows up to its end.

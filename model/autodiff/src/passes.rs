@@ -28,11 +28,11 @@ use crate::{
 /// Updates by layer.
 pub(crate) type Adapter = BTreeMap<usize, LayerAdapter>;
 
-/// What a forward pass keeps for a backward pass.
+/// The activation checkpointing policy of a forward pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     Nothing,
-    /// The activations of the last `activations` layers. Of the others only the input, from which they are computed again.
+    /// Saves the activations of the last `activations` layers. The others save only their input, and are recomputed.
     Tape {
         activations: usize,
     },
@@ -49,7 +49,7 @@ pub struct Forward {
     pub tape: Option<Tape>,
 }
 
-/// What a backward pass needs from its forward pass. It holds no weights.
+/// The state that a forward pass saves for its backward pass. It holds no weights.
 pub struct Tape {
     pub(crate) layers: Range<usize>,
     pub(crate) layout: Arc<Layout>,
@@ -69,7 +69,7 @@ enum Kept {
     Activations(Box<dyn Any + Send>),
 }
 
-/// What a layer is computed from.
+/// A layer's input.
 #[derive(Clone)]
 struct Input {
     rows: Vec<f32>,

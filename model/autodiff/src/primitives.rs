@@ -38,7 +38,7 @@ pub(crate) type Product<B, M> = Box<dyn Fn(&M, Array<B>, Direction) -> Array<B> 
 
 /// Activations are `[n, width]`, one row for each token.
 pub(crate) trait Primitives<B: Backend>: Send + 'static {
-    /// A packed matrix where this implementation computes with it.
+    /// A packed matrix in this implementation's memory.
     type Matrix: Send + Sync + 'static;
 
     fn platform(&self) -> &Arc<dyn Platform<B>>;

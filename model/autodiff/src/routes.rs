@@ -3,12 +3,12 @@
 use coel_burn::internal::Chosen;
 use serde::{Deserialize, Serialize};
 
-/// How a batch used one layer's experts. Both lists are by expert, and empty for a dense layer.
+/// A batch's routing statistics for one layer. Both lists are by expert, and empty for a dense layer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Routing {
-    /// The sum of the weights that the expert's outputs were given.
+    /// The sum of the expert's gate weights.
     pub mass: Vec<f64>,
-    /// How many rows chose the expert.
+    /// The number of rows routed to the expert.
     pub rows: Vec<u64>,
 }
 
@@ -38,7 +38,7 @@ impl Routes {
         (0..=u16::MAX).zip(&self.0).filter(|(_, rows)| !rows.is_empty()).map(|(expert, rows)| (expert, &rows[..]))
     }
 
-    /// The places of an expert's rows in a matrix `[n, experts]`.
+    /// The flat indices of an expert's rows in a matrix `[n, experts]`.
     pub(crate) fn cells(&self, expert: u16) -> impl Iterator<Item = usize> {
         self.0[usize::from(expert)].iter().map(move |row| row * self.0.len() + usize::from(expert))
     }

@@ -1,4 +1,4 @@
-//! Which keys each query of a batch attends to.
+//! Builds the attention masks of a batch.
 
 use std::{ops::Range, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Where weights come from: a callback that lends one part of the model at a time.
+//! The weight source: a callback that lends one part of the model at a time.
 
 use coel_weights::{
     config::ModelSpec,
@@ -10,7 +10,7 @@ use coel_weights::{
 
 use crate::Error;
 
-/// What a pass needs at one time.
+/// The unit of weights that a pass borrows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Embedding,

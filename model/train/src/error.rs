@@ -1,10 +1,10 @@
-//! Why training cannot start or go on.
+//! The crate's error type.
 
 use std::{io, path::PathBuf};
 
 use crate::{Problem, StageError};
 
-/// Why training cannot start or go on. The messages are for users.
+/// A failure to start or continue training. The messages are for users.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -1,4 +1,4 @@
-//! General text: the anchors on which training stays close to the base model, and the other text that the gate measures.
+//! General text: anchor passages for the KL term, and separate text for the perplexity gate.
 
 use coel_model::{
     text::chat::{Conversation, Message},
@@ -40,12 +40,12 @@ pub(crate) fn gate(
     Ok((windows(&tokens[..used], length).collect(), note))
 }
 
-/// How many anchors join a step with so many new targets.
+/// The number of anchors in a step that has `targets` new target tokens.
 pub(crate) fn anchors_per_step(targets: usize) -> usize {
     ((targets as f64 * ANCHOR_SHARE) as usize / ANCHOR_TOKENS_USUAL).clamp(1, 8)
 }
 
-/// What the KL divergence of a step's anchors is divided by. A short passage must not outweigh a long one.
+/// The normalizer of a step's anchor KL divergence. Its floor keeps a short passage from outweighing a long one.
 pub(crate) fn anchor_divisor(anchors: usize, targets: usize) -> usize {
     targets.max(anchors * ANCHOR_TOKENS_USUAL)
 }

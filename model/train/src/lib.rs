@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `data` | Reads users' files into records, and turns records into tokens |
-//! | `general` | General text: what the KL term preserves, and what the gate measures |
+//! | `general` | General text for the KL term and the perplexity gate |
 //! | `settings`, `plan`, `optimizer` | Hyperparameters; splits, order, batches and expert choice; AdamW (all pure) |
 //! | `stage`, `worker` | The messages to a range of layers, and the [`Worker`] that answers them |
 //! | `pipeline`, `local` | Passes through all stages, with embedding and loss in this process; a model folder as one stage |

@@ -11,7 +11,7 @@ use coel_weights::{config::ModelSpec, folder::ModelFolder, layout, slices::Preci
 
 use crate::{Base, Error, Pipeline, Run, Worker, error::mebibytes, pipeline::ROWS_PREFERRED};
 
-/// For what the estimates leave out: thread stacks, code that is not paged in yet, and the allocator's slack.
+/// Margin for thread stacks, code that is not paged in yet, and allocator overhead, which the estimates omit.
 const RESERVE_BYTES: u64 = 32 << 20;
 /// Bytes of each trunk tensor that identify a model's weights.
 const SAMPLE_BYTES: usize = 256;

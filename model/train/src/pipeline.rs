@@ -34,7 +34,7 @@ pub(crate) const ROWS_PREFERRED: usize = 512;
 /// Calls [`look_up`] for a layer, a batch and its tokens.
 pub type Tables = Box<dyn FnMut(usize, &Batch, &[u32]) -> Result<Vec<f32>, Error> + Send>;
 
-/// What the training process holds of a model itself: its text side, embedding, final norm and head.
+/// The parts of a model that the training process holds: tokenizer, chat template, embedding, final norm and head.
 pub struct Base {
     pub spec: ModelSpec,
     pub text: TextModel,
@@ -56,7 +56,7 @@ impl Base {
 #[derive(Clone, Copy)]
 pub(crate) struct Item<'a> {
     pub example: &'a Example,
-    /// Of each target in the gradient.
+    /// The weight of each target in the gradient.
     pub weight: f32,
     /// The base model's last hidden row for each target. With it, the loss is the KL divergence from that model.
     pub reference: Option<&'a [f32]>,

@@ -19,7 +19,7 @@ const VALIDATION_RECORDS_MAX: usize = 200;
 const EPOCHS: (usize, usize) = (3, 10);
 const STEPS_MIN: usize = 40;
 
-/// What a random order is for. Each has its own random numbers.
+/// Selects an independent random stream for each kind of shuffle.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
     Split,

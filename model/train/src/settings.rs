@@ -110,7 +110,7 @@ impl Settings {
     }
 }
 
-/// What happens to a chat or a completion with more tokens than allowed. Plain text is split instead.
+/// The policy for a chat or a completion with more tokens than allowed. Plain text is split instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]

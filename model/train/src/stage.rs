@@ -13,7 +13,7 @@ use crate::optimizer::Update;
 /// The longest message that is decoded.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
-/// How many rows of `width` values fit in a message. A sixteenth of it is left for positions and routing.
+/// The most rows of `width` values in a message. A sixteenth of it is reserved for positions and routing.
 pub(crate) fn rows_per_message(width: usize) -> usize {
     MESSAGE_BYTES_MAX / 16 * 15 / (size_of::<f32>() * width)
 }
@@ -29,7 +29,7 @@ pub trait Stage: Send {
     }
 }
 
-/// Why a stage gave no reply.
+/// A stage's failure to serve a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum StageError {
@@ -47,7 +47,7 @@ impl StageError {
     }
 }
 
-/// What the loop asks of a stage.
+/// A request from the training loop to a stage.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Request {
@@ -67,7 +67,7 @@ pub enum Request {
     Step(Update),
 }
 
-/// A stage's answer to a [`Request`].
+/// A stage's reply to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Reply {
@@ -84,13 +84,13 @@ pub enum Reply {
     Norms(Vec<f64>),
 }
 
-/// What a forward pass is for.
+/// The mode of a forward pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pass {
     /// Without the adapter.
     Base,
     Evaluate,
-    /// Keeps what the backward pass needs.
+    /// Saves a tape for the backward pass.
     Train,
 }
 
@@ -99,11 +99,11 @@ pub enum Pass {
 pub struct Limits {
     pub layers: Range<usize>,
     pub rows_max: usize,
-    /// How much more memory the longest sequence alone would need; 0 if it fits.
+    /// Additional memory needed for the longest sequence alone; 0 if it fits.
     pub missing_bytes: u64,
 }
 
-/// All that training changes in one layer.
+/// One layer's adapter weights and optimizer state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LayerState {
     pub weights: LayerAdapter,

@@ -23,7 +23,7 @@ pub(super) struct Factors {
 pub(super) struct Truncated {
     /// Of rank 0 if the product is zero.
     pub factors: Factors,
-    /// The squared Frobenius norms of what was removed and of the whole product.
+    /// The squared Frobenius norms of the discarded part and of the whole product.
     pub removed: f64,
     pub total: f64,
 }

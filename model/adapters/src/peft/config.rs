@@ -10,13 +10,13 @@ use serde_json::{Map, Value};
 use super::folder::unusable;
 use crate::AdapterError;
 
-/// Patterns for every module of a large model fit many times over.
+/// Ample even with a pattern for every module of a large model.
 const BYTES_MAX: usize = 16 << 20;
 
 /// The first release of PEFT whose A reads the input of a fused expert parameter. In earlier ones it is B that does.
 pub(super) const ORIENTED_SINCE: [u64; 3] = [0, 19, 1];
 
-/// Keys that change what the adapter computes unless they are null, false or empty, and what they stand for.
+/// Unsupported keys, with their descriptions. They are accepted only if null, false or empty.
 const REFUSED: [(&str, &str); 10] = [
     ("use_dora", "DoRA"),
     ("modules_to_save", "fully trained modules"),

@@ -7,7 +7,7 @@ use coel_weights::{
 
 use crate::{Target, target::trunk_targets};
 
-/// What PEFT puts before the name of a module.
+/// PEFT's prefix for module names.
 const PREFIX: &str = "base_model.model.";
 
 /// Parts of a name that come from `torch.compile`, FSDP and activation checkpointing.
@@ -16,7 +16,7 @@ const WRAPPERS: [&str; 3] = ["_orig_mod", "_fsdp_wrapped_module", "_checkpoint_w
 /// The two fused parameters of a layer's experts, in the order that transformers declares them.
 pub(super) const FUSED: [&str; 2] = ["gate_up_proj", "down_proj"];
 
-/// What a module of a PEFT file stands for.
+/// The coel matrix that a PEFT module maps to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// A matrix that coel holds in the same form.
@@ -59,7 +59,7 @@ pub(super) fn place(spec: &ModelSpec, module: &str) -> Result<(usize, Place), &'
     if let Some((target, _)) = trunk_modules(spec, layer).find(|(_, module)| *module == name) {
         return Ok((layer, Place::Matrix(target)));
     }
-    // A usual name that this layer lacks is reported as a missing target, or passes for the layer's own block.
+    // A standard name that this layer lacks is reported as a missing target, or maps to the layer's own block.
     let named = |targets: &[Target], name: &str| {
         targets.iter().find(|target| target.to_string() == name).map(|target| Place::Matrix(*target)).ok_or(UNKNOWN)
     };

@@ -28,7 +28,7 @@ fn read_text(path: &Path) -> Result<String, AdapterError> {
     text::read_at_most(path, FILE_BYTES_MAX).map_err(AdapterError::Io)
 }
 
-/// What the tokenizer's configuration in `dir` says.
+/// Reads the templates and special tokens from the tokenizer's configuration in `dir`.
 pub(super) fn configured(dir: &Path) -> Result<ChatFormat, AdapterError> {
     let mut format = ChatFormat::default();
     let paths = ["chat_template.json", "special_tokens_map.json", "tokenizer_config.json"].map(|name| dir.join(name));

@@ -32,7 +32,7 @@ pub struct Attention {
     pub heads: usize,
     pub kv_heads: usize,
     pub head_dim: usize,
-    /// How many positions a query sees, its own included.
+    /// The sliding window in positions, including the query's own.
     pub window: Option<usize>,
     pub scale: f32,
 }

@@ -13,7 +13,7 @@ use crate::{
 
 /// Tokens between two checkpoints of the state.
 const RUN: usize = 32;
-/// Smaller gradients of the state are zero. They would decay to subnormal numbers, which are many times slower.
+/// Smaller state gradients are flushed to zero. They would decay to subnormal numbers, which are many times slower.
 const NEGLIGIBLE: f32 = 1e-28;
 
 /// The delta rule for a batch.
@@ -25,7 +25,7 @@ pub struct DeltaRule<'a> {
 }
 
 impl DeltaRule<'_> {
-    /// How many states of one head a thread holds, for sequences of up to `longest` tokens.
+    /// The number of per-head states that a thread holds, for sequences of up to `longest` tokens.
     pub fn states(longest: f64) -> f64 {
         longest / RUN as f64 + RUN as f64 + 4.0
     }
@@ -35,7 +35,7 @@ impl DeltaRule<'_> {
         [self.spec.key_dim, self.spec.key_dim, self.spec.value_dim, 1, 1]
     }
 
-    /// Where a value head's part of a row starts in an input.
+    /// The offset of a value head's part of a row in an input.
     fn start(&self, input: usize, row: usize, head: usize) -> usize {
         let index = match input {
             0 | 1 => row * self.spec.key_heads + self.spec.key_head(head),
@@ -132,7 +132,8 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
 }
 
 per_isa! {
-    /// Adds a token to `state [key_dim, value_dim]`. `error` becomes its value minus what the decayed state has for its key.
+    /// Updates `state [key_dim, value_dim]` with a token. Sets `error` to the token's value minus the decayed state's
+    /// prediction for its key.
     fn advance<V>(token: [&[f32]; 5], state: &mut [f32], error: &mut [f32]) {
         let ([_, k, v, ..], beta, decay) = (token, token[3][0], token[4][0]);
         error.copy_from_slice(v);
@@ -148,7 +149,7 @@ per_isa! {
 }
 
 per_isa! {
-    /// Adds what `state` has for the query `q` to `out`.
+    /// Adds `q * state` to `out`.
     fn read<V>(state: &[f32], q: &[f32], out: &mut [f32]) {
         for (q, state) in q.iter().zip(state.chunks_exact(out.len())) {
             add_scaled(out, *q, state);

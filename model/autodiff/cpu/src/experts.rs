@@ -35,7 +35,7 @@ pub struct Mixture<'a> {
     pub gates: &'a [f32],
 }
 
-/// What an expert's forward pass keeps for its backward pass.
+/// An expert's activations, saved for the backward pass.
 #[derive(Default)]
 pub struct Kept {
     gate_up: Vec<f32>,
@@ -45,7 +45,7 @@ pub struct Kept {
 pub struct Gradients {
     pub x: Vec<f32>,
     pub gates: Vec<f32>,
-    /// Of each expert's two updates, in order.
+    /// Gradients of each expert's two updates, in order.
     pub updates: Vec<f32>,
 }
 
@@ -54,7 +54,7 @@ impl Mixture<'_> {
         self.experts[0].gate_up.inputs()
     }
 
-    /// The place in `gates` of a row's weight for `expert`.
+    /// The index in `gates` of a row's weight for `expert`.
     fn gate(&self, expert: &Expert<'_>, row: usize) -> usize {
         row * (self.gates.len() / (self.x.len() / self.hidden())) + expert.index
     }
@@ -69,7 +69,7 @@ impl Mixture<'_> {
     ) -> Vec<f32> {
         let mut tasks: Vec<_> = items.enumerate().collect();
         tasks.sort_by_key(|(index, _)| Reverse(self.experts[*index].rows.len()));
-        // Threads take whole experts if there are enough, and otherwise share each product.
+        // Parallelize over experts if there are enough, and otherwise within each matmul.
         let (outer, inner) =
             if tasks.len() >= 2 * threads.count() { (threads, Threads::SERIAL) } else { (Threads::SERIAL, threads) };
         let (hidden, mut sums) = (self.hidden(), vec![0.0; self.x.len()]);
@@ -92,7 +92,7 @@ impl Mixture<'_> {
         out
     }
 
-    /// The output, and what each expert keeps if `keep` is set.
+    /// The output, and each expert's saved activations if `keep` is set.
     pub fn forward(&self, threads: &Threads, keep: bool) -> (Vec<f32>, Vec<Kept>) {
         let mut kept: Vec<_> = self.experts.iter().map(|_| Kept::default()).collect();
         let task = |threads: &Threads, expert: &Expert<'_>, kept: &mut Kept| {

@@ -1,4 +1,4 @@
-//! The instruction sets of this machine, and compiling a function once for each.
+//! Runtime detection of instruction sets, and function multiversioning.
 //!
 //! `coel_weights::isa` counts AVX-512 only with VNNI. Floats do not need that, and are twice as fast with AVX-512 on Skylake too.
 

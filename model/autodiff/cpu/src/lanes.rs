@@ -1,4 +1,4 @@
-//! Sixteen f32 values in the registers of each instruction set.
+//! A SIMD vector of 16 f32 values for each instruction set.
 
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
@@ -19,7 +19,7 @@ pub(crate) type Words = [u8; 4 * LANES];
 /// # Safety
 /// The methods of a type may only be called on a machine that has its instruction set.
 pub(crate) trait Lanes: Copy {
-    /// The rows and lines of the tile of sums that fits the registers.
+    /// Rows and lines of the largest accumulator tile that fits in registers.
     const TILE: [usize; 2];
 
     unsafe fn splat(value: f32) -> Self;
@@ -284,7 +284,7 @@ impl Lanes for Avx512 {
     }
 }
 
-/// Asks for the cache line at `address`, which need not be readable, in the second-level cache.
+/// Prefetches the cache line at `address` into L2. The address need not be readable.
 #[inline(always)]
 pub(crate) fn prefetch(address: *const u8) {
     #[cfg(target_arch = "x86_64")]

@@ -12,7 +12,7 @@
 //! | `activation` | the activations of gated blocks |
 //! | [`linear`] | a frozen projection with a low-rank update |
 //! | [`rows`], `rotary` | norms, rotation, SwiGLU and losses |
-//! | `matmul`, `operand`, `lanes` | the f32 matrix product, which widens packed weights one panel at a time |
+//! | `matmul`, `operand`, `lanes` | the f32 matmul, which widens packed weights one panel at a time |
 //! | `isa`, `threads` | instruction sets and the thread pool |
 //!
 //! Matrices are row-major slices. Callers check shapes. No result depends on the number of threads.

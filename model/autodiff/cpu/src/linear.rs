@@ -19,7 +19,7 @@ pub struct Update<'a> {
 
 #[derive(Clone, Copy)]
 pub struct Linear<'a> {
-    /// Matrices with the same input, whose outputs stand side by side.
+    /// Matrices with the same input, whose outputs are concatenated.
     pub weights: &'a [Weight],
     pub update: Option<Update<'a>>,
 }
@@ -79,8 +79,8 @@ impl Linear<'_> {
         dx
     }
 
-    /// Writes the gradient of the update's values to `gradient`. Each pair is a value of the forward pass and the gradient of the
-    /// product that it went into.
+    /// Writes the gradient of the update's values to `gradient`. Each pair is a matmul's input and the gradient of its
+    /// output.
     pub fn update_gradient(
         &self,
         threads: &Threads,

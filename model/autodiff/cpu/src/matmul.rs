@@ -1,5 +1,5 @@
-//! The f32 matrix product. Its right factor is widened into a panel that stays in the first-level cache, so no widened copy of a
-//! weight matrix exists.
+//! The blocked f32 matmul. Its right operand is widened one L1-sized panel at a time, so no f32 copy of a weight matrix
+//! exists.
 
 // The loops over a tile index several arrays at once, and unroll to registers.
 #![allow(clippy::needless_range_loop)]
@@ -18,20 +18,20 @@ const DEPTH: usize = 128;
 /// Lines in a row of a panel.
 const LINES: usize = 2;
 const WIDTH: usize = LINES * LANES;
-/// Rows and columns of the left factor that are packed at a time, to stay in the second-level cache.
+/// Rows and columns of the left operand that are packed at a time, sized for L2.
 const ROWS: usize = 144;
 const SPAN: usize = 1024;
-/// Products of fewer terms are not worth waking a thread for.
+/// Matmuls with fewer multiply-adds run on one thread.
 const PARALLEL_TERMS: usize = 1 << 20;
 
-/// Bytes that each thread keeps for products.
+/// Size of each thread's packing buffer.
 pub const SCRATCH_BYTES: usize = (ROWS * SPAN + DEPTH * WIDTH) * size_of::<f32>();
 
 thread_local! {
     static SCRATCH: RefCell<Vec<Line>> = RefCell::new(vec![Line::default(); SCRATCH_BYTES / size_of::<Line>()]);
 }
 
-/// Where a product goes: rows that start `stride` values apart, which it replaces or is added to.
+/// A matmul's destination: rows `stride` values apart, which are overwritten or accumulated into.
 pub(crate) struct Output<'a> {
     pub(crate) values: &'a mut [f32],
     pub(crate) stride: usize,
@@ -61,7 +61,7 @@ pub(crate) fn product(threads: &Threads, left: Operand<'_>, right: Operand<'_>) 
     values
 }
 
-/// A product whose tasks write disjoint parts of the output.
+/// A matmul whose tasks write disjoint parts of the output.
 struct Product<'a> {
     isa: Isa,
     left: Operand<'a>,
@@ -100,7 +100,7 @@ fn pieces(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>
 }
 
 impl Product<'_> {
-    /// Computes a rectangle of the output, reading the right factor in the order in which it is stored.
+    /// Computes a rectangle of the output, reading the right operand in storage order.
     fn part(&self, rows: Range<usize>, cols: Range<usize>, scratch: &mut [Line]) {
         let (panel, packed) = scratch.split_at_mut(DEPTH * LINES);
         let ([k, n], by_column) = (self.right.shape(), self.right.is_transposed());
@@ -156,7 +156,7 @@ impl<'a> Ahead<'a> {
     }
 }
 
-/// The product of packed rows with one panel.
+/// The matmul of packed rows with one panel.
 struct Step<'a> {
     /// `[shape[0], DEPTH]`.
     left: &'a [Line],

@@ -1,4 +1,4 @@
-//! The factors of a matrix product, and widening parts of them into panels of f32.
+//! Matmul operands, and their packing into f32 panels.
 
 // Indexed loops over squares unroll to registers.
 #![allow(clippy::needless_range_loop)]
@@ -28,7 +28,7 @@ pub(crate) struct Operand<'a> {
 
 #[derive(Clone, Copy)]
 enum Stored<'a> {
-    /// With the distance between rows.
+    /// Values and row stride.
     Floats(&'a [f32], usize),
     Weight(&'a Weight),
 }
@@ -73,8 +73,8 @@ impl<'a> Operand<'a> {
 }
 
 per_isa! {
-    /// Writes `rows` and `cols` of `operand` into `panel`, whose rows are `lines` long. Both ranges start at multiples of 16 and are
-    /// rounded up to such, with zeros past the matrix's edges.
+    /// Writes `rows` and `cols` of `operand` into `panel`, whose rows are `lines` long. Both ranges start at multiples
+    /// of 16, and are zero-padded to multiples of 16 at the matrix's edges.
     pub(crate) fn pack<V>(operand: &Operand<'_>, rows: Range<usize>, cols: Range<usize>, panel: &mut [Line], lines: usize) {
         let (target, shape) = (Target { rows, cols, panel, lines }, operand.shape);
         match operand.stored {

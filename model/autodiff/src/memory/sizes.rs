@@ -1,4 +1,4 @@
-//! How many values the blocks of a layer hold.
+//! Buffer sizes of a layer's blocks, in values.
 
 use coel_adapters::{Target, internal::trunk_targets};
 use coel_autodiff_cpu::{attention::QUERIES, internal::DeltaRule};
@@ -22,9 +22,9 @@ pub(super) struct Sizes {
     pub(super) keys: f64,
     /// Copies of attention's weights in burn's operations: 2 with sinks.
     pub(super) weights: f64,
-    /// How many of a norm and clipping apply to queries and keys.
+    /// The number of extra steps on queries and keys, counting the norm and clipping.
     pub(super) steps: f64,
-    /// Of the dense block or the shared expert.
+    /// Width of the dense block or the shared expert.
     pub(super) block: f64,
     pub(super) experts: f64,
     pub(super) top_k: f64,
@@ -38,9 +38,9 @@ pub(super) struct Sizes {
 /// Values that blocks hold beyond those of attention, norms and gated blocks.
 #[derive(Default)]
 pub(super) struct Further {
-    /// Until the backward pass.
+    /// Saved for the backward pass.
     pub(super) kept: f64,
-    /// At most, for a short time.
+    /// Peak temporaries.
     pub(super) passing: f64,
 }
 
@@ -70,7 +70,7 @@ impl Sizes {
             [sizes.experts, sizes.top_k, sizes.expert] =
                 [experts.count, experts.router.top_k, experts.width].map(|size| size as f64);
         }
-        // Up to two of transformers' matrices are two each here, with a copy of A for both.
+        // Up to two of transformers' matrices are split in two here, and each half has a copy of A.
         sizes.updates = 2.0 * sizes.hidden + sizes.experts * (2.0 * sizes.hidden + 3.0 * sizes.expert);
         for (target, tensor) in trunk_targets(spec, index) {
             sizes.updates += tensor.shape.iter().sum::<usize>() as f64;
@@ -101,7 +101,8 @@ impl Further {
         further
     }
 
-    /// Counts so many buffers of `values`. Blocks run one after the other.
+    /// Adds `kept` saved and `passing` temporary buffers of `values` each. Blocks run in sequence, so temporaries do
+    /// not add up.
     fn add(&mut self, values: f64, kept: f64, passing: f64) {
         self.kept += values * kept;
         self.passing = self.passing.max(values * passing);
@@ -145,7 +146,7 @@ impl Further {
         }
     }
 
-    /// The mixing of residual streams around so many blocks.
+    /// Adds the residual-stream mixing around `blocks` blocks.
     pub(super) fn streams(&mut self, spec: &ModelSpec, rows: f64, blocks: f64) {
         let Some(streams) = spec.streams() else { return };
         let (width, count) = (spec.residual_width() as f64, streams.count as f64);

@@ -21,12 +21,12 @@ use crate::{
 
 /// Queries in a block of attention.
 pub(crate) const QUERIES: usize = 256;
-/// Added to a score that a softmax is to ignore.
+/// Added to masked attention scores.
 const HIDDEN: f32 = -1e38;
 
 pub(crate) struct Generic<B: Backend>(pub(crate) Arc<dyn Platform<B>>);
 
-/// A matrix on the device, with what an expert's matrix carries.
+/// A matrix on the device, with an expert's bias and activation.
 pub(crate) struct Uploaded<B: Backend> {
     matrix: Matrix<B>,
     bias: Option<Vec<f32>>,
@@ -71,7 +71,7 @@ fn regroup<B: Backend>(x: Var<B>, outer: usize, inner: usize) -> Var<B> {
     take(&x, (0..outer * inner).map(|row| Some(row % outer * inner + row / outer)))
 }
 
-/// The platform's product over the last two of `D` dimensions. burn's own would round to TF32 on CUDA.
+/// The platform's matmul over the last two of `D` dimensions. burn's own would round to TF32 on CUDA.
 pub(crate) fn matmul<B: Backend, const D: usize>(
     platform: &Arc<dyn Platform<B>>,
     left: Var<B>,
@@ -89,7 +89,7 @@ impl<B: Backend> Generic<B> {
         constant(Array::<B>::new(values, shape, self.0.device()))
     }
 
-    /// The product with one packed matrix of `site`, which is widened a tile at a time in both directions.
+    /// Multiplies by one packed matrix of `site`, which is widened a tile at a time in both directions.
     fn frozen(&self, x: &Var<B>, frozen: &Frozen<Uploaded<B>>, site: Site, index: usize) -> Var<B> {
         let (product, frozen, matrix) = (self.product(), frozen.clone(), &frozen.get()[&site][index]);
         let y = product(matrix, value(x), Direction::Forward);

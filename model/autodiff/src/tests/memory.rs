@@ -1,4 +1,4 @@
-//! What the passes allocate, counted over all threads of a process that runs nothing else.
+//! Counts the allocations of the passes, over all threads of a dedicated process.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -12,7 +12,7 @@ use coel_weights::slices::Precision;
 use super::support::{ALL, CPU, INPUTS, Tiny, sequences};
 use crate::{Device, Keep, Label, Memory, Model, Part, Target, memory::lent_bytes, pack, passes::Adapter};
 
-/// Bytes allocated now, and at most.
+/// Current and peak allocated bytes.
 static HELD: AtomicIsize = AtomicIsize::new(0);
 static PEAK: AtomicIsize = AtomicIsize::new(0);
 
@@ -40,7 +40,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// The result of `work`, and how many bytes more were held afterwards and at most.
+/// The result of `work`, and its retained and peak bytes.
 fn measure<T>(work: impl FnOnce() -> T) -> (T, [u64; 2]) {
     HELD.store(0, Relaxed);
     PEAK.store(0, Relaxed);

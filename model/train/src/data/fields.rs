@@ -10,7 +10,7 @@ pub(super) type LeftOut = RefCell<BTreeSet<String>>;
 /// An object of a record. When it is dropped, the fields that were not taken count as left out.
 pub(super) struct Fields<'a> {
     object: &'a Value,
-    /// What precedes a key in the report, such as `messages[].`.
+    /// The key prefix in the report, such as `messages[].`.
     prefix: String,
     taken: RefCell<Vec<&'static str>>,
     left_out: &'a LeftOut,

@@ -37,7 +37,7 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// The validation data for this dataset: what was `given`, or else its own split.
+    /// Returns the validation data: `given` if present, or else this dataset's own split.
     pub(crate) fn take_validation(&mut self, given: Option<Self>) -> Option<Self> {
         let own = self.validation.take().map(|split| *split);
         let Some(given) = given.map(Self::held_out) else { return own };
@@ -85,7 +85,7 @@ pub(crate) struct Record {
     pub json: String,
 }
 
-/// Where a record is in its file.
+/// A record's position in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Place {
     Line(usize),

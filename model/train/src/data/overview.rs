@@ -1,4 +1,4 @@
-//! What the user sees of the data before training. Each function returns paragraphs: a heading and indented lines.
+//! The data summary shown before training. Each function returns paragraphs: a heading and indented lines.
 
 use std::collections::BTreeMap;
 

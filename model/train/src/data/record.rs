@@ -30,7 +30,7 @@ const CONTEXT: [&str; 3] = ["input", "context", "contexts"];
 /// Messages, each with whether to train on it.
 type Turns = Vec<(Message, bool)>;
 
-/// What a record holds.
+/// A parsed record.
 pub(super) enum Content {
     /// With the indices of the messages to train on.
     Chat(Conversation, Vec<usize>),
@@ -43,7 +43,7 @@ pub(super) enum Content {
     Undesirable,
 }
 
-/// How to read a pair of strings.
+/// Options that decide whether a prompt and its answer are read as a chat.
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
     pub has_template: bool,
@@ -90,7 +90,7 @@ fn unquoted(value: &Value) -> Value {
     value.as_str().and_then(|json| serde_json::from_str(json).ok()).unwrap_or_else(|| value.clone())
 }
 
-/// A field without the nulls of an export. A string of JSON has none but its author's.
+/// A field without the nulls that an export added. Nulls inside a JSON string are intentional, and stay.
 fn unpadded(record: &Fields, key: &str, value: &Value) -> Value {
     let clean = padding::without_nulls(value);
     if clean != *value {

@@ -1,4 +1,4 @@
-//! Decides from their names what the files of a dataset's folder are for. The split names are those of Hugging Face `datasets`.
+//! Assigns a dataset folder's files to splits by name. The split names are those of Hugging Face `datasets`.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ pub(super) enum Split {
     Test,
 }
 
-/// What a file is for.
+/// The use of a file in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Training,
@@ -27,7 +27,7 @@ impl Role {
     pub const TEST: Self = Self::LeftOut("test split");
 }
 
-/// What a file's extension says.
+/// The file type, by extension.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Json,
@@ -36,7 +36,7 @@ pub(super) enum Kind {
     Page,
 }
 
-/// The split that a folder of `path` is named exactly, or else the last that a word of it names.
+/// The split named exactly by a folder of `path`, or else the last one named by a word in it.
 pub(super) fn named(path: &Path, kind: Kind) -> Option<Split> {
     let (folder, stem) = (path.parent()?, path.file_stem().filter(|_| kind != Kind::Page));
     let words = if kind == Kind::Page { folder } else { path }.to_string_lossy();

@@ -1,4 +1,4 @@
-//! Files as people save them, and the tokens that they become.
+//! Real-world file formats, and the tokens that they become.
 
 use std::{collections::BTreeMap, fs, path::Path};
 

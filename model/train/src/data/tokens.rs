@@ -28,7 +28,7 @@ const WINDOWS_MIN: usize = 10;
 const WINDOW_TOKENS_MIN: usize = 32;
 const THINK: [&str; 2] = ["<think>", "</think>"];
 
-/// Turns records into examples, and collects what is worth telling about them.
+/// Turns records into examples, and collects errors and warnings about them.
 pub(crate) struct Encoder<'a> {
     text: &'a TextModel,
     length_max: usize,
@@ -36,7 +36,7 @@ pub(crate) struct Encoder<'a> {
     reading: Reading,
     pub problems: Vec<Problem>,
     pub notes: Vec<String>,
-    /// What the model does not see, with the number of records that have it.
+    /// Ignored fields, each with the number of records that have it.
     pub left_out: BTreeMap<String, usize>,
 }
 

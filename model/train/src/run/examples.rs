@@ -30,7 +30,7 @@ pub(super) struct Examples {
     pub general: Vec<Example>,
 }
 
-/// What encoding has to tell the user.
+/// Messages for the user from encoding.
 #[derive(Default)]
 pub(super) struct Remarks {
     pub notes: Vec<String>,

@@ -50,7 +50,7 @@ const CHECKPOINT: &str = "checkpoint";
 const PREPARED: &str = "prepared";
 const PLOT: &str = "loss.svg";
 
-/// What to train.
+/// The data, settings and starting point of a run.
 #[derive(Default)]
 #[non_exhaustive]
 pub struct Job {
@@ -62,7 +62,7 @@ pub struct Job {
     pub from: Option<Adapter>,
     /// Replaces the chat templates of the model and of `from`. It is saved with the adapter.
     pub chat_format: Option<ChatFormat>,
-    /// Where to look for the examples of `from`, besides the run's own [`examples_folder`].
+    /// Folders to search for the examples of `from`, besides the run's own [`examples_folder`].
     pub replay_folders: Vec<PathBuf>,
     /// Replaces the bundled text on which perplexity is measured.
     pub general_text: Option<String>,
@@ -77,7 +77,7 @@ pub struct Job {
     pub restart: bool,
 }
 
-/// What a run has to tell while it trains.
+/// A progress event of a run.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Event {
@@ -102,10 +102,10 @@ pub enum Event {
 /// The head of a checkpoint.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Progress {
-    /// All that determines the result, by the name that a message gives it.
+    /// Every input that determines the result, keyed by its name in messages.
     identity: BTreeMap<String, String>,
     report: Report,
-    /// Of all steps, by layer.
+    /// Routing statistics summed over all steps, by layer.
     routing: Vec<Routing>,
     /// Whether the final figures are measured.
     is_finished: bool,

@@ -17,14 +17,14 @@ use crate::{
     plan::{self, Purpose},
 };
 
-/// Begins the name of a figure whose rest is a dataset's [`name`], and whose value is its number of records.
+/// Prefix of a metadata figure. The rest of its key is a dataset's [`name`], and its value is the number of records.
 const FIGURE: &str = "records_of_";
-/// Ends the name of a dataset that was trained with `--chat`.
+/// Suffix of the name of a dataset that was trained with `--chat`.
 pub(super) const CHAT: &str = "-chat";
 /// A larger dataset is kept as a sample.
 const RECORDS_MAX: usize = 10_000;
 
-/// Where the runs that work in `work_dir` keep their examples.
+/// The folder in which the runs in `work_dir` keep their examples.
 pub fn examples_folder(work_dir: &Path) -> PathBuf {
     work_dir.join("examples")
 }

@@ -23,7 +23,7 @@ use crate::{
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(60);
 /// Rows of training data whose routing chooses the experts.
 const ROUTING_ROWS: usize = 1024;
-/// Validation runs this often, but not within `VALIDATION_STEPS_MIN` steps.
+/// Validations per run, at least `VALIDATION_STEPS_MIN` steps apart.
 const VALIDATIONS: usize = 8;
 const VALIDATION_STEPS_MIN: usize = 16;
 
@@ -182,7 +182,7 @@ impl Run {
         let chosen: Vec<_> = plan::cycle(anchors.len(), per_step, step).collect();
         let targets = chosen.iter().map(|index| anchors[*index].target_count()).sum();
         let divisor = general::anchor_divisor(chosen.len(), targets) as f64;
-        // Repeating the next-token loss would teach the passages by heart.
+        // Repeating the next-token loss would make the model memorize the passages.
         let is_first_use = (step + 1) * chosen.len() <= anchors.len();
         let mut items = Vec::new();
         for index in chosen {

@@ -14,13 +14,13 @@ use crate::{
 pub struct Heads<'a> {
     pub shape: Attention,
     pub forest: &'a Forest,
-    /// A further logit for each head, whose value is zero; or empty.
+    /// Attention sinks: an extra logit per head, whose value vector is zero. May be empty.
     pub sinks: &'a [f32],
     /// If there are any, they cover all queries and replace the forest's causal order and the window.
     pub masks: Vec<Mask>,
 }
 
-/// The keys that some queries see. There may be more rows of keys than of queries.
+/// An attention mask for a range of queries. There may be more rows of keys than of queries.
 pub struct Mask {
     pub rows: Range<usize>,
     /// The rows of the keys that any of the queries sees.
