@@ -4,7 +4,7 @@ use coel_autodiff_cpu::{SCRATCH_BYTES, attention};
 use coel_burn::internals::DEVICE_TILE;
 use coel_weights::{config::ModelSpec, internal::rearranged_weights};
 
-use self::sizes::{Further, Sizes};
+use self::sizes::{ExtraBuffers, Sizes};
 use crate::{Device, Keep, lookups::input_width, loss::chunk_rows, primitives};
 
 mod sizes;
@@ -55,7 +55,7 @@ impl Memory {
         {
             let sizes = Sizes::of(spec, layer);
             let [activations, passing] = if fused { work.fused(&sizes) } else { work.generic(&sizes) };
-            let further = Further::of(spec, layer, &work);
+            let further = ExtraBuffers::of(spec, layer, &work);
             let (activations, passing) =
                 (activations + further.kept, passing + further.passing + rearranged_weights(spec, layer) as f64);
             let overhead = (LAYER_OVERHEAD + EXPERT_OVERHEAD * sizes.experts) * if fused { 1.0 } else { 16.0 };
@@ -68,7 +68,7 @@ impl Memory {
         let (chunk, copies) = (chunk_rows(spec, rows) as f64, if fused { 2.0 } else { 5.0 });
         let (copies, width) =
             (copies + if spec.logit_softcap().is_some() { 4.0 } else { 0.0 }, spec.residual_width() as f64);
-        let mut streams = Further::default();
+        let mut streams = ExtraBuffers::default();
         streams.streams(spec, chunk, 1.0);
         let lookups = work.rows * (input_width(spec, 0..spec.layers().len()) as f64 - width);
         let head = chunk * (copies * vocab + 12.0 * hidden)

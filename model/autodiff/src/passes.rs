@@ -59,7 +59,7 @@ pub struct Tape {
 
 struct Entry {
     /// Whether anything before the layer needs a gradient.
-    passes_on: bool,
+    needs_input_gradient: bool,
     kept: Kept,
 }
 
@@ -151,10 +151,10 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         recorded: &mut Recorded<B, K::Matrix>,
         lent: &Lent<K::Matrix>,
         input: Input,
-        passes_on: bool,
+        needs_input_gradient: bool,
     ) -> (Array<B>, Routing) {
         let (Recorded { graph, frozen }, Self { spec, primitives, threads, .. }) = (recorded, self);
-        let (x, none) = (graph.input(input.rows, spec.residual_width(), passes_on), LayerAdapter::default());
+        let (x, none) = (graph.input(input.rows, spec.residual_width(), needs_input_gradient), LayerAdapter::default());
         let ops = Recording {
             primitives,
             frozen,
@@ -190,7 +190,7 @@ impl<B: Backend, K: Primitives<B>> Runner<B, K> {
         };
         let lent = self.lend(visit, &recorded.frozen)?;
         if let Some(input) = input {
-            self.record(visit, &mut recorded, &lent, input, entry.passes_on);
+            self.record(visit, &mut recorded, &lent, input, entry.needs_input_gradient);
         }
         let shape = [visit.layout.positions.len(), self.spec.residual_width()];
         let derivatives = recorded.graph.backward(Array::new(gradient, shape, self.primitives.platform().device()));
@@ -223,8 +223,8 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
         let lookups = Lookups::split_off(&self.spec, layers.clone(), layout.positions.len(), &mut stream)?;
         for (layer, lookups) in layers.clone().zip(lookups) {
             // The embedding is frozen, so nothing before the model's first update needs a gradient.
-            let passes_on = layers.start > 0 || !entries.is_empty();
-            let needed = passes_on || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
+            let needs_input_gradient = layers.start > 0 || !entries.is_empty();
+            let needed = needs_input_gradient || adapter.get(&layer).is_some_and(|updates| !updates.is_empty());
             let (taped, whole) = match keep {
                 Keep::Tape { activations } if needed => (true, layers.end - layer <= activations),
                 _ => (false, false),
@@ -233,11 +233,11 @@ impl<B: Backend, K: Primitives<B>> Passes for Runner<B, K> {
                 let (visit, mut recorded) = (Visit { layer, tensors, layout: &layout, adapter }, self.start(whole));
                 let (lent, input) = (self.lend(&visit, &recorded.frozen)?, Input { rows: stream, lookups });
                 let copy = (taped && !whole).then(|| input.clone());
-                let (output, used) = self.record(&visit, &mut recorded, &lent, input, whole && passes_on);
+                let (output, used) = self.record(&visit, &mut recorded, &lent, input, whole && needs_input_gradient);
                 routing.push(used);
                 if taped {
                     let kept = copy.map_or_else(|| Kept::Activations(Box::new(recorded)), Kept::Input);
-                    entries.push(Entry { passes_on, kept });
+                    entries.push(Entry { needs_input_gradient, kept });
                 }
                 Ok(self.primitives.download(output))
             })?;

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expert_that_a_row_names_twice_computes_it_once() {
+    fn a_duplicate_route_is_computed_once() {
         let (routes, routing) = Routes::new(2, &vec![vec![(1, 0.5), (1, 0.5)], vec![(1, 0.25), (0, 0.75)]]);
         assert_eq!((routes.0, routing.mass), (vec![vec![1], vec![0, 1]], vec![0.75, 1.25]));
     }

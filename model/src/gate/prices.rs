@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn bands_without_evidence_are_not_free() {
+    fn unmeasured_bands_get_a_nonzero_sensitivity() {
         let found = Sensitivities::new(&[(0.0, 0.0), (0.0, 1.0), (3.0, 1.0), (3.0, 1.0)]);
         assert_eq!(found, Sensitivities([2.0, 0.5, 3.0, 3.0]));
     }

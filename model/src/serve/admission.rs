@@ -98,7 +98,7 @@ pub struct Rows {
 struct Pending {
     id: RequestId,
     /// The request's `past` and tokens, until they are applied to the session.
-    said: Option<(usize, Vec<u32>)>,
+    input: Option<(usize, Vec<u32>)>,
     past: usize,
     terms: Terms,
     every_row: bool,
@@ -256,9 +256,9 @@ impl Admission {
         assert!(!tokens.is_empty() && past + tokens.len() <= capacity, "a request has tokens, and room for them");
         let sequence = self.sequences.entry(session).or_default();
         (sequence.capacity, sequence.priority) = (capacity, terms.priority);
-        let said = Some((past, tokens));
+        let input = Some((past, tokens));
         sequence.request =
-            Some(Pending { id, said, past, terms, every_row, started: false, begun: false, outgrew_shared: false });
+            Some(Pending { id, input, past, terms, every_row, started: false, begun: false, outgrew_shared: false });
         self.changed = true;
     }
 
@@ -331,8 +331,8 @@ impl Admission {
             let origin = match sequence.has_pages() {
                 true if sequence.only_cached => self.enter(&mut sequence, arrangement, &earlier),
                 true => {
-                    let goes_on = self.go_on(id, &mut sequence, &mut changes.stop);
-                    goes_on.then(Origin::default)
+                    let has_grown = self.grow_or_preempt(id, &mut sequence, &mut changes.stop);
+                    has_grown.then(Origin::default)
                 }
                 false if self.is_being_computed(&sequence) => {
                     self.sequences.insert(id, sequence);
@@ -482,7 +482,7 @@ impl Admission {
     /// Truncates the session to its request's `past` and appends the request's tokens.
     fn take_tokens(&mut self, sequence: &mut Sequence) {
         let Some(request) = &mut sequence.request else { return };
-        let Some((past, tokens)) = request.said.take() else { return };
+        let Some((past, tokens)) = request.input.take() else { return };
         let Terms { upstream, cache_end, floor, .. } = request.terms;
         (sequence.upstream, sequence.cache_end, sequence.floor) = (upstream, cache_end, floor);
         self.truncate(sequence, past);
@@ -574,7 +574,7 @@ impl Admission {
     }
 
     /// Grows an admitted session's page table, preempting if necessary. Returns whether it succeeded.
-    fn go_on(&mut self, id: SessionId, sequence: &mut Sequence, stop: &mut Vec<RequestId>) -> bool {
+    fn grow_or_preempt(&mut self, id: SessionId, sequence: &mut Sequence, stop: &mut Vec<RequestId>) -> bool {
         let needed = pages_for(sequence.tokens.len(), self.pages.page_tokens());
         let settled = sequence.settled();
         if self.pages.slide(&mut sequence.table, settled) {

@@ -83,7 +83,7 @@ pub(super) fn count_routes(entries: &[BatchEntry], layer: u16, mut routes: &[Vec
 }
 
 /// Copies a layer's routes into the entries that have `watch` set.
-pub(super) fn show_routes(entries: &mut [BatchEntry], layer: u16, routes: &[Vec<Route>]) {
+pub(super) fn record_watched_routes(entries: &mut [BatchEntry], layer: u16, routes: &[Vec<Route>]) {
     let layer = usize::from(layer);
     let mut rows = routes.iter();
     for entry in entries {
@@ -146,7 +146,7 @@ impl PendingLayer {
         !self.from_disk.is_empty() || self.remote.is_some()
     }
 
-    fn has_answer(&self) -> bool {
+    fn has_reply(&self) -> bool {
         self.remote.as_ref().is_some_and(|remote| remote.result.is_some())
     }
 }
@@ -162,7 +162,7 @@ impl InFlightBatch {
         let Some(PendingLayer { remote: Some(remote), .. }) = &mut self.layer else { return Poll::Pending };
         if remote.result.is_none() {
             let Poll::Ready(result) = Pin::new(&mut remote.answer).poll(context) else { return Poll::Pending };
-            let unanswered = |_| Err(SourceError::Failed("the request for them was dropped".into()));
+            let unanswered = |_| Err(SourceError::Failed("the remote expert request was dropped".into()));
             remote.result = Some(result.unwrap_or_else(unanswered));
         }
         Poll::Ready(())
@@ -170,7 +170,7 @@ impl InFlightBatch {
 
     /// Whether the batch can make progress. Ignores disk reads, which only the executor tracks.
     pub(super) fn can_step(&self) -> bool {
-        self.layer.as_ref().is_none_or(PendingLayer::has_answer)
+        self.layer.as_ref().is_none_or(PendingLayer::has_reply)
     }
 
     pub(super) fn waits_for_disk(&self) -> bool {

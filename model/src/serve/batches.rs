@@ -155,7 +155,7 @@ impl Batches {
         self.resumes.push((resume, reply));
     }
 
-    fn answer_resumes(&mut self) {
+    fn serve_resumes(&mut self) {
         for (resume, reply) in std::mem::take(&mut self.resumes) {
             // Its session may have been dropped, and would never be closed again.
             if reply.is_closed() {
@@ -205,8 +205,8 @@ impl Batches {
     /// scheduler's batching timeout.
     pub(super) fn turn(&mut self, executor: &mut Executor, clock: &dyn Fn() -> Instant) -> Turn {
         self.drop_cancelled(executor);
-        self.answer_resumes();
-        let _ = self.poll_answers(&mut Context::from_waker(Waker::noop()));
+        self.serve_resumes();
+        let _ = self.poll_replies(&mut Context::from_waker(Waker::noop()));
         let ready = self.in_flight.iter().position(|batch| executor.can_step(batch));
         if let Some(mut batch) = ready.and_then(|index| self.in_flight.remove(index)) {
             match executor.step(&mut batch) {
@@ -266,7 +266,7 @@ impl Batches {
     }
 
     /// Ready when any batch has a reply from remote experts.
-    pub(super) fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_replies(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut answered = Poll::Pending;
         for batch in &mut self.in_flight {
             if batch.poll(context).is_ready() {

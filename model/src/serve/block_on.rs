@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ready_channels_never_block_on_the_thread_of_a_runtime() {
+    fn ready_channels_do_not_block_on_a_runtime_thread() {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
             for value in 0..1000 {
                 let (sender, receiver) = tokio::sync::oneshot::channel();

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_are_read_as_written() {
+    fn device_names_round_trip() {
         for text in ["auto", "cpu", "cuda:0", "cuda:3", format!("{WGPU_API}:1").as_str(), "emulated:200:1500"] {
             assert_eq!(text.parse::<Device>().unwrap().to_string(), text);
         }
@@ -65,13 +65,13 @@ mod tests {
     }
 
     #[test]
-    fn auto_always_finds_something() {
+    fn auto_always_resolves() {
         assert!(matches!(Device::Auto.resolve(), Ok(Device::Cpu | Device::Cuda(_) | Device::Vulkan(_))));
         assert_eq!(Device::Cpu.resolve(), Ok(Device::Cpu));
     }
 
     #[test]
-    fn a_device_that_is_not_there_is_an_error_that_says_what_is_missing() {
+    fn a_missing_device_is_an_error_with_the_reason() {
         for device in [Device::Cuda(4096), Device::Vulkan(4096)] {
             let error = device.resolve().unwrap_err().to_string();
             assert!(error.starts_with(&format!("{device} cannot be used: ")), "{error}");

@@ -28,9 +28,9 @@ use super::{
 const SOFTWARE_LIMIT: Duration = Duration::from_secs(3600);
 
 /// A memoization table. Callers block while another computes an entry.
-pub(super) struct Answers<K, V>(Mutex<Vec<(K, V)>>);
+pub(super) struct Memo<K, V>(Mutex<Vec<(K, V)>>);
 
-impl<K: PartialEq, V: Clone> Answers<K, V> {
+impl<K: PartialEq, V: Clone> Memo<K, V> {
     pub(super) const fn new() -> Self {
         Self(Mutex::new(Vec::new()))
     }
@@ -74,7 +74,7 @@ pub(crate) fn gpus() -> Vec<(Device, GpuInfo)> {
 
 /// Describes a GPU, after checking that it exists and that kernels compile for it.
 pub(crate) fn probe(device: Device) -> Result<GpuInfo, String> {
-    static KNOWN: Answers<Device, Result<GpuInfo, String>> = Answers::new();
+    static KNOWN: Memo<Device, Result<GpuInfo, String>> = Memo::new();
     KNOWN.get(device, || match device {
         Device::Cuda(index) => {
             let mut gpus = cuda_gpus().map_err(|unavailable| unavailable.reason)?;

@@ -107,7 +107,7 @@ impl Engine {
             let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };
             let (queue, jobs) = JobQueue::new(Arc::new(EngineState::new(spec.clone(), options, setup.clone())));
             let class = worker::start(device, queue.state.clone(), jobs)?;
-            tracing::debug!(%device, class, "the compute thread runs");
+            tracing::debug!(%device, class, "started the compute thread");
             Ok(Self::new(queue, device, &class))
         };
         let workload = (device == Device::Auto && spec.is_complete())

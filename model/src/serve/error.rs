@@ -29,7 +29,7 @@ pub enum EngineError {
     Read(#[from] ReadError),
     #[error("{0} is not held here")]
     NotHeld(ExpertId),
-    #[error("{0} is exact here, and computes on the rows as they are")]
+    #[error("{0} has exact weights here and cannot take quantized rows")]
     RowsWanted(ExpertId),
     #[error("{0} does not exist in this model")]
     NoSuchExpert(ExpertId),
@@ -44,7 +44,7 @@ pub enum EngineError {
     #[error("the compute thread cannot be started: {0}")]
     Start(String),
     /// The job failed. The compute thread continues, or later jobs report why it could not.
-    #[error("the compute thread panicked over this request: {0}")]
+    #[error("the compute thread panicked during this request: {0}")]
     Panicked(String),
     /// The compute thread has ended permanently.
     #[error("the compute thread has failed: {0}; restart the process")]

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_measured_holds_until_enough_was_done_and_follows_it_then() {
+    fn observed_speed_replaces_the_benchmark_after_enough_calls() {
         let measured = ExpertSpeed { bytes_s: [50.0, 80.0, 100.0], rows_s: 10.0 };
         let work = |rows| (0..4).fold(Work::default(), |work, _| work.with(1.0, Precision::Exact, 20.0, rows));
         let (token, prompt) = (work(1), work(64));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefill_rate_is_that_of_exact_weights_whichever_were_used() {
+    fn the_prefill_rate_is_normalized_to_exact_weights() {
         let (mut pace, now) = (Pace { prefill_speedup: [4.0, 2.0], ..Pace::default() }, Instant::now());
         pace.set_measured(ExpertSpeed { bytes_s: [1.0; 3], rows_s: 10.0 });
         let work = Work::default().with(1.0, Precision::Q4, 1.0, 64).with(1.0, Precision::Q8, 1.0, 64);

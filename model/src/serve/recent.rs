@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_calls_count_most_and_none_after_a_pause() {
+    fn the_average_favors_recent_calls_and_expires() {
         let (mut recent, now) = (Recent::new(0.5, 2), Instant::now());
         recent.note(8.0, 1.0, now);
         assert_eq!(recent.per_s(now), None, "one is not enough");

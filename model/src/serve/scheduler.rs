@@ -29,11 +29,11 @@ mod pipeline;
 /// Requests of at most this many rows count as decode, as do windows of drafts. They are scheduled first and whole.
 const FEW_ROWS: usize = 8;
 /// The minimum prefill chunk. A smaller one would read all weights for very little work.
-const SHARE_MIN: usize = 16;
+const PREFILL_CHUNK_MIN: usize = 16;
 /// Bounds on the wait for returning sessions, which is half the last batch's duration. The minimum covers handing over
 /// a token on a busy machine, and the maximum is imperceptible.
-const PATIENCE_MIN: Duration = Duration::from_millis(1);
-const PATIENCE_MAX: Duration = Duration::from_millis(10);
+const BATCH_TIMEOUT_MIN: Duration = Duration::from_millis(1);
+const BATCH_TIMEOUT_MAX: Duration = Duration::from_millis(10);
 
 /// Batch size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Limits {
         let prompt_room = if long.is_empty() { 0 } else { room.saturating_sub(self.decode_rows_kept) };
         let beside = prompt_room.min(self.prompt_rows_beside);
         let mut chunks = Vec::new();
-        let mut left = room - SHARE_MIN.min(beside).min(room / 2);
+        let mut left = room - PREFILL_CHUNK_MIN.min(beside).min(room / 2);
         for request in few {
             // Strict FIFO: a request that does not fit is first next time. Only the first is split, if the limit is
             // tiny.
@@ -131,7 +131,7 @@ impl Limits {
 
 /// Divides `room` rows among the first few of `long`, max-min fairly.
 fn share(mut room: usize, long: &[&QueuedRequest]) -> Vec<ScheduledChunk> {
-    let mut sharing: Vec<&QueuedRequest> = long.iter().take((room / SHARE_MIN).max(1)).copied().collect();
+    let mut sharing: Vec<&QueuedRequest> = long.iter().take((room / PREFILL_CHUNK_MIN).max(1)).copied().collect();
     sharing.sort_by_key(|request| request.rows);
     let mut chunks = Vec::new();
     for (index, request) in sharing.iter().enumerate() {
@@ -283,7 +283,7 @@ impl Scheduler {
 
     /// Records a successful batch of duration `took`, and returns the completed requests.
     pub fn completed(&mut self, chunks: &[ScheduledChunk], now: Instant, took: Duration) -> Vec<RequestId> {
-        let patience = (took / 2).clamp(PATIENCE_MIN, PATIENCE_MAX);
+        let timeout = (took / 2).clamp(BATCH_TIMEOUT_MIN, BATCH_TIMEOUT_MAX);
         let mut prompts = self.in_flight.iter().filter(|it| it.chunk.rows > FEW_ROWS && !it.request.has_drafts);
         if let Some(pipeline) = &mut self.pipeline
             && !prompts.any(|prompt| chunks.contains(&prompt.chunk))
@@ -291,10 +291,10 @@ impl Scheduler {
             pipeline.decoded(now, took);
         }
         let mut done = Vec::new();
-        for (chunk, request) in self.take_out(chunks) {
+        for (chunk, request) in self.remove_batch(chunks) {
             match request.rows - chunk.rows {
                 0 => {
-                    self.expected.insert(request.session, now + patience);
+                    self.expected.insert(request.session, now + timeout);
                     done.push(chunk.request);
                 }
                 // The next stage is waiting for this chunk. A longer request would hold up all others.
@@ -310,7 +310,7 @@ impl Scheduler {
     /// Records a failed batch. If it had a single request, returns it as failed. Otherwise each request is retried
     /// alone, ahead of the queue.
     pub fn failed(&mut self, chunks: &[ScheduledChunk]) -> Option<RequestId> {
-        let requests = self.take_out(chunks);
+        let requests = self.remove_batch(chunks);
         if chunks.len() == 1 {
             return requests.first().map(|(chunk, _)| chunk.request);
         }
@@ -319,7 +319,7 @@ impl Scheduler {
     }
 
     /// Removes a batch from those in flight, and returns its requests that were not cancelled.
-    fn take_out(&mut self, chunks: &[ScheduledChunk]) -> Vec<(ScheduledChunk, QueuedRequest)> {
+    fn remove_batch(&mut self, chunks: &[ScheduledChunk]) -> Vec<(ScheduledChunk, QueuedRequest)> {
         let each = chunks.iter().filter_map(|chunk| {
             let place = self
                 .in_flight

@@ -156,7 +156,7 @@ fn run(
         let stalled = batches.wait_for_disk().then(Instant::now);
         let poll_until = batches.poll_until().filter(|_| may_poll);
         let awaited = poll_fn(|context| {
-            let came = batches.poll_answers(context).is_ready() | executor.poll_disk(context).is_ready();
+            let came = batches.poll_replies(context).is_ready() | executor.poll_disk(context).is_ready();
             match came {
                 true => Poll::Ready(Some(Job::Wake)),
                 // Backpressure: take no jobs while the list of waiting calls is full.

@@ -87,7 +87,7 @@ mod tests {
     use crate::speculation::costs::tests::measured;
 
     #[test]
-    fn a_stated_probability_is_corrected_to_the_measured_one() {
+    fn draft_probabilities_are_calibrated_to_the_hit_rate() {
         for stated in [0.05, 0.99, 7.0] {
             let mut record = Acceptance::default();
             (0..200).for_each(|index| record.note_draft(stated, index % 2 == 0));

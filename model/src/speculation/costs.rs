@@ -209,7 +209,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn windows_follow_until_the_route_is_full_unless_it_is_shared_or_they_are_unlikely() {
+    fn windows_fill_the_pipeline_unless_it_is_shared_or_drafts_are_unlikely() {
         let depth = |link, load, reach| {
             let costs = measured(0.4, link).costs(load, true).unwrap();
             (1..20).find(|count| !costs.may_follow(&vec![1; *count], reach)).unwrap()

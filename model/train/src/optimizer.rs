@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_rises_stays_and_falls() {
+    fn the_learning_rate_warms_up_holds_and_decays() {
         assert_eq!([0, 4, 50, 60, 80, 99].map(|step| schedule(step, 100)), [0.2, 1.0, 1.0, 1.0, 0.5, 0.025]);
         assert_eq!(schedule(0, 1), 1.0);
     }

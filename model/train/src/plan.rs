@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_of_a_record_are_never_on_both_sides() {
+    fn duplicate_records_stay_in_one_split() {
         let records = |count: u32| (0..60).map(|index| vec![Example::text(vec![0, index % count])]).collect();
         let (training, validation) = split(records(20), &Settings::default()).unwrap();
         assert_eq!((training.len(), validation.len()), (54, 2));

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_of_all_groups_around_counts() {
+    fn the_lowest_limit_of_all_ancestors_applies() {
         let service = "0::/system.slice/coel.service\n";
         let limits = |own, high, around| {
             [
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_has_the_memory_in_a_hierarchy_of_its_own() {
+    fn cgroup_v1_uses_the_memory_hierarchy() {
         let groups = "8:pids:/\n4:memory:/docker/abc\n1:cpu,cpuacct:/docker/cpu\n0::/\n";
         check(groups, V1, &[("/sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes", "4096")], Some(4096));
         check(groups, V1, &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9000")], Some(9000));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_sees_its_own_group_only_finds_it() {
+    fn a_containers_limit_is_found_at_the_mount_root() {
         let own = [("/sys/fs/cgroup/memory.max", "7000")];
         check("0::/\n", V2, &own, Some(7000));
         check("0::/../other\n", V2, &own, Some(7000));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_or_makes_no_sense_is_no_limit() {
+    fn missing_or_malformed_files_mean_no_limit() {
         assert_eq!(memory_limit_by(|_| None), None);
         for (groups, mounts) in [("", ""), ("x", "y - z"), ("0::", "1 2 3 - cgroup2 c rw"), ("4:memory", V1)] {
             check(groups, mounts, &[], None);

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_belong_where_the_environment_says_by_an_absolute_path() {
+    fn only_absolute_xdg_and_home_paths_are_used() {
         let native = |path: &str| OsString::from(if cfg!(windows) { format!("C:{path}") } else { path.into() });
         for (xdg, home, expected) in [
             (Some("/data"), Some("/home/ada"), Some("/data")),

@@ -74,7 +74,7 @@ mod tests {
     use crate::mapping::MappedFile;
 
     #[test]
-    fn mapped_files_give_up_their_name_at_once_and_their_space_when_unmapped() {
+    fn mapped_files_are_unlinked_at_once_and_deleted_when_unmapped() {
         let dir = tempfile::tempdir().unwrap();
         let [path, draft] = ["blob", "draft"].map(|name| dir.path().join(name));
         let put = |text| {
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_left_is_swept() {
+    fn sweep_deletes_files_left_by_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         ["kept", "removed"].iter().for_each(|name| fs::write(dir.path().join(name), "x").unwrap());
         move_aside(&dir.path().join("removed")).unwrap();

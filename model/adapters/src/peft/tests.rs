@@ -58,7 +58,7 @@ fn update(adapter: &Adapter, target: Target) -> &Lora {
 
 /// `tests/python/peft_adapters.py --record` made these folders, and `changes.safetensors` from PEFT's own weight changes.
 #[test]
-fn adapters_that_peft_saved_are_read_as_peft_does_and_written_as_peft_did() {
+fn import_and_export_match_recorded_peft_adapters() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for family in ["gemma4", "gpt-oss", "granite-moe", "qwen2-moe-normed", "qwen3-next"] {
         let (spec, dir) = (tiny(family), root.join("recorded").join(family));
@@ -216,7 +216,7 @@ fn names_from_training_frameworks_are_read() {
 }
 
 #[test]
-fn what_cannot_be_served_is_refused_by_name() {
+fn unsupported_adapters_are_refused_with_the_reason() {
     let query = pair("self_attn.q_proj", [8, 8], 8);
     for (config, expected) in [
         (json!({"peft_type": "IA3"}), "peft_type is IA3"),

@@ -111,7 +111,15 @@ impl DeltaRule<'_> {
                         let width = sums.len() / rows;
                         &mut sums[row * width..][..width]
                     });
-                    retreat(isa, self.token(row, head), &states[at * size..][..2 * size], error, d, &mut d_state, sums);
+                    advance_backward(
+                        isa,
+                        self.token(row, head),
+                        &states[at * size..][..2 * size],
+                        error,
+                        d,
+                        &mut d_state,
+                        sums,
+                    );
                 }
             }
         }
@@ -160,7 +168,7 @@ per_isa! {
 per_isa! {
     /// Adds a token's gradients to `sums`, and turns `d_state` from the gradient of the state after it into that of the state
     /// before it. `states` has those two, and `d` is the gradient of the token's result.
-    fn retreat<V>(token: [&[f32]; 5], states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
+    fn advance_backward<V>(token: [&[f32]; 5], states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
         let ([q, k, ..], beta, decay, [dq, dk, dv, d_beta, d_decay]) = (token, token[3][0], token[4][0], sums);
         let (dim, (before, after)) = (d.len(), states.split_at(d_state.len()));
         // The gradient of `beta * error`.

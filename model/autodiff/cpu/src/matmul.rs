@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn products_of_any_shape_match_plain_sums() {
+    fn matmuls_of_any_shape_match_the_reference() {
         let shapes = (1..=13).map(|m| [m, 5, 49]).chain([[1, 1, 1], [17, 130, 8], [150, 140, 70], [25, 1100, 45]]);
         for [m, k, n] in shapes {
             let right = values(k * n, 3);

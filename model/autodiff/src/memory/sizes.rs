@@ -37,7 +37,7 @@ pub(super) struct Sizes {
 
 /// Values that blocks hold beyond those of attention, norms and gated blocks.
 #[derive(Default)]
-pub(super) struct Further {
+pub(super) struct ExtraBuffers {
     /// Saved for the backward pass.
     pub(super) kept: f64,
     /// Peak temporaries.
@@ -82,7 +82,7 @@ impl Sizes {
     }
 }
 
-impl Further {
+impl ExtraBuffers {
     pub(super) fn of(spec: &ModelSpec, index: usize, work: &Work) -> Self {
         let (layer, hidden, mut further) = (&spec.layers()[index], spec.config().hidden_size as f64, Self::default());
         let vectors = layer_tensors(spec, index).into_iter().filter(|(_, tensor)| tensor.shape.len() != 2);

@@ -123,7 +123,7 @@ fn both_implementations_agree_on_slices_and_long_sequences() {
 }
 
 #[test]
-fn bits_do_not_depend_on_threads_ranges_or_what_is_kept() {
+fn bits_do_not_depend_on_threads_ranges_or_checkpointing() {
     let (tiny, sequences) = (Tiny::open("qwen2-moe-windows", Precision::Exact), sequences(&[60, 30], 3));
     // Layers without updates: the first needs no backward pass, and the third passes the gradient on.
     let mut adapter = tiny.adapter(2);

@@ -27,7 +27,7 @@ use std::{
 /// Spin time before a helper parks. Longer than the gaps within a layer, but too short for other processes to notice.
 const SPIN: Duration = Duration::from_micros(50);
 /// Spin iterations between clock reads.
-const LOOKS: u32 = 32;
+const SPINS_PER_CHECK: u32 = 32;
 const THREADS_MAX: usize = 256;
 
 /// Set in [`Shared::state`] while helpers may enter. Lower bits count the helpers inside; higher bits number the
@@ -121,10 +121,10 @@ impl Pool {
         }
         let own = catch_unwind(AssertUnwindSafe(|| task(0)));
         let mut state = self.shared.state.fetch_and(!OPEN, Ordering::AcqRel) & !OPEN;
-        let mut looks = 0u32;
+        let mut spins = 0u32;
         while state & (OPEN - 1) != 0 {
-            looks += 1;
-            match looks.is_multiple_of(LOOKS * LOOKS) {
+            spins += 1;
+            match spins.is_multiple_of(SPINS_PER_CHECK * SPINS_PER_CHECK) {
                 true => thread::yield_now(),
                 false => hint::spin_loop(),
             }
@@ -266,7 +266,7 @@ impl Shared {
         let asleep = &self.asleep[index];
         let mut until = Instant::now() + SPIN;
         loop {
-            for _ in 0..LOOKS {
+            for _ in 0..SPINS_PER_CHECK {
                 let region = self.state.load(Ordering::Acquire) / REGION;
                 if region != seen {
                     return Some(region);
@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_piece_is_done_once() {
+    fn each_visits_every_item_once() {
         for threads in [1, 2, 5] {
             let mut pool = Pool::new(threads);
             assert_eq!(pool.threads(), threads);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn sleepers_are_woken() {
+    fn parked_helpers_wake_for_a_new_region() {
         let mut pool = Pool::new(2);
         while !pool.shared.asleep[0].load(Ordering::SeqCst) {
             thread::yield_now();
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_reaches_the_caller_and_the_pool_lives_on() {
+    fn a_panic_propagates_and_the_pool_stays_usable() {
         let mut pool = Pool::new(3);
         for faulty in 0..3 {
             let inside = AtomicUsize::new(0);

@@ -102,7 +102,7 @@ fn a_session_takes_pages_as_it_grows() {
 }
 
 #[test]
-fn a_session_begins_with_what_is_cached_and_computes_at_least_one_row() {
+fn a_session_reuses_its_cached_prefix_but_computes_the_last_row() {
     let mut sim = Sim::new(40);
     let prompt = tokens(16, 1);
     sim.ask(1, 40, 0, &prompt);
@@ -131,7 +131,7 @@ fn a_session_begins_with_what_is_cached_and_computes_at_least_one_row() {
 }
 
 #[test]
-fn who_begins_alike_waits_for_pages_that_are_being_computed() {
+fn a_session_waits_for_a_shared_prefix_in_prefill() {
     let mut sim = Sim::new(200);
     let prompt = tokens(40, 1);
     let other = [&prompt[..8], &tokens(30, 2)].concat();
@@ -151,7 +151,7 @@ fn who_begins_alike_waits_for_pages_that_are_being_computed() {
 }
 
 #[test]
-fn rows_of_a_changed_arrangement_are_nobody_elses() {
+fn rows_after_an_arrangement_change_are_not_cached() {
     let mut sim = Sim::new(40);
     let prompt = tokens(20, 1);
     sim.ask(1, 40, 0, &prompt);
@@ -170,7 +170,7 @@ fn rows_of_a_changed_arrangement_are_nobody_elses() {
 }
 
 #[test]
-fn an_advance_that_was_given_up_is_overwritten_but_no_cached_page_is() {
+fn a_cancelled_advance_is_overwritten_except_for_cached_pages() {
     let mut sim = Sim::new(40);
     let (given_up, kept) = (tokens(14, 1), [&tokens(6, 1)[..], &[77, 78, 79]].concat());
     let id = sim.ask(1, 40, 0, &given_up);
@@ -190,7 +190,7 @@ fn an_advance_that_was_given_up_is_overwritten_but_no_cached_page_is() {
 }
 
 #[test]
-fn the_youngest_is_preempted_and_goes_on_where_it_was() {
+fn the_youngest_session_is_preempted_and_resumes() {
     let mut sim = Sim::new(51);
     let each: Vec<_> = (1..=3).map(|salt| tokens(100, salt)).collect();
     for (session, tokens) in (1..).zip(&each) {
@@ -212,7 +212,7 @@ fn the_youngest_is_preempted_and_goes_on_where_it_was() {
 }
 
 #[test]
-fn short_requests_pass_a_long_one_so_often_and_no_more() {
+fn short_requests_overtake_a_long_one_up_to_the_limit() {
     let mut sim = Sim::new(30);
     let long = tokens(100, 1);
     sim.ask(1, 110, 0, &long);
@@ -236,7 +236,7 @@ fn short_requests_pass_a_long_one_so_often_and_no_more() {
 }
 
 #[test]
-fn after_a_fault_every_session_computes_its_past_again() {
+fn sessions_recompute_their_prefix_after_a_reset() {
     let mut sim = Sim::new(30);
     let all = tokens(12, 1);
     sim.ask(1, 20, 0, &all[..10]);
@@ -253,7 +253,7 @@ proptest! {
     /// Sessions with and without shared prefixes oversubscribe the pool, with random chunk sizes and early closes. Each
     /// must read its own prefix and finish.
     #[test]
-    fn everybody_ends_with_its_own_past(
+    fn every_session_finishes_and_reads_its_own_prefix(
         sessions in vec((0usize..60, 1usize..40, 0u32..3, prop::bool::weighted(0.2)), 1..12),
         picks in vec((any::<prop::sample::Index>(), 1usize..30, 0u64..2), 50..51),
     ) {

@@ -16,7 +16,7 @@ use super::{
     workload::Workload,
 };
 use crate::serve::{
-    drivers::{Answers, cuda_gpus, open_with, probe, retire_this_thread, supports, vulkan_gpus, work_limit},
+    drivers::{Memo, cuda_gpus, open_with, probe, retire_this_thread, supports, vulkan_gpus, work_limit},
     setup::ExecutorKind,
     watchdog::{PROBE_LIMIT, limit, within},
 };
@@ -26,7 +26,7 @@ const TEST_SPEEDUP: &str = "COEL_TEST_GPU_SPEEDUP";
 
 /// Probes a GPU and runs the self-check on it. The error says why the self-check could not run to its end.
 pub(crate) fn examine(device: Device, executor: ExecutorKind) -> Result<SelfCheck, String> {
-    static KNOWN: Answers<(Device, ExecutorKind), Result<SelfCheck, String>> = Answers::new();
+    static KNOWN: Memo<(Device, ExecutorKind), Result<SelfCheck, String>> = Memo::new();
     KNOWN.get((device, executor), || {
         supports(executor, device)?;
         probe(device)?;
@@ -100,7 +100,7 @@ pub fn select_for(
     executor: ExecutorKind,
     workload: Option<&Workload>,
 ) -> Result<Selection, DeviceError> {
-    static AUTO: Answers<(ExecutorKind, Option<Workload>), Selection> = Answers::new();
+    static AUTO: Memo<(ExecutorKind, Option<Workload>), Selection> = Memo::new();
     let machine = ThisMachine(executor, workload);
     let missing = |missing| DeviceError::Missing { device, missing };
     match device {
@@ -116,7 +116,7 @@ pub fn select_for(
 
 /// Logs a selection, unless an earlier one for another model was the same.
 fn logged(selection: Selection) -> Selection {
-    static LOGGED: Answers<Selection, ()> = Answers::new();
+    static LOGGED: Memo<Selection, ()> = Memo::new();
     LOGGED.get(selection.clone(), || log(&selection));
     selection
 }

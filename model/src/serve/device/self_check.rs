@@ -26,7 +26,7 @@ use crate::{
     nn::batch::Want,
     serve::{
         block_on::block_on,
-        drivers::{Answers, open_with, work_limit},
+        drivers::{Memo, open_with, work_limit},
         error::EngineError,
         ids::SessionId,
         jobs::{Job, JobQueue},
@@ -177,7 +177,7 @@ pub(super) fn run(device: Device, executor: ExecutorKind) -> Result<SelfCheck, S
 
 /// Checks the kernels of `spec` that [`run`] leaves out, once per process.
 pub(crate) fn check_model(device: Device, executor: ExecutorKind, spec: &ModelSpec) -> Result<(), DeviceError> {
-    static KNOWN: Answers<(Device, &str), Result<(), String>> = Answers::new();
+    static KNOWN: Memo<(Device, &str), Result<(), String>> = Memo::new();
     let (Device::Cuda(_) | Device::Vulkan(_), ExecutorKind::Tuned, Some(streams)) = (device, executor, spec.streams())
     else {
         return Ok(());
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_invalid_logits_are_infinitely_wrong() {
+    fn missing_and_invalid_logits_have_infinite_error() {
         let found = |logits: &[f32], shortlist: Option<&[u32]>| {
             let shortlist = shortlist.map(<[u32]>::to_vec);
             error(&[1.0, -4.0, 2.0], &Advanced { logits: logits.to_vec(), shortlist, ..Advanced::default() })

@@ -162,7 +162,7 @@ impl Executor {
             self.cpu.as_mut().filter(|_| !on_cpu.is_empty()).map(|cpu| cpu.compute(rows.to_vec(), hidden, &on_cpu));
         let on_device = pending.map_or_else(Vec::new, |rows| self.kernels.download(rows));
         let computed = experts.iter().map(|(index, rows)| (ExpertId { layer, index: *index }, rows.len()));
-        self.note_pace(computed, 0, layer, since);
+        self.record_throughput(computed, 0, layer, since);
         let Some(on_cpu) = on_cpu else { return Ok(on_device) };
         let (mut on_cpu, mut on_device) = (on_cpu.as_slice(), on_device.as_slice());
         let mut outputs = Vec::with_capacity(on_cpu.len() + on_device.len());

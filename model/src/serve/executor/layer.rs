@@ -21,7 +21,9 @@ use crate::{
     },
     offload::{cpu::CpuOffload, disk::ClaimId},
     serve::{
-        batch::{BatchEntry, InFlightBatch, PendingLayer, RemoteOutputs, count_routes, each_route, show_routes},
+        batch::{
+            BatchEntry, InFlightBatch, PendingLayer, RemoteOutputs, count_routes, each_route, record_watched_routes,
+        },
         error::EngineError,
         expert_source::{ExpertOutputs, ExpertRequest, SourceError},
     },
@@ -136,7 +138,7 @@ impl Executor {
             batch.spare_unwanted();
         }
         let (absent, from_disk) = self.note_routes(&mut batch.entries, layer, batch.batch.routes());
-        let remote = self.ask_elsewhere(batch, &absent)?;
+        let remote = self.request_remote_experts(batch, &absent)?;
         self.note_recall(batch);
         self.read_layer(batch, &Vec::from_iter(from_disk.iter().copied()));
         self.promote_for_batch(&mut batch.entries, layer, batch.batch.routes(), |_| true);
@@ -151,7 +153,7 @@ impl Executor {
     }
 
     /// Asks the source for the layer's experts that are not held here.
-    fn ask_elsewhere(
+    fn request_remote_experts(
         &mut self,
         batch: &InFlightBatch,
         absent: &BTreeSet<u16>,
@@ -274,7 +276,7 @@ impl Executor {
             }
             entry.advanced.pairs_here += 1;
         });
-        show_routes(entries, layer, routes);
+        record_watched_routes(entries, layer, routes);
         (absent, from_disk)
     }
 }

@@ -638,7 +638,7 @@ impl Executor {
         }
         let rows = by_expert(batch.routes()).into_iter().map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
         let computed = rows.filter(|(id, _)| wanted(*id) && self.is_in_memory(*id));
-        self.note_pace(computed, if shared { batch.routes().len() } else { 0 }, layer, since);
+        self.record_throughput(computed, if shared { batch.routes().len() } else { 0 }, layer, since);
         Ok(outputs)
     }
 
@@ -650,7 +650,7 @@ impl Executor {
     }
 
     /// Records a throughput sample for the `computed` experts with their row counts, and for the shared expert.
-    fn note_pace(
+    fn record_throughput(
         &self,
         computed: impl Iterator<Item = (ExpertId, usize)>,
         shared_rows: usize,

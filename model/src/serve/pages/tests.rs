@@ -25,7 +25,7 @@ fn a_table_grows_by_whole_pages_or_not_at_all() {
 }
 
 #[test]
-fn a_beginning_is_found_if_everything_before_it_is_the_same() {
+fn a_page_is_a_hit_only_if_its_whole_prefix_matches() {
     let mut pages = Pages::<()>::for_tokens(8, 2);
     let mut first = table(&mut pages, 2);
     pages.cache(&mut first, 0, 7, &[1, 2], ());
@@ -43,7 +43,7 @@ fn a_beginning_is_found_if_everything_before_it_is_the_same() {
 }
 
 #[test]
-fn what_was_used_last_stays_longest_and_beginnings_longer_than_ends() {
+fn eviction_is_lru_and_takes_later_pages_first() {
     let mut pages = Pages::<()>::for_tokens(8, 2);
     for token in [1, 5] {
         let mut table = table(&mut pages, 2);
@@ -69,7 +69,7 @@ fn what_was_used_last_stays_longest_and_beginnings_longer_than_ends() {
 }
 
 #[test]
-fn two_that_computed_the_same_come_to_share_it() {
+fn identical_pages_are_deduplicated() {
     let mut pages = Pages::<()>::for_tokens(6, 2);
     let (mut first, mut second) = (table(&mut pages, 1), table(&mut pages, 2));
     pages.cache(&mut first, 0, 0, &[1, 2], ());

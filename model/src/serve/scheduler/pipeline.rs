@@ -12,7 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Decision, Limits, PATIENCE_MAX, PATIENCE_MIN, QueuedRequest, SHARE_MIN, ScheduledChunk, SessionId};
+use super::{
+    BATCH_TIMEOUT_MAX, BATCH_TIMEOUT_MIN, Decision, Limits, PREFILL_CHUNK_MIN, QueuedRequest, ScheduledChunk, SessionId,
+};
 
 /// A session that misses this many of its turns no longer counts as decoding.
 const TURNS_MISSED_MAX: u64 = 2;
@@ -46,7 +48,7 @@ impl Pipeline {
             is_first,
             batches: 0,
             away: BTreeMap::new(),
-            took: PATIENCE_MIN,
+            took: BATCH_TIMEOUT_MIN,
             waiting_since: None,
             poll_until: None,
         }
@@ -59,7 +61,7 @@ impl Pipeline {
 
     /// Records the end of a decode-only batch.
     pub(super) fn decoded(&mut self, now: Instant, took: Duration) {
-        self.took = took.max(PATIENCE_MIN);
+        self.took = took.max(BATCH_TIMEOUT_MIN);
         self.poll_until = Some(now + (took * POLLED_BATCHES).min(POLL_MAX));
     }
 
@@ -71,7 +73,7 @@ impl Pipeline {
     fn timeout(&self, has_prompts: bool) -> Duration {
         match self.is_first && !has_prompts {
             true => self.took * self.depth.min(WAITED_BATCHES_MAX) as u32,
-            false => (self.took / 4).clamp(PATIENCE_MIN, PATIENCE_MAX),
+            false => (self.took / 4).clamp(BATCH_TIMEOUT_MIN, BATCH_TIMEOUT_MAX),
         }
     }
 
@@ -92,7 +94,7 @@ impl Pipeline {
         self.waiting_since = None;
         decoding.truncate(group);
 
-        let kept_for_prompts = if prompts.is_empty() { 0 } else { SHARE_MIN.min(room / 2) };
+        let kept_for_prompts = if prompts.is_empty() { 0 } else { PREFILL_CHUNK_MIN.min(room / 2) };
         let mut chunks = limits.fill(room - kept_for_prompts, &decoding);
         if !chunks.is_empty() {
             self.batches += 1;

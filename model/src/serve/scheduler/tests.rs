@@ -52,7 +52,7 @@ impl Sim {
 }
 
 #[test]
-fn a_lone_request_waits_for_nobody() {
+fn a_lone_request_runs_immediately() {
     let mut sim = sim();
     assert_eq!(sim.scheduler.next(sim.now), Decision::Idle);
     sim.ask(1, 40);
@@ -69,7 +69,7 @@ fn a_lone_request_waits_for_nobody() {
 }
 
 #[test]
-fn who_was_answered_is_waited_for_briefly_and_only_once() {
+fn a_batch_waits_briefly_and_once_for_returning_sessions() {
     let mut sim = sim();
     (1..=8).for_each(|session| _ = sim.ask(session, 1));
     let (chunks, shown) = sim.launch();
@@ -100,14 +100,14 @@ fn who_was_answered_is_waited_for_briefly_and_only_once() {
 }
 
 #[test]
-fn who_has_gone_is_not_waited_for_and_patience_has_bounds() {
+fn the_batch_timeout_is_clamped_and_skips_closed_sessions() {
     let mut sim = sim();
-    for (took, patience) in [(MS / 10, MS), (8 * MS, 4 * MS), (2000 * MS, 10 * MS)] {
+    for (took, timeout) in [(MS / 10, MS), (8 * MS, 4 * MS), (2000 * MS, 10 * MS)] {
         (1..=2).for_each(|session| _ = sim.ask(session, 1));
         let (chunks, _) = sim.launch();
         sim.complete(&chunks, took);
         sim.ask(1, 1);
-        assert_eq!(sim.scheduler.next(sim.now), Decision::WaitUntil(sim.now + patience));
+        assert_eq!(sim.scheduler.next(sim.now), Decision::WaitUntil(sim.now + timeout));
         sim.scheduler.gone(SessionId(2));
         let (chunks, shown) = sim.launch();
         assert_eq!(shown, [(1, 1)]);
@@ -116,7 +116,7 @@ fn who_has_gone_is_not_waited_for_and_patience_has_bounds() {
 }
 
 #[test]
-fn a_long_prompt_goes_in_pieces_beside_tokens() {
+fn a_long_prefill_is_chunked_alongside_decode() {
     let mut sim = sim();
     sim.ask(9, 200);
     (1..=3).for_each(|session| _ = sim.ask(session, 1));
@@ -149,7 +149,7 @@ fn prompts_alone_fill_the_batch_and_share_it() {
 }
 
 #[test]
-fn many_that_decode_leave_rows_for_prompts_and_take_turns() {
+fn decode_is_round_robin_and_leaves_rows_for_prefill() {
     let mut sim = sim_with(Limits { rows: 40, prompt_rows_beside: 30, ..LIMITS });
     (1..=50).for_each(|session| _ = sim.ask(session, 1));
     sim.ask(60, 100);
@@ -163,7 +163,7 @@ fn many_that_decode_leave_rows_for_prompts_and_take_turns() {
 }
 
 #[test]
-fn a_failed_batch_is_tried_one_by_one() {
+fn requests_of_a_failed_batch_are_retried_alone() {
     let mut sim = sim();
     sim.ask(1, 1);
     sim.ask(2, 300);
@@ -189,7 +189,7 @@ fn a_failed_batch_is_tried_one_by_one() {
 }
 
 #[test]
-fn a_session_is_in_one_batch_also_when_a_request_was_given_up() {
+fn a_session_stays_in_one_batch_after_a_cancellation() {
     let mut sim = sim();
     let first = sim.ask(1, 300);
     let (chunks, _) = sim.launch();
@@ -221,7 +221,7 @@ fn batches_that_overlap_take_different_sessions() {
 }
 
 #[test]
-fn a_batch_of_prompts_leaves_rows_for_those_that_decode_meanwhile() {
+fn a_prefill_batch_leaves_rows_for_overlapping_decode() {
     let mut sim = sim();
     sim.scheduler.keep_decode_rows(32);
     sim.ask(1, 500);
@@ -254,7 +254,7 @@ fn workload() -> impl Strategy<Value = (Limits, Vec<(usize, usize)>, Vec<bool>)>
 
 proptest! {
     #[test]
-    fn everybody_is_served((limits, sessions, failures) in workload()) {
+    fn every_request_completes((limits, sessions, failures) in workload()) {
         let mut sim = sim_with(limits);
         let mut left: BTreeMap<u64, usize> = BTreeMap::new();
         for (session, (prompt, tokens)) in sessions.iter().enumerate() {
@@ -268,7 +268,7 @@ proptest! {
             let chunks = match sim.scheduler.next(sim.now) {
                 Decision::Run(chunks) => chunks,
                 Decision::WaitUntil(until) => {
-                    prop_assert!(until > sim.now && until <= sim.now + PATIENCE_MAX);
+                    prop_assert!(until > sim.now && until <= sim.now + BATCH_TIMEOUT_MAX);
                     sim.now = until;
                     continue;
                 }
@@ -302,7 +302,7 @@ proptest! {
 
     /// Every batch has the prompt's full share of rows and every decoding session.
     #[test]
-    fn neither_prompts_nor_tokens_starve(prompt in 100usize..2000, decoding in 1u64..30) {
+    fn neither_prefill_nor_decode_starves(prompt in 100usize..2000, decoding in 1u64..30) {
         let mut sim = sim();
         sim.ask(99, prompt);
         (1..=decoding).for_each(|session| _ = sim.ask(session, 1));
@@ -331,7 +331,7 @@ fn prompts_with_windows_are_cut_only_between_them_and_all_make_progress() {
         sim.ask(9, 1);
         let (chunks, rows) = sim.launch();
         sim.scheduler.completed(&chunks, sim.now, MS);
-        sim.now += PATIENCE_MAX;
+        sim.now += BATCH_TIMEOUT_MAX;
         batches.push(rows);
     }
     assert_eq!(batches[0], [(9, 1), (1, 32), (2, 32)], "64 rows do not divide into three windows");

@@ -53,10 +53,10 @@ struct Bench {
     checkpoint: Checkpoint,
 }
 
-type Result2 = Result<(Advanced, Routes), EngineError>;
+type AdvanceResult = Result<(Advanced, Routes), EngineError>;
 
 /// A request in progress. It owns the session, as a task would.
-type Request = Pin<Box<dyn Future<Output = (Session, Result2)>>>;
+type Request = Pin<Box<dyn Future<Output = (Session, AdvanceResult)>>>;
 
 impl Bench {
     fn new() -> Self {
@@ -64,7 +64,7 @@ impl Bench {
     }
 
     /// With a device budget for experts. The rest use CPU offload, which has the same kernel class here.
-    fn with_room(device_expert_bytes: Option<u64>) -> Self {
+    fn with_device_budget(device_expert_bytes: Option<u64>) -> Self {
         Self::with(Box::new(CpuKernels::default()), device_expert_bytes)
     }
 
@@ -125,7 +125,7 @@ impl Bench {
     fn alone(&mut self, tokens: &[u32]) -> (Vec<f32>, Routes) {
         let mut request = self.ask(self.open(tokens.len()), tokens);
         self.rest();
-        let (advanced, routes) = poll(&mut request).expect("it has landed").1.unwrap();
+        let (advanced, routes) = poll(&mut request).expect("the request has completed").1.unwrap();
         drop(request);
         self.rest();
         (advanced.logits, routes)
@@ -136,7 +136,7 @@ impl Bench {
     }
 }
 
-fn poll(request: &mut Request) -> Option<(Session, Result2)> {
+fn poll(request: &mut Request) -> Option<(Session, AdvanceResult)> {
     match request.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => Some(done),
         Poll::Pending => None,
@@ -179,7 +179,7 @@ fn a_peers_call_is_served_between_two_layers_of_a_prompt() {
 }
 
 #[test]
-fn sessions_that_ask_together_are_computed_together_and_get_what_they_would_alone() {
+fn batched_sessions_match_unbatched_results() {
     let mut bench = Bench::new();
     let inputs: Vec<_> = (0..8).map(|salt| tokens(1 + 9 * salt as usize, salt)).collect();
     let expected: Vec<_> = inputs.iter().map(|input| bench.alone(input)).collect();
@@ -191,7 +191,7 @@ fn sessions_that_ask_together_are_computed_together_and_get_what_they_would_alon
     assert_eq!((activity.rows - before.rows, activity.waiting), (rows as u64, 0));
     assert!(activity.batches - before.batches < 8, "{activity:?}");
     for (request, (logits, routes)) in requests.iter_mut().zip(expected) {
-        let (session, result) = poll(request).expect("it has landed");
+        let (session, result) = poll(request).expect("the request has completed");
         let (advanced, seen) = result.unwrap();
         assert_eq!((advanced.pairs_here, advanced.pairs_elsewhere), (24 * session.used() as u64, 0));
         assert_eq!(advanced.precisions, [Precision::Exact].into());
@@ -203,7 +203,7 @@ fn sessions_that_ask_together_are_computed_together_and_get_what_they_would_alon
 }
 
 #[test]
-fn who_is_late_is_waited_for_until_patience_ends() {
+fn a_batch_waits_until_sessions_return_or_close() {
     let mut bench = Bench::new();
     let mut requests: Vec<_> = (0..3).map(|salt| bench.ask(bench.open(8), &tokens(1, salt))).collect();
     bench.rest();
@@ -222,7 +222,7 @@ fn who_is_late_is_waited_for_until_patience_ends() {
 }
 
 #[test]
-fn only_those_fail_that_need_a_missing_expert_and_they_are_as_before() {
+fn a_missing_expert_fails_only_its_requests_and_keeps_their_sessions() {
     let mut bench = Bench::new();
     let inputs = [tokens(3, 1), tokens(2, 2), tokens(2, 3)];
     let expected = inputs.clone().map(|input| bench.alone(&input));
@@ -237,7 +237,7 @@ fn only_those_fail_that_need_a_missing_expert_and_they_are_as_before() {
     let message = result.unwrap_err().to_string();
     assert_eq!((session.used(), message), (0, format!("layer 4 expert {missing} is not held here")));
     for (request, (logits, routes)) in rest.iter_mut().zip(&expected[1..]) {
-        let (advanced, seen) = poll(request).expect("it has landed").1.unwrap();
+        let (advanced, seen) = poll(request).expect("the request has completed").1.unwrap();
         assert!(advanced.logits == *logits && seen == *routes);
         assert_eq!(advanced.pairs_here, 2 * 24, "counted once, though computed twice");
     }
@@ -250,7 +250,7 @@ fn only_those_fail_that_need_a_missing_expert_and_they_are_as_before() {
 }
 
 #[test]
-fn pages_are_kept_while_they_fly_and_no_longer() {
+fn pages_of_a_dropped_session_are_freed_after_its_batch() {
     let mut bench = Bench::new();
     let gone = bench.ask(bench.open(160), &tokens(160, 1));
     let mut stays = bench.ask(bench.open(16), &tokens(3, 2));
@@ -273,7 +273,7 @@ fn pages_are_kept_while_they_fly_and_no_longer() {
 }
 
 #[test]
-fn an_advance_that_was_given_up_leaves_the_session_as_it_was() {
+fn a_cancelled_advance_leaves_the_session_unchanged() {
     let mut bench = Bench::new();
     let mut session = bench.open(300);
     let given_up = tokens(280, 9);
@@ -364,7 +364,7 @@ fn serve(bench: &mut Bench, request: ExpertRequest, class: &str) {
 }
 
 #[test]
-fn experts_from_elsewhere_change_no_bit_and_are_counted_to_whoever_needed_them() {
+fn remote_experts_are_bit_identical_and_counted_per_request() {
     let (mut bench, mut other, source) = apart();
     let inputs = [tokens(5, 1), tokens(1, 2)];
     let expected = inputs.clone().map(|input| other.alone(&input));
@@ -382,7 +382,7 @@ fn experts_from_elsewhere_change_no_bit_and_are_counted_to_whoever_needed_them()
         }
     }
     for (request, (logits, routes)) in requests.iter_mut().zip(expected) {
-        let (advanced, seen) = poll(request).expect("it has landed").1.unwrap();
+        let (advanced, seen) = poll(request).expect("the request has completed").1.unwrap();
         assert!(advanced.logits == logits && seen == routes);
         let elsewhere = routes.iter().flatten().flatten().filter(|route| route.expert % 3 == 0).count() as u64;
         let all = routes.iter().flatten().flatten().count() as u64;
@@ -417,12 +417,12 @@ fn while_one_batch_waits_another_computes() {
         asked.into_iter().for_each(|request| serve(&mut other, request, "x"));
         first = next;
     }
-    let landed = [0, 2].map(|index| poll(&mut requests[index]).expect("it has landed").1.unwrap().0.logits);
+    let landed = [0, 2].map(|index| poll(&mut requests[index]).expect("the request has completed").1.unwrap().0.logits);
     assert!(landed == [expected[0].clone(), expected[2].clone()]);
 }
 
 #[test]
-fn what_cannot_be_had_elsewhere_fails_those_who_need_it_in_the_sources_words() {
+fn a_source_error_reaches_only_the_affected_requests() {
     let (mut bench, mut other, source) = apart();
     let inputs = [tokens(4, 1), tokens(1, 2)];
     let expected = inputs.clone().map(|input| other.alone(&input));
@@ -469,13 +469,13 @@ fn what_cannot_be_had_elsewhere_fails_those_who_need_it_in_the_sources_words() {
 }
 
 #[test]
-fn wherever_experts_are_one_class_gives_the_same_bits() {
+fn cpu_offload_is_bit_identical_within_a_kernel_class() {
     let prompts = [tokens(70, 1), tokens(1, 2), tokens(9, 3)];
     let run = |bench: &mut Bench| prompts.clone().map(|prompt| bench.alone(&prompt));
     let expected = run(&mut Bench::new());
     let expert = 3 * 96 * 256 * 2;
     for room in [0, 1, 40, 143, 144] {
-        let mut bench = Bench::with_room(Some(room * expert));
+        let mut bench = Bench::with_device_budget(Some(room * expert));
         assert!(run(&mut bench) == expected, "mapped, room for {room}");
         let before = bench.engine.offload_stats().device;
         assert!(before.bytes <= room * expert, "{before:?}");
@@ -496,7 +496,7 @@ fn wherever_experts_are_one_class_gives_the_same_bits() {
 }
 
 #[test]
-fn a_call_takes_experts_from_both_memories() {
+fn a_call_combines_device_and_offloaded_experts() {
     let hidden = 256;
     let rows: Vec<f32> = (0..5 * hidden).map(|index| (index % 17) as f32 / 16.0 - 0.5).collect();
     // One expert twice, and one without rows.
@@ -504,7 +504,7 @@ fn a_call_takes_experts_from_both_memories() {
     let run = |bench: &mut Bench| compute(bench, 2, rows.clone(), calls.clone());
     let expected = run(&mut Bench::new());
     for room in [0, 52, 54, 56, 72, 144] {
-        let mut bench = Bench::with_room(Some(room * 3 * 96 * 256 * 2));
+        let mut bench = Bench::with_device_budget(Some(room * 3 * 96 * 256 * 2));
         for _ in 0..4 {
             assert!(run(&mut bench) == expected, "room for {room}");
         }
@@ -643,7 +643,7 @@ impl DynKernels for Faulty {
 }
 
 #[test]
-fn a_panic_fails_what_is_under_way_and_nothing_after_it() {
+fn a_panic_fails_running_requests_but_not_later_ones() {
     let (mut bench, switches) = Faulty::bench();
     let (short, long) = (tokens(20, 4), tokens(300, 5));
     let expected = [bench.alone(&short).0, bench.alone(&long).0];
@@ -667,7 +667,7 @@ fn a_panic_fails_what_is_under_way_and_nothing_after_it() {
 }
 
 #[test]
-fn a_peers_call_that_panics_fails_alone_with_those_that_wait() {
+fn a_panic_in_a_peers_call_does_not_affect_later_calls() {
     let (mut bench, switches) = Faulty::bench();
     let rows: Vec<f32> = (0..256).map(|index| index as f32 / 256.0).collect();
     let expected = compute(&mut bench, 2, rows.clone(), vec![(3, vec![0])]);
@@ -700,7 +700,7 @@ fn an_expert_whose_replacement_panics_stays_as_it_was() {
 }
 
 #[test]
-fn a_panic_while_experts_change_places_ends_the_thread_by_name() {
+fn a_panic_while_moving_experts_ends_the_thread_with_a_fault() {
     let switches = Arc::new(Switches::default());
     let inner = Box::new(CpuKernels::default());
     let kernels = Box::new(Faulty { inner, switches: switches.clone() });
@@ -718,7 +718,7 @@ fn a_panic_while_experts_change_places_ends_the_thread_by_name() {
 }
 
 #[test]
-fn a_fault_of_the_device_reaches_the_request_as_it_is() {
+fn a_device_fault_reaches_the_request_unchanged() {
     let (mut bench, switches) = Faulty::bench();
     let expected = bench.alone(&tokens(9, 4)).0;
     for fault in [DeviceFault::Full { bytes: 1 << 30 }, DeviceFault::Failed("a launch failed".into())] {
@@ -733,7 +733,7 @@ fn a_fault_of_the_device_reaches_the_request_as_it_is() {
 }
 
 #[test]
-fn a_lost_device_ends_the_thread_by_name() {
+fn a_lost_device_ends_the_thread_with_a_fault() {
     let (mut bench, switches) = Faulty::bench();
     let mut request = bench.ask(bench.open(40), &tokens(30, 1));
     bench.round();
@@ -769,7 +769,7 @@ fn an_expert_whose_file_is_gone_is_not_held() {
     let tensors = gone.expert(id);
     assert!(tensors.iter().all(|(_, view)| view.bytes.as_slice().iter().all(|byte| *byte == 0)));
 
-    let mut bench = Bench::with_room(Some(1 << 20));
+    let mut bench = Bench::with_device_budget(Some(1 << 20));
     let refused = bench.worker.executor.load_expert(id, &tensors).unwrap_err().to_string();
     assert!(refused.contains("model.safetensors"), "{refused}");
     assert!(!bench.worker.executor.drop_expert(id));

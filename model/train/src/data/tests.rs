@@ -57,7 +57,7 @@ fn brief(text: &TextModel, record: &str) -> String {
 }
 
 #[test]
-fn every_spelling_of_a_chat_gives_the_prompt_that_serving_gives() {
+fn every_chat_format_matches_the_serving_prompt() {
     let text = text_model(None);
     for record in [
         CHAT,
@@ -124,7 +124,7 @@ fn content_never_becomes_a_control_token() {
 }
 
 #[test]
-fn every_way_of_saving_records_gives_the_same_ones() {
+fn all_file_encodings_give_the_same_records() {
     let lines = format!("{CHAT}\n{CHAT}\n");
     let pretty = serde_json::to_string_pretty(&serde_json::from_str::<Value>(CHAT).unwrap()).unwrap();
     let utf16 = format!("\u{feff}{lines}").encode_utf16().flat_map(u16::to_le_bytes).collect();

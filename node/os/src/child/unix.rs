@@ -92,7 +92,7 @@ pub fn spawn_leader(mut command: Command) -> io::Result<Child> {
             }
         });
     }
-    let gone = || io::Error::other("the thread that starts processes has gone");
+    let gone = || io::Error::other("the process spawner thread has exited");
     let (child, reply) = mpsc::channel();
     FORKS.send((command, child)).map_err(|_| gone())?;
     reply.recv().map_err(|_| gone())?

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_leave_no_gap_and_outlive_each_other() {
+    fn allocations_are_contiguous_and_freed_independently() {
         let mut slab = None;
         let [first, second, empty, third] = [(1 << 20, 1), (70_001, 2), (0, 0), (5, 3)].map(|(len, value)| {
             let mut resident = Resident::cut(&mut slab, len).unwrap();

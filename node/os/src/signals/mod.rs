@@ -62,7 +62,7 @@ impl StopSignals {
 mod tests {
     #[cfg(unix)]
     #[tokio::test]
-    async fn a_signal_that_comes_while_nobody_waits_is_kept() {
+    async fn a_signal_before_the_wait_is_not_lost() {
         use super::*;
         let mut signals = StopSignals::new(&[Stop::Terminate]).unwrap();
         // SAFETY: raise has no preconditions.

@@ -155,7 +155,7 @@ fn two_stages_decode_faster_than_one_engine() {
 }
 
 #[test]
-fn no_more_sessions_than_stages_wait_for_nothing() {
+fn batches_never_wait_with_at_most_one_session_per_stage() {
     for sessions in 1..=3 {
         let mut ring = Ring::decoding(&[0.3, 0.3, 0.4], sessions, 0);
         ring.run(1);

@@ -41,11 +41,11 @@ fn turns() -> [Vec<u32>; 3] {
 }
 
 #[test]
-fn a_later_turn_costs_its_new_tokens_and_has_a_cold_runs_bits() {
+fn a_later_turn_computes_only_new_tokens_and_matches_a_cold_run() {
     let experts = 144 * 3 * 96 * 256 * 2;
     // Without offload, and with all, most or no experts in host memory.
     for room in [None, Some(0), Some(experts / 3), Some(experts)] {
-        let mut bench = Bench::with_room(room);
+        let mut bench = Bench::with_device_budget(room);
         let mut cached = Vec::new();
         for turn in turns() {
             let advanced = warm(&mut bench, &turn);
@@ -77,7 +77,7 @@ fn windows_slide_over_cached_pages_as_over_others() {
 }
 
 #[test]
-fn after_a_change_of_precision_nothing_older_is_used() {
+fn the_prefix_cache_is_keyed_by_expert_precision() {
     let mut bench = Bench::new();
     let folder = ModelFolder::open(Path::new(FIXTURE)).unwrap();
     let [first, second, third] = turns();
@@ -112,13 +112,13 @@ fn after_a_change_of_precision_nothing_older_is_used() {
 
 /// A mock source with a settable arrangement.
 #[derive(Default)]
-struct Elsewhere {
+struct MockSource {
     held: Held,
     arrangement: AtomicU64,
     changes: AtomicU64,
 }
 
-impl ExpertSource for Elsewhere {
+impl ExpertSource for MockSource {
     fn ask(&self, request: ExpertRequest) {
         self.held.ask(request);
     }
@@ -129,9 +129,9 @@ impl ExpertSource for Elsewhere {
 }
 
 #[test]
-fn rows_of_another_class_are_used_while_a_cold_run_would_have_them_too() {
+fn remote_rows_are_reused_only_under_the_same_arrangement() {
     let (mut bench, mut host, _) = apart();
-    let source = Arc::new(Elsewhere::default());
+    let source = Arc::new(MockSource::default());
     bench.engine.set_source(source.clone());
     // Outputs of another class differ in their last bits.
     let mut run = |turn: &[u32], cold: bool, class: &str, is_fallback: bool| {
@@ -169,9 +169,9 @@ fn rows_of_another_class_are_used_while_a_cold_run_would_have_them_too() {
 }
 
 #[test]
-fn what_was_computed_during_a_short_outage_is_for_nobody_else() {
+fn rows_computed_during_a_short_outage_are_not_cached() {
     let (mut bench, mut host, _) = apart();
-    let source = Arc::new(Elsewhere::default());
+    let source = Arc::new(MockSource::default());
     bench.engine.set_source(source.clone());
     let [first, ..] = turns();
     let mut run = |outage: u64| {
@@ -208,7 +208,7 @@ fn rows_that_are_computed_again_have_no_logits() {
     assert_eq!(rows, 45);
     let mut begun = bench.ask(bench.open(45), &all[..40]);
     bench.rest();
-    let (session, _) = poll(&mut begun).expect("it has landed");
+    let (session, _) = poll(&mut begun).expect("the request has completed");
     // A panic clears the KV cache.
     let mut other = bench.ask(bench.open(8), &tokens(3, 1));
     switches.panics.store(true, Ordering::Relaxed);
@@ -223,7 +223,7 @@ fn greedy(logits: &[f32]) -> u32 {
 }
 
 #[test]
-fn sessions_that_do_not_fit_together_take_turns_and_get_what_they_would_alone() {
+fn preemption_does_not_change_results() {
     const PROMPT: usize = 20;
     const MORE: usize = 150;
     let prompts: Vec<_> = (0..4).map(|salt| tokens(PROMPT, salt)).collect();

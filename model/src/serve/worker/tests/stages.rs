@@ -131,7 +131,7 @@ fn requests_that_compete_for_tiny_pools_all_finish_with_the_right_logits() {
 }
 
 #[test]
-fn of_two_requests_that_hold_each_others_pages_the_older_keeps_its_own() {
+fn the_older_request_wins_a_page_deadlock() {
     for priorities in [[1, 2], [2, 1]] {
         let mut chain = Chain::new("mixtral", &[100, 100]);
         let (engines, texts) = (chain.engines(), [text(91, 1), text(91, 2)]);
