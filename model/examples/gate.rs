@@ -1,7 +1,8 @@
 //! Prints the remote rounds that `--gate-kl` saves for their KL divergence, on text that the gate was not fitted on.
 //!
-//! Usage: `gate MODEL TEXT [SAMPLES]`. The text is cut into samples, which alternate between fitting and evaluation. The home holds the
-//! most used experts of each layer. The others are on one host, or alternate between a fast host and a slow one.
+//! Usage: `gate MODEL TEXT [SAMPLES]`. The text is cut into samples, which alternate between fitting and evaluation.
+//! The home holds the most used experts of each layer. The others are on one host, or alternate between a fast host and
+//! a slow one.
 
 use std::{error::Error, fs, path::Path};
 

@@ -1,10 +1,12 @@
 //! The generation loop: forward pass, token mask, sampling and output, repeated until a sequence ends.
 //!
-//! The local tools and the node both call [`generate`]. What differs between them is behind two traits: a [`Driver`] runs the
-//! forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled. With speculation, a pass is a window
-//! of drafts that yields several tokens. They go through the same code one by one, so stop strings and parsers see no difference.
+//! The local tools and the node both call [`generate`]. What differs between them is behind two traits: a [`Driver`]
+//! runs the forward pass and receives the tokens, and a [`Guide`] restricts which tokens may be sampled. With
+//! speculation, a pass is a window of drafts that yields several tokens. They go through the same code one by one, so
+//! stop strings and parsers see no difference.
 //!
-//! The loop needs no async runtime, and its future is `Send` if the driver's futures are. To cancel a generation, drop its future.
+//! The loop needs no async runtime, and its future is `Send` if the driver's futures are. To cancel a generation, drop
+//! its future.
 
 pub(crate) mod rounds;
 
@@ -26,7 +28,8 @@ use crate::{
 pub trait Driver {
     type Error: From<SequenceError> + Send + 'static;
 
-    /// Appends `tokens` to the session and returns the logits after the last one. Retries and usage accounting belong here.
+    /// Appends `tokens` to the session and returns the logits after the last one. Retries and usage accounting belong
+    /// here.
     fn advance(&mut self, tokens: &[u32], want: Want) -> impl Future<Output = Result<Advanced, Self::Error>>;
 
     /// Like [`advance`](Self::advance), for a driver that can lose its session. After `None`, the loop calls
@@ -39,7 +42,8 @@ pub trait Driver {
         async move { self.advance(tokens, want).await.map(Some) }
     }
 
-    /// Whether the next token comes from [`sample`](Self::sample). The choice may change at any token, and changes no token.
+    /// Whether the next token comes from [`sample`](Self::sample). The choice may change at any token, and changes no
+    /// token.
     fn samples_remotely(&mut self) -> bool {
         false
     }
@@ -57,8 +61,9 @@ pub trait Driver {
         None
     }
 
-    /// Starts further `windows` of `tokens`, and returns the verdict on the oldest unanswered one. A window or step that does not
-    /// continue the unanswered ones cancels them. `None` means what it does for [`try_advance`](Self::try_advance).
+    /// Starts further `windows` of `tokens`, and returns the verdict on the oldest unanswered one. A window or step
+    /// that does not continue the unanswered ones cancels them. `None` means what it does for
+    /// [`try_advance`](Self::try_advance).
     #[doc(hidden)]
     fn verify(
         &mut self,
@@ -68,8 +73,8 @@ pub trait Driver {
         async { Ok(None) }
     }
 
-    /// The `window` that was just answered begins with `tokens`, which are final. An ordinary step continues after them.
-    /// `counts` are those since the last call.
+    /// The `window` that was just answered begins with `tokens`, which are final. An ordinary step continues after
+    /// them. `counts` are those since the last call.
     #[doc(hidden)]
     fn keep(&mut self, _window: Range<usize>, _tokens: &[u32], _counts: DraftCounts) -> Result<(), Self::Error> {
         Ok(())
@@ -83,8 +88,8 @@ pub trait Driver {
         async { Ok(()) }
     }
 
-    /// Runs CPU-bound work: sampling and token masks. The default runs it on the calling thread. A server should start it
-    /// on another thread before returning, so that a mask is computed during the forward pass.
+    /// Runs CPU-bound work: sampling and token masks. The default runs it on the calling thread. A server should start
+    /// it on another thread before returning, so that a mask is computed during the forward pass.
     fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
         std::future::ready(work())
     }
@@ -103,7 +108,8 @@ pub trait Guide<E>: Send + 'static {
         false
     }
 
-    /// The constraint whose masks [`allowed`](Self::allowed) returns. A guide that is not free needs one for speculation.
+    /// The constraint whose masks [`allowed`](Self::allowed) returns. A guide that is not free needs one for
+    /// speculation.
     #[doc(hidden)]
     fn constraint(&self) -> Option<&Constraint> {
         None

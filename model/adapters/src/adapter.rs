@@ -29,7 +29,8 @@ impl BaseModel {
         let mut hasher = blake3::Hasher::new();
         for layer in 0..spec.layers().len() {
             let mut trunk = BTreeMap::from_iter(trunk_targets(spec, layer));
-            // These nine count as zeros where a layer lacks them. Later targets must not change the hash of a model without them.
+            // These nine count as zeros where a layer lacks them. Later targets must not change the hash of a model
+            // without them.
             let first = Target::ATTENTION.into_iter().chain(Target::BLOCK);
             let mut sizes: Vec<_> =
                 first.flat_map(|target| trunk.remove(&target).map_or(vec![0; 2], |it| it.shape)).collect();

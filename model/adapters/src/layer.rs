@@ -38,8 +38,8 @@ pub struct LayerAdapter {
 impl LayerAdapter {
     /// Adds an untrained update with scale `alpha / rank` for each of `targets` that has none yet.
     ///
-    /// As in PEFT, A is uniform in `±1 / sqrt(inputs)` and B is zero. The values depend only on the seed, the layer and the
-    /// target, so they do not change with the other targets or with the node that holds the layer.
+    /// As in PEFT, A is uniform in `±1 / sqrt(inputs)` and B is zero. The values depend only on the seed, the layer and
+    /// the target, so they do not change with the other targets or with the node that holds the layer.
     pub fn initialize(
         &mut self,
         spec: &ModelSpec,

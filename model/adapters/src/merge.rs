@@ -1,7 +1,7 @@
 //! Combines adapters by their products `B A`.
 //!
-//! Averaging A and B separately would add cross terms between unrelated adapters. Stacking them is exact: the ranks add up,
-//! and an SVD can then bring the rank down again.
+//! Averaging A and B separately would add cross terms between unrelated adapters. Stacking them is exact: the ranks add
+//! up, and an SVD can then bring the rank down again.
 
 mod svd;
 #[cfg(test)]
@@ -15,7 +15,8 @@ use crate::{Adapter, AdapterError, Lora, Metadata, RANK_MAX, Target, lora::check
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct MergeOptions {
-    /// Truncate each update to at most this rank. Without it the result is exact, and its ranks are the sums of the inputs'.
+    /// Truncate each update to at most this rank. Without it the result is exact, and its ranks are the sums of the
+    /// inputs'.
     pub rank: Option<usize>,
     /// Add the weighted updates instead of averaging them. Weights may then be negative, and token counts are not used.
     pub sum: bool,
@@ -32,9 +33,9 @@ pub struct Merged {
 
 /// The weighted mean, or sum, of the updates of `inputs`, each given with its weight. A missing update counts as zero.
 ///
-/// In a mean, an adapter's weight for a routed expert is also multiplied by the share of its training tokens that the expert
-/// received, provided that every input has [token counts](Metadata::expert_tokens) for the layer. An expert that only one
-/// adapter's data used therefore keeps that adapter's whole update.
+/// In a mean, an adapter's weight for a routed expert is also multiplied by the share of its training tokens that the
+/// expert received, provided that every input has [token counts](Metadata::expert_tokens) for the layer. An expert that
+/// only one adapter's data used therefore keeps that adapter's whole update.
 pub fn merge(inputs: &[(&Adapter, f32)], options: &MergeOptions) -> Result<Merged, AdapterError> {
     check(inputs, options)?;
     let Adapter { base, range, .. } = inputs[0].0;

@@ -44,8 +44,8 @@ impl Piece {
         Some(Cow::Owned(Lora::new(lora.rank(), lora.scale(), a, bt).expect("the rank is unchanged")))
     }
 
-    /// Adds the gradients of the piece's A and transposed B to those of its target, with `add` for whole rows. `None` if `sums`
-    /// lacks the target or has another rank.
+    /// Adds the gradients of the piece's A and transposed B to those of its target, with `add` for whole rows. `None`
+    /// if `sums` lacks the target or has another rank.
     pub fn add_to(&self, sums: &mut LayerAdapter, gradients: [&[f32]; 2], add: fn(&mut [f32], &[f32])) -> Option<()> {
         let lora = sums.get_mut(self.target)?;
         let rank = lora.rank();

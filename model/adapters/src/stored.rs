@@ -1,7 +1,7 @@
 //! The stored format, version 1: a JSON manifest and one blob per layer, so that a stage fetches only its own layers.
 //!
-//! Blobs and manifests are named by their BLAKE3 hash, as in the blob store. The manifest lists the hashes of the blobs, so
-//! its own hash identifies a version of an adapter. `docs/design/adapter-format.md` specifies the bytes.
+//! Blobs and manifests are named by their BLAKE3 hash, as in the blob store. The manifest lists the hashes of the
+//! blobs, so its own hash identifies a version of an adapter. `docs/design/adapter-format.md` specifies the bytes.
 
 mod blob;
 #[cfg(test)]

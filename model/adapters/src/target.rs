@@ -35,7 +35,8 @@ pub enum Target {
     ExpertDown(u16),
 }
 
-/// The targets outside routed experts, each with its role and its name in messages. Blobs store the index, so only append.
+/// The targets outside routed experts, each with its role and its name in messages. Blobs store the index, so only
+/// append.
 const TRUNK: [(Target, Role, &str); 15] = [
     (Target::Query, Role::Query, "q_proj"),
     (Target::Key, Role::Key, "k_proj"),
@@ -54,7 +55,8 @@ const TRUNK: [(Target, Role, &str); 15] = [
     (Target::PoolGate, Role::PoolGate, "compressor.gate_proj"),
 ];
 
-/// The targets of a layer outside its routed experts, ascending, each with transformers' tensor. Empty if there is no such layer.
+/// The targets of a layer outside its routed experts, ascending, each with transformers' tensor. Empty if there is no
+/// such layer.
 pub fn trunk_targets(spec: &ModelSpec, layer: usize) -> Vec<(Target, TensorSpec)> {
     let all = if layer < spec.layers().len() { modules(spec, layer) } else { Vec::new() };
     let mut targets: Vec<_> =

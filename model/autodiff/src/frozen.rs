@@ -59,7 +59,8 @@ pub(crate) fn expert_matrices<M>(
     Ok(matrices)
 }
 
-/// A weak reference to a layer's matrices. They are dropped after the forward pass, and lent again for the backward pass.
+/// A weak reference to a layer's matrices. They are dropped after the forward pass, and lent again for the backward
+/// pass.
 pub(crate) struct Frozen<M>(Arc<Mutex<Weak<Matrices<M>>>>);
 
 impl<M> Frozen<M> {

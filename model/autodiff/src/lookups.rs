@@ -1,6 +1,7 @@
 //! Layer inputs that are looked up by token id: n-gram embeddings, and the experts of a hashed router.
 //!
-//! A stage receives no tokens, so the process that has them looks these up and sends the results with the stage's input.
+//! A stage receives no tokens, so the process that has them looks these up and sends the results with the stage's
+//! input.
 
 use std::ops::Range;
 

@@ -20,7 +20,8 @@ pub fn segments_max(spec: &ModelSpec) -> usize {
     if spec.layers().iter().any(|layer| layer.pools().next().is_some()) { POOLED_SEGMENTS_MAX } else { usize::MAX }
 }
 
-/// The memory that a layer of `stored` bytes takes while it is lent. Some checkpoints' experts are copied when they are read.
+/// The memory that a layer of `stored` bytes takes while it is lent. Some checkpoints' experts are copied when they are
+/// read.
 pub fn lent_bytes(spec: &ModelSpec, stored: u64) -> u64 {
     let may_be_repacked = spec.quantization().is_some() && !spec.is_gguf();
     if may_be_repacked || !spec.has_sliceable_experts() { 2 * stored } else { stored }
@@ -28,7 +29,8 @@ pub fn lent_bytes(spec: &ModelSpec, stored: u64) -> u64 {
 
 /// Upper bounds in bytes, on the CPU or on the card.
 ///
-/// They do not include the adapter, its gradients, or the tensors that the [`Source`](crate::Source) lends, one part at a time.
+/// They do not include the adapter, its gradients, or the tensors that the [`Source`](crate::Source) lends, one part at
+/// a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Memory {
@@ -43,8 +45,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// The bounds for a batch of `rows` rows whose longest sequence has `longest`, with updates of up to `rank` on every matrix.
-    /// If the model pools groups of tokens, they hold for up to 16 segments.
+    /// The bounds for a batch of `rows` rows whose longest sequence has `longest`, with updates of up to `rank` on
+    /// every matrix. If the model pools groups of tokens, they hold for up to 16 segments.
     pub fn estimate(spec: &ModelSpec, device: Device, rows: usize, longest: usize, rank: usize) -> Self {
         // Sums are in f64, which cannot overflow and saturates when it is converted.
         let work =
@@ -113,7 +115,8 @@ impl Work {
             (self, sizes);
         // The inputs and results of both norms; queries, keys, values and their result; angles.
         let mixer = 4.0 * hidden + q + (1.0 + sizes.steps) * (q + 2.0 * kv) + 2.0 * head_dim;
-        // Gate and up of each chosen expert, with its row's index; the router's weights; the block's three and its output.
+        // Gate and up of each chosen expert, with its row's index; the router's weights; the block's three and its
+        // output.
         let feed_forward = top_k * (2.0 * expert + 4.0) + 4.0 * sizes.experts + 3.0 * block + block.min(1.0) * hidden;
         let kept = rows * (mixer + feed_forward + rank * (7.0 + 2.0 * top_k)) + rank * sizes.updates;
 

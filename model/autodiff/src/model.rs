@@ -49,11 +49,12 @@ impl Device {
     }
 }
 
-/// A frozen model on one device. Any of its layers, its embedding and its head can be used, as far as its [`Source`] has them.
+/// A frozen model on one device. Any of its layers, its embedding and its head can be used, as far as its [`Source`]
+/// has them.
 ///
-/// Activations are `[rows, residual_width]`, row-major. An adapter is a map from layers to their updates. It may lack any layer or
-/// update, so an empty map is the base model. On the CPU, results do not depend on the number of threads, on what is
-/// [kept](Keep), or on how the layers are divided into ranges.
+/// Activations are `[rows, residual_width]`, row-major. An adapter is a map from layers to their updates. It may lack
+/// any layer or update, so an empty map is the base model. On the CPU, results do not depend on the number of threads,
+/// on what is [kept](Keep), or on how the layers are divided into ranges.
 pub struct Model {
     spec: ModelSpec,
     source: Source,
@@ -109,8 +110,8 @@ impl Model {
 
     /// Computes `layers` for the rows of `batch`.
     ///
-    /// In `input`, the rows are followed by the result of [`look_up`](crate::look_up) for each of the layers, which is empty in most
-    /// families.
+    /// In `input`, the rows are followed by the result of [`look_up`](crate::look_up) for each of the layers, which is
+    /// empty in most families.
     pub fn forward(
         &mut self,
         layers: Range<usize>,
@@ -125,10 +126,12 @@ impl Model {
         guarded(|| self.passes.forward(&mut self.source, layers, layout, input, adapter, keep))
     }
 
-    /// From the gradient of a forward pass's output, adds the gradients of `adapter` to `gradients`, and returns that of the input.
+    /// From the gradient of a forward pass's output, adds the gradients of `adapter` to `gradients`, and returns that
+    /// of the input.
     ///
-    /// `adapter` must be that of the forward pass. Updates that `gradients` lacks are created. The input's gradient is empty if the
-    /// range starts the model, since the embedding is frozen. After an error, `gradients` may hold the sums of some layers.
+    /// `adapter` must be that of the forward pass. Updates that `gradients` lacks are created. The input's gradient is
+    /// empty if the range starts the model, since the embedding is frozen. After an error, `gradients` may hold the
+    /// sums of some layers.
     pub fn backward(
         &mut self,
         tape: Tape,

@@ -1,6 +1,7 @@
 //! The differentiable operations that take most of the time.
 //!
-//! [`Generic`] writes them in burn's operations, for any backend. [`Fused`] computes the same on the CPU as custom operations.
+//! [`Generic`] writes them in burn's operations, for any backend. [`Fused`] computes the same on the CPU as custom
+//! operations.
 
 use std::sync::Arc;
 

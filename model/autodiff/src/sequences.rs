@@ -33,7 +33,8 @@ pub(crate) struct Whole<'a, B: Backend, K> {
 }
 
 impl<B: Backend, K: Primitives<B>> Whole<'_, B, K> {
-    /// Row `i` is row `rows[i]` of `x`, or zeros for `None`. The host sums the gradients of a row that is taken more than once.
+    /// Row `i` is row `rows[i]` of `x`, or zeros for `None`. The host sums the gradients of a row that is taken more
+    /// than once.
     fn gather(&self, x: &Var<B>, rows: Vec<Option<usize>>) -> Var<B> {
         let (platform, [count, width]) = (self.primitives.platform().clone(), x.dims());
         unary(x, gather(value(x), &rows), move |d| {

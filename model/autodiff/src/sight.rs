@@ -20,8 +20,9 @@ pub(crate) struct Grouped {
     pub(crate) ratio: usize,
     /// The groups of each row, ascending; `None` for all that it sees.
     pub(crate) chosen: Option<Vec<Vec<usize>>>,
-    /// If groups have keys of their own, the [row that ends each](Layout::group_ends). Those keys follow the batch's, and a
-    /// query sees them beside its window. Otherwise it sees the positions of its groups, and those after the last whole group.
+    /// If groups have keys of their own, the [row that ends each](Layout::group_ends). Those keys follow the batch's,
+    /// and a query sees them beside its window. Otherwise it sees the positions of its groups, and those after the last
+    /// whole group.
     pub(crate) pooled: Option<Vec<usize>>,
 }
 

@@ -45,8 +45,8 @@ pub(crate) fn experts(spec: &ModelSpec, layer: usize) -> impl Iterator<Item = Ex
 
 /// Returns at least the tensors of a part, exact or sliced.
 ///
-/// It is called before each layer of each pass, so it can pause a pass by blocking and cancel it with an error. When the layer is
-/// done, the tensors are [released](Tensors::release) and dropped.
+/// It is called before each layer of each pass, so it can pause a pass by blocking and cancel it with an error. When
+/// the layer is done, the tensors are [released](Tensors::release) and dropped.
 pub type Source = Box<dyn FnMut(Part) -> Result<Tensors, String> + Send>;
 
 /// A source over a set of tensors that has every part that will be asked for.

@@ -1,8 +1,9 @@
 //! Fits a [`CostGate`] to sample texts under a KL budget (docs/design/placement.md).
 //!
-//! The gate's KL is modelled as the squared displaced weight times a sensitivity for each band of layers. [`Fitter::new`] measures
-//! the sensitivities. [`Fitter::fit`] sets prices from that model and corrects them by measurement, so a gate that it returns was
-//! measured to be within the budget. Probes run in sessions of their own and do not affect other requests.
+//! The gate's KL is modelled as the squared displaced weight times a sensitivity for each band of layers.
+//! [`Fitter::new`] measures the sensitivities. [`Fitter::fit`] sets prices from that model and corrects them by
+//! measurement, so a gate that it returns was measured to be within the budget. Probes run in sessions of their own and
+//! do not affect other requests.
 
 mod prices;
 mod replay;
@@ -48,7 +49,8 @@ pub struct Fitter<P> {
 }
 
 impl<P: Pause> Fitter<P> {
-    /// Measures how sensitive each band of layers is on `samples`, which are cut to [`SAMPLE_TOKENS`]. `engine` runs all layers.
+    /// Measures how sensitive each band of layers is on `samples`, which are cut to [`SAMPLE_TOKENS`]. `engine` runs
+    /// all layers.
     ///
     /// # Errors
     /// The engine's, or [`EngineError::Call`] if `costs` does not have one entry per expert.
@@ -106,8 +108,8 @@ impl<P: Pause> Fitter<P> {
         Ok(best)
     }
 
-    /// Like [`fit`](Self::fit), but keeps the `current` gate if it is within the budget, saves time and is nearly as good. A new
-    /// gate cannot use the prefix cache of the old one.
+    /// Like [`fit`](Self::fit), but keeps the `current` gate if it is within the budget, saves time and is nearly as
+    /// good. A new gate cannot use the prefix cache of the old one.
     ///
     /// # Errors
     /// The engine's.

@@ -21,7 +21,8 @@
 //!
 //! Irreversible steps never apply to the rows of unverified tokens (`drafts`).
 //!
-//! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself (`stages`).
+//! On the stages of a pipeline, age is the priority of a request, and a session waits instead of preempting itself
+//! (`stages`).
 //!
 //! Invariants: a page has one writer, and is read-only once cached; a session keeps its pages while it is in a batch.
 //! The module is independent of the device and of the caller.
@@ -160,7 +161,7 @@ impl Sequence {
         self.request.as_ref().is_some_and(|request| !request.started)
     }
 
-    /// How many of its first `tokens` positions may be on cached pages.
+    /// The cacheable length of its first `tokens` positions.
     fn cacheable(&self, tokens: usize) -> usize {
         self.cache_end.into_iter().chain(self.floor).fold(tokens, usize::min)
     }
@@ -289,7 +290,8 @@ impl Admission {
         }
     }
 
-    /// Replaces the pool with an empty one, while no session is in a batch. Returns the started requests, which wait again.
+    /// Replaces the pool with an empty one, while no session is in a batch. Returns the started requests, which wait
+    /// again.
     pub(crate) fn replace_pool(&mut self, kv_tokens: usize) -> Vec<RequestId> {
         let (mut sequences, mut stop) = (mem::take(&mut self.sequences), Vec::new());
         for sequence in sequences.values_mut() {
@@ -354,7 +356,7 @@ impl Admission {
         changes
     }
 
-    /// How many of a session's next `rows` a batch should take. Recurrent state can be saved only where a chunk ends.
+    /// The chunk size for a session's next `rows`. Recurrent state can be saved only where a chunk ends.
     pub(crate) fn chunk_rows(&self, session: SessionId, rows: usize) -> usize {
         let sequence = &self.sequences[&session];
         let rows = match sequence.floor.filter(|_| sequence.table.has_state()) {
@@ -393,7 +395,8 @@ impl Admission {
         &tokens[stored.saturating_sub(count)..*stored]
     }
 
-    /// Whether the session's request waits for pages. After [`computed`](Self::computed), a started request may do so again.
+    /// Whether the session's request waits for pages. After [`computed`](Self::computed), a started request may do so
+    /// again.
     pub(crate) fn waits(&self, session: SessionId) -> bool {
         self.sequences.get(&session).is_some_and(Sequence::waits)
     }

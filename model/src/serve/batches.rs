@@ -172,7 +172,8 @@ impl Batches {
         }
     }
 
-    /// A session's output rows, and the lineage of all that it holds. `None` if it lacks some. The last stage has no rows.
+    /// A session's output rows, and the lineage of all that it holds. `None` if it lacks some. The last stage has no
+    /// rows.
     pub(super) fn saved(&self, session: SessionId, positions: Range<usize>) -> Option<(Vec<f32>, Lineage)> {
         let (table, key) = self.admission.stored(session, positions.end)?;
         let rows = self.saved_rows.as_ref().map(|saved| saved.read(table, positions));
@@ -306,7 +307,8 @@ impl Batches {
         !self.in_flight.is_empty()
     }
 
-    /// Starts over with an empty pool, while no batch is in flight. Requests wait for pages again, or fail if they no longer fit.
+    /// Starts over with an empty pool, while no batch is in flight. Requests wait for pages again, or fail if they no
+    /// longer fit.
     pub(super) fn replace_pool(&mut self, kv_tokens: usize) {
         self.admission.replace_pool(kv_tokens).into_iter().for_each(|id| self.stop(id));
         self.saved_rows.iter_mut().for_each(SavedRows::clear);

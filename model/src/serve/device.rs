@@ -36,7 +36,8 @@ pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, Strin
     open_with(device, ExecutorKind::Tuned, threads)
 }
 
-/// The pools from which a resolved GPU allocates temporary buffers. `None` for other devices, and if their size is unknown.
+/// The pools from which a resolved GPU allocates temporary buffers. `None` for other devices, and if their size is
+/// unknown.
 pub fn pools(device: Device) -> Option<Pools> {
     match device {
         Device::Cuda(_) => memory(device).map(|memory| Pools::cuda(memory.total)),

@@ -128,7 +128,8 @@ impl Engine {
         Self { queue, device, class: class.into(), footprint, next_session: Arc::default(), base, sessions }
     }
 
-    /// Another handle on this engine, whose [`open_session`](Self::open_session) and [`open_stage`](Self::open_stage) use `options`.
+    /// Another handle on this engine, whose [`open_session`](Self::open_session) and [`open_stage`](Self::open_stage)
+    /// use `options`.
     #[must_use]
     pub fn with_sessions(&self, options: SessionOptions) -> Self {
         Self { sessions: options, ..self.clone() }
@@ -273,8 +274,9 @@ impl Engine {
         self.queue.state.busy.is_busy(Instant::now())
     }
 
-    /// Whether verifying drafts gives the logits that single steps would. It does not on burn, or with a wire format that depends
-    /// on the call. Under CPU offload, an expert's last bits depend on the device that has it, with or without drafts.
+    /// Whether verifying drafts gives the logits that single steps would. It does not on burn, or with a wire format
+    /// that depends on the call. Under CPU offload, an expert's last bits depend on the device that has it, with or
+    /// without drafts.
     pub fn is_batch_invariant(&self) -> bool {
         self.queue.state.is_batch_invariant()
     }
@@ -284,8 +286,8 @@ impl Engine {
         self.queue.state.active_sessions.load(Ordering::Relaxed)
     }
 
-    /// Returns and resets the routing counts of this engine's sessions. Prefill and decode both count, with or without an adapter.
-    /// Tokens found in the prefix cache, drafts that were not accepted, and expert calls of peers do not.
+    /// Returns and resets the routing counts of this engine's sessions. Prefill and decode both count, with or without
+    /// an adapter. Tokens found in the prefix cache, drafts that were not accepted, and expert calls of peers do not.
     pub fn take_routed_rows(&self) -> super::routed::RoutedRows {
         let empty = super::routed::RoutedRows::new(self.config());
         self.queue.state.routed(|routed| std::mem::replace(routed, empty))
@@ -330,7 +332,8 @@ impl Engine {
         self.queue.state.set_source(source);
     }
 
-    /// Loads the trunk from the blobs of its parts: exact, base, or base and refine. Bytes are used in place on the CPU.
+    /// Loads the trunk from the blobs of its parts: exact, base, or base and refine. Bytes are used in place on the
+    /// CPU.
     pub async fn load_trunk(&self, parts: Vec<impl Into<PartBlobs>>) -> Result<(), EngineError> {
         let parts = parts.into_iter().enumerate();
         let parts = parts.map(|(index, blobs)| Tensors::parse_part(blobs.into(), &format!("trunk part {index}")));
@@ -349,14 +352,14 @@ impl Engine {
         self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: true, reply }).await
     }
 
-    /// Frees the trunk so that another can be [loaded](Self::load_trunk). Requests wait until then, and are recomputed with the
-    /// new trunk. Expert calls are served meanwhile.
+    /// Frees the trunk so that another can be [loaded](Self::load_trunk). Requests wait until then, and are recomputed
+    /// with the new trunk. Expert calls are served meanwhile.
     pub async fn unload_trunk(&self) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::UnloadTrunk, reply }).await
     }
 
-    /// Loads or frees the MTP layer, which the ledger counts with the trunk. An engine without the model's first layer also needs
-    /// the embedding table in `tensors`. Unloading the trunk or resizing the KV pool frees the layer too.
+    /// Loads or frees the MTP layer, which the ledger counts with the trunk. An engine without the model's first layer
+    /// also needs the embedding table in `tensors`. Unloading the trunk or resizing the KV pool frees the layer too.
     #[doc(hidden)]
     pub async fn set_mtp(&self, tensors: Option<Tensors>) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::SetMtp { tensors, reply }).await
@@ -379,8 +382,8 @@ impl Engine {
         self.activity().pages * self.queue.state.options.page_tokens
     }
 
-    /// Replaces the KV pool with an empty one of `tokens`, rounded up to whole pages. Open sessions are recomputed; a request that
-    /// no longer fits fails with [`EngineError::TooLong`].
+    /// Replaces the KV pool with an empty one of `tokens`, rounded up to whole pages. Open sessions are recomputed; a
+    /// request that no longer fits fails with [`EngineError::TooLong`].
     pub async fn resize_kv(&self, tokens: usize) -> Result<(), EngineError> {
         let tokens = if self.layers().is_empty() { 0 } else { tokens };
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::ResizeKv { tokens }, reply }).await
@@ -454,7 +457,8 @@ impl Engine {
         self.open_session_with(capacity_tokens, self.sessions.clone())
     }
 
-    /// Like [`open_session`](Self::open_session), with `options`. An adapter of another model is an [`EngineError::Call`].
+    /// Like [`open_session`](Self::open_session), with `options`. An adapter of another model is an
+    /// [`EngineError::Call`].
     pub fn open_session_with(&self, capacity_tokens: usize, options: SessionOptions) -> Result<Session, EngineError> {
         let id = self.new_session(capacity_tokens, &options)?;
         if !self.queue.state.runs_all_layers() {
@@ -466,9 +470,9 @@ impl Engine {
 
     /// Opens a session on this engine's layers, as one stage of a pipeline.
     ///
-    /// Requests with a lower `priority` get pages first, and never lose them to one with a higher. Every stage must be given the
-    /// same value for a request, such as its start time. Otherwise two requests can keep evicting each other on different stages.
-    /// An engine that runs all layers ignores it.
+    /// Requests with a lower `priority` get pages first, and never lose them to one with a higher. Every stage must be
+    /// given the same value for a request, such as its start time. Otherwise two requests can keep evicting each other
+    /// on different stages. An engine that runs all layers ignores it.
     ///
     /// # Errors
     /// [`EngineError::TooLong`] if the pool or the context is smaller than `capacity_tokens`.
@@ -494,8 +498,8 @@ impl Engine {
         Ok(SessionId(self.next_session.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Divides decoding sessions into `stages` batches, so that every stage of their route has one to compute. The default is 1
-    /// for an engine that runs all layers, and 2 for any other.
+    /// Divides decoding sessions into `stages` batches, so that every stage of their route has one to compute. The
+    /// default is 1 for an engine that runs all layers, and 2 for any other.
     pub fn set_pipeline_depth(&self, stages: usize) {
         self.queue.state.set_pipeline_depth(stages);
     }
@@ -517,7 +521,8 @@ impl Engine {
         self.sum_adapted_experts(call, format, &[]).await
     }
 
-    /// Like [`sum_experts`](Self::sum_experts), with the adapter of each row, or with none. An adapter needs only the call's layer.
+    /// Like [`sum_experts`](Self::sum_experts), with the adapter of each row, or with none. An adapter needs only the
+    /// call's layer.
     pub async fn sum_adapted_experts(
         &self,
         call: ExpertCall,

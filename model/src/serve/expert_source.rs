@@ -21,8 +21,9 @@ pub trait ExpertSource: Send + Sync {
     /// precision. Called for every batch.
     fn arrangement(&self) -> Arrangement;
 
-    /// The token fusion and pruning for a prompt that begins now: the first advance of a [`Session`](super::session::Session).
-    /// It is ignored unless pages and batches hold whole [windows](crate::lossy::WINDOW_TOKENS), as they do by default.
+    /// The token fusion and pruning for a prompt that begins now: the first advance of a
+    /// [`Session`](super::session::Session). It is ignored unless pages and batches hold whole
+    /// [windows](crate::lossy::WINDOW_TOKENS), as they do by default.
     fn reduction(&self) -> Reduction {
         Reduction::OFF
     }
@@ -102,8 +103,8 @@ impl ExpertRequest {
 }
 
 impl ExpertReply {
-    /// The adapter of each row of the request's call, or nothing if no row has one. The answer must include their terms, as
-    /// [`sum_adapted_experts`](super::engine::Engine::sum_adapted_experts) computes them.
+    /// The adapter of each row of the request's call, or nothing if no row has one. The answer must include their
+    /// terms, as [`sum_adapted_experts`](super::engine::Engine::sum_adapted_experts) computes them.
     pub fn adapters(&self) -> &[RowAdapter] {
         &self.adapters
     }

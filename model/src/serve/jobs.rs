@@ -94,7 +94,8 @@ pub(crate) enum Job {
     Wake,
 }
 
-/// A change that invalidates every page of the KV pool. It is made between batches, and sessions are recomputed after it.
+/// A change that invalidates every page of the KV pool. It is made between batches, and sessions are recomputed after
+/// it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reconfiguration {
     ResizeKv { tokens: usize },

@@ -3,7 +3,8 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// A hash of everything besides the tokens that a stage's output rows depend on: its layers, kernel class, precisions,
-/// arrangement of experts and adapter, and the lineage of its input. Equal tokens with an equal lineage have equal rows.
+/// arrangement of experts and adapter, and the lineage of its input. Equal tokens with an equal lineage have equal
+/// rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Lineage(pub u64);
 

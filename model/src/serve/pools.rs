@@ -1,12 +1,12 @@
 //! The pools of an engine: pages for full attention and for each sliding window, and slots for recurrent layers.
 //!
-//! The full pool has a page for every position of a session, and identifies prefixes for all pools: a window page is cached under
-//! the full page of the same positions. In a window pool, a session holds only the pages from the start of its window onwards, and
-//! at most [`Window::session_pages`]. A prefix is a hit only if the window pages at its end are still cached, and
-//! recurrent layers have a [snapshot](super::state_pool) there.
+//! The full pool has a page for every position of a session, and identifies prefixes for all pools: a window page is
+//! cached under the full page of the same positions. In a window pool, a session holds only the pages from the start of
+//! its window onwards, and at most [`Window::session_pages`]. A prefix is a hit only if the window pages at its end are
+//! still cached, and recurrent layers have a [snapshot](super::state_pool) there.
 //!
-//! One long reply would flush the small pool of a [costly](Window::is_costly) window. That pool therefore prefers to keep the pages
-//! before a session's [forks](Forks).
+//! One long reply would flush the small pool of a [costly](Window::is_costly) window. That pool therefore prefers to
+//! keep the pages before a session's [forks](Forks).
 
 use std::{iter, ops::Range};
 
@@ -140,8 +140,8 @@ impl Pools {
         self.state.as_ref().map_or(0, StatePool::used)
     }
 
-    /// Grows the full table to at least `wanted` pages, and each window table as far along as it may go. Reserves the slots of
-    /// recurrent state. Changes nothing on error.
+    /// Grows the full table to at least `wanted` pages, and each window table as far along as it may go. Reserves the
+    /// slots of recurrent state. Changes nothing on error.
     pub(super) fn grow(&mut self, tables: &mut Tables, wanted: usize) -> Result<(), Shortage> {
         let end = wanted.max(tables.pages().len());
         if end - tables.pages().len() > self.full.available() {

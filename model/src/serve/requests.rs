@@ -49,7 +49,8 @@ impl SessionOptions {
         self
     }
 
-    /// The session neither reads nor fills the prefix cache, so background work does not evict what requests left there.
+    /// The session neither reads nor fills the prefix cache, so background work does not evict what requests left
+    /// there.
     #[must_use]
     pub(crate) fn uncached(mut self) -> Self {
         self.is_uncached = true;
@@ -74,8 +75,8 @@ pub(crate) struct Terms {
     pub(crate) priority: u64,
     /// Lineage of the input, including the [options](SessionOptions::lineage).
     pub(crate) upstream: Lineage,
-    /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning stop there, and would go on in a
-    /// longer prompt of the same tokens.
+    /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning stop there, and would
+    /// go on in a longer prompt of the same tokens.
     pub(crate) cache_end: Option<usize>,
     /// See [`Verify::floor`]. The prefix cache, sliding windows and committed recurrent state stay behind it.
     pub(crate) floor: Option<usize>,

@@ -1,6 +1,7 @@
 //! The output rows of an engine without the model's last layer, stored in host memory by page of the full KV pool.
 //!
-//! A row is valid exactly as long as the keys and values of its position, so sharing, caching and eviction need no bookkeeping here.
+//! A row is valid exactly as long as the keys and values of its position, so sharing, caching and eviction need no
+//! bookkeeping here.
 
 use std::ops::Range;
 

@@ -43,7 +43,8 @@ pub fn executor_bytes(executor: ExecutorKind, spec: &ModelSpec, kv_tokens: usize
     }
 }
 
-/// The present memory of a selected device, with the overhead of `model` if that is known. `None` if the device is not a GPU.
+/// The present memory of a selected device, with the overhead of `model` if that is known. `None` if the device is not
+/// a GPU.
 pub fn gpu_memory(device: Device, executor: ExecutorKind, model: Option<&ModelSpec>) -> Option<GpuMemory> {
     if !matches!(device, Device::Cuda(_) | Device::Vulkan(_)) {
         return None;

@@ -46,7 +46,8 @@ impl Session {
         self.used
     }
 
-    /// The rows that the latest advance did not send to other nodes, if [fusion or pruning](crate::lossy) applies to the prompt.
+    /// The rows that the latest advance did not send to other nodes, if [fusion or pruning](crate::lossy) applies to
+    /// the prompt.
     pub fn reduced(&self) -> Option<ReducedRows> {
         self.options.prompt.map(|_| self.reduced)
     }
@@ -67,8 +68,9 @@ impl Session {
         Ok((ran.advanced, ran.routes))
     }
 
-    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Drafts stay out of the prefix cache and the
-    /// routing counts until a later step or [`confirm`](Self::confirm) declares them final. Replacing them recomputes nothing.
+    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Drafts stay out of the prefix
+    /// cache and the routing counts until a later step or [`confirm`](Self::confirm) declares them final. Replacing
+    /// them recomputes nothing.
     ///
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     pub async fn verify(&mut self, position: usize, tokens: &[u32], verify: Verify) -> Result<Verified, EngineError> {
@@ -91,8 +93,8 @@ impl Session {
         self.routes.take_decoded()
     }
 
-    /// Forgets all but the first `used` tokens. With recurrent layers, the next advance recomputes from the last state that is
-    /// left before them.
+    /// Forgets all but the first `used` tokens. With recurrent layers, the next advance recomputes from the last state
+    /// that is left before them.
     pub fn truncate(&mut self, used: usize) -> Result<(), EngineError> {
         if used > self.used {
             return Err(DecodeError::Truncate { wanted: used, used: self.used }.into());
@@ -102,7 +104,8 @@ impl Session {
         Ok(())
     }
 
-    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its probability.
+    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its
+    /// probability.
     #[doc(hidden)]
     pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
         self.queue.propose(self.id, held, token, count).await

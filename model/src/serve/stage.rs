@@ -1,8 +1,9 @@
 //! A session on one stage of a pipeline: an engine that runs a range of a model's layers.
 //!
-//! The first stage takes tokens, the last returns logits, and rows of the residual stream pass between neighbours. A stage stores
-//! its output rows with its KV pages, so it can send them again without computing. It keeps no input rows: if a stage other than
-//! the first loses its pages, its caller has to [resume](StageSession::resume) it and send the rows that it lacks.
+//! The first stage takes tokens, the last returns logits, and rows of the residual stream pass between neighbours. A
+//! stage stores its output rows with its KV pages, so it can send them again without computing. It keeps no input rows:
+//! if a stage other than the first loses its pages, its caller has to [resume](StageSession::resume) it and send the
+//! rows that it lacks.
 
 use std::ops::Range;
 
@@ -83,10 +84,12 @@ impl StageSession {
         self.lineage
     }
 
-    /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets the rest. It computes nothing
-    /// and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all of `tokens`, which are final.
+    /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets the rest. It computes
+    /// nothing and never waits for pages. The next [`run`](Self::run) of a new session reserves pages for all of
+    /// `tokens`, which are final.
     ///
-    /// Held positions yield no logits, so leave out the tokens whose logits are needed. The first stage ignores `upstream`.
+    /// Held positions yield no logits, so leave out the tokens whose logits are needed. The first stage ignores
+    /// `upstream`.
     pub async fn resume(&mut self, tokens: &[u32], upstream: Lineage) -> Result<Resumed, StageError> {
         if !tokens.is_empty() {
             check_tokens(&self.queue.state.config, 0, self.capacity, tokens).map_err(EngineError::from)?;
@@ -103,14 +106,15 @@ impl StageSession {
         Ok(resumed)
     }
 
-    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Every stage but the first also takes the
-    /// previous stage's `rows` for them, with their lineage. Only the last stage reads `want`.
+    /// Computes `tokens` from `position` on, and forgets whatever was held from there. Every stage but the first also
+    /// takes the previous stage's `rows` for them, with their lineage. Only the last stage reads `want`.
     ///
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     ///
     /// # Errors
-    /// [`StageError::Evicted`] if a stage that takes rows was preempted, or if `position` is inside a cached page, behind a
-    /// sliding window, or one at which recurrent layers have no state. [`EngineError::Call`] if the input is not what the stage takes.
+    /// [`StageError::Evicted`] if a stage that takes rows was preempted, or if `position` is inside a cached page,
+    /// behind a sliding window, or one at which recurrent layers have no state. [`EngineError::Call`] if the input is
+    /// not what the stage takes.
     pub async fn run(
         &mut self,
         position: usize,
@@ -127,8 +131,8 @@ impl StageSession {
         Ok(ran)
     }
 
-    /// Like [`run`](Self::run), with drafts as in [`Session::verify`](super::session::Session::verify). Several such steps may follow
-    /// one another before any is accepted. Replacing drafts recomputes nothing and evicts nothing.
+    /// Like [`run`](Self::run), with drafts as in [`Session::verify`](super::session::Session::verify). Several such
+    /// steps may follow one another before any is accepted. Replacing drafts recomputes nothing and evicts nothing.
     pub async fn verify(
         &mut self,
         position: usize,
@@ -151,7 +155,8 @@ impl StageSession {
         self.routes.confirm(verified.min(self.tokens.len()), &self.queue.state);
     }
 
-    /// The routes of the decoded rows that have become final since the last call: accepted drafts, and runs of one token.
+    /// The routes of the decoded rows that have become final since the last call: accepted drafts, and runs of one
+    /// token.
     pub fn take_decoded_routes(&mut self) -> Routes {
         self.routes.take_decoded()
     }
@@ -208,7 +213,8 @@ impl StageSession {
         }
     }
 
-    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its probability.
+    /// Up to `count` tokens that the MTP layer expects after the first `held` positions and `token`, each with its
+    /// probability.
     #[doc(hidden)]
     pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
         self.queue.propose(self.id, held, token, count).await

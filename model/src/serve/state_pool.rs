@@ -1,14 +1,14 @@
 //! Allocates slots for recurrent state, and caches snapshots of it. Pure.
 //!
-//! Recurrent state cannot be truncated, and a step that overwrote it could not be repeated. A batch therefore reads a session's
-//! committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch succeeds. Until the next
-//! batch begins, the first slot can still undo that batch.
+//! Recurrent state cannot be truncated, and a step that overwrote it could not be repeated. A batch therefore reads a
+//! session's committed slot and writes a second one, which is [committed](StatePool::commit) only if the batch
+//! succeeds. Until the next batch begins, the first slot can still undo that batch.
 //!
-//! A batch with drafts is *tentative*, and commits nothing. Its inputs to the recurrence go into a [journal](crate::nn::journal), from
-//! which later batches replay the rows that are kept.
+//! A batch with drafts is *tentative*, and commits nothing. Its inputs to the recurrence go into a
+//! [journal](crate::nn::journal), from which later batches replay the rows that are kept.
 //!
-//! A slot that is committed at the end of a cached page becomes a *snapshot*, under the key of that page. It is never written
-//! again, and any session with the same prefix can continue from it. Slots are large, so few snapshots survive:
+//! A slot that is committed at the end of a cached page becomes a *snapshot*, under the key of that page. It is never
+//! written again, and any session with the same prefix can continue from it. Slots are large, so few snapshots survive:
 //!
 //! | Snapshot | Rank | Serves |
 //! |---|---|---|
@@ -23,7 +23,8 @@ use coel_common::slots::StateSlots;
 
 /// The most tokens between two snapshots of a session, while slots last.
 const STRIDE: usize = 256;
-/// The next turn may render this many of a prompt's last tokens differently: the assistant's header, or an opening `<think>`.
+/// The next turn may render this many of a prompt's last tokens differently: the assistant's header, or an opening
+/// `<think>`.
 const PROMPT_MARGIN: usize = 16;
 /// Cutting a chunk for a snapshot costs one more pass over the weights, so it has to save at least this many tokens.
 const GAIN_MIN: usize = 64;
@@ -179,8 +180,8 @@ impl StatePool {
         self.running < self.size.sessions()
     }
 
-    /// Whether a session can continue from the end of the page with this key. Sessions that wait may hold only the slots that
-    /// running ones cannot need.
+    /// Whether a session can continue from the end of the page with this key. Sessions that wait may hold only the
+    /// slots that running ones cannot need.
     pub(super) fn offers(&self, key: u64) -> bool {
         let awaited = || self.slots.iter().filter(|slot| slot.waiting > 0).count();
         self.slot_of(key).is_some_and(|slot| self.slots[slot].waiting > 0 || awaited() < self.size.snapshots())
@@ -229,7 +230,8 @@ impl StatePool {
         position - position % self.page_tokens
     }
 
-    /// Gives a running table a slot for a batch of these `rows` to write. `is_cached` tells whether a page still has a key.
+    /// Gives a running table a slot for a batch of these `rows` to write. `is_cached` tells whether a page still has a
+    /// key.
     pub(super) fn begin(
         &mut self,
         table: &mut StateTable,
@@ -338,8 +340,8 @@ impl StatePool {
         unused().min_by_key(|(_, slot)| value(slot)).expect("a slot is reserved for every batch").0
     }
 
-    /// If the `oldest` slot has a minor snapshot of the table's own prompt, the one to evict in its place. By age alone, a long
-    /// question or reply would displace all snapshots of the system prompt before it.
+    /// If the `oldest` slot has a minor snapshot of the table's own prompt, the one to evict in its place. By age
+    /// alone, a long question or reply would displace all snapshots of the system prompt before it.
     fn thin(&self, table: &mut StateTable, oldest: usize) -> Option<usize> {
         let is_spare = |slot: usize| self.slots[slot].tables == 0 && !self.slots[slot].is_major();
         table.of_prompt.retain(|mark| self.slot_of(mark.key).is_some_and(is_spare));
@@ -348,7 +350,8 @@ impl StatePool {
         if let [first, _, ..] = table.of_reply[..] {
             return self.slot_of(first.key);
         }
-        // The gap that each would leave, relative to its distance from the end. Those that stay are denser towards the end.
+        // The gap that each would leave, relative to its distance from the end. Those that stay are denser towards the
+        // end.
         let marks = &table.of_prompt;
         let end = marks.last()?.position + STRIDE;
         let loss = |index: usize| {

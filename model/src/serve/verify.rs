@@ -47,8 +47,8 @@ impl Verify {
         Self { verified, sampled, top }
     }
 
-    /// The position to which the session must be able to return, if a step up to `end` has drafts. It is that of the last verified
-    /// token, whose logits a failover asks for again. Returning to 0 needs no state.
+    /// The position to which the session must be able to return, if a step up to `end` has drafts. It is that of the
+    /// last verified token, whose logits a failover asks for again. Returning to 0 needs no state.
     pub(super) fn floor(self, end: usize) -> Option<usize> {
         (self.verified < end).then(|| self.verified.saturating_sub(1).max(1))
     }

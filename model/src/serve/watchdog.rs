@@ -59,8 +59,8 @@ pub(crate) fn within<T: Send + 'static>(
     })
 }
 
-/// Repeats a short `wait` until it ends otherwise than by a timeout, or the waits add up to `limit`. Time for which the process
-/// is stopped, as by Ctrl-Z or `docker pause`, thus counts as one tick at most.
+/// Repeats a short `wait` until it ends otherwise than by a timeout, or the waits add up to `limit`. Time for which the
+/// process is stopped, as by Ctrl-Z or `docker pause`, thus counts as one tick at most.
 pub(crate) fn in_ticks<T>(
     limit: Duration,
     mut wait: impl FnMut(Duration) -> Result<T, RecvTimeoutError>,

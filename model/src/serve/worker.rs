@@ -57,8 +57,8 @@ pub(super) fn start(
     start_with(device, move || open_with(device, executor, threads), limit, state, queue).map(|(class, _)| class)
 }
 
-/// Like [`start`], on the kernels that `open` returns, and with a `limit` on the start and on each step. Also returns the
-/// thread.
+/// Like [`start`], on the kernels that `open` returns, and with a `limit` on the start and on each step. Also returns
+/// the thread.
 pub(super) fn start_with(
     device: Device,
     open: impl FnOnce() -> Result<Box<dyn DynKernels>, String> + Send + 'static,
@@ -101,7 +101,8 @@ pub(super) fn start_with(
     }
 }
 
-/// Starts a thread that fails the engine if one step of its compute thread takes longer than `limit`. It ends with the engine.
+/// Starts a thread that fails the engine if one step of its compute thread takes longer than `limit`. It ends with the
+/// engine.
 fn watch(state: Weak<EngineState>, limit: Duration) -> Result<(), EngineError> {
     let tick = (limit / 8).min(Duration::from_secs(10));
     let watch = move || {

@@ -42,7 +42,8 @@ impl Default for Acceptance {
 }
 
 impl Acceptance {
-    /// The probability that a draft is accepted if those before it are. `stated` is the drafter's own, and may be any value.
+    /// The probability that a draft is accepted if those before it are. `stated` is the drafter's own, and may be any
+    /// value.
     pub fn chance(&self, stated: f32) -> f32 {
         let stated = if stated > 0.001 { stated.min(0.995) } else { 0.001 };
         stated / (stated + (1.0 - stated) * (-self.bias).exp())

@@ -3,14 +3,16 @@
 
 use std::collections::VecDeque;
 
-/// The cost of a second row over that of the first, until it is measured. This is about right for a small MoE model on a CPU.
+/// The cost of a second row over that of the first, until it is measured. This is about right for a small MoE model on
+/// a CPU.
 const SLOPE_ASSUMED: f32 = 0.4;
 const SLOPE_MIN: f32 = 0.02;
 /// Later rows cost less, because they share experts with earlier ones.
 const ROWS_EXPONENT: f32 = 0.8;
 /// Beyond this slope, rows evidently share little, and each pays the excess in full.
 const SLOPE_SHARED: f32 = 0.5;
-/// After this many single rows, a high slope is measured again on two rows. Otherwise a slow spell would end speculation for good.
+/// After this many single rows, a high slope is measured again on two rows. Otherwise a slow spell would end
+/// speculation for good.
 const PROBE_PASSES: usize = 32;
 /// The cost of cancelling a stale window, in steps. A guess: stages stop at the end of a layer.
 const CANCEL_STEPS: f32 = 0.1;
@@ -97,7 +99,8 @@ impl Measurements {
         }
     }
 
-    /// `None` until a single row has been measured. With `overlaps`, a window can be sent before the previous one is answered.
+    /// `None` until a single row has been measured. With `overlaps`, a window can be sent before the previous one is
+    /// answered.
     pub fn costs(&self, load: usize, overlaps: bool) -> Option<Costs> {
         let (step, slope, link, share) = (self.step.get()?, self.slope.get()?, self.link.get()?, self.share.get()?);
         let is_probe = slope > 2.0 * SLOPE_ASSUMED && self.single_passes >= PROBE_PASSES && load <= 1;
@@ -139,8 +142,8 @@ impl Costs {
         if self.overlaps { (1.0 - self.share) * self.compute(rows) + self.link } else { 0.0 }
     }
 
-    /// The best number of rows for a window whose first row is followed by drafts with these `chances`. Each draft that is yet to be
-    /// made takes the time `drafting`.
+    /// The best number of rows for a window whose first row is followed by drafts with these `chances`. Each draft that
+    /// is yet to be made takes the time `drafting`.
     pub fn best_rows(&self, chances: &[f32], rows_max: usize, drafting: f32) -> usize {
         let (mut best, mut tokens, mut reach) = ((0.0, 1), 0.0, 1.0);
         for (rows, chance) in (1..=rows_max.min(self.rows_max)).zip(chances.iter().chain(&[0.0])) {

@@ -1,7 +1,7 @@
 //! Drafts from a small model with the target's vocabulary, which runs on an engine of its own.
 //!
-//! Its KV cache has a fixed size. One completion at a time uses it, and of a long one it sees only the end, so a draft never waits
-//! for pages or for a long prefill.
+//! Its KV cache has a fixed size. One completion at a time uses it, and of a long one it sees only the end, so a draft
+//! never waits for pages or for a long prefill.
 
 use std::{
     error::Error,

@@ -1,13 +1,14 @@
 //! Suffix lookup: drafts what followed earlier occurrences of the sequence's last tokens.
 //!
-//! Occurrences vote on each token, and a longer match has more weight. Hash chains find them, so the work for a draft does not grow
-//! with the context.
+//! Occurrences vote on each token, and a longer match has more weight. Hash chains find them, so the work for a draft
+//! does not grow with the context.
 
 use std::future::ready;
 
 use super::drafter::{DraftRequest, Drafter, Drafting};
 
-/// The tokens in the keys of each index. The long key finds a passage that later occurrences of the short one would hide.
+/// The tokens in the keys of each index. The long key finds a passage that later occurrences of the short one would
+/// hide.
 const KEY_TOKENS: [usize; 2] = [2, 6];
 const BUCKET_BITS: u32 = 14;
 /// The most entries of a bucket that are compared, latest first.

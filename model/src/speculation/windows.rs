@@ -1,7 +1,7 @@
 //! Plans the verification windows of one completion, and tracks those in flight.
 //!
-//! Windows in flight are contiguous. The oldest starts with the last verified token, and all other rows are drafts. The first row of
-//! a later window is checked against the last sample of the window before it.
+//! Windows in flight are contiguous. The oldest starts with the last verified token, and all other rows are drafts. The
+//! first row of a later window is checked against the last sample of the window before it.
 
 use std::{
     collections::VecDeque,
@@ -266,7 +266,8 @@ impl Speculation {
         self.drafts_in_flight()..covered
     }
 
-    /// Puts the planned rows in flight, as far as they have `masks`. If it stays idle, the caller runs an ordinary step.
+    /// Puts the planned rows in flight, as far as they have `masks`. If it stays idle, the caller runs an ordinary
+    /// step.
     pub(crate) fn send(&mut self, sequence: &Sequence, masks: Vec<Option<Allowed>>) -> Vec<Window> {
         let sent_at = self.is_idle().then(self.clock);
         let (mut masks, mut windows) = (masks.into_iter(), Vec::new());

@@ -50,8 +50,8 @@ pub(crate) fn anchor_divisor(anchors: usize, targets: usize) -> usize {
     targets.max(anchors * ANCHOR_TOKENS_USUAL)
 }
 
-/// Up to `count` passages of `text` in a seeded order. One of the form `User: ...\nAssistant: ...` is a chat, if the model has
-/// a template.
+/// Up to `count` passages of `text` in a seeded order. One of the form `User: ...\nAssistant: ...` is a chat, if the
+/// model has a template.
 pub(crate) fn anchors(
     encoder: &Encoder<'_>,
     text: Option<&str>,

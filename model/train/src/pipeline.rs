@@ -1,7 +1,7 @@
 //! Passes through all stages of a model.
 //!
-//! The embedding, lookups by token and the loss are computed here, so no stage gets tokens or labels. Replies may come from
-//! peers and are checked before use.
+//! The embedding, lookups by token and the loss are computed here, so no stage gets tokens or labels. Replies may come
+//! from peers and are checked before use.
 
 use std::{
     ops::Range,
@@ -83,8 +83,8 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// The head runs on `device`, or on the CPU if only the stages have such a device. Once `stop` is set, passes end with
-    /// [`Error::Interrupted`].
+    /// The head runs on `device`, or on the CPU if only the stages have such a device. Once `stop` is set, passes end
+    /// with [`Error::Interrupted`].
     pub fn new(base: Base, stages: Vec<Box<dyn Stage>>, device: Device, stop: Arc<AtomicBool>) -> Result<Self, Error> {
         let Base { spec, ends: tensors, .. } = base;
         let open = |device| Model::open(&spec, device, coel_autodiff::source(&spec, tensors.clone()));
@@ -109,7 +109,8 @@ impl Pipeline {
         Ok(Self { spec, ends, tables, stages: described, rows_max: 0, stop })
     }
 
-    /// Sizes micro-batches for the adapter that is loaded. Fails if a sequence of `longest` rows does not fit every stage.
+    /// Sizes micro-batches for the adapter that is loaded. Fails if a sequence of `longest` rows does not fit every
+    /// stage.
     pub(crate) fn fit(&mut self, longest: usize) -> Result<(), Error> {
         self.rows_max = ROWS_PREFERRED;
         for (layers, stage) in &mut self.stages {

@@ -1,7 +1,7 @@
 //! The decisions of a run: the validation split, the order of examples, micro-batches and the experts to train.
 //!
-//! All are pure functions of their arguments. In particular a step's examples follow from its number, so a checkpoint needs no
-//! random state.
+//! All are pure functions of their arguments. In particular a step's examples follow from its number, so a checkpoint
+//! needs no random state.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -77,8 +77,8 @@ pub(crate) fn cycle(count: usize, per_step: usize, step: usize) -> impl Iterator
     (step * per_step..(step + 1) * per_step).map(move |index| index % count)
 }
 
-/// Groups consecutive sequences into batches of at most `rows_max` rows, counting a common prefix once. A longer sequence is
-/// a batch by itself.
+/// Groups consecutive sequences into batches of at most `rows_max` rows, counting a common prefix once. A longer
+/// sequence is a batch by itself.
 pub(crate) fn micro_batches(sequences: &[&[u32]], rows_max: usize, sequences_max: usize) -> Vec<Range<usize>> {
     let (mut batches, mut start, mut rows) = (Vec::new(), 0, 0);
     for (index, sequence) in sequences.iter().enumerate() {

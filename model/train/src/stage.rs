@@ -1,6 +1,7 @@
 //! The messages between the training loop and a range of layers.
 //!
-//! They carry activations, gradients and adapter weights, and never tokens or labels. Each side validates what it receives.
+//! They carry activations, gradients and adapter weights, and never tokens or labels. Each side validates what it
+//! receives.
 
 use std::ops::Range;
 

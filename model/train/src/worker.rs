@@ -1,7 +1,7 @@
 //! A stage that computes in this process.
 //!
-//! It owns the adapter, its gradient and the optimizer state of its layers. Requests may come from a peer, so each is checked
-//! against the model's shapes and the memory limit before anything is computed.
+//! It owns the adapter, its gradient and the optimizer state of its layers. Requests may come from a peer, so each is
+//! checked against the model's shapes and the memory limit before anything is computed.
 
 use std::{collections::BTreeMap, ops::Range};
 

@@ -1,7 +1,7 @@
 //! Named locks that one process holds at a time, until it drops them or exits.
 //!
-//! On Linux a name is an abstract socket, which all users of a network namespace see. Elsewhere it is a lock on an empty file
-//! in the user's temporary folder.
+//! On Linux a name is an abstract socket, which all users of a network namespace see. Elsewhere it is a lock on an
+//! empty file in the user's temporary folder.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

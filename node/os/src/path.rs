@@ -37,7 +37,8 @@ pub fn is_reserved(name: &str) -> bool {
     HAS_DRIVES && is_reserved_on_windows(name)
 }
 
-/// A colon selects a drive or a stream, trailing dots and spaces are dropped, and some names are devices in every folder.
+/// A colon selects a drive or a stream, trailing dots and spaces are dropped, and some names are devices in every
+/// folder.
 fn is_reserved_on_windows(name: &str) -> bool {
     let stem = name.split('.').next().unwrap_or(name).trim_end().to_ascii_uppercase();
     let port = stem.strip_suffix(char::is_numeric);

@@ -20,7 +20,8 @@ pub(crate) fn bytes_field(text: &str, key: &str) -> Option<u64> {
     field(text, key)?.strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// User and system time from `/proc/PID/stat`, which counts hundredths of a second. The name before them may hold anything.
+/// User and system time from `/proc/PID/stat`, which counts hundredths of a second. The name before them may hold
+/// anything.
 pub(crate) fn cpu_time(stat: &str) -> Option<Duration> {
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     times.map(|ticks| ticks.parse::<u64>().ok().map(|ticks| Duration::from_millis(10 * ticks))).sum()

@@ -1,7 +1,7 @@
 //! Deletes and replaces files that may be mapped.
 //!
-//! Windows may refuse to delete such a file, but lets it be renamed. So it is moved aside, which frees its name, and is deleted
-//! when its mapping ends. After a crash, [`sweep`] deletes it.
+//! Windows may refuse to delete such a file, but lets it be renamed. So it is moved aside, which frees its name, and is
+//! deleted when its mapping ends. After a crash, [`sweep`] deletes it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

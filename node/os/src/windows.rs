@@ -33,7 +33,8 @@ pub(crate) fn is_in_use(error: &io::Error) -> bool {
     has_code(error, &[ERROR_ACCESS_DENIED, ERROR_SHARING_VIOLATION, ERROR_USER_MAPPED_FILE])
 }
 
-/// Repeats `change` for up to two seconds while its file is in use. Virus scanners and indexers open every new file briefly.
+/// Repeats `change` for up to two seconds while its file is in use. Virus scanners and indexers open every new file
+/// briefly.
 pub(crate) fn retry(change: impl Fn() -> io::Result<()>) -> io::Result<()> {
     for attempt in 0..=10 {
         match change() {
@@ -83,7 +84,8 @@ pub(crate) unsafe fn sid_text(sid: PSID) -> io::Result<String> {
 pub(crate) fn user_sid() -> io::Result<String> {
     let (mut token, mut user, mut length) = (ptr::null_mut(), [0_u64; 32], 0);
     let size = size_of_val(&user) as u32;
-    // SAFETY: the token is ours to close. The buffer is aligned, and on success holds a TOKEN_USER and the SID that it points to.
+    // SAFETY: the token is ours to close. The buffer is aligned, and on success holds a TOKEN_USER and the SID that it
+    // points to.
     unsafe {
         check(OpenProcessToken(GetCurrentProcess(), TOKEN_QUERY, &mut token))?;
         let token = OwnedHandle::from_raw_handle(token);

@@ -1,7 +1,7 @@
 //! The best approximation of a product `B A` at a lower rank, computed without forming the product.
 //!
-//! Gram-Schmidt reduces both factors to orthonormal bases and a small core, whose SVD one-sided Jacobi rotations find. All of
-//! it runs in f64.
+//! Gram-Schmidt reduces both factors to orthonormal bases and a small core, whose SVD one-sided Jacobi rotations find.
+//! All of it runs in f64.
 
 /// A vector shorter than this share of its original length, or of the largest singular value, is rounding noise of f32.
 const NOISE: f64 = 1e-7;
@@ -28,13 +28,15 @@ pub(super) struct Truncated {
     pub total: f64,
 }
 
-/// Keeps the `rank` largest singular values. The new A has orthonormal rows. Factors within the rank are left as they are.
+/// Keeps the `rank` largest singular values. The new A has orthonormal rows. Factors within the rank are left as they
+/// are.
 pub(super) fn truncate(factors: Factors, rank: usize) -> Truncated {
     let (basis_a, in_a) = orthonormalize(&factors.a, factors.rank);
     let (basis_b, in_b) = orthonormalize(&factors.bt, factors.rank);
     let width = basis_a.len();
 
-    // B A = basis_b^T core basis_a. Each row of the core is followed by a row of the identity, which records the rotations.
+    // B A = basis_b^T core basis_a. Each row of the core is followed by a row of the identity, which records the
+    // rotations.
     let mut rows: Vec<_> = (0..basis_b.len())
         .map(|i| {
             let mut row = vec![0.0; width + basis_b.len()];

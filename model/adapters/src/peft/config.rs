@@ -120,8 +120,8 @@ fn check_variant(keys: &Map<String, Value>) -> Result<(), AdapterError> {
 struct Patterns(Vec<(Pattern, f64)>);
 
 enum Pattern {
-    /// Only name characters and dots, where a dot matches any character. Converters write one of these for every module, and
-    /// compiling thousands of regular expressions would take seconds.
+    /// Only name characters and dots, where a dot matches any character. Converters write one of these for every
+    /// module, and compiling thousands of regular expressions would take seconds.
     Plain(String),
     Regex(Regex),
 }

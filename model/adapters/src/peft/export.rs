@@ -14,8 +14,8 @@ use crate::{Adapter, AdapterError, Lora, Target, error::invalid, lora::transpose
 
 /// Writes the adapter to `dir`, which is created if needed. See [`check_destination`](super::check_destination).
 ///
-/// Values are written as F32. Routed experts become `target_parameters`, which need PEFT 0.19.1 and transformers 5; an expert
-/// without an update gets zeros.
+/// Values are written as F32. Routed experts become `target_parameters`, which need PEFT 0.19.1 and transformers 5; an
+/// expert without an update gets zeros.
 pub fn export(adapter: &Adapter, spec: &ModelSpec, dir: &Path, overwrite: bool) -> Result<(), AdapterError> {
     adapter.check(spec)?;
     adapter.check_whole()?;

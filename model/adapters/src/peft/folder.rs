@@ -31,8 +31,8 @@ pub(super) fn unusable(path: &Path, why: impl Into<String>) -> AdapterError {
 
 /// The folder that [`import`](super::import) reads for `path`.
 ///
-/// `path` may be the folder, a file in it, or its repository in the Hugging Face cache. It may also be the folder above: then
-/// the `checkpoint-N` with the highest N is taken, or else the only subfolder that has an adapter.
+/// `path` may be the folder, a file in it, or its repository in the Hugging Face cache. It may also be the folder
+/// above: then the `checkpoint-N` with the highest N is taken, or else the only subfolder that has an adapter.
 pub fn locate(path: &Path) -> Result<PathBuf, AdapterError> {
     let has_adapter = |dir: &Path| dir.join(CONFIG_FILE).exists();
     let is_dir = fs::metadata(path).map_err(at(path))?.is_dir();
@@ -92,7 +92,8 @@ pub fn check_destination(dir: &Path, overwrite: bool) -> Result<(), AdapterError
     let has = |name: &&str| dir.join(name).symlink_metadata().is_ok();
     match [CONFIG_FILE, WEIGHTS_FILE, PICKLE_FILE].iter().any(has) {
         true if !overwrite => Err(AdapterError::Exists(dir.to_owned())),
-        // transformers applies an adapter that it finds in a model's folder, so writing one there would change the model.
+        // transformers applies an adapter that it finds in a model's folder, so writing one there would change the
+        // model.
         false if has(&"config.json") => Err(unusable(dir, "it holds a model; choose another folder for the adapter")),
         _ => Ok(()),
     }

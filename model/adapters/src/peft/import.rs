@@ -63,7 +63,8 @@ fn read(dir: &Path, file: &Path, bytes: &[u8], config: &Config, spec: &ModelSpec
     adapter.metadata.chat_format = templates::read(dir, configured)?;
 
     let modules = modules(spec, &tensors)?;
-    // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter does.
+    // A square matrix does not show its orientation (Granite's gate_up_proj is square), but the other fused parameter
+    // does.
     let mut fused = modules.iter().filter(|module| module.place == Place::Experts);
     let shown = fused.find_map(|module| module.fused(spec).ok()?.1);
     let is_oriented = shown.unwrap_or(config.is_oriented || names::alternates_experts(spec));
@@ -228,8 +229,8 @@ impl Module<'_> {
         Err(AdapterError::Shape { layer: self.layer, target, found, expected: self.expected(spec, target)? })
     }
 
-    /// Splits a fused update by expert. Of `count` experts, expert `e` has the rows `e * rank..(e + 1) * rank` of A, and the
-    /// columns `e`, `e + count`, `e + 2 * count`, ... of B.
+    /// Splits a fused update by expert. Of `count` experts, expert `e` has the rows `e * rank..(e + 1) * rank` of A,
+    /// and the columns `e`, `e + count`, `e + 2 * count`, ... of B.
     fn add_experts(
         &self,
         config: &Config,

@@ -23,7 +23,8 @@ pub(super) enum Place {
     Matrix(Target),
     /// The gate (0) or up (1) projection of one expert, as transformers 4 has them.
     ExpertHalf { expert: u16, half: usize },
-    /// One fused parameter of all experts. PEFT names it after the module that holds both, so only its shape tells which.
+    /// One fused parameter of all experts. PEFT names it after the module that holds both, so only its shape tells
+    /// which.
     Experts,
 }
 
@@ -123,7 +124,8 @@ pub(super) fn experts(spec: &ModelSpec) -> &'static str {
     }
 }
 
-/// Whether transformers loads the model with its encoders. `AutoModelForCausalLM` leaves out those of Qwen3.5 and later.
+/// Whether transformers loads the model with its encoders. `AutoModelForCausalLM` leaves out those of Qwen3.5 and
+/// later.
 pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     match spec.family() {
         Family::Qwen3VlMoe => true,

@@ -1,4 +1,5 @@
-//! Folders that PEFT saved, folders made here, and round trips. `tests/python/peft_adapters.py` checks against PEFT itself.
+//! Folders that PEFT saved, folders made here, and round trips. `tests/python/peft_adapters.py` checks against PEFT
+//! itself.
 
 use std::{
     collections::BTreeMap,
@@ -56,7 +57,8 @@ fn update(adapter: &Adapter, target: Target) -> &Lora {
     adapter.layers[&1].get(target).unwrap()
 }
 
-/// `tests/python/peft_adapters.py --record` made these folders, and `changes.safetensors` from PEFT's own weight changes.
+/// `tests/python/peft_adapters.py --record` made these folders, and `changes.safetensors` from PEFT's own weight
+/// changes.
 #[test]
 fn import_and_export_match_recorded_peft_adapters() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

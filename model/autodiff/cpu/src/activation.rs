@@ -11,8 +11,8 @@ use crate::{
     rows::{sum, swiglu, swiglu_backward},
 };
 
-/// `g * sigmoid(linear * g + cubic * g^3) * (u + offset)`, with `g` at most `limit` and `u` within it. Every activation has
-/// this form.
+/// `g * sigmoid(linear * g + cubic * g^3) * (u + offset)`, with `g` at most `limit` and `u` within it. Every activation
+/// has this form.
 #[derive(Clone, Copy, PartialEq)]
 pub struct Gating {
     linear: f32,

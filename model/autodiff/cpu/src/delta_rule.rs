@@ -1,6 +1,7 @@
 //! The recurrence of a gated delta net over sequences that share prefixes.
 //!
-//! No state is kept between the passes. A segment replays its prefix, and the backward pass recomputes states from checkpoints.
+//! No state is kept between the passes. A segment replays its prefix, and the backward pass recomputes states from
+//! checkpoints.
 
 use coel_weights::config::DeltaNet;
 
@@ -166,8 +167,8 @@ per_isa! {
 }
 
 per_isa! {
-    /// Adds a token's gradients to `sums`, and turns `d_state` from the gradient of the state after it into that of the state
-    /// before it. `states` has those two, and `d` is the gradient of the token's result.
+    /// Adds a token's gradients to `sums`, and turns `d_state` from the gradient of the state after it into that of the
+    /// state before it. `states` has those two, and `d` is the gradient of the token's result.
     fn advance_backward<V>(token: [&[f32]; 5], states: &[f32], error: &[f32], d: &[f32], d_state: &mut [f32], sums: [&mut [f32]; 5]) {
         let ([q, k, ..], beta, decay, [dq, dk, dv, d_beta, d_decay]) = (token, token[3][0], token[4][0], sums);
         let (dim, (before, after)) = (d.len(), states.split_at(d_state.len()));

@@ -230,7 +230,8 @@ impl Lanes for Avx512 {
         unsafe { Self(_mm512_fmadd_ps(a.0, b.0, self.0)) }
     }
 
-    /// Interleaving row `i` with row `i + 8` rotates the eight bits of a value's index by one, so four rounds transpose.
+    /// Interleaving row `i` with row `i + 8` rotates the eight bits of a value's index by one, so four rounds
+    /// transpose.
     #[inline(always)]
     unsafe fn transpose(mut rows: [Self; LANES]) -> [Self; LANES] {
         // SAFETY: the machine has AVX-512.

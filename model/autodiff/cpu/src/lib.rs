@@ -1,7 +1,8 @@
 //! Fused forward and backward operations for training on the CPU.
 //!
-//! `coel-autodiff` registers these as custom operations of burn's autodiff, and tests them against the same layers written in
-//! burn's own operations. They are a crate of their own so that they are fully optimized and the CUDA code is not.
+//! `coel-autodiff` registers these as custom operations of burn's autodiff, and tests them against the same layers
+//! written in burn's own operations. They are a crate of their own so that they are fully optimized and the CUDA code
+//! is not.
 //!
 //! | module | contents |
 //! |---|---|

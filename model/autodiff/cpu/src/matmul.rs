@@ -208,8 +208,8 @@ fn tile<V: Lanes, const R: usize, const C: usize>(
 ) {
     let left = step.left[row * DEPTH / LANES..][..R * DEPTH / LANES].as_ptr().cast::<f32>();
     assert!(step.panel.len() <= DEPTH * LINES && line + C <= LINES && row + R <= step.shape[0]);
-    // SAFETY: `per_isa` chose lanes that this machine has. `left` has `R` rows of `DEPTH` values, and `k` is below `DEPTH`. The
-    // output is accessed only within `step.shape`.
+    // SAFETY: `per_isa` chose lanes that this machine has. `left` has `R` rows of `DEPTH` values, and `k` is below
+    // `DEPTH`. The output is accessed only within `step.shape`.
     unsafe {
         let mut sums = [[V::splat(0.0); C]; R];
         for (k, lines) in step.panel.as_chunks::<LINES>().0.iter().enumerate() {

@@ -61,7 +61,8 @@ impl<'a> Operand<'a> {
         if self.transposed { [cols, rows] } else { [rows, cols] }
     }
 
-    /// The bytes of these stored rows if they are worth prefetching. Slices are read in an order that processors predict.
+    /// The bytes of these stored rows if they are worth prefetching. Slices are read in an order that processors
+    /// predict.
     pub(crate) fn ahead(&self, rows: Range<usize>) -> &'a [u8] {
         match self.stored {
             Stored::Weight(Weight::Exact(exact)) => {
@@ -173,8 +174,8 @@ impl<'a, T: Copy + Default> Rows<'a, T> {
     }
 }
 
-/// The square of a [`Rows`] at `$row` and `$col`, with each `$line` of 16 elements converted by `$load`. A closure would not
-/// inherit the caller's instruction set.
+/// The square of a [`Rows`] at `$row` and `$col`, with each `$line` of 16 elements converted by `$load`. A closure
+/// would not inherit the caller's instruction set.
 macro_rules! load_rows {
     ($rows:expr, $row:ident, $col:ident, |$line:ident| $load:expr) => {{
         let (rows, padded) = ($rows, &mut None);
@@ -261,7 +262,8 @@ impl<const F16: bool> Squares for Halves<'_, F16> {
     }
 }
 
-/// The transpose of sliced weights: a cell interleaves its 16 rows, so a line is one column of them. See `docs/slices.md`.
+/// The transpose of sliced weights: a cell interleaves its 16 rows, so a line is one column of them. See
+/// `docs/slices.md`.
 struct Cells<'a> {
     base: &'a [u8],
     refine: Option<&'a [u8]>,

@@ -134,7 +134,8 @@ per_isa! {
 }
 
 per_isa! {
-    /// Replaces the inputs of [`swiglu`] with their gradients, given the gradient `d` of its result. Returns that of `factor`.
+    /// Replaces the inputs of [`swiglu`] with their gradients, given the gradient `d` of its result. Returns that of
+    /// `factor`.
     pub fn swiglu_backward<V>(gate: &mut [f32], up: &mut [f32], factor: f32, d: &mut [f32]) -> f32 {
         for (d, (gate, up)) in d.iter_mut().zip(gate.iter_mut().zip(up)) {
             let (open, scaled) = (sigmoid(*gate), *d * factor);

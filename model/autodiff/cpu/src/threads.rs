@@ -40,7 +40,8 @@ impl Threads {
         });
     }
 
-    /// Like [`each`](Self::each), and passes the results to `combine` in the order of the items, so that sums are reproducible.
+    /// Like [`each`](Self::each), and passes the results to `combine` in the order of the items, so that sums are
+    /// reproducible.
     pub(crate) fn in_order<T, R: Send>(
         &self,
         items: impl Iterator<Item = T> + Send,

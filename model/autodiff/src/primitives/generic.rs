@@ -1,4 +1,5 @@
-//! The primitives in burn's own operations, for any backend. burn differentiates them, apart from four custom operations.
+//! The primitives in burn's own operations, for any backend. burn differentiates them, apart from four custom
+//! operations.
 
 use std::{ops::Range, sync::Arc};
 

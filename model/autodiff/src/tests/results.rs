@@ -25,8 +25,8 @@ fn assert_matches(found: &Step, losses: &[f32], mut gradients: &[f32], tolerance
         matrices(&found.gradients).map(|found| relative_error(found, gradients.split_off(..found.len()).unwrap()));
     let (worst, loss) = (each.max_by(f64::total_cmp).unwrap(), relative_error(&found.losses, losses));
     println!("{what}: losses {loss:.1e}, gradient {whole:.1e}, worst matrix {worst:.1e}");
-    // In these models, PyTorch's own f32 is further from its f64: by 7e-4 in one matrix of DeepSeek-V3 whose gradient nearly
-    // cancels, and by up to 6e-5 in those of the other two.
+    // In these models, PyTorch's own f32 is further from its f64: by 7e-4 in one matrix of DeepSeek-V3 whose gradient
+    // nearly cancels, and by up to 6e-5 in those of the other two.
     let [of_whole, of_each] = match what.split(',').next() {
         Some("deepseek-v3") => [1.0, 500.0],
         Some("qwen3_5-moe" | "qwen4-exp") => [10.0, 100.0],
@@ -145,7 +145,8 @@ fn bits_do_not_depend_on_threads_ranges_or_checkpointing() {
 
 #[test]
 fn long_sequences_have_the_gradients_of_pytorch() {
-    // They cross the delta rule's checkpoints and the blocks of masked attention, in ranges of one layer that are recomputed.
+    // They cross the delta rule's checkpoints and the blocks of masked attention, in ranges of one layer that are
+    // recomputed.
     let reference = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/long_gradients.safetensors"));
     for family in ["deepseek-v4", "qwen4-exp"] {
         let tiny = Tiny::open(family, Precision::Exact);

@@ -47,8 +47,8 @@ struct Shared {
     asleep: Vec<AtomicBool>,
 }
 
-// SAFETY: `task` is the only field that is not `Sync`. It is written only while no helper is inside a region and none may
-// enter, and read only by helpers that are inside.
+// SAFETY: `task` is the only field that is not `Sync`. It is written only while no helper is inside a region and none
+// may enter, and read only by helpers that are inside.
 unsafe impl Sync for Shared {}
 // SAFETY: as above; a task is `Sync`, so any thread may call it.
 unsafe impl Send for Shared {}
@@ -109,8 +109,9 @@ impl Pool {
         if self.helpers.is_empty() {
             return task(0);
         }
-        // SAFETY: the last region is closed and no helper is inside, so nobody reads the cell. The lifetime may be extended
-        // because this function returns or unwinds only after the region is closed and every helper has left it.
+        // SAFETY: the last region is closed and no helper is inside, so nobody reads the cell. The lifetime may be
+        // extended because this function returns or unwinds only after the region is closed and every helper has left
+        // it.
         unsafe { *self.shared.task.get() = Some(std::mem::transmute::<Task<'_>, Task<'static>>(task)) };
         let state = self.shared.state.load(Ordering::Relaxed);
         self.shared.state.store((state + REGION) | OPEN, Ordering::SeqCst);

@@ -1,8 +1,8 @@
 //! Admission on the stages of a pipeline.
 //!
-//! A request holds pages on several engines, so two requests can each hold what the other waits for. All stages order requests by
-//! the same priority, and none takes pages from an older request for a younger one. The oldest therefore keeps what it has and
-//! eventually gets what it lacks, on every stage (wound-wait).
+//! A request holds pages on several engines, so two requests can each hold what the other waits for. All stages order
+//! requests by the same priority, and none takes pages from an older request for a younger one. The oldest therefore
+//! keeps what it has and eventually gets what it lacks, on every stage (wound-wait).
 
 use std::mem;
 
@@ -94,7 +94,8 @@ impl Admission {
         held
     }
 
-    /// If a session has its first `tokens` positions: its page table, and the key that all its rows were computed under.
+    /// If a session has its first `tokens` positions: its page table, and the key that all its rows were computed
+    /// under.
     pub(crate) fn stored(&self, session: SessionId, tokens: usize) -> Option<(&[u32], Option<u64>)> {
         let sequence = self.sequences.get(&session).filter(|sequence| sequence.stored >= tokens)?;
         Some((sequence.table.pages(), sequence.uniform_key(self.pages.page_tokens())))

@@ -84,8 +84,8 @@ impl Machine for ThisMachine<'_> {
     }
 }
 
-/// The device that `executor` will compute on. A GPU is probed, and must compute a test layer like the CPU does; this takes
-/// seconds, but only once per process. [`Device::Auto`] logs the GPUs that it skips, and falls back to the CPU.
+/// The device that `executor` will compute on. A GPU is probed, and must compute a test layer like the CPU does; this
+/// takes seconds, but only once per process. [`Device::Auto`] logs the GPUs that it skips, and falls back to the CPU.
 ///
 /// # Errors
 /// Why a GPU that was asked for by its number cannot be used.
@@ -93,8 +93,8 @@ pub fn select(device: Device, executor: ExecutorKind) -> Result<Selection, Devic
     select_for(device, executor, None)
 }
 
-/// Like [`select`]. With a `workload`, [`Device::Auto`] also skips every GPU that is not faster on it than the CPU. The choice for
-/// a workload is made once per process.
+/// Like [`select`]. With a `workload`, [`Device::Auto`] also skips every GPU that is not faster on it than the CPU. The
+/// choice for a workload is made once per process.
 pub fn select_for(
     device: Device,
     executor: ExecutorKind,

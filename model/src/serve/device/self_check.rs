@@ -1,7 +1,8 @@
 //! Compares a GPU with the CPU on one whole layer, before the GPU may serve.
 //!
-//! Small synthetic models run through an ordinary engine on both devices: a prompt, then single tokens. Their logits depend on
-//! norms, projections, rotary embedding, the caches, attention or DeltaNet, the router, experts and the output head.
+//! Small synthetic models run through an ordinary engine on both devices: a prompt, then single tokens. Their logits
+//! depend on norms, projections, rotary embedding, the caches, attention or DeltaNet, the router, experts and the
+//! output head.
 
 use std::sync::Arc;
 
@@ -48,8 +49,8 @@ const PAGE_TOKENS: usize = 16;
 /// A synthetic model and its precisions.
 struct Case {
     name: &'static str,
-    /// Qwen2-MoE has biases and a shared expert, and Qwen3-MoE has norms of queries and keys. Qwen3.5's first layer is DeltaNet.
-    /// DeepSeek-V3 has latent attention and a sigmoid router.
+    /// Qwen2-MoE has biases and a shared expert, and Qwen3-MoE has norms of queries and keys. Qwen3.5's first layer is
+    /// DeltaNet. DeepSeek-V3 has latent attention and a sigmoid router.
     family: [&'static str; 2],
     hidden: usize,
     /// Set if the output head is packed. Only the tuned kernels run such a case: burn has no code of its own for it.
@@ -343,8 +344,8 @@ fn tensors(specs: &[TensorSpec], precision: Precision, head: Option<Encoding>, r
 
 /// Element `index` of a tensor, from `noise` in -1..1.
 ///
-/// Rounding must not change which experts a token gets. So the first columns of an embedding favor two experts by a wide margin,
-/// the router mostly reads those columns, and its selection bias is small.
+/// Rounding must not change which experts a token gets. So the first columns of an embedding favor two experts by a
+/// wide margin, the router mostly reads those columns, and its selection bias is small.
 fn weight(TensorSpec { name, shape }: &TensorSpec, index: usize, noise: f32) -> f32 {
     let columns = shape[shape.len() - 1];
     let (row, column) = (index / columns, index % columns);

@@ -22,9 +22,11 @@ use super::{
 const SAMPLE_BYTES: f64 = (64 << 20) as f64;
 /// The most multiplications of one call, which bounds the time that a slow device takes.
 const CALL_PRODUCTS: usize = 1 << 30;
-/// A pass waits for the device once, as a token does. It grows to this length or to a whole step, so that the wait does not dominate.
+/// A pass waits for the device once, as a token does. It grows to this length or to a whole step, so that the wait does
+/// not dominate.
 const PASS: Duration = Duration::from_millis(10);
-/// Passes are repeated for so long, and the fastest counts: a GPU has to raise its clock, and other programs use the CPU.
+/// Passes are repeated for so long, and the fastest counts: a GPU has to raise its clock, and other programs use the
+/// CPU.
 const PHASE: Duration = Duration::from_millis(80);
 
 pub(super) fn measure(kernels: &mut dyn DynKernels, workload: &Workload) -> TokenTimes {

@@ -1,7 +1,7 @@
 //! Predicts a batch's experts, to drive disk prefetch, cache eviction and GPU promotion.
 //!
-//! Lookahead predicts the next layer while this one waits. The trained predictor works in every layer: it forecasts the next
-//! token's experts before this layer's are read, and the coming layers' once the experts in memory are computed.
+//! Lookahead predicts the next layer while this one waits. The trained predictor works in every layer: it forecasts the
+//! next token's experts before this layer's are read, and the coming layers' once the experts in memory are computed.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +72,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Reads the batch's experts `from_disk`, and ends the predictions for its layer. A prompt also prefetches all of the next.
+    /// Reads the batch's experts `from_disk`, and ends the predictions for its layer. A prompt also prefetches all of
+    /// the next.
     pub(super) fn read_layer(&mut self, batch: &mut InFlightBatch, from_disk: &[ExpertId]) {
         if !from_disk.is_empty() {
             batch.claim = batch.claim.or_else(|| self.claim());

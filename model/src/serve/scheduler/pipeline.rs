@@ -1,11 +1,12 @@
 //! Batches on one stage of a pipeline.
 //!
-//! A session that leaves a stage returns only after all other stages have computed it. If every session were in one batch, one
-//! stage would compute at a time. Decoding sessions are therefore divided into as many groups as there are stages.
+//! A session that leaves a stage returns only after all other stages have computed it. If every session were in one
+//! batch, one stage would compute at a time. Decoding sessions are therefore divided into as many groups as there are
+//! stages.
 //!
-//! Only the first stage forms groups, and may wait a whole round for one to fill. Later stages wait just long enough for the
-//! requests of a group, which arrive one by one. If two stages waited for full groups, each could hold a part of one, and they
-//! would take turns with the rest.
+//! Only the first stage forms groups, and may wait a whole round for one to fill. Later stages wait just long enough
+//! for the requests of a group, which arrive one by one. If two stages waited for full groups, each could hold a part
+//! of one, and they would take turns with the rest.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +21,8 @@ use super::{
 const TURNS_MISSED_MAX: u64 = 2;
 /// Bounds the first stage's wait, in batch durations, whatever depth a peer claims.
 const WAITED_BATCHES_MAX: usize = 16;
-/// A stage may poll for a returning session for this many times the duration of its batch, and at most for [`POLL_MAX`].
+/// A stage may poll for a returning session for this many times the duration of its batch, and at most for
+/// [`POLL_MAX`].
 const POLLED_BATCHES: u32 = 3;
 const POLL_MAX: Duration = Duration::from_millis(100);
 
@@ -109,8 +111,8 @@ impl Pipeline {
     }
 }
 
-/// Gives `room` rows to whole `prompts`, in order, because the next stage can start only on a finished one. If the first does not
-/// fit, it is computed in equal parts.
+/// Gives `room` rows to whole `prompts`, in order, because the next stage can start only on a finished one. If the
+/// first does not fit, it is computed in equal parts.
 fn in_order(mut room: usize, prompts: &[QueuedRequest]) -> Vec<ScheduledChunk> {
     let mut chunks = Vec::new();
     for request in prompts {

@@ -30,9 +30,11 @@ const NO_DATA: &str = "it has no .jsonl, .json, .txt or .md file with training d
 const OTHER_KIND: &str = "not JSON or text";
 
 impl Dataset {
-    /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Faults are reported when a run opens.
+    /// Reads files, pipes and folders. The files in `other_uses` are left out of folders. Faults are reported when a
+    /// run opens.
     ///
-    /// A folder's test split is left out. Its validation split is used as such, unless the job has other validation data.
+    /// A folder's test split is left out. Its validation split is used as such, unless the job has other validation
+    /// data.
     pub fn read(paths: &[PathBuf], other_uses: &[PathBuf]) -> Self {
         let other_uses: Vec<_> = other_uses.iter().filter_map(|path| canonicalize(path).ok()).collect();
         let mut dataset = Self::default();
@@ -180,7 +182,8 @@ impl Dataset {
     }
 }
 
-/// Whether `folder` is an adapter or the working folder of a run, which `coel train . --out DIR` leaves beside the data.
+/// Whether `folder` is an adapter or the working folder of a run, which `coel train . --out DIR` leaves beside the
+/// data.
 fn is_output(folder: &Path) -> bool {
     let has = |name: &str| folder.join(name).is_file();
     has(coel_adapters::peft::CONFIG_FILE) || (has("lock") && has("loss.svg"))
@@ -195,8 +198,8 @@ fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     path.extension().is_some_and(|found| extensions.iter().any(|extension| found.eq_ignore_ascii_case(extension)))
 }
 
-/// The inside of a Markdown code block, as data from a chat is often saved. It begins with the line break, so lines keep
-/// their numbers.
+/// The inside of a Markdown code block, as data from a chat is often saved. It begins with the line break, so lines
+/// keep their numbers.
 fn without_fence(content: &str) -> &str {
     let inside = content.strip_prefix("```").and_then(|rest| rest.trim_end().strip_suffix("```"));
     inside.map_or(content, |inside| inside.trim_start_matches(char::is_alphanumeric))

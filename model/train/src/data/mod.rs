@@ -1,8 +1,8 @@
 //! Training data: from users' files to tokens.
 //!
-//! `files` finds records, `record` recognizes their shape, and `tokens` turns them into [`Example`]s. A fault does not end
-//! any of these steps: it becomes a [`Problem`], so that all of them are reported at once. `overview` shows the user what
-//! was read and what was left out.
+//! `files` finds records, `record` recognizes their shape, and `tokens` turns them into [`Example`]s. A fault does not
+//! end any of these steps: it becomes a [`Problem`], so that all of them are reported at once. `overview` shows the
+//! user what was read and what was left out.
 
 mod fields;
 mod files;
@@ -32,7 +32,8 @@ pub struct Dataset {
     named_splits: Vec<String>,
     /// The validation splits of its folders.
     validation: Option<Box<Dataset>>,
-    /// The JSON and text files of its folders that are not for training, each after the number of records that precede it.
+    /// The JSON and text files of its folders that are not for training, each after the number of records that precede
+    /// it.
     set_aside: Vec<(usize, PathBuf, Role)>,
 }
 

@@ -1,4 +1,5 @@
-//! Recognizes the shape of a record. Messages are read as the chat API reads them, and other fields are reported as left out.
+//! Recognizes the shape of a record. Messages are read as the chat API reads them, and other fields are reported as
+//! left out.
 
 use coel_model::text::{
     answer::parse_arguments,

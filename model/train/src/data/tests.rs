@@ -87,7 +87,8 @@ fn only_the_assistants_turns_are_targets() {
     let text = text_model(None);
     assert_eq!(brief(&text, record), "system S. user A. assistant «B.» user C. assistant D. user E. assistant «F.»");
 
-    // This template opens the reasoning in the prompt and drops it from the history, so each turn needs its own example.
+    // This template opens the reasoning in the prompt and drops it from the history, so each turn needs its own
+    // example.
     let thinking = "{% for m in messages %}{{ m.role }} {{ m.content }}<|im_end|>{% endfor %}assistant <think>\n\n";
     let record = r#"{"messages": [{"role": "user", "content": "A"}, {"role": "assistant", "content": "B", "reasoning": "R"},
         {"role": "user", "content": "C"}, {"role": "assistant", "content": "D"}]}"#;

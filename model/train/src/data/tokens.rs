@@ -1,7 +1,7 @@
 //! Turns records into examples.
 //!
-//! The tokens before an assistant's turn are exactly those that serving computes for the messages before it. Control tokens
-//! come from the chat template alone, never from a record's content.
+//! The tokens before an assistant's turn are exactly those that serving computes for the messages before it. Control
+//! tokens come from the chat template alone, never from a record's content.
 
 use std::collections::BTreeMap;
 
@@ -129,7 +129,8 @@ impl<'a> Encoder<'a> {
         self.tokens(&self.text.tokenizer.plain(text), true)
     }
 
-    /// The tokens of `more` after the prompt `before`. They are those of the joined text, unless a token would span the join.
+    /// The tokens of `more` after the prompt `before`. They are those of the joined text, unless a token would span the
+    /// join.
     fn continuation(&self, before: &str, more: &str) -> Result<Vec<u32>, String> {
         let joined = self.tokens(&format!("{before}{more}"), false)?;
         match joined.strip_prefix(&self.tokens(before, false)?[..]) {
@@ -217,8 +218,9 @@ impl<'a> Encoder<'a> {
         unused
     }
 
-    /// `reply` with the reasoning of its `message`. Many templates drop that from a finished turn, or do not know of it. It is then
-    /// written between the tags that serving reads for every model, unless the `prompt` has turned thinking off.
+    /// `reply` with the reasoning of its `message`. Many templates drop that from a finished turn, or do not know of
+    /// it. It is then written between the tags that serving reads for every model, unless the `prompt` has turned
+    /// thinking off.
     fn with_reasoning(&self, prompt: &str, reply: String, message: &Message) -> String {
         let ([open, close], [opening, closing]) = (THINK, self.text.think_tags());
         let (inline, answer) = message.content.split_once(close).unwrap_or(("", &message.content));
@@ -236,7 +238,8 @@ impl<'a> Encoder<'a> {
         [opening, &self.text.tokenizer.plain(reasoning), &closing, rest].concat()
     }
 
-    /// The prompt for message `index`, and the tokens that the model would generate for it, with the one that ends the turn.
+    /// The prompt for message `index`, and the tokens that the model would generate for it, with the one that ends the
+    /// turn.
     fn turn(&self, conversation: &Conversation, index: usize) -> Result<(Vec<u32>, Vec<u32>), String> {
         let tokenizer = &self.text.tokenizer;
         let render = |count: usize| {
@@ -278,7 +281,8 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// Windows of nearly equal size and at most `length` tokens. They overlap by one, so every token but the first is a target.
+/// Windows of nearly equal size and at most `length` tokens. They overlap by one, so every token but the first is a
+/// target.
 pub(crate) fn windows(tokens: &[u32], length: usize) -> impl Iterator<Item = Example> + '_ {
     let targets = tokens.len().saturating_sub(1);
     let count = targets.div_ceil(length.max(2) - 1);

@@ -1,7 +1,7 @@
 //! The files from which a run resumes.
 //!
-//! Each is a magic string and frames: a length, a BLAKE3 hash and CBOR. A file appears whole or not at all, and a checkpoint is
-//! written and read one layer at a time.
+//! Each is a magic string and frames: a length, a BLAKE3 hash and CBOR. A file appears whole or not at all, and a
+//! checkpoint is written and read one layer at a time.
 
 use std::{
     fs::{self, File},

@@ -1,7 +1,7 @@
 //! A training run and its working folder.
 //!
-//! The checkpoint is the only state that outlives a call of [`Run::train`], so a run continues in the same way after Ctrl-C,
-//! a crash or a lost stage. `steps` has the loop itself.
+//! The checkpoint is the only state that outlives a call of [`Run::train`], so a run continues in the same way after
+//! Ctrl-C, a crash or a lost stage. `steps` has the loop itself.
 
 mod checkpoint;
 mod examples;
@@ -192,8 +192,8 @@ impl Run {
         Ok(())
     }
 
-    /// Paragraphs to show before training: the files, one example as the model sees it, and the fields that were left out. They
-    /// quote the data, so escape them for a terminal.
+    /// Paragraphs to show before training: the files, one example as the model sees it, and the fields that were left
+    /// out. They quote the data, so escape them for a terminal.
     pub fn overview(&self) -> &[String] {
         &self.overview
     }
@@ -213,7 +213,8 @@ impl Run {
         self.progress.is_finished
     }
 
-    /// The memory that the loop needs besides stages and head: the anchors' rows, also while they are saved, and one batch's.
+    /// The memory that the loop needs besides stages and head: the anchors' rows, also while they are saved, and one
+    /// batch's.
     pub(crate) fn scratch_bytes(&self) -> u64 {
         let anchors: usize = self.examples.anchors.iter().map(|anchor| anchor.target_count()).sum();
         let rows = anchors + self.examples.longest().max(ROWS_PREFERRED);
@@ -290,8 +291,8 @@ fn lock(dir: &Path) -> Result<File, Error> {
     }
 }
 
-/// The templates to train with, unless they are the checkpoint's. One that the user has set for the model may change later, so the
-/// adapter keeps a copy.
+/// The templates to train with, unless they are the checkpoint's. One that the user has set for the model may change
+/// later, so the adapter keeps a copy.
 fn chat_format(job: &Job, text: &TextModel) -> Option<ChatFormat> {
     let of_user =
         template_source(&text.chat).filter(|(_, is_users)| *is_users).map(|(source, _)| ChatFormat::new(source.into()));
@@ -303,7 +304,8 @@ fn saved_identity(dir: &Path) -> Option<BTreeMap<String, String>> {
     Some(Reader::open(dir.join(CHECKPOINT)).ok()?.read::<Progress>().ok()?.identity)
 }
 
-/// Release 8d6fda7 used every file of a folder. Gives `job` that data if it then matches the `saved` run, and returns whether it did.
+/// Release 8d6fda7 used every file of a folder. Gives `job` that data if it then matches the `saved` run, and returns
+/// whether it did.
 fn restore_undivided(job: &mut Job, saved: &BTreeMap<String, String>) -> bool {
     if !job.validation.iter().chain([&job.data]).any(Dataset::is_divided) {
         return false;

@@ -1,7 +1,7 @@
 //! The examples that an adapter was trained on, kept for replay when it is continued.
 //!
-//! They stay on this machine, in a file per dataset. An adapter's metadata names its datasets by hash, so a version that was
-//! rolled back does not replay the data of later ones.
+//! They stay on this machine, in a file per dataset. An adapter's metadata names its datasets by hash, so a version
+//! that was rolled back does not replay the data of later ones.
 
 use std::{
     io,
@@ -53,7 +53,8 @@ impl History {
     }
 }
 
-/// Identifies the data of `job` and how it is read, so that replay gives the same examples whatever a later run's flags are.
+/// Identifies the data of `job` and how it is read, so that replay gives the same examples whatever a later run's flags
+/// are.
 pub(super) fn name(job: &Job) -> String {
     job.data.hash() + if job.settings.chat { CHAT } else { "" }
 }

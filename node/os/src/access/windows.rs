@@ -54,7 +54,8 @@ pub fn create_private_folder(path: &Path) -> io::Result<()> {
 pub fn is_private(path: &Path) -> io::Result<bool> {
     let (file, user) = (open_any(path, File::options().access_mode(READ_CONTROL))?, user_sid()?);
     let (handle, mut list, mut descriptor) = (file.as_raw_handle(), null_mut(), null_mut());
-    // SAFETY: the list and its entries are inside the descriptor, which is freed last. An entry's type is checked before its SID is read.
+    // SAFETY: the list and its entries are inside the descriptor, which is freed last. An entry's type is checked
+    // before its SID is read.
     unsafe {
         let part = DACL_SECURITY_INFORMATION;
         match GetSecurityInfo(

@@ -1,7 +1,7 @@
 //! A local named pipe whose ACL admits only its owner. The file at the path holds the random part of its name.
 //!
-//! All users share the names of pipes, and another one could take the name that a killed listener left in the file. So a
-//! client checks who owns the pipe before it sends anything, and does not let the server impersonate it.
+//! All users share the names of pipes, and another one could take the name that a killed listener left in the file. So
+//! a client checks who owns the pipe before it sends anything, and does not let the server impersonate it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};

@@ -35,8 +35,8 @@ pub fn kill_all() {
     groups().values_mut().for_each(|group| group.signal(Signal::Kill));
 }
 
-/// A child that dies when it is dropped or this process ends, even by a kill. It leads a process group of its own, so Ctrl-C in
-/// the terminal does not reach it.
+/// A child that dies when it is dropped or this process ends, even by a kill. It leads a process group of its own, so
+/// Ctrl-C in the terminal does not reach it.
 #[derive(Debug)]
 pub struct Tied {
     child: Child,

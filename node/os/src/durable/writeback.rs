@@ -1,7 +1,7 @@
 //! Syncs many files with one device flush.
 //!
-//! An fsync costs about as much for 10 KiB as for 1 MiB. `syncfs` covers any number of files, but also waits for what other programs
-//! have written, and some file systems ignore it. Callers fall back to one fsync per file.
+//! An fsync costs about as much for 10 KiB as for 1 MiB. `syncfs` covers any number of files, but also waits for what
+//! other programs have written, and some file systems ignore it. Callers fall back to one fsync per file.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,7 +15,8 @@ pub fn begin_writing(_file: &File) {
     }
 }
 
-/// Syncs the file system of `path` if that is cheaper than `count` fsyncs. Returns whether everything on it is durable now.
+/// Syncs the file system of `path` if that is cheaper than `count` fsyncs. Returns whether everything on it is durable
+/// now.
 pub fn sync_together(_path: &Path, _count: usize) -> bool {
     #[cfg(target_os = "linux")]
     return linux::sync_together(_path, _count).unwrap_or(false);
@@ -23,7 +24,8 @@ pub fn sync_together(_path: &Path, _count: usize) -> bool {
     false
 }
 
-/// Reports a failed write of a file that was [synced together](sync_together) with others. `syncfs` reports it to one caller only.
+/// Reports a failed write of a file that was [synced together](sync_together) with others. `syncfs` reports it to one
+/// caller only.
 pub fn check_written(_file: &File) -> std::io::Result<()> {
     #[cfg(target_os = "linux")]
     {

@@ -32,7 +32,8 @@ pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
 }
 
-/// Lets the parts of a file that are never written take no space, where the file system can. That is the default on Unix.
+/// Lets the parts of a file that are never written take no space, where the file system can. That is the default on
+/// Unix.
 pub fn make_sparse(_: &File) {}
 
 pub fn space(folder: &Path) -> io::Result<Space> {

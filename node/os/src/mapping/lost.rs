@@ -83,8 +83,8 @@ static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Installs the handler.
 fn handle() {
-    // SAFETY: an all-zero sigaction is a valid value, and is filled in below. `on_bus_error` has the signature that SA_SIGINFO asks for
-    // and calls nothing that a handler may not call.
+    // SAFETY: an all-zero sigaction is a valid value, and is filled in below. `on_bus_error` has the signature that
+    // SA_SIGINFO asks for and calls nothing that a handler may not call.
     unsafe {
         let mut before: libc::sigaction = std::mem::zeroed();
         if libc::sigaction(libc::SIGBUS, std::ptr::null(), &mut before) != 0 {
@@ -111,8 +111,8 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
         ANY_LOST.store(true, Ordering::Release);
         // Treat the rest of the mapping as lost too.
         let page = (address / PAGE * PAGE).max(start);
-        // SAFETY: the pages belong to this read-only mapping of ours, which its owner unmaps later as a whole; mapping others in their
-        // place is one system call.
+        // SAFETY: the pages belong to this read-only mapping of ours, which its owner unmaps later as a whole; mapping
+        // others in their place is one system call.
         let placed = unsafe {
             let (access, kind) = (libc::PROT_READ, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
             libc::mmap(page as *mut libc::c_void, end - page, access, kind, -1, 0)

@@ -45,7 +45,8 @@ impl MappedFile {
         if file.metadata()?.len() == 0 {
             return Ok(None);
         }
-        // SAFETY: the mapping is read-only. Nobody writes to files of weights; if one is truncated, the watch puts zeros in its place.
+        // SAFETY: the mapping is read-only. Nobody writes to files of weights; if one is truncated, the watch puts
+        // zeros in its place.
         let map = unsafe { Mmap::map(&file)? };
         Ok(Some(Self {
             #[cfg(unix)]
@@ -76,7 +77,8 @@ impl MappedFile {
         let start = range.start / RELEASE_BYTES * RELEASE_BYTES;
         let end = range.end.next_multiple_of(RELEASE_BYTES).min(self.map.len());
         if start < end {
-            // SAFETY: the range is inside the mapping, which is read-only, so its pages come back with the bytes they had.
+            // SAFETY: the range is inside the mapping, which is read-only, so its pages come back with the bytes they
+            // had.
             unsafe {
                 #[cfg(unix)]
                 self.map.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, end - start)?;

@@ -87,7 +87,8 @@ impl Drop for Pages {
         unsafe {
             #[cfg(target_os = "linux")]
             if self.is_split {
-                // This splits the huge pages at both ends. Linux would otherwise free their unmapped parts only under pressure.
+                // This splits the huge pages at both ends. Linux would otherwise free their unmapped parts only under
+                // pressure.
                 libc::madvise(self.start().cast(), self.bytes, libc::MADV_COLD);
             }
             #[cfg(unix)]

@@ -1,8 +1,9 @@
 //! Resident weights that share huge pages.
 //!
-//! A mapping per expert gets no huge page if the expert is smaller than one. Filling it then takes a page fault per 4 KiB, and each
-//! token misses the TLB. So [`Resident`] ranges are cut from large mappings without gaps, and each is unmapped on its own. The unused
-//! rest of the current mapping takes at most one huge page of memory. Other systems have no transparent huge pages.
+//! A mapping per expert gets no huge page if the expert is smaller than one. Filling it then takes a page fault per 4
+//! KiB, and each token misses the TLB. So [`Resident`] ranges are cut from large mappings without gaps, and each is
+//! unmapped on its own. The unused rest of the current mapping takes at most one huge page of memory. Other systems
+//! have no transparent huge pages.
 
 use std::io;
 

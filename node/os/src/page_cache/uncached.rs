@@ -1,7 +1,7 @@
 //! Direct I/O for ranges that are not in the page cache.
 //!
-//! Weights that are loaded or uploaded are read once. Caching them costs more CPU time than the read, and on a machine that the model
-//! nearly fills it evicts the weights that come next.
+//! Weights that are loaded or uploaded are read once. Caching them costs more CPU time than the read, and on a machine
+//! that the model nearly fills it evicts the weights that come next.
 
 use std::fs::File;
 use std::io;
@@ -20,7 +20,8 @@ const SYS_CACHESTAT: libc::c_long = 451;
 
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Buffers for unaligned reads, mapped on first use. A virtual disk fills a huge page five times as fast as scattered ones.
+/// Buffers for unaligned reads, mapped on first use. A virtual disk fills a huge page five times as fast as scattered
+/// ones.
 static BUFFERS: [Mutex<Option<&mut [u8]>>; 4] = [const { Mutex::new(None) }; 4];
 
 fn huge_page() -> Option<&'static mut [u8]> {

@@ -1,4 +1,5 @@
-//! Parses what the kernel reports of a cgroup, in versions 1 and 2. `read` returns the text of a file in the group's folder.
+//! Parses what the kernel reports of a cgroup, in versions 1 and 2. `read` returns the text of a file in the group's
+//! folder.
 
 use std::time::Duration;
 

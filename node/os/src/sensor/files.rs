@@ -1,4 +1,5 @@
-//! Rereads files of `/proc` and of cgroups with one system call each. Opening one costs several times as much as reading it.
+//! Rereads files of `/proc` and of cgroups with one system call each. Opening one costs several times as much as
+//! reading it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

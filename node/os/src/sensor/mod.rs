@@ -1,7 +1,7 @@
 //! Samples memory and CPU usage. Unavailable readings are omitted, and so impose no limit.
 //!
-//! `sysinfo` provides per-core use, and memory without `/proc`. It sees only the root of the mounted cgroup hierarchy and counts
-//! its page cache as used, so cgroups are read here.
+//! `sysinfo` provides per-core use, and memory without `/proc`. It sees only the root of the mounted cgroup hierarchy
+//! and counts its page cache as used, so cgroups are read here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -37,7 +37,8 @@ pub struct Memory {
     pub limit_bytes: u64,
     /// Without reclaimable cache.
     pub used_bytes: u64,
-    /// The share of the time in which all tasks waited for memory. On macOS and Windows, 1 under critical pressure and else 0.
+    /// The share of the time in which all tasks waited for memory. On macOS and Windows, 1 under critical pressure and
+    /// else 0.
     pub stalled: f64,
 }
 

@@ -10,7 +10,7 @@ use super::unit::{HEADING, Unit, shell_name};
 use crate::access::{Open, open_private};
 
 const LABEL: &str = "coel.node";
-/// How long a node may take to stop before launchd kills it.
+/// The grace period before launchd kills a stopping node.
 const EXIT_TIMEOUT_S: u64 = 90;
 /// launchd has no environment files, and `launchctl print` shows a job's variables to other users.
 const WITH_SECRETS: [&str; 3] = ["/bin/sh", "-c", r#"set -a && . "$0" && exec "$@""#];

@@ -87,7 +87,8 @@ impl Systemd {
 
     fn write(&self, unit: &Unit, f: &mut String) -> fmt::Result {
         let Unit { program, variables, environment_file, owner, .. } = unit;
-        // No RequiresMountsFor: systemd never retries a unit whose dependency failed. `--require-mesh` fails and is retried.
+        // No RequiresMountsFor: systemd never retries a unit whose dependency failed. `--require-mesh` fails and is
+        // retried.
         writeln!(f, "# {HEADING}\n[Unit]\nDescription=A node of a coel mesh\nStartLimitIntervalSec=0")?;
         if self.is_system {
             writeln!(f, "Wants=network-online.target\nAfter=network-online.target")?;

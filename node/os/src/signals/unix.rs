@@ -38,8 +38,8 @@ pub fn end_process(stop: Stop) -> ! {
     std::process::exit(128 + number(stop))
 }
 
-/// Lets a closed pipe end this process quietly, as it ends other commands: `coel generate ... | head`. Call it before any other
-/// thread starts.
+/// Lets a closed pipe end this process quietly, as it ends other commands: `coel generate ... | head`. Call it before
+/// any other thread starts.
 pub fn end_on_closed_pipe() {
     // SAFETY: no other thread runs yet, and the default action needs no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };

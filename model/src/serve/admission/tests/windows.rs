@@ -1,5 +1,5 @@
-//! Admission with sliding windows and recurrent layers. Every pool has memory, in which a hash of all tokens so far stands for
-//! keys, values and state.
+//! Admission with sliding windows and recurrent layers. Every pool has memory, in which a hash of all tokens so far
+//! stands for keys, values and state.
 
 use rand::{Rng, SeedableRng, seq::IteratorRandom};
 use rand_chacha::ChaCha8Rng;
@@ -227,7 +227,8 @@ fn a_request_that_outgrows_shared_window_pages_waits_for_the_idle_holder() {
     assert_eq!(blockers, [SessionId(1)]);
 }
 
-/// Random requests, rollbacks, cancellations, failed batches and resizes. Tokens are few, so that sessions share prefixes.
+/// Random requests, rollbacks, cancellations, failed batches and resizes. Tokens are few, so that sessions share
+/// prefixes.
 #[test]
 fn every_row_sees_its_own_past_and_every_request_ends() {
     let (mut stalls, mut preempted) = (0, 0);
