@@ -2,7 +2,9 @@
 //!
 //! The system calls are in `coel-os`. This module has no policy, and knows nothing of models or meshes.
 
+use std::any::Any;
 use std::net::{IpAddr, UdpSocket};
+use std::pin::Pin;
 use std::sync::OnceLock;
 
 use coel_model::system::{machine_bytes, memory_bytes};
@@ -97,8 +99,14 @@ pub fn host_name() -> String {
 
 /// Runs blocking work, such as reading files, on the blocking thread pool. A panic propagates to the caller.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
+    let value = spawn_erased(Box::new(move || Box::new(work()))).await;
+    *value.downcast().expect("the work returns a T")
+}
+
+type Erased = Box<dyn Any + Send>;
+
+/// Not generic, so that tokio's task machinery is compiled once instead of once for each caller.
+fn spawn_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> Pin<Box<dyn Future<Output = Erased> + Send + Sync>> {
+    let task = tokio::task::spawn_blocking(work);
+    Box::pin(async move { task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) })
 }

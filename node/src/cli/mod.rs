@@ -46,6 +46,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use coel_model::weights::input::fault::without_errno;
 use coel_os::signals::{Stop, StopSignals, is_stdout_closed};
+use futures::future::LocalBoxFuture;
 
 use crate::base::system::end_on_closed_pipe;
 use crate::config::{DataArgs, StartArgs, spelling};
@@ -472,6 +473,11 @@ fn execute(cli: Cli) -> Result<(), Failure> {
 }
 
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    block_on_erased(Box::pin(command))
+}
+
+/// Not generic, so that tokio's scheduler is compiled once for all commands.
+fn block_on_erased(command: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(command);
     // Blocking file operations that are still running must not delay the exit.

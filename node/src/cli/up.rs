@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use coel_model::weights::input::text::Reader;
 use coel_store::Log;
+use futures::FutureExt;
 use tokio::sync::oneshot;
 use tracing::warn;
 
@@ -150,7 +151,7 @@ pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: Start
 
 /// Runs a command that may start a node.
 pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    workers::block_on(command)?
+    workers::block_on(command.boxed_local())?
 }
 
 /// Whether another process runs a node on `data`, to which `flags` then do not apply. Waits for one that is starting.
