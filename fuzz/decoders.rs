@@ -148,7 +148,7 @@ fn framed() -> Vec<Vec<u8>> {
 
 fn is_gossip(bytes: &[u8]) -> bool {
     let Ok(message) = Message::decode(Bytes::copy_from_slice(bytes)) else { return false };
-    assert_eq!(message.encode(), bytes, "a message has one spelling");
+    assert_eq!(message.encode(), bytes, "the encoding must be canonical");
     true
 }
 

@@ -13,7 +13,7 @@ static CHOSEN: LazyLock<&Decoder> = LazyLock::new(|| {
     let name = std::env::var("DECODER").unwrap_or_default();
     let names = || DECODERS.iter().map(|decoder| decoder.name).collect::<Vec<_>>().join(", ");
     let chosen = DECODERS.iter().find(|decoder| decoder.name == name);
-    chosen.unwrap_or_else(|| panic!("DECODER names none of {}", names()))
+    chosen.unwrap_or_else(|| panic!("DECODER must be one of {}", names()))
 });
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

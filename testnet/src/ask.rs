@@ -13,7 +13,7 @@ pub use self::transcript::{Token, Transcript};
 mod transcript;
 
 /// Hang guard of a whole answer. Killing any node must end a request well before.
-const ANSWER_LIMIT: Duration = Duration::from_secs(180);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A finished answer.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -58,8 +58,8 @@ pub async fn chat(api: &str, model: &str, question: &str, on_text: impl FnMut(&s
 /// # Errors
 /// [`AskError`].
 pub async fn stream(url: &str, body: Value, on_text: impl FnMut(&str)) -> Result<Answer, AskError> {
-    let limit = tokio::time::timeout(ANSWER_LIMIT, stream_unguarded(url, body, on_text, |_| ()));
-    let overdue = || broken(url, &format!("the reply did not finish within {} s", ANSWER_LIMIT.as_secs()));
+    let limit = tokio::time::timeout(REPLY_TIMEOUT, stream_unguarded(url, body, on_text, |_| ()));
+    let overdue = || broken(url, &format!("the reply did not finish within {} s", REPLY_TIMEOUT.as_secs()));
     limit.await.unwrap_or_else(|_| Err(overdue()))
 }
 
@@ -85,7 +85,7 @@ async fn stream_unguarded(
         let (code, message) = fault(&serde_json::from_str(&text).unwrap_or_default());
         return Err(AskError::Refused { status, code, message: message.unwrap_or(text) });
     }
-    let mut reading = Reading::default();
+    let mut reading = EventParser::default();
     while let Some(bytes) = response.chunk().await.map_err(|error| broken(url, &describe(&error)))? {
         reading.push(&bytes, &mut on_text, &mut on_event)?;
     }
@@ -109,7 +109,7 @@ fn fault(body: &Value) -> (Option<String>, Option<String>) {
 
 /// A stream of server-sent events, read so far.
 #[derive(Debug, Default)]
-struct Reading {
+struct EventParser {
     partial: Vec<u8>,
     answer: Answer,
     first: Option<Instant>,
@@ -117,7 +117,7 @@ struct Reading {
     done: bool,
 }
 
-impl Reading {
+impl EventParser {
     fn push(
         &mut self,
         bytes: &[u8],
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     fn read(pieces: &[&str]) -> Result<(Answer, bool), AskError> {
-        let mut reading = Reading::default();
+        let mut reading = EventParser::default();
         for piece in pieces {
             reading.push(piece.as_bytes(), &mut |_| (), &mut |_| ())?;
         }
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn events_may_be_cut_anywhere() {
+    fn events_parse_across_any_chunk_boundary() {
         let whole = concat!(
             "data: {\"choices\": [{\"delta\": {\"role\": \"assistant\", \"content\": \"\"}, \"finish_reason\": null}]}\n\n",
             ": a comment\n\n",
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_in_the_stream_is_an_error_with_what_came_before() {
+    fn stream_error_keeps_the_partial_text() {
         let error = read(&[
             "data: {\"choices\": [{\"text\": \"Par\"}]}\n\n",
             "data: {\"error\": {\"message\": \"no replica\", \"code\": \"missing_experts\"}}\n\n",
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_without_its_end_is_not_done() {
+    fn stream_without_done_marker_is_incomplete() {
         assert!(!read(&["data: {\"choices\": [{\"text\": \"Par\"}]}\n\n"]).unwrap().1);
     }
 }

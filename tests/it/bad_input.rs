@@ -18,7 +18,7 @@ async fn generate(copy: &Copy) -> crate::support::Ended {
 const TENSOR: &str = "model.layers.3.mlp.experts.7.up_proj.weight";
 
 #[tokio::test]
-async fn spoilt_checkpoints_are_refused_by_name() {
+async fn corrupt_checkpoint_errors_name_the_file_or_tensor() {
     let _turn = turn().await;
     let copy = Copy::new();
     let whole = generate(&copy).await;
@@ -75,7 +75,7 @@ async fn spoilt_checkpoints_are_refused_by_name() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_checkpoint_that_is_cut_while_it_is_used_ends_the_command_with_its_name() {
+async fn truncating_a_mapped_checkpoint_fails_with_the_file_name() {
     let _turn = turn().await;
     let copy = Copy::new();
     let (dir, text) = (copy.dir(), fixture().join("golden/chat.txt"));
@@ -106,7 +106,7 @@ fn is_mapped(file: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn models_that_cannot_be_run_are_refused_by_name() {
+async fn unusable_model_errors_name_the_cause() {
     let _turn = turn().await;
     let copy = Copy::new();
     copy.edit("config.json", |config| config["architectures"] = json!(["GPT2LMHeadModel"]));

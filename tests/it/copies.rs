@@ -11,7 +11,7 @@ fn warns(status: &Status) -> bool {
 }
 
 #[tokio::test]
-async fn the_copy_of_the_only_voter_stops_and_the_mesh_goes_on() {
+async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let invite = mesh.invite(1).await.unwrap();

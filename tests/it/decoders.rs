@@ -57,7 +57,7 @@ fn change(bytes: &mut Vec<u8>, others: &[Vec<u8>], rng: &mut StdRng) {
 }
 
 #[test]
-fn changed_messages_are_refused_or_read() {
+fn mutated_messages_never_panic() {
     let (runs, seed) = (setting("COEL_FUZZ_RUNS").unwrap_or(RUNS), setting("COEL_SEED").unwrap_or(0));
     for decoder in all::DECODERS {
         let (name, mut known) = (decoder.name, decoder.samples());

@@ -17,7 +17,7 @@ use crate::weights::{blob_path, is_expert, ls};
 const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 
 #[tokio::test]
-async fn a_killed_node_fetches_only_what_had_not_come() {
+async fn download_resumes_after_a_kill() {
     let _turn = turn().await;
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
     // The model takes about 10 s.
@@ -45,7 +45,7 @@ async fn a_killed_node_fetches_only_what_had_not_come() {
 }
 
 #[tokio::test]
-async fn one_of_two_sources_may_be_killed_in_the_middle() {
+async fn download_survives_losing_one_of_two_sources() {
     let _turn = turn().await;
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
     let slow = |name| NodeSpec { flags: ["--upload-limit", "12MB/s"].map(Into::into).into(), ..spec(name) };
@@ -72,7 +72,7 @@ async fn one_of_two_sources_may_be_killed_in_the_middle() {
 }
 
 #[tokio::test]
-async fn the_only_source_may_be_stopped_for_long_and_is_named_when_it_lies() {
+async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     let _turn = turn().await;
     let checkpoint = Copy::new();
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
@@ -109,7 +109,7 @@ async fn the_only_source_may_be_stopped_for_long_and_is_named_when_it_lies() {
 }
 
 #[tokio::test]
-async fn a_person_says_which_cloud_may_be_read() {
+async fn cloud_flags_select_the_download_source() {
     let _turn = turn().await;
     let (known, other) = tokio::join!(Hub::start("coel/tiny", fixture()), Hub::start("coel/tiny", fixture()));
     let (known, other) = (known.unwrap(), other.unwrap());
@@ -165,7 +165,7 @@ async fn a_person_says_which_cloud_may_be_read() {
 }
 
 #[tokio::test]
-async fn two_nodes_that_want_what_only_the_cloud_has_read_it_once() {
+async fn concurrent_fetches_download_from_the_cloud_once() {
     let _turn = turn().await;
     let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
     let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();

@@ -35,7 +35,7 @@ async fn cut_one_reply(listener: TcpListener, api: &str) {
 }
 
 #[tokio::test]
-async fn a_chat_outlives_its_node_and_a_cut_reply() {
+async fn chat_fails_over_from_a_killed_node_and_mid_reply() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(2, 100).await;
     let [entry, other] = [1, 0].map(|index| mesh.nodes()[index].api().unwrap());

@@ -24,7 +24,7 @@ const PIECES: usize = 10;
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn an_answer_outlives_a_node_that_never_returns() {
+async fn request_survives_the_permanent_loss_of_a_node() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(3, 70).await;
     let (api, prompt) = (mesh.nodes()[0].api().unwrap(), Alone::new().story());
@@ -50,7 +50,7 @@ async fn an_answer_outlives_a_node_that_never_returns() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
+async fn requests_survive_killing_any_of_three_expert_hosts() {
     let _turn = turn().await;
     let (mut mesh, job, budget) = expert_mesh(3, 70).await;
     let wanted = job.wanted(&budget);
@@ -67,7 +67,7 @@ async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
         assert_eq!(question(&api).await, ANSWER);
         mesh.node(victim).kill();
         assert_eq!(question(&api).await, ANSWER, "right after the death of {}", mesh.nodes()[victim].name());
-        survivors_carry_on(&mut mesh, victim).await;
+        wait_until_survivors_serve(&mut mesh, victim).await;
         assert_eq!(question(&api).await, ANSWER, "after the death of {}", mesh.nodes()[victim].name());
         back_in_service(&mut mesh, victim, wanted).await;
 
@@ -82,11 +82,11 @@ async fn any_one_of_three_hosts_of_experts_may_die_at_any_time() {
         let answer = answer.await.unwrap();
         assert!(!mesh.node(victim).is_running());
         assert_eq!((&answer.tokens, &answer.text), (&whole.tokens, &whole.text), "{}", mesh.nodes()[victim].name());
-        survivors_carry_on(&mut mesh, victim).await;
+        wait_until_survivors_serve(&mut mesh, victim).await;
         back_in_service(&mut mesh, victim, wanted).await;
     }
 
-    a_minority_serves_from_its_disk_and_agrees_on_nothing(&mut mesh, &prompt, &whole.tokens).await;
+    minority_serves_from_disk_and_refuses_writes(&mut mesh, &prompt, &whole.tokens).await;
 }
 
 async fn question(api: &str) -> String {
@@ -94,7 +94,7 @@ async fn question(api: &str) -> String {
 }
 
 /// The two surviving nodes have a leader and serve every expert.
-async fn survivors_carry_on(mesh: &mut Mesh, victim: usize) {
+async fn wait_until_survivors_serve(mesh: &mut Mesh, victim: usize) {
     let dead = mesh.nodes()[victim].name().to_owned();
     for index in (0..3).filter(|&index| index != victim) {
         let what = format!("service without {dead}");
@@ -111,7 +111,7 @@ async fn survivors_carry_on(mesh: &mut Mesh, victim: usize) {
 }
 
 #[tokio::test]
-async fn an_answer_outlives_the_silence_of_the_only_holder_of_an_expert() {
+async fn request_waits_for_the_suspended_sole_host_of_an_expert() {
     let _turn = turn().await;
     let (mut mesh, ..) = expert_mesh(3, 40).await;
     let all_exact = |status: &Status| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
@@ -160,7 +160,7 @@ async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::s
 }
 
 /// With two of three nodes gone at once, some experts have no replica left, and the remaining node has no majority.
-async fn a_minority_serves_from_its_disk_and_agrees_on_nothing(mesh: &mut Mesh, prompt: &[u32], exact: &[String]) {
+async fn minority_serves_from_disk_and_refuses_writes(mesh: &mut Mesh, prompt: &[u32], exact: &[String]) {
     let api = mesh.nodes()[0].api().unwrap();
     let (begun, mut pieces) = (Notify::new(), 0);
     let answer = continue_tokens(&api, prompt, LONG_TOKENS, |_| {

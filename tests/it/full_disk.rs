@@ -87,9 +87,9 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_leader_with_a_full_disk_is_replaced_and_comes_back() {
+async fn leader_with_a_full_disk_is_replaced_and_recovers() {
     let _turn = turn().await;
-    if !may_mount("a_leader_with_a_full_disk_is_replaced_and_comes_back").await {
+    if !may_mount("leader_with_a_full_disk_is_replaced_and_recovers").await {
         return;
     }
     let mut mesh = Mesh::new(launcher()).unwrap();
@@ -147,9 +147,9 @@ async fn a_peer_is_told_that_the_disk_of_the_only_voter_is_full() {
 }
 
 #[tokio::test]
-async fn an_export_to_a_disk_that_takes_nothing_says_what_to_do() {
+async fn export_to_a_full_or_read_only_disk_suggests_a_fix() {
     let _turn = turn().await;
-    if !may_mount("an_export_to_a_disk_that_takes_nothing_says_what_to_do").await {
+    if !may_mount("export_to_a_full_or_read_only_disk_suggests_a_fix").await {
         return;
     }
     let mut mesh = lone_node().await;
@@ -189,9 +189,9 @@ async fn an_export_to_a_disk_that_takes_nothing_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_fetch_to_a_disk_that_fills_or_is_locked_goes_on_once_it_can() {
+async fn fetch_resumes_after_a_full_or_read_only_disk() {
     let _turn = turn().await;
-    if !may_mount("a_fetch_to_a_disk_that_fills_or_is_locked_goes_on_once_it_can").await {
+    if !may_mount("fetch_resumes_after_a_full_or_read_only_disk").await {
         return;
     }
     let mut mesh = Mesh::new(launcher()).unwrap();

@@ -77,7 +77,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[tokio::test]
-async fn local_tools_take_files_and_tags_and_say_what_precisions_mean() {
+async fn local_tools_accept_paths_and_tags_and_explain_precision_flags() {
     let _turn = turn().await;
     let published = Published::new().await;
     let by_path = json(&published.generate(text(&published.path(Q4)), &[]).await);

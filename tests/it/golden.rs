@@ -152,7 +152,7 @@ pub async fn continuations_are_equal(api: &str, alone: &Alone) {
 }
 
 #[tokio::test]
-async fn eval_prints_what_agrees_and_fails_where_anything_differs() {
+async fn eval_reports_matches_and_fails_on_a_mismatch() {
     let _turn = turn().await;
     let model = fixture();
     let golden = fixture().join(REFERENCE);

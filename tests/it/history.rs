@@ -35,7 +35,7 @@ const OUTPUT: &str = concat!(
 );
 
 #[tokio::test]
-async fn a_node_takes_back_its_replies_and_survives_odd_requests() {
+async fn node_accepts_its_replies_as_history_and_survives_odd_requests() {
     let _turn = turn().await;
     let (mut mesh, copy) = (lone_node().await, Copy::new());
     fs::create_dir(copy.dir().join("additional_chat_templates")).unwrap();
@@ -45,12 +45,12 @@ async fn a_node_takes_back_its_replies_and_survives_odd_requests() {
     until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
     let api = mesh.nodes()[0].api().unwrap();
     let mut rng = StdRng::seed_from_u64(seed());
-    replies_come_back(&format!("{api}/v1/chat/completions"), &mut rng).await;
-    odd_values_are_no_server_errors(&api, &mut rng).await;
+    check_replies_as_history(&format!("{api}/v1/chat/completions"), &mut rng).await;
+    odd_values_cause_no_server_errors(&api, &mut rng).await;
 }
 
 /// Makes the model write `OUTPUT` up to each punctuation mark, and sends what it streamed back through `STRICT`.
-async fn replies_come_back(url: &str, rng: &mut StdRng) {
+async fn check_replies_as_history(url: &str, rng: &mut StdRng) {
     let user = json!({"role": "user", "content": "Hi"});
     let tools = json!([{"type": "function", "function": {"name": "f"}}]);
     let mut most_calls = 0;
@@ -100,7 +100,7 @@ fn accumulate(stream: &str) -> Value {
     message
 }
 
-async fn odd_values_are_no_server_errors(api: &str, rng: &mut StdRng) {
+async fn odd_values_cause_no_server_errors(api: &str, rng: &mut StdRng) {
     let table: Value = serde_json::from_str(FULL_REQUESTS).unwrap();
     let odd = table["odd"].as_array().unwrap();
     for request in table["requests"].as_array().unwrap() {

@@ -52,14 +52,14 @@ pub struct Crowd {
 
 impl Crowd {
     pub fn at(port: u16) -> Self {
-        let knock = move || TcpStream::connect(("127.0.0.1", port)).ok();
-        let mut silent: VecDeque<_> = (0..SILENT).map(|_| knock()).collect();
+        let open_connection = move || TcpStream::connect(("127.0.0.1", port)).ok();
+        let mut silent: VecDeque<_> = (0..SILENT).map(|_| open_connection()).collect();
         let is_over = Arc::new(AtomicBool::new(false));
         let ends = is_over.clone();
         let coming = std::thread::spawn(move || {
             while !ends.load(Ordering::Relaxed) {
                 silent.pop_front();
-                silent.push_back(knock());
+                silent.push_back(open_connection());
                 std::thread::sleep(PERIOD);
             }
         });
@@ -98,7 +98,7 @@ async fn flood(from: Handle, to: PeerId, protocol: Protocol, attempts: Arc<Atomi
 }
 
 /// The leader's answer to a member that says something for another one.
-async fn speak_for_another(member: &Handle, leader: &Status, other: NodeId) -> Bytes {
+async fn propose_for_another_node(member: &Handle, leader: &Status, other: NodeId) -> Bytes {
     let command = coel_store::Command::Leaving { node: other, leaving: true };
     let mesh: MeshId = leader.mesh.parse().unwrap();
     let mut proposal = vec![RPC_VERSION];
@@ -114,7 +114,7 @@ async fn speak_for_another(member: &Handle, leader: &Status, other: NodeId) -> B
 }
 
 /// A stranger and a member that was invited do their worst to every node, on every protocol. Each node answers meanwhile, as before.
-pub async fn floods_harm_nobody(mesh: &mut Mesh, answer: &str) {
+pub async fn requests_survive_floods(mesh: &mut Mesh, answer: &str) {
     let invite = mesh.invite(1).await.unwrap().parse().unwrap();
     let [uninvited, member] = [stranger().await, stranger().await];
     let me = Newcomer { name: "mallory".into(), addresses: vec![], former: None, anew: true };
@@ -124,7 +124,7 @@ pub async fn floods_harm_nobody(mesh: &mut Mesh, answer: &str) {
     let leader = until(mesh, 0, "four members", leads).await.leader.unwrap();
     let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_, _>>().unwrap();
     let leader = statuses.iter().find(|status| status.node_id == leader).unwrap();
-    let refused = speak_for_another(&member, leader, statuses[1].node_id).await;
+    let refused = propose_for_another_node(&member, leader, statuses[1].node_id).await;
     let says = |word: &str| refused.windows(word.len()).any(|part| part == word.as_bytes());
     assert!(says("SpeaksForAnother"), "{}", String::from_utf8_lossy(&refused));
 
@@ -171,7 +171,7 @@ pub async fn floods_harm_nobody(mesh: &mut Mesh, answer: &str) {
 }
 
 /// A node with few descriptors starts again, and clients that say nothing take all that they get. Others are answered.
-pub async fn idle_clients_leave_room_for_others(mesh: &mut Mesh) {
+pub async fn idle_clients_cannot_exhaust_descriptors(mesh: &mut Mesh) {
     let node = mesh.node(0);
     node.stop().await;
     let (data, memory) = (node.data(), node.spec().memory_bytes.to_string());

@@ -62,7 +62,7 @@ async fn a_download_serves_later_commands_and_an_offline_pull() {
 }
 
 #[tokio::test]
-async fn the_commands_token_and_endpoint_count_and_stay_on_its_node() {
+async fn command_token_and_endpoint_apply_only_to_the_local_node() {
     let _turn = turn().await;
     let (usual, mirror) = tokio::join!(Hub::start("coel/other", fixture()), Hub::start(REPOSITORY, fixture()));
     let (usual, mirror, folder) = (usual.unwrap(), mirror.unwrap(), tempfile::tempdir().unwrap());

@@ -22,7 +22,7 @@ async fn import(mesh: &Mesh, index: usize, dir: std::path::PathBuf) -> ModelInfo
 }
 
 #[tokio::test]
-async fn a_model_is_what_it_consists_of_whatever_its_folder_is_called() {
+async fn model_id_depends_on_content_not_on_folder_name() {
     let _turn = turn().await;
     let copy = Copy::new();
     assert_ne!(copy.dir().file_name(), fixture().file_name());
@@ -63,7 +63,7 @@ async fn a_model_is_what_it_consists_of_whatever_its_folder_is_called() {
 }
 
 #[tokio::test]
-async fn an_import_that_was_killed_goes_on_where_it_stopped() {
+async fn import_resumes_after_a_kill() {
     let _turn = turn().await;
     let mut mesh = calibrating_node().await;
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
@@ -90,7 +90,7 @@ async fn an_import_that_was_killed_goes_on_where_it_stopped() {
 }
 
 #[tokio::test]
-async fn the_same_import_twice_is_one_and_is_seen_while_it_runs() {
+async fn concurrent_identical_imports_merge_and_show_in_status() {
     let _turn = turn().await;
     let mesh = calibrating_node().await;
     let node = &mesh.nodes()[0];
@@ -112,7 +112,7 @@ async fn the_same_import_twice_is_one_and_is_seen_while_it_runs() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_a_cache_is_named_by_its_repository_and_outlives_a_new_download() {
+async fn hub_cache_snapshot_takes_the_repository_name_and_survives_a_new_download() {
     let _turn = turn().await;
     let (mut mesh, copy) = (lone_node().await, Copy::new());
     let repository = copy.dir().join("models--org--tiny");
@@ -146,7 +146,7 @@ async fn a_snapshot_of_a_cache_is_named_by_its_repository_and_outlives_a_new_dow
 }
 
 #[tokio::test]
-async fn a_checkpoint_that_was_away_is_used_again_when_it_is_back() {
+async fn node_recovers_when_a_missing_checkpoint_returns() {
     let _turn = turn().await;
     let (mut mesh, copy) = (lone_node().await, Copy::new());
     import(&mesh, 0, copy.dir()).await;

@@ -25,7 +25,7 @@ use crate::weights::{blob_path, hashes, ls, source};
 /// Kills where the environment does not say.
 const ROUNDS: usize = 4;
 /// How long downloads may take that a round leaves behind.
-const PATIENCE_S: usize = 60;
+const DOWNLOAD_TIMEOUT_S: usize = 60;
 /// Files that are damaged before a repair, at most.
 const DAMAGED_MAX: usize = 40;
 const NODES: [&str; 2] = ["a", "b"];
@@ -39,7 +39,7 @@ enum Tool {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Struck {
+enum Victim {
     Command,
     Node,
     Both,
@@ -48,22 +48,22 @@ enum Struck {
 }
 
 /// Every way to do a tool harm.
-const STRIKES: [(Tool, Struck); 15] = [
-    (Tool::Fetch, Struck::Command),
-    (Tool::Repair, Struck::Node),
-    (Tool::Clean, Struck::Both),
-    (Tool::Export, Struck::Alone),
-    (Tool::Fetch, Struck::Node),
-    (Tool::Repair, Struck::Both),
-    (Tool::Clean, Struck::Alone),
-    (Tool::Export, Struck::Command),
-    (Tool::Fetch, Struck::Both),
-    (Tool::Repair, Struck::Alone),
-    (Tool::Clean, Struck::Command),
-    (Tool::Export, Struck::Node),
-    (Tool::Repair, Struck::Command),
-    (Tool::Clean, Struck::Node),
-    (Tool::Export, Struck::Both),
+const KILL_CASES: [(Tool, Victim); 15] = [
+    (Tool::Fetch, Victim::Command),
+    (Tool::Repair, Victim::Node),
+    (Tool::Clean, Victim::Both),
+    (Tool::Export, Victim::Alone),
+    (Tool::Fetch, Victim::Node),
+    (Tool::Repair, Victim::Both),
+    (Tool::Clean, Victim::Alone),
+    (Tool::Export, Victim::Command),
+    (Tool::Fetch, Victim::Both),
+    (Tool::Repair, Victim::Alone),
+    (Tool::Clean, Victim::Command),
+    (Tool::Export, Victim::Node),
+    (Tool::Repair, Victim::Command),
+    (Tool::Clean, Victim::Node),
+    (Tool::Export, Victim::Both),
 ];
 
 const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
@@ -117,13 +117,13 @@ impl Rig {
     }
 
     /// Gives a tool something to do on a node.
-    async fn prepare(&mut self, node: usize, tool: Tool, struck: Struck) {
+    async fn prepare(&mut self, node: usize, tool: Tool, victim: Victim) {
         let data = self.data(node);
-        if tool != Tool::Clean && struck != Struck::Alone {
+        if tool != Tool::Clean && victim != Victim::Alone {
             // Exact weights are to come from the other one.
             coel_at(&self.data(1 - node), FETCH).await.printed();
         }
-        if matches!(tool, Tool::Repair | Tool::Clean) || struck == Struck::Alone {
+        if matches!(tool, Tool::Repair | Tool::Clean) || victim == Victim::Alone {
             coel_at(&data, FETCH).await.printed();
             return;
         }
@@ -161,23 +161,23 @@ impl Rig {
     }
 
     /// Kills at one point of a tool, and has it done again. Returns whether the tool was still at work.
-    async fn round(&mut self, tool: Tool, struck: Struck) -> bool {
+    async fn round(&mut self, tool: Tool, victim: Victim) -> bool {
         // Of two that have something, the first keeps it.
         let node = if tool == Tool::Clean { 1 } else { self.rng.random_range(0..NODES.len()) };
         let data = self.data(node);
-        self.prepare(node, tool, struck).await;
+        self.prepare(node, tool, victim).await;
         let (before, own) = (self.held_by_any().await, self.held(node).await);
         if tool == Tool::Clean {
             // The other one is said to have these, and has them no more.
             self.lose(1 - node, 0.1).await;
         }
-        if struck == Struck::Alone {
+        if victim == Victim::Alone {
             assert!(self.mesh.node(node).stop().await);
         }
         if tool == Tool::Repair {
             // Without a node, only what can be made of exact weights is replaced.
             let may_go =
-                |slice: &str| struck != Struck::Alone || [" base", " refine"].iter().any(|end| slice.ends_with(end));
+                |slice: &str| victim != Victim::Alone || [" base", " refine"].iter().any(|end| slice.ends_with(end));
             self.damage(&own.iter().filter(|(slice, _)| may_go(slice)).map(|(_, path)| path).collect::<Vec<_>>());
         }
         let out = tempfile::tempdir().unwrap();
@@ -192,13 +192,13 @@ impl Rig {
         let log = out.path().join("log");
         let command = launcher().coel(args.iter().copied().chain(["--data".as_ref(), data.as_os_str()]));
         let mut command = Process::start(command, &log).unwrap();
-        let takes = self.takes.get(&(tool, struck == Struck::Alone)).copied().unwrap_or(Duration::from_millis(300));
+        let takes = self.takes.get(&(tool, victim == Victim::Alone)).copied().unwrap_or(Duration::from_millis(300));
         tokio::time::sleep(takes.mul_f64(self.rng.random())).await;
         let was_at_work = command.ended().is_none();
-        if matches!(struck, Struck::Command | Struck::Both | Struck::Alone) {
+        if matches!(victim, Victim::Command | Victim::Both | Victim::Alone) {
             command.kill();
         }
-        if matches!(struck, Struck::Node | Struck::Both) {
+        if matches!(victim, Victim::Node | Victim::Both) {
             self.mesh.node(node).kill();
             let ended = command.wait(Duration::from_secs(60)).await.expect("the command hears that its node has gone");
             assert!(!was_at_work || !ended.success(), "{}", fs::read_to_string(&log).unwrap());
@@ -207,7 +207,7 @@ impl Rig {
 
         let since = Instant::now();
         coel_at(&data, &args).await.printed();
-        self.takes.insert((tool, struck == Struck::Alone), since.elapsed());
+        self.takes.insert((tool, victim == Victim::Alone), since.elapsed());
         coel_at(&data, ["weights", "verify"]).await.printed();
         let now = self.held(node).await;
         match tool {
@@ -223,7 +223,7 @@ impl Rig {
             Tool::Clean => {}
             Tool::Export => assert_eq!(hashes(&dir), source()),
         }
-        if struck == Struck::Alone {
+        if victim == Victim::Alone {
             self.mesh.node(node).start(&Start::Again).await.unwrap();
         }
         self.settle().await;
@@ -232,19 +232,19 @@ impl Rig {
         let lost: Vec<_> = before.difference(&self.held_by_any().await).cloned().collect();
         assert_eq!(lost, Vec::<String>::new());
         // What the other one has lost meanwhile may still be on its way.
-        for _ in 0..PATIENCE_S {
-            if rubbish(&data).is_empty() {
+        for _ in 0..DOWNLOAD_TIMEOUT_S {
+            if leftover_files(&data).is_empty() {
                 break;
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert_eq!(rubbish(&data), Vec::<PathBuf>::new());
+        assert_eq!(leftover_files(&data), Vec::<PathBuf>::new());
         was_at_work
     }
 }
 
 /// What no node puts into its data folder for good.
-fn rubbish(data: &Path) -> Vec<PathBuf> {
+fn leftover_files(data: &Path) -> Vec<PathBuf> {
     let names = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     let odd = names(data).into_iter().filter(|path| {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -255,18 +255,18 @@ fn rubbish(data: &Path) -> Vec<PathBuf> {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn weight_tools_that_are_killed_lose_nothing_and_go_on() {
+async fn killed_weight_tools_resume_without_data_loss() {
     let _turn = turn().await;
     let rounds = setting("COEL_KILL_ROUNDS").unwrap_or(ROUNDS);
     let seed = setting("COEL_KILL_SEED").unwrap_or_else(crate::support::seed);
     eprintln!("COEL_KILL_SEED={seed} COEL_KILL_ROUNDS={rounds}");
     let mut rig = Rig::new(seed).await;
-    let first = rig.rng.random_range(0..STRIKES.len());
+    let first = rig.rng.random_range(0..KILL_CASES.len());
     let (mut kills, mut late) = (BTreeMap::<_, usize>::new(), 0);
-    for (tool, struck) in STRIKES.into_iter().cycle().skip(first) {
-        eprintln!("{tool:?} {struck:?}");
-        match rig.round(tool, struck).await {
-            true => *kills.entry((tool, struck)).or_default() += 1,
+    for (tool, victim) in KILL_CASES.into_iter().cycle().skip(first) {
+        eprintln!("{tool:?} {victim:?}");
+        match rig.round(tool, victim).await {
+            true => *kills.entry((tool, victim)).or_default() += 1,
             false => late += 1,
         }
         if kills.values().sum::<usize>() >= rounds {

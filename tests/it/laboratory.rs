@@ -7,9 +7,9 @@ use serde_json::Value;
 use crate::support::{has_namespaces, testnet, turn};
 
 #[tokio::test]
-async fn a_scenario_reports_what_its_links_and_its_events_cost() {
+async fn scenario_reports_requests_events_and_link_latency() {
     let _turn = turn().await;
-    let test = "laboratory::a_scenario_reports_what_its_links_and_its_events_cost";
+    let test = "laboratory::scenario_reports_requests_events_and_link_latency";
     if !has_namespaces(test, &["--net", "--mount"]).await {
         return;
     }
@@ -50,14 +50,14 @@ async fn loses_no_command(scenario: &str, test: &str) {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn power_cuts_cost_no_acknowledged_command() {
-    loses_no_command("power-cuts", "laboratory::power_cuts_cost_no_acknowledged_command").await;
+async fn power_cuts_lose_no_acknowledged_command() {
+    loses_no_command("power-cuts", "laboratory::power_cuts_lose_no_acknowledged_command").await;
 }
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn bad_disks_cost_no_acknowledged_command() {
-    loses_no_command("bad-disks", "laboratory::bad_disks_cost_no_acknowledged_command").await;
+async fn bad_disks_lose_no_acknowledged_command() {
+    loses_no_command("bad-disks", "laboratory::bad_disks_lose_no_acknowledged_command").await;
 }
 
 #[tokio::test]

@@ -67,7 +67,7 @@ async fn published(folder: &Path) -> (Hub, NodeSpec) {
 }
 
 #[tokio::test]
-async fn a_gated_ladder_rises_with_the_token_of_its_pull_and_status_names_a_node_that_has_none() {
+async fn gated_ladder_upgrades_with_the_pull_token_and_warns_of_nodes_without_one() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     let (hub, spec) = published(folder.path()).await;

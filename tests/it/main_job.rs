@@ -60,7 +60,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn the_figures_are_those_of_the_routes_and_the_placement() {
+async fn reported_bytes_and_rows_match_placement_and_routing() {
     let _turn = exclusive_turn().await;
     let (mut mesh, job, budget) = expert_mesh(3, 70).await;
     let before = statuses(&mut mesh).await;
@@ -102,14 +102,14 @@ async fn the_figures_are_those_of_the_routes_and_the_placement() {
         assert_eq!(answer.text, report.answer, "{}", node.name());
     }
     let apis = [0, 1].map(|node| mesh.nodes()[node].api().unwrap());
-    a_second_turn_costs_its_new_tokens(&apis).await;
-    people_can_ask(&mesh.nodes()[1].data(), &report.answer).await;
+    second_turn_hits_the_prefix_cache(&apis).await;
+    check_cli_and_metrics(&mesh.nodes()[1].data(), &report.answer).await;
 }
 
 #[tokio::test]
-async fn strangers_get_nothing() {
+async fn unauthenticated_peers_are_refused() {
     let _turn = turn().await;
-    crate::strangers::get_nothing(&mut mesh(2, 100).await.0).await;
+    crate::strangers::check_refused(&mut mesh(2, 100).await.0).await;
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn a_split_model_gives_the_golden_tokens_and_withstands_floods_and_bad_req
     let (mut mesh, ..) = mesh(3, 70).await;
     let alone = Alone::new();
     crate::golden::continuations_are_equal(&mesh.nodes()[1].api().unwrap(), &alone).await;
-    crate::hostile::floods_harm_nobody(&mut mesh, &alone.answer(QUESTION).text).await;
+    crate::hostile::requests_survive_floods(&mut mesh, &alone.answer(QUESTION).text).await;
     crate::bad_input::http_is_refused(&mesh.nodes()[0].api().unwrap()).await;
     assert_eq!(mesh.shut_down().await, Vec::<String>::new());
 }
@@ -174,13 +174,13 @@ async fn a_node_without_a_model_is_alive_and_not_ready() {
 }
 
 #[tokio::test]
-async fn the_testnet_tells_wrong_usage_from_failure() {
+async fn testnet_exit_codes_separate_usage_errors_from_failures() {
     testnet(["--nodes", "0"]).await.refused(2, &["--nodes", "0"]);
     testnet(["--once", "--model", "/nowhere"]).await.refused(1, &["/nowhere"]);
 }
 
 /// The commands of a user against a serving mesh: the same answer, the same figures.
-async fn people_can_ask(data: &Path, answer: &str) {
+async fn check_cli_and_metrics(data: &Path, answer: &str) {
     assert_eq!(coel_at(data, ["chat", QUESTION]).await.printed(), answer);
     let status = coel_at(data, ["status", "--json"]).await;
     let status: Status = serde_json::from_str(status.printed()).unwrap();
@@ -201,7 +201,7 @@ async fn people_can_ask(data: &Path, answer: &str) {
 }
 
 /// A node that answered the first turn finds it again, and answers the second one like a node that never heard of it.
-async fn a_second_turn_costs_its_new_tokens([warm, cold]: &[String; 2]) {
+async fn second_turn_hits_the_prefix_cache([warm, cold]: &[String; 2]) {
     let first =
         "Tell me a story about a small boat, an old sailor, three islands, and a lighthouse that nobody had seen.";
     let mut turns = vec![json!({"role": "user", "content": first})];

@@ -23,7 +23,7 @@ async fn join(line: &str) -> crate::support::Ended {
 }
 
 #[tokio::test]
-async fn invites_are_checked_to_the_letter() {
+async fn invalid_invites_are_refused() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let data = mesh.nodes()[0].data();
@@ -75,7 +75,7 @@ async fn invites_are_checked_to_the_letter() {
 }
 
 #[tokio::test]
-async fn invites_outlive_their_issuer_and_who_is_kicked_needs_a_new_one() {
+async fn invites_outlive_their_issuer_and_a_kicked_node_needs_a_new_one() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let line = mesh.invite(2).await.unwrap();
@@ -110,7 +110,7 @@ async fn invites_outlive_their_issuer_and_who_is_kicked_needs_a_new_one() {
 }
 
 #[tokio::test]
-async fn a_kicked_node_ends_and_says_why_though_it_was_asleep_or_off() {
+async fn kicked_node_exits_with_the_reason_even_if_suspended_or_offline() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let data = mesh.nodes()[0].data();
@@ -146,7 +146,7 @@ async fn a_kicked_node_ends_and_says_why_though_it_was_asleep_or_off() {
 }
 
 #[tokio::test]
-async fn folders_and_ports_have_one_owner() {
+async fn folders_and_ports_in_use_are_refused() {
     let _turn = turn().await;
     let mesh = lone_node().await;
     let node = &mesh.nodes()[0];
@@ -177,7 +177,7 @@ async fn folders_and_ports_have_one_owner() {
 }
 
 #[tokio::test]
-async fn leaving_hands_over_first() {
+async fn leave_hands_over_weights_before_exiting() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(3, 70).await;
     let api = mesh.nodes()[0].api().unwrap();
@@ -232,7 +232,7 @@ async fn a_budget_below_the_trunk_is_refused_with_both_numbers() {
 }
 
 #[tokio::test]
-async fn who_is_alone_in_a_mesh_may_join_another() {
+async fn sole_member_can_join_another_mesh() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     mesh.add(spec("b")).unwrap().start(&Start::New).await.unwrap();

@@ -155,7 +155,7 @@ async fn a_version_that_does_not_fit_is_refused_while_a_member_is_off() {
 }
 
 #[tokio::test]
-async fn each_of_ollamas_tags_is_a_source_of_its_own() {
+async fn each_ollama_tag_is_a_separate_update_source() {
     let _turn = turn().await;
     let mesh = lone_node().await;
     let (data, store) = (mesh.nodes()[0].data(), mesh.folder().join("ollama"));

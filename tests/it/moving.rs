@@ -49,9 +49,9 @@ async fn is_found(mesh: &mut Mesh, moved: usize, new: Ipv4Addr) {
 }
 
 #[tokio::test]
-async fn an_answer_goes_on_when_its_home_changes_its_address() {
+async fn request_survives_an_address_change_of_its_home() {
     let _turn = turn().await;
-    if !has_namespaces("moving::an_answer_goes_on_when_its_home_changes_its_address", &["--net"]).await {
+    if !has_namespaces("moving::request_survives_an_address_change_of_its_home", &["--net"]).await {
         return;
     }
     let (mut mesh, links) = three_machines().await;
@@ -91,9 +91,9 @@ async fn an_answer_goes_on_when_its_home_changes_its_address() {
 
 /// The log is no help here: the follower can neither hear the leader's new address from it, nor propose its own.
 #[tokio::test]
-async fn two_that_move_at_once_find_each_other_through_a_third() {
+async fn nodes_reconnect_through_a_third_after_simultaneous_address_changes() {
     let _turn = turn().await;
-    if !has_namespaces("moving::two_that_move_at_once_find_each_other_through_a_third", &["--net"]).await {
+    if !has_namespaces("moving::nodes_reconnect_through_a_third_after_simultaneous_address_changes", &["--net"]).await {
         return;
     }
     let (mut mesh, _links) = three_machines().await;

@@ -94,7 +94,7 @@ async fn joins(Homes { ports, only_https, percent, split }: Homes, relay: Option
         }
         assert_eq!([answer(&mesh, 1).await, answer(&mesh, 2).await], [answers[0].as_str(); 2]);
     }
-    assert!(relay.is_some() || packets() > ATTEMPTS, "{} packets are no path", packets());
+    assert!(relay.is_some() || packets() > ATTEMPTS, "only {} packets took the direct path", packets());
     let doctor = ["doctor", "--data"].map(Into::into).into_iter().chain([mesh.nodes()[2].data().into_os_string()]);
     let said = run(mesh.nodes()[2].host().unwrap().run(&launcher().coel(doctor))).await.stdout;
     assert!(said.contains("behind a NAT or a firewall, and others reach it through public"), "{said}");
@@ -131,9 +131,9 @@ async fn tcp_to_port_443_is_enough() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn chats_go_on_beside_a_relay_that_drops_half() {
+async fn chats_continue_with_half_of_the_relayed_packets_lost() {
     let _turn = turn().await;
-    if !has_nats("nat::chats_go_on_beside_a_relay_that_drops_half").await {
+    if !has_nats("nat::chats_continue_with_half_of_the_relayed_packets_lost").await {
         return;
     }
     // Expert calls avoid the replica behind the bad link.

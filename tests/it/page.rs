@@ -24,7 +24,7 @@ async fn add_to_requests(browser: &mut Browser, fields: Value) {
 }
 
 #[tokio::test]
-async fn a_mesh_is_seen_and_asked_in_a_browser() {
+async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
     let (mut mesh, _, _) = mesh(3, 100).await;
@@ -175,7 +175,7 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
 }
 
 #[tokio::test]
-async fn names_and_chat_are_for_who_has_the_key() {
+async fn node_names_and_chat_require_the_api_key() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
     let mut mesh = Mesh::new(launcher()).unwrap();

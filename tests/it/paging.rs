@@ -92,7 +92,7 @@ async fn metric(api: &str, name: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn what_memories_do_not_hold_is_served_from_disks_until_they_do() {
+async fn experts_are_paged_from_disk_until_memory_suffices() {
     let _turn = turn().await;
     let (all, largest) = expert_bytes();
     // `stages` tests paging in a split by layers.

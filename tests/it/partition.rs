@@ -26,9 +26,9 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_without_an_election() {
+async fn partitioned_node_serves_refuses_writes_and_rejoins_without_an_election() {
     let _turn = turn().await;
-    let test = "partition::a_node_that_is_cut_off_answers_and_agrees_on_nothing_and_comes_back_without_an_election";
+    let test = "partition::partitioned_node_serves_refuses_writes_and_rejoins_without_an_election";
     if !has_namespaces(test, &["--net"]).await {
         return;
     }

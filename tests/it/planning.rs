@@ -10,7 +10,7 @@ use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, expert_mesh
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn a_plan_is_judged_by_the_tokens_of_each_home() {
+async fn plan_uses_the_routing_counts_of_each_home() {
     let _turn = exclusive_turn().await;
     let (mesh, _, budget) = expert_mesh(3, 70).await;
     let data = mesh.nodes()[0].data();
@@ -71,7 +71,7 @@ async fn trace(folder: &Path) -> String {
 }
 
 #[tokio::test]
-async fn machines_are_planned_for_that_are_in_no_mesh() {
+async fn plan_works_from_a_nodes_file() {
     let folder = tempfile::tempdir().unwrap();
     let (model, file) = (fixture().display().to_string(), folder.path().join("nodes.toml"));
     let nodes = file.display().to_string();

@@ -50,7 +50,7 @@ async fn policies_are_compared_at_equal_bytes() {
 }
 
 #[tokio::test]
-async fn fewer_bits_are_measured_and_not_failed() {
+async fn eval_reports_quantized_mismatches_without_failing() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     let questions = folder.path().join("questions");

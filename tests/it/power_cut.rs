@@ -178,7 +178,7 @@ impl Cluster {
             let is_equal = statuses.iter().all(|status| of(status) == of(&statuses[0])) && statuses[0].leader.is_some();
             if is_equal {
                 let first = &statuses[0];
-                assert!(statuses.iter().all(|status| status.state_hash == first.state_hash), "parted: {statuses:#?}");
+                assert!(statuses.iter().all(|status| status.state_hash == first.state_hash), "diverged: {statuses:#?}");
                 assert!(statuses.iter().all(|status| status.mesh == first.mesh && status.nodes.len() == NODES.len()));
                 let ids: Vec<u64> = statuses.iter().map(|status| status.node_id.0).collect();
                 assert_eq!(ids, [1, 2, 3]);

@@ -94,7 +94,7 @@ fn engine(device: Device, options: EngineOptions, mode: PredictorMode) -> Engine
 }
 
 #[test]
-fn it_prefetches_within_the_budget_and_changes_no_bit() {
+fn prefetch_stays_within_budget_and_is_bit_exact() {
     let expected = decode(&engine(Device::Cpu, EngineOptions::default(), PredictorMode::Off), 140, 40);
     let disk_cache_bytes = 40 * EXPERT_BYTES;
     let [(_, without), (trained, with)] = [PredictorMode::Off, PredictorMode::Auto].map(|mode| {
@@ -114,7 +114,7 @@ fn it_prefetches_within_the_budget_and_changes_no_bit() {
 
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
-fn it_promotes_experts_to_a_gpu_before_they_are_needed() {
+fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     let device = Device::Vulkan(0);
     if device::memory(device).is_none() {
         return skip("COEL_REQUIRE_VULKAN", &format!("{device} is missing, or does not report its memory"));
@@ -147,7 +147,7 @@ async fn wait_for(holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_node_that_pages_trains_it_and_keeps_it_over_a_restart() {
+async fn paging_node_trains_and_persists_its_predictor() {
     let _turn = turn().await;
     let budget = Budget::of(&fixture()).unwrap();
     let flags =

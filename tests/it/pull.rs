@@ -76,7 +76,7 @@ async fn a_mesh_pulls_one_copy_together_from_a_hub_that_is_busy_at_times() {
 }
 
 #[tokio::test]
-async fn a_pull_that_was_killed_goes_on_with_what_lies_on_any_node() {
+async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     let _turn = turn().await;
     let hub = hub().await;
     let mut mesh = mesh(&hub, &["a", "b"]).await;
@@ -148,7 +148,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
 }
 
 #[tokio::test]
-async fn a_model_that_the_mesh_has_is_not_pulled_and_one_that_does_not_fit_is_refused_at_once() {
+async fn pull_skips_a_known_model_and_refuses_an_oversized_one_early() {
     let _turn = turn().await;
     let (hub, other) = (hub().await, Copy::new());
     other.edit_weights(|_, data| data.fill(0));
@@ -169,7 +169,7 @@ async fn a_model_that_the_mesh_has_is_not_pulled_and_one_that_does_not_fit_is_re
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn a_further_model_is_pulled_together_although_it_looks_like_the_first() {
+async fn nearly_identical_model_is_pulled_as_a_separate_model() {
     let _turn = turn().await;
     let copy = Copy::new();
     copy.edit_weights(|header, data| {
@@ -188,7 +188,7 @@ async fn a_further_model_is_pulled_together_although_it_looks_like_the_first() {
 }
 
 #[tokio::test]
-async fn a_folder_is_the_one_that_a_person_means() {
+async fn relative_path_resolves_in_the_working_directory_of_the_command() {
     let _turn = turn().await;
     let mesh = lone_node().await;
     let (parent, name) = (fixture(), fixture());
@@ -202,7 +202,7 @@ async fn a_folder_is_the_one_that_a_person_means() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn a_pull_from_a_web_server_goes_on_too_and_notices_a_file_that_changed() {
+async fn web_pull_resumes_and_detects_a_changed_file() {
     let _turn = turn().await;
     let served = Copy::new();
     let hub = Hub::start(REPOSITORY, served.dir()).await.unwrap();
@@ -220,13 +220,13 @@ async fn a_pull_from_a_web_server_goes_on_too_and_notices_a_file_that_changed() 
     file.set_modified(std::time::SystemTime::now()).unwrap();
     hub.limit(0);
     let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
-    assert!(hub.bytes_sent() - sent >= weights, "who knows what is in it now");
+    assert!(hub.bytes_sent() - sent >= weights, "a changed file is downloaded again");
     let log = mesh.nodes()[0].tail();
     assert!(log.contains("model.safetensors") && log.contains("pulled again"), "{log}");
 }
 
 #[tokio::test]
-async fn what_no_peer_has_any_more_comes_from_the_cloud_again() {
+async fn blobs_lost_on_all_nodes_are_downloaded_again() {
     let _turn = turn().await;
     let hub = hub().await;
     let mut mesh = mesh(&hub, &["a"]).await;
@@ -248,7 +248,7 @@ async fn what_no_peer_has_any_more_comes_from_the_cloud_again() {
 }
 
 #[tokio::test]
-async fn a_pull_that_cannot_work_says_what_to_do() {
+async fn pull_errors_name_the_cause() {
     let _turn = turn().await;
     let hub = hub().await;
     let mesh = mesh(&hub, &["a"]).await;

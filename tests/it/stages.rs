@@ -219,7 +219,7 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn kills_with_and_without_a_replica_cost_no_token() {
+async fn kills_with_and_without_a_replica_change_no_token() {
     let _turn = turn().await;
     let kills = setting("COEL_STAGE_KILLS").unwrap_or(2);
     let report: Value =

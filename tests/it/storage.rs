@@ -11,7 +11,7 @@ use crate::support::{Copy, QUESTION, coel_at, guarded, lone_node, spec, turn, un
 use crate::weights::ls;
 
 #[tokio::test]
-async fn a_node_that_only_stores_weights_replaces_what_the_others_lose() {
+async fn store_only_node_restores_lost_weights() {
     let _turn = turn().await;
     let (mut mesh, checkpoint) = (lone_node().await, Copy::new());
     let invite = mesh.invite(1).await.unwrap();
@@ -43,7 +43,7 @@ async fn a_node_that_only_stores_weights_replaces_what_the_others_lose() {
 }
 
 #[tokio::test]
-async fn who_stores_exact_weights_gives_others_the_slices_that_they_serve() {
+async fn store_only_node_derives_slices_from_exact_weights() {
     let _turn = turn().await;
     let (mut mesh, checkpoint) = (lone_node().await, Copy::new());
     let first = mesh.nodes()[0].data();

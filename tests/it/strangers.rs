@@ -61,7 +61,7 @@ async fn said(stranger: &Handle, peer: PeerId, frame: &Frame) -> Vec<Message> {
 }
 
 /// Every protocol but admission is closed without a byte, admission demands a proof, and the mesh stays as it was.
-pub async fn get_nothing(mesh: &mut Mesh) {
+pub async fn check_refused(mesh: &mut Mesh) {
     let stranger = stranger().await;
     let before = mesh.nodes()[0].status().await.unwrap();
     for node in mesh.nodes() {
@@ -90,14 +90,14 @@ pub async fn get_nothing(mesh: &mut Mesh) {
         let said = self::said(&stranger, peer, &garbage).await;
         assert!(matches!(&said[..], [Message::Refused { .. }]), "{said:?}");
     }
-    silent_ones_keep_nobody_out(&mesh.nodes()[0], before.mesh.parse().unwrap()).await;
+    idle_handshakes_do_not_block_admission(&mesh.nodes()[0], before.mesh.parse().unwrap()).await;
     let after = mesh.nodes()[0].status().await.unwrap();
     assert_eq!((after.nodes.len(), after.state_hash), (before.nodes.len(), before.state_hash));
     stranger.shutdown().await;
 }
 
 /// However many begin a handshake and say nothing, who comes next is heard.
-async fn silent_ones_keep_nobody_out(node: &Node, mesh: MeshId) {
+async fn idle_handshakes_do_not_block_admission(node: &Node, mesh: MeshId) {
     let mut silent = Vec::new();
     for _ in 0..SILENT {
         let stranger = stranger().await;

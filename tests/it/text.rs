@@ -69,7 +69,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn nodes_of_one_name_are_told_apart_and_shown_as_text() {
+async fn duplicate_node_names_are_disambiguated_and_escaped() {
     let _turn = turn().await;
     let first = Node::serving(NAME, &"M".repeat(128)).await;
     let _second = Node::start(NAME, &["join", first.coel(&["invite"]).await.printed().trim()]);

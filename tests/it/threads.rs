@@ -12,7 +12,7 @@ use crate::support::{coel_at, fixture, guarded, turn, unloaded};
 const UP: &str = "up --new --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
 
 #[tokio::test]
-async fn a_node_computes_on_as_many_threads_as_it_is_told() {
+async fn threads_setting_sizes_the_compute_pool() {
     let _turn = turn().await;
     let data = tempfile::tempdir().unwrap();
     std::fs::write(data.path().join("coel.toml"), "threads = 257").unwrap();

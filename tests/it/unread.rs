@@ -40,7 +40,7 @@ async fn ask(api: &str) -> TcpStream {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn an_answer_that_nobody_reads_is_not_computed_on() {
+async fn unread_stream_pauses_decoding() {
     let _turn = turn().await;
     #[cfg_attr(not(unix), expect(unused_mut))]
     let (mut mesh, _, _) = mesh(1, 100).await;
@@ -79,5 +79,5 @@ async fn an_answer_that_nobody_reads_is_not_computed_on() {
     let text: String = chunks.filter_map(|chunk| Some(chunk["choices"][0]["text"].as_str()?.to_owned())).collect();
     assert_eq!(whole["choices"][0]["text"], text);
     #[cfg(unix)]
-    crate::hostile::idle_clients_leave_room_for_others(&mut mesh).await;
+    crate::hostile::idle_clients_cannot_exhaust_descriptors(&mut mesh).await;
 }

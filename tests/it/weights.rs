@@ -78,7 +78,7 @@ pub fn source() -> BTreeMap<String, blake3::Hash> {
 }
 
 #[tokio::test]
-async fn a_running_node_mends_what_is_gone_from_its_disk_and_what_a_peer_found_damaged() {
+async fn running_node_repairs_missing_blobs_and_those_a_peer_reports_damaged() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(2, 100).await;
     let invite = mesh.invite(1).await.unwrap();
@@ -101,12 +101,12 @@ async fn a_running_node_mends_what_is_gone_from_its_disk_and_what_a_peer_found_d
     std::fs::remove_file(&gone).unwrap();
     let fetch = ["weights", "fetch", "--expert", &one.part, "--from", "node-2"];
     coel_at(&mesh.nodes()[2].data(), fetch).await.refused(1, &["node-2 sent wrong bytes"]);
-    let mended = async {
+    let restored = async {
         while !gone.exists() || !damaged.exists() || [&damaged, &gone].map(|file| hash(file)) != before {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    guarded(mended).await;
+    guarded(restored).await;
 }
 
 #[tokio::test]

@@ -76,7 +76,7 @@ fn encoding_allocates_nothing_and_decoding_only_what_it_returns() {
 }
 
 #[test]
-fn headers_are_below_a_hundredth_of_a_frame_of_one_row() {
+fn headers_are_under_one_percent_of_a_single_row_frame() {
     let exact = WirePrecision::Exact;
     let wide = WirePrecision::BALANCED.and_finer().map(|precision| (2048, precision, false));
     for (hidden, precision, is_sliced) in wide.chain([(2048, exact, true), (256, exact, false)]) {
@@ -90,7 +90,7 @@ fn headers_are_below_a_hundredth_of_a_frame_of_one_row() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn every_precision_has_about_the_divergence_that_auto_counts_on() {
+async fn measured_kl_divergence_matches_the_assumptions_of_auto() {
     let _turn = turn().await;
     let (model, file) = (fixture(), tempfile::NamedTempFile::new().unwrap());
     let beginning = |name| {

@@ -110,7 +110,7 @@ mod tests {
     };
 
     #[test]
-    fn seventy_percent_hold_everything_twice_but_nobody_everything() {
+    fn three_nodes_at_seventy_percent_hold_two_replicas() {
         assert_eq!(TINY.bytes(70), 1000 + 1008);
         assert_eq!(TINY.experts_in(TINY.bytes(70)), 100);
         assert_eq!(TINY.replicas_wanted(3, 70), 2);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn tighter_budgets_want_less() {
+    fn tighter_budgets_expect_fewer_replicas() {
         assert_eq!(TINY.replicas_wanted(3, 50), 1);
         assert_eq!(TINY.replicas_wanted(3, 30), 0);
         assert_eq!(TINY.replicas_wanted(1, 200), 1);

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_may_leave_the_reference_only_at_a_near_tie() {
+    fn reply_may_diverge_only_at_a_near_tie() {
         let step = |(text, margin): (&str, f32)| Emitted {
             token: 0,
             text: text.into(),

@@ -57,7 +57,7 @@ const BUNDLED_NAME: &str = "coel-tiny";
 /// How long tasks get to end, which also ends the programs that they started.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often nodes that were left running are looked at.
-const WATCH: Duration = Duration::from_millis(500);
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts a mesh of real nodes on this machine, none of which can hold the model alone, and has it answer a question.
 #[derive(Debug, Parser)]
@@ -304,7 +304,7 @@ fn run(args: &Args) -> Result<()> {
     if args.model.is_none() {
         bundled::model()?;
     }
-    let launcher = Launcher::this_program().context("cannot tell which program this is")?;
+    let launcher = Launcher::this_program().context("cannot locate the current executable")?;
     let mut mesh = Mesh::new(launcher.with_executor(args.executor()).with_split(args.split))?;
     if args.keeps() {
         mesh.keep();
@@ -476,7 +476,7 @@ async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<Stop> {
                 note("\nstopping the nodes ...");
                 return Ok(stop);
             }
-            () = tokio::time::sleep(WATCH) => {}
+            () = tokio::time::sleep(WATCH_INTERVAL) => {}
         }
         for (index, gone) in gone.iter_mut().enumerate() {
             if !*gone && !mesh.node(index).is_running() {
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_usage_is_told_from_help() {
+    fn usage_errors_go_to_stderr_and_help_does_not() {
         for wrong in [
             ["--nodes", "0"],
             ["--budget", "much"],

@@ -13,8 +13,8 @@ use crate::ask::Transcript;
 use crate::network;
 
 /// A reply that takes longer hangs. A node itself gives up on missing layers after 120 s.
-const REPLY_LIMIT: Duration = Duration::from_secs(150);
-const METRICS_LIMIT: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Where a node is asked. On loopback, it is valid until the node restarts.
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ impl Client {
     /// # Errors
     /// A node that is not up.
     pub fn of(node: &Node) -> Result<Self> {
-        Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_LIMIT })
+        Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_TIMEOUT })
     }
 
     /// A client of another program's API on the same machine.
@@ -101,7 +101,7 @@ impl Client {
     pub async fn metrics(&self) -> Result<Metrics> {
         let url = format!("{}/metrics", self.api);
         let get = async move {
-            let client = reqwest::Client::builder().no_proxy().timeout(METRICS_LIMIT).build()?;
+            let client = reqwest::Client::builder().no_proxy().timeout(METRICS_TIMEOUT).build()?;
             client.get(url).send().await?.text().await
         };
         Ok(Metrics(self.visit(get).await??))

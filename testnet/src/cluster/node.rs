@@ -24,12 +24,12 @@ use crate::system::linux;
 use crate::system::process::{self, Launcher, Process, describe};
 
 /// How long a node may take until its control socket answers. It binds that before anything else; the rest is a hang guard.
-const UP_LIMIT: Duration = Duration::from_secs(90);
-const UP_POLL: Duration = Duration::from_millis(50);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+const START_POLL: Duration = Duration::from_millis(50);
 /// A node answers for its status from memory; one that needs longer is stuck.
-const STATUS_LIMIT: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to end after it was asked to.
-const STOP_LIMIT: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Lines of a log shown with a fault.
 const TAIL_LINES: usize = 12;
 /// A file in the data folder that replaces the readings of the real machine. Without it, the node reports no load.
@@ -281,7 +281,7 @@ impl Node {
     }
 
     pub(crate) async fn wait_up(&mut self) -> Result<()> {
-        let deadline = Instant::now() + UP_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             // A file left behind by a killed process names another process.
             if self.file().is_ok_and(|file| Some(file.pid) == self.pid()) && self.status().await.is_ok() {
@@ -289,9 +289,9 @@ impl Node {
             }
             self.check_alive()?;
             if Instant::now() > deadline {
-                bail!("{} did not come up within {} s\n{}", self.name(), UP_LIMIT.as_secs(), self.tail());
+                bail!("{} did not come up within {} s\n{}", self.name(), START_TIMEOUT.as_secs(), self.tail());
             }
-            tokio::time::sleep(UP_POLL).await;
+            tokio::time::sleep(START_POLL).await;
         }
     }
 
@@ -323,8 +323,9 @@ impl Node {
     /// # Errors
     /// A node that does not answer.
     pub async fn status(&self) -> Result<Status> {
-        let answer = tokio::time::timeout(STATUS_LIMIT, self.ask(&Request::Status, |_, _, _| ())).await;
-        answer.map_err(|_| anyhow!("{} did not report its status within {} s", self.name(), STATUS_LIMIT.as_secs()))?
+        let answer = tokio::time::timeout(STATUS_TIMEOUT, self.ask(&Request::Status, |_, _, _| ())).await;
+        answer
+            .map_err(|_| anyhow!("{} did not report its status within {} s", self.name(), STATUS_TIMEOUT.as_secs()))?
     }
 
     /// SIGSTOP: it falls silent, and its connections stay.
@@ -366,21 +367,21 @@ impl Node {
             return true;
         }
         let asked = self.ask::<serde_json::Value>(&Request::Stop, |_, _, _| ());
-        let asked = matches!(tokio::time::timeout(STATUS_LIMIT, asked).await, Ok(Ok(_)));
+        let asked = matches!(tokio::time::timeout(STATUS_TIMEOUT, asked).await, Ok(Ok(_)));
         let Some(process) = &mut self.process else {
             return true;
         };
         if !asked {
             process.send(Signal::Terminate);
         }
-        let ended = process.wait(STOP_LIMIT).await.is_some();
+        let ended = process.wait(STOP_TIMEOUT).await.is_some();
         process.kill();
         ended
     }
 
     /// Waits for a process that was told to end.
     pub async fn wait_end(&mut self) -> Option<std::process::ExitStatus> {
-        self.process.as_mut()?.wait(UP_LIMIT).await
+        self.process.as_mut()?.wait(START_TIMEOUT).await
     }
 
     /// The last lines of its log.
@@ -453,7 +454,7 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test]
-    async fn a_process_that_ends_at_once_is_told_with_its_log() {
+    async fn early_exit_is_reported_with_the_log_tail() {
         let root = tempfile::tempdir().unwrap();
         let mut node = node(root.path());
         std::fs::write(node.log(), "first\nlast words\n").unwrap();
@@ -463,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_not_given_twice() {
+    fn free_ports_are_distinct() {
         assert_ne!(free_port().unwrap(), free_port().unwrap());
     }
 }

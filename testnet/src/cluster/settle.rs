@@ -9,9 +9,9 @@ use coel_store::voters_among;
 
 /// Rounds for which there must be a fault before it is believed to last: a node that has just joined may lack a
 /// peer, and a leader may not have heard of a budget yet.
-const LASTING_ROUNDS: u32 = 40;
+const FAULT_ROUNDS: u32 = 40;
 /// Rounds for which everything must stay as it is where budgets leave replicas to chance.
-const QUIET_ROUNDS: u32 = 8;
+const STABLE_ROUNDS: u32 = 8;
 
 /// What a mesh shall come to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,12 +132,12 @@ impl Patience {
         };
         self.rounds = if same { self.rounds + 1 } else { 1 };
         self.last = Some(verdict.clone());
-        let quiet = if self.wanted.replicas >= 2 { 2 } else { QUIET_ROUNDS };
+        let quiet = if self.wanted.replicas >= 2 { 2 } else { STABLE_ROUNDS };
         match verdict {
             Verdict::Settled(..) if self.rounds >= quiet => Decision::Go,
             Verdict::Settled(..) => Decision::Wait("ready; waiting for the placement to be stable".into()),
             Verdict::Waiting(how_far) => Decision::Wait(how_far),
-            Verdict::Fault(fault) if self.rounds >= LASTING_ROUNDS => Decision::GiveUp(fault),
+            Verdict::Fault(fault) if self.rounds >= FAULT_ROUNDS => Decision::GiveUp(fault),
             Verdict::Fault(fault) => Decision::Wait(fault),
         }
     }
@@ -200,7 +200,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn whatever_is_missing_is_waited_for_by_name() {
+    fn waiting_verdict_names_the_unmet_condition() {
         let mut lone_voter = serde_json::to_value(&status("node-3", &json!({})).nodes).unwrap();
         (1..3).for_each(|node| lone_voter[node]["voter"] = false.into());
         for (changes, named) in [
@@ -222,11 +222,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_fault_counts_once_it_lasts() {
+    fn gives_up_only_on_a_persistent_fault() {
         let fault = check(&json!({"readiness": {"problem": "layer 5 expert 23: damaged"}}));
         assert_eq!(fault, Verdict::Fault("node-3: layer 5 expert 23: damaged".into()));
         let mut patience = Patience::new(WANTED);
-        for _ in 1..LASTING_ROUNDS {
+        for _ in 1..FAULT_ROUNDS {
             assert!(matches!(patience.round(fault.clone()), Decision::Wait(_)));
         }
         assert!(matches!(patience.round(fault.clone()), Decision::GiveUp(_)));
@@ -235,16 +235,16 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_shortfall_is_no_fault_before_everybody_has_joined() {
+    fn memory_shortfall_is_ignored_until_all_nodes_join() {
         let shortfall = json!({"planner": "17 bytes are missing"});
         assert!(matches!(check(&shortfall), Verdict::Fault(_)));
         assert!(matches!(judge(&[status("node-1", &shortfall)], WANTED), Verdict::Waiting(_)));
     }
 
     #[test]
-    fn tight_budgets_are_watched_for_longer() {
+    fn tight_budgets_need_more_stable_rounds() {
         let mut patience = Patience::new(Wanted { replicas: 1, ..WANTED });
-        for _ in 1..QUIET_ROUNDS {
+        for _ in 1..STABLE_ROUNDS {
             assert!(matches!(patience.round(Verdict::Settled(40, 7)), Decision::Wait(_)));
         }
         assert!(matches!(patience.round(Verdict::Settled(41, 8)), Decision::Wait(_)));

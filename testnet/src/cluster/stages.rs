@@ -20,13 +20,13 @@ use crate::progress::Progress;
 /// The name under which [`assemble`] registers the model.
 pub const MODEL: &str = "model";
 const POLL: Duration = Duration::from_millis(100);
-const STATUS_LIMIT: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// A problem that a node reports for this long will not pass.
-const PROBLEM_LIMIT: Duration = Duration::from_secs(20);
+const PROBLEM_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a replica may be missing from a new mesh before idle nodes measure their speed again.
 const REMEASURE_AFTER: Duration = Duration::from_secs(8);
 /// Longer than a stage's lease.
-const RELEASE_LIMIT: Duration = Duration::from_secs(45);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// What the running nodes of a mesh shall come to, besides serving with everything loaded.
 #[derive(Debug, Clone, Copy, Default)]
@@ -135,7 +135,7 @@ pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut 
 /// # Errors
 /// A node that does not answer.
 pub async fn view(node: &Node) -> Result<(Status, Layout)> {
-    let asked = tokio::time::timeout(STATUS_LIMIT, node.ask::<FullStatus>(&Request::Status, |_, _, _| ())).await;
+    let asked = tokio::time::timeout(STATUS_TIMEOUT, node.ask::<FullStatus>(&Request::Status, |_, _, _| ())).await;
     let full = asked.with_context(|| format!("{} does not report its status", node.name()))??;
     Ok((full.base, Layout::of(&full.extra.deployment)))
 }
@@ -180,7 +180,7 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
             Some(format!("{}: {}", status.name, status.readiness.problem.as_ref().or(status.planner.as_ref())?))
         });
         match problem {
-            Some(problem) if healthy.elapsed() > PROBLEM_LIMIT => bail!("the mesh cannot serve: {problem}"),
+            Some(problem) if healthy.elapsed() > PROBLEM_TIMEOUT => bail!("the mesh cannot serve: {problem}"),
             Some(_) => {}
             None => healthy = Instant::now(),
         }
@@ -232,7 +232,7 @@ pub async fn leaks(mesh: &mut Mesh) -> Result<Vec<String>> {
                 held.push(format!("{} holds {pages} KV pages and {sessions} sessions", node.name()));
             }
         }
-        if held.is_empty() || begun.elapsed() > RELEASE_LIMIT {
+        if held.is_empty() || begun.elapsed() > RELEASE_TIMEOUT {
             return Ok(held);
         }
         tokio::time::sleep(POLL).await;

@@ -18,12 +18,12 @@ const FILLER: &str = "filler";
 /// # Errors
 /// The system's.
 pub fn mount(folder: &Path, options: &str) -> Result<()> {
-    crate::system::linux::require("giving a node a disk of its own")?;
+    crate::system::linux::require("mounting a tmpfs for a node")?;
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(folder).output();
     let mounted = mounted.context("cannot run mount")?;
     let said = String::from_utf8_lossy(&mounted.stderr);
-    ensure!(mounted.status.success(), "cannot give {} a disk of its own: {}", folder.display(), said.trim());
+    ensure!(mounted.status.success(), "cannot mount a tmpfs on {}: {}", folder.display(), said.trim());
     Ok(())
 }
 

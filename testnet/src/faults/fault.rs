@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_hold_the_same_blobs_until_one_is_gone() {
+    fn sharded_copy_has_the_same_blobs_and_needs_both_shards() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("model");
         copy(&fixture(), &dir, Some(Fault::MissingExpert)).unwrap();

@@ -33,7 +33,7 @@ pub fn compile(folder: &Path) -> Result<PathBuf> {
     let compiled = compiler.output().map_err(|error| Error::new(error.kind(), format!("cannot run cc: {error}")))?;
     if !compiled.status.success() {
         let said = String::from_utf8_lossy(&compiled.stderr);
-        return Err(Error::other(format!("cc does not compile {}: {said}", source.display())));
+        return Err(Error::other(format!("cc failed to compile {}: {said}", source.display())));
     }
     Ok(library)
 }
@@ -110,7 +110,7 @@ impl Content {
         let entries = |(key, text): (Key, Vec<u8>)| {
             let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
             let entries = lines.map(Entry::parse).collect::<Option<_>>();
-            let damaged = || Error::new(ErrorKind::InvalidData, format!("the shadow's names of {key} are damaged"));
+            let damaged = || Error::new(ErrorKind::InvalidData, format!("corrupt shadow listing of folder {key}"));
             Ok((key.clone(), entries.ok_or_else(damaged)?))
         };
         Ok(Self { files: all("files")?, folders: all("names")?.into_iter().map(entries).collect::<Result<_>>()? })
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_leaves_what_was_synced_and_may_leave_what_was_not() {
+    fn power_cut_keeps_synced_writes_and_may_lose_others() {
         let folder = tempfile::tempdir().unwrap();
         let library = compile(folder.path()).unwrap();
         let (mut kept_old, mut kept_new) = (false, false);

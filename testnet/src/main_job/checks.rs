@@ -224,12 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn a_true_run_passes() {
+    fn valid_report_passes() {
         assert_eq!(failures(&run(), &EXPECTED), Vec::<String>::new());
     }
 
     #[test]
-    fn each_step_that_did_not_happen_is_told() {
+    fn each_failed_check_is_reported() {
         type Case = (fn(&mut Report), &'static str);
         let cases: [Case; 14] = [
             (|r| r.answer = " ".into(), "empty"),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_hold_as_many_experts_as_the_smallest_would_fit() {
+    fn expert_limit_uses_the_smallest_expert_size() {
         let expected = Expected { budget: Budget { experts: 9, ..EXPECTED.budget }, ..EXPECTED };
         let mut report = run();
         for (smallest_expert_bytes, held, failures) in [(2, 2, 0), (2, 3, 1), (1, 4, 0), (1, 5, 1)] {

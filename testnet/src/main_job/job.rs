@@ -35,7 +35,7 @@ use crate::main_job::report::{OutsideFacts, Report};
 use crate::progress::Progress;
 
 /// The log may still carry an entry to the last node when the answer ends.
-const AGREE_ROUNDS: u32 = 120;
+const REPLICATION_POLLS_MAX: u32 = 120;
 
 /// What the job is to do.
 #[derive(Debug, Clone)]
@@ -285,7 +285,7 @@ impl Job {
             let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
             rounds += 1;
             let applied = statuses[0].applied;
-            if rounds == AGREE_ROUNDS || statuses.iter().all(|status| status.applied == applied) {
+            if rounds == REPLICATION_POLLS_MAX || statuses.iter().all(|status| status.applied == applied) {
                 break statuses;
             }
             tokio::time::sleep(POLL).await;

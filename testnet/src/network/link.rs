@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn a_wire_sends_one_packet_after_the_other() {
+    fn link_serializes_packets() {
         let shape = Shape { bytes_per_s: 1e6, delay: 5 * MS, ..Shape::default() };
         assert_eq!(arrivals(shape, [0, 0, 0, 10]), [Some(6.0), Some(7.0), Some(8.0), Some(16.0)]);
         assert_eq!(arrivals(Shape::default(), [0, 0, 3]), [Some(0.0), Some(0.0), Some(3.0)]);
     }
 
     #[test]
-    fn what_would_wait_too_long_is_dropped_until_there_is_room() {
+    fn full_queue_drops_packets() {
         let shape = Shape { bytes_per_s: 1e6, queue: 2 * MS, ..Shape::default() };
         assert_eq!(arrivals(shape, [0, 0, 0, 0, 1]), [Some(1.0), Some(2.0), Some(3.0), None, Some(4.0)]);
     }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_share_that_is_lost_is_as_asked() {
+    fn loss_rate_matches_the_shape() {
         let lost =
             arrivals(Shape { loss: 0.1, ..Shape::default() }, 0..10_000).iter().filter(|one| one.is_none()).count();
         assert!((900..1100).contains(&lost), "{lost}");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_counts_for_packets_to_come() {
+    fn reshape_affects_only_later_packets() {
         let begin = Instant::now();
         let mut rng = SmallRng::seed_from_u64(1);
         let mut link = Link::new(Shape { delay: 20 * MS, ..Shape::default() }, begin);

@@ -42,7 +42,7 @@ mod relay {
 }
 
 /// How long the system may take to begin a namespace.
-const BEGIN_LIMIT: Duration = Duration::from_secs(10);
+const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nobody listens there, so a connection is refused after one round trip.
 const CLOSED_PORT: u16 = 9;
 
@@ -97,7 +97,7 @@ impl Host {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(BEGIN_LIMIT, begun).await.context("no network namespace begins")?;
+        tokio::time::timeout(NAMESPACE_TIMEOUT, begun).await.context("timed out creating a network namespace")?;
         Ok(host)
     }
 
@@ -105,7 +105,7 @@ impl Host {
     async fn new(machine: usize, folder: &Path) -> Result<(Self, File)> {
         let host = Self::begin(switch::address(machine), folder).await?;
         let name = format!("coel{machine}");
-        let device = relay::device(&name).context("cannot make a network device with /dev/net/tun")?;
+        let device = relay::device(&name).context("cannot create a network device with /dev/net/tun")?;
         let mut give = Command::new("ip");
         give.args(["link", "set", &name, "netns", &host.keeper.pid().to_string(), "name", "eth0"]);
         finish(give)?;

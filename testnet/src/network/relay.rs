@@ -20,7 +20,7 @@ const MTU: usize = 1500;
 /// Packets that are read from one machine before the others have their turn.
 const BATCH: usize = 64;
 /// How often the thread looks whether anybody still wants it.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A network device whose packets come to this process, and which lies in the caller's network namespace until it is moved.
 ///
@@ -43,7 +43,7 @@ pub fn device(name: &str) -> io::Result<File> {
 
 /// A packet on its way; the one that is due first is the greatest.
 #[derive(PartialEq, Eq)]
-struct Parcel {
+struct InFlight {
     due: Instant,
     /// Counts up, so that packets due at the same instant keep their order.
     number: u64,
@@ -51,13 +51,13 @@ struct Parcel {
     packet: Vec<u8>,
 }
 
-impl Ord for Parcel {
+impl Ord for InFlight {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (other.due, other.number).cmp(&(self.due, self.number))
     }
 }
 
-impl PartialOrd for Parcel {
+impl PartialOrd for InFlight {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
@@ -66,18 +66,18 @@ impl PartialOrd for Parcel {
 /// Carries packets until the switch is gone.
 pub fn start(devices: Vec<File>, switch: &Arc<Mutex<Switch>>) -> io::Result<()> {
     let switch = Arc::downgrade(switch);
-    std::thread::Builder::new().name("relay".into()).spawn(move || carry(&devices, &switch)).map(drop)
+    std::thread::Builder::new().name("relay".into()).spawn(move || forward(&devices, &switch)).map(drop)
 }
 
-fn carry(devices: &[File], switch: &Weak<Mutex<Switch>>) {
+fn forward(devices: &[File], switch: &Weak<Mutex<Switch>>) {
     prioritize_thread();
     let poll = |device: &File| libc::pollfd { fd: device.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     let mut polls: Vec<_> = devices.iter().map(poll).collect();
-    let mut parcels = BinaryHeap::<Parcel>::new();
+    let mut in_flight = BinaryHeap::<InFlight>::new();
     let (mut number, mut buffer) = (0, [0; MTU]);
     loop {
-        let next = parcels.peek().map_or(LOOK, |parcel| parcel.due.saturating_duration_since(Instant::now()));
-        wait(&mut polls, next.min(LOOK));
+        let next = in_flight.peek().map_or(POLL_INTERVAL, |entry| entry.due.saturating_duration_since(Instant::now()));
+        wait(&mut polls, next.min(POLL_INTERVAL));
         let Some(switch) = switch.upgrade() else { return };
         let mut switch = switch.lock().unwrap_or_else(PoisonError::into_inner);
         for (from, poll) in polls.iter_mut().enumerate().filter(|(_, poll)| poll.revents != 0) {
@@ -95,19 +95,19 @@ fn carry(devices: &[File], switch: &Weak<Mutex<Switch>>) {
                 };
                 let packet = &buffer[..length];
                 if let Some((to, due)) = switch.send(from, packet, Instant::now()) {
-                    parcels.push(Parcel { due, number, to, packet: packet.to_vec() });
+                    in_flight.push(InFlight { due, number, to, packet: packet.to_vec() });
                     number += 1;
                 }
             }
         }
         let now = Instant::now();
-        while let Some(parcel) = parcels.peek_mut()
-            && parcel.due <= now
+        while let Some(entry) = in_flight.peek_mut()
+            && entry.due <= now
         {
-            let parcel = PeekMut::pop(parcel);
-            switch.was_late(now - parcel.due);
+            let entry = PeekMut::pop(entry);
+            switch.was_late(now - entry.due);
             // A machine that is gone gets nothing.
-            let _ = (&devices[parcel.to]).write(&parcel.packet);
+            let _ = (&devices[entry.to]).write(&entry.packet);
         }
     }
 }

@@ -38,7 +38,7 @@ impl Traffic {
 
 /// From one machine to another.
 #[derive(Debug, Clone)]
-struct Way {
+struct Direction {
     link: Link,
     is_cut: bool,
     traffic: Traffic,
@@ -49,7 +49,7 @@ struct Way {
 pub struct Switch {
     machines: usize,
     /// By sender, then by receiver.
-    ways: Vec<Way>,
+    directions: Vec<Direction>,
     lateness: Lateness,
     rng: SmallRng,
 }
@@ -57,33 +57,34 @@ pub struct Switch {
 impl Switch {
     /// Machines that all reach one another over wires without limits.
     pub fn new(machines: usize, seed: u64, now: Instant) -> Self {
-        let way = Way { link: Link::new(Shape::default(), now), is_cut: false, traffic: Traffic::default() };
-        let ways = vec![way; machines * machines];
-        Self { machines, ways, lateness: Lateness::default(), rng: SmallRng::seed_from_u64(seed) }
+        let direction =
+            Direction { link: Link::new(Shape::default(), now), is_cut: false, traffic: Traffic::default() };
+        let directions = vec![direction; machines * machines];
+        Self { machines, directions, lateness: Lateness::default(), rng: SmallRng::seed_from_u64(seed) }
     }
 
     /// The link from one machine to another.
     pub fn link(&mut self, from: usize, to: usize) -> &mut Link {
-        &mut self.ways[from * self.machines + to].link
+        &mut self.directions[from * self.machines + to].link
     }
 
     /// What each link was given to carry, by sender, then by receiver.
     pub fn traffic(&self) -> Vec<Traffic> {
-        self.ways.iter().map(|way| way.traffic).collect()
+        self.directions.iter().map(|direction| direction.traffic).collect()
     }
 
     /// Cuts all links between these machines and the others, and mends all other links. What crosses the cut is lost, and nobody is told.
     pub fn cut_off(&mut self, machines: &[usize]) {
-        for (index, way) in self.ways.iter_mut().enumerate() {
+        for (index, direction) in self.directions.iter_mut().enumerate() {
             let [from, to] = [index / self.machines, index % self.machines].map(|machine| machines.contains(&machine));
-            way.is_cut = from != to;
+            direction.is_cut = from != to;
         }
     }
 
     /// A machine sends an IP packet: to whom it goes, and when it arrives there.
     pub fn send(&mut self, from: usize, packet: &[u8], now: Instant) -> Option<(usize, Instant)> {
         let to = receiver(packet).filter(|&to| to < self.machines)?;
-        let Way { link, is_cut, traffic } = &mut self.ways[from * self.machines + to];
+        let Direction { link, is_cut, traffic } = &mut self.directions[from * self.machines + to];
         match if *is_cut { Fate::Lost } else { link.send(packet.len(), now, &mut self.rng) } {
             Fate::Arrives(due) => {
                 traffic.packets += 1;
@@ -174,12 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn packets_go_to_the_machine_whose_address_they_bear() {
+    fn packets_are_routed_by_destination_address() {
         let mut switch = Switch::new(3, 1, Instant::now());
         assert_eq!(reached(&mut switch), [vec![1, 2], vec![0, 2], vec![0, 1]]);
         let now = Instant::now();
-        for stranger in [[10, 46, 0, 0], [10, 46, 0, 4], [10, 46, 2, 1], [224, 0, 0, 251]] {
-            assert_eq!(switch.send(0, &packet(stranger.into()), now), None, "{stranger:?}");
+        for unknown in [[10, 46, 0, 0], [10, 46, 0, 4], [10, 46, 2, 1], [224, 0, 0, 251]] {
+            assert_eq!(switch.send(0, &packet(unknown.into()), now), None, "{unknown:?}");
         }
         let mut ipv6 = packet(address(1));
         ipv6[0] = 0x60;
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_machines_on_the_same_side_reach_each_other() {
+    fn partition_blocks_only_crossing_packets() {
         let mut switch = Switch::new(3, 1, Instant::now());
         for side in [&[0][..], &[1, 2]] {
             switch.cut_off(side);

@@ -44,7 +44,7 @@ pub fn enter(keeps_privileges: bool) -> Result<()> {
          kernel.apparmor_restrict_unprivileged_userns), or run it as root",
         String::from_utf8_lossy(&probe.stderr).trim()
     );
-    let program = std::env::current_exe().context("cannot tell which program this is")?;
+    let program = std::env::current_exe().context("cannot locate the current executable")?;
     linux::exec(unshare().arg(program).args(std::env::args_os().skip(1)).env(ENTERED, "1"))
         .context("cannot run unshare")
 }
