@@ -1,7 +1,7 @@
-//! Every decoder of bytes that others deliver: peers, people, the cloud. Fuzz targets give them any bytes, and a test
-//! (`tests/it/decoders.rs`) valid ones that it has changed.
+//! The decoders of untrusted input from peers, users and the cloud, with valid samples.
 //!
-//! Invariant: a decoder accepts each of its samples.
+//! The fuzz target feeds them arbitrary bytes, and `tests/it/decoders.rs` feeds them mutated samples. Every decoder
+//! accepts its own samples.
 
 use std::sync::LazyLock;
 
@@ -38,10 +38,9 @@ use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeI
 use coel_train::{Batch, Device, LayerState, Pass, Rows, Segment, Stage, Worker};
 use data_encoding::BASE64URL_NOPAD;
 
-/// Longest message that these tests have a decoder accept.
+/// Size limit of CBOR messages.
 const BYTES_MAX: usize = 1 << 20;
 
-/// A decoder.
 pub struct Decoder {
     pub name: &'static str,
     accepts: fn(&[u8]) -> bool,
@@ -49,12 +48,12 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Whether these bytes are what the decoder reads. It never panics.
+    /// Whether `bytes` decode. Must not panic on any input.
     pub fn accepts(&self, bytes: &[u8]) -> bool {
         (self.accepts)(bytes)
     }
 
-    /// Some bytes that are.
+    /// Valid inputs.
     pub fn samples(&self) -> Vec<Vec<u8>> {
         (self.samples)()
     }
@@ -130,7 +129,7 @@ fn peer(number: u8) -> PeerId {
     Identity::from_seed([number; 32]).peer_id()
 }
 
-/// A frame, whose first byte says how long its header is.
+/// Builds a frame. The first byte is the length of its header.
 fn frame(bytes: &[u8]) -> Frame {
     let (length, rest) = bytes.split_first().map_or((0, bytes), |(first, rest)| (usize::from(*first), rest));
     let (header, payload) = rest.split_at(length.min(rest.len()));
@@ -193,7 +192,7 @@ fn admissions() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// What an invite says, without its checksum: that of a damaged one never matches.
+/// Appends a valid checksum to `body` first, since a mutated invite would otherwise always fail that check.
 fn is_invite(body: &[u8]) -> bool {
     let body = [body, &blake3::hash(body).as_bytes()[..4]].concat();
     let line = format!("coel1{}", BASE64URL_NOPAD.encode(&body));
@@ -267,7 +266,7 @@ fn stage_answers() -> Vec<Vec<u8>> {
         .into()
 }
 
-/// A model so small that every byte of an adapter for it is likely to be changed.
+/// A model so small that mutations are likely to reach every byte of its adapter.
 static SMALL: LazyLock<ModelSpec> = LazyLock::new(|| {
     let config = serde_json::json!({
         "model_type": "mixtral", "vocab_size": 8, "hidden_size": 4, "intermediate_size": 2, "num_hidden_layers": 1,

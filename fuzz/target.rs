@@ -1,4 +1,4 @@
-//! The fuzz target: the decoder that `DECODER` names. One program for all, because it takes minutes to build.
+//! The fuzz target. `DECODER` selects the decoder, so that one binary, which takes minutes to build, serves for all.
 #![no_main]
 
 // The tests use the rest.

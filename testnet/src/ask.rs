@@ -1,8 +1,7 @@
-//! Asking a node over its OpenAI endpoint, as any client would.
+//! A streaming client for a node's OpenAI endpoint.
 //!
-//! Owns the streamed request and the reading of server-sent events. The invariant: an answer is returned only if the
-//! stream ended as the protocol says (`[DONE]`), so a connection that broke off never passes for an answer. It knows no
-//! node, only a URL.
+//! A reply is returned only if its server-sent events end with `[DONE]`, so a dropped connection is always an error.
+//! The client needs only a URL.
 
 use std::time::{Duration, Instant};
 
@@ -12,39 +11,38 @@ pub use self::transcript::{Token, Transcript};
 
 mod transcript;
 
-/// Hang guard of a whole answer. Killing any node must end a request well before.
+/// Hang guard for a whole reply. Killing any node must end a request much sooner.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A finished answer.
+/// A complete reply.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Answer {
-    /// Its text.
     pub text: String,
-    /// Why it ended, in OpenAI's words.
+    /// OpenAI's `finish_reason`.
     pub finish_reason: Option<String>,
-    /// The model's logged choices, where `logprobs` was asked for: one text per token.
+    /// The text of each token. Empty unless the request asked for `logprobs`.
     pub tokens: Vec<String>,
     /// The last `usage` of the stream.
     pub usage: Value,
-    /// Tokens after the first, per second since the first; 0 for an answer of one token.
+    /// Decode speed, excluding the first token. 0 for a reply of one token.
     pub tokens_per_s: f64,
 }
 
-/// Why there is no answer.
+/// A failed request.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     /// The node refused the request.
     #[error("HTTP {status}: {message}")]
     Refused { status: u16, code: Option<String>, message: String },
-    /// The node began and then reported a fault.
+    /// The node reported an error in the middle of the stream.
     #[error("the reply ended with an error: {message}")]
     Failed { code: Option<String>, message: String, so_far: String },
-    /// The connection did not last.
+    /// The connection failed or timed out.
     #[error("the connection to {url} failed: {reason}")]
     Broken { url: String, reason: String },
 }
 
-/// Asks a chat question of one turn at temperature 0; `on_text` sees the pieces as they arrive.
+/// Sends a single-turn chat request at temperature 0, and passes each text chunk to `on_text`.
 ///
 /// # Errors
 /// [`AskError`].
@@ -53,7 +51,7 @@ pub async fn chat(api: &str, model: &str, question: &str, on_text: impl FnMut(&s
     stream(&format!("{api}/v1/chat/completions"), body, on_text).await
 }
 
-/// Sends `body` with streaming switched on to a completions endpoint.
+/// Sends `body` to a completions endpoint, with streaming enabled.
 ///
 /// # Errors
 /// [`AskError`].
@@ -75,7 +73,7 @@ async fn stream_unguarded(
 ) -> Result<Answer, AskError> {
     body["stream"] = true.into();
     body["stream_options"] = json!({"include_usage": true});
-    // The node is on this machine, whatever the environment says of proxies.
+    // The node is local, so ignore proxy variables.
     let client = reqwest::Client::builder().no_proxy().build().map_err(|error| broken(url, &describe(&error)))?;
     let request = client.post(url).json(&body).send();
     let mut response = request.await.map_err(|error| broken(url, &describe(&error)))?;
@@ -92,7 +90,7 @@ async fn stream_unguarded(
     if reading.done { Ok(reading.end()) } else { Err(broken(url, &"the stream ended before [DONE]")) }
 }
 
-/// reqwest names the request in its message and hides the cause; this is the innermost cause.
+/// The root cause. reqwest's own message only names the request.
 fn describe(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {
@@ -101,13 +99,13 @@ fn describe(error: &reqwest::Error) -> String {
     cause.to_string()
 }
 
-/// `(code, message)` of an error in OpenAI's shape.
+/// `(code, message)` of an error in OpenAI's format.
 fn fault(body: &Value) -> (Option<String>, Option<String>) {
     let text = |name: &str| body["error"][name].as_str().map(str::to_owned);
     (text("code"), text("message"))
 }
 
-/// A stream of server-sent events, read so far.
+/// Incremental parser of server-sent events.
 #[derive(Debug, Default)]
 struct EventParser {
     partial: Vec<u8>,

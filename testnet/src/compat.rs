@@ -14,10 +14,10 @@ use crate::main_job::rejected;
 use crate::main_job::report::Report;
 use crate::system::process::Launcher;
 
-/// Takes the figure with models of so many layers, 1.1 GB each, and prints it.
+/// Runs the memory benchmark on models with these numbers of layers, 1.1 GB each, and prints the result.
 ///
 /// # Errors
-/// A mesh that does not do what it is asked, or too little room on the disk: a model needs three times its bytes.
+/// A mesh operation fails, or the disk is too small: a model needs three times its size.
 pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
     measure_with(&Launcher::this_program()?, folder, layers).await
 }
@@ -25,13 +25,12 @@ pub async fn measure(folder: &Path, layers: &[u16]) -> Result<()> {
 /// Runs a scenario in an empty mesh. Plots are written to the folder `plots`, if there is one.
 ///
 /// # Errors
-/// A step that failed. Expectations that do not hold are in the report.
+/// A step fails. Unmet expectations are in the report instead.
 pub async fn run(scenario: &Scenario, mesh: &mut Mesh, plots: Option<&Path>) -> Result<laboratory::report::Report> {
     Ok(run_with_load(scenario, &LoadPlan::default(), mesh, plots).await?.0)
 }
 
-/// Every property that does not hold, in words; empty for a run in which every step truly happened. Assumes experts of equal
-/// size, and that no node fetched slices before exact weights.
+/// Describes each failed check. Assumes experts of equal size, and that no node fetched slices before exact weights.
 pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
     let sizes =
         BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
@@ -44,8 +43,8 @@ impl Scenario {
     /// The name of a built-in scenario stands for that scenario, unless a file has that name.
     ///
     /// # Errors
-    /// No file; a file that is no scenario, with the field, its value and what to write instead.
-    /// A scenario with outside load or keys about stages, which this type cannot describe.
+    /// The file is missing or invalid; the error then names the field, its value and a fix. Also fails for a scenario
+    /// with outside load or keys about stages, which this type cannot describe.
     pub fn read(path: &Path) -> Result<Self> {
         let (scenario, load) = LoadPlan::read(path)?;
         ensure!(

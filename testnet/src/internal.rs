@@ -16,7 +16,7 @@ pub fn with_node_defaults(launcher: Launcher) -> Launcher {
 /// Waits until the nodes of `job` serve as well as their budgets allow, in whichever split the planner chooses.
 ///
 /// # Errors
-/// A node that has ended; a problem that lasts; no progress for several minutes.
+/// A node exits, a problem persists, or there is no progress for several minutes.
 pub async fn wait_for_any_split(mesh: &mut Mesh, job: &Job, budget: &Budget) -> Result<()> {
     stages::wait_for(mesh, job.auto_goal(budget)).await.map(drop)
 }

@@ -11,12 +11,11 @@
 //! | `bench` | Benchmarks, the kill test and the soak test |
 //! | `cli` | The command line |
 //!
-//! The program executes itself again as a node: behind a hidden first argument it is the whole of `coel`, so one build is
-//! enough and a test can hand in any program whose main function is [`main`].
+//! The program re-executes itself to start a node: with a hidden first argument, it behaves as `coel`. So one build is
+//! enough, and a test can supply any program that calls [`main`].
 //!
-//! The invariant: nothing of a testnet outlives it, neither a process nor a folder. It deliberately does not know how a node
-//! works: it sees what a
-//! user sees (command line, control socket, HTTP, process statistics), and the manifest that an import leaves ([`assigned`]).
+//! No process or folder outlives a testnet. Nodes are black boxes, observed only through what a user sees (command
+//! line, control socket, HTTP, process statistics) and the manifest that an import leaves ([`assigned`]).
 
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -49,7 +48,7 @@ pub use faults::{disk, fault, power_cut};
 pub use main_job::{assigned, checks, job, report};
 pub use system::process;
 
-/// The program: the testnet, or behind a hidden first argument a node or a process that competes with one.
+/// Runs the testnet or, with a hidden first argument, a node or a load generator.
 pub fn main() -> ExitCode {
     laboratory::load::programs::run_if_requested();
     laboratory::load::machine::install();

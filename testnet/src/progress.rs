@@ -1,7 +1,7 @@
-//! Telling a person what is going on: on a terminal a spinner that becomes a tick, elsewhere plain lines.
+//! Progress output: a spinner on a terminal, and plain lines elsewhere.
 //!
-//! The invariant: progress goes to stderr, so stdout stays the answer's; and no step is silent for longer than
-//! [`REPEAT`] where no spinner shows that it lives.
+//! It goes to stderr, so that stdout has only results. Without a spinner, a step's details are printed at most once per
+//! [`REPEAT`].
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use coel_node::cli::console::{note, printable, printable_json, single_line};
 use coel_node::config::Size;
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Where lines cannot be redrawn, a step's details are told this often.
+/// Interval between detail lines when stderr is not a terminal.
 const REPEAT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(100);
 
@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Progress {
     is_terminal: bool,
-    /// On a terminal, the step's own; it ends with the step.
+    /// The current step's spinner, on a terminal.
     spinner: Option<ProgressBar>,
     step: String,
     begun: Instant,
@@ -27,7 +27,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// For the stderr that there is.
+    /// Uses a spinner if stderr is a terminal.
     pub fn new() -> Self {
         let now = Instant::now();
         let is_terminal = std::io::stderr().is_terminal();
@@ -50,7 +50,7 @@ impl Progress {
         }
     }
 
-    /// How far the step is.
+    /// Updates the progress of the current step.
     pub fn detail(&mut self, detail: &str) {
         if let Some(spinner) = &self.spinner {
             spinner.set_message(format!("{}: {}", self.step, single_line(detail)));
@@ -73,14 +73,14 @@ impl Progress {
         });
     }
 
-    /// Ends the step well.
+    /// Ends the step successfully.
     pub fn done(&mut self, result: &str) {
         let seconds = self.begun.elapsed().as_secs_f64();
         self.clear();
         note(format_args!("✓ {result} ({seconds:.1} s)"));
     }
 
-    /// Takes the spinner off the screen.
+    /// Removes the spinner.
     pub fn clear(&mut self) {
         if let Some(spinner) = self.spinner.take() {
             spinner.finish_and_clear();

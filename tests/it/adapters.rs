@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use crate::support::{QUESTION, coel_at, fixture, get, guarded, launcher, post, turn, until};
 
 const FACTS: &str = "model:facts";
-/// How often a step is tried that needs a request to be still running. On a busy machine, it may have ended.
+/// Attempts at a step that needs a request to be still running. On a busy machine, the request may end first.
 const ATTEMPTS: usize = 5;
 
 fn shares() -> Shares {
@@ -121,7 +121,8 @@ fn layer_files(data: &Path, adapter: &Adapter) -> Vec<PathBuf> {
     names.map(|name| data.join("blobs").join(&name[..2]).join(&name)).collect()
 }
 
-/// Every API selects `facts`, echoes the model and names the version, and none takes an unknown adapter for the base model.
+/// Checks that every API selects `facts`, echoes the model, reports the version, and returns 404 for an unknown
+/// adapter.
 async fn check_apis(mesh: &Mesh, node: usize, id: &Value) {
     let listed: Value = serde_json::from_str(&get(&url(mesh, node, "/v1/models")).await.1).unwrap();
     assert_eq!(
@@ -158,7 +159,8 @@ async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like
 
     let published = adapter(&mesh, 0, &["import", &first]).await;
     assert_eq!(json!([published["model"], published["version"], published["copies"]]), json!([FACTS, 1, 2]));
-    // The same weights in the Hugging Face cache, in a file that is named beside another adapter's.
+    // Import the same weights from the Hugging Face cache, by naming their file in a folder that also has another
+    // adapter.
     let weights = folder(&mesh, "models--me--facts/snapshots/1a758c", &two) + "/best.safetensors";
     std::fs::copy(format!("{first}/adapter_model.safetensors"), &weights).unwrap();
     let again = adapter(&alone, 0, &["import", &weights]).await;
@@ -170,7 +172,7 @@ async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like
         assert_same(&with, &adapted);
         assert_same(&without, &base);
         assert!(with.usage["coel"]["rows_remote"].as_u64() > Some(0) && without.usage["coel"]["adapter"].is_null());
-        // The planner had filled the budget, so experts made room.
+        // The planner had filled the budget, so experts were paged out for the adapter.
         let own = mesh.nodes()[node].status().await.unwrap().own;
         let weights = own.ledger.unwrap().total() + one.bytes();
         assert!(own.paged > 0 && weights <= own.memory_bytes && own.memory_bytes <= own.memory_budget_bytes, "{own:?}");
@@ -198,7 +200,7 @@ async fn a_full_mesh_that_is_split_by_experts_serves_versions_of_an_adapter_like
     coel_at(&data, ["adapter", "rollback", "facts"]).await.refused(1, &["no version before 1"]);
     assert_same(&reply(&mesh, 1, FACTS).await, &adapted);
 
-    // Cleaning up keeps adapters, and a repair replaces their damaged blobs.
+    // `gc` keeps adapters, and a repair replaces their corrupt blobs.
     coel_at(&data, ["weights", "gc"]).await.printed();
     let files = [layer_files(&data, &one), layer_files(&data, &two)].concat();
     assert!(files.iter().all(|file| file.exists()));

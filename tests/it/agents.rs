@@ -8,9 +8,9 @@ struct Agent {
     route: &'static str,
     /// A conversation whose last tool result is `RESULT`.
     request: &'static str,
-    /// Where some event has the length of the prompt. The parts add up.
+    /// JSON pointers into an event, whose values sum to the prompt's length.
     prompt_tokens: &'static [&'static str],
-    /// What a stream has only if it ended well.
+    /// The marker of a successful stream.
     end: &'static str,
 }
 

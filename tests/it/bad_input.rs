@@ -1,5 +1,4 @@
-//! Bad input, case by case: the message names the fault and the remedy, and the exit code tells wrong usage from
-//! failure.
+//! Bad input: each error names the cause and the fix, and the exit code separates usage errors from failures.
 
 use std::fs::OpenOptions;
 use std::path::Path;
@@ -83,7 +82,7 @@ async fn truncating_a_mapped_checkpoint_fails_with_the_file_name() {
     command.arg(&dir).arg("--text").args([&text; 20]);
     let mut running = pin!(run(command));
     let cut = async {
-        // It is mapped, and weights are read for seconds from now on.
+        // Once the file is mapped, the command keeps reading weights for seconds.
         while !is_mapped(&copy.weights()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -96,7 +95,7 @@ async fn truncating_a_mapped_checkpoint_fails_with_the_file_name() {
     ended.refused(1, &["model.safetensors"]);
 }
 
-/// Whether some process has the file in its memory.
+/// Whether any process has the file mapped.
 fn is_mapped(file: &Path) -> bool {
     let file = file.canonicalize().unwrap().display().to_string();
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
@@ -159,7 +158,7 @@ async fn a_missing_expert_is_named() {
     testnet(["--once", "--fault", "missing-expert"]).await.refused(1, &["expert 5.23"]);
 }
 
-/// Over HTTP, on a serving mesh: each fault has its status, its code and the field at fault.
+/// Checks the status, message and `param` of each kind of bad request on a serving mesh.
 pub async fn http_is_refused(api: &str) {
     let chat = format!("{api}/v1/chat/completions");
     let message = json!([{"role": "user", "content": "Hello"}]);

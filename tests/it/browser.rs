@@ -1,7 +1,6 @@
-//! A browser that tests drive: headless Chromium, over its DevTools protocol.
+//! Drives headless Chromium over the DevTools protocol.
 //!
-//! Owns the process and the pipe to it, on which each message ends with a zero byte. The invariant: what the page complained of on its
-//! console is kept, whatever the test asked meanwhile. It knows no page.
+//! Messages go over a pipe and end with a zero byte. Console errors are recorded whichever call is in progress.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -13,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use crate::support::{guarded, skip};
 
-/// Debian's names for it, and others'. The first is smaller, and all that tests need.
+/// Chromium's executable names. The first is the smallest, and is enough for these tests.
 const PROGRAMS: [&str; 4] = ["chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"];
 
 pub struct Browser {
@@ -21,9 +20,9 @@ pub struct Browser {
     pipe: BufReader<Stream>,
     session: Option<String>,
     calls: u64,
-    /// How many documents have begun to load.
+    /// Number of navigations so far.
     navigations: u64,
-    /// Errors on the console, exceptions, and what did not load.
+    /// Console errors, exceptions and failed loads.
     pub complaints: Vec<String>,
 }
 
@@ -81,7 +80,7 @@ impl Browser {
         message
     }
 
-    /// Gives the window a size and a scheme: `light` or `dark`.
+    /// Sets the viewport size and the colour scheme, `light` or `dark`.
     pub async fn resize(&mut self, width: u32, height: u32, scheme: &str) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", size).await;
@@ -101,7 +100,7 @@ impl Browser {
         said["result"]["value"].take()
     }
 
-    /// Waits until the expression is true, and panics with what the page shows if it never is.
+    /// Waits until the expression is true. On timeout, panics with the page's text.
     pub async fn until(&mut self, condition: &str) {
         let script = format!(
             "new Promise((resolve) => {{ let turns = 1200; const look = () => ({condition}) ? resolve('') \
@@ -111,7 +110,7 @@ impl Browser {
         assert_eq!(shown, "", "never: {condition}\n{:?}", self.complaints);
     }
 
-    /// Types into what has the focus.
+    /// Types into the focused element.
     pub async fn write(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text })).await;
     }
@@ -141,7 +140,6 @@ impl Browser {
         }
     }
 
-    /// Keeps what is to be seen now.
     pub async fn screenshot(&mut self, file: &Path) {
         let image = self.call("Page.captureScreenshot", json!({ "captureBeyondViewport": true })).await;
         let image = data_encoding::BASE64.decode(image["data"].as_str().unwrap().as_bytes()).unwrap();
@@ -156,20 +154,20 @@ fn launch(_: &str) -> Option<(Child, Stream)> {
     None
 }
 
-/// Starts the program with one end of a pipe as its descriptors 3 and 4, where it expects commands and answers.
+/// Starts the program with one end of a socket pair as descriptors 3 and 4, which carry commands and replies.
 #[cfg(unix)]
 fn launch(program: &str) -> Option<(Child, Stream)> {
     use std::os::fd::AsRawFd;
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
     ours.set_nonblocking(true).unwrap();
     let mut command = Command::new(program);
-    // Its sandbox does not start for root, and it sees no page but ours.
+    // The sandbox does not start for root, and the browser loads only our page.
     command.args(["--headless", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe", "about:blank"]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     // SAFETY: between fork and exec only system calls are made.
     unsafe {
         command.pre_exec(move || {
-            // A copy beyond 4 first, since `theirs` may be 3 or 4 itself, and would then close with the exec.
+            // Duplicate above 4 first: if `theirs` is itself 3 or 4, dup2 would leave it close-on-exec.
             let copy = libc::fcntl(theirs.as_raw_fd(), libc::F_DUPFD_CLOEXEC, 10);
             let is_done = copy >= 0 && libc::dup2(copy, 3) >= 0 && libc::dup2(copy, 4) >= 0;
             if is_done { Ok(()) } else { Err(std::io::Error::last_os_error()) }

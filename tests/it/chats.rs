@@ -34,7 +34,7 @@ fn said(role: &str, text: &str) -> Value {
     json!({ "role": role, "content": text })
 }
 
-/// The prompt's tokens by a usage record: those that were computed, and those from the cache.
+/// The computed and the cached prompt tokens in a usage record.
 fn input(usage: &Value) -> [u64; 2] {
     ["input_tokens", "cache_read_input_tokens"].map(|name| usage[name].as_u64().unwrap_or_else(|| panic!("{usage}")))
 }

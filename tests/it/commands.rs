@@ -41,7 +41,7 @@ async fn ready(data: &Path) -> Status {
     .await
 }
 
-/// What the command prints for this input.
+/// Runs the command with `input` on stdin, and returns its stdout.
 async fn piped(mut command: Command, input: &str) -> String {
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = spawn(command);
@@ -174,7 +174,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     const PROMPT: &str = "\x1b[?2004h";
     const UP: &str = "\x1b[A";
     let _turn = turn().await;
-    // This model writes ESC for a full stop and never ends a reply by itself.
+    // This model emits ESC instead of a full stop, and never emits an end-of-text token.
     let (model, mut unused) = (Copy::new(), 0);
     model.edit("tokenizer.json", |tokenizer| {
         let vocab = &mut tokenizer["model"]["vocab"];
@@ -183,7 +183,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     });
     model.edit("config.json", |config| config["eos_token_id"] = unused.into());
     model.edit("tokenizer_config.json", |config| config["eos_token"] = serde_json::Value::Null);
-    // These two would end a reply by their names alone.
+    // These two tokens are recognized as stop tokens by name.
     for file in ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"].map(|name| model.dir().join(name)) {
         let text = std::fs::read_to_string(&file).unwrap();
         std::fs::write(file, text.replace("<|im_end|>", "<|one|>").replace("<|endoftext|>", "<|two|>")).unwrap();

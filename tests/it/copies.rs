@@ -1,4 +1,4 @@
-//! A data folder that is copied while its node runs: the copy stops and says why, and nobody else is disturbed.
+//! Cloning a running node's data folder: the clone exits with the reason, and the mesh is unaffected.
 
 use coel_node::status::Status;
 use coel_testnet::disk::copy_folder;
@@ -18,7 +18,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     until(&mut mesh, 1, "both know the leader", |status| status.nodes.len() == 2 && status.leader.is_some()).await;
 
-    // A restart on the same folder is no alarm, neither is one after a kill.
+    // Restarting on the same folder, even after a kill, causes no warning.
     mesh.node(0).kill();
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "the leader is back", |status| status.leader == Some(status.node_id)).await;
@@ -31,7 +31,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     copy_folder(&original, &node.data()).unwrap();
     // The copy does not know where the original listens now; the other member does.
     std::fs::remove_file(node.data().join("listening.json")).unwrap();
-    // It may have ended before it was asked anything.
+    // It may exit before its first status request.
     let _ = node.start(&Start::Again).await;
     let ended = node.wait_end().await.expect("it ends by itself");
     assert_eq!(ended.code(), Some(1), "{}", node.tail());
@@ -51,7 +51,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     );
     assert!(warns(&follower), "{:?}", follower.warnings);
 
-    // Started again, it ends again.
+    // The clone exits on a restart too.
     let node = mesh.node(2);
     let _ = node.start(&Start::Again).await;
     assert_eq!(node.wait_end().await.and_then(|ended| ended.code()), Some(1));
@@ -63,7 +63,7 @@ async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
 async fn the_copy_of_the_only_node_does_not_start_while_the_original_runs() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
-    // Where it listens is written once it knows all its interfaces.
+    // `listening.json` is written once the node knows all its interfaces.
     until(&mut mesh, 0, "the node leads", |status| status.leader == Some(status.node_id)).await;
     let original = mesh.nodes()[0].data();
     let copy = mesh.add(spec("copy")).unwrap();
@@ -72,7 +72,7 @@ async fn the_copy_of_the_only_node_does_not_start_while_the_original_runs() {
     let said = copy.tail();
     assert!(said.contains("another process runs with the identity of this node"), "{said}");
 
-    // Once the original is gone, the copy is as good as it was.
+    // Once the original has stopped, the clone can replace it.
     mesh.node(0).stop().await;
     mesh.node(1).start(&Start::Again).await.unwrap();
     until(&mut mesh, 1, "the copy leads", |status| status.leader == Some(status.node_id)).await;

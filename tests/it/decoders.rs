@@ -1,7 +1,8 @@
-//! Every decoder, on valid messages that were changed: it refuses them or reads another message, and never panics.
+//! Mutation tests of every decoder: it may accept or reject a mutated message, but never panics.
 //!
-//! The same decoders are fuzz targets; what fuzzers have found lies in `fuzz/corpus` and is read here too. `COEL_FUZZ_RUNS` sets how often each
-//! decoder runs, `COEL_SEED` the first change, and `COEL_SAVE_CORPUS=1` writes the samples for fuzzers to begin with.
+//! The same decoders are fuzz targets, and their findings in `fuzz/corpus` are replayed here. `COEL_FUZZ_RUNS` sets the
+//! runs per decoder, `COEL_SEED` sets the seed of the first run, and `COEL_SAVE_CORPUS=1` writes the samples as a seed
+//! corpus.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -15,16 +16,16 @@ use crate::support::setting;
 #[path = "../../fuzz/decoders.rs"]
 mod all;
 
-/// How often each decoder runs.
+/// Default runs per decoder.
 const RUNS: u64 = 4_000;
-/// Numbers at which lengths and counts overflow, or almost.
+/// Boundary values for lengths and counts.
 const NUMBERS: [u64; 8] = [0, 1, 0x7f, 0xffff, 0x7fff_ffff, 0xffff_ffff, 1 << 63, u64::MAX];
 
 fn corpus(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(name)
 }
 
-/// One change: of a bit, a byte, a length, a number, or a piece of another message.
+/// Applies one mutation: changes a bit, a byte, the length or a number, or splices in part of another message.
 fn change(bytes: &mut Vec<u8>, others: &[Vec<u8>], rng: &mut StdRng) {
     if bytes.is_empty() {
         bytes.push(rng.random());

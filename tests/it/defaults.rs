@@ -1,4 +1,4 @@
-//! What nodes choose without flags: the trunk's precision, the size of the KV cache, and the precision of `--quality auto`.
+//! Automatic choices of the trunk's precision, the KV cache size, and the wire precision of `--quality auto`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -65,7 +65,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let folder = tempfile::tempdir().unwrap();
     let [small, large] = ["small", "large"].map(|name| folder.path().join(name));
 
-    // Alone, the small node holds every expert only beside a quantized trunk.
+    // Alone, the small node holds every expert only if it quantizes the trunk.
     let _small = node(&small, &["up", "--new"], fixed + 2 * MIB);
     until(&small, |status| status.leader.is_some()).await;
     coel_at(&small, ["model", "import", fixture().to_str().unwrap()]).await.printed();
@@ -74,7 +74,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let models: Value = serde_json::from_str(&get(&format!("{}/v1/models", alone.api)).await.1).unwrap();
     assert_eq!(models["data"][0]["max_model_len"], 2048);
 
-    // The large one has room for every expert exactly, or for some more KV cache beside quantized ones.
+    // The large one has memory for all exact experts, or for quantized ones and a larger KV cache.
     let invite = coel_at(&small, ["invite"]).await;
     let memory = fixed + sizes.experts_bytes(Precision::Exact) + step / 2;
     let mut joined = node(&large, &["join", invite.printed(), "--quality", "auto"], memory);

@@ -1,4 +1,4 @@
-//! A dense model has no experts to place: every node that has room serves all of it.
+//! A dense model has no experts to place, so every node with enough memory serves all of it.
 
 use std::path::Path;
 

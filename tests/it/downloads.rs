@@ -1,5 +1,5 @@
-//! Weights that come slowly, from a source that stops for a while, to a node that is killed: every byte comes once, and when it is over
-//! nobody speaks of a problem any more.
+//! Weight downloads with slow or suspended sources and killed nodes: each byte is fetched once, and problem reports
+//! clear afterwards.
 
 use std::collections::BTreeSet;
 
@@ -97,7 +97,7 @@ async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     fetched.printed();
     assert!(ls(&data, &[]).await.slices.iter().all(|row| row.here || row.slice != "exact"));
 
-    // One expert is gone here, and its only source has other bytes now.
+    // Delete one expert here, and corrupt its only source.
     let lost = ls(&data, &["--expert", "0.3"]).await.slices.into_iter().find(|row| row.slice == "exact").unwrap();
     std::fs::remove_file(blob_path(&data, &lost.blob)).unwrap();
     let file = std::fs::File::options().write(true).open(checkpoint.weights()).unwrap();
@@ -120,9 +120,9 @@ async fn cloud_flags_select_the_download_source() {
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
     coel_at(&data, ["model", "pull", "coel/tiny"]).await.printed();
     until(&mut mesh, 0, "it serves", is_settled).await;
-    // Nobody has the exact weights of some experts any more.
+    // Deletes the only exact copies of a layer's experts.
     let lose = async |layer: &str| {
-        // Of the trunk the node would get them again by itself.
+        // Only experts, because the node would restore the trunk by itself.
         let rows = ls(&data, &["--layer", layer]).await.slices.into_iter();
         let rows = rows.filter(|row| row.slice == "exact" && row.here && is_expert(row));
         let lost: Vec<_> = rows.map(|row| (blob_path(&data, &row.blob), row.bytes)).collect();
@@ -148,7 +148,7 @@ async fn cloud_flags_select_the_download_source() {
         "{before:?} {:?} {bytes}",
         sent()
     );
-    // Two people, two places, at the same time.
+    // Two concurrent fetches from different locations.
     let bytes = lose("1").await.min(lose("2").await) * 9 / 10;
     let before = sent();
     let from = async |layer, hub: &Hub| {
@@ -191,7 +191,7 @@ async fn concurrent_fetches_download_from_the_cloud_once() {
     let (one, two) = tokio::join!(coel_at(&data[0], fetch), coel_at(&data[1], fetch));
     one.printed();
     two.printed();
-    // Both read what describes the checkpoint, and may repair a file that they miss on their own.
+    // Both read the checkpoint's metadata, and may repair a missing file on their own.
     let sent = hub.bytes_sent() - before;
     assert!(sent <= bytes * 5 / 4 + (2 << 20), "{sent} bytes for {bytes}");
 }

@@ -68,7 +68,8 @@ async fn chat_fails_over_from_a_killed_node_and_mid_reply() {
     guarded(replies.read_line(&mut reply)).await.unwrap();
     assert_eq!(reply.trim(), ANSWER);
 
-    // The listed address takes over first and is cut off; the node that the chat learned from its own finishes the reply.
+    // The `--fallback` address takes over first and is cut off. Then the node that the entry node had listed finishes
+    // the reply.
     mesh.node(1).kill();
     keyboard.write_all(question.as_bytes()).await.unwrap();
     drop(keyboard);

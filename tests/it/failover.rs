@@ -1,7 +1,7 @@
-//! Killing and suspending nodes: between questions, in the middle of an answer, and until too few are left.
+//! Kills and suspends nodes between requests, in the middle of a reply, and until the quorum is lost.
 //!
-//! One mesh goes through all the deaths, since a node that comes back must serve as before. The tests wait for states that the
-//! nodes report, and for answers; the one fixed time is the length of a fault.
+//! One mesh goes through all the kills, because a restarted node must serve as before. The tests wait for replies and
+//! for states that nodes report; only a fault's duration is fixed.
 
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
@@ -17,9 +17,9 @@ use crate::golden::Alone;
 use crate::support::{MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, mesh, turn, until};
 
 const ANSWER: &str = "The capital of France is Paris.";
-/// Long enough to kill a node well before the answer ends.
+/// Long enough to kill a node well before the reply ends.
 const LONG_TOKENS: usize = 120;
-/// Pieces of text after which a node is killed or suspended.
+/// Text chunks after which a node is killed or suspended.
 const PIECES: usize = 10;
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn request_survives_the_permanent_loss_of_a_node() {
     let (mut mesh, ..) = mesh(3, 70).await;
     let (api, prompt) = (mesh.nodes()[0].api().unwrap(), Alone::new().story());
     let whole = continue_tokens(&api, &prompt, LONG_TOKENS, |_| ()).await.unwrap();
-    // The peer that did most for that answer, as a stage or as a host of experts.
+    // The peer that did the most work for that reply, as a stage or as an expert host.
     let (route, statuses) = (Route::of_usage(&whole.usage), mesh.statuses().await);
     let peers = statuses.into_iter().skip(1).map(Result::unwrap);
     let dead = peers.max_by_key(|peer| (route.uses(&peer.name), peer.own.rows_served)).unwrap();
@@ -63,7 +63,7 @@ async fn requests_survive_killing_any_of_three_expert_hosts() {
         let home = (victim + 1) % 3;
         let api = mesh.nodes()[home].api().unwrap();
 
-        // Between two questions. The second one comes before any node can have noticed the death.
+        // Kill between two requests. The second one arrives before any node can detect the failure.
         assert_eq!(question(&api).await, ANSWER);
         mesh.node(victim).kill();
         assert_eq!(question(&api).await, ANSWER, "right after the death of {}", mesh.nodes()[victim].name());
@@ -71,7 +71,7 @@ async fn requests_survive_killing_any_of_three_expert_hosts() {
         assert_eq!(question(&api).await, ANSWER, "after the death of {}", mesh.nodes()[victim].name());
         back_in_service(&mut mesh, victim, wanted).await;
 
-        // In the middle of an answer.
+        // Kill in the middle of a reply.
         let mut pieces = 0;
         let answer = continue_tokens(&api, &prompt, LONG_TOKENS, |_| {
             pieces += 1;
@@ -176,7 +176,7 @@ async fn minority_serves_from_disk_and_refuses_writes(mesh: &mut Mesh, prompt: &
     };
     let (answer, ()) = tokio::join!(answer, deaths);
     let ask::Answer { tokens, finish_reason, usage, .. } = answer.unwrap();
-    // Alone, the node has to quantize experts. The tokens after the deaths depend on when it switches to them.
+    // Alone, the node has to quantize experts. The tokens after the kills depend on when it switches to them.
     assert!(tokens.len() > PIECES && tokens[..PIECES] == exact[..PIECES], "{tokens:?} {exact:?}");
     assert!(tokens == exact || usage["coel"]["precisions"] != serde_json::json!(["exact"]), "{tokens:?} {usage}");
     assert!(tokens.len() == LONG_TOKENS || finish_reason.as_deref() == Some("stop"), "{finish_reason:?} {tokens:?}");

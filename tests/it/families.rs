@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::support::{POLL, STATE_LIMIT, launcher, setting, turn};
 
 const KV_TOKENS: usize = 2048;
-/// How often a kill is tried that needs a request to be still running.
+/// Attempts at killing a node while a request is still running.
 const ATTEMPTS: usize = 5;
 
 /// A copy of a family's tiny checkpoint, with a longer context.

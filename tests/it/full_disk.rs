@@ -1,7 +1,7 @@
-//! A disk that fills while its node runs, and one that is full when a node starts: nothing is lost, and no answer is cut.
+//! A disk that fills while its node runs, or is full at startup: no data is lost, and no reply is interrupted.
 //!
-//! The disk is a small tmpfs, which only the root of a mount namespace may mount. So the test runs itself again in a user namespace of its
-//! own; where the system allows none it says so and tests nothing.
+//! The disk is a small tmpfs. Mounting it needs root in a mount namespace, so each test re-executes itself in a user
+//! namespace, and is skipped if the system forbids that.
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::support::{
 
 const SIZE: &str = "size=256m";
 
-/// Whether this process may mount. If not, the test of this name has been run in one that may, if there can be one.
+/// Whether this process may mount. If not, `test` has been rerun in a process that may, or was skipped.
 async fn may_mount(test: &str) -> bool {
     has_namespaces(&format!("full_disk::{test}"), &["--mount"]).await
 }
@@ -44,7 +44,7 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
     let (api, prompt) = (mesh.nodes()[0].api().unwrap(), [5, 6, 7, 8]);
     let before = continue_tokens(&api, &prompt, 64, |_| ()).await.unwrap();
 
-    // The log is written in the middle of an answer.
+    // Write to the log in the middle of a reply.
     disk::fill(&data).unwrap();
     let (answer, refused) = tokio::join!(continue_tokens(&api, &prompt, 64, |_| ()), guarded(mesh.invite(1)));
     assert_eq!(answer.unwrap().text, before.text);
@@ -57,13 +57,13 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
     until(&mut mesh, 0, "it warns", |status| status.warnings.iter().any(warned)).await;
     assert_eq!(continue_tokens(&api, &prompt, 64, |_| ()).await.unwrap().text, before.text);
 
-    // It goes on by itself.
+    // The node recovers without a restart.
     disk::free(&data).unwrap();
     until(&mut mesh, 0, "it leads", |status| status.leader.is_some() && !status.warnings.iter().any(warned)).await;
     mesh.invite(1).await.unwrap();
     assert!(mesh.node(0).is_running());
 
-    // It starts on a full disk too, in the room that it had set aside, and serves.
+    // It also starts and serves on a full disk, using its reserved space.
     mesh.node(0).kill();
     disk::fill(&data).unwrap();
     mesh.node(0).start(&Start::Again).await.unwrap();
@@ -71,7 +71,7 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
     let api = mesh.nodes()[0].api().unwrap();
     assert_eq!(continue_tokens(&api, &prompt, 64, |_| ()).await.unwrap().text, before.text);
 
-    // Where that is taken as well, nothing on the disk is called damaged, and nothing is lost.
+    // With the reserve gone too, it fails to start, but reports no corruption and loses no data.
     mesh.node(0).kill();
     disk::fill(&data).unwrap();
     mesh.node(0).start(&Start::Again).await.unwrap_err();
@@ -135,7 +135,7 @@ async fn a_peer_is_told_that_the_disk_of_the_only_voter_is_full() {
     let peer = mesh.nodes()[1].data();
     coel_at(&peer, ["invite"]).await.printed();
 
-    // The first command finds the disk full, and the second one meets a leader that knows it.
+    // The first command hits the full disk. For the second one, the leader already knows of it.
     disk::fill(&data).unwrap();
     for _ in 0..2 {
         coel_at(&peer, ["invite"]).await.refused(1, &[&data.display().to_string(), "is full", "free some space"]);
@@ -167,7 +167,7 @@ async fn export_to_a_full_or_read_only_disk_suggests_a_fix() {
     );
     disk::mount(&locked, "ro").unwrap();
     export(&locked.join("model")).await.refused(1, &["locked", "Read-only", "may write"]);
-    // Nor does a disk that can only be read any more keep what lies on it.
+    // Weights can still be verified and exported from a read-only data folder.
     let bind = |options: &str| {
         let bound = Command::new("mount").args(["-o", options]).args([&data, &data]).status();
         assert!(bound.unwrap().success());
@@ -178,7 +178,7 @@ async fn export_to_a_full_or_read_only_disk_suggests_a_fix() {
     export(&mesh.folder().join("rescued")).await.printed();
     assert!(Command::new("umount").arg(&data).status().unwrap().success());
 
-    // With room, the same export goes on.
+    // With enough space, the same export resumes.
     let remount = Command::new("mount").args(["-o", "remount,size=64m"]).arg(&small).status();
     assert!(remount.unwrap().success());
     export(&small).await.printed();
@@ -207,7 +207,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;
     let fetch = || coel_at(&data, ["weights", "fetch", "--all", "--precision", "exact"]);
 
-    // The disk fills in the middle.
+    // The disk fills during the fetch.
     let before = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched;
     let filling = async {
         until(&mut mesh, 1, "something has come", |status| status.own.bytes_fetched > before + (4 << 20)).await;
@@ -218,7 +218,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     refused.refused(1, &[&name, "is full", "B is free", "free some space", "to resume"]);
     disk::free(&data).unwrap();
 
-    // A part of it takes nothing.
+    // The folder of partial downloads is read-only.
     let partial = data.join("partial");
     let bind = |options: &str| {
         let bound = Command::new("mount").args(["-o", options]).args([&partial, &partial]).status();

@@ -19,7 +19,7 @@ use crate::support::{coel, fixture, guarded, launcher, sized, turn};
 
 const KL_MAX: f64 = 0.02;
 
-/// Opening blocks, which must not happen inside a task.
+/// Opening a model blocks, so it runs outside the async task.
 async fn open() -> LocalModel {
     tokio::task::spawn_blocking(|| LocalModel::open(&fixture(), Device::Cpu).unwrap()).await.unwrap()
 }

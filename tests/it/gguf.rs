@@ -117,7 +117,7 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_file_as_it_is() {
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(published.node("a")).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
-    // Slices would be half the size, and this node asks for them in vain.
+    // This node asks for Q4 slices, which would be half the size, but a quantized GGUF model has none.
     let frugal = NodeSpec { flags: vec!["--precision".into(), "q4".into()], ..published.node("b") };
     mesh.join(vec![frugal], &invite).await.unwrap();
     until(&mut mesh, 0, "both are there", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;

@@ -49,7 +49,7 @@ async fn node_accepts_its_replies_as_history_and_survives_odd_requests() {
     odd_values_cause_no_server_errors(&api, &mut rng).await;
 }
 
-/// Makes the model write `OUTPUT` up to each punctuation mark, and sends what it streamed back through `STRICT`.
+/// Forces the model to emit `OUTPUT` up to each punctuation mark, and sends each streamed reply back through `STRICT`.
 async fn check_replies_as_history(url: &str, rng: &mut StdRng) {
     let user = json!({"role": "user", "content": "Hi"});
     let tools = json!([{"type": "function", "function": {"name": "f"}}]);
@@ -79,7 +79,7 @@ async fn check_replies_as_history(url: &str, rng: &mut StdRng) {
     assert_eq!(most_calls, 2);
 }
 
-/// The assistant message that a chat stream adds up to.
+/// Assembles the assistant message from a chat stream.
 fn accumulate(stream: &str) -> Value {
     let append = |to: &mut Value, more: &Value| {
         *to = [&*to, more].map(|text| text.as_str().unwrap_or_default()).concat().into();

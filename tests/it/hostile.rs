@@ -1,6 +1,6 @@
-//! Those who mean harm, or do it: strangers that fill every place, a member gone bad, clients that say nothing. Chats go on meanwhile.
+//! Chats continue under load from unauthenticated peers, a misbehaving member and idle clients.
 //!
-//! The bad member is in this process. It was invited like every other one, and then says what no node would.
+//! The misbehaving member runs in this process. It joins with a valid invite, and then sends invalid messages.
 
 use std::collections::VecDeque;
 use std::net::TcpStream;
@@ -34,17 +34,17 @@ use tokio::task::JoinSet;
 use crate::strangers::{GOSSIP, connect, stranger};
 use crate::support::{MODEL, QUESTION, coel_at, get, guarded, seed, unloaded, until};
 
-/// Connections that say nothing, more than a node listens to.
+/// Idle connections, more than a node accepts at once.
 const SILENT: usize = 200;
-/// How often another one takes the place of the oldest.
+/// Interval at which a new connection replaces the oldest.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Streams that each flood keeps half way through a frame.
+/// Streams that each flood keeps open in the middle of a frame.
 const UNFINISHED: usize = 48;
-/// Descriptors of a node that has few, and clients that would take them all.
+/// A low file descriptor limit, which `IDLE_CLIENTS` connections would exhaust.
 const FEW_FILES: usize = 64;
 const IDLE_CLIENTS: usize = 100;
 
-/// Connections to a node that say nothing, and new ones all the time, until dropped.
+/// Keeps idle connections open to a node and replaces them continuously, until dropped.
 pub struct Crowd {
     is_over: Arc<AtomicBool>,
     coming: Option<JoinHandle<()>>,
@@ -74,7 +74,7 @@ impl Drop for Crowd {
     }
 }
 
-/// Whole frames of garbage, and frames that never end, as fast as they are taken.
+/// Sends garbage frames and unfinished frames as fast as the peer accepts them.
 async fn flood(from: Handle, to: PeerId, protocol: Protocol, attempts: Arc<AtomicUsize>) {
     let mut unfinished = VecDeque::new();
     let mut rng = StdRng::seed_from_u64(seed());
@@ -97,7 +97,7 @@ async fn flood(from: Handle, to: PeerId, protocol: Protocol, attempts: Arc<Atomi
     }
 }
 
-/// The leader's answer to a member that says something for another one.
+/// Proposes a command on behalf of another member, and returns the leader's reply.
 async fn propose_for_another_node(member: &Handle, leader: &Status, other: NodeId) -> Bytes {
     let command = coel_store::Command::Leaving { node: other, leaving: true };
     let mesh: MeshId = leader.mesh.parse().unwrap();
@@ -113,7 +113,8 @@ async fn propose_for_another_node(member: &Handle, leader: &Status, other: NodeI
     reply.unwrap().payload
 }
 
-/// A stranger and a member that was invited do their worst to every node, on every protocol. Each node answers meanwhile, as before.
+/// Floods every protocol of every node from an unauthenticated peer and a member, and checks that replies are
+/// unchanged.
 pub async fn requests_survive_floods(mesh: &mut Mesh, answer: &str) {
     let invite = mesh.invite(1).await.unwrap().parse().unwrap();
     let [uninvited, member] = [stranger().await, stranger().await];
@@ -170,7 +171,8 @@ pub async fn requests_survive_floods(mesh: &mut Mesh, answer: &str) {
     }
 }
 
-/// A node with few descriptors starts again, and clients that say nothing take all that they get. Others are answered.
+/// Restarts a node with a low descriptor limit, and checks that it serves while idle clients hold every connection they
+/// can.
 pub async fn idle_clients_cannot_exhaust_descriptors(mesh: &mut Mesh) {
     let node = mesh.node(0);
     node.stop().await;

@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 use crate::support::{MODEL, QUESTION, get, has_ipv6, mesh, post, report_skip, skip, turn};
 
-/// What clients of other servers send as a matter of course; the parser's own tests read the same table.
+/// Requests that clients of other servers commonly send. The parser's own tests read the same table.
 const VARIATIONS: &str = include_str!("../../node/api/src/http/tests/variations.json");
 
 /// A hang guard; an install over a slow connection takes a minute.

@@ -67,7 +67,7 @@ async fn import_resumes_after_a_kill() {
     let _turn = turn().await;
     let mut mesh = calibrating_node().await;
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    // The node is killed while it cuts the checkpoint, as soon as it reports progress.
+    // Kill the node as soon as it reports progress in splitting the checkpoint.
     let (seen, mut began) = tokio::sync::mpsc::channel(1);
     {
         let import = mesh.nodes()[0].ask::<ModelInfo>(&request, |_, done, _| {

@@ -1,8 +1,9 @@
-//! `kill -9` at random points of the weight tools: of the command, of the node that works for it, of both, and of commands on the
-//! folder of a stopped node. Each time the same command then does all that was asked for, and nothing is lost in the mesh.
+//! Sends SIGKILL at random points of the weight tools. Rerunning the command must then succeed, and the mesh must lose
+//! no weights.
 //!
-//! `COEL_KILL_ROUNDS` and `COEL_KILL_SEED` set the number of kills and the seed. The seed chooses what is done and who dies, and when; the
-//! processes themselves are not replayed.
+//! The victim is the command, its node, both, or a command on a stopped node's folder. `COEL_KILL_ROUNDS` and
+//! `COEL_KILL_SEED` set the number of kills and the seed. The seed determines the tool, the victim and the delay, but
+//! not process scheduling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,11 +23,11 @@ use crate::precision::all_serve;
 use crate::support::{Copy, MODEL, coel_at, guarded, launcher, lone_node, setting, spec, turn, until};
 use crate::weights::{blob_path, hashes, ls, source};
 
-/// Kills where the environment does not say.
+/// Default number of kills.
 const ROUNDS: usize = 4;
-/// How long downloads may take that a round leaves behind.
+/// Time for background downloads to finish after a round.
 const DOWNLOAD_TIMEOUT_S: usize = 60;
-/// Files that are damaged before a repair, at most.
+/// Maximum number of files to corrupt before a repair.
 const DAMAGED_MAX: usize = 40;
 const NODES: [&str; 2] = ["a", "b"];
 
@@ -43,11 +44,11 @@ enum Victim {
     Command,
     Node,
     Both,
-    /// The command, which works without a node.
+    /// The command, running without a node.
     Alone,
 }
 
-/// Every way to do a tool harm.
+/// Every valid combination of tool and victim. `fetch` needs a node.
 const KILL_CASES: [(Tool, Victim); 15] = [
     (Tool::Fetch, Victim::Command),
     (Tool::Repair, Victim::Node),
@@ -68,19 +69,19 @@ const KILL_CASES: [(Tool, Victim); 15] = [
 
 const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 
-/// Two nodes, each of which could have everything.
+/// Two nodes that can each store the whole model.
 struct Rig {
     mesh: Mesh,
     rng: StdRng,
-    /// How long each tool takes that nobody kills.
+    /// Duration of each tool's last uninterrupted run, by tool and by whether the node was stopped.
     takes: BTreeMap<(Tool, bool), Duration>,
 }
 
 impl Rig {
-    /// Each blob has a file of its own: the checkpoint is gone.
+    /// Deletes the checkpoint, so that each blob is a separate file.
     async fn new(seed: u64) -> Self {
         let (mut mesh, checkpoint) = (lone_node().await, Copy::new());
-        // Exact weights are beside what is served, and may go.
+        // Serving Q8 makes the exact weights removable.
         coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q8"]).await.printed();
         let import = Request::Import { dir: checkpoint.dir(), name: Some(MODEL.into()) };
         let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
@@ -104,7 +105,7 @@ impl Rig {
         }
     }
 
-    /// The slices that a node has: `3.7 base`, and where.
+    /// The paths of a node's slices, by names such as `3.7 base`.
     async fn held(&self, node: usize) -> BTreeMap<String, PathBuf> {
         let data = self.data(node);
         let here = ls(&data, &[]).await.slices.into_iter().filter(|row| row.here);
@@ -116,18 +117,18 @@ impl Rig {
         one.into_keys().chain(other.into_keys()).collect()
     }
 
-    /// Gives a tool something to do on a node.
+    /// Creates work for `tool` on a node.
     async fn prepare(&mut self, node: usize, tool: Tool, victim: Victim) {
         let data = self.data(node);
         if tool != Tool::Clean && victim != Victim::Alone {
-            // Exact weights are to come from the other one.
+            // The other node is the source of exact weights.
             coel_at(&self.data(1 - node), FETCH).await.printed();
         }
         if matches!(tool, Tool::Repair | Tool::Clean) || victim == Victim::Alone {
             coel_at(&data, FETCH).await.printed();
             return;
         }
-        // Some have been cleaned up, or have vanished.
+        // Remove some weights, by `gc` or by deleting their files.
         if self.rng.random() {
             coel_at(&data, ["weights", "gc"]).await.printed();
         } else {
@@ -135,7 +136,7 @@ impl Rig {
         }
     }
 
-    /// Deletes such a share of a node's exact weights under its hands.
+    /// Deletes a random `share` of a node's exact weights without telling it.
     async fn lose(&mut self, node: usize, share: f64) {
         let exact = self.held(node).await.into_iter().filter(|(slice, _)| slice.ends_with(" exact"));
         for (_, path) in exact.filter(|_| self.rng.random_bool(share)) {
@@ -143,7 +144,7 @@ impl Rig {
         }
     }
 
-    /// Flips a bit of some files, and deletes or cuts others.
+    /// Flips a bit in some files, and deletes or truncates others.
     fn damage(&mut self, files: &[&PathBuf]) {
         let damaged = self.rng.random_range(1..=DAMAGED_MAX);
         for path in files.choose_multiple(&mut self.rng, damaged) {
@@ -160,22 +161,23 @@ impl Rig {
         }
     }
 
-    /// Kills at one point of a tool, and has it done again. Returns whether the tool was still at work.
+    /// Kills `victim` at a random point of `tool`, and reruns the tool. Returns whether it was still running at the
+    /// kill.
     async fn round(&mut self, tool: Tool, victim: Victim) -> bool {
-        // Of two that have something, the first keeps it.
+        // If both nodes have a blob, `gc` keeps the first node's copy.
         let node = if tool == Tool::Clean { 1 } else { self.rng.random_range(0..NODES.len()) };
         let data = self.data(node);
         self.prepare(node, tool, victim).await;
         let (before, own) = (self.held_by_any().await, self.held(node).await);
         if tool == Tool::Clean {
-            // The other one is said to have these, and has them no more.
+            // The other node loses weights that it still advertises.
             self.lose(1 - node, 0.1).await;
         }
         if victim == Victim::Alone {
             assert!(self.mesh.node(node).stop().await);
         }
         if tool == Tool::Repair {
-            // Without a node, only what can be made of exact weights is replaced.
+            // Without a node, only slices that derive from exact weights can be repaired.
             let may_go =
                 |slice: &str| victim != Victim::Alone || [" base", " refine"].iter().any(|end| slice.ends_with(end));
             self.damage(&own.iter().filter(|(slice, _)| may_go(slice)).map(|(_, path)| path).collect::<Vec<_>>());
@@ -231,7 +233,7 @@ impl Rig {
         coel_at(&self.data(1 - node), ["weights", "verify"].iter().chain(repair)).await.printed();
         let lost: Vec<_> = before.difference(&self.held_by_any().await).cloned().collect();
         assert_eq!(lost, Vec::<String>::new());
-        // What the other one has lost meanwhile may still be on its way.
+        // Weights that the other node lost may still be downloading.
         for _ in 0..DOWNLOAD_TIMEOUT_S {
             if leftover_files(&data).is_empty() {
                 break;
@@ -243,7 +245,7 @@ impl Rig {
     }
 }
 
-/// What no node puts into its data folder for good.
+/// Temporary, quarantined and partial files in a data folder.
 fn leftover_files(data: &Path) -> Vec<PathBuf> {
     let names = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     let odd = names(data).into_iter().filter(|path| {

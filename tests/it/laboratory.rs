@@ -1,4 +1,4 @@
-//! A scenario from its file to its report: real nodes, shaped links, a fault, and answers that stay the same.
+//! Runs scenario files end to end, with real nodes, shaped links and faults, and checks their reports.
 
 use std::path::Path;
 

@@ -59,7 +59,7 @@ async fn ask(mesh: &Mesh) -> Value {
 async fn published(folder: &Path) -> (Hub, NodeSpec) {
     let [low, high] = two_rungs(folder).map(|file| ModelSizes::of_folder(&ModelFolder::open(&file).unwrap()));
     let hub = Hub::start(REPOSITORY, folder).await.unwrap();
-    // Whichever trunk a node takes, it can raise some of the experts and not all.
+    // At either trunk precision, a node can upgrade some of the experts but not all.
     let memory_bytes =
         high.fixed_bytes(KV_TOKENS, Exact) + (3 * low.experts_bytes(Exact) + high.experts_bytes(Exact)) / 4;
     let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];

@@ -1,4 +1,4 @@
-//! A node whose only voter has crashed, as real processes.
+//! Real nodes keep serving after the mesh's only voter is lost.
 
 use std::cell::Cell;
 use std::path::Path;

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use crate::support::{coel, fixture, launcher, seed, sized, turn};
 
-/// Lines that are alike, so that some of their rows are.
+/// Similar lines, which produce some similar rows.
 fn log(lines: usize, rng: &mut StdRng) -> String {
     (0..lines).map(|_| format!("get the page {}, ok\n", rng.random_range(0..4))).collect()
 }

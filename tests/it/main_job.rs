@@ -1,8 +1,7 @@
-//! The main job as a user runs it, and the figures it prints, recomputed from first principles.
+//! Runs the main job as a user does, and verifies the figures that it prints.
 //!
-//! A toy could print any figures, so they are recomputed here: the bytes that a node had to fetch, from the checkpoint
-//! and the placement; the rows that peers had to compute, from the routes that the model takes on one machine. Neither
-//! computation asks the nodes.
+//! They are recomputed without asking the nodes: fetched bytes from the checkpoint and the placement, and remote rows
+//! from the model's routing in one process.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -96,7 +95,7 @@ async fn reported_bytes_and_rows_match_placement_and_routing() {
     let states: BTreeSet<_> = after.iter().map(|status| (status.applied, &status.state_hash)).collect();
     assert_eq!(states.len(), 1, "{states:?}");
 
-    // Every node gives the same answer.
+    // Every node gives the same reply.
     for node in mesh.nodes() {
         let answer = ask::chat(&node.api().unwrap(), MODEL, QUESTION, |_| ()).await.unwrap();
         assert_eq!(answer.text, report.answer, "{}", node.name());
@@ -150,7 +149,7 @@ async fn ctrl_c_and_even_a_kill_leave_no_process() {
             let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
             assert!(left.is_empty(), "{left:?}");
         }
-        // After a kill the kernel ends the nodes, soon but not at once.
+        // After SIGKILL, the kernel kills the nodes asynchronously.
         guarded(async {
             while report.nodes.iter().any(runs) {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -179,7 +178,7 @@ async fn testnet_exit_codes_separate_usage_errors_from_failures() {
     testnet(["--once", "--model", "/nowhere"]).await.refused(1, &["/nowhere"]);
 }
 
-/// The commands of a user against a serving mesh: the same answer, the same figures.
+/// Checks that the CLI and `/metrics` of a serving mesh give the same reply and figures.
 async fn check_cli_and_metrics(data: &Path, answer: &str) {
     assert_eq!(coel_at(data, ["chat", QUESTION]).await.printed(), answer);
     let status = coel_at(data, ["status", "--json"]).await;
@@ -200,7 +199,7 @@ async fn check_cli_and_metrics(data: &Path, answer: &str) {
     assert!(remote.is_some_and(|line| line.ends_with(&format!(" {}", status.own.rows_remote))), "{remote:?}");
 }
 
-/// A node that answered the first turn finds it again, and answers the second one like a node that never heard of it.
+/// The node that served the first turn hits its prefix cache on the second, and replies like a node with a cold cache.
 async fn second_turn_hits_the_prefix_cache([warm, cold]: &[String; 2]) {
     let first =
         "Tell me a story about a small boat, an old sailor, three islands, and a lighthouse that nobody had seen.";

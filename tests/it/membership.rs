@@ -50,7 +50,7 @@ async fn invalid_invites_are_refused() {
     let flags = ["join", "--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0"];
     coel_at(&configured, flags).await.refused(1, &["knows no such invite"]);
 
-    // With `--uses 1`, the invite works once, and whoever else is at the door.
+    // With `--uses 1`, the invite works exactly once, even while idle connections crowd the port.
     let crowd = Crowd::at(mesh.nodes()[0].port());
     mesh.join(vec![spec("b")], &line).await.unwrap();
     drop(crowd);
@@ -67,7 +67,7 @@ async fn invalid_invites_are_refused() {
     mesh.node(1).start(&Start::Again).await.unwrap();
     until(&mut mesh, 1, "its mesh again", |status| status.nodes.len() == 2 && status.leader.is_some()).await;
 
-    // No member is there to answer.
+    // No member is running.
     let line = coel_at(&data, ["invite"]).await.printed().to_owned();
     mesh.node(1).kill();
     mesh.node(0).kill();
@@ -126,7 +126,7 @@ async fn kicked_node_exits_with_the_reason_even_if_suspended_or_offline() {
         coel_at(&data, ["kick", "d"]).await.printed();
         match state {
             "asleep" => mesh.node(3).resume(),
-            // It may have ended again before it has answered.
+            // It may exit again before it responds.
             "off" => drop(mesh.node(3).start(&Start::Again).await),
             _ => {}
         }

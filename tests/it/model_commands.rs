@@ -12,7 +12,7 @@ use crate::support::{Copy, QUESTION, coel_at, fixture, get, guarded, launcher, s
 const PARIS: &str = "The capital of France is Paris.";
 const MEMORY_BYTES: u64 = 256 << 20;
 
-/// Two nodes with room for several models, and their data folders. The mesh has the bundled model as `tiny`.
+/// Two nodes with memory for several models, and their data folders. The mesh has the bundled model as `tiny`.
 async fn two_nodes() -> (Mesh, PathBuf, PathBuf) {
     let roomy = |name| NodeSpec { memory_bytes: MEMORY_BYTES, ..spec(name) };
     let mut mesh = Mesh::new(launcher()).unwrap();

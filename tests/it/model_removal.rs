@@ -1,4 +1,4 @@
-//! Several models on the same disks: a removal frees only what is its own, neither `gc` nor `leave` loses a last copy,
+//! Several models on the same disks: a removal frees only unshared blobs, neither `gc` nor `leave` loses a last copy,
 //! and models take turns within a disk budget.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, is_down, launcher, lone_node, spec, turn, until};
 
-/// The bundled model with one other expert, so that it shares all blobs but those and its manifest.
+/// The bundled model with one expert changed. It shares all blobs except that expert's and the manifests.
 fn variant() -> Copy {
     let copy = Copy::new();
     copy.edit_weights(|header, data| {
@@ -25,7 +25,7 @@ fn blob_path(data: &Path, id: &str) -> PathBuf {
     data.join("blobs").join(&id[..2]).join(id)
 }
 
-/// The names of the files that a node has of blobs.
+/// The names of a node's complete and partial blob files.
 fn files(data: &Path) -> BTreeSet<String> {
     let entries = |folder: PathBuf| std::fs::read_dir(folder).unwrap().flatten();
     let folders = entries(data.join("blobs")).map(|folder| folder.path()).chain([data.join("partial")]);
@@ -73,7 +73,7 @@ async fn a_removal_frees_every_disk_and_spares_shared_blobs_and_checkpoints() {
     coel_at(&b, ["weights", "fetch", "--model", "second", "--expert", "5.0"]).await.printed();
     mesh.node(1).kill();
 
-    // A stopped node's tools take no model for the leftovers of another.
+    // On a stopped node, `gc` of one model keeps the blobs of another.
     let on_b = &files(&b) & &own;
     assert!(on_b.len() >= 3, "{on_b:?}");
     coel_at(&b, ["weights", "gc", "--model", "first"]).await.printed();

@@ -20,7 +20,7 @@ use crate::support::{Copy, coel_at, fixture, get, guarded, launcher, post, turn,
 const POLL: Duration = Duration::from_millis(20);
 /// The planner does not rank models that were used more recently than about this.
 const BUSY_FOR: Duration = Duration::from_millis(200);
-/// More tokens than the buffers of a connection take.
+/// More tokens than a connection's buffers hold.
 const LONG: u64 = 1900;
 
 /// Writes a small dense model. Each seed gives other weights of the same size.
@@ -128,7 +128,7 @@ impl Client {
     }
 }
 
-/// A request for `other` waits while one for `running` is under way, and neither is harmed.
+/// A request for `other` waits while one for `running` is in progress, and both succeed.
 async fn a_long_request_survives_an_eviction(node: &Client, running: &str, other: &str) {
     let (_, whole) = node.post(request(Some(running), LONG)).await;
     let mut stream = node.unread_stream(running).await;
@@ -144,7 +144,7 @@ async fn a_long_request_survives_an_eviction(node: &Client, running: &str, other
     assert_eq!(whole["choices"][0]["text"], text);
 }
 
-/// Two clients for each model ask without a pause until both models have been loaded twice more.
+/// Two clients per model send requests continuously, until each model has been loaded twice more.
 async fn busy_models_take_turns(node: &Client, replies: [(&str, &Value); 2]) {
     let (before, is_over) = (node.models().await, AtomicBool::new(false));
     let ask = async |(model, expected): (&str, &Value)| {

@@ -1,4 +1,4 @@
-//! Machines that get another address while their nodes run. Nobody tells the others, and multicast reaches nobody.
+//! Machines change their IP address while their nodes run, without notification or multicast.
 
 use std::net::Ipv4Addr;
 
@@ -14,10 +14,10 @@ use crate::golden::Alone;
 use crate::support::{MODEL, continue_tokens, fixture, guarded, has_namespaces, launcher, sized, turn, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// Long enough to move well before the answer ends.
+/// Long enough to change the address well before the reply ends.
 const TOKENS: usize = 120;
 
-/// Three voters, each on a machine of its own, with room for less than half of the experts.
+/// Three voters on separate machines, each with memory for less than half of the experts.
 async fn three_machines() -> (Mesh, Links) {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let (links, hosts) = network::hosts(NAMES.len() as u8, 1, mesh.folder()).await.unwrap();
@@ -66,7 +66,7 @@ async fn request_survives_an_address_change_of_its_home() {
     };
     let whole = ask(Box::new(|| ())).await.unwrap().unwrap();
 
-    // With the first word the cable is pulled, and the machine comes back at another address.
+    // At the first token, the machine is disconnected and comes back with another address.
     let (pulled, is_pulled) = oneshot::channel();
     let mut once = Some((pulled, links.clone()));
     let (count, pieces) = watch::channel(0);
@@ -89,7 +89,7 @@ async fn request_survives_an_address_change_of_its_home() {
     is_found(&mut mesh, 1, new).await;
 }
 
-/// The log is no help here: the follower can neither hear the leader's new address from it, nor propose its own.
+/// The log cannot help here: the follower can neither learn the leader's new address from it, nor propose its own.
 #[tokio::test]
 async fn nodes_reconnect_through_a_third_after_simultaneous_address_changes() {
     let _turn = turn().await;

@@ -15,14 +15,14 @@ use coel_testnet::node::Start;
 use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher, run, sized, skip, turn, until};
 
 const NAMES: [&str; 3] = ["public", "home", "away"];
-/// From one home to another, within a country.
+/// Typical one-way delay between two homes in one country.
 const DELAY: Duration = Duration::from_millis(10);
-/// More packets than it takes to punch a hole, or to fail.
+/// More packets than hole punching takes to succeed or fail.
 const ATTEMPTS: u64 = 100;
-/// Packets that a bad relay drops while others chat.
+/// Packets that the lossy relay link must drop during the chats.
 const LOST: u64 = 50;
 
-/// What a node answers to a prompt, by its own word on its own machine.
+/// The reply of `coel chat`, run on the node's own machine.
 async fn answer(mesh: &Mesh, index: usize) -> String {
     let node = &mesh.nodes()[index];
     let chat = ["chat", QUESTION, "--temperature", "0", "--data"].map(Into::into);
@@ -30,26 +30,27 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
     run(node.host().unwrap().run(&command)).await.printed().to_owned()
 }
 
-/// How a node reaches another one: the relay, if there is one.
+/// `None` if the peer is not up, `Some(None)` for a direct path, and otherwise the relay's name.
 fn path(status: &Status, to: usize) -> Option<Option<&str>> {
     let node = status.nodes.iter().find(|node| node.name == NAMES[to]);
     node.filter(|node| node.liveness == "up").map(|node| node.relay.as_deref())
 }
 
-/// What the homes are like.
+/// The configuration of the home networks and their nodes.
 #[derive(Clone, Copy)]
 struct Homes {
     ports: Ports,
     /// Their routers drop UDP, and TCP to any port but 443.
     only_https: bool,
-    /// Share of the experts for which each node has room.
+    /// Percentage of the experts that each node's budget holds.
     percent: u64,
     split: Split,
 }
 
 const USUAL: Homes = Homes { ports: Ports::Kept, only_https: false, percent: 50, split: Split::Auto };
 
-/// Two nodes behind NATs join, the second one by an invite of the first. Then they reach each other as told, and answers need them all.
+/// Joins two nodes behind NATs, the second with an invite from the first. Checks that they connect through `relay` or
+/// directly, and serve requests that need all nodes.
 async fn joins(Homes { ports, only_https, percent, split }: Homes, relay: Option<&str>) -> (Mesh, Links) {
     let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
     let folder = mesh.folder().to_owned();
@@ -86,7 +87,7 @@ async fn joins(Homes { ports, only_https, percent, split }: Homes, relay: Option
         answers.push(answer(&mesh, index).await);
     }
     assert!(answers.iter().all(|answer| *answer == answers[0] && !answer.is_empty()), "{answers:?}");
-    // What goes from one home to the other takes that path. How much an answer needs there depends on who holds its experts.
+    // Traffic between the homes takes that path. Its volume per reply depends on the placement.
     let packets = || links.lock().traffic()[NAMES.len() + 2].packets;
     for _ in 0..ATTEMPTS {
         if relay.is_some() || packets() > ATTEMPTS {

@@ -1,4 +1,4 @@
-//! The page at `/` in a browser: what a person sees of a mesh, and does with it.
+//! The dashboard at `/`, in a real browser.
 //!
 //! Screenshots are kept in `page/` below the build folder's `tmp`.
 

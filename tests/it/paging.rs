@@ -30,7 +30,7 @@ fn expert_bytes() -> (u64, u64) {
     })
 }
 
-/// A node with memory for `percent` of the experts at Q4, beside what it keeps for an exchange.
+/// A node with memory for `percent` of the experts at Q4, plus one expert for swapping.
 fn spec(name: &str, percent: u64, disk_bytes: Option<u64>) -> NodeSpec {
     let budget = Budget::of(&fixture()).unwrap();
     let (all, largest) = expert_bytes();
@@ -106,7 +106,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     .await;
     within_budgets(&mut mesh).await;
 
-    // The second node's disk has room for two thirds of the experts, beside what every node keeps.
+    // The second node's disk holds two thirds of the experts, in addition to the blobs that every node stores.
     let invite = mesh.invite(2).await.unwrap();
     let files: u64 = std::fs::read_dir(fixture()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
     let exact: u64 = {
@@ -130,7 +130,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     let printed = coel_at(&mesh.nodes()[1].data(), ["status"]).await;
     assert!(printed.printed().contains(" pages"), "{printed:#?}");
 
-    // The answer is that of a machine with everything in memory at the same precisions.
+    // The reply equals that of one machine with everything in memory at the same precisions.
     let expected = Alone::at(Slices::Q4).answer(QUESTION).text;
     let api = mesh.nodes()[1].api().unwrap();
     let answer = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
@@ -140,7 +140,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     assert!(metric(&api, "coel_tier_experts").await >= 70.0);
     within_budgets(&mut mesh).await;
 
-    // A third node has memory for the rest. An answer is under way while the experts move to memory for good.
+    // A third node has memory for the rest. A request runs while the experts become resident.
     mesh.join(vec![spec("c", 70, None)], &invite).await.unwrap();
     let meanwhile = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
     assert_eq!(meanwhile.text, expected);

@@ -1,4 +1,4 @@
-//! A network that parts between running nodes. Each has a network namespace of its own, and nobody is told that a link is cut.
+//! A silent network partition between running nodes, each in its own network namespace.
 
 use coel_node::control::Request;
 use coel_node::service::ModelInfo;
@@ -10,13 +10,13 @@ use coel_testnet::node::Start;
 use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// The node that is cut off: it has begun the mesh, and leads it.
+/// The node that is partitioned off: the founder and leader.
 const CUT: usize = 0;
 const OTHER: usize = 1;
 /// Commits on either side.
 const INVITES: usize = 5;
 
-/// What a node answers to a prompt, by its own word on its own machine.
+/// The reply of `coel chat`, run on the node's own machine.
 async fn answer(mesh: &Mesh, index: usize) -> String {
     let node = &mesh.nodes()[index];
     let chat = ["chat", QUESTION, "--temperature", "0", "--data"].map(Into::into);
@@ -63,10 +63,10 @@ async fn partitioned_node_serves_refuses_writes_and_rejoins_without_an_election(
     coel_at(&mesh.nodes()[CUT].data(), ["invite"])
         .await
         .refused(1, &["cannot be reached, and changes to the mesh need 1 of them"]);
-    // Both sides answer with what was placed last.
+    // Both sides serve with the last placement.
     assert_eq!((answer(&mesh, CUT).await, answer(&mesh, OTHER).await), (before.clone(), before));
 
-    // It comes back: nobody stands for election, and it has what the others agreed on.
+    // After the partition heals, the node catches up without an election.
     links.lock().cut_off(&[]);
     let agreed = until(&mut mesh, CUT, "a leader", |status| status.leader.is_some()).await;
     assert_eq!((agreed.leader, agreed.term), (majority.leader, majority.term));

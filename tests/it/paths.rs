@@ -135,7 +135,7 @@ async fn a_node_imports_pulls_and_exports_through_any_spelling() {
     assert_eq!(id("model|pull|models/tiny").await, imported);
     assert_eq!(id(&format!("model|pull|file://{}/models/50%25%20%231/", dir.display())).await, imported);
 
-    // A link to a disk that other systems have seen.
+    // A link to a disk with metadata files of several operating systems.
     let clutter = ["lost+found/x", ".DS_Store", "._x", "System Volume Information/x", ".Trash-1000/x"];
     clutter.iter().for_each(|name| write(&dir.join("disk"), name, "theirs"));
     symlink("disk", dir.join("usb")).unwrap();

@@ -1,4 +1,4 @@
-//! `coel plan`: what a home's own tokens need reaches the planner; and machines that are in no mesh are planned for.
+//! `coel plan` uses each home's own routing counts, and plans for machines that are described in a file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,7 +19,7 @@ async fn plan_uses_the_routing_counts_of_each_home() {
     let before = plan().await;
     assert_eq!((before.layers, before.problem, before.homes.len()), (6, None, 3));
     for home in &before.homes {
-        // Four of six layers are whole; a home that has all of a layer asks nobody.
+        // Four of six layers are complete on the home, and need no remote calls.
         assert!(
             home.judged_by == JudgedBy::ImportedText
                 && home.now.remote_rounds < 3.0
@@ -61,7 +61,7 @@ async fn plan_uses_the_routing_counts_of_each_home() {
     );
 }
 
-/// Has the bundled model write down which experts this file needs.
+/// Records the bundled model's expert routing on this source file.
 async fn trace(folder: &Path) -> String {
     let (text, out) = (folder.join("text"), folder.join("trace").display().to_string());
     std::fs::write(&text, include_str!("planning.rs")).unwrap();

@@ -1,8 +1,8 @@
-//! Power cuts and kill -9 of three nodes that commands are written to: none that was acknowledged is lost, the logs do not
-//! part, and the nodes find together again.
+//! Power cuts and SIGKILL on three nodes under writes: no acknowledged command is lost, the logs never diverge, and the
+//! nodes converge again.
 //!
-//! The commands are invites: each that a node has printed must be in every node's state. A seed chooses who dies, when, and
-//! what its disk keeps. The processes themselves are not replayed: the same seed gives the same choices.
+//! The commands are invites, and each one that a node returned must be in every node's state. The seed determines the
+//! victims, the timing and the data that survives, but not process scheduling.
 //!
 //! `COEL_POWER_CUT_ROUNDS` and `COEL_POWER_CUT_SEED` set the number of rounds and the seed.
 
@@ -28,11 +28,11 @@ use tokio::task::JoinSet;
 use crate::support::{guarded, launcher, setting, spec, turn, until};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
-/// Rounds where the environment does not say. A round takes a few seconds.
+/// Default number of rounds. A round takes a few seconds.
 const ROUNDS: usize = 4;
-/// After so many rounds the logs themselves are read.
+/// Rounds between audits, which read the logs from disk.
 const ROUNDS_TO_AUDIT: usize = 4;
-/// Most commands that are begun in a round. The state keeps 1,024 invites, so those of two audits are all there.
+/// Maximum commands per round. The state keeps 1,024 invites, which covers those of two audits.
 const COMMANDS_MAX: usize = 120;
 const _: () = assert!(2 * ROUNDS_TO_AUDIT * COMMANDS_MAX < 1024);
 /// Pause of a writer whose command failed.
@@ -46,9 +46,9 @@ struct Acknowledged {
     total: usize,
 }
 
-/// Commands written to all nodes at once, until it is dropped.
+/// Writes commands to all nodes concurrently, until dropped.
 struct Load {
-    /// How many commands have been acknowledged.
+    /// Number of acknowledged commands.
     acknowledged: watch::Receiver<usize>,
     _writers: JoinSet<()>,
 }
@@ -78,7 +78,7 @@ impl Load {
         Self { acknowledged, _writers: writers }
     }
 
-    /// Waits until so many are acknowledged, or no more are to come.
+    /// Waits until `count` commands are acknowledged, or the writers have finished.
     async fn reaches(&mut self, count: usize) {
         let _ = guarded(self.acknowledged.wait_for(|acknowledged| *acknowledged >= count)).await;
     }
@@ -125,7 +125,7 @@ impl Cluster {
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
 
-    /// The process of a node ends at once, and maybe the power with it.
+    /// Kills a node, and sometimes cuts its power too.
     fn strike(&mut self, index: usize) {
         self.mesh.node(index).kill();
         if self.rng.random_bool(0.6) {
@@ -139,7 +139,7 @@ impl Cluster {
     async fn start(&mut self, index: usize) {
         self.pause(1000).await;
         if self.rng.random_bool(0.2) {
-            // It is struck again while it comes up.
+            // Crash it again during startup.
             let limit = Duration::from_millis(self.rng.random_range(0..600));
             let _ = tokio::time::timeout(limit, self.mesh.node(index).start(&Start::Again)).await;
             self.strike(index);
@@ -147,7 +147,7 @@ impl Cluster {
         self.mesh.node(index).start(&Start::Again).await.unwrap();
     }
 
-    /// Some nodes are struck while commands are written to all of them, and start again.
+    /// Crashes and restarts some nodes while commands are written to all of them.
     async fn round(&mut self) {
         let nodes: Vec<PathBuf> = self.mesh.nodes().iter().map(|node| node.data()).collect();
         let mut load = Load::on(&nodes, &self.acknowledged);
@@ -190,7 +190,8 @@ impl Cluster {
         }
     }
 
-    /// Strikes all nodes and reads what each of them has. They may have begun to write more, each on its own.
+    /// Crashes all nodes, and checks each log for the acknowledged commands. The logs may also have different later
+    /// entries.
     async fn audit(&mut self) {
         for index in 0..NODES.len() {
             self.strike(index);
@@ -208,7 +209,7 @@ impl Cluster {
     }
 }
 
-/// What the log of a node that does not run comes to. Reading it goes on from a crash, so a copy is read.
+/// The state in a stopped node's log. Opening a log runs crash recovery, so this opens a copy.
 async fn read_log(data: &Path) -> State {
     let copy = tempfile::tempdir().unwrap();
     copy_folder(&data.join("log"), &copy.path().join("log")).unwrap();

@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use crate::support::{Ended, MODEL, QUESTION, coel, fixture, guarded, launcher, skip, turn};
 
-/// An expert of the bundled model in the disk cache, at most.
+/// Upper bound on the size of a bundled expert in the disk cache.
 const EXPERT_BYTES: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 /// `coel WORDS --model MODEL --device cpu`, where `@name` is one of the bundled texts.

@@ -15,10 +15,10 @@ use serde_json::json;
 use crate::precision::is_settled;
 use crate::support::{MODEL, QUESTION, fixture, guarded, launcher, mesh, turn, until};
 
-/// Imposed readings, in a node's data folder.
+/// The file of mock load readings in a node's data folder.
 const LOAD_FILE: &str = "load.json";
 
-/// A node without `--disk` that has room for 70 % of the experts.
+/// A node without `--disk` that has memory for 70 % of the experts.
 fn spec(name: &str, budget: &Budget) -> NodeSpec {
     NodeSpec {
         name: name.into(),
@@ -59,7 +59,7 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
         }
     };
     let load = async {
-        // The laptop is left room for 20 % of the experts, but is the only place for 30 % of them.
+        // The laptop is left memory for 20 % of the experts, but is the only host of 30 % of them.
         let (file, allowed) = (mesh.nodes()[1].data().join(LOAD_FILE), budget.bytes(20));
         let readings = json!({"memory": allowed as f64 / budget.bytes(70) as f64, "critical": true});
         std::fs::write(&file, readings.to_string()).unwrap();

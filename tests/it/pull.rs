@@ -1,4 +1,4 @@
-//! Models from the cloud: a mesh fetches one copy together, goes on after a kill, and goes back for what no peer has.
+//! Pulls from the cloud: a mesh downloads one copy cooperatively, resumes after a kill, and downloads lost blobs again.
 
 use coel_cloud::testing::{Fault, Hub};
 use coel_node::control::Request;
@@ -22,7 +22,7 @@ fn on(hub: &Hub, name: &str) -> NodeSpec {
     NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec(name) }
 }
 
-/// A mesh of these nodes, which knows no model.
+/// A mesh of these nodes, without a model.
 async fn mesh(hub: &Hub, names: &[&str]) -> Mesh {
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(on(hub, names[0])).await.unwrap();
@@ -42,7 +42,7 @@ fn pull() -> Request {
     Request::Pull { location: REPOSITORY.parse().unwrap(), name: None }
 }
 
-/// Bytes of the weights, and of what describes them and every node reads.
+/// Bytes of the weights, and of the metadata that every node reads.
 fn bytes() -> (u64, u64) {
     let all: u64 = std::fs::read_dir(fixture()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
     let weights = fixture().join("model.safetensors").metadata().unwrap().len();
@@ -88,13 +88,13 @@ async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     until(&mut mesh, 0, "both are there", |status| status.leader.is_some() && are_there(status)).await;
     let model: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
     assert_eq!(model.name, REPOSITORY);
-    // Lost is less than a chunk of each part that was under way, three on each node.
+    // The kill loses less than a chunk of each part in flight, and each node has three.
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
     until(&mut mesh, 0, "serving", is_settled).await;
 }
 
-/// Kills the first node once so much of a pull is done, and starts it again.
+/// Kills the first node once `percent` of a pull is done, and restarts it.
 async fn kill_at(mesh: &mut Mesh, request: &Request, percent: u64) {
     let (seen, mut enough) = tokio::sync::mpsc::channel(1);
     {
@@ -133,7 +133,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     for node in [0, 1] {
         until(&mut mesh, node, "it pulls no more", |status| status.importing.is_none()).await;
     }
-    // Two people ask for the same, on two nodes.
+    // The same pull runs on two nodes at once.
     let again = coel_at(&data, ["model", "pull", REPOSITORY]);
     let other = async {
         until(&mut mesh, 1, "it helps again", shows).await;
@@ -142,7 +142,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     };
     let (one, two) = tokio::join!(again, other);
     assert_eq!(one.printed(), two.printed());
-    // Lost is less than a chunk of each part that was under way, three on each node.
+    // The interruption loses less than a chunk of each part in flight, and each node has three.
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
 }
@@ -153,7 +153,7 @@ async fn pull_skips_a_known_model_and_refuses_an_oversized_one_early() {
     let (hub, other) = (hub().await, Copy::new());
     other.edit_weights(|_, data| data.fill(0));
     let other = Hub::start(REPOSITORY, other.dir()).await.unwrap();
-    // The disk has room for the slices of an import, and not for a download beside them.
+    // The disk holds the slices of an import, but not a download too.
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(NodeSpec { flags: vec!["--disk".into(), "40MiB".into()], ..on(&hub, "a") }).await.unwrap();
     let import = Request::Import { dir: fixture(), name: None };
@@ -212,7 +212,7 @@ async fn web_pull_resumes_and_detects_a_changed_file() {
     hub.limit(weights / 3);
     kill_at(&mut mesh, &request, 70).await;
     kill_at(&mut mesh, &request, 90).await;
-    // Lost is less than a chunk of three parts each time.
+    // Each kill loses less than a chunk of each of three parts.
     let sent = hub.bytes_sent();
     assert!(sent <= weights * 5 / 4 + 3 * described, "{sent} bytes for 90 % of {weights}");
 

@@ -1,4 +1,4 @@
-//! Requests take the best complete copy of the mesh.
+//! Requests are routed to the best complete copy of the model in the mesh.
 
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;

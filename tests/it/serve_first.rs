@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::precision::is_settled;
 use crate::support::{Copy, QUESTION, coel_at, lone_node, post, spec, turn, until};
 
-/// What release 8d6fda7 calls the bundled model.
+/// The bundled model's id in release 8d6fda7.
 const RELEASED_ID: &str = "b3993657012065bf772dae724487e9f0f6f1052e0b56e7ef49a5b2a9d9648644";
 
 #[tokio::test]

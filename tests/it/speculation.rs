@@ -183,7 +183,7 @@ async fn an_unusable_draft_model_is_refused() {
         coel([&generate, flags].concat()).await.refused(code, &["--draft", cause]);
         coel_at(data.path(), [&run, flags].concat()).await.refused(code, &["--reset draft", cause]);
     }
-    // A remembered one may be meant for another model.
+    // A saved `--draft` setting only warns, because it may be meant for another model.
     let remembered = coel_at(data.path(), run).await;
     assert!(remembered.code == Some(0) && remembered.stderr.contains("another vocabulary"), "{remembered:?}");
 }

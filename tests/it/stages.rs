@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher, setting, testnet, turn};
 
 const KV_TOKENS: usize = 2048;
-/// How often a step is tried that needs a request to be still running. On a busy machine, it may have ended.
+/// Attempts at a step that needs a request to be still running. On a busy machine, the request may end first.
 pub const ATTEMPTS: usize = 5;
 
 pub fn shares(model: &Path) -> Shares {
@@ -62,7 +62,7 @@ pub fn assert_same(reply: &Transcript, expected: &Transcript) {
     assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
 }
 
-/// Asks both, compares the replies, and returns the one from `split`.
+/// Sends the request to both, compares the replies, and returns the one from `split`.
 pub async fn compare(split: &Client, alone: &Client, body: Value) -> Transcript {
     let (reply, expected) = tokio::join!(split.complete(body.clone()), alone.complete(body.clone()));
     let reply = reply.unwrap_or_else(|error| panic!("{error:#}: {body}"));

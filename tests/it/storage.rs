@@ -1,4 +1,4 @@
-//! A node that only stores weights: it takes no experts, and has what the others lose.
+//! A store-only node computes no experts, and restores the weights that others lose.
 
 use coel_node::control::Request;
 use coel_node::control::weights::SliceRow;
@@ -27,13 +27,13 @@ async fn store_only_node_restores_lost_weights() {
     assert_eq!((stored.own.experts, stored.device.as_deref()), (0, None));
     assert!(stored.placement.values().flatten().all(|replica| replica.node != stored.node_id), "{stored:#?}");
     assert!(stored.readiness.waiting_for.is_some_and(|why| why.contains("only stores weights")));
-    // Cleaning up does not undo that.
+    // `gc` keeps the stored weights.
     let nas = mesh.nodes()[1].data();
     let kept = ls(&nas, &["--node", "nas"]).await.slices;
     coel_at(&nas, ["weights", "gc"]).await.printed();
     assert_eq!(ls(&nas, &["--node", "nas"]).await.slices, kept);
 
-    // The checkpoint is gone, and with it all that the first node had exactly.
+    // Deleting the checkpoint removes all exact weights of the first node.
     mesh.node(0).kill();
     drop(checkpoint);
     mesh.node(0).start(&Start::Again).await.unwrap();
@@ -62,7 +62,7 @@ async fn store_only_node_derives_slices_from_exact_weights() {
     let stored = ls(&mesh.nodes()[1].data(), &["--node", "nas"]).await;
     assert!(stored.slices.iter().all(|row| !["base", "refine"].contains(&row.slice.as_str())), "{stored:#?}");
 
-    // The only node that has slices loses everything but its place in the mesh.
+    // The only node that has slices loses everything but its membership.
     assert!(mesh.node(0).stop().await);
     drop(checkpoint);
     for folder in ["blobs", "partial", "index"] {

@@ -1,6 +1,6 @@
-//! A process without an invite: it may connect, and gets nothing.
+//! An unauthenticated peer can connect, but can use only the admission protocol.
 //!
-//! The stranger speaks the mesh's own protocols, not HTTP: it is a libp2p node without membership.
+//! The peer is a libp2p node without membership, so it speaks the mesh's own protocols instead of HTTP.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use coel_testnet::node::Node;
 
 /// A hang guard.
 const LIMIT: Duration = Duration::from_secs(60);
-/// More strangers than a node listens to at once.
+/// More handshakes than a node handles at once.
 const SILENT: usize = 20;
 pub const GOSSIP: Protocol = Protocol::new(GOSSIP_PROTOCOL, 1 << 18);
 
@@ -38,7 +38,7 @@ pub async fn connect(stranger: &Handle, node: &Node) -> PeerId {
     stranger.dial(addresses, Some(peer), LIMIT).await.unwrap()
 }
 
-/// The replies of a node to one message on the admission protocol, until it hangs up.
+/// A node's replies to one admission message, until it sends a challenge or closes the stream.
 async fn handshake(stranger: &Handle, peer: PeerId, message: &Message) -> Vec<Message> {
     let frame = Frame::new(Bytes::new(), cbor::to_vec(message).unwrap());
     said(stranger, peer, &frame).await
@@ -60,7 +60,7 @@ async fn said(stranger: &Handle, peer: PeerId, frame: &Frame) -> Vec<Message> {
     said
 }
 
-/// Every protocol but admission is closed without a byte, admission demands a proof, and the mesh stays as it was.
+/// Checks that every protocol but admission is refused, that admission demands a proof, and that the mesh is unchanged.
 pub async fn check_refused(mesh: &mut Mesh) {
     let stranger = stranger().await;
     let before = mesh.nodes()[0].status().await.unwrap();
@@ -96,7 +96,7 @@ pub async fn check_refused(mesh: &mut Mesh) {
     stranger.shutdown().await;
 }
 
-/// However many begin a handshake and say nothing, who comes next is heard.
+/// Checks that a new handshake gets a challenge despite many idle ones.
 async fn idle_handshakes_do_not_block_admission(node: &Node, mesh: MeshId) {
     let mut silent = Vec::new();
     for _ in 0..SILENT {

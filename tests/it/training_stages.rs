@@ -223,7 +223,7 @@ async fn two_stages_train_like_one_process_and_keep_serving() {
     let second = coel_at(&split.nodes()[0].data(), work.args(2, &["--name", "second"])).await;
     second.refused(1, &["node a: it is already training for entry"]);
 
-    // It goes on when a stage comes back, and leaves nothing behind when it is killed.
+    // The run resumes when a stage restarts, and frees its memory when it is killed.
     split.node(1).kill();
     split.node(1).start(&Start::Again).await.unwrap();
     until_metric(&split, 1, "training_layer_passes_total", |passes| passes > 0.0).await;

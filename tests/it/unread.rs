@@ -1,4 +1,4 @@
-//! A client that stops reading costs the others nothing, and loses nothing when it reads on.
+//! Backpressure: a client that stops reading uses no compute or KV pages, and gets the full reply when it resumes.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::{MODEL, get, guarded, mesh, post, turn};
 
-/// More tokens than the buffers of a connection take.
+/// More tokens than a connection's buffers hold.
 const TOKENS: u64 = 1900;
-/// Tokens of another answer.
+/// Length of the concurrent requests, in tokens.
 const FEW: u64 = 100;
 
 fn story(tokens: u64, stream: bool) -> String {
@@ -25,7 +25,7 @@ async fn metric(api: &str, name: &str) -> u64 {
     line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
 }
 
-/// Asks for a stream, and reads nothing of it.
+/// Starts a streaming request without reading the reply.
 async fn ask(api: &str) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(8 << 10).unwrap();
@@ -49,7 +49,7 @@ async fn unread_stream_pauses_decoding() {
     let before = metric(&api, "coel_tokens_total").await;
 
     let mut unread = ask(&api).await;
-    // It has stopped once nothing is computed beside another answer.
+    // Decoding has paused once only the other request's tokens are computed.
     let others = async {
         let mut others = 0;
         loop {
@@ -65,7 +65,7 @@ async fn unread_stream_pauses_decoding() {
     let others = guarded(others).await;
     let computed = metric(&api, "coel_tokens_total").await - before - others * FEW;
     assert!(computed < TOKENS / 2, "{computed} tokens were computed for nobody");
-    // It keeps no pages from others.
+    // Its KV pages are freed.
     guarded(async {
         while metric(&api, "coel_kv_pages_used").await > 0 {
             tokio::time::sleep(Duration::from_millis(100)).await;

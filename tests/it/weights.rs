@@ -1,4 +1,4 @@
-//! The weight tools on real nodes: what they list, fetch, check, drop and export is on the disk, and the source's to the byte.
+//! The weight tools on real nodes: their reports match the disk, and exports equal the source byte for byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
@@ -20,25 +20,25 @@ use crate::support::{
     until,
 };
 
-/// What `coel weights ls` says.
+/// The parsed output of `coel weights ls`.
 pub async fn ls(data: &Path, args: &[&str]) -> Listing {
     let ended = coel_at(data, ["weights", "ls", "--json"].iter().chain(args)).await;
     serde_json::from_str(ended.printed()).unwrap()
 }
 
-/// Root's next program may not read what its permissions forbid. For everybody else that holds anyway.
+/// Drops root's capabilities to bypass file permissions, for the next exec. Other users lack them anyway.
 #[cfg(target_os = "linux")]
 fn obey_permissions() -> std::io::Result<()> {
     const CAP_DAC_OVERRIDE: libc::c_ulong = 1;
     const CAP_DAC_READ_SEARCH: libc::c_ulong = 2;
     for capability in [CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH] {
-        // SAFETY: it takes numbers.
+        // SAFETY: the call takes no pointers.
         unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability, 0, 0, 0) };
     }
     Ok(())
 }
 
-/// The events of a command that ran with `--json`: its steps, and what it did in all.
+/// The step events and the final report of a command that ran with `--json`.
 fn events(ended: &Ended) -> (Vec<Value>, Report) {
     let events: Vec<Value> = ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let (steps, done): (Vec<_>, Vec<_>) =
@@ -60,7 +60,7 @@ pub fn blob_path(data: &Path, blob: &BlobId) -> PathBuf {
     data.join("blobs").join(&name[..2]).join(name)
 }
 
-/// Every file of a folder by its hash.
+/// The hash of each file in a folder, by name.
 pub fn hashes(dir: &Path) -> BTreeMap<String, blake3::Hash> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     files.map(|path| (path.file_name().unwrap().to_str().unwrap().into(), hash(&path))).collect()
@@ -88,7 +88,7 @@ async fn running_node_repairs_missing_blobs_and_those_a_peer_reports_damaged() {
     })
     .await;
     let data = mesh.nodes()[1].data();
-    // The third node lacks it, and would get it from here.
+    // An expert that the third node lacks, and would fetch from this one.
     let is_here =
         |row: &SliceRow| row.here && row.slice == "exact" && is_expert(row) && !row.others.contains(&"node-3".into());
     let mut rows = ls(&data, &[]).await.slices.into_iter().filter(is_here);
@@ -118,7 +118,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let listing = ls(&data, &[]).await;
     let mine: Vec<_> = listing.slices.iter().filter(|row| row.here).cloned().collect();
     assert!(mine.iter().all(|row| path(&data, row).is_file() && row.verified_ms.is_some()), "{mine:#?}");
-    // The node that imported the model has all of it, and this one lacks nothing that it was given.
+    // The importer has the whole model, and this node has everything that is assigned to it.
     assert!(listing.slices.iter().all(|row| row.others.contains(&"node-1".into()) && row.fetch_bytes.is_some()));
     assert_eq!(ls(&data, &["--missing"]).await.slices, []);
     assert_eq!(listing.slices.iter().filter(|row| is_expert(row)).count(), 3 * 144);
@@ -150,13 +150,13 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         let steps = steps.iter().filter(|step| step["did"] == did);
         steps.map(|step| format!("{} {}", step["part"].as_str().unwrap(), step["slice"].as_str().unwrap())).collect()
     };
-    // The node may have got the three again by itself.
+    // The node may already have restored the three deleted files.
     let slices = |rows: &[&SliceRow]| rows.iter().map(|row| format!("{} {}", row.part, row.slice)).collect();
     let (flipped, damaged): (BTreeSet<_>, BTreeSet<_>) = (slices(&files[..10]), slices(&files));
     let is_damaged = |found: BTreeSet<String>| found.is_superset(&flipped) && found.is_subset(&damaged);
     assert!(is_damaged(named(&steps, "damaged")), "{found:?}");
     assert_eq!(report.blobs(Did::Damaged) + report.blobs(Did::Verified), mine.len() as u64 + 2, "and the manifests");
-    // The node, which runs, now knows of them.
+    // The running node now knows of the damage, and repairs it in the background.
     let hashes_now = || -> Vec<_> {
         let found = files.iter().map(|row| path(&data, row));
         found.map(|file| file.exists().then(|| hash(&file))).collect()
@@ -168,7 +168,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         }
     })
     .await;
-    // A person need not wait for it.
+    // `--repair` does so at once.
     flip(&flipped_files);
     let repaired = coel_at(&data, ["weights", "verify", "--repair", "--json"]).await;
     repaired.printed();
@@ -176,7 +176,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     assert_eq!(hashes_now(), before);
     coel_at(&data, ["weights", "verify"]).await.printed();
 
-    // This node has only some of the experts; the others come from its peers and do not stay.
+    // This node has only some of the experts. The export fetches the others from peers, and discards them afterwards.
     let out = tempfile::tempdir().unwrap();
     let dir = out.path().join("again");
     let export = ["weights".as_ref(), "export".as_ref(), dir.as_os_str()];
@@ -185,7 +185,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let here = |listing: Listing| listing.slices.into_iter().filter(|row| row.here).map(|row| row.blob).collect();
     let (now, then): (Vec<_>, Vec<_>) = (here(ls(&data, &[]).await), mine.iter().map(|row| row.blob).collect());
     assert_eq!(now, then);
-    // Once more finds it done; with another file in the folder, nothing is touched.
+    // Repeating the export succeeds. With a foreign file in the folder, it changes nothing.
     coel_at(&data, export).await.printed();
     std::fs::write(dir.join("notes.txt"), "mine").unwrap();
     coel_at(&data, export).await.refused(1, &["notes.txt", "choose a new folder"]);
@@ -194,7 +194,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     coel_at(&data, export).await.refused(1, &["config.json", "choose a new folder"]);
     assert_eq!(std::fs::read(dir.join("config.json")).unwrap(), b"{}");
 
-    // Without a node, the folder says the same of itself.
+    // The listing is the same when the node is stopped.
     let own = |listing: Listing| -> Vec<_> {
         let rows = listing.slices.into_iter();
         rows.map(|row| (row.part, row.slice, row.blob, row.wanted, row.here, row.verified_ms)).collect()
@@ -220,7 +220,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         let closed = |mode| std::fs::set_permissions(&first, Permissions::from_mode(mode)).unwrap();
         closed(0o000);
         let mut command = launcher().coel(["weights".as_ref(), "ls".as_ref(), "--data".as_ref(), first.as_os_str()]);
-        // SAFETY: it makes system calls alone.
+        // SAFETY: the hook makes only system calls.
         unsafe { command.pre_exec(obey_permissions) };
         run(command).await.refused(1, &["Permission denied", "run this as the node's user"]);
         closed(0o700);
@@ -237,7 +237,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
 async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher()).unwrap();
-    // A source that takes seconds for all of it.
+    // The upload limit makes the transfer take seconds.
     let slow = NodeSpec { flags: vec!["--upload-limit".into(), "12MB/s".into()], ..spec("a") };
     mesh.create(slow).await.unwrap();
     let (first, second) = (mesh.nodes()[0].data(), mesh.folder().join("b/data"));
@@ -250,7 +250,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;
     let before = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched;
 
-    // Interrupted by Ctrl-C once something has come, and then to the end.
+    // Interrupt the fetch with Ctrl-C after some data has arrived, and then resume it.
     let all = ["weights", "fetch", "--all", "--precision", "exact"];
     let fetching = start(&second, all);
     until(&mut mesh, 1, "something has come", |status| status.own.bytes_fetched > before + (4 << 20)).await;
@@ -263,7 +263,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let came = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched - before;
     assert!(came <= bytes + (8 << 20), "{came} bytes came for {bytes}");
 
-    // What was fetched stays until somebody cleans up, and then what nobody else has stays too.
+    // Fetched weights stay until `gc`, which keeps the last copy of each.
     let only = ["weights", "gc", "--json"];
     let would = coel_at(&second, only.iter().chain(&["--dry-run"])).await;
     would.printed();
@@ -287,14 +287,14 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
         coel_at(data, all).await.printed();
     }
 
-    // A few are handed back before anybody asks for them.
+    // Push a few experts that the peer did not request.
     let push = ["weights", "push", "b", "--expert", "0.3", "--expert", "1.4", "--precision", "exact"];
     coel_at(&first, push).await.printed();
     let rows = ls(&second, &["--expert", "0.3", "--expert", "1.4"]).await.slices;
     assert!(rows.iter().filter(exact).all(|row| row.here), "{rows:#?}");
     coel_at(&first, ["weights", "push", "a"]).await.refused(1, &["to itself"]);
 
-    // An export discards what it fetched for itself, but nothing that was fetched to stay.
+    // An export discards its temporary downloads, but not those of a concurrent `fetch`.
     let out = tempfile::tempdir().unwrap();
     let export = ["weights".as_ref(), "export".as_ref(), out.path().as_os_str()];
     let (exported, fetched) = tokio::join!(coel_at(&second, export), coel_at(&second, all));
@@ -302,7 +302,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     fetched.printed();
     assert!(ls(&second, &[]).await.slices.iter().filter(exact).all(|row| row.here));
 
-    // With no room, it is said beforehand.
+    // A fetch that exceeds the disk budget is refused up front.
     let disk = ["--disk".into(), "24MB".into()];
     let tight = NodeSpec { flags: disk.into(), ..spec("c") };
     let invite = mesh.invite(1).await.unwrap();
@@ -312,7 +312,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let refused = coel_at(&third, ["weights", "fetch", "--all", "--precision", "exact"]).await;
     refused.refused(1, &["--disk", "coel weights gc"]);
 
-    // The other copy is damaged, and nobody knows it yet: this one is the last, until the other is repaired.
+    // The other copy has undetected corruption, so `gc` must treat this one as the last.
     let rows = ls(&first, &[]).await.slices;
     let files = rows.iter().filter(exact).map(|row| path(&first, row)).filter(|file| file.is_file());
     for file in files.chain([served.weights()]) {

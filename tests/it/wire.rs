@@ -1,6 +1,6 @@
-//! What travels between nodes: what frames cost besides their values, and what each precision costs the answer.
+//! The wire format of expert calls: its overhead, and each precision's effect on quality.
 //!
-//! Owns the allocator of these tests, which counts for each thread.
+//! This module installs the test binary's allocator, which counts allocations per thread.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -27,7 +27,7 @@ static ALLOCATOR: Counting = Counting;
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
@@ -37,7 +37,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// The median: the first run makes buffers, and another test may borrow them.
+/// Median allocations per call. The first run allocates pooled buffers, and another test may borrow them.
 fn allocations<T>(work: impl Fn() -> T) -> usize {
     let mut counts = [(); 51].map(|()| {
         let before = ALLOCATIONS.get();

@@ -1,4 +1,4 @@
-//! The program that the tests run: the testnet, and behind its hidden first argument the whole of `coel`.
+//! The program under test: the testnet, which acts as `coel` when given its hidden first argument.
 
 fn main() -> std::process::ExitCode {
     // Without the prefix `COEL_`, so that a testnet passes it on to its nodes.

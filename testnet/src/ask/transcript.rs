@@ -1,4 +1,4 @@
-//! A streamed completion with the log-probability and arrival time of each token, including one that broke off.
+//! Records a streamed completion, complete or not, with each token's log-probability and arrival time.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ pub struct Token {
     pub top: Value,
 }
 
-/// What a client received.
+/// The reply as the client received it.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Transcript {
@@ -27,9 +27,9 @@ pub struct Transcript {
     /// The time from the request to each token or, without `logprobs`, to each piece of text and the finish reason.
     pub arrivals: Vec<Duration>,
     pub usage: Value,
-    /// Why the reply is incomplete.
+    /// Set if the reply is incomplete.
     pub error: Option<AskError>,
-    /// Whether that is because it exceeded its time limit.
+    /// Whether the error is a timeout.
     pub timed_out: bool,
 }
 
@@ -80,7 +80,7 @@ impl Transcript {
     /// The transcript of a complete reply.
     ///
     /// # Errors
-    /// Why it is incomplete.
+    /// The error that ended an incomplete reply.
     pub fn complete(mut self) -> Result<Self, AskError> {
         self.error.take().map_or(Ok(self), Err)
     }
@@ -90,7 +90,7 @@ impl Transcript {
         self.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0)
     }
 
-    /// How often the request moved to another route, or restarted on its own.
+    /// Number of times that the request moved to another route, or restarted on the same one.
     pub fn failovers(&self) -> u64 {
         self.usage["coel"]["failovers"].as_u64().unwrap_or(0)
     }
@@ -105,7 +105,8 @@ impl Transcript {
         self.arrivals.last().map_or(f64::NAN, Duration::as_secs_f64)
     }
 
-    /// The first token that differs from `expected` in text or log-probability. A reply that broke off may be shorter.
+    /// Index of the first token that differs from `expected` in text or log-probability. An interrupted reply may be
+    /// shorter.
     pub fn first_difference(&self, expected: &Self) -> Option<usize> {
         let same = self.tokens.iter().zip(&expected.tokens).take_while(|(got, wanted)| got == wanted).count();
         let is_whole = same == expected.tokens.len() && self.text == expected.text;

@@ -1,7 +1,7 @@
-//! How much memory a node of the testnet is given.
+//! Memory budgets of testnet nodes.
 //!
-//! Owns the shares: trunk, KV cache and buffers whole, since every node runs the trunk, and a part of the expert bytes. What a model
-//! takes, `coel_node::budget` says. The invariant that makes the mesh worth having: below 100 % no node can hold every expert.
+//! Every node runs the trunk, so a budget covers the trunk, KV cache and buffers in full, plus a percentage of the
+//! expert bytes. Below 100 %, no node can hold every expert. The sizes come from `coel_node::budget`.
 
 use std::path::Path;
 
@@ -15,36 +15,36 @@ use coel_store::Precision;
 /// KV cache of a testnet node, in tokens: one full context of the bundled model.
 const KV_TOKENS: usize = 2048;
 
-/// What a model takes on a node.
+/// A model's memory needs on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budget {
     /// Trunk, KV cache and buffers, in bytes.
     pub fixed_bytes: u64,
-    /// KV cache that was counted, in tokens.
+    /// KV cache capacity included in `fixed_bytes`, in tokens.
     pub kv_tokens: usize,
     /// The largest expert, in bytes.
     pub expert_bytes: u64,
-    /// Experts of the model.
+    /// Number of experts in the model.
     pub experts: usize,
-    /// (row, expert) pairs that one token costs over all layers.
+    /// (row, expert) pairs per token, over all layers.
     pub pairs_per_token: u64,
-    /// Of these, the last layer's, which a prompt needs for its last token only.
+    /// The last layer's share of these pairs. Prefill computes them only for the last token.
     pub pairs_last_layer: u64,
 }
 
 impl Budget {
-    /// The model's, at the precision of the checkpoint.
+    /// The needs of the model in `dir`, at the checkpoint's precision.
     ///
     /// # Errors
-    /// The checkpoint's own faults.
+    /// The checkpoint cannot be opened.
     pub fn of(dir: &Path) -> Result<Self> {
         Self::for_executor(dir, ExecutorKind::default())
     }
 
-    /// The same, with the working memory of this executor on the CPU.
+    /// Like [`of`](Self::of), with the CPU scratch memory of `executor`.
     ///
     /// # Errors
-    /// The checkpoint's own faults.
+    /// The checkpoint cannot be opened.
     pub fn for_executor(dir: &Path, executor: ExecutorKind) -> Result<Self> {
         let opened = ModelFolder::open(dir);
         let folder = opened.with_context(|| format!("the model in {} cannot be opened", dir.display()))?;
@@ -63,13 +63,13 @@ impl Budget {
         })
     }
 
-    /// A node's memory with room for `percent` of the expert bytes.
+    /// The budget of a node that holds `percent` of the expert bytes.
     pub fn bytes(&self, percent: u64) -> u64 {
         self.fixed_bytes + self.expert_bytes * self.experts as u64 * percent / 100
     }
 
-    /// An upper estimate of the disk space that `nodes` nodes take: the slices, a copy of the checkpoint if they make one, and what
-    /// each of them holds.
+    /// Upper estimate of the disk space for `nodes` nodes: the slices, an optional copy of the checkpoint, and each
+    /// node's weights.
     pub(crate) fn disk_bytes(&self, nodes: usize, percent: u64, copies_checkpoint: bool) -> u64 {
         let (whole, held) = (self.bytes(100), self.bytes(percent.min(100)));
         whole * 9 / 16 + u64::from(copies_checkpoint) * whole + (nodes as u64 - 1) * held
@@ -80,8 +80,8 @@ impl Budget {
         (bytes.saturating_sub(self.fixed_bytes) / self.expert_bytes.max(1)) as usize
     }
 
-    /// The fewest replicas of an expert that nodes with so much memory each can come to: 2 where they hold everything twice.
-    /// Each node with enough memory is a replica of a dense model.
+    /// Replicas per expert that nodes with these budgets can hold, capped at 2. For a dense model, each node with
+    /// enough memory is one replica.
     pub fn replicas_within(&self, memories: impl IntoIterator<Item = u64>) -> usize {
         if self.experts == 0 {
             return memories.into_iter().filter(|bytes| *bytes >= self.fixed_bytes).count().min(2);
@@ -90,7 +90,7 @@ impl Budget {
         (places / self.experts.max(1)).min(2)
     }
 
-    /// Likewise for `nodes` nodes with room for `percent` of the expert bytes.
+    /// Like [`replicas_within`](Self::replicas_within), for `nodes` nodes that each hold `percent` of the expert bytes.
     pub fn replicas_wanted(&self, nodes: usize, percent: u64) -> usize {
         self.replicas_within(std::iter::repeat_n(self.bytes(percent), nodes))
     }

@@ -1,4 +1,4 @@
-//! The models that a testnet runs: where they come from, what memory they need, and what they should reply.
+//! Test models: their sources, memory needs and reference replies.
 
 pub mod budget;
 pub(crate) mod bundled;

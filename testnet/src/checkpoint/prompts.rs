@@ -7,7 +7,7 @@ use coel_model::text::tokenizer::Tokenizer;
 
 use super::bundled;
 
-/// How far apart successive prompts start. It is prime, so the starts repeat only after every token was one.
+/// Tokens between the starts of successive prompts. It is prime, so a start repeats only after every offset was used.
 const STRIDE: usize = 101;
 
 /// An endless series of prompts with different beginnings, so that none hits the prefix cache.
@@ -19,7 +19,7 @@ pub struct Prompts {
 
 impl Prompts {
     /// # Errors
-    /// A folder without a tokenizer.
+    /// The folder has no tokenizer.
     pub fn of(model: &Path) -> Result<Self> {
         let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
         let tokenizer = Tokenizer::from_bytes(&read(&model.join("tokenizer.json"))?, None)?;

@@ -1,7 +1,7 @@
 //! Compares replies with greedy decoding on tuned kernels in this process.
 //!
-//! The burn executor promises no particular bits, so its replies may leave the reference where the two likeliest tokens are
-//! almost equally likely. Any other difference is a fault.
+//! The burn executor is not bit-exact, so its replies may diverge from the reference where the top two tokens are
+//! nearly tied. Any other difference is an error.
 
 use std::path::Path;
 
@@ -14,10 +14,10 @@ use coel_model::text::sequence::{Emitted, GenerateParams, Sequence};
 use coel_model::tools::local::{LocalModel, LocalOptions};
 use serde::Serialize;
 
-/// Log-probabilities this close are a tie. It leaves room for different rounding into the F16 KV cache.
+/// Log-probabilities this close are a tie. The margin allows for different rounding in the F16 KV cache.
 const TIE_NATS: f32 = 0.02;
 
-/// How a reply relates to the reference.
+/// Result of comparing a reply with the reference.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
 pub(crate) enum Comparison {
@@ -44,7 +44,7 @@ impl Reference {
     /// its continuation of a text.
     pub fn compare(&self, prompt: &str, is_chat: bool, max_tokens: usize, reply: &str) -> Result<Comparison> {
         let Self(model) = self;
-        // As a node samples at temperature 0: with the model's own repetition penalty.
+        // Like a node at temperature 0, keep the model's own repetition penalty.
         let sampling = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
         let params = GenerateParams { max_tokens: Some(max_tokens), sampling, logprobs: Some(2), ..Default::default() };
         let prompt_tokens = match is_chat {

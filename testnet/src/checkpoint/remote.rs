@@ -1,4 +1,4 @@
-//! A model that the main job pulls from the Hub or a bucket: its size, and how much the nodes may download of it.
+//! Sizes and download limits of a model that the main job pulls from the Hub or a bucket.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use super::bundled;
 use crate::progress::Progress;
 use crate::system::process::HUB_VARIABLES;
 
-/// What a node reads of a weight file's header, at most, for common checkpoints.
+/// Upper bound on the header bytes that a node reads per weight file, for common checkpoints.
 const HEADER_BYTES: u64 = 1 << 20;
 /// The same for a GGUF file, whose header has the tokenizer.
 const GGUF_HEADER_BYTES: u64 = 32 << 20;
@@ -67,14 +67,15 @@ impl Remote {
         self.0.files().iter().map(|file| file.bytes).sum()
     }
 
-    /// What `nodes` nodes may download together: one copy, 5 % for spot checks, and each node's tokenizer and headers.
+    /// Limit on the total downloads of `nodes` nodes: one copy, 5 % for spot checks, and each node's tokenizer and
+    /// headers.
     pub(crate) fn download_limit(&self, nodes: usize) -> u64 {
         let per_node = self.0.files().iter().map(|file| match file.name.ends_with(".safetensors") {
             true => HEADER_BYTES,
             false if self.0.headers().is_gguf() => GGUF_HEADER_BYTES.min(file.bytes),
             false => file.bytes,
         });
-        // A stored copy of tied embeddings is compared with them.
+        // If the checkpoint stores a copy of its tied embeddings, the pull downloads it to compare the two.
         let compared = self.0.headers().copied_head().map_or(0, |[head, _]| head.bytes.len() as u64);
         self.bytes() + self.bytes() / 20 + compared + nodes as u64 * per_node.sum::<u64>()
     }

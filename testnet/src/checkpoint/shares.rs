@@ -8,7 +8,7 @@ use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
 use coel_store::Precision;
 
-/// Experts that a budget has room for beyond those it is meant to hold, so that a node can exchange some.
+/// Extra experts that each budget holds, so that a node can swap experts.
 const SPARE_EXPERTS: u64 = 4;
 
 /// A model's sizes for nodes with this precision and KV cache.
@@ -22,7 +22,7 @@ pub struct Shares {
 
 impl Shares {
     /// # Errors
-    /// A folder without a checkpoint.
+    /// The folder has no checkpoint.
     pub fn of(dir: &Path, precision: Precision, kv_tokens: usize) -> Result<Self> {
         let folder =
             ModelFolder::open(dir).with_context(|| format!("the model in {} cannot be opened", dir.display()))?;

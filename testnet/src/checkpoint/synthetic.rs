@@ -1,4 +1,4 @@
-//! Checkpoints of random weights, like the bundled model but for some numbers of its configuration.
+//! Random-weight checkpoints based on the bundled model's configuration.
 
 use std::path::{Path, PathBuf};
 
@@ -6,10 +6,11 @@ use anyhow::Result;
 use coel_model::tools::synth::SynthSpec;
 use serde_json::{Value, json};
 
-/// Writes one with so many layers to `folder`. Returns its folder there, and the bytes of its weights.
+/// Writes a checkpoint below `folder`, with `shape` overriding configuration keys. Returns its path and its weight
+/// bytes.
 ///
 /// # Errors
-/// Numbers that make no model; those of the file system.
+/// An invalid configuration, or an I/O error.
 pub async fn checkpoint(folder: &Path, layers: u16, shape: &[(&str, Value)]) -> Result<(PathBuf, u64)> {
     let (bundled, like, out) = (crate::bundled_model(), folder.join("shape"), folder.join("model"));
     std::fs::create_dir(&like)?;

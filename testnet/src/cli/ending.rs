@@ -1,4 +1,4 @@
-//! How the testnet ends: the exit status is the one that `coel` would have, and no process or temporary file is left.
+//! Signal handling and cleanup. The exit status matches `coel`'s, and no process or temporary file is left.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::system::linux::unmount_below;
 
-/// How long a computation may keep the main task from seeing a signal.
+/// Time for the main task to acknowledge a signal before the process is ended without it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts to remove a folder to which a thread or a dying process still adds files.
 const REMOVALS_MAX: usize = 20;
@@ -25,7 +25,7 @@ const REMOVAL_PAUSE: Duration = Duration::from_millis(20);
 #[error("interrupted")]
 pub struct Interrupted(pub Stop);
 
-/// What a signal does to this run.
+/// Signal and cleanup policy of a run.
 #[derive(Debug, Clone)]
 pub struct Ending {
     /// Like `coel up`, a mesh that stays up is meant to be stopped by a signal.
@@ -42,7 +42,7 @@ impl Ending {
         if self.stays && stop != Stop::Hangup { Ok(()) } else { Err(Interrupted(stop).into()) }
     }
 
-    /// Ends the children that are left, and removes the folder or says that it is kept.
+    /// Kills the remaining children, and removes the folder or prints its path if it is kept.
     pub fn clean_up(&self) {
         coel_os::child::kill_all();
         if self.keeps {
@@ -59,7 +59,7 @@ impl Ending {
     }
 }
 
-/// Ctrl-C, a request to terminate, or the terminal's end.
+/// Receives SIGINT, SIGTERM and SIGHUP.
 pub struct Interrupt(mpsc::Receiver<(Stop, oneshot::Sender<()>)>);
 
 impl Interrupt {
@@ -80,7 +80,7 @@ impl Interrupt {
         Ok(Self(receiver))
     }
 
-    /// Waits for the signal. The caller then has to stop in order.
+    /// Waits for a signal. The caller must then shut down gracefully.
     pub async fn next(&mut self) -> Stop {
         match self.0.recv().await {
             Some((stop, _seen)) => stop,
@@ -89,7 +89,7 @@ impl Interrupt {
     }
 }
 
-/// Reports an error, and returns the exit code. Where `coel` would have died of a signal, this process does.
+/// Prints any error and returns the exit code. Dies of a signal in the cases where `coel` does.
 pub fn exit_code(outcome: Result<()>) -> ExitCode {
     status(outcome).into()
 }

@@ -1,8 +1,7 @@
-//! The command `coel-testnet`.
+//! The `coel-testnet` command line.
 //!
-//! Owns the flags, the signals and what is printed where: the answer, the table and the JSON document on stdout, progress
-//! and faults on stderr. The invariant: whichever way it ends (done, failed, Ctrl-C), the nodes are stopped in order and the
-//! temporary folder is removed before the exit code is returned.
+//! The reply, the table and the JSON report go to stdout; progress and errors go to stderr. After success, failure or
+//! Ctrl-C alike, the nodes are stopped gracefully and the temporary folder is removed before exit.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -54,9 +53,9 @@ use ending::{Ending, Interrupt, exit_code};
 
 /// Name under which the bundled model is registered.
 const BUNDLED_NAME: &str = "coel-tiny";
-/// How long tasks get to end, which also ends the programs that they started.
+/// Time for tasks to finish at shutdown, which also ends their child processes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often nodes that were left running are looked at.
+/// Interval of liveness checks while the mesh stays up.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts a mesh of real nodes on this machine, none of which can hold the model alone, and has it answer a question.
@@ -262,7 +261,7 @@ impl Args {
     }
 }
 
-/// The program: `coel` itself behind the hidden first argument, else the testnet.
+/// Runs the testnet, or `coel` itself if the first argument is the hidden `NODE_ARGUMENT`.
 pub fn main() -> ExitCode {
     let mut args = std::env::args_os();
     let program = args.next().unwrap_or_else(|| "coel-testnet".into());
@@ -318,7 +317,7 @@ fn run(args: &Args) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(run_on(args, mesh, &ending));
-    // A computation that was interrupted must not hold up the end.
+    // An interrupted computation must not delay the exit.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     ending.clean_up();
     outcome
@@ -346,7 +345,7 @@ async fn run_on(args: &Args, mut mesh: Mesh, ending: &Ending) -> Result<()> {
     }
 }
 
-/// Up to the printed answer.
+/// Runs the subcommand, or the main job up to its printed report.
 async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let plain = mesh.launcher().clone().with_speculation(false);
     match &args.command {
@@ -385,7 +384,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
             return placement::measure_traces(folder);
         }
         Some(Command::Bench(Bench::Placement { traces: None })) => {
-            // An engine of its own blocks the thread that asks it.
+            // An in-process engine blocks the calling thread.
             return tokio::task::spawn_blocking(|| placement::measure(&crate::bundled_model())).await?;
         }
         Some(Command::Bench(Bench::Memory { layers, .. })) => {
@@ -457,7 +456,7 @@ async fn prepare(args: &Args, progress: &mut Progress) -> Result<(Job, Option<Re
     Ok((Job { model: remote.headers().to_owned(), model_name, ..job }, Some(remote)))
 }
 
-/// A piece of the answer, at once.
+/// Prints a chunk of the reply without buffering.
 fn show(text: &str, json: bool) {
     if json {
         note_part(text);
@@ -467,7 +466,7 @@ fn show(text: &str, json: bool) {
     }
 }
 
-/// Until Ctrl-C; tells of nodes that end meanwhile.
+/// Waits for a signal, and reports nodes that exit meanwhile.
 async fn stay(mesh: &mut Mesh, interrupt: &mut Interrupt) -> Result<Stop> {
     let mut gone = vec![false; mesh.nodes().len()];
     loop {

@@ -1,4 +1,4 @@
-//! A client of one node's HTTP API, which runs on that node's machine.
+//! A client of one node's HTTP API, which runs in that node's network namespace.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use super::node::Node;
 use crate::ask::Transcript;
 use crate::network;
 
-/// A reply that takes longer hangs. A node itself gives up on missing layers after 120 s.
+/// Hang guard. A node itself gives up on missing layers after 120 s.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a node is asked. On loopback, it is valid until the node restarts.
+/// A node's API endpoint. On loopback, it is valid until the node restarts.
 #[derive(Debug, Clone)]
 pub struct Client {
     namespace: Option<PathBuf>,
@@ -37,7 +37,7 @@ pub struct Metrics(String);
 
 impl Client {
     /// # Errors
-    /// A node that is not up.
+    /// The node is not up.
     pub fn of(node: &Node) -> Result<Self> {
         Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_TIMEOUT })
     }
@@ -47,7 +47,7 @@ impl Client {
         Self { api: format!("http://127.0.0.1:{port}"), ..self }
     }
 
-    /// Gives each reply this much time.
+    /// Sets the timeout of each reply.
     #[must_use]
     pub(crate) fn with_limit(self, limit: Duration) -> Self {
         Self { limit, ..self }
@@ -97,7 +97,7 @@ impl Client {
     }
 
     /// # Errors
-    /// A node that does not answer.
+    /// The node does not respond.
     pub async fn metrics(&self) -> Result<Metrics> {
         let url = format!("{}/metrics", self.api);
         let get = async move {
@@ -127,7 +127,7 @@ impl Streaming {
     /// Waits for the end of the reply.
     ///
     /// # Errors
-    /// A machine that cannot be entered. What the node does is in the transcript.
+    /// The network namespace cannot be entered. The node's errors are in the transcript.
     pub async fn finish(mut self) -> Result<Transcript> {
         (&mut self.task).await?
     }
@@ -143,7 +143,7 @@ impl Metrics {
     /// The value of a metric without labels, such as `coel_kv_pages_used`.
     ///
     /// # Errors
-    /// A metric that the node does not have.
+    /// The node has no such metric.
     pub fn get(&self, name: &str) -> Result<f64> {
         let value = self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.with_context(|| format!("the node has no metric {name}"))

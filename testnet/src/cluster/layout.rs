@@ -1,4 +1,4 @@
-//! Which node runs which layers, as `coel status --json` and usage records give it. Pure.
+//! The assignment of layers to nodes, parsed from `coel status --json` and usage records. No I/O.
 
 use std::fmt;
 use std::ops::Range;
@@ -18,7 +18,6 @@ pub struct Hop {
 }
 
 impl Hop {
-    /// Its layers.
     pub fn range(&self) -> Range<usize> {
         self.layers[0]..self.layers[1]
     }

@@ -1,7 +1,7 @@
-//! Some nodes on one machine, and the folder they live in.
+//! A group of local nodes and their temporary folder.
 //!
-//! Owns the temporary folder and the nodes. The invariant: when a [`Mesh`] is gone, so are its processes, and its folder
-//! unless it was to be kept; [`Mesh::shut_down`] does it gently, dropping does it at once.
+//! Dropping a [`Mesh`] kills its processes and removes its folder, unless the folder is kept. [`Mesh::shut_down`] stops
+//! the nodes gracefully first.
 
 use std::path::Path;
 
@@ -19,23 +19,23 @@ use crate::system::process::Launcher;
 
 /// Time to live of the invites a testnet makes for itself.
 const INVITE_TTL_S: u64 = 3600;
-/// Nodes that join at the same time. A member hangs up on some of thirty.
+/// Limit on concurrent joins. With thirty at once, a member drops some connections.
 const JOINING_MAX: usize = 8;
 
-/// A mesh in the making, or made.
+/// The nodes of a testnet, running or not.
 #[derive(Debug)]
 pub struct Mesh {
-    // Before the folder: nodes end before the ground is taken from under them.
+    // Declared before `folder`, so that the nodes are killed before their folder is removed.
     nodes: Vec<Node>,
     launcher: Launcher,
     folder: TempDir,
 }
 
 impl Mesh {
-    /// An empty mesh. The folder's path is short: Unix sockets in it have about 100 bytes for their names.
+    /// An empty mesh. Its folder has a short path, because Unix socket paths are limited to about 100 bytes.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// An I/O error.
     pub fn new(launcher: Launcher) -> Result<Self> {
         let short = path::clean(std::env::temp_dir()).ok().and_then(|folder| std::path::absolute(folder).ok());
         let short = short.filter(|folder| folder.to_str().is_some()).unwrap_or_else(short_temp_dir);
@@ -46,7 +46,7 @@ impl Mesh {
         Ok(Self { nodes: Vec::new(), launcher, folder })
     }
 
-    /// The folder of all nodes' folders.
+    /// The parent of the nodes' folders.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -56,7 +56,7 @@ impl Mesh {
         &self.launcher
     }
 
-    /// What the model in `dir` takes on its nodes.
+    /// The memory needs of the model in `dir`, with this mesh's executor.
     pub(crate) fn budget(&self, dir: &Path) -> Result<Budget> {
         Budget::for_executor(dir, self.launcher.executor())
     }
@@ -66,30 +66,30 @@ impl Mesh {
         self.folder.disable_cleanup(true);
     }
 
-    /// A node that is not started yet.
+    /// Adds a node without starting it.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// An I/O error.
     pub fn add(&mut self, spec: NodeSpec) -> Result<&mut Node> {
         let node = Node::new(self.folder.path(), self.launcher.clone(), spec)?;
         self.nodes.push(node);
         Ok(self.nodes.last_mut().expect("one was added"))
     }
 
-    /// Adds a node that creates the mesh, and waits until it answers.
+    /// Adds a node that creates the mesh, and waits until it responds.
     ///
     /// # Errors
-    /// A node that does not come up.
+    /// The node does not start.
     pub async fn create(&mut self, spec: NodeSpec) -> Result<&mut Node> {
         let node = self.add(spec)?;
         node.start(&Start::New).await?;
         Ok(node)
     }
 
-    /// Adds nodes that join by `invite`, several at the same time, and waits until each answers.
+    /// Adds nodes that join concurrently with `invite`, and waits until each responds.
     ///
     /// # Errors
-    /// A node that does not come up.
+    /// A node does not start.
     pub async fn join(&mut self, specs: Vec<NodeSpec>, invite: &str) -> Result<()> {
         let from = self.nodes.len();
         for spec in specs {
@@ -98,10 +98,10 @@ impl Mesh {
         self.join_from(from, invite).await
     }
 
-    /// Has the nodes from this index on, which were added, join by `invite` likewise.
+    /// Like [`join`](Self::join), for the nodes from `index` on, which were already added.
     ///
     /// # Errors
-    /// A node that does not come up.
+    /// A node does not start.
     pub async fn join_from(&mut self, index: usize, invite: &str) -> Result<()> {
         for group in self.nodes[index..].chunks_mut(JOINING_MAX) {
             for node in &mut *group {
@@ -117,7 +117,7 @@ impl Mesh {
     /// An invite from the first node.
     ///
     /// # Errors
-    /// A refusal.
+    /// The node refuses the request.
     pub async fn invite(&self, uses: u32) -> Result<String> {
         let request = Request::Invite { uses, ttl_s: INVITE_TTL_S };
         self.nodes[0].ask(&request, |_, _, _| ()).await
@@ -128,7 +128,6 @@ impl Mesh {
         &self.nodes
     }
 
-    /// One node.
     pub fn node(&mut self, index: usize) -> &mut Node {
         &mut self.nodes[index]
     }
@@ -146,7 +145,7 @@ impl Mesh {
         self.launcher = self.launcher.clone().with_split(split);
     }
 
-    /// What every running node says; the reason in place of an answer.
+    /// Each node's status, or an error if it has exited or does not respond.
     pub async fn statuses(&mut self) -> Vec<Result<Status>> {
         let mut statuses = Vec::new();
         for node in &mut self.nodes {
@@ -158,7 +157,7 @@ impl Mesh {
         statuses
     }
 
-    /// The last words of every node, for a fault.
+    /// Each node's readiness and log tail, for error messages.
     pub async fn last_words(&mut self) -> String {
         let statuses = self.statuses().await;
         let mut words = String::new();

@@ -1,8 +1,7 @@
-//! One node of the testnet: a real `coel` process with a folder of its own.
+//! A testnet node: a real `coel` process with its own folder.
 //!
-//! Owns the process, its folder (`data`, `log`) and the flags it is started with, so that it can be killed, stopped and
-//! started again as the same node. The invariant: what is told about a node was read from the node itself (control
-//! socket, its process, its log), never remembered from an earlier answer.
+//! The folder (`data`, `log`) and the flags outlive the process, so that it can be killed and restarted as the same
+//! node. State is always read from the control socket, the process or the log, and never cached.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -23,45 +22,45 @@ use crate::network::Host;
 use crate::system::linux;
 use crate::system::process::{self, Launcher, Process, describe};
 
-/// How long a node may take until its control socket answers. It binds that before anything else; the rest is a hang guard.
+/// Hang guard for startup. A node binds its control socket before anything else.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 const START_POLL: Duration = Duration::from_millis(50);
-/// A node answers for its status from memory; one that needs longer is stuck.
+/// Status is served from memory, so a node that takes longer is stuck.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a node may take to end after it was asked to.
+/// Time for a graceful shutdown before the node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Lines of a log shown with a fault.
+/// Log lines included in an error message.
 const TAIL_LINES: usize = 12;
 /// A file in the data folder that replaces the readings of the real machine. Without it, the node reports no load.
 const LOAD_FILE: &str = "load.json";
 
-/// What a node is given.
+/// A node's configuration.
 #[derive(Debug, Clone, Default)]
 pub struct NodeSpec {
-    /// Its name, also that of its folder.
+    /// The name of the node and of its folder.
     pub name: String,
     /// `--memory`.
     pub memory_bytes: u64,
     /// `--kv-tokens`, or 0 for the node's default.
     pub kv_tokens: usize,
-    /// More flags, as they are. `--listen` and `--api` replace the usual addresses.
+    /// Extra flags, passed verbatim. `--listen` and `--api` replace the default addresses.
     pub flags: Vec<OsString>,
-    /// Variables of its environment, beside its parent's.
+    /// Environment variables, in addition to the inherited ones.
     pub env: Vec<(OsString, OsString)>,
-    /// The cores that it may use; all where none is named.
+    /// CPU affinity. Empty means all cores.
     pub cores: Vec<usize>,
-    /// A shell command that runs in place of coel, which needs neither memory nor flags.
+    /// A shell command to run instead of coel. Memory and flags are then ignored.
     pub program: Option<String>,
 }
 
-/// How a node comes into being.
+/// The command that starts a node.
 #[derive(Debug, Clone)]
 pub enum Start {
     /// `coel up --new`.
     New,
     /// `coel join INVITE`.
     Join(String),
-    /// `coel up`: it is a member already.
+    /// `coel up`, for a node that is already a member.
     Again,
 }
 
@@ -72,11 +71,11 @@ pub struct Node {
     folder: PathBuf,
     port: u16,
     launcher: Launcher,
-    /// The machine it runs on, if not this one.
+    /// The emulated machine that it runs on, if any.
     host: Option<Arc<Host>>,
-    /// Another node runs there too, and was first to take the usual ports.
+    /// Another node on the same machine has the default ports.
     is_second: bool,
-    /// It measures the real machine instead of reading [`LOAD_FILE`].
+    /// Whether it measures the real machine instead of reading [`LOAD_FILE`].
     senses_load: bool,
     process: Option<Process>,
 }
@@ -85,7 +84,7 @@ impl Node {
     /// A node with a folder below `root`, not started yet.
     ///
     /// # Errors
-    /// Those of the file system; no free port.
+    /// An I/O error, or no free port.
     pub(crate) fn new(root: &Path, launcher: Launcher, spec: NodeSpec) -> Result<Self> {
         let folder = root.join(&spec.name);
         std::fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
@@ -101,57 +100,54 @@ impl Node {
         })
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
-    /// Its private folder.
+    /// The parent of its data folder and log file.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Its data folder.
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
     }
 
-    /// Where everything it logs goes.
+    /// The log file.
     pub fn log(&self) -> PathBuf {
         self.folder.join("log")
     }
 
-    /// The port it listens on for peers, TCP and QUIC.
+    /// The TCP and QUIC port for peers.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// What it was given.
     pub fn spec(&self) -> &NodeSpec {
         &self.spec
     }
 
-    /// Puts it on a machine of its own.
+    /// Assigns it to an emulated machine.
     pub fn place(&mut self, host: Host) {
         self.host = Some(Arc::new(host));
     }
 
-    /// Puts it on the machine of another node.
+    /// Assigns it to the machine of another node.
     pub fn place_beside(&mut self, host: Option<Arc<Host>>) {
         (self.host, self.is_second) = (host, true);
     }
 
-    /// The machine it was put on.
+    /// Its emulated machine, if any.
     pub fn host(&self) -> Option<&Arc<Host>> {
         self.host.as_ref()
     }
 
-    /// Gives it other flags for its next start.
+    /// Replaces the extra flags for the next start.
     pub fn set_flags(&mut self, flags: Vec<OsString>) {
         self.spec.flags = flags;
     }
 
-    /// Gives it another `--memory` for its next start.
+    /// Sets `--memory` for the next start.
     pub(crate) fn set_memory(&mut self, memory_bytes: u64) {
         self.spec.memory_bytes = memory_bytes;
     }
@@ -161,12 +157,12 @@ impl Node {
         self.spec.cores = cores;
     }
 
-    /// Gives it variables of its environment for its next start.
+    /// Replaces the environment variables for the next start.
     pub fn set_env(&mut self, env: Vec<(OsString, OsString)>) {
         self.spec.env = env;
     }
 
-    /// Has it measure the real machine from its next start on. By default it reports no outside load.
+    /// Makes it measure the real machine from the next start on. By default it reports no outside load.
     pub fn sense_load(&mut self) {
         self.senses_load = true;
     }
@@ -189,7 +185,7 @@ impl Node {
     /// `http://127.0.0.1:PORT`.
     ///
     /// # Errors
-    /// A node that is not up.
+    /// The node is not up.
     pub fn api(&self) -> Result<String> {
         Ok(self.file()?.api)
     }
@@ -197,7 +193,7 @@ impl Node {
     /// Its libp2p identity.
     ///
     /// # Errors
-    /// A node that is not up.
+    /// The node is not up.
     pub fn peer_id(&self) -> Result<String> {
         Ok(self.file()?.peer_id)
     }
@@ -220,7 +216,7 @@ impl Node {
             flag("--listen", format!("/ip4/{address}/udp/{}/quic-v1", self.port).into());
             flag("--listen", format!("/ip4/{address}/tcp/{}", self.port).into());
         }
-        // On a machine of its own nobody else has the port, so the node keeps it over restarts.
+        // The only node in a network namespace can use a fixed port, which survives restarts.
         let is_alone = self.host.is_some() && !self.is_second;
         if !self.spec.flags.iter().any(|given| given == "--api") {
             flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());
@@ -239,10 +235,10 @@ impl Node {
         args
     }
 
-    /// Starts the process and waits until it answers on its control socket.
+    /// Starts the process and waits until its control socket responds.
     ///
     /// # Errors
-    /// A process that ended or does not answer, with the end of its log.
+    /// The process exits or does not respond. The error includes the log tail.
     pub async fn start(&mut self, start: &Start) -> Result<()> {
         self.spawn(start)?;
         self.wait_up().await
@@ -257,13 +253,13 @@ impl Node {
             }
             None => self.launcher.coel(self.args(start)),
         };
-        // A flag of the node's own counts more.
+        // The node's own `--device` flag overrides this.
         command.env("COEL_DEVICE", "cpu");
         command.envs(self.launcher.node_settings());
         if !self.senses_load {
             command.env("COEL_TEST_LOAD", LOAD_FILE);
         }
-        // Only the flags of this start count, not those that the node remembers.
+        // Ignore the settings that the node saved at earlier starts.
         command.env("COEL_RESET", "all");
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "info,openraft=warn");
@@ -283,7 +279,7 @@ impl Node {
     pub(crate) async fn wait_up(&mut self) -> Result<()> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            // A file left behind by a killed process names another process.
+            // A killed process leaves a stale file with its own pid.
             if self.file().is_ok_and(|file| Some(file.pid) == self.pid()) && self.status().await.is_ok() {
                 return Ok(());
             }
@@ -301,7 +297,7 @@ impl Node {
     }
 
     /// # Errors
-    /// A process that has ended, with how, and the end of its log.
+    /// The process has exited or never started. After an exit, the error includes the status and the log tail.
     pub fn check_alive(&mut self) -> Result<()> {
         match self.process.as_mut().map(Process::ended) {
             Some(None) => Ok(()),
@@ -310,35 +306,35 @@ impl Node {
         }
     }
 
-    /// Asks it over its control socket.
+    /// Sends a request over the control socket.
     ///
     /// # Errors
-    /// A refusal, or a node that is not there.
+    /// The node refuses the request or is not running.
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request, progress: impl FnMut(&str, u64, u64)) -> Result<T> {
         control::ask(&self.data(), request, progress).await.with_context(|| format!("asking {}", self.name()))
     }
 
-    /// What it says of itself and the mesh.
+    /// The node's view of itself and the mesh.
     ///
     /// # Errors
-    /// A node that does not answer.
+    /// The node does not respond.
     pub async fn status(&self) -> Result<Status> {
         let answer = tokio::time::timeout(STATUS_TIMEOUT, self.ask(&Request::Status, |_, _, _| ())).await;
         answer
             .map_err(|_| anyhow!("{} did not report its status within {} s", self.name(), STATUS_TIMEOUT.as_secs()))?
     }
 
-    /// SIGSTOP: it falls silent, and its connections stay.
+    /// Sends SIGSTOP. The node stops responding, but its connections stay open.
     pub fn suspend(&mut self) {
         self.signal(Signal::Suspend);
     }
 
-    /// SIGCONT: it goes on where it was suspended.
+    /// Sends SIGCONT.
     pub fn resume(&mut self) {
         self.signal(Signal::Resume);
     }
 
-    /// Lets its threads run only where no other process wants to. Only on Linux.
+    /// Gives its threads idle priority. Only on Linux.
     pub fn give_way(&self) {
         self.pid().into_iter().for_each(linux::give_way);
     }
@@ -349,19 +345,20 @@ impl Node {
         }
     }
 
-    /// SIGTERM: it ends in order, and nobody waits for that.
+    /// Sends SIGTERM, without waiting for the graceful shutdown.
     pub fn terminate(&mut self) {
         self.signal(Signal::Terminate);
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL.
     pub fn kill(&mut self) {
         if let Some(process) = &mut self.process {
             process.kill();
         }
     }
 
-    /// Asks it to stop, then signals, then kills; returns whether it ended by itself.
+    /// Stops the node by a control request, or by SIGTERM if that fails, and kills it after a timeout. Returns whether
+    /// it exited gracefully.
     pub async fn stop(&mut self) -> bool {
         if !self.is_running() {
             return true;
@@ -379,7 +376,7 @@ impl Node {
         ended
     }
 
-    /// Waits for a process that was told to end.
+    /// Waits for the process to exit. `None` on timeout, or if it never started.
     pub async fn wait_end(&mut self) -> Option<std::process::ExitStatus> {
         self.process.as_mut()?.wait(START_TIMEOUT).await
     }
@@ -415,8 +412,8 @@ pub(crate) fn clone_data(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A port that is free for TCP and UDP on loopback. It must stay the node's over restarts, so it is below the range from
-/// which the system gives ports to others; processes start looking at different ports.
+/// A port that is free for TCP and UDP on loopback. It is below the ephemeral range, so that it stays free while the
+/// node restarts. Each process starts its search at a different port.
 fn free_port() -> Result<u16> {
     const PORTS: std::ops::Range<u16> = 20_000..32_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);

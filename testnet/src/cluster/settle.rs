@@ -1,41 +1,41 @@
-//! When a mesh is ready to be asked: pure, from what the nodes say.
+//! Decides from node statuses whether a mesh is ready for requests.
 //!
-//! Owns the judgement of one round of statuses and the patience over many: [`Patience`] turns verdicts into a decision by
-//! counting rounds, not seconds. The invariant: a mesh passes only if every node itself says that it is ready *and* the
-//! replicated placement shows it; neither alone is believed. It asks nobody and waits for nothing.
+//! [`judge`] evaluates one round of statuses, and [`Patience`] turns verdicts into a decision by counting rounds, not
+//! seconds. A mesh passes only if every node reports ready *and* the replicated placement confirms it. No I/O and no
+//! clock.
 
 use coel_node::status::Status;
 use coel_store::voters_among;
 
-/// Rounds for which there must be a fault before it is believed to last: a node that has just joined may lack a
-/// peer, and a leader may not have heard of a budget yet.
+/// Rounds that a fault must persist before it is fatal. A node that has just joined may lack a peer, and the leader may
+/// not know a budget yet.
 const FAULT_ROUNDS: u32 = 40;
-/// Rounds for which everything must stay as it is where budgets leave replicas to chance.
+/// Rounds that the state must stay unchanged when budgets are too tight to guarantee two replicas.
 const STABLE_ROUNDS: u32 = 8;
 
-/// What a mesh shall come to.
+/// The target state of a mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wanted {
-    /// Members.
+    /// Number of members.
     pub nodes: usize,
-    /// Experts of the model.
+    /// Number of experts in the model.
     pub experts: usize,
     /// Ready replicas of every expert.
     pub replicas: usize,
 }
 
-/// One round's judgement.
+/// The result of one round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Everything is as wanted, in this state: (applied, epoch).
+    /// The target is reached, at this (applied log index, placement epoch).
     Settled(u64, u64),
-    /// Not yet; how far it is.
+    /// The target is not reached yet. Holds a progress message.
     Waiting(String),
-    /// Somebody reports what waiting alone will not mend.
+    /// A node reports a problem that waiting alone will not fix.
     Fault(String),
 }
 
-/// Judges what all nodes said, one status each.
+/// Evaluates one status from each node.
 pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
     if let Some((name, problem)) =
         statuses.iter().find_map(|status| Some((&status.name, status.readiness.problem.as_ref()?)))
@@ -97,18 +97,18 @@ fn progress(statuses: &[Status], ready: usize) -> String {
     format!("{ready} of {} nodes ready, {held:.1} of {assigned:.1} MiB in place{waiting}", statuses.len())
 }
 
-/// What to do after a round.
+/// The action after a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// Ask the mesh.
+    /// The mesh is ready.
     Go,
-    /// Look again; what to show meanwhile.
+    /// Poll again, and show this progress message.
     Wait(String),
-    /// It will not get better.
+    /// Fail with this persistent fault.
     GiveUp(String),
 }
 
-/// Counts rounds that are alike.
+/// Counts consecutive rounds with the same verdict.
 #[derive(Debug)]
 pub struct Patience {
     wanted: Wanted,
@@ -117,7 +117,6 @@ pub struct Patience {
 }
 
 impl Patience {
-    /// Patience for a mesh that shall come to `wanted`.
     pub fn new(wanted: Wanted) -> Self {
         Self { wanted, last: None, rounds: 0 }
     }
@@ -125,7 +124,7 @@ impl Patience {
     /// The decision after one more round.
     pub fn round(&mut self, verdict: Verdict) -> Decision {
         let same = match (&self.last, &verdict) {
-            // A fault may be told in other words each time, naming the peers in another order.
+            // The message of one fault can vary, because it lists peers in any order.
             (Some(Verdict::Fault(_)), Verdict::Fault(_)) => true,
             (Some(last), now) => last == now,
             (None, _) => false,
@@ -150,7 +149,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A status as a ready node of a settled mesh of three would print it, with `changes` on top.
+    /// The status of a ready node in a settled mesh of three, with `changes` merged in.
     pub(crate) fn status(name: &str, changes: &Value) -> Status {
         let node = |id: u64| {
             json!({"node_id": id, "name": format!("node-{id}"), "peer_id": "p", "liveness": "up", "leaving": false,

@@ -21,28 +21,28 @@ use crate::progress::Progress;
 pub const MODEL: &str = "model";
 const POLL: Duration = Duration::from_millis(100);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
-/// A problem that a node reports for this long will not pass.
+/// A problem that a node reports for this long is treated as permanent.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a replica may be missing from a new mesh before idle nodes measure their speed again.
+/// Time that a new mesh may lack a replica before idle nodes measure their speed again.
 const REMEASURE_AFTER: Duration = Duration::from_secs(8);
 /// Longer than a stage's lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// What the running nodes of a mesh shall come to, besides serving with everything loaded.
+/// The target state of a mesh, in addition to serving with all weights loaded.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Goal {
-    /// The fewest stages of the layout.
+    /// Minimum number of stages.
     pub stages: usize,
-    /// Whether a route must remain without any one node.
+    /// Whether a route must survive the loss of any one node.
     pub is_replicated: bool,
-    /// How long the placement must have stayed the same.
+    /// Time that the placement must stay unchanged.
     pub stable_for: Duration,
     /// Whether all weights must be at the checkpoint's precision.
     pub(crate) is_exact: bool,
-    /// The fewest replicas of each expert, if there are no stages.
+    /// Minimum replicas of each expert, if there are no stages.
     pub(crate) replicas: usize,
-    /// The fewest voters.
+    /// Minimum number of voters.
     pub(crate) voters: usize,
 }
 
@@ -61,13 +61,13 @@ impl Goal {
     /// A split by layers that survives the loss of any node.
     pub const REPLICATED: Self = Self { is_replicated: true, ..Self::STAGED };
 
-    /// The same goal, reached as soon as it holds.
+    /// The same goal, without waiting for stability.
     #[must_use]
     pub const fn at_once(self) -> Self {
         Self { stable_for: Duration::ZERO, ..self }
     }
 
-    /// What is still missing, by the views of all running nodes.
+    /// The first unmet condition in any node's view.
     fn missing(&self, views: &[(Status, Layout)]) -> Option<String> {
         views.iter().find_map(|(status, layout)| {
             let is_up = |name: &String| {
@@ -119,7 +119,7 @@ pub fn spec(name: &str, memory_bytes: u64, shares: &Shares) -> NodeSpec {
 /// Starts the nodes that were added to `mesh`, imports `model` on the first, and waits for `goal`.
 ///
 /// # Errors
-/// The step that failed, with what the nodes said.
+/// A step fails. The error includes the nodes' diagnostics.
 pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut Progress) -> Result<Vec<Layout>> {
     mesh.node(0).start(&Start::New).await?;
     if mesh.nodes().len() > 1 {
@@ -133,7 +133,7 @@ pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut 
 /// A node's status, and the deployment as it sees it.
 ///
 /// # Errors
-/// A node that does not answer.
+/// The node does not respond.
 pub async fn view(node: &Node) -> Result<(Status, Layout)> {
     let asked = tokio::time::timeout(STATUS_TIMEOUT, node.ask::<FullStatus>(&Request::Status, |_, _, _| ())).await;
     let full = asked.with_context(|| format!("{} does not report its status", node.name()))??;
@@ -143,7 +143,7 @@ pub async fn view(node: &Node) -> Result<(Status, Layout)> {
 /// Waits until all nodes have reached `goal`, and returns each one's view.
 ///
 /// # Errors
-/// A node that has ended; a problem that lasts; no progress for several minutes.
+/// A node exits, a problem persists, or there is no progress for several minutes.
 pub async fn wait_for(mesh: &mut Mesh, goal: Goal) -> Result<Vec<Layout>> {
     wait(mesh, goal, false).await
 }
@@ -196,8 +196,8 @@ async fn wait(mesh: &mut Mesh, goal: Goal, may_restart: bool) -> Result<Vec<Layo
     }
 }
 
-/// Restarts the nodes that have the memory for a stage, but no stage. They share a machine, so a node may have measured its
-/// speed while it had no core, and the planner passes over a slow node.
+/// Restarts the nodes that have memory for a stage but run none. Nodes share a machine, so one may have measured its
+/// speed while starved of CPU, and the planner skips slow nodes.
 async fn restart_idle_nodes(mesh: &mut Mesh, layout: &Layout) -> Result<()> {
     let has_stage = |node: &Node| layout.stages_of(node.name()).next().is_some();
     let staged = mesh.nodes().iter().filter(|node| has_stage(node));
@@ -216,7 +216,7 @@ async fn restart_idle_nodes(mesh: &mut Mesh, layout: &Layout) -> Result<()> {
 /// Waits until no running node holds a KV page or a stage session. Returns what is still held once every lease has expired.
 ///
 /// # Errors
-/// A node that does not answer.
+/// A node does not respond.
 pub async fn leaks(mesh: &mut Mesh) -> Result<Vec<String>> {
     let begun = Instant::now();
     loop {

@@ -13,16 +13,16 @@ use super::mesh::Mesh;
 use super::settle::{Decision, Patience, Wanted, judge};
 use crate::progress::Progress;
 
-/// A step of which nothing has been heard for this long is stuck; three loaded nodes on two slow cores need a tenth of it.
+/// A step without progress for this long is stuck. Three busy nodes on two slow cores need a tenth of it.
 pub(crate) const STEP_LIMIT: Duration = Duration::from_secs(240);
-/// Longest silence of an import or a pull: longer than a rate limit window of the Hub.
+/// Stall timeout of an import or a pull. It exceeds the Hub's rate limit window.
 const PULL_LIMIT: Duration = Duration::from_secs(400);
 pub(crate) const POLL: Duration = Duration::from_millis(250);
 
-/// Has the first node import the checkpoint in `dir`.
+/// Imports the checkpoint in `dir` on the first node.
 ///
 /// # Errors
-/// A refusal; no progress for [`PULL_LIMIT`].
+/// The node refuses it, or makes no progress for [`PULL_LIMIT`].
 pub async fn import(mesh: &Mesh, dir: PathBuf, name: &str, progress: &mut Progress) -> Result<()> {
     progress.step(format!("importing {name} into {}", mesh.nodes()[0].name()));
     register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, false, progress).await
@@ -52,7 +52,7 @@ pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, 
 /// Waits until the mesh is as `wanted`.
 ///
 /// # Errors
-/// A node that ended; a fault that lasts; nothing new for [`STEP_LIMIT`].
+/// A node exits, a fault persists, or there is no progress for [`STEP_LIMIT`].
 pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) -> Result<Vec<Status>> {
     let mut patience = Patience::new(wanted);
     let mut last = (String::new(), Instant::now());

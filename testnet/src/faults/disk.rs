@@ -1,7 +1,7 @@
-//! Small disks that can be filled to the last byte, and copies of folders.
+//! Small tmpfs disks that can be filled completely, and folder copies.
 //!
-//! Owns a file system in memory (tmpfs) for a folder, and the file that fills it. Only the root of a mount namespace may mount one
-//! (`unshare --user --map-root-user --mount`). The invariant: nothing on the disk but that file is touched.
+//! Mounting needs root in a mount namespace (`unshare --user --map-root-user --mount`). Filling and freeing a disk
+//! touch only the filler file.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -10,13 +10,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// The file that takes the room.
 const FILLER: &str = "filler";
 
-/// Gives a folder a disk of its own; `options` are mount's, such as `size=256m` or `ro`.
+/// Mounts a tmpfs on `folder`, with mount `options` such as `size=256m` or `ro`.
 ///
 /// # Errors
-/// The system's.
+/// The mount fails.
 pub fn mount(folder: &Path, options: &str) -> Result<()> {
     crate::system::linux::require("mounting a tmpfs for a node")?;
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
@@ -27,10 +26,10 @@ pub fn mount(folder: &Path, options: &str) -> Result<()> {
     Ok(())
 }
 
-/// Fills the disk of a folder to the last byte.
+/// Fills the file system that contains `folder`.
 ///
 /// # Errors
-/// The file system's, other than that it is full.
+/// An I/O error other than a full disk.
 pub fn fill(folder: &Path) -> Result<()> {
     let path = folder.join(FILLER);
     let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
@@ -46,10 +45,10 @@ pub fn fill(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies the files of a folder, and its folders. Sockets stay behind.
+/// Copies a folder recursively, without sockets.
 ///
 /// # Errors
-/// The file system's.
+/// An I/O error.
 pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     for entry in fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))? {
@@ -64,10 +63,10 @@ pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Gives a filled disk its room back.
+/// Undoes [`fill`].
 ///
 /// # Errors
-/// The file system's.
+/// An I/O error.
 pub fn free(folder: &Path) -> Result<()> {
     let path = folder.join(FILLER);
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))

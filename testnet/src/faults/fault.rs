@@ -1,8 +1,7 @@
-//! Damage to weights: to a private copy of a checkpoint, or to any file.
+//! Fault injection into a private copy of a checkpoint, or into any file.
 //!
-//! Owns copying and two faults of the copy, each on one named expert: a flipped bit in its bytes, or its bytes gone. Both strike after
-//! the import, as a bad disk would: the mesh has agreed on hashes which these bytes no longer have. The invariant: only the
-//! copy is ever written to, and only the named expert's bytes change.
+//! A fault flips a bit of one expert or deletes its bytes. It is applied after the import, like a disk failure, so the
+//! bytes no longer match the hashes in the log. Only the copy is written to, and only that expert changes.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -17,7 +16,7 @@ use coel_model::weights::parts::{Part, PartKind, TensorRange, parts};
 use coel_os::file::FileExt;
 use serde_json::{Map, json};
 
-/// What is done to the importer's copy.
+/// A fault in the importer's copy of the checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
     /// Flips one bit of one expert.
@@ -26,17 +25,17 @@ pub enum Fault {
     MissingExpert,
 }
 
-/// The file of an expert that is to go missing.
+/// The shard that holds only the expert to delete.
 const LONE_SHARD: &str = "model-00002-of-00002.safetensors";
 const REST_SHARD: &str = "model-00001-of-00002.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 const COPY_BYTES: usize = 1 << 20;
 
-/// Copies the checkpoint `from` to the new folder `to`. Where an expert is to go missing, the copy is cut into two shards,
-/// one of them that expert's; the tensors are the same.
+/// Copies the checkpoint `from` to the new folder `to`. For [`Fault::MissingExpert`], the same tensors are split into
+/// two shards, one of which holds only that expert.
 ///
 /// # Errors
-/// Those of the checkpoint and of the file system.
+/// An invalid checkpoint, or an I/O error.
 pub fn copy(from: &Path, to: &Path, fault: Option<Fault>) -> Result<()> {
     fs::create_dir(to).with_context(|| format!("cannot create {}", to.display()))?;
     let checkpoint = Checkpoint::open(from).with_context(|| format!("the model in {}", from.display()))?;
@@ -58,17 +57,17 @@ fn copy_file(from: &Path, to: &Path) -> Result<()> {
     copied.map(drop).with_context(|| format!("cannot copy {}", from.display()))
 }
 
-/// The expert that faults strike: the last one, as good as any.
+/// The expert that faults target. The last one is an arbitrary choice.
 pub fn victim(dir: &Path) -> Result<ExpertId> {
     let checkpoint = Checkpoint::open(dir).with_context(|| format!("the model in {}", dir.display()))?;
     let last = layout::experts(checkpoint.config()).last();
     last.with_context(|| format!("the model in {} has no experts", dir.display()))
 }
 
-/// Does the damage to the copy in `dir`.
+/// Applies `fault` to the copy in `dir`.
 ///
 /// # Errors
-/// Those of the file system.
+/// An I/O error.
 pub fn strike(fault: Fault, dir: &Path, victim: ExpertId) -> Result<()> {
     match fault {
         Fault::MissingExpert => {
@@ -89,7 +88,7 @@ pub fn strike(fault: Fault, dir: &Path, victim: ExpertId) -> Result<()> {
 /// Flips a bit of the byte at `offset` in a file.
 ///
 /// # Errors
-/// Those of the file system.
+/// An I/O error.
 pub fn flip_bit(path: &Path, offset: u64) -> Result<()> {
     let flip = || {
         let file = File::options().read(true).write(true).open(path)?;
@@ -104,7 +103,7 @@ pub fn flip_bit(path: &Path, offset: u64) -> Result<()> {
 /// The largest file below a folder, if there is any.
 ///
 /// # Errors
-/// Those of the file system.
+/// An I/O error.
 pub fn largest_file(folder: &Path) -> Result<Option<PathBuf>> {
     let (mut folders, mut largest) = (vec![folder.to_owned()], (0, None));
     while let Some(folder) = folders.pop() {
@@ -140,7 +139,7 @@ fn copy_sharded(checkpoint: &Checkpoint, to: &Path) -> Result<()> {
     fs::write(to.join(INDEX), index.to_string()).with_context(|| format!("cannot write {INDEX}"))
 }
 
-/// A blob's form is that of a safetensors file, so a shard is a part of some tensors.
+/// Blobs are safetensors files, so a shard can be written as a [`Part`].
 fn write_shard(checkpoint: &Checkpoint, tensors: Vec<TensorRange>, path: &Path) -> Result<()> {
     let part = Part { kind: PartKind::Trunk { name: "shard".into() }, tensors };
     let mut out = File::create_new(path).with_context(|| format!("cannot create {}", path.display()))?;

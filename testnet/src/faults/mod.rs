@@ -1,4 +1,4 @@
-//! Faults of storage: damaged weights, full disks and power cuts.
+//! Storage faults: corrupt weights, full disks and power cuts.
 
 pub mod disk;
 pub mod fault;

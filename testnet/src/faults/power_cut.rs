@@ -1,9 +1,9 @@
-//! Power cuts of a real process: the data folder as a disk may have it afterwards.
+//! Emulates the effect of a power cut on the data folder of a real process.
 //!
-//! `power_cut.c`, loaded into the process, keeps what the disk is bound to have: each file as it was when it was last synced, each
-//! folder's names as they were when that was. The files as they are now are what a disk has at most. A cut leaves something
-//! in between, chosen by a seed: of a file written since, some pages and perhaps the length; of a folder's names, the old ones or the
-//! new ones, since a file system keeps the order of its changes.
+//! `power_cut.c` is preloaded into the process and records the durable state in a shadow folder: each file's content
+//! and each folder's entries as of their last sync. A cut leaves a seeded random state between that and the current
+//! files. A file keeps some of its unsynced pages, and perhaps its new length. A folder has either all old or all new
+//! entries, because a file system orders these changes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,14 +16,14 @@ use std::time::UNIX_EPOCH;
 use coel_os::file::Stamp;
 use rand::Rng;
 
-/// The unit in which a disk writes a page or loses it.
+/// The unit in which unsynced writes are kept or lost.
 const PAGE: usize = 4096;
 const SOURCE: &str = include_str!("power_cut.c");
 
-/// Compiles the library that is loaded into the process, into `folder`.
+/// Compiles the preload library into `folder`.
 ///
 /// # Errors
-/// No C compiler; those of the file system.
+/// No C compiler, or an I/O error.
 pub fn compile(folder: &Path) -> Result<PathBuf> {
     crate::system::linux::require("emulating power cuts")?;
     let (source, library) = (folder.join("power_cut.c"), folder.join("power_cut.so"));
@@ -38,7 +38,7 @@ pub fn compile(folder: &Path) -> Result<PathBuf> {
     Ok(library)
 }
 
-/// A file, whatever its name: its inode and its time of birth.
+/// Identifies a file across renames, by inode and creation time.
 type Key = String;
 
 fn key(path: &Path) -> Result<Key> {
@@ -70,7 +70,7 @@ struct Content {
 }
 
 impl Content {
-    /// Of a folder as it is now, with all below it.
+    /// Reads the current state of `folder`, recursively.
     fn of(folder: &Path) -> Result<Self> {
         let mut content = Self::default();
         content.add(folder)?;
@@ -88,7 +88,7 @@ impl Content {
             } else if metadata.is_file() {
                 self.files.insert(key(&path)?, fs::read(&path)?);
             } else {
-                // A socket is nothing on the disk.
+                // Sockets have no content on disk.
                 continue;
             }
             entries.push(Entry { is_folder, key: key(&path)?, name: entry.file_name() });
@@ -97,7 +97,7 @@ impl Content {
         Ok(())
     }
 
-    /// What a shadow folder says.
+    /// Reads the durable state from a shadow folder.
     fn read(shadow: &Path) -> Result<Self> {
         let all = |kind: &str| -> Result<BTreeMap<Key, Vec<u8>>> {
             let entries = fs::read_dir(shadow.join(kind))?;
@@ -116,7 +116,7 @@ impl Content {
         Ok(Self { files: all("files")?, folders: all("names")?.into_iter().map(entries).collect::<Result<_>>()? })
     }
 
-    /// The opposite of [`Self::read`], into an empty folder.
+    /// The inverse of [`Self::read`]. `shadow` must be empty.
     fn write(&self, shadow: &Path) -> Result<()> {
         for kind in ["files", "names"] {
             fs::create_dir_all(shadow.join(kind))?;
@@ -138,7 +138,7 @@ impl Content {
     }
 }
 
-/// The disk under one process's data folder.
+/// The emulated disk of one process's data folder.
 #[derive(Debug)]
 pub struct Disk {
     data: PathBuf,
@@ -146,19 +146,19 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// The disk of the data folder `data` in `folder`, which exists.
+    /// The disk of `folder/data`. `folder` must exist.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// An I/O error.
     pub fn of(folder: &Path) -> Result<Self> {
         let folder = folder.canonicalize()?;
         Ok(Self { data: folder.join("data"), shadow: folder.join("shadow") })
     }
 
-    /// Takes everything for written to the disk as it is; makes the data folder if there is none.
+    /// Marks the current contents as durable. Creates the data folder if it is missing.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// An I/O error.
     pub fn settle(&self) -> Result<()> {
         fs::create_dir_all(&self.data)?;
         match fs::remove_dir_all(&self.shadow) {
@@ -168,20 +168,20 @@ impl Disk {
         Content::of(&self.data)?.write(&self.shadow)
     }
 
-    /// What loads `library` into a process that works on this disk.
+    /// The environment variables that preload `library` into a process on this disk.
     pub fn env(&self, library: &Path) -> Vec<(OsString, OsString)> {
         let variables =
             [("LD_PRELOAD", library), ("COEL_POWER_CUT_DATA", &self.data), ("COEL_POWER_CUT_SHADOW", &self.shadow)];
         variables.map(|(name, path)| (name.into(), path.into())).into()
     }
 
-    /// Leaves what is left after a power cut. The process has been killed.
+    /// Replaces the data folder with a possible state after a power cut. Kill the process first.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// An I/O error.
     pub fn cut(&self, rng: &mut impl Rng) -> Result<()> {
         let (synced, later) = (Content::read(&self.shadow)?, Content::of(&self.data)?);
-        // Once in a while nothing more had reached the disk than had to.
+        // Sometimes only synced data survives.
         let share = if rng.random_bool(0.3) { 0.0 } else { rng.random_range(0.0..1.0) };
         let root = key(&self.data)?;
         fs::remove_dir_all(&self.data)?;
@@ -190,7 +190,7 @@ impl Disk {
     }
 }
 
-/// What a cut leaves between `synced` and `later`: each page, length and folder that differs is a later one with the
+/// Builds a state between `synced` and `later`. Each page, file length and folder listing comes from `later` with
 /// probability `share`.
 struct Torn<'a, R> {
     synced: Content,
@@ -206,7 +206,7 @@ impl<R: Rng> Torn<'_, R> {
 
     fn write(&mut self, folder: &Key, path: &Path) -> Result<()> {
         fs::create_dir(path)?;
-        // A folder that is gone by now has no later names.
+        // A deleted folder has no later listing.
         let is_later = self.is_later() && self.later.folders.contains_key(folder);
         let names = if is_later { &mut self.later } else { &mut self.synced };
         for Entry { is_folder, key, name } in names.folders.remove(folder).unwrap_or_default() {
@@ -223,7 +223,7 @@ impl<R: Rng> Torn<'_, R> {
     fn bytes(&mut self, file: &Key) -> Vec<u8> {
         let mut bytes = self.synced.files.get(file).cloned().unwrap_or_default();
         let Some(later) = self.later.files.get(file).cloned() else { return bytes };
-        // The length is metadata of its own: it may be ahead of the content.
+        // The length is separate metadata, and may be persisted before the content.
         if self.is_later() {
             bytes.resize(later.len(), 0);
         }
@@ -264,7 +264,7 @@ mod tests {
             let disk = Disk::of(&root).unwrap();
             disk.settle().unwrap();
             let file = |name: &str| fs::read_to_string(disk.data.join(name)).ok();
-            // `sync FILE` is fsync of it.
+            // `sync FILE` calls fsync on it.
             run(&disk, &library, "printf old > a; printf old > b; mkdir c; printf in > c/d; sync a b c/d c .");
             run(&disk, &library, "printf new > a; mv b e; printf new > f; sync f");
             disk.cut(&mut SmallRng::seed_from_u64(seed)).unwrap();

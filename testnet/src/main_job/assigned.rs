@@ -1,7 +1,7 @@
-//! How many bytes a node had to fetch: from the manifest and the placement, not from the node.
+//! Computes the bytes that a node must fetch from the manifest and the placement, independently of its own counters.
 //!
-//! Owns [`Assigned`], read from the manifest that an import leaves in the importer's data folder under the model's id. Every
-//! member gets the manifest, the files and the trunk; its share of the experts is what the placement says.
+//! The manifest is read from the importer's data folder by model id. Every member gets the manifest, the files and the
+//! trunk, plus the experts that are placed on it.
 
 use std::fs::File;
 use std::io::Read;
@@ -16,7 +16,7 @@ use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
 use crate::main_job::checks::BlobSizes;
 use crate::main_job::report::Report;
 
-/// A registered model, by its blobs.
+/// The blobs of a registered model.
 #[derive(Debug)]
 pub struct Assigned {
     manifest: Manifest,
@@ -24,11 +24,11 @@ pub struct Assigned {
 }
 
 impl Assigned {
-    /// Reads the manifest of `model` (an id in hex) from a data folder that holds it. That is the attached one, if the folder
-    /// has it.
+    /// Reads the manifest of `model` (a hex id) from a data folder. Prefers the attached manifest, which adds slices,
+    /// if the folder has it.
     ///
     /// # Errors
-    /// A manifest that is not there, or is not the one of that id.
+    /// The manifest is missing, or does not match the id.
     pub fn read(data: &Path, model: &str) -> Result<Self> {
         let path = manifest_path(data, model);
         let bytes = std::fs::read(&path).with_context(|| format!("the manifest {}", path.display()))?;
@@ -38,12 +38,11 @@ impl Assigned {
         Ok(Self { manifest_bytes: manifest.encode()?.0.len() as u64, manifest })
     }
 
-    /// The model's blobs.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Bytes of everything that a node gets by the placement in `status`.
+    /// Total size of the blobs that the placement in `status` assigns to `node`.
     pub fn bytes(&self, status: &Status, node: NodeId) -> u64 {
         let held = status.placement.iter().filter_map(|(expert, replicas)| {
             let replica = replicas.iter().find(|replica| replica.node == node)?;
@@ -84,7 +83,7 @@ fn attached(data: &Path, source: &Manifest) -> Option<Manifest> {
     })
 }
 
-/// Where a data folder keeps the manifest of a model: with the blobs, since it is one.
+/// A manifest is stored as a blob under the model's id.
 fn manifest_path(data: &Path, model: &str) -> PathBuf {
     data.join("blobs").join(model.get(..2).unwrap_or_default()).join(model)
 }

@@ -1,7 +1,7 @@
-//! Whether every step of the main job truly happened: pure, from its report.
+//! Checks the main job's report for evidence that every step happened.
 //!
-//! Owns one function for each property. The invariant: a run passes only if all of them hold; each failure says what was
-//! expected and what was found. It measures nothing itself.
+//! There is one pure function per property. A run passes only if all hold, and each failure gives the expected and the
+//! actual value.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ use crate::checkpoint::budget::Budget;
 pub use crate::compat::failures;
 use crate::main_job::report::{NodeReport, Report};
 
-/// What a process may take beyond its budget: code, stacks, the allocator's slack, buffers of the network.
+/// Resident memory allowed above the budget, for code, stacks, allocator overhead and network buffers.
 pub const RSS_SLACK_BYTES: u64 = 32 << 20;
 
-/// What the run was meant to be.
+/// The expected outcome of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Expected {
     /// The model's needs.
@@ -23,7 +23,7 @@ pub struct Expected {
     pub replicas: usize,
 }
 
-/// What the checks need of a model's manifest.
+/// Blob sizes from a model's manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlobSizes {
     /// The experts of a GGUF file differ in size.
@@ -36,14 +36,14 @@ pub(crate) struct BlobSizes {
     pub mtp_bytes: u64,
 }
 
-/// Every property that does not hold after the first node imported the model, in words; empty if every step truly happened.
+/// Describes each failed check of a run in which the first node imported the model.
 pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let mut failures = common_failures(report, expected, sizes, rejected);
     failures.extend(fetched(report, sizes));
     failures
 }
 
-/// The same after a pull, where each node begins with the parts that it downloaded.
+/// Like [`import_failures`] after a pull, where each node begins with the parts that it downloaded.
 pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let mut failures = common_failures(report, expected, sizes, rejected);
     let unassigned = report.nodes.iter().filter(|node| node.bytes_assigned == 0);
@@ -51,7 +51,8 @@ pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSiz
     failures
 }
 
-/// The same where the planner could split by layers. Nodes may then have fetched for an earlier layout, or hold nothing.
+/// Like [`import_failures`] if the planner may split by layers. Nodes may then have fetched for an earlier layout, or
+/// hold nothing.
 pub(crate) fn any_split_failures(
     report: &Report,
     expected: &Expected,
@@ -93,9 +94,9 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
     (have < want).then(|| format!("an expert has {have} ready replica(s); the budgets allow {want}"))
 }
 
-/// The importer had everything already; the others fetched what they were assigned, each byte once. Where experts are held at
-/// fewer bits, what they are held at may have changed as nodes joined: then at least that much. If memory does not hold every
-/// exact expert twice, one node may also have copied the rest of the model to its disk.
+/// Checks that the importer fetched nothing, and that the others fetched their assigned bytes once. For a node with
+/// quantized experts, that is only a lower bound, because precisions may have changed as nodes joined. If memory does
+/// not hold every exact expert twice, one node may also have copied the rest of the model to its disk.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
     let extra = sizes.mtp_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
@@ -124,7 +125,7 @@ fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     })
 }
 
-/// Nobody holds the model alone, where the budget says so and nothing is held at fewer bits.
+/// Checks that each node holds some experts and, unless it quantizes them, no more than its budget allows.
 fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterator<Item = String> {
     let budget @ Budget { experts, .. } = Budget { expert_bytes: sizes.smallest_expert_bytes, ..expected.budget };
     let fits = move |node: &NodeReport| budget.experts_in(node.memory_budget_bytes);
@@ -139,8 +140,9 @@ fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterat
         .map(move |node| format!("{} holds {} experts; its budget allows {}", node.name, node.experts, fits(node)))
 }
 
-/// Every token but the last went through every layer, some of it at peers; what homes had computed, hosts have served. Of the prompt,
-/// only the last token needed experts of the last layer. Hosts have also served the rows of `rejected` drafts.
+/// Checks the row counters. Every token but the last passes through every layer, partly on peers, and prefill needs the
+/// last layer's experts only for its last token. Hosts must have served the homes' remote rows plus the rows of
+/// `rejected` drafts.
 fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
     let sum = |of: fn(&NodeReport) -> u64| report.nodes.iter().map(of).sum::<u64>();
     let (local, remote, served) = (sum(|n| n.rows_local), sum(|n| n.rows_remote), sum(|n| n.rows_served));
@@ -205,7 +207,7 @@ mod tests {
 
     const SIZES: BlobSizes = BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
 
-    /// A run in which every step happened.
+    /// A report that passes every check.
     fn run() -> Report {
         let answer = Answer {
             text: "Paris.".into(),

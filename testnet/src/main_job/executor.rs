@@ -12,7 +12,7 @@ use crate::checkpoint::reference::{Comparison, Reference};
 use crate::cluster::mesh::Mesh;
 use crate::main_job::job::Job;
 
-/// What computed the main job's reply.
+/// The executor and kernels that computed the main job's reply.
 #[derive(Debug)]
 pub(crate) struct Execution {
     executor: ExecutorKind,
@@ -42,7 +42,7 @@ impl Execution {
             Some(Err("weights or activations were quantized"))
         } else {
             let max_tokens = answer.usage["completion_tokens"].as_u64().unwrap_or(1) as usize;
-            // An engine of its own blocks the thread that asks it.
+            // An in-process engine blocks the calling thread.
             let compare = || {
                 Reference::open(&job.model, budget.kv_tokens)?.compare(&job.question, true, max_tokens, &answer.text)
             };

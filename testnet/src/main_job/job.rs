@@ -1,8 +1,7 @@
-//! The main job: a mesh from nothing to an answered question.
+//! The main job: creates a mesh, loads a model and sends one request.
 //!
-//! Owns the order of the steps and the patience with each. The invariant: a step begins only when the one before it has
-//! truly ended, by the nodes' own word; a step that does not end becomes an error that carries what every node last said.
-//! Nothing in it reaches into a node: it uses what a person with three terminals would use.
+//! A step begins only after the nodes report that the previous one is complete. A step that stalls fails with the
+//! nodes' status and log tails. The job uses only the interfaces that a user has.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -34,31 +33,31 @@ use crate::main_job::rejected;
 use crate::main_job::report::{OutsideFacts, Report};
 use crate::progress::Progress;
 
-/// The log may still carry an entry to the last node when the answer ends.
+/// Polls to wait for the log to reach every node, since an entry may still be replicating when the reply ends.
 const REPLICATION_POLLS_MAX: u32 = 120;
 
-/// What the job is to do.
+/// Parameters of the main job.
 #[derive(Debug, Clone)]
 pub struct Job {
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Share of the expert bytes each node has room for.
+    /// Percentage of the expert bytes that each node's budget holds.
     pub percent: u64,
-    /// At which precisions each node accepts experts and the trunk.
+    /// Allowed precisions of the experts and the trunk.
     pub precision: Bounds,
-    /// How exactly values travel between nodes.
+    /// Wire precision of activations.
     pub quality: WireMode,
     /// Checkpoint folder.
     pub model: PathBuf,
-    /// Name to register it under.
+    /// The name under which the model is registered.
     pub model_name: String,
-    /// What to ask; asked of the last node.
+    /// The prompt, which is sent to the last node.
     pub question: String,
-    /// What to damage.
+    /// The fault to inject after the import.
     pub fault: Option<Fault>,
 }
 
-/// How the mesh gets the model.
+/// The source of the model's weights.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Source<'a> {
     /// The first node imports a private copy of the folder, which may be damaged.
@@ -70,7 +69,7 @@ pub(crate) enum Source<'a> {
 }
 
 impl Job {
-    /// What a node of this job is given.
+    /// The configuration of node `number`.
     pub fn spec(&self, budget: &Budget, number: usize) -> NodeSpec {
         self.spec_with(budget, number, self.quality.into())
     }
@@ -89,19 +88,19 @@ impl Job {
         }
     }
 
-    /// What the mesh shall come to.
+    /// The target state of the mesh.
     pub fn wanted(&self, budget: &Budget) -> Wanted {
         Wanted {
             nodes: self.nodes,
             experts: budget.experts,
-            // Where even one replica each does not fit, waiting for it brings out the planner's refusal.
+            // If not even one replica fits, waiting for it surfaces the planner's error.
             replicas: budget.replicas_wanted(self.nodes, self.percent).max(1),
         }
     }
 
-    /// What the mesh shall come to if the planner chooses the split.
+    /// The target state if the planner chooses the split.
     pub(crate) fn auto_goal(&self, budget: &Budget) -> Goal {
-        // Where the budgets only just hold one copy, rounding decides.
+        // If the budgets barely hold one copy, rounding decides whether it is exact.
         let fits = self.percent >= 100 || budget.replicas_wanted(self.nodes, self.percent * 9 / 10) > 0;
         Goal {
             is_exact: fits && self.precision.highest() == Precision::Exact,
@@ -116,10 +115,10 @@ impl Job {
         !self.auto_goal(budget).is_exact || quality.budget().is_some()
     }
 
-    /// Everything up to a mesh that is ready to be asked.
+    /// Starts the nodes, imports the model and waits until the mesh is ready.
     ///
     /// # Errors
-    /// The step that failed, with what the nodes said.
+    /// A step fails. The error includes the nodes' diagnostics.
     pub async fn assemble(&self, mesh: &mut Mesh, progress: &mut Progress) -> Result<Budget> {
         self.assemble_with(Source::Copy, self.quality.into(), mesh, progress).await
     }
@@ -221,7 +220,7 @@ impl Job {
         import(mesh, copy, &self.model_name, progress).await
     }
 
-    /// Has the nodes pull the model together. Only members that the first node sees as up are asked to help.
+    /// Pulls the model on all nodes. Waits until the first node sees every member as up, because only those take part.
     async fn pull(
         &self,
         location: &Location,
@@ -246,7 +245,7 @@ impl Job {
         register(mesh, &request, serve_first, progress).await
     }
 
-    /// Damages the importer's copy while the node is down: mapped bytes are not pulled from under a running process.
+    /// Corrupts the importer's copy. The node is stopped meanwhile, because it has the files mapped.
     async fn damage(&self, mesh: &mut Mesh, progress: &mut Progress, fault: Fault) -> Result<()> {
         let first = mesh.node(0);
         let dir = first.folder().join("model");
@@ -262,10 +261,10 @@ impl Job {
         Ok(())
     }
 
-    /// Asks the last node, and reads what came of it.
+    /// Sends the prompt to the last node, and builds the report.
     ///
     /// # Errors
-    /// No answer, or a node that has gone meanwhile.
+    /// The request fails, or a node has exited.
     pub async fn ask(&self, mesh: &mut Mesh, on_text: impl FnMut(&str)) -> Result<Report> {
         Ok(self.ask_for_answer(mesh, on_text).await?.0)
     }
@@ -307,7 +306,7 @@ impl Job {
     }
 
     /// # Errors
-    /// Every step that did not truly happen.
+    /// Lists every failed check.
     pub fn verify(&self, report: &Report, budget: &Budget) -> Result<()> {
         verdict(&checks::import_failures(
             report,

@@ -1,4 +1,4 @@
-//! The rows that peers computed for rejected drafts, as of a report.
+//! Counts the rows that peers had computed for rejected drafts when a report was made.
 //!
 //! [`Report`] cannot gain a field, and may be checked after its nodes have stopped. So the count is saved in the mesh's folder.
 
@@ -11,7 +11,7 @@ use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
 use crate::main_job::report::Report;
 
-/// The number of served rows tells a mesh's reports apart.
+/// The number of served rows distinguishes the reports of one mesh.
 fn path(report: &Report) -> Option<PathBuf> {
     let served: u64 = report.nodes.iter().map(|node| node.rows_served).sum();
     Some(Path::new(&report.nodes.first()?.data).with_file_name(format!("rejected-of-{served}-rows")))

@@ -1,7 +1,7 @@
-//! What came of the main job: one document, as JSON for programs and as a table for people.
+//! The main job's report, as JSON and as a table.
 //!
-//! Owns the document's shape and its making from the nodes' statuses. It judges nothing (`checks` does) and its figures are
-//! the nodes' own, but for `rss_bytes` and `bytes_assigned`, which are found out without asking them.
+//! Its figures come from the nodes' statuses, except for `rss_bytes` and `bytes_assigned`, which are measured
+//! independently. `checks` evaluates them.
 
 use coel_node::config::Size;
 use coel_node::status::{Counts, Status};
@@ -10,22 +10,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::ask::Answer;
 
-/// The document of `--json`.
+/// The output of `--json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// What was asked.
+    /// The prompt.
     pub question: String,
-    /// What was answered.
+    /// The reply.
     pub answer: String,
-    /// Why the answer ended.
+    /// OpenAI's `finish_reason`.
     pub finish_reason: Option<String>,
-    /// Tokens of the rendered question.
+    /// Tokens of the prompt, including the chat template.
     pub prompt_tokens: u64,
     /// Tokens generated, the end-of-text token included.
     pub completion_tokens: u64,
-    /// Tokens after the first, per second since the first.
+    /// Decode speed, excluding the first token.
     pub tokens_per_s: f64,
-    /// The mesh, in hex.
+    /// The mesh id, in hex.
     pub mesh: String,
     /// The model's id.
     pub model: String,
@@ -37,13 +37,13 @@ pub struct Report {
     pub coverage: f64,
     /// Fewest ready replicas of any expert.
     pub replicas_min: usize,
-    /// Name of the node that was asked.
+    /// Name of the entry node.
     pub home: String,
     /// Every node, the creator first.
     pub nodes: Vec<NodeReport>,
 }
 
-/// One node of the document.
+/// One node's part of the report.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub name: String,
@@ -56,21 +56,21 @@ pub struct NodeReport {
     pub data: String,
     /// Experts loaded.
     pub experts: usize,
-    /// Of them, by precision.
+    /// Loaded experts by precision.
     pub precisions: Counts,
     /// Bytes received over the weight stream.
     pub bytes_fetched: u64,
     /// Bytes of the blobs assigned to it, counted from manifest and placement.
     pub bytes_assigned: u64,
-    /// The node's own ledger.
+    /// Memory in use, by the node's own accounting.
     pub memory_bytes: u64,
     /// Resident memory without the program's own pages, as the system reports it.
     pub rss_bytes: u64,
-    /// The same before its first weight, as the node noted it.
+    /// Resident memory before it loaded any weights, as the node recorded it.
     pub rss_before_bytes: u64,
-    /// What the ledger may reach.
+    /// The limit on `memory_bytes`.
     pub memory_budget_bytes: u64,
-    /// (row, expert) pairs it computed for its own answers.
+    /// (row, expert) pairs it computed for its own requests.
     pub rows_local: u64,
     /// (row, expert) pairs peers computed for it.
     pub rows_remote: u64,
@@ -78,11 +78,11 @@ pub struct NodeReport {
     pub rows_served: u64,
     /// Last applied entry of the log.
     pub applied: u64,
-    /// Hash of the replicated state there.
+    /// Hash of the replicated state at that entry.
     pub state_hash: String,
 }
 
-/// What the testnet finds out about a node without asking it.
+/// Facts about a node that do not come from its status.
 #[derive(Debug, Clone)]
 pub struct OutsideFacts {
     pub pid: u32,
@@ -92,7 +92,7 @@ pub struct OutsideFacts {
 }
 
 impl Report {
-    /// Puts the document together. `home` is the index of the node that was asked.
+    /// `home` is the index of the entry node in `statuses`.
     pub fn new(question: &str, answer: &Answer, home: usize, statuses: &[(Status, OutsideFacts)]) -> Self {
         let (asked, _) = &statuses[home];
         let leader = asked.nodes.iter().find(|node| Some(node.node_id) == asked.leader);
@@ -115,7 +115,7 @@ impl Report {
         }
     }
 
-    /// The table for people.
+    /// A table with one row per node.
     pub fn table(&self) -> Table {
         const HEADER: [&str; 9] = [
             "node",

@@ -13,10 +13,10 @@ use crate::cluster::layout::{Hop, Route};
 use crate::cluster::mesh::Mesh;
 use crate::cluster::stages::view;
 
-/// How far the loaded trunk may exceed its blobs, for alignment and widened norms.
+/// Factor by which the loaded trunk may exceed its blobs, for alignment and widened norms.
 const TRUNK_SLACK: f64 = 1.05;
 
-/// How the mesh split the model, and what that made each node load.
+/// The split of the model, and the weights that each node loaded for it.
 #[derive(Debug)]
 pub(crate) struct Staging {
     split: Split,
@@ -38,7 +38,7 @@ struct NodeShare {
 }
 
 impl Staging {
-    /// Asks the nodes. `model` needs only the checkpoint's headers.
+    /// Queries the nodes. `model` needs only the checkpoint's headers.
     pub async fn of(mesh: &Mesh, model: &Path, answer: &Answer) -> Result<Self> {
         let shares = Shares::of(model, Precision::Exact, 0)?;
         let mut nodes = Vec::new();

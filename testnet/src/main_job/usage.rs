@@ -1,4 +1,4 @@
-//! What the main job cost each node: downloads, peak memory and disk space.
+//! Each node's resource usage in the main job: downloads, peak memory and disk space.
 //!
 //! Downloads come from the node's metrics; the rest is measured from outside, on its process and in its data folder.
 
@@ -14,7 +14,7 @@ use crate::checkpoint::remote::Remote;
 use crate::cluster::mesh::Mesh;
 use crate::main_job::peaks::Peaks;
 
-/// How far a node's peak memory may exceed its budget, the pull or import included.
+/// Peak memory allowed above a node's budget, including during the pull or import.
 pub(crate) const PEAK_SLACK_BYTES: u64 = 150 << 20;
 const DOWNLOADED_METRIC: &str = "coel_cloud_received_bytes_total ";
 

@@ -1,25 +1,24 @@
-//! One direction of the link between two machines: when a packet arrives, if it does.
+//! Models one direction of a link: bandwidth, queue, delay, jitter and loss.
 //!
-//! Owns the wire's time: a packet waits until the wire has sent those before it, takes its own time on it, and then the delay. The
-//! invariant: packets arrive in the order in which they were sent, whatever the jitter. It holds no packet, and time and randomness are
-//! arguments.
+//! A packet waits for earlier ones, is transmitted at the link's rate, and arrives after the delay. Jitter never
+//! reorders packets. The model stores no packets, and takes time and randomness as arguments.
 
 use std::time::{Duration, Instant};
 
 use rand::Rng;
 
-/// What a link is like. The default is a wire without limits.
+/// Link parameters. The default has unlimited bandwidth, and no delay or loss.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Shape {
-    /// Bytes of IP packets that it carries in a second.
+    /// Bandwidth, counting whole IP packets.
     pub bytes_per_s: f64,
-    /// From the end of the sending to the arrival.
+    /// One-way propagation delay.
     pub delay: Duration,
-    /// At most so much more, evenly spread.
+    /// Maximum extra delay, uniformly distributed.
     pub jitter: Duration,
-    /// Share of the packets that are lost on the way.
+    /// Probability that a packet is lost.
     pub loss: f64,
-    /// A packet that would wait longer for the wire is dropped.
+    /// Maximum queueing delay. A packet that would wait longer is dropped.
     pub queue: Duration,
 }
 
@@ -30,48 +29,47 @@ impl Default for Shape {
             delay: Duration::ZERO,
             jitter: Duration::ZERO,
             loss: 0.0,
-            // What home routers keep: enough for TCP to fill the wire, and felt by whoever shares it.
+            // A typical home router's buffer: enough for TCP to fill the link, and noticeable to competing traffic.
             queue: Duration::from_millis(100),
         }
     }
 }
 
-/// What becomes of a packet.
+/// The outcome of sending a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     Arrives(Instant),
     Lost,
-    /// Too many were waiting.
+    /// The queue was full.
     Dropped,
 }
 
-/// A link at work.
+/// The state of one direction of a link.
 #[derive(Debug, Clone, Copy)]
 pub struct Link {
     shape: Shape,
-    /// When the wire has sent all that it was given.
+    /// The time at which the queue is empty.
     free: Instant,
-    /// When the last packet arrives.
+    /// Arrival time of the last packet.
     last: Instant,
 }
 
 impl Link {
-    /// A link on which nothing is on its way.
+    /// An idle link.
     pub fn new(shape: Shape, now: Instant) -> Self {
         Self { shape, free: now, last: now }
     }
 
-    /// Changes what it is like for packets that are sent from now on.
+    /// Changes the parameters for packets that are sent from now on.
     pub fn reshape(&mut self, shape: Shape) {
         self.shape = shape;
     }
 
-    /// What it is like.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// A packet of so many bytes is sent.
+    /// Schedules a packet of `bytes` bytes.
     pub fn send(&mut self, bytes: usize, now: Instant, rng: &mut impl Rng) -> Fate {
         let Shape { bytes_per_s, delay, jitter, loss, queue } = self.shape;
         let begins = self.free.max(now);
@@ -79,7 +77,7 @@ impl Link {
             return Fate::Dropped;
         }
         self.free = begins + Duration::from_secs_f64(bytes as f64 / bytes_per_s);
-        // What is lost has taken its time on the wire all the same.
+        // A lost packet still uses bandwidth.
         if rng.random_bool(loss) {
             return Fate::Lost;
         }
@@ -97,7 +95,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Sends packets of 1000 bytes at these milliseconds; returns the millisecond at which each arrives.
+    /// Sends 1000-byte packets at these times, and returns their arrival times. Both are in milliseconds.
     fn arrivals(shape: Shape, sent: impl IntoIterator<Item = u32>) -> Vec<Option<f64>> {
         let begin = Instant::now();
         let mut link = Link::new(shape, begin);

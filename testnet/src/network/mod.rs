@@ -1,9 +1,9 @@
-//! Machines of their own, as far as the network is concerned: a namespace for each, and links of any quality between them.
+//! Emulated machines: one network namespace each, connected by shaped links.
 //!
-//! Owns the namespaces, each with one device (TUN) whose packets come to this process. [`relay`] carries them, as [`switch`] and [`link`]
-//! decide. So whatever program runs on such a machine goes over the same links. Only the root of a network namespace may make such
-//! machines, so the caller has to be one (`unshare --user --map-root-user --net`). The invariant: a namespace lasts as long as its
-//! [`Host`], and everything is gone with this process.
+//! Each namespace has a TUN device whose packets come to this process, so the links apply to any program in it.
+//! [`relay`] forwards the packets as [`switch`] and [`link`] decide. The caller must be root in a network namespace
+//! (`unshare --user --map-root-user --net`). A namespace lives as long as its [`Host`], and never outlives this
+//! process.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -41,36 +41,35 @@ mod relay {
     }
 }
 
-/// How long the system may take to begin a namespace.
 const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Nobody listens there, so a connection is refused after one round trip.
+/// No process listens on this port, so a connection is refused after one round trip.
 const CLOSED_PORT: u16 = 9;
 
-/// The links between some machines. They carry packets as long as somebody has this.
+/// A handle to the links between machines. They forward packets while any clone exists.
 #[derive(Debug, Clone)]
 pub struct Links(Arc<Mutex<Switch>>);
 
 impl Links {
-    /// To see and to change them. Nothing is carried meanwhile.
+    /// Gives access to the links. Forwarding pauses while the lock is held.
     pub fn lock(&self) -> MutexGuard<'_, Switch> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A machine's place in the network.
+/// An emulated machine's network namespace.
 #[derive(Debug)]
 pub struct Host {
-    /// Keeps the namespace in being.
+    /// Keeps the namespace alive.
     keeper: Process,
     address: Ipv4Addr,
-    /// What is between it and the others, if it is at home behind a NAT.
+    /// Its NAT router, if it has one.
     router: Option<Box<Host>>,
 }
 
-/// Makes so many machines, each of which reaches all others at once and without limits. What their links do by chance follows from `seed`.
+/// Creates `count` machines, fully connected by unshaped links. `seed` determines loss and jitter.
 ///
 /// # Errors
-/// A system without `ip` or `/dev/net/tun`, or one that does not let the caller make networks.
+/// `ip` or `/dev/net/tun` is missing, or the caller may not create network namespaces.
 pub async fn hosts(count: u8, seed: u64, folder: &Path) -> Result<(Links, Vec<Host>)> {
     linux::require("emulating links")?;
     let (mut hosts, mut devices) = (Vec::new(), Vec::new());
@@ -85,7 +84,7 @@ pub async fn hosts(count: u8, seed: u64, folder: &Path) -> Result<(Links, Vec<Ho
 }
 
 impl Host {
-    /// A machine without a network yet.
+    /// Creates a namespace without a network device.
     async fn begin(address: Ipv4Addr, folder: &Path) -> Result<Self> {
         let mut keeper = Command::new("unshare");
         keeper.args(["--net", "sleep", "infinity"]);
@@ -101,7 +100,7 @@ impl Host {
         Ok(host)
     }
 
-    /// The machine, and the device through which it is reached.
+    /// Creates a machine, and returns it with its TUN device.
     async fn new(machine: usize, folder: &Path) -> Result<(Self, File)> {
         let host = Self::begin(switch::address(machine), folder).await?;
         let name = format!("coel{machine}");
@@ -127,31 +126,31 @@ impl Host {
         format!("/proc/{}/ns/net", self.keeper.pid()).into()
     }
 
-    /// Where the others reach it, or those at its home.
+    /// Its IP address, which is private if it is behind a NAT.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// Takes that address away and gives it another one, as DHCP may. What is sent to the old one is lost.
+    /// Replaces its address, as DHCP may. Packets to the old one are lost.
     ///
     /// # Errors
-    /// A machine that has moved before, or is behind a NAT.
+    /// The address was already changed, or the machine is behind a NAT.
     pub fn change_address(&self) -> Result<Ipv4Addr> {
         let (old, new) = (self.address, switch::second_address(self.address));
         shell(self, &format!("ip addr del {old}/23 dev eth0; ip addr add {new}/23 dev eth0"))?;
         Ok(new)
     }
 
-    /// The same command, on this machine.
+    /// Wraps `command` to run in this machine's namespace.
     pub fn run(&self, command: &Command) -> Command {
         process::through(Command::new("nsenter").arg(format!("--net={}", self.namespace().display())), command)
     }
 }
 
-/// Runs a task in the network namespace of a machine, in a thread of its own: it reaches what a program there reaches.
+/// Runs a task on a new thread in a machine's network namespace.
 ///
 /// # Errors
-/// A machine that has gone, or a system that does not let the thread in.
+/// The namespace is gone, or the thread may not enter it.
 pub async fn visit<F: Future>(namespace: PathBuf, task: impl FnOnce() -> F + Send + 'static) -> Result<F::Output>
 where
     F::Output: Send + 'static,
@@ -166,7 +165,7 @@ where
                 runtime.block_on(async {
                     tokio::select! {
                         output = task() => Some(output),
-                        // Nobody waits for it any more.
+                        // The caller was cancelled.
                         () = sender.closed() => None,
                     }
                 })
@@ -179,7 +178,7 @@ where
     result.await.context("the task did not end")?.context("cannot enter a network namespace")
 }
 
-/// How long it takes from the request for a connection to its refusal, where the caller is.
+/// Measures the round-trip time from the caller's namespace, by connecting to a closed port.
 pub async fn round_trip(to: Ipv4Addr) -> Duration {
     let begun = Instant::now();
     let _ = TcpStream::connect((to, CLOSED_PORT)).await;
@@ -194,7 +193,7 @@ fn finish(mut command: Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs lines of a shell on a machine, until one fails.
+/// Runs a shell script on a machine, and stops at the first failure.
 fn shell(host: &Host, lines: &str) -> Result<()> {
     let mut command = Command::new("sh");
     command.args(["-ec", lines]);

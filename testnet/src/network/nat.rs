@@ -1,7 +1,7 @@
-//! A home router with a NAT before a machine, made of the kernel's own.
+//! Emulates a home router with the kernel's NAT.
 //!
-//! The invariant: others see the router's address alone, and it lets in only what answers something that the machine has sent. All such
-//! machines have the same address at home, as in life.
+//! Peers see only the router's address, and it forwards only replies to outbound traffic. All machines behind such
+//! routers have the same private address, as is common in practice.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -11,27 +11,27 @@ use anyhow::Result;
 
 use super::{CLOSED_PORT, Host, shell};
 
-/// Address of the machine at home, and of its router there.
+/// Private addresses of the machine and its gateway.
 const HOME: (Ipv4Addr, Ipv4Addr) = (Ipv4Addr::new(192, 168, 7, 2), Ipv4Addr::new(192, 168, 7, 1));
 
-/// How a NAT chooses the port that others see.
+/// A NAT's port mapping policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ports {
-    /// The machine's own, where that is free: others reach what has sent something to them.
+    /// Preserves the source port if it is free, which allows hole punching.
     Kept,
-    /// Another one for each connection (a symmetric NAT): no hole can be punched.
+    /// Picks a random port per connection (symmetric NAT), which prevents hole punching.
     Random,
 }
 
-/// Whether the system has what it takes.
+/// Whether `iptables` is installed.
 pub fn is_there() -> bool {
     Command::new("iptables").arg("-V").output().is_ok_and(|ended| ended.status.success())
 }
 
-/// Makes `router` one, with a machine behind it.
+/// Turns `router` into a NAT router, and returns a new machine behind it.
 ///
 /// # Errors
-/// A system without `iptables`.
+/// `iptables` is missing.
 pub async fn behind(router: Host, ports: Ports, folder: &Path) -> Result<Host> {
     let mut machine = Host::begin(HOME.0, folder).await?;
     let (inside, outside) = (machine.keeper.pid(), router.address());
@@ -63,10 +63,10 @@ pub async fn behind(router: Host, ports: Ports, folder: &Path) -> Result<Host> {
     Ok(machine)
 }
 
-/// Has a router let out nothing but TCP to port 443, as those of hotels and offices do.
+/// Blocks all outbound traffic except TCP to port 443, like a hotel or office firewall.
 ///
 /// # Errors
-/// A system without `iptables`.
+/// `iptables` is missing.
 pub fn allow_only_https(router: &Host) -> Result<()> {
     shell(router, "iptables -A FORWARD -o eth0 -p tcp --dport 443 -j ACCEPT; iptables -A FORWARD -o eth0 -j DROP")
 }

@@ -1,7 +1,7 @@
-//! Carries packets between the machines' devices, each when it is due.
+//! The thread that forwards packets between the machines' TUN devices.
 //!
-//! Owns the devices, the packets on their way, and the thread that moves them. The invariant: a packet is handed over no earlier than its
-//! link says, and as soon after as the system wakes the thread. What a link does, [`Switch`] decides.
+//! [`Switch`] decides when each packet is due. A packet is never delivered early, and is late only by the thread's
+//! wake-up latency.
 
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
@@ -15,17 +15,17 @@ use std::time::{Duration, Instant};
 use super::switch::Switch;
 use crate::system::priority::prioritize_thread;
 
-/// The longest packet, as on an Ethernet.
+/// Ethernet's MTU.
 const MTU: usize = 1500;
-/// Packets that are read from one machine before the others have their turn.
+/// Packets read from one device before the others get a turn.
 const BATCH: usize = 64;
-/// How often the thread looks whether anybody still wants it.
+/// Longest wait between checks that the switch still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A network device whose packets come to this process, and which lies in the caller's network namespace until it is moved.
+/// Creates a TUN device in the caller's network namespace.
 ///
 /// # Errors
-/// The system's: no `/dev/net/tun`, or one that may not be opened; a caller that is not root in its network namespace.
+/// `/dev/net/tun` cannot be opened, or the caller is not root in its network namespace.
 pub fn device(name: &str) -> io::Result<File> {
     let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
     // SAFETY: all bytes zero are a valid request.
@@ -41,11 +41,11 @@ pub fn device(name: &str) -> io::Result<File> {
     }
 }
 
-/// A packet on its way; the one that is due first is the greatest.
+/// A delayed packet. The earliest due time compares greatest, for the max-heap.
 #[derive(PartialEq, Eq)]
 struct InFlight {
     due: Instant,
-    /// Counts up, so that packets due at the same instant keep their order.
+    /// Sequence number, which keeps packets with the same due time in order.
     number: u64,
     to: usize,
     packet: Vec<u8>,
@@ -63,7 +63,7 @@ impl PartialOrd for InFlight {
     }
 }
 
-/// Carries packets until the switch is gone.
+/// Starts a thread that forwards packets until the switch is dropped.
 pub fn start(devices: Vec<File>, switch: &Arc<Mutex<Switch>>) -> io::Result<()> {
     let switch = Arc::downgrade(switch);
     std::thread::Builder::new().name("relay".into()).spawn(move || forward(&devices, &switch)).map(drop)
@@ -82,7 +82,7 @@ fn forward(devices: &[File], switch: &Weak<Mutex<Switch>>) {
         let mut switch = switch.lock().unwrap_or_else(PoisonError::into_inner);
         for (from, poll) in polls.iter_mut().enumerate().filter(|(_, poll)| poll.revents != 0) {
             if poll.revents != libc::POLLIN {
-                // Its machine is gone. A negative number is not looked at any more.
+                // The machine is gone. ppoll ignores negative descriptors.
                 poll.fd = -1;
                 continue;
             }
@@ -106,13 +106,13 @@ fn forward(devices: &[File], switch: &Weak<Mutex<Switch>>) {
         {
             let entry = PeekMut::pop(entry);
             switch.was_late(now - entry.due);
-            // A machine that is gone gets nothing.
+            // The write fails if the machine is gone.
             let _ = (&devices[entry.to]).write(&entry.packet);
         }
     }
 }
 
-/// Waits until a device has a packet, at most so long.
+/// Waits until a device is readable, for at most `limit`, which must be under a second.
 fn wait(polls: &mut [libc::pollfd], limit: Duration) {
     let limit = libc::timespec { tv_sec: 0, tv_nsec: limit.subsec_nanos().into() };
     // SAFETY: the descriptors are open, and what the pointers name outlives the call.

@@ -1,7 +1,7 @@
-//! Which packet goes over which link, and what each link has carried.
+//! Routes packets to links, and counts each link's traffic.
 //!
-//! Owns a link for each direction between two machines, and the cuts. The invariant: every packet that was sent is counted once, as
-//! carried, lost or dropped. It is pure: it sees a packet's header, and neither a device nor a clock.
+//! There is one link per ordered pair of machines, and partitions cut some of them. Each routed packet is counted once,
+//! as delivered, lost or dropped. The switch reads only packet headers, and uses no device or clock.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -11,21 +11,21 @@ use rand::rngs::SmallRng;
 
 use super::link::{Fate, Link, Shape};
 
-/// What a link was given to carry so far.
+/// A link's cumulative counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Bytes of the packets that arrived, or will.
     pub bytes: u64,
     /// Packets that arrived, or will.
     pub packets: u64,
-    /// Packets that were lost on the way, on a cut link too.
+    /// Packets lost at random or to a partition.
     pub lost: u64,
-    /// Packets that found too many waiting.
+    /// Packets dropped by a full queue.
     pub dropped: u64,
 }
 
 impl Traffic {
-    /// What came after an earlier moment.
+    /// The traffic since an earlier snapshot.
     pub fn since(self, earlier: Self) -> Self {
         Self {
             bytes: self.bytes - earlier.bytes,
@@ -36,7 +36,7 @@ impl Traffic {
     }
 }
 
-/// From one machine to another.
+/// The link from one machine to another.
 #[derive(Debug, Clone)]
 struct Direction {
     link: Link,
@@ -55,7 +55,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Machines that all reach one another over wires without limits.
+    /// Machines that are fully connected by unshaped links.
     pub fn new(machines: usize, seed: u64, now: Instant) -> Self {
         let direction =
             Direction { link: Link::new(Shape::default(), now), is_cut: false, traffic: Traffic::default() };
@@ -68,12 +68,12 @@ impl Switch {
         &mut self.directions[from * self.machines + to].link
     }
 
-    /// What each link was given to carry, by sender, then by receiver.
+    /// Each link's counters, by sender, then by receiver.
     pub fn traffic(&self) -> Vec<Traffic> {
         self.directions.iter().map(|direction| direction.traffic).collect()
     }
 
-    /// Cuts all links between these machines and the others, and mends all other links. What crosses the cut is lost, and nobody is told.
+    /// Partitions `machines` from the others, and heals any earlier partition. Packets that cross it are silently lost.
     pub fn cut_off(&mut self, machines: &[usize]) {
         for (index, direction) in self.directions.iter_mut().enumerate() {
             let [from, to] = [index / self.machines, index % self.machines].map(|machine| machines.contains(&machine));
@@ -81,7 +81,7 @@ impl Switch {
         }
     }
 
-    /// A machine sends an IP packet: to whom it goes, and when it arrives there.
+    /// Routes an IP packet. Returns its receiver and arrival time, or `None` if it does not arrive.
     pub fn send(&mut self, from: usize, packet: &[u8], now: Instant) -> Option<(usize, Instant)> {
         let to = receiver(packet).filter(|&to| to < self.machines)?;
         let Direction { link, is_cut, traffic } = &mut self.directions[from * self.machines + to];
@@ -97,12 +97,12 @@ impl Switch {
         None
     }
 
-    /// A packet was handed over so long after it was due.
+    /// Records that a packet was delivered `by` after its due time.
     pub fn was_late(&mut self, by: Duration) {
         self.lateness.add(by);
     }
 
-    /// How late packets were handed over since the last call.
+    /// Returns and resets the histogram of lateness.
     pub fn take_lateness(&mut self) -> Lateness {
         std::mem::take(&mut self.lateness)
     }
@@ -113,12 +113,12 @@ pub fn address(machine: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 46, 0, machine as u8 + 1)
 }
 
-/// The second address that leads to the machine with this one.
+/// The alternative address of the machine at `first`, for address changes.
 pub fn second_address(first: Ipv4Addr) -> Ipv4Addr {
     Ipv4Addr::new(10, 46, 1, first.octets()[3])
 }
 
-/// The machine that a packet is for, if it is for one.
+/// The index of the destination machine, if there is one.
 fn receiver(packet: &[u8]) -> Option<usize> {
     let is_ipv4 = packet.first().is_some_and(|first| first >> 4 == 4);
     match packet.get(16..20)? {
@@ -127,10 +127,10 @@ fn receiver(packet: &[u8]) -> Option<usize> {
     }
 }
 
-/// How late packets were, in powers of two.
+/// A histogram of delivery lateness, with power-of-two buckets.
 #[derive(Debug, Clone, Default)]
 pub struct Lateness {
-    /// At index `n`, packets that were late by less than `2^n` microseconds, and not by less than half of that.
+    /// Bucket `n` counts lateness below `2^n` microseconds that is not in an earlier bucket.
     counts: [u64; 32],
 }
 
@@ -141,7 +141,7 @@ impl Lateness {
         self.counts[index.min(self.counts.len() - 1)] += 1;
     }
 
-    /// This share of the packets was late by less than that.
+    /// An upper bound on the `share` quantile.
     pub fn bound(&self, share: f64) -> Duration {
         let wanted = (self.counts.iter().sum::<u64>() as f64 * share).ceil() as u64;
         let mut below = 0;
@@ -165,7 +165,7 @@ mod tests {
         packet
     }
 
-    /// To whom packets from each machine get, of three.
+    /// The peers that each of three machines reaches.
     fn reached(switch: &mut Switch) -> [Vec<usize>; 3] {
         let now = Instant::now();
         [0, 1, 2].map(|from| {

@@ -19,7 +19,7 @@ pub fn exec(command: &mut Command) -> io::Result<()> {
     Err(command.exec())
 }
 
-/// Moves the calling thread to another network namespace, for good.
+/// Moves the calling thread to another network namespace permanently.
 pub fn enter_network(namespace: &File) -> io::Result<()> {
     // SAFETY: the descriptor is open, and the call has no other preconditions.
     match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
@@ -70,7 +70,7 @@ pub fn pin(pid: u32, core: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets the threads of a process run only when no others want to.
+/// Gives every thread of a process the `SCHED_IDLE` policy.
 pub fn give_way(pid: u32) {
     for id in threads(pid).into_iter().flatten() {
         // SAFETY: the parameters outlive the call, and a thread that has ended is refused.

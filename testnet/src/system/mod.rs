@@ -8,5 +8,5 @@ pub mod process;
 #[cfg(target_os = "linux")]
 pub(crate) mod slowdown;
 
-/// The variable that makes a node on one core compute this many times as slowly.
+/// The variable with the factor by which a single-core node's computation is slowed.
 pub(crate) const SLOWDOWN_VARIABLE: &str = "TESTNET_SLOWDOWN";

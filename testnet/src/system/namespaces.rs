@@ -1,7 +1,7 @@
-//! The right to make networks and disks, without being root.
+//! Re-executes this program as root of new user, network and mount namespaces.
 //!
-//! Owns how this program runs itself again as the root of namespaces of its own, in which [`crate::network`] and [`crate::faults::disk`] work. The
-//! invariant: whatever it makes there is gone with it, and the machine's own network and disks stay as they are.
+//! This lets [`crate::network`] and [`crate::faults::disk`] work without privileges. Everything created there ends with
+//! the process, and the host's network and mounts are unchanged.
 
 use std::process::Command;
 
@@ -9,18 +9,18 @@ use anyhow::{Context, Result, ensure};
 
 use super::linux;
 
-/// In the environment of a program that has namespaces of its own.
+/// Set in the environment after the re-execution.
 const ENTERED: &str = "COEL_TESTNET_ENTERED";
 
 pub(crate) fn is_entered() -> bool {
     std::env::var_os(ENTERED).is_some()
 }
 
-/// Has this program run again as the root of a network and of disks of its own, unless it does already: only there may it make machines.
-/// With `keeps_privileges`, a caller that is root already gets no user namespace, in which it could not raise a thread's priority.
+/// Re-executes this program in new network and mount namespaces, and returns `Ok` only if it already runs in them. With
+/// `keeps_privileges`, root gets no user namespace, in which it could not raise a thread's priority.
 ///
 /// # Errors
-/// A system that gives nobody such namespaces, with what to do. Otherwise the call does not return to the program that was called.
+/// The system forbids these namespaces. The error says how to allow them.
 pub fn enter(keeps_privileges: bool) -> Result<()> {
     linux::require("this command creates network namespaces, so it")?;
     if is_entered() {

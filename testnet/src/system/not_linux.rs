@@ -1,4 +1,4 @@
-//! `linux.rs` on other systems, where its functions say that they need Linux. The main job needs none of them.
+//! Stubs of `linux.rs` for other systems. Most fail and say that they need Linux; the main job needs none of those.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result};

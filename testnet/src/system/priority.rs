@@ -1,7 +1,7 @@
 //! Scheduling of the threads that emulate hardware.
 
-/// Has the calling thread run as soon as it wakes, even while every core computes. That takes real-time priority if the process
-/// may have it, and otherwise a short time slice, with which Linux 6.12 and later usually preempt other threads.
+/// Makes the calling thread run as soon as it wakes, even if every core is busy. Uses real-time priority if permitted,
+/// and otherwise a short time slice, with which Linux 6.12 and later usually preempt other threads.
 pub(crate) fn prioritize_thread() {
     // SAFETY: all zeros are valid attributes, and the pointers outlive the calls. Without the timer slack setting, a thread may
     // be woken 50 µs late.

@@ -14,7 +14,7 @@ use super::{Interfaces, command};
 use crate::manual::help::Help;
 use crate::support::run;
 
-/// What `--help` and the error for an unknown key list.
+/// The interfaces listed by `--help` and by the error for an unknown configuration key.
 pub async fn advertised() -> Interfaces {
     let mut found = config_keys().await;
     let mut pending = vec!["coel".to_owned(), "coel-testnet".to_owned()];
@@ -42,7 +42,7 @@ async fn config_keys() -> Interfaces {
     list.split('`').skip(1).step_by(2).map(|key| format!("key {key}")).collect()
 }
 
-/// Whether an interface that is not advertised exists all the same, for example as a hidden alias.
+/// Whether an unadvertised interface still works, for example as a hidden alias.
 pub async fn is_accepted(line: &str) -> bool {
     match line.split_once(' ').unwrap() {
         ("command", line) => run(command(&format!("{line} --help"))).await.code == Some(0),

@@ -16,7 +16,7 @@ use super::root;
 use crate::support::{QUESTION, exclusive_turn, fixture, get, guarded, program, run, unloaded};
 
 const HUB_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
-/// What the README writes in place of an invite.
+/// The README's placeholder for an invite.
 const INVITE: &str = "coel1...";
 
 /// The words of a command line, with double quotes and a trailing comment removed.
