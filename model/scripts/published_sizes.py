@@ -278,7 +278,7 @@ def figures(coel: str, name: str, folder: Path, is_gguf: bool) -> Iterator[Figur
     yield "KV per token", found["kv_bytes_per_token"], kv
     yield "state", found["state_bytes_per_sequence"], state
     if shape.model_type == "qwen3_vl_moe_text" or (is_gguf and experts):
-        # Transposed experts cannot be sliced (docs/models.md), and 4-bit ones gain nothing.
+        # Transposed experts cannot be sliced (docs/families.md), and 4-bit ones gain nothing.
         yield "offers q4", found["experts"]["base"] is not None, False
     elif "quantization_config" not in text and experts:
         yield "experts at q4", found["experts"]["base"], experts * 4.5 / 16

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes tests/golden-slices: weights chosen to be awkward, and their slices by a third implementation.
 
-Needs numpy. Written from docs/slices.md alone, so that it can contradict the encoders in Rust.
+Needs numpy. Written from docs/design/slice-format.md alone, so that it can contradict the encoders in Rust.
 usage: slices_golden.py [FOLDER]
 """
 
