@@ -101,11 +101,8 @@ async fn the_commands_run() {
         };
         let words = words(line);
         let command = match words.as_slice() {
-            ["cargo", "install", "--locked", "--git", "URL", "--target-dir", _, packages @ ..] => {
-                for package in packages {
-                    let folder = package.strip_prefix("coel-").unwrap();
-                    assert!(root().join(folder).join("src/main.rs").exists(), "{line}");
-                }
+            ["cargo", "install", "--locked", "--path", folder] => {
+                assert!(root().join(folder).join("src/main.rs").exists(), "{line}");
                 continue;
             }
             // This test is part of that command.
