@@ -22,6 +22,10 @@ pub(super) const STREAMS_MAX: usize = 64;
 /// Timeout for receiving a request or sending a reply. Slow links need a minute per chunk.
 pub(super) const STREAM_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// Bounds concurrent chunk reads. Each takes a thread with its own stack and heap arena, and a busy CPU would let one
+/// pile up for every stream.
+static READS: Semaphore = Semaphore::const_new(8);
+
 /// After so long without an upload, the memory of chunk buffers is returned to the system.
 const UPLOADS_IDLE: Duration = Duration::from_millis(200);
 
@@ -157,7 +161,10 @@ async fn reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -
 /// the id of the faulty blob.
 async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option<Bytes>, (BlobId, String)> {
     let blobs = handles.blobs.clone();
-    match run_blocking(move || blobs.read_chunk(&blob, chunk)).await {
+    let permit = READS.acquire().await;
+    let read = run_blocking(move || blobs.read_chunk(&blob, chunk)).await;
+    drop(permit);
+    match read {
         Ok(bytes) => return Ok(Some(bytes.into())),
         Err(BlobError::Missing { .. }) => {}
         Err(error) => return Err((blob, error.to_string())),
