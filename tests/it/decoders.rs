@@ -1,8 +1,8 @@
 //! Mutation tests of every decoder: it may accept or reject a mutated message, but never panics.
 //!
-//! The same decoders are fuzz targets, and their findings in `fuzz/corpus` are replayed here. `COEL_FUZZ_RUNS` sets the
-//! runs per decoder, `COEL_SEED` sets the seed of the first run, and `COEL_SAVE_CORPUS=1` writes the samples as a seed
-//! corpus.
+//! The same decoders are fuzz targets, and their findings in `tests/fuzz/corpus` are replayed here. `COEL_FUZZ_RUNS`
+//! sets the runs per decoder, `COEL_SEED` sets the seed of the first run, and `COEL_SAVE_CORPUS=1` writes the samples
+//! as a seed corpus.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::support::setting;
 
-#[path = "../../fuzz/decoders.rs"]
+#[path = "../fuzz/decoders.rs"]
 mod all;
 
 /// Default runs per decoder.
@@ -22,7 +22,7 @@ const RUNS: u64 = 4_000;
 const NUMBERS: [u64; 8] = [0, 1, 0x7f, 0xffff, 0x7fff_ffff, 0xffff_ffff, 1 << 63, u64::MAX];
 
 fn corpus(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name)
 }
 
 /// Applies one mutation: changes a bit, a byte, the length or a number, or splices in part of another message.

@@ -361,7 +361,7 @@ fn the_workspace_is_these_crates() {
     let inner = INNER.map(|(name, _)| name);
     assert_eq!(
         members,
-        CRATES.into_iter().chain(inner).chain([UNIFY, "fuzz", "node/commit", "testnet/bundled"]).collect()
+        CRATES.into_iter().chain(inner).chain([UNIFY, "node/commit", "testnet/bundled", "tests/fuzz"]).collect()
     );
     assert!(!manifest.contains_key("package"), "the root is virtual");
 }

@@ -470,5 +470,5 @@ fn is_config(json: &[u8]) -> bool {
 }
 
 fn configs() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../model/fixture/config.json").to_vec()]
+    vec![include_bytes!("../../model/fixture/config.json").to_vec()]
 }
