@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coel_os::sync::lock;
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -19,7 +20,6 @@ use crate::membership::identified::{Identified, printable};
 use crate::membership::message::FACTS_BYTES_MAX;
 use crate::membership::status::Status;
 use crate::membership::view::Peers;
-use crate::sync::lock;
 use crate::transport::endpoint::{DuplicateStatus, Endpoint};
 use crate::transport::frame::{Frame, Protocol};
 use crate::transport::pool::StreamPool;

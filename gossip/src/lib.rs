@@ -10,7 +10,7 @@
 //! | `driver` | the task that owns the libp2p swarm, and the gossip stream tasks | transport, membership |
 //! | `transport` | swarm, frames, links, streams and their pool | membership (types only) |
 //! | `membership` | state machines for gossip, liveness, addresses and status | identity |
-//! | `config`, `identity`, `error`, `sync`, `beat` | settings, keys, errors, locks and the shared timer | membership |
+//! | `config`, `identity`, `error`, `beat` | settings, keys, errors and the shared timer | membership |
 //!
 //! `membership` makes the decisions and does no I/O. It takes the time and an RNG as arguments and returns effects as
 //! values, so it is tested without a network or a clock. `driver` feeds it events and executes the effects.
@@ -38,7 +38,6 @@ mod identity;
 #[doc(hidden)]
 pub mod internal;
 pub mod membership;
-mod sync;
 mod transport;
 
 /// Name of the gossip stream protocol.

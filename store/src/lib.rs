@@ -17,7 +17,7 @@
 //! | `ladder` | several GGUF files as the precisions of one model | manifest, precision, ids |
 //! | [`manifest`] | a model's blobs and hashes | precision, cbor, ids |
 //! | [`precision`], [`ids`], [`cbor`] | value types and their encoding | |
-//! | `disk`, `sync` | durable databases (sled or simulated), atomic files, locks | runtime |
+//! | `disk` | durable databases (sled or simulated), atomic files | runtime |
 //! | `runtime` | tasks, time and randomness, from tokio or a simulation | |
 //!
 //! Three rules hold throughout:
@@ -45,7 +45,6 @@ mod runtime;
 pub mod simulation;
 mod size;
 pub mod state;
-mod sync;
 
 pub use blobs::{BlobError, BlobReader, Blobs, Draft, NewPart, NewSlices, PartKey, Partial, Segment, Usage};
 pub use cbor::CborError;

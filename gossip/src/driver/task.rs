@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use coel_os::sync::lock;
 use futures::StreamExt;
 use libp2p::core::ConnectedPoint;
 use libp2p::swarm::{ConnectionError, ConnectionId, SwarmEvent};
@@ -40,7 +41,6 @@ use crate::membership::process::Process;
 use crate::membership::state::{self, State};
 use crate::membership::status::Status;
 use crate::membership::view::{PeerView, Peers, is_uneventful};
-use crate::sync::lock;
 use crate::transport::endpoint::Endpoint;
 use crate::transport::pool::StreamPool;
 use crate::transport::probe::Answered;

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use coel_os::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use crate::membership::measure::{TRANSFER_BYTES_MIN, Throughput};
-use crate::sync::lock;
 
 /// Maximum inbound streams per peer and protocol; each costs the server a task. This is twice the pool's concurrency,
 /// because a caller that has timed out opens a new stream while the old one is still being served.

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+use coel_os::sync::lock;
 use libp2p::PeerId;
 use tokio::sync::Semaphore;
 
@@ -16,7 +17,6 @@ use super::link::STREAMS_PER_PEER_MAX;
 use super::stream::{self, FrameStream};
 use super::substreams::NEGOTIATING_MAX;
 use crate::error::{OpenError, RequestError, StreamError};
-use crate::sync::lock;
 
 /// Maximum requests in flight per member and protocol: enough for every layer of a few sequences, and far below a
 /// connection's stream limit.

@@ -11,6 +11,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use coel_os::sync::lock;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::{InboundUpgrade, ReadyUpgrade, UpgradeInfo};
@@ -24,7 +25,6 @@ use rand::seq::IteratorRandom;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::error::{OpenError, ServeError};
-use crate::sync::lock;
 
 /// Maximum number of streams of one protocol being negotiated on one connection. It also bounds the opens that callers
 /// have abandoned on a stalled connection, which would otherwise exhaust the multiplexer's streams.

@@ -8,12 +8,13 @@ use std::{
     fmt,
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
 use coel_kernels::routing::QueueCounts;
+use coel_os::sync::lock;
 use coel_weights::{
     config::{ModelConfig, ModelSpec},
     internal::MtpSpec,
@@ -163,11 +164,6 @@ pub(crate) struct EngineState {
     locked: Mutex<Locked>,
     source: Mutex<Option<Arc<dyn ExpertSource>>>,
     foreground: Mutex<Foreground>,
-}
-
-/// Ignores poisoning. Each update under these locks is atomic by itself, so the value stays consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl EngineState {

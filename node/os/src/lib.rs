@@ -30,6 +30,7 @@ pub mod sensor;
 pub mod service;
 pub mod signals;
 pub mod stdin;
+pub mod sync;
 pub mod terminal;
 #[cfg(windows)]
 mod windows;

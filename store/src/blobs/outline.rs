@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coel_os::sync::lock;
+
 use super::error::BlobError;
 use super::segment::{Keep, Record, Segment};
 use super::store::Blobs;
 use crate::disk::{DiskError, WriteBatch};
 use crate::ids::BlobId;
-use crate::sync::lock;
 
 /// Peers can ask about any id, so the cache starts over at this size.
 const OUTLINES_MAX: usize = 1 << 18;

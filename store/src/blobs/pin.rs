@@ -2,9 +2,10 @@
 
 use std::collections::btree_map::Entry;
 
+use coel_os::sync::lock;
+
 use super::Blobs;
 use crate::BlobId;
-use crate::sync::lock;
 
 /// Protects blobs from [`Blobs::discard`] until it is dropped.
 #[must_use]

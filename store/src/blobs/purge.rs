@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use coel_os::sync::lock;
+
 use super::draft::{NOTE_BYTES_MAX, NOTE_PREFIX};
 use super::error::BlobError;
 use super::store::{Blobs, erase};
@@ -12,7 +14,6 @@ use crate::cbor;
 use crate::disk::{DiskError, WriteBatch};
 use crate::ids::BlobId;
 use crate::manifest::Slices;
-use crate::sync::lock;
 
 /// Blobs deleted per index write. Downloads and imports are blocked meanwhile.
 const BATCH_BLOBS: usize = 64;

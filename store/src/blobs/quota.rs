@@ -5,7 +5,7 @@
 //! small index do not count.
 
 use super::error::{BlobError, io};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::fs;
 use std::path::Path;
 use std::sync::Mutex;

@@ -13,7 +13,7 @@ use crate::disk::{
 };
 use crate::ids::{BlobId, hex};
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use coel_os::{durable, removal};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,8 +7,8 @@
 use super::convert::{write_extensions, write_state};
 use crate::log::{Subscription, View};
 use crate::state::mesh::MeshState;
-use crate::sync::lock;
 use crate::{Extensions, Log, ModelId, Replicated, State};
+use coel_os::sync::lock;
 use std::mem::replace;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@
 //! does not know what is written.
 
 use crate::size::Rounded;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};

@@ -5,7 +5,7 @@
 use super::room::{FullDisk, WhenFull};
 use super::{Ack, Database, Disk, DiskError, Keys, Write, WriteBatch};
 use crate::runtime::simulation::Simulation;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::Path;

@@ -15,7 +15,7 @@ use super::damage::{damaged, guarded};
 use super::mark::Mark;
 use super::room::{DATABASE_RESERVE_BYTES, FullDisk, Hold, Room, WhenFull};
 use super::{Ack, Database, DiskError, Keys, OpenError, Write, WriteBatch, sync_folder};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use coel_os::{clock::set_timer_slack, durable};
 use std::collections::BTreeSet;
 use std::fs::{self, File};

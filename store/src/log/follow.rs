@@ -15,7 +15,7 @@ use super::timing::Timing;
 use crate::disk::FullDisk;
 use crate::ids::NodeId;
 use crate::runtime;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::ServerState;
 use openraft::error::Fatal;
 use std::collections::{BTreeMap, BTreeSet};

@@ -34,7 +34,7 @@ use crate::runtime;
 use crate::state::MemberInfo;
 use crate::state::command::{Command, Outcome};
 use crate::state::extensions::{Update, UpdateRefusal};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::Raft;

@@ -17,7 +17,7 @@ use super::voting::voters::Presence;
 use crate::disk::{Disk, FullDisk};
 use crate::ids::{NodeId, Peer};
 use crate::state::mesh::MeshState;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::{LogIdOptionExt, Raft};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,7 +10,7 @@
 //! await point. Each process has its own clock, which may drift and stops during a suspend. A panic in a task ends the
 //! simulation.
 
-use crate::sync::lock;
+use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rand::rngs::StdRng;

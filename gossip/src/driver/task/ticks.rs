@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use coel_os::sync::lock;
 use libp2p::PeerId;
 
 use super::{Driver, TICK};
@@ -9,7 +10,6 @@ use crate::beat;
 use crate::driver::neighbours;
 use crate::membership::message::Message;
 use crate::membership::{liveness, state};
-use crate::sync::lock;
 
 /// How long ticks stay frequent after a connection or an address has changed.
 const UNSETTLED_FOR: Duration = Duration::from_secs(2);

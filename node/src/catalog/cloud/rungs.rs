@@ -2,10 +2,11 @@
 //!
 //! That command's credentials stay in this process's memory, and are used for these files only.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coel_cloud::{Location, Problem};
+use coel_os::sync::lock;
 use coel_store::ModelId;
 
 use super::CloudModels;
@@ -13,10 +14,6 @@ use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
 
 /// Time for which an access denial is cached. Otherwise each expert would cost a rate-limited request.
 const DENIAL_TTL: Duration = Duration::from_secs(10);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl CloudModels {
     /// Makes the node read this rung of `model` with the endpoints and credentials of `self`.

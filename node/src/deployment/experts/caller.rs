@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Handle, PeerId, RequestError};
@@ -19,6 +19,7 @@ use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_model::weights::config::{LayerSpec, ModelSpec};
+use coel_os::sync::lock;
 use coel_store::{ExpertId, NodeId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -51,6 +52,7 @@ pub struct CallerHandles {
 /// Sends a home's expert calls to other nodes.
 pub struct Caller {
     handles: Arc<CallerHandles>,
+    /// Holds independent estimates, so poisoning is ignored: a panic in one call must not fail all others.
     hosts: Arc<Mutex<HostTable>>,
     arrangement: Arc<KnownArrangement>,
     runtime: tokio::runtime::Handle,
@@ -127,11 +129,6 @@ impl ExpertSource for Caller {
             WireMode::Auto(coarsest) => coarsest == WirePrecision::Exact,
         }
     }
-}
-
-/// Ignores poisoning: the lock guards independent estimates, and a panic in one call must not fail all others.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A running call. Dropping it cancels the call, so its rows stop counting as in flight even if the task panics or is

@@ -1,11 +1,12 @@
 //! The client and server of the admission handshake.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_gossip::{DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, PeerId, Protocol, relay_of};
+use coel_os::sync::lock;
 use coel_store::internal::mesh_state;
 use coel_store::{Command, Log, Member, NodeId, Outcome, cbor};
 use tokio::time::{sleep, timeout};
@@ -110,16 +111,12 @@ pub async fn serve(mut incoming: Incoming, view: MeshView) {
 }
 
 fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
-    let mut warned = warned.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut warned = lock(warned);
     let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL);
     if is_due {
         *warned = Some(Instant::now());
     }
     is_due
-}
-
-fn lock(slots: &Mutex<Slots>) -> MutexGuard<'_, Slots> {
-    slots.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the handshake up to the proof, and returns the command that admits the peer. `None` if the peer only sent a

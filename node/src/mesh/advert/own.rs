@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 use coel_base::text::abridged;
+use coel_os::sync::lock;
 use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
@@ -82,10 +83,6 @@ struct Details {
     basis: Option<Basis>,
     disk: Option<DiskAdvert>,
     activity: Activity,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Part {

@@ -3,7 +3,7 @@
 //! Entries are bounded in number and age.
 
 use crate::ids::Peer;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

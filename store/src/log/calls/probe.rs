@@ -9,7 +9,7 @@ use crate::log::raft::network::call;
 use crate::log::raft::rpc::{RollReply, RpcReply, RpcRequest};
 use crate::log::voting::attendance;
 use crate::runtime::{self, timeout_at};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

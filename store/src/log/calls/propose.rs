@@ -15,7 +15,7 @@ use crate::log::timing::transfer_time;
 use crate::log::voting::voters::Group;
 use crate::runtime::{self, timeout, timeout_at};
 use crate::state::command::{Command, Outcome, Refusal};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::error::RaftError;
 use rand::seq::IteratorRandom;
 use std::collections::{BTreeMap, BTreeSet};

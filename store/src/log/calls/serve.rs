@@ -17,7 +17,7 @@ use crate::log::voting::elections::credited;
 use crate::log::voting::{attendance, handover};
 use crate::runtime::{self, timeout};
 use crate::state::Applied;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest};
 use std::time::Duration;

@@ -13,7 +13,7 @@ use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::rollback::standing::Durable;
 use crate::log::timing::Timing;
 use crate::runtime::{self, timeout, timeout_near};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::ServerState;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::sync::{Arc, Mutex};

@@ -12,7 +12,7 @@ use super::rpc::{Envelope, RpcReply, RpcRequest, check_vote};
 use super::types::{RaftNode, TypeConfig, Vote};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::runtime;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use futures::future::BoxFuture;
 use openraft::RaftNetworkFactory;
 use openraft::error::{

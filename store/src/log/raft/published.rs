@@ -5,7 +5,7 @@
 
 use crate::ids::ModelId;
 use crate::state::mesh::MeshState;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};

@@ -3,7 +3,7 @@
 use super::published::{Published, View};
 use crate::ids::ModelId;
 use crate::state::mesh::MeshState;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 

@@ -13,7 +13,7 @@ use crate::disk::{Disk, DiskError, WriteBatch};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::rollback::others::StoredRecords;
 use crate::log::rollback::standing::{Durable, Standing};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;

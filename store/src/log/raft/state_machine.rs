@@ -23,7 +23,7 @@ use crate::state::command::Outcome;
 use crate::state::extensions::UpdateRefusal;
 use crate::state::legacy::snapshot::{StoredExtensions, StoredState, upgrade};
 use crate::state::mesh::MeshState;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
 use serde::{Deserialize, Serialize};

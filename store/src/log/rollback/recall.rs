@@ -12,7 +12,7 @@ use crate::log::raft::rpc::{RpcReply, RpcRequest};
 use crate::log::raft::sled_log::{SledLog, StoreError};
 use crate::runtime::{self, sleep_until, timeout};
 use crate::state::Applied;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::LogIdOptionExt;
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ use crate::log::local::LocalMember;
 use crate::log::raft::rpc::RollReply;
 use crate::log::raft::sled_log::ABSENCES;
 use crate::runtime::{self, timeout_near};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Weak};

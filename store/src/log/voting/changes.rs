@@ -10,7 +10,7 @@ use crate::log::error::LogError;
 use crate::log::local::LocalMember;
 use crate::log::raft::types::RaftNode;
 use crate::runtime;
-use crate::sync::lock;
+use coel_os::sync::lock;
 use openraft::ChangeMembers;
 use openraft::error::RaftError;
 use std::collections::BTreeSet;

@@ -11,7 +11,7 @@ use crate::log::raft::sled_log::SledLog;
 use crate::log::raft::types::{LogId, Vote};
 use crate::log::timing::Timing;
 use crate::runtime::{self, sleep_until, timeout};
-use crate::sync::lock;
+use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
