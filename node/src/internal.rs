@@ -1,5 +1,6 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
+pub use crate::base::median::{median, upper_median};
 pub use crate::cli::print::shell_word;
 pub use crate::control::handover::{Handover, last_copies};
 pub use crate::control::models::await_model;

@@ -3,6 +3,7 @@
 pub(crate) mod beat;
 pub mod ids;
 pub mod lifecycle;
+pub(crate) mod median;
 pub(crate) mod memo;
 pub(crate) mod rung_names;
 pub(crate) mod scale;

@@ -23,6 +23,7 @@ use serde_json::Value;
 
 use super::local::LocalArgs;
 use super::{Failure, Output, print};
+use crate::base::median::median;
 use crate::config::Size;
 
 /// Buffer size for measuring memory bandwidth; far larger than any CPU cache.
@@ -460,17 +461,6 @@ fn rates([prefill, decode, concurrent]: &[Vec<f64>; 3]) -> Rates {
         prefill_tok_s: median(prefill).unwrap_or(0.0),
         decode_tok_s: median(decode).unwrap_or(0.0),
         concurrent_tok_s: median(concurrent),
-    }
-}
-
-fn median(values: &[f64]) -> Option<f64> {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let middle = sorted.len() / 2;
-    match sorted.len() {
-        0 => None,
-        n if n % 2 == 1 => Some(sorted[middle]),
-        _ => Some((sorted[middle - 1] + sorted[middle]) / 2.0),
     }
 }
 

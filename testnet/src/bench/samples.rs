@@ -1,5 +1,6 @@
 //! Repeated measurements of one figure, and its targets.
 
+use coel_node::internal::median;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
@@ -15,9 +16,7 @@ impl Samples {
     }
 
     pub fn median(&self) -> Option<f64> {
-        let mut sorted = self.0.clone();
-        sorted.sort_by(f64::total_cmp);
-        Some((sorted.get(sorted.len() / 2)? + sorted[(sorted.len() - 1) / 2]) / 2.0)
+        median(&self.0)
     }
 
     /// The lower and the upper quartile.

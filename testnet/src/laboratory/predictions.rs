@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_node::control::Request;
+use coel_node::internal::upper_median;
 use coel_node::placement::{Proposal, Share};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
@@ -140,8 +141,10 @@ async fn predict_and_ask(
         }
         if emulated::epoch(mesh).await? == epoch {
             let found = shares.into_iter().enumerate().map(|(node, share)| {
-                let measured =
-                    |of: fn(&Outcome) -> Option<f64>| median(rounds.iter().filter_map(|round| of(&round[node])));
+                let measured = |of: fn(&Outcome) -> Option<f64>| {
+                    let values: Vec<f64> = rounds.iter().filter_map(|round| of(&round[node])).collect();
+                    upper_median(&values).unwrap_or(0.0)
+                };
                 let found = [
                     (share.tokens_s, measured(|answer| answer.tokens_per_s)),
                     (share.prompt_tokens_s, measured(prompt_tokens_s)),
@@ -171,13 +174,6 @@ async fn predict_and_ask(
 /// The prefill speed of this request.
 fn prompt_tokens_s(answer: &Outcome) -> Option<f64> {
     answer.prompt_tokens.zip(answer.first_token_s).map(|(tokens, seconds)| tokens as f64 / seconds)
-}
-
-/// Zero if there are no values.
-fn median(measured: impl Iterator<Item = f64>) -> f64 {
-    let mut measured: Vec<f64> = measured.collect();
-    measured.sort_by(f64::total_cmp);
-    measured.get(measured.len() / 2).copied().unwrap_or(0.0)
 }
 
 /// The planner's prediction for each node under the current placement, with `answers` concurrent requests.

@@ -12,6 +12,8 @@ use coel_model::weights::packed::Encoding;
 use coel_model::weights::parts::{Part, TensorRange};
 use serde_json::Value;
 
+use crate::base::median::lower_median;
+
 /// A multiple of every type's block size.
 const SAMPLE_ELEMENTS: u64 = 4096;
 const SAMPLES_PER_GROUP: usize = 10;
@@ -152,11 +154,6 @@ fn distance(one: &[f32], other: &[f32], tolerance: f64) -> f64 {
     if difference > 0.0 { difference / pairs.map(|(a, b)| (a * a + b * b) / 2.0).sum::<f64>() } else { 0.0 }
 }
 
-fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len().checked_sub(1)? / 2).copied()
-}
-
 /// Fails with a tensor's name if the two files were made from different weights.
 pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) -> Result<(), String> {
     for group in [Group::FloatMatrices, Group::FloatVectors, Group::Experts, Group::Trunk] {
@@ -174,7 +171,7 @@ pub(super) fn check_weights(samples: &[Sample], one: &Sampled, other: &Sampled) 
                 return Err(format!("the unquantized tensor {} differs, as it does between fine-tunes", a.name));
             }
         }
-        if outliers > 1 || median(excesses).is_some_and(|excess| excess > MEDIAN_EXCESS_MAX) {
+        if outliers > 1 || lower_median(&excesses).is_some_and(|excess| excess > MEDIAN_EXCESS_MAX) {
             return Err(format!("tensor {} differs by more than quantization explains", worst.1));
         }
     }
@@ -194,7 +191,7 @@ pub(super) fn errors(samples: &[Sample], file: &Sampled, top: &Sampled) -> [f32;
             let is_telling = sample.group == group && sample.tensor(file.parts).is_packed() && finer < own;
             is_telling.then(|| distance(&file.values[index], &top.values[index], 0.0) / (own + finer))
         });
-        (count > 0).then(|| (sum / count as f64 * median(ratios.collect()).unwrap_or(1.0)) as f32)
+        (count > 0).then(|| (sum / count as f64 * lower_median(&ratios.collect::<Vec<_>>()).unwrap_or(1.0)) as f32)
     });
     [experts.or(trunk), trunk].map(Option::unwrap_or_default)
 }
