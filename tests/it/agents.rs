@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{mesh, post, turn};
+use crate::support::{mesh, post, sse, turn};
 
 struct Agent {
     route: &'static str,
@@ -47,9 +47,8 @@ impl Agent {
         assert_eq!(status, 200, "{}: {stream}", self.route);
         let stream = stream.as_str().unwrap();
         assert!(stream.contains(self.end), "{stream}");
-        let events = stream.lines().filter_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok());
         let tokens = |event: Value| self.prompt_tokens.iter().filter_map(|path| event.pointer(path)?.as_u64()).sum();
-        events.map(tokens).max().unwrap()
+        sse::events(stream).into_iter().map(tokens).max().unwrap()
     }
 }
 

@@ -8,7 +8,7 @@ use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, spec};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, launcher, post, turn};
+use crate::support::{Copy, QUESTION, launcher, post, sse, turn};
 
 /// Half of the bundled model's context.
 const KV_TOKENS: usize = 1024;
@@ -74,7 +74,7 @@ async fn check_cache(api: &Api) {
     assert_eq!((cached, &warmed["content"], &warmed["usage"]["output_tokens"]), (0, &json!([]), &json!(0)));
     for max_tokens in [2, 0] {
         let (_, stream) = api.ask("messages", body(2 + max_tokens, max_tokens, true)).await;
-        let data = stream.as_str().unwrap().lines().filter_map(|line| line.strip_prefix("data: "));
+        let data = sse::data(stream.as_str().unwrap());
         let events: Vec<Value> = data.map(|data| serde_json::from_str(data).unwrap()).collect();
         let (first, last) = (input(&events[0]["message"]["usage"]), input(&events[events.len() - 2]["usage"]));
         assert!(last[1] > tokens / 2, "{stream}");

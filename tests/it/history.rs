@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, MODEL, guarded, lone_node, post, seed, turn, until};
+use crate::support::{Copy, MODEL, guarded, lone_node, post, seed, sse, turn, until};
 
 /// Requests that use every field, and odd values as JSON text. The API's own tests try every combination.
 const FULL_REQUESTS: &str = include_str!("../../node/api/src/http/tests/full_requests.json");
@@ -85,7 +85,7 @@ fn accumulate(stream: &str) -> Value {
         *to = [&*to, more].map(|text| text.as_str().unwrap_or_default()).concat().into();
     };
     let mut message = json!({"role": "assistant", "tool_calls": []});
-    for chunk in stream.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok()) {
+    for chunk in sse::events(stream) {
         let delta = &chunk["choices"][0]["delta"];
         append(&mut message["content"], &delta["content"]);
         append(&mut message["reasoning_content"], &delta["reasoning_content"]);

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::support::{Copy, coel_at, fixture, get, guarded, launcher, post, turn, until};
+use crate::support::{Copy, coel_at, fixture, get, guarded, launcher, post, sse, turn, until};
 
 const POLL: Duration = Duration::from_millis(20);
 /// The planner does not rank models that were used more recently than about this.
@@ -139,9 +139,7 @@ async fn a_long_request_survives_an_eviction(node: &Client, running: &str, other
         read
     };
     let (read, _) = tokio::join!(read, node.reply(Some(other)));
-    let chunks = read.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
-    let text: String = chunks.filter_map(|chunk| Some(chunk["choices"][0]["text"].as_str()?.to_owned())).collect();
-    assert_eq!(whole["choices"][0]["text"], text);
+    assert_eq!(whole["choices"][0]["text"], sse::completion_text(&read));
 }
 
 /// Two clients per model send requests continuously, until each model has been loaded twice more.

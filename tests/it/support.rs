@@ -5,6 +5,7 @@
 
 mod environment;
 mod needs;
+pub mod sse;
 mod turns;
 
 use std::ffi::OsStr;

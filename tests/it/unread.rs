@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::support::{MODEL, get, guarded, mesh, post, turn};
+use crate::support::{MODEL, get, guarded, mesh, post, sse, turn};
 
 /// More tokens than a connection's buffers hold.
 const TOKENS: u64 = 1900;
@@ -75,9 +75,7 @@ async fn unread_stream_pauses_decoding() {
 
     let mut read = String::new();
     guarded(unread.read_to_string(&mut read)).await.unwrap();
-    let chunks = read.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
-    let text: String = chunks.filter_map(|chunk| Some(chunk["choices"][0]["text"].as_str()?.to_owned())).collect();
-    assert_eq!(whole["choices"][0]["text"], text);
+    assert_eq!(whole["choices"][0]["text"], sse::completion_text(&read));
     #[cfg(unix)]
     crate::hostile::idle_clients_cannot_exhaust_descriptors(&mut mesh).await;
 }
