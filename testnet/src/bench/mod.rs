@@ -6,6 +6,7 @@ pub mod crossover;
 mod eplb;
 pub(crate) mod full_size;
 pub(crate) mod household;
+mod kept;
 pub(crate) mod kills;
 pub(crate) mod ladder;
 pub mod links;

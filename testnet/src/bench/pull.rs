@@ -89,11 +89,8 @@ async fn pull(launcher: &Launcher, checkpoint: &Path, nodes: usize) -> Result<Pu
     let mut mesh = Mesh::new(launcher.clone())?;
     mesh.create(specs.remove(0)).await?;
     if !specs.is_empty() {
-        let invite = mesh.invite(nodes as u32).await?;
-        mesh.join(specs, &invite).await?;
-        while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() + 1 < nodes {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        mesh.admit(specs).await?;
+        mesh.until_up().await?;
     }
     let since = Instant::now();
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };

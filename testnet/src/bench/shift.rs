@@ -180,15 +180,6 @@ pub(super) fn prompt(tokens: &[u32], request: usize) -> &[u32] {
     &tokens[start as usize..][..PROMPT_TOKENS]
 }
 
-/// Waits until the first node sees all others, so that they take part in a pull.
-pub(super) async fn until_up(mesh: &Mesh) -> Result<()> {
-    let others = mesh.nodes().len() - 1;
-    while mesh.nodes()[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() < others {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
-}
-
 /// Starts the nodes and has them pull the model together. Returns its name.
 async fn start(mesh: &mut Mesh, hub: &Hub, memory_bytes: u64) -> Result<String> {
     let spec = |number| NodeSpec {
@@ -200,9 +191,8 @@ async fn start(mesh: &mut Mesh, hub: &Hub, memory_bytes: u64) -> Result<String> 
         ..NodeSpec::default()
     };
     mesh.create(spec(1)).await?;
-    let invite = mesh.invite(NODES as u32).await?;
-    mesh.join((2..=NODES).map(spec).collect(), &invite).await?;
-    until_up(mesh).await?;
+    mesh.admit((2..=NODES).map(spec).collect()).await?;
+    mesh.until_up().await?;
     let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
     let model: ModelInfo = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;
     Ok(model.name)

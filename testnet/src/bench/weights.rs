@@ -142,8 +142,7 @@ impl<'a> Bench<'a> {
     }
 
     async fn join(&mut self, name: &str, percent: u64) -> Result<()> {
-        let invite = self.mesh.invite(1).await?;
-        self.mesh.join(vec![node(name, &self.budget, percent)], &invite).await?;
+        self.mesh.admit(vec![node(name, &self.budget, percent)]).await?;
         self.ready(self.mesh.nodes().len() - 1).await
     }
 

@@ -4,6 +4,7 @@
 //! the nodes gracefully first.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use coel_model::weights::input::{fault, path, target};
@@ -110,6 +111,27 @@ impl Mesh {
             for node in group {
                 node.wait_up().await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Like [`join`](Self::join), with a new invite for exactly these nodes.
+    pub(crate) async fn admit(&mut self, specs: Vec<NodeSpec>) -> Result<()> {
+        let invite = self.invite(specs.len() as u32).await?;
+        self.join(specs, &invite).await
+    }
+
+    /// Like [`join_from`](Self::join_from), with a new invite for exactly these nodes.
+    pub(crate) async fn admit_from(&mut self, index: usize) -> Result<()> {
+        let invite = self.invite((self.nodes.len() - index) as u32).await?;
+        self.join_from(index, &invite).await
+    }
+
+    /// Waits until the first node sees all others as up.
+    pub(crate) async fn until_up(&self) -> Result<()> {
+        let others = self.nodes.len() - 1;
+        while self.nodes[0].status().await?.nodes.iter().filter(|node| node.liveness == "up").count() < others {
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())
     }

@@ -123,8 +123,7 @@ pub fn spec(name: &str, memory_bytes: u64, shares: &Shares) -> NodeSpec {
 pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut Progress) -> Result<Vec<Layout>> {
     mesh.node(0).start(&Start::New).await?;
     if mesh.nodes().len() > 1 {
-        let invite = mesh.invite(mesh.nodes().len() as u32 - 1).await?;
-        mesh.join_from(1, &invite).await?;
+        mesh.admit_from(1).await?;
     }
     import(mesh, std::path::absolute(model)?, MODEL, progress).await?;
     wait_for_new(mesh, goal).await

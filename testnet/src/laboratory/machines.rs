@@ -127,8 +127,7 @@ async fn assemble(mesh: &mut Mesh, budget: &Budget, model: PathBuf, progress: &m
     import(mesh, model, MODEL, progress).await?;
     if nodes > 1 {
         progress.step(format!("{} more nodes join", nodes - 1));
-        let invite = mesh.invite(nodes as u32 - 1).await?;
-        mesh.join_from(1, &invite).await?;
+        mesh.admit_from(1).await?;
         progress.done(&format!("{nodes} nodes are up"));
     }
     if mesh.launcher().split() != Split::Experts {

@@ -185,9 +185,7 @@ impl Job {
         let mut _waiter = await_model(&data, &self.model_name).await;
         if self.nodes > 1 {
             progress.step(format!("{} more nodes join by its invite", self.nodes - 1));
-            let invite = mesh.invite(self.nodes as u32 - 1).await?;
-            let specs = (2..=self.nodes).map(spec).collect();
-            mesh.join(specs, &invite).await?;
+            mesh.admit((2..=self.nodes).map(spec).collect()).await?;
             progress.done(&format!("{} nodes are up", self.nodes));
         }
         if let Source::Pull(location) = source {

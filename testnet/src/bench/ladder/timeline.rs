@@ -15,7 +15,7 @@ use super::files::Files;
 use super::observer::{Observer, Sample};
 use super::quality::Reference;
 use crate::ask;
-use crate::bench::shift::{PROMPT_TOKENS, prompt, until_up};
+use crate::bench::shift::{PROMPT_TOKENS, prompt};
 use crate::cluster::mesh::Mesh;
 use crate::laboratory::plot::{self, Plot, Series};
 use crate::progress::Progress;
@@ -90,7 +90,7 @@ pub(super) async fn run(
     mesh.create(observer.node(1, memory_bytes)).await?;
     let invite = mesh.invite(2).await?;
     mesh.join(vec![observer.node(2, memory_bytes)], &invite).await?;
-    until_up(mesh).await?;
+    mesh.until_up().await?;
     let model = observer.pull(mesh).await?;
     let pull_requests = observer.hub.requests().len();
     reached("two nodes", observer.settle(mesh).await?, &mut progress);

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use coel_store::Precision;
 use serde_json::{Value, json};
 
+use crate::bench::kept::keep_data;
 use crate::checkpoint::prompts::Prompts;
 use crate::checkpoint::shares::Shares;
 use crate::checkpoint::{bundled, remote};
@@ -96,9 +97,7 @@ impl Fleet {
             self.command(&mesh.nodes()[0], "load", &model.name).await?;
         }
         mesh.node(0).stop().await;
-        let partial = self.imported.with_extension(std::process::id().to_string());
-        clone_data(&mesh.nodes()[0].data(), &partial).with_context(|| format!("cannot write {}", partial.display()))?;
-        Ok(std::fs::rename(partial, &self.imported)?)
+        keep_data(&mesh.nodes()[0].data(), &self.imported)
     }
 
     pub fn names(&self) -> Vec<String> {
@@ -134,8 +133,7 @@ impl Fleet {
             self.mesh.node(0).start(&Start::Again).await?;
             self.each("load", [0]).await?;
             self.unload_others().await?;
-            let invite = self.mesh.invite(NODES as u32 - 1).await?;
-            self.mesh.join_from(1, &invite).await?;
+            self.mesh.admit_from(1).await?;
             stages::wait_for(&mut self.mesh, Goal::SERVING).await?;
         }
         if !is_new || memory_bytes != self.roomy_bytes() {

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use coel_store::{Precision, Split};
 use serde_json::{Value, json};
 
 use super::{OUTPUT_TOKENS, SHORT_PROMPT_TOKENS};
+use crate::bench::kept::keep_data;
 use crate::bench::rig::{Link, Rig, two_cores};
 use crate::checkpoint::prompts::Prompts;
 use crate::checkpoint::shares::Shares;
@@ -69,9 +70,7 @@ impl Machines {
             stages::wait_for(mesh, Goal::SERVING.at_once()).await?;
             mesh.node(0).stop().await;
             if let Some(kept) = kept {
-                let partial = kept.with_extension(std::process::id().to_string());
-                clone_data(&data, &partial).with_context(|| format!("cannot write {}", partial.display()))?;
-                std::fs::rename(partial, kept)?;
+                keep_data(&data, &kept)?;
             }
         }
         progress.step("starting one machine, and two");
@@ -104,8 +103,7 @@ impl Machines {
         for machine in from..nodes {
             self.two.add(self.spec(machine))?;
         }
-        let invite = self.two.mesh.invite((nodes - from) as u32).await?;
-        self.two.mesh.join_from(from, &invite).await
+        self.two.mesh.admit_from(from).await
     }
 
     /// A client of one machine, or of two on this link, after a request that warms up connections and caches.
