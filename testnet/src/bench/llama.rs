@@ -16,11 +16,14 @@ impl Programs {
     /// Finds them in the folder of `--llama`.
     pub fn find(dir: &Path) -> Result<Self> {
         std::fs::read_dir(dir).map_err(fault::at(dir)).context("--llama")?;
-        let find = |names: &[&str]| {
-            let found = names.iter().map(|name| dir.join(name)).find(|path| path.is_file());
-            found.with_context(|| format!("--llama {} has no {}", dir.display(), names.join(" or ")))
-        };
-        Ok(Self { bench: find(&["llama-bench"])?, server: find(&["ggml-rpc-server", "rpc-server"])? })
+        Ok(Self { bench: program(dir, &["llama-bench"])?, server: program(dir, &["ggml-rpc-server", "rpc-server"])? })
+    }
+
+    /// A `llama-bench` that runs each test once, without a warm-up, and prints its results in `format`.
+    pub fn bench_command(&self, gguf: &Path, threads: usize, format: &str) -> Command {
+        let mut command = Command::new(&self.bench);
+        command.arg("-m").arg(gguf).args(["-t", &threads.to_string(), "-r", "1", "--no-warmup", "-o", format]);
+        command
     }
 
     /// An RPC server with one thread.
@@ -29,6 +32,12 @@ impl Programs {
         command.args(["--host", &address.to_string(), "--port", &port.to_string(), "--threads", "1"]);
         command
     }
+}
+
+/// The first of `names` that is a file in the folder of `--llama`.
+pub(super) fn program(dir: &Path, names: &[&str]) -> Result<PathBuf> {
+    let found = names.iter().map(|name| dir.join(name)).find(|path| path.is_file());
+    found.with_context(|| format!("--llama {} has no {}", dir.display(), names.join(" or ")))
 }
 
 /// The flags that divide `layers` evenly among `llama-bench` and these servers.

@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -40,9 +39,8 @@ impl Llama {
             addresses.push(format!("{}:{port}", Ipv4Addr::LOCALHOST));
         }
         let (cores, log) = (setup.cores(0)?, setup.new_log("llama-bench")?);
-        let mut command = Command::new(&programs.bench);
-        command.arg("-m").arg(&setup.model).args(tests.split(' '));
-        command.args(["-t", &cores.len().to_string(), "-r", "1", "--no-warmup", "-o", "jsonl"]);
+        let mut command = programs.bench_command(&setup.model, cores.len(), "jsonl");
+        command.args(tests.split(' '));
         if !addresses.is_empty() {
             command.args(rpc_flags(&addresses, layers));
         }

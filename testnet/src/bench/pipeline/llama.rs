@@ -1,7 +1,7 @@
 //! llama.cpp on the same machines, cores and links, with the second half of the layers on its RPC server.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -82,9 +82,8 @@ impl Llama {
     /// One `llama-bench` process loads the model over a fast link and runs all tests. The link changes as it announces
     /// each.
     async fn run(&self, machines: &Machines, tests: &[Test], flags: &[String]) -> Result<Vec<(Test, f64)>> {
-        let mut command = Command::new(&self.programs.bench);
-        command.arg("-m").arg(&self.gguf).args(flags);
-        command.args(["-t", "1", "-r", "1", "--no-warmup", "--progress", "-o", "json"]);
+        let mut command = self.programs.bench_command(&self.gguf, 1, "json");
+        command.args(flags).arg("--progress");
         // It runs all prompts before all generations.
         let mut order = Vec::new();
         for (flag, is_prefill, tokens) in [("-p", true, PROMPT_TOKENS), ("-n", false, OUTPUT_TOKENS)] {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::{KV_TOKENS, request};
+use crate::bench::llama::program;
 use crate::bench::pipeline::machines::Machines;
 use crate::cluster::client::Client;
 use crate::system::process::{Process, pinned};
@@ -18,8 +19,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// Checks that the server and the model are there, and returns both.
 pub(super) fn find<'a>(dir: &Path, gguf: &'a Path) -> Result<(PathBuf, &'a Path)> {
-    let server = dir.join("llama-server");
-    ensure!(server.is_file(), "--llama {} has no llama-server", dir.display());
+    let server = program(dir, &["llama-server"])?;
     ensure!(gguf.is_file(), "--gguf {} is not a file", gguf.display());
     Ok((server, gguf))
 }
