@@ -52,6 +52,24 @@ pub(crate) struct PoolSizes {
     layer_count: usize,
 }
 
+/// The limits of one device, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeviceLimits {
+    pub memory_bytes: u64,
+    /// The part of the memory that may hold trunk, KV pool and buffers.
+    pub fixed_bytes_max: u64,
+    /// Disk space for trunk and experts.
+    pub disk_bytes: u64,
+}
+
+/// Bytes that a device has left for experts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExpertRoom {
+    /// Resident experts are also stored on disk, so this is at most `disk_bytes`.
+    pub memory_bytes: u64,
+    pub disk_bytes: u64,
+}
+
 impl LayerSizes {
     pub fn new(sizes: &ModelSizes) -> Self {
         let count = sizes.spec.layers().len();
@@ -114,6 +132,26 @@ impl LayerSizes {
         self.trunk_bytes(layers, precision) + self.table_bytes(layers, precision)
     }
 
+    /// Bytes of a stage's trunk, KV pool and buffers.
+    pub fn fixed_bytes(&self, layers: &Range<usize>, trunk: Precision, pool: &PoolSizes) -> u64 {
+        (self.trunk_bytes(layers, trunk) + self.buffer_bytes).saturating_add(pool.bytes(layers))
+    }
+
+    /// The bytes that a stage leaves for experts; `None` if it does not fit even without them.
+    pub fn expert_room(
+        &self,
+        layers: &Range<usize>,
+        trunk: Precision,
+        pool: &PoolSizes,
+        limits: DeviceLimits,
+    ) -> Option<ExpertRoom> {
+        let fixed_bytes = self.fixed_bytes(layers, trunk, pool);
+        let memory_bytes =
+            limits.memory_bytes.checked_sub(fixed_bytes).filter(|_| fixed_bytes <= limits.fixed_bytes_max)?;
+        let disk_bytes = limits.disk_bytes.checked_sub(self.stored_bytes(layers, trunk))?;
+        Some(ExpertRoom { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
+    }
+
     /// The pool of `tokens`, a whole number of pages.
     pub fn pool(&self, tokens: usize, kv: KvPrecision) -> PoolSizes {
         let saved = |footprint: &Footprint| footprint.saved_row_bytes().saturating_mul(tokens as u64);
@@ -128,4 +166,18 @@ impl PoolSizes {
     pub fn bytes(&self, layers: &Range<usize>) -> u64 {
         self.layers.of(layers).saturating_add(if layers.end < self.layer_count { self.saved_row_bytes } else { 0 })
     }
+}
+
+/// Bisects for the end of the longest range from `start` up to `limit` that `fits`; `start` if none does.
+pub(crate) fn longest_fit(start: usize, limit: usize, fits: impl Fn(Range<usize>) -> bool) -> usize {
+    // The last stage saves no rows, so it may fit where a shorter range does not.
+    if start >= limit || fits(start..limit) {
+        return limit.max(start);
+    }
+    let (mut fitting, mut too_long) = (start, limit);
+    while too_long - fitting > 1 {
+        let end = fitting.midpoint(too_long);
+        *if fits(start..end) { &mut fitting } else { &mut too_long } = end;
+    }
+    fitting
 }

@@ -469,6 +469,11 @@ impl ModelSizes {
         self.trunk.iter().any(|(_, part)| part.bytes(precision).is_some())
     }
 
+    /// The precisions within `bounds` at which the trunk exists, ascending.
+    pub(crate) fn trunks_within(&self, bounds: Bounds) -> impl Iterator<Item = Precision> {
+        Precision::ALL.into_iter().filter(move |trunk| bounds.has(*trunk) && self.has_trunk_at(*trunk))
+    }
+
     /// The offer of a node with these limits that holds the trunk at this precision.
     pub(crate) fn offer(&self, limits: &Limits, trunk: Precision) -> Offer {
         Offer {

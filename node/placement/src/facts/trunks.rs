@@ -44,8 +44,7 @@ impl Choices {
             sizes.fixed_bytes_with(limits.kv_tokens, limits.kv, *trunk) <= limits.fixed_budget().1
                 && disk_bytes.is_none_or(|disk_bytes| on_disk <= disk_bytes)
         };
-        let bounds = sizes.trunk_bounds(limits);
-        let mut accepted = Precision::ALL.into_iter().filter(|trunk| bounds.has(*trunk) && sizes.has_trunk_at(*trunk));
+        let mut accepted = sizes.trunks_within(sizes.trunk_bounds(limits));
         let lowest = accepted.next().unwrap_or(Precision::Exact);
         let room = |trunk| {
             let offer = Offer { disk_bytes, ..sizes.offer(limits, trunk) };

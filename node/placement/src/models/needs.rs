@@ -11,7 +11,7 @@ use std::ops::Range;
 use coel_store::{Bounds, NodeId, Precision, Split};
 
 use super::node_budget::NodeBudget;
-use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
+use crate::budget::layers::{DeviceLimits, LayerSizes, LayerSums, PoolSizes, longest_fit};
 use crate::budget::{DeviceOffer, ExpertSizes, Limits, ModelSizes, Offer, StageOffer};
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::exchange_bytes;
@@ -118,7 +118,7 @@ impl<'a> Needs<'a> {
             let limits = host.budget.limits(0);
             let (accepts, bounds) = (sizes.expert_bounds(limits.experts, precisions), sizes.trunk_bounds(&limits));
             let trunk = Precision::ALL.map(|aim| {
-                let accepted = Precision::ALL.into_iter().filter(|at| bounds.has(*at) && sizes.has_trunk_at(*at));
+                let accepted = sizes.trunks_within(bounds);
                 accepted.reduce(|low, high| if high <= aim { high } else { low }).unwrap_or(Precision::Exact)
             });
             let (mut by_layer, mut largest_bytes, mut is_accepted) = (vec![[0; 3]; layers.count()], [0; 3], true);
@@ -310,8 +310,7 @@ impl<'a> Needs<'a> {
     }
 
     fn fixed_bytes(&self, sized: &OnNode, layers: &Range<usize>, trunk: Precision, level: Level) -> u64 {
-        (self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes)
-            .saturating_add(sized.pools[level].bytes(layers))
+        self.layers.fixed_bytes(layers, trunk, &sized.pools[level])
     }
 
     /// Bytes of the experts of `layers`, plus the exchange headroom.
@@ -322,11 +321,10 @@ impl<'a> Needs<'a> {
 
     /// The bytes left for experts after the trunk, KV cache and buffers of `layers`.
     fn expert_room(&self, device: &DeviceShare<'_>, layers: &Range<usize>, level: Level) -> Option<u64> {
-        let trunk = device.sized.trunk[LEVELS[level].0 as usize];
-        let fixed = Some(self.fixed_bytes(device.sized, layers, trunk, level))
-            .filter(|bytes| *bytes <= device.fixed_bytes_max)?;
-        let on_disk = device.disk_bytes.checked_sub(self.layers.stored_bytes(layers, trunk))?;
-        Some(on_disk.min(device.memory_bytes - fixed))
+        let DeviceShare { sized, memory_bytes, fixed_bytes_max, disk_bytes } = *device;
+        let limits = DeviceLimits { memory_bytes, fixed_bytes_max, disk_bytes };
+        let trunk = sized.trunk[LEVELS[level].0 as usize];
+        Some(self.layers.expert_room(layers, trunk, &sized.pools[level], limits)?.memory_bytes)
     }
 
     fn can_take_part(&self, device: &DeviceShare<'_>) -> bool {
@@ -342,15 +340,7 @@ impl<'a> Needs<'a> {
 
     /// The end of the longest range from `start` up to `limit` that fits; `start` if none does.
     fn reach(&self, device: &DeviceShare<'_>, start: usize, limit: usize, level: Level) -> usize {
-        if start >= limit || self.fits(device, &(start..limit), level) {
-            return limit.max(start);
-        }
-        let (mut fitting, mut too_long) = (start, limit);
-        while too_long - fitting > 1 {
-            let end = fitting.midpoint(too_long);
-            *if self.fits(device, &(start..end), level) { &mut fitting } else { &mut too_long } = end;
-        }
-        fitting
+        longest_fit(start, limit, |layers| self.fits(device, &layers, level))
     }
 
     /// Whether the largest devices form a chain in the order that the stage planner falls back to: by size, with the

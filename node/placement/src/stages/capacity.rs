@@ -11,7 +11,7 @@ use coel_store::{Bounds, ExpertId, NodeId, Precision};
 use super::levels::{FILL_MAX, Levels};
 use super::timing::entry_shares;
 use super::{Device, StageInput};
-use crate::budget::layers::{LayerSizes, LayerSums, PoolSizes};
+use crate::budget::layers::{DeviceLimits, ExpertRoom, LayerSizes, LayerSums, PoolSizes, longest_fit};
 use crate::budget::{ExpertSizes, SizeByPrecision};
 use crate::cost::device::{DECODE_CONTEXT, PREFILL_CONTEXT, attention_macs};
 use crate::experts::loss::TRUNK_SENSITIVITY;
@@ -61,14 +61,6 @@ pub(super) struct Fitted {
     pub fill: f64,
     /// The fraction of its experts that do not fit its memory.
     pub excess: f64,
-}
-
-/// Bytes that a device has left for experts.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ExpertRoom {
-    /// Resident experts are also stored on disk, so this is at most `disk_bytes`.
-    pub memory_bytes: u64,
-    pub disk_bytes: u64,
 }
 
 /// The experts of a range, by precision.
@@ -169,9 +161,7 @@ impl<'a> Planner<'a> {
             })
         };
         let experts_of = accepts.iter().map(index_of).collect();
-        let trunks = |device: &Device| {
-            Precision::ALL.into_iter().filter(|trunk| device.trunk.has(*trunk) && sizes.has_trunk_at(*trunk)).collect()
-        };
+        let trunks = |device: &Device| sizes.trunks_within(device.trunk).collect();
         let attention =
             |context| LayerSums::new(sizes.spec().layers().iter().map(|layer| attention_macs(layer, context)));
         let first: BTreeMap<NodeId, usize> =
@@ -270,17 +260,14 @@ impl<'a> Planner<'a> {
 
     /// Bytes of a stage's trunk, KV pool and buffers.
     pub fn fixed_bytes(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> u64 {
-        let weights = self.layers.trunk_bytes(layers, trunk) + self.layers.buffer_bytes;
-        weights.saturating_add(self.pools[device].1.bytes(layers))
+        self.layers.fixed_bytes(layers, trunk, &self.pools[device].1)
     }
 
     /// The bytes that a stage leaves for experts; `None` if it does not fit even without them.
     pub fn room(&self, device: usize, layers: &Range<usize>, trunk: Precision) -> Option<ExpertRoom> {
-        let (budget, fixed_bytes) = (&self.input.devices[device], self.fixed_bytes(device, layers, trunk));
-        let memory_bytes =
-            budget.memory_bytes.checked_sub(fixed_bytes).filter(|_| fixed_bytes <= budget.fixed_bytes_max)?;
-        let disk_bytes = budget.disk_bytes.unwrap_or(u64::MAX).checked_sub(self.layers.stored_bytes(layers, trunk))?;
-        Some(ExpertRoom { memory_bytes: memory_bytes.min(disk_bytes), disk_bytes })
+        let Device { memory_bytes, fixed_bytes_max, disk_bytes, .. } = self.input.devices[device];
+        let limits = DeviceLimits { memory_bytes, fixed_bytes_max, disk_bytes: disk_bytes.unwrap_or(u64::MAX) };
+        self.layers.expert_room(layers, trunk, &self.pools[device].1, limits)
     }
 
     /// Bytes of experts that a device without a stage can hold.
@@ -333,16 +320,7 @@ impl<'a> Planner<'a> {
 
     /// The end of the longest range from `start` that fits a device; `start` if none does.
     pub fn reach(&self, device: usize, start: usize, level: Level) -> usize {
-        let (mut fitting, mut too_long) = (start, self.layers.count());
-        // The last stage saves no rows, so it may fit where a shorter range does not.
-        if start < too_long && self.fit(device, start..too_long, level).is_some() {
-            return too_long;
-        }
-        while too_long - fitting > 1 {
-            let end = fitting.midpoint(too_long);
-            *if self.fit(device, start..end, level).is_some() { &mut fitting } else { &mut too_long } = end;
-        }
-        fitting
+        longest_fit(start, self.layers.count(), |layers| self.fit(device, layers, level).is_some())
     }
 
     /// The fraction of all experts that a token uses.

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, ExpertRoom, Fitted, Planner, nearest};
+use super::capacity::{EPSILON, Fitted, Planner, nearest};
 use super::contenders::Chain;
 use super::levels::FILL_MAX;
 use super::timing::{Timing, Work};
 use crate::budget::ExpertSizes;
+use crate::budget::layers::ExpertRoom;
 use crate::experts::planner::plan_replicated;
 use crate::plan::{Candidate, Current, Plan};
 

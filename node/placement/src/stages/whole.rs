@@ -6,11 +6,12 @@
 use coel_store::{Precision, Preference, Split, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, ExpertRoom, Fitted, Level, Overflow, Planner};
+use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner};
 use super::contenders::{Contender, Design, Merit};
 use super::ladder::highest;
 use super::replicas::Spill;
 use crate::budget::KV_TOKENS_STEP;
+use crate::budget::layers::ExpertRoom;
 use crate::experts::planner::plan_replicated;
 use crate::plan::{Candidate, Current};
 
