@@ -52,7 +52,7 @@ macro_rules! per_isa {
         $vis fn $name(isa: $crate::isa::Isa, $($arg: $ty),*) $(-> $out)? {
             #[inline(always)]
             #[allow(clippy::extra_unused_type_parameters)]
-            fn body<$lanes: $crate::lanes::Lanes>($($arg: $ty),*) $(-> $out)? $body
+            fn body<$lanes: $crate::lanes::MatmulLanes>($($arg: $ty),*) $(-> $out)? $body
 
             #[cfg(target_arch = "x86_64")]
             #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]

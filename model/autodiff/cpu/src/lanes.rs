@@ -1,12 +1,14 @@
-//! A SIMD vector of 16 f32 values for each instruction set.
+//! Extends the kernels' SIMD vectors with the operations that the matmul needs.
 
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
 use std::array;
 
-use coel_weights::{matrix::DType, slices::constants};
-
-pub(crate) const LANES: usize = 16;
+use coel_kernels::internal::Lanes;
+#[cfg(target_arch = "x86_64")]
+pub(crate) use coel_kernels::internal::{Avx2, Avx512};
+pub(crate) use coel_kernels::internal::{LANES, Portable};
+use coel_weights::slices::constants;
 
 /// One cache line of values.
 #[derive(Clone, Copy, Default)]
@@ -18,47 +20,28 @@ pub(crate) type Words = [u8; 4 * LANES];
 
 /// # Safety
 /// The methods of a type may only be called on a machine that has its instruction set.
-pub(crate) trait Lanes: Copy {
+pub(crate) trait MatmulLanes: Lanes {
     /// Rows and lines of the largest accumulator tile that fits in registers.
     const TILE: [usize; 2];
 
-    unsafe fn splat(value: f32) -> Self;
-    unsafe fn load(values: &[f32; LANES]) -> Self;
-    unsafe fn store(self, values: &mut [f32; LANES]);
-    /// `self + a * b`.
-    unsafe fn add_product(self, a: Self, b: Self) -> Self;
+    /// `self + a * b`. Use this instead of [`Lanes::add_product`], whose single rounding is slow without FMA.
+    #[inline(always)]
+    unsafe fn multiply_add(self, a: Self, b: Self) -> Self {
+        // SAFETY: the machine has the instruction set, by the trait's contract.
+        unsafe { self.add_product(a, b) }
+    }
     unsafe fn transpose(rows: [Self; LANES]) -> [Self; LANES];
-    /// Widens little-endian values of `dtype`, which is BF16 or F16.
-    unsafe fn load_halves(bytes: &[[u8; 2]; LANES], dtype: DType) -> Self;
     /// The scales and offsets of a cell's rows.
     unsafe fn load_constants(bytes: &[u8; 2 * LANES], refined: bool) -> [Self; 2];
     /// `16 * high + low` for the nibbles at bit `shift` of little-endian words.
     unsafe fn load_levels(high: &Words, low: &Words, shift: u32) -> Self;
 }
 
-#[derive(Clone, Copy)]
-pub(crate) struct Portable([f32; LANES]);
-
-impl Lanes for Portable {
+impl MatmulLanes for Portable {
     const TILE: [usize; 2] = [if cfg!(target_arch = "aarch64") { 6 } else { 2 }, 1];
 
     #[inline(always)]
-    unsafe fn splat(value: f32) -> Self {
-        Self([value; LANES])
-    }
-
-    #[inline(always)]
-    unsafe fn load(values: &[f32; LANES]) -> Self {
-        Self(*values)
-    }
-
-    #[inline(always)]
-    unsafe fn store(self, values: &mut [f32; LANES]) {
-        *values = self.0;
-    }
-
-    #[inline(always)]
-    unsafe fn add_product(mut self, a: Self, b: Self) -> Self {
+    unsafe fn multiply_add(mut self, a: Self, b: Self) -> Self {
         for (sum, (a, b)) in self.0.iter_mut().zip(a.0.into_iter().zip(b.0)) {
             // Without the instruction, `mul_add` is a library call.
             *sum = if cfg!(target_arch = "aarch64") { a.mul_add(b, *sum) } else { *sum + a * b };
@@ -69,13 +52,6 @@ impl Lanes for Portable {
     #[inline(always)]
     unsafe fn transpose(rows: [Self; LANES]) -> [Self; LANES] {
         array::from_fn(|row| Self(array::from_fn(|column| rows[column].0[row])))
-    }
-
-    #[inline(always)]
-    unsafe fn load_halves(bytes: &[[u8; 2]; LANES], dtype: DType) -> Self {
-        let mut values = [0.0; LANES];
-        dtype.widen(bytes.as_flattened(), &mut values);
-        Self(values)
     }
 
     #[inline(always)]
@@ -95,50 +71,21 @@ impl Lanes for Portable {
 }
 
 #[cfg(target_arch = "x86_64")]
-#[derive(Clone, Copy)]
-pub(crate) struct Avx2([__m256; 2]);
-
-#[cfg(target_arch = "x86_64")]
-impl Lanes for Avx2 {
+impl MatmulLanes for Avx2 {
     const TILE: [usize; 2] = [6, 1];
-
-    #[inline(always)]
-    unsafe fn splat(value: f32) -> Self {
-        // SAFETY: the machine has AVX2.
-        unsafe { Self([_mm256_set1_ps(value); 2]) }
-    }
-
-    #[inline(always)]
-    unsafe fn load(values: &[f32; LANES]) -> Self {
-        // SAFETY: the machine has AVX2, and each load reads half of the array.
-        unsafe { Self([_mm256_loadu_ps(values.as_ptr()), _mm256_loadu_ps(values[8..].as_ptr())]) }
-    }
-
-    #[inline(always)]
-    unsafe fn store(self, values: &mut [f32; LANES]) {
-        // SAFETY: the machine has AVX2, and each store writes half of the array.
-        unsafe {
-            _mm256_storeu_ps(values.as_mut_ptr(), self.0[0]);
-            _mm256_storeu_ps(values[8..].as_mut_ptr(), self.0[1]);
-        }
-    }
-
-    #[inline(always)]
-    unsafe fn add_product(self, a: Self, b: Self) -> Self {
-        // SAFETY: the machine has AVX2 and FMA.
-        unsafe { Self([_mm256_fmadd_ps(a.0[0], b.0[0], self.0[0]), _mm256_fmadd_ps(a.0[1], b.0[1], self.0[1])]) }
-    }
 
     /// Transposes squares of four within the halves of registers, then exchanges the halves.
     #[inline(always)]
     unsafe fn transpose(rows: [Self; LANES]) -> [Self; LANES] {
+        // SAFETY: `Avx2` is `repr(C)` with two such fields.
+        let rows = unsafe { std::mem::transmute::<[Self; LANES], [[__m256; 2]; LANES]>(rows) };
         let mut out = rows;
         for (down, across) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             // SAFETY: the machine has AVX2.
             unsafe {
                 let mut squares = [[_mm256_setzero_ps(); 4]; 2];
                 for (i, v) in squares.as_flattened_mut().iter_mut().enumerate() {
-                    *v = rows[8 * down + i].0[across];
+                    *v = rows[8 * down + i][across];
                 }
                 for i in [0, 0, 1, 1] {
                     let [a, b, c, d] = squares[i];
@@ -150,26 +97,13 @@ impl Lanes for Avx2 {
                     ];
                 }
                 for i in 0..4 {
-                    out[8 * across + i].0[down] = _mm256_permute2f128_ps::<0x20>(squares[0][i], squares[1][i]);
-                    out[8 * across + i + 4].0[down] = _mm256_permute2f128_ps::<0x31>(squares[0][i], squares[1][i]);
+                    out[8 * across + i][down] = _mm256_permute2f128_ps::<0x20>(squares[0][i], squares[1][i]);
+                    out[8 * across + i + 4][down] = _mm256_permute2f128_ps::<0x31>(squares[0][i], squares[1][i]);
                 }
             }
         }
-        out
-    }
-
-    #[inline(always)]
-    unsafe fn load_halves(bytes: &[[u8; 2]; LANES], dtype: DType) -> Self {
-        // SAFETY: the machine has AVX2 and F16C, and each load reads half of the array.
-        unsafe {
-            let (a, b) = (_mm_loadu_si128(bytes.as_ptr().cast()), _mm_loadu_si128(bytes[8..].as_ptr().cast()));
-            if dtype == DType::F16 {
-                return Self([_mm256_cvtph_ps(a), _mm256_cvtph_ps(b)]);
-            }
-            let (a, b) =
-                (_mm256_slli_epi32::<16>(_mm256_cvtepu16_epi32(a)), _mm256_slli_epi32::<16>(_mm256_cvtepu16_epi32(b)));
-            Self([_mm256_castsi256_ps(a), _mm256_castsi256_ps(b)])
-        }
+        // SAFETY: as for `rows`.
+        unsafe { std::mem::transmute::<[[__m256; 2]; LANES], [Self; LANES]>(out) }
     }
 
     #[inline(always)]
@@ -178,7 +112,7 @@ impl Lanes for Avx2 {
         unsafe {
             let a = constants::Avx2::read(_mm256_cvtepu16_epi32(_mm_loadu_si128(bytes.as_ptr().cast())), refined);
             let b = constants::Avx2::read(_mm256_cvtepu16_epi32(_mm_loadu_si128(bytes[16..].as_ptr().cast())), refined);
-            [Self([a.0, b.0]), Self([a.1, b.1])]
+            [Self(a.0, b.0), Self(a.1, b.1)]
         }
     }
 
@@ -186,49 +120,22 @@ impl Lanes for Avx2 {
     unsafe fn load_levels(high: &Words, low: &Words, shift: u32) -> Self {
         // SAFETY: the machine has AVX2, and each load reads half of an array.
         unsafe {
-            let (mut out, shift, mask) = (Self::splat(0.0), _mm256_set1_epi32(shift as i32), _mm256_set1_epi32(15));
-            for half in 0..2 {
+            let (shift, mask) = (_mm256_set1_epi32(shift as i32), _mm256_set1_epi32(15));
+            let mut out = [_mm256_setzero_ps(); 2];
+            for (half, levels) in out.iter_mut().enumerate() {
                 let high = _mm256_srlv_epi32(_mm256_loadu_si256(high[32 * half..].as_ptr().cast()), shift);
                 let low = _mm256_srlv_epi32(_mm256_loadu_si256(low[32 * half..].as_ptr().cast()), shift);
                 let high = _mm256_slli_epi32::<4>(_mm256_and_si256(high, mask));
-                out.0[half] = _mm256_cvtepi32_ps(_mm256_or_si256(high, _mm256_and_si256(low, mask)));
+                *levels = _mm256_cvtepi32_ps(_mm256_or_si256(high, _mm256_and_si256(low, mask)));
             }
-            out
+            Self(out[0], out[1])
         }
     }
 }
 
 #[cfg(target_arch = "x86_64")]
-#[derive(Clone, Copy)]
-pub(crate) struct Avx512(__m512);
-
-#[cfg(target_arch = "x86_64")]
-impl Lanes for Avx512 {
+impl MatmulLanes for Avx512 {
     const TILE: [usize; 2] = [12, 2];
-
-    #[inline(always)]
-    unsafe fn splat(value: f32) -> Self {
-        // SAFETY: the machine has AVX-512.
-        unsafe { Self(_mm512_set1_ps(value)) }
-    }
-
-    #[inline(always)]
-    unsafe fn load(values: &[f32; LANES]) -> Self {
-        // SAFETY: the machine has AVX-512, and the array has 16 values.
-        unsafe { Self(_mm512_loadu_ps(values.as_ptr())) }
-    }
-
-    #[inline(always)]
-    unsafe fn store(self, values: &mut [f32; LANES]) {
-        // SAFETY: the machine has AVX-512, and the array has 16 values.
-        unsafe { _mm512_storeu_ps(values.as_mut_ptr(), self.0) }
-    }
-
-    #[inline(always)]
-    unsafe fn add_product(self, a: Self, b: Self) -> Self {
-        // SAFETY: the machine has AVX-512.
-        unsafe { Self(_mm512_fmadd_ps(a.0, b.0, self.0)) }
-    }
 
     /// Interleaving row `i` with row `i + 8` rotates the eight bits of a value's index by one, so four rounds
     /// transpose.
@@ -247,18 +154,6 @@ impl Lanes for Avx512 {
             }
         }
         rows
-    }
-
-    #[inline(always)]
-    unsafe fn load_halves(bytes: &[[u8; 2]; LANES], dtype: DType) -> Self {
-        // SAFETY: the machine has AVX-512, and the array has 32 bytes.
-        unsafe {
-            let halves = _mm256_loadu_si256(bytes.as_ptr().cast());
-            Self(match dtype {
-                DType::F16 => _mm512_cvtph_ps(halves),
-                _ => _mm512_castsi512_ps(_mm512_slli_epi32::<16>(_mm512_cvtepu16_epi32(halves))),
-            })
-        }
     }
 
     #[inline(always)]

@@ -9,7 +9,7 @@ use std::{cell::RefCell, hint::black_box, ops::Range};
 use crate::{
     Isa, Threads,
     isa::per_isa,
-    lanes::{LANES, Lanes, Line, prefetch},
+    lanes::{LANES, Line, MatmulLanes, prefetch},
     operand::{Operand, pack},
 };
 
@@ -199,7 +199,7 @@ per_isa! {
 
 /// Computes `R` rows by `C` lines of the output in registers.
 #[inline(always)]
-fn tile<V: Lanes, const R: usize, const C: usize>(
+fn tile<V: MatmulLanes, const R: usize, const C: usize>(
     step: &Step<'_>,
     row: usize,
     line: usize,
@@ -215,14 +215,14 @@ fn tile<V: Lanes, const R: usize, const C: usize>(
         for (k, lines) in step.panel.as_chunks::<LINES>().0.iter().enumerate() {
             let mut right = [V::splat(0.0); C];
             for c in 0..C {
-                right[c] = V::load(&lines[line + c].0);
+                right[c] = V::load(lines[line + c].0.as_ptr());
             }
             prefetch(ahead);
             ahead = ahead.wrapping_add(pace);
             for r in 0..R {
                 let value = V::splat(*left.add(r * DEPTH + k));
                 for c in 0..C {
-                    sums[r][c] = sums[r][c].add_product(value, right[c]);
+                    sums[r][c] = sums[r][c].multiply_add(value, right[c]);
                 }
             }
         }
@@ -230,9 +230,9 @@ fn tile<V: Lanes, const R: usize, const C: usize>(
         if cols >= C * LANES {
             for r in 0..R {
                 for c in 0..C {
-                    let values = &mut *output.add(r * step.stride + c * LANES).cast::<[f32; LANES]>();
+                    let values = output.add(r * step.stride + c * LANES);
                     let sum =
-                        if step.add { sums[r][c].add_product(V::load(values), V::splat(1.0)) } else { sums[r][c] };
+                        if step.add { sums[r][c].multiply_add(V::load(values), V::splat(1.0)) } else { sums[r][c] };
                     sum.store(values);
                 }
             }
@@ -241,7 +241,7 @@ fn tile<V: Lanes, const R: usize, const C: usize>(
         let mut edge = [[[0.0; LANES]; C]; R];
         for r in 0..R {
             for c in 0..C {
-                sums[r][c].store(&mut edge[r][c]);
+                sums[r][c].store(edge[r][c].as_mut_ptr());
             }
         }
         for (r, sums) in edge.iter().enumerate() {

@@ -12,7 +12,7 @@ use coel_weights::{
 
 use crate::{
     isa::per_isa,
-    lanes::{LANES, Lanes, Line, Words},
+    lanes::{LANES, Line, MatmulLanes, Words},
 };
 
 const _: () = assert!(BLOCK_ROWS == LANES && GROUP == 2 * LANES);
@@ -108,7 +108,7 @@ struct Target<'a> {
 
 impl Target<'_> {
     #[inline(always)]
-    fn fill<V: Lanes>(self, source: &impl Squares, transposed: bool) {
+    fn fill<V: MatmulLanes>(self, source: &impl Squares, transposed: bool) {
         let (down, across) = (self.rows.len().div_ceil(LANES), self.cols.len().div_ceil(LANES));
         assert!(across <= self.lines && down * LANES * self.lines <= self.panel.len());
         let (panel, lines) = (self.panel.as_mut_ptr(), self.lines);
@@ -137,10 +137,10 @@ impl Target<'_> {
 /// # Safety
 /// The machine has `V`, and 16 lines are writable from `first` on, `step` apart.
 #[inline(always)]
-unsafe fn store<V: Lanes>(square: [V; LANES], first: *mut Line, step: usize) {
+unsafe fn store<V: MatmulLanes>(square: [V; LANES], first: *mut Line, step: usize) {
     for r in 0..LANES {
         // SAFETY: by the function's contract.
-        unsafe { square[r].store(&mut (*first.add(r * step)).0) };
+        unsafe { square[r].store(first.add(r * step).cast()) };
     }
 }
 
@@ -148,7 +148,7 @@ unsafe fn store<V: Lanes>(square: [V; LANES], first: *mut Line, step: usize) {
 trait Squares {
     /// # Safety
     /// The machine has `V`.
-    unsafe fn load<V: Lanes>(&self, row: usize, col: usize) -> [V; LANES];
+    unsafe fn load<V: MatmulLanes>(&self, row: usize, col: usize) -> [V; LANES];
 }
 
 /// A row-major matrix whose elements are all inside `values`.
@@ -174,7 +174,7 @@ impl<'a, T: Copy + Default> Rows<'a, T> {
     }
 }
 
-/// The square of a [`Rows`] at `$row` and `$col`, with each `$line` of 16 elements converted by `$load`. A closure
+/// The square of a [`Rows`] at `$row` and `$col`. `$load` converts the 16 elements at the pointer `$line`. A closure
 /// would not inherit the caller's instruction set.
 macro_rules! load_rows {
     ($rows:expr, $row:ident, $col:ident, |$line:ident| $load:expr) => {{
@@ -188,7 +188,7 @@ macro_rules! load_rows {
         unsafe {
             let mut square = [V::splat(0.0); LANES];
             for r in 0..LANES {
-                let $line = &*first.add(r * stride).cast();
+                let $line = first.add(r * stride);
                 square[r] = $load;
             }
             square
@@ -198,24 +198,15 @@ macro_rules! load_rows {
 
 impl Squares for Rows<'_, f32> {
     #[inline(always)]
-    unsafe fn load<V: Lanes>(&self, row: usize, col: usize) -> [V; LANES] {
+    unsafe fn load<V: MatmulLanes>(&self, row: usize, col: usize) -> [V; LANES] {
         load_rows!(self, row, col, |line| V::load(line))
     }
 }
 
 impl Squares for Rows<'_, [u8; 4]> {
     #[inline(always)]
-    unsafe fn load<V: Lanes>(&self, row: usize, col: usize) -> [V; LANES] {
-        load_rows!(self, row, col, |line| V::load(&from_le_bytes(line)))
-    }
-}
-
-#[inline(always)]
-fn from_le_bytes(bytes: &[[u8; 4]; LANES]) -> [f32; LANES] {
-    match cfg!(target_endian = "little") {
-        // SAFETY: the sizes are equal, and any bits are an f32.
-        true => unsafe { std::mem::transmute::<[[u8; 4]; LANES], [f32; LANES]>(*bytes) },
-        false => bytes.map(f32::from_le_bytes),
+    unsafe fn load<V: MatmulLanes>(&self, row: usize, col: usize) -> [V; LANES] {
+        load_rows!(self, row, col, |line| V::load_f32(line.cast()))
     }
 }
 
@@ -245,7 +236,7 @@ impl Quantized<'_> {
 
 impl Squares for Quantized<'_> {
     #[inline(always)]
-    unsafe fn load<V: Lanes>(&self, row: usize, col: usize) -> [V; LANES] {
+    unsafe fn load<V: MatmulLanes>(&self, row: usize, col: usize) -> [V; LANES] {
         let square = self.decode(row, col);
         // SAFETY: the machine has `V`.
         unsafe { Rows::new(square.as_flattened(), [LANES; 2], LANES).load(0, 0) }
@@ -257,8 +248,8 @@ struct Halves<'a, const F16: bool>(Rows<'a, [u8; 2]>);
 
 impl<const F16: bool> Squares for Halves<'_, F16> {
     #[inline(always)]
-    unsafe fn load<V: Lanes>(&self, row: usize, col: usize) -> [V; LANES] {
-        load_rows!(&self.0, row, col, |line| V::load_halves(line, if F16 { DType::F16 } else { DType::BF16 }))
+    unsafe fn load<V: MatmulLanes>(&self, row: usize, col: usize) -> [V; LANES] {
+        load_rows!(&self.0, row, col, |line| if F16 { V::load_f16(line.cast()) } else { V::load_bf16(line.cast()) })
     }
 }
 
@@ -272,7 +263,7 @@ struct Cells<'a> {
 
 impl Squares for Cells<'_> {
     #[inline(always)]
-    unsafe fn load<V: Lanes>(&self, col: usize, row: usize) -> [V; LANES] {
+    unsafe fn load<V: MatmulLanes>(&self, col: usize, row: usize) -> [V; LANES] {
         let cell = row / BLOCK_ROWS * self.groups + col / GROUP;
         let (high, constants) = self.base[cell * BASE_CELL..][..BASE_CELL].split_at(NIBBLES);
         let low = match self.refine {
@@ -286,7 +277,7 @@ impl Squares for Cells<'_> {
             let mut square = [offsets; LANES];
             for column in 0..LANES {
                 let (word, shift) = (first + column / 8, 8 * (column % 4) + column % 8 / 4 * 4);
-                square[column] = offsets.add_product(scales, V::load_levels(&high[word], &low[word], shift as u32));
+                square[column] = offsets.multiply_add(scales, V::load_levels(&high[word], &low[word], shift as u32));
             }
             square
         }

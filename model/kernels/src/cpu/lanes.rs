@@ -15,7 +15,8 @@ use half::f16;
 /// Implementations may use instructions the machine lacks: call them only below a function that enables the
 /// instruction set and was reached through an [`Isa`](super::isa::Isa). Pointers must be readable (or writable) for
 /// 16 elements; they need no alignment.
-pub(super) trait Lanes: Copy {
+#[allow(clippy::missing_safety_doc, reason = "the contract above covers every method")]
+pub trait Lanes: Copy {
     unsafe fn zero() -> Self;
     unsafe fn splat(value: f32) -> Self;
     unsafe fn load(from: *const f32) -> Self;
@@ -90,10 +91,10 @@ pub(super) unsafe fn totals<V: Lanes, const R: usize, const C: usize>(tile: [[V;
 }
 
 /// Number of lanes.
-pub(super) const LANES: usize = 16;
+pub const LANES: usize = 16;
 
 #[derive(Clone, Copy)]
-pub(super) struct Portable([f32; LANES]);
+pub struct Portable(pub [f32; LANES]);
 
 impl Lanes for Portable {
     #[inline(always)]
@@ -172,7 +173,7 @@ impl Lanes for Portable {
 }
 
 #[cfg(target_arch = "x86_64")]
-pub(super) use x86::{Avx2, Avx512};
+pub use x86::{Avx2, Avx512};
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
@@ -181,10 +182,11 @@ mod x86 {
     use super::Lanes;
 
     #[derive(Clone, Copy)]
-    pub(in super::super) struct Avx512(__m512);
+    pub struct Avx512(pub __m512);
 
     #[derive(Clone, Copy)]
-    pub(in super::super) struct Avx2(__m256, __m256);
+    #[repr(C)]
+    pub struct Avx2(pub __m256, pub __m256);
 
     #[inline(always)]
     unsafe fn sum_4(v: __m128) -> f32 {

@@ -41,7 +41,7 @@ mod feed_forward;
 mod heads;
 pub mod isa;
 pub mod kv_cache;
-mod lanes;
+pub(crate) mod lanes;
 pub(crate) mod low_rank;
 mod packed;
 mod pooling;
