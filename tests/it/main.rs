@@ -44,6 +44,8 @@ mod killed_tools;
 #[cfg(target_os = "linux")]
 mod laboratory;
 mod ladder;
+#[cfg(unix)]
+mod launch;
 mod lifecycle;
 mod local_mode;
 mod lossy;

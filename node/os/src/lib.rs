@@ -25,6 +25,7 @@ mod portable;
 pub mod priority;
 pub mod process;
 mod procfs;
+pub mod program;
 pub mod removal;
 pub mod sensor;
 pub mod service;

@@ -3,7 +3,7 @@
 //! Invariants: replies go to stdout and everything else to stderr; and model output reaches a terminal only with its
 //! control characters escaped.
 
-mod api;
+pub(super) mod api;
 mod failover;
 mod input;
 
@@ -11,6 +11,7 @@ use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 use clap::Args;
+use coel_api::service::ModelInfo;
 use coel_os::signals::{Stop, StopSignals};
 use serde_json::{Value, json};
 
@@ -19,6 +20,7 @@ use super::print::slow_replies;
 use super::{Failure, interruptible, stdin, until_ctrl_c};
 use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
+use crate::monitor::status::FullStatus;
 use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use failover::Failover;
 use input::{Line, LineEditor};
@@ -71,11 +73,7 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         request["model"] = model.into();
     }
     if let Some(status) = &status {
-        let no_model = || match status.any_import() {
-            Some(import) => Failure::new(format!("no model is ready yet; {}", import.with_model())),
-            None => Failure::new("no model is registered in this mesh; start one with `coel run MODEL`"),
-        };
-        let model = status.selected_model().ok_or_else(no_model)?;
+        let model = selected_model(status)?;
         (model_name, request["model"]) = (model.name.clone(), model.id.as_str().into());
         local = Some(Node {
             name: format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name)),
@@ -113,6 +111,14 @@ pub async fn chat(scope: Scope<'_>, args: ChatArgs, api_key: Option<String>) -> 
         Err(ReplyError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         ended => Ok(ended?),
     }
+}
+
+/// The model that the status describes, or why there is none.
+pub(super) fn selected_model(status: &FullStatus) -> Result<&ModelInfo, Failure> {
+    status.selected_model().ok_or_else(|| match status.any_import() {
+        Some(import) => Failure::new(format!("no model is ready yet; {}", import.with_model())),
+        None => Failure::new("no model is registered in this mesh; start one with `coel run MODEL`"),
+    })
 }
 
 /// Replies to the prompt, or to each line of stdin. The first error ends it.

@@ -14,6 +14,7 @@ mod doctor;
 mod draft;
 mod help;
 mod inspect;
+mod launch;
 mod local;
 mod model_arg;
 mod models;
@@ -190,6 +191,11 @@ enum Command {
         #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
         api_key: Option<String>,
     },
+    /// Start a coding agent on a model of the running node.
+    ///
+    /// The agent gets the model's context length, long timeouts and settings that keep its prompt cacheable. Its own
+    /// configuration files are not changed.
+    Launch(launch::Launch),
     /// Add, load, remove and inspect models.
     #[command(subcommand)]
     Model(Model),
@@ -435,6 +441,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Chat { model, chat, data, api_key } => {
             block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
         }
+        Command::Launch(launch) => block_on(launch.run()),
         Command::Model(Model::Import { dir, rungs, client, name, wait }) => {
             block_on(client::import(&dir, &rungs, client, name, wait))
         }

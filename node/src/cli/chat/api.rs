@@ -1,4 +1,4 @@
-//! A streaming client of one node's chat completions endpoint.
+//! A client of one node's API: streamed chat completions, and the listings of nodes and models.
 //!
 //! Invariant: prompts and the API key go to the given node only, never through a proxy or a redirect.
 
@@ -123,16 +123,27 @@ impl ChatApi {
         let response =
             unless_silent(silence_max, self.request(Method::POST, node, "/v1/chat/completions").json(body).send())
                 .await?;
-        if response.status() == StatusCode::UNAUTHORIZED {
-            return Err(ReplyError::Refused(
-                "the API key is missing or wrong; pass --api-key or set COEL_API_KEY".into(),
-            ));
-        }
-        if !response.status().is_success() {
-            return Err(refusal(&unless_silent(silence_max, response.json()).await?));
-        }
-        Ok(ReplyStream { response, silence_max })
+        Ok(ReplyStream { response: accepted(response, silence_max).await?, silence_max })
     }
+
+    /// The context length of the model with this id, once the node knows it.
+    pub async fn context_tokens(&self, node: &Node, id: &str) -> Result<Option<u64>, ReplyError> {
+        let request = self.request(Method::GET, node, &format!("/v1/models/{id}"));
+        let response = accepted(unless_silent(SILENCE_TIMEOUT, request.send()).await?, SILENCE_TIMEOUT).await?;
+        let model: Value = unless_silent(SILENCE_TIMEOUT, response.json()).await?;
+        Ok(model["max_model_len"].as_u64())
+    }
+}
+
+/// The response, or the error that it reports.
+async fn accepted(response: Response, silence_max: Duration) -> Result<Response, ReplyError> {
+    if response.status() == StatusCode::UNAUTHORIZED {
+        return Err(ReplyError::Refused("the API key is missing or wrong; pass --api-key or set COEL_API_KEY".into()));
+    }
+    if !response.status().is_success() {
+        return Err(refusal(&unless_silent(silence_max, response.json()).await?));
+    }
+    Ok(response)
 }
 
 impl ReplyStream {

@@ -1,0 +1,75 @@
+//! Finding an installed program, and handing this process over to it.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// npm installs a `.cmd` file on Windows, which [`Command`] runs but does not look for.
+const SUFFIXES: &[&str] = if cfg!(windows) { &[".com", ".exe", ".bat", ".cmd"] } else { &[""] };
+
+/// The first program of this name on `PATH`.
+pub fn find(name: &str) -> Option<PathBuf> {
+    find_in(&std::env::var_os("PATH")?, name)
+}
+
+/// Relative folders are skipped, so that a file in the working directory never passes for an installed program.
+fn find_in(folders: &OsStr, name: &str) -> Option<PathBuf> {
+    let folders = std::env::split_paths(folders).filter(|folder| folder.is_absolute());
+    let mut paths = folders.flat_map(|folder| SUFFIXES.iter().map(move |end| folder.join(format!("{name}{end}"))));
+    paths.find(|path| is_executable(path))
+}
+
+fn is_executable(path: &Path) -> bool {
+    #[cfg(unix)]
+    return path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok();
+    #[cfg(windows)]
+    path.is_file()
+}
+
+/// Replaces this process with the command, which gets its terminal and signals and decides its exit status. Returns only if the
+/// command cannot start.
+#[cfg(unix)]
+pub fn hand_over(command: &mut Command) -> io::Error {
+    std::os::unix::process::CommandExt::exec(command)
+}
+
+/// Runs the command on this console, leaves Ctrl-C to it, and exits with its code. Returns only if the command cannot start.
+#[cfg(windows)]
+pub fn hand_over(command: &mut Command) -> io::Error {
+    // A child would inherit the flag that ignores Ctrl-C, but not a handler.
+    unsafe extern "system" fn ignore(_event: u32) -> i32 {
+        1
+    }
+    // SAFETY: the handler does nothing, and is valid as long as the process lives.
+    unsafe { windows_sys::Win32::System::Console::SetConsoleCtrlHandler(Some(ignore), 1) };
+    match command.status() {
+        Ok(status) => std::process::exit(status.code().unwrap_or(1)),
+        Err(error) => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_first_file_that_can_run_is_found() {
+        let root = tempfile::tempdir().unwrap();
+        let folders = ["folder", "text", "first", "second"].map(|name| root.path().join(name));
+        let file = if cfg!(windows) { "agent.cmd" } else { "agent" };
+        folders.iter().for_each(|folder| fs::create_dir(folder).unwrap());
+        fs::create_dir(folders[0].join(file)).unwrap();
+        fs::write(folders[1].join("agent"), "").unwrap();
+        for folder in &folders[2..] {
+            fs::write(folder.join(file), "").unwrap();
+            #[cfg(unix)]
+            fs::set_permissions(folder.join(file), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        }
+        let path = std::env::join_paths(&folders).unwrap();
+        assert_eq!(find_in(&path, "agent"), Some(folders[2].join(file)));
+        assert_eq!(find_in(&path, "other"), None);
+    }
+}

@@ -1,0 +1,110 @@
+//! `coel launch`: asks the node about its model, and hands the process over to a coding agent.
+//!
+//! Invariants: no file of the agent is written; and the API key is only in the agent's environment, never in its arguments, in
+//! a file or in the output of `--print`.
+
+mod recipe;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::Command;
+
+use coel_os::{durable, program};
+
+use super::chat::api::{ChatApi, Node};
+use super::console::{note, single_line};
+use super::{Failure, chat, print};
+use crate::config::{DataArgs, Flags};
+use crate::control::Scope;
+use recipe::{Agent, Recipe, Target};
+
+/// What `--print` shows in place of the API key.
+const HIDDEN_KEY: &str = "<API key>";
+
+/// The arguments of `coel launch`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Launch {
+    /// The agent, which must be installed.
+    agent: Agent,
+    /// Arguments for the agent.
+    #[arg(last = true)]
+    args: Vec<OsString>,
+    /// Name, id or alias of one of the mesh's models [default: the default model].
+    #[arg(long, value_name = "MODEL")]
+    model: Option<String>,
+    /// Show the variables, command and file instead of starting the agent. The API key is hidden.
+    #[arg(long)]
+    print: bool,
+    /// With --print, print JSON.
+    #[arg(long, requires = "print")]
+    json: bool,
+    #[command(flatten)]
+    data: DataArgs,
+    /// API key of the node, if it requires one [default: `api_key` in coel.toml].
+    #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
+    api_key: Option<String>,
+}
+
+impl Launch {
+    pub(super) async fn run(self) -> Result<(), Failure> {
+        if self.print {
+            let mut target = self.target().await?;
+            target.api_key = target.api_key.and(Some(HIDDEN_KEY.into()));
+            let recipe = self.recipe(&target)?;
+            if self.json {
+                return print::json(&recipe.to_json());
+            }
+            return Ok(recipe.lines().iter().try_for_each(|line| writeln!(io::stdout(), "{}", single_line(line)))?);
+        }
+        let path = program::find(self.agent.program()).ok_or_else(|| Failure::new(self.agent.not_installed()))?;
+        let recipe = self.recipe(&self.target().await?)?;
+        for (file, text) in &recipe.files {
+            replace(file, text).map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
+        }
+        let mut command = Command::new(&path);
+        command.args(&recipe.args).envs(&recipe.set);
+        for name in &recipe.unset {
+            command.env_remove(name);
+        }
+        let error = program::hand_over(&mut command);
+        Err(Failure::new(format!("cannot start {}: {error}", path.display())))
+    }
+
+    /// Reads the context length through the API, so that a wrong key fails here and not inside the agent.
+    async fn target(&self) -> Result<Target, Failure> {
+        let data = &self.data.dir;
+        let status = Scope { data, model: self.model.as_deref() }.status().await?;
+        let model = chat::selected_model(&status)?;
+        let listens = status.api.strip_prefix("http://").and_then(|address| address.parse().ok());
+        let listens = listens.ok_or_else(|| Failure::new(format!("the node reports its API as '{}'", status.api)))?;
+        let address = recipe::reachable(listens);
+        let api_key = self.api_key.clone().or_else(|| Flags::in_file(data).ok()?.api_key);
+        let api_key = api_key.map(|key| key.trim().to_owned()).filter(|key| !key.is_empty());
+        let node = Node { name: status.name.clone(), url: format!("http://{address}") };
+        let context_tokens = ChatApi::new(api_key.clone())?.context_tokens(&node, &model.id).await?;
+        let context_tokens = context_tokens.ok_or_else(|| {
+            let name = single_line(&model.name);
+            Failure::new(format!("this node does not know the context length of {name} yet; see `coel status`"))
+        })?;
+        Ok(Target { address, api_key, model: model.clone(), context_tokens, data: std::path::absolute(data)? })
+    }
+
+    fn recipe(&self, target: &Target) -> Result<Recipe, Failure> {
+        if let Some(warning) = self.agent.context_warning(target) {
+            note(single_line(&warning));
+        }
+        let text = |text: OsString| text.to_string_lossy().into_owned();
+        let inherited: BTreeMap<_, _> = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
+        self.agent.recipe(target, &self.args, &inherited).map_err(Failure::new)
+    }
+}
+
+/// Replaces a file atomically, because an agent that started earlier may be reading it.
+fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
+    let replaced = fs::write(&temporary, text).and_then(|()| durable::rename(&temporary, path));
+    replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))
+}

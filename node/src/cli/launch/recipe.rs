@@ -1,0 +1,322 @@
+//! The variables, arguments and files that point each coding agent at a node. Pure; `tests/agents/run.py` checks them against
+//! the agents themselves.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use coel_api::service::ModelInfo;
+use serde_json::{Value, json};
+
+/// The agents give up after 5 or 10 minutes, and a CPU may need longer for a first prompt.
+const TIMEOUT_MS: u64 = 3_600_000;
+/// Claude Code and opencode keep a reply's maximum free in the context, and both default to 32,000.
+const REPLY_TOKENS_MAX: u64 = 8192;
+/// For an agent that insists on a key when the node has none.
+const NO_KEY: &str = "unused";
+
+const CODEX_INSTRUCTIONS: &str = "You are a coding agent in the user's working directory. Read files and run commands with \
+    exec_command, and edit files with apply_patch. Read code before you change it, and test your changes. Continue until the task \
+    is done, then say briefly what you did.";
+
+/// Inherited variables with which Claude Code would use another provider, or send its credentials to the node.
+const CLAUDE_UNSET: [&str; 11] = [
+    "ANTHROPIC_API_KEY",
+    "ANTHROPIC_CUSTOM_HEADERS",
+    "ANTHROPIC_UNIX_SOCKET",
+    "CLAUDE_CODE_OAUTH_TOKEN",
+    "CLAUDE_CODE_USE_ANTHROPIC_AWS",
+    "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
+    "CLAUDE_CODE_USE_BEDROCK",
+    "CLAUDE_CODE_USE_FOUNDRY",
+    "CLAUDE_CODE_USE_GATEWAY",
+    "CLAUDE_CODE_USE_MANTLE",
+    "CLAUDE_CODE_USE_VERTEX",
+];
+/// Without these, subagents and background requests ask for a Claude model.
+const CLAUDE_MODELS: [&str; 7] = [
+    "ANTHROPIC_MODEL",
+    "ANTHROPIC_DEFAULT_FABLE_MODEL",
+    "ANTHROPIC_DEFAULT_HAIKU_MODEL",
+    "ANTHROPIC_DEFAULT_OPUS_MODEL",
+    "ANTHROPIC_DEFAULT_SONNET_MODEL",
+    "ANTHROPIC_SMALL_FAST_MODEL",
+    "CLAUDE_CODE_SUBAGENT_MODEL",
+];
+/// The context from which Claude Code has room for all its tools, which add about 30 kB to its prompt.
+const CLAUDE_ALL_TOOLS_TOKENS: u64 = 65_536;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Agent {
+    Codex,
+    Claude,
+    Opencode,
+}
+
+/// The node and model that an agent is to use.
+pub(super) struct Target {
+    pub address: SocketAddr,
+    pub api_key: Option<String>,
+    pub model: ModelInfo,
+    pub context_tokens: u64,
+    /// The node's data folder, as an absolute path.
+    pub data: PathBuf,
+}
+
+/// How an agent is started.
+#[derive(Default)]
+pub(super) struct Recipe {
+    program: &'static str,
+    pub args: Vec<OsString>,
+    pub set: BTreeMap<&'static str, String>,
+    /// Inherited variables to remove.
+    pub unset: Vec<&'static str>,
+    /// Files to write first, with their text.
+    pub files: BTreeMap<PathBuf, String>,
+}
+
+/// An address to connect to, for an API that listens on `listens`.
+pub(super) fn reachable(listens: SocketAddr) -> SocketAddr {
+    match listens {
+        _ if !listens.ip().is_unspecified() => listens,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listens.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listens.port()).into(),
+    }
+}
+
+impl Target {
+    fn reply_tokens(&self) -> u64 {
+        (self.context_tokens / 4).clamp(1, REPLY_TOKENS_MAX)
+    }
+
+    /// The model's name, or its id if an agent or a shell would read a meaning into the name. Claude Code takes a name that
+    /// resembles one of its own for that model, with that model's context length.
+    fn model_for(&self, agent: Agent) -> &str {
+        let name = self.model.name.to_ascii_lowercase();
+        let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
+        let is_claude = ["claude", "fable", "haiku", "opus", "sonnet"].iter().any(|word| name.contains(word))
+            || ["best", "default", "inherit"].contains(&name.as_str());
+        if !is_plain || (agent == Agent::Claude && is_claude) { &self.model.id } else { &self.model.name }
+    }
+}
+
+impl Agent {
+    pub(super) fn program(self) -> &'static str {
+        match self {
+            Self::Codex => "codex",
+            Self::Claude => "claude",
+            Self::Opencode => "opencode",
+        }
+    }
+
+    pub(super) fn not_installed(self) -> String {
+        let package = match self {
+            Self::Codex => "@openai/codex",
+            Self::Claude => "@anthropic-ai/claude-code",
+            Self::Opencode => "opencode-ai",
+        };
+        format!("{} is not on PATH; install it with `npm install -g {package}`", self.program())
+    }
+
+    /// A context that holds the agent's first prompt, what it keeps free, and a few files. Codex and opencode begin with about
+    /// 30 kB. Claude Code begins with 16,000 tokens, and compacts 13,000 tokens plus one reply before the end.
+    fn context_tokens_min(self) -> u64 {
+        match self {
+            Self::Codex | Self::Opencode => 16_384,
+            Self::Claude => 49_152,
+        }
+    }
+
+    pub(super) fn context_warning(self, target: &Target) -> Option<String> {
+        let (needed, tokens, model) = (self.context_tokens_min(), target.context_tokens, target.model_for(self));
+        (tokens < needed).then(|| {
+            format!(
+                "Warning: {} needs a context of at least {needed} tokens, and {} has {tokens}. Ask for more with \
+                 `coel model context {}k --model {model}`, or use a model with a longer context.",
+                self.program(),
+                target.model.name,
+                needed / 1024
+            )
+        })
+    }
+
+    /// The recipe for the user's arguments `args`, in an environment with the variables `inherited`.
+    pub(super) fn recipe(
+        self,
+        target: &Target,
+        args: &[OsString],
+        inherited: &BTreeMap<String, String>,
+    ) -> Result<Recipe, String> {
+        let mut recipe = match self {
+            Self::Codex => codex(target, args)?,
+            Self::Claude => claude(target, args, inherited),
+            Self::Opencode => opencode(target, args),
+        };
+        recipe.program = self.program();
+        if let Some(hosts) = proxy_exceptions(target.address, inherited) {
+            recipe.set.extend([("NO_PROXY", hosts.clone()), ("no_proxy", hosts)]);
+        }
+        Ok(recipe)
+    }
+}
+
+fn codex(target: &Target, args: &[OsString]) -> Result<Recipe, String> {
+    let model = target.model_for(Agent::Codex);
+    // Without an entry for the model, Codex warns and does not offer apply_patch. It reads a catalog only from a file.
+    let catalog = json!({ "models": [{
+        "slug": model,
+        "display_name": model,
+        "base_instructions": CODEX_INSTRUCTIONS,
+        "apply_patch_tool_type": "freeform",
+        "shell_type": "unified_exec",
+        "input_modalities": ["text"],
+        "supported_reasoning_levels": [],
+        "experimental_supported_tools": [],
+        "support_verbosity": false,
+        "supported_in_api": true,
+        "truncation_policy": { "mode": "tokens", "limit": target.reply_tokens() },
+        "visibility": "list",
+        "priority": 0,
+    }] });
+    let path = target.data.join(format!("codex-models-{}.json", target.model.id));
+    let catalog_path = path.to_str().ok_or_else(|| format!("codex cannot read {}: not UTF-8", path.display()))?;
+    let mut settings = vec![
+        ("model", json!(model)),
+        ("model_provider", json!("coel")),
+        ("model_context_window", json!(target.context_tokens)),
+        ("model_catalog_json", json!(catalog_path)),
+        ("web_search", json!("disabled")),
+        ("model_providers.coel.name", json!("coel")),
+        ("model_providers.coel.base_url", json!(format!("http://{}/v1", target.address))),
+        ("model_providers.coel.wire_api", json!("responses")),
+        ("model_providers.coel.stream_idle_timeout_ms", json!(TIMEOUT_MS)),
+    ];
+    let mut recipe = Recipe::default();
+    if let Some(key) = &target.api_key {
+        settings.push(("model_providers.coel.env_key", json!("COEL_API_KEY")));
+        recipe.set.insert("COEL_API_KEY", key.clone());
+    }
+    for (key, value) in settings {
+        // These JSON values are also TOML.
+        recipe.args.extend(["-c".into(), format!("{key}={value}").into()]);
+    }
+    recipe.args.extend(overrides_first(args));
+    recipe.files.insert(path, catalog.to_string());
+    Ok(recipe)
+}
+
+/// Moves Codex's `-c` flags before its subcommand. In some versions, one after it drops all earlier ones and with them the provider.
+fn overrides_first(args: &[OsString]) -> Vec<OsString> {
+    let (mut overrides, mut others, mut args) = (Vec::new(), Vec::new(), args.iter().cloned().peekable());
+    while let Some(arg) = args.next_if(|arg| arg != "--") {
+        match arg.as_encoded_bytes() {
+            b"-c" | b"--config" if args.peek().is_some() => overrides.extend([arg].into_iter().chain(args.next())),
+            [b'-', b'c', _, ..] => overrides.push(arg),
+            long if long.starts_with(b"--config=") => overrides.push(arg),
+            _ => others.push(arg),
+        }
+    }
+    overrides.into_iter().chain(others).chain(args).collect()
+}
+
+fn claude(target: &Target, args: &[OsString], inherited: &BTreeMap<String, String>) -> Recipe {
+    let mut set = BTreeMap::from([
+        ("CLAUDE_CODE_MAX_CONTEXT_TOKENS", target.context_tokens.to_string()),
+        ("CLAUDE_CODE_MAX_OUTPUT_TOKENS", target.reply_tokens().to_string()),
+        ("API_TIMEOUT_MS", TIMEOUT_MS.to_string()),
+        ("CLAUDE_STREAM_IDLE_TIMEOUT_MS", TIMEOUT_MS.to_string()),
+        // A line at the start of the prompt that changes between conversations.
+        ("CLAUDE_CODE_ATTRIBUTION_HEADER", "0".into()),
+    ]);
+    // The user's settings.json outranks variables, and `--settings` outranks that file. The variables still apply if the user
+    // passes a `--settings` that replaces this one.
+    let mut all_args = vec!["--settings".into(), json!({ "env": set }).to_string().into()];
+    all_args.extend_from_slice(args);
+    set.extend([
+        // Makes it ignore the provider, address and credentials in settings.json.
+        ("CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST", "1".into()),
+        ("ANTHROPIC_BASE_URL", format!("http://{}", target.address)),
+        ("ANTHROPIC_AUTH_TOKEN", target.api_key.as_deref().unwrap_or(NO_KEY).into()),
+    ]);
+    set.extend(CLAUDE_MODELS.map(|name| (name, target.model_for(Agent::Claude).into())));
+    // A tool that is loaded later changes the start of the prompt, and the whole conversation is prefilled again.
+    if target.context_tokens >= CLAUDE_ALL_TOOLS_TOKENS && !inherited.contains_key("ENABLE_TOOL_SEARCH") {
+        set.insert("ENABLE_TOOL_SEARCH", "false".into());
+    }
+    let unset = CLAUDE_UNSET.into_iter().filter(|name| inherited.contains_key(*name)).collect();
+    Recipe { args: all_args, set, unset, ..Recipe::default() }
+}
+
+fn opencode(target: &Target, args: &[OsString]) -> Recipe {
+    let model = target.model_for(Agent::Opencode);
+    let config = json!({
+        "model": format!("coel/{model}"),
+        "small_model": format!("coel/{model}"),
+        // Pruning rewrites old tool results, and everything after them is prefilled again.
+        "compaction": { "prune": false },
+        "provider": { "coel": {
+            "npm": "@ai-sdk/openai-compatible",
+            "options": {
+                "baseURL": format!("http://{}/v1", target.address),
+                "apiKey": target.api_key.as_deref().unwrap_or(NO_KEY),
+                "headerTimeout": TIMEOUT_MS,
+                "chunkTimeout": TIMEOUT_MS,
+            },
+            "models": { model: { "limit": { "context": target.context_tokens, "output": target.reply_tokens() } } },
+        } },
+    });
+    // opencode expands these before it parses the text. They can occur only inside a string.
+    let config = config.to_string().replace("{env:", r"\u007benv:").replace("{file:", r"\u007bfile:");
+    Recipe { args: args.to_vec(), set: [("OPENCODE_CONFIG_CONTENT", config)].into(), ..Recipe::default() }
+}
+
+/// The value of `NO_PROXY` that keeps requests to the node away from a proxy, if it has to change.
+fn proxy_exceptions(node: SocketAddr, inherited: &BTreeMap<String, String>) -> Option<String> {
+    let values = |wanted: &'static str| {
+        inherited.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())
+    };
+    ["http_proxy", "https_proxy", "all_proxy"].into_iter().flat_map(values).find(|proxy| !proxy.is_empty())?;
+    let (node, mut hosts) = (node.ip().to_string(), Vec::new());
+    for host in values("no_proxy").flat_map(|list| list.split(',')).map(str::trim).chain([node.as_str()]) {
+        if !host.is_empty() && !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+    // Some clients accept the wildcard only on its own.
+    Some(if hosts.contains(&"*") { "*".into() } else { hosts.join(",") })
+}
+
+impl Recipe {
+    fn command(&self) -> Vec<String> {
+        let args = self.args.iter().map(|arg| arg.to_string_lossy().into_owned());
+        [self.program.to_owned()].into_iter().chain(args).collect()
+    }
+
+    /// The document of `--print --json`.
+    pub(super) fn to_json(&self) -> Value {
+        let files: BTreeMap<_, _> = self.files.iter().map(|(path, text)| (path.to_string_lossy(), text)).collect();
+        json!({ "command": self.command(), "env": self.set, "unset": self.unset, "files": files })
+    }
+
+    /// The recipe as commands of a POSIX shell.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let write = |(path, text): (&PathBuf, &String)| {
+            format!("printf %s {} > {}", quoted(text), quoted(&path.to_string_lossy()))
+        };
+        let mut lines: Vec<_> = self.files.iter().map(write).collect();
+        lines.extend(self.unset.iter().map(|name| format!("unset {name}")));
+        lines.extend(self.set.iter().map(|(name, value)| format!("export {name}={}", quoted(value))));
+        lines.push(self.command().iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "));
+        lines
+    }
+}
+
+fn quoted(word: &str) -> String {
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,".contains(c));
+    if is_plain { word.into() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests;
