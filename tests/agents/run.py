@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Runs Codex CLI, Claude Code and opencode against a node, and checks that each completes a tool round trip.
 
-The agents are installed from npm and configured from the code blocks of docs/agents.md. They run with an empty home
-folder and a clean environment, in a network namespace that has only a loopback interface. Needs Linux with
-unprivileged user namespaces, npm, `unshare` and `ip`.
+The agents are installed from npm and started by `coel launch`. They run with a new home folder and a clean environment,
+in a network namespace that has only a loopback interface. Needs Linux with unprivileged user namespaces, npm, `unshare`
+and `ip`.
 """
 
 import argparse
@@ -14,22 +14,40 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
-import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from harness import CONTEXT, SYSTEM_PATH, absolute, node, run_isolated, start_loopback, summarize
 from scripted import Script, write_checkpoint
 
 HERE = Path(__file__).resolve().parent
-MANUAL = HERE.parents[1] / "docs" / "agents.md"
-PACKAGES = ["@openai/codex", "@anthropic-ai/claude-code", "opencode-ai"]
-# The recipes assume both.
-API = "http://127.0.0.1:4680"
-CONTEXT = 65536
-SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
+PACKAGES = ["@openai/codex@0.177.4", "@anthropic-ai/claude-code@2.1.358", "opencode-ai@1.19.5"]
+NO_TELEMETRY = [
+    "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC",
+    "OPENCODE_DISABLE_AUTOUPDATE",
+    "OPENCODE_DISABLE_MODELS_FETCH",
+]
+# A route that the node does not have.
+ELSEWHERE = "http://127.0.0.1:4680/elsewhere"
+# The user's own configuration, by its path in the home folder. A launch must override it and leave it as it is.
+SETTINGS = {
+    ".codex/config.toml": f"""model = "other"
+model_provider = "other"
+check_for_update_on_startup = false
+analytics.enabled = false
+model_providers.other = {{ name = "other", base_url = "{ELSEWHERE}" }}
+""",
+    ".claude/settings.json": json.dumps(
+        {"env": {"ANTHROPIC_BASE_URL": ELSEWHERE, "ANTHROPIC_MODEL": "other", "CLAUDE_CODE_MAX_CONTEXT_TOKENS": "9000"}}
+    ),
+    ".config/opencode/opencode.json": json.dumps(
+        {
+            "$schema": "https://opencode.ai/config.json",
+            "model": "other/other",
+            "provider": {"coel": {"options": {"baseURL": ELSEWHERE}}},
+        }
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -37,18 +55,8 @@ class Scenario:
     name: str
     command: list[str]
     script: Script
-    # Files by their path in the home folder.
-    settings: dict[str, str]
     # The files that the agent must leave in its working folder, with a part of their text.
     written: dict[str, str] = field(default_factory=dict)
-
-
-def recipe(path: str) -> dict[str, str]:
-    """The code block that follows a file's name in the manual."""
-    found = re.search(rf"`~/{re.escape(path)}`:\n\n```\w+\n(.*?)```", MANUAL.read_text(), re.DOTALL)
-    if not found:
-        sys.exit(f"{MANUAL} has no recipe for ~/{path}")
-    return {path: found[1]}
 
 
 def scenarios(folder: Path, password: str) -> list[Scenario]:
@@ -60,7 +68,6 @@ def scenarios(folder: Path, password: str) -> list[Scenario]:
         return str(folder / scenario / "work" / "password.txt")
 
     codex = ["codex", "exec", "--skip-git-repo-check"]
-    config = recipe(".codex/config.toml")
     server = json.dumps([str(HERE / "notes_server.py"), password])
     notes = ["-c", f"mcp_servers.notes.command={json.dumps(sys.executable)}", "-c", f"mcp_servers.notes.args={server}"]
     find = Script(
@@ -77,52 +84,17 @@ def scenarios(folder: Path, password: str) -> list[Scenario]:
         "A greeting.txt",
         "I created greeting.txt.",
     )
-    catalog = {name: f'model_catalog_json = "~/.codex/coel-models.json"\n{text}' for name, text in config.items()}
-    catalog |= recipe(".codex/coel-models.json")
     return [
-        Scenario("codex", codex, reading("Codex", "exec_command", {"cmd": "cat password.txt"}), config),
-        Scenario("codex-namespace", codex + notes, find, config),
-        Scenario("codex-custom", [*codex, "--sandbox", "workspace-write"], patch, catalog, {"greeting.txt": "hello"}),
+        Scenario("codex", codex, reading("Codex", "exec_command", {"cmd": "cat password.txt"})),
+        Scenario("codex-namespace", codex + notes, find),
+        Scenario("codex-custom", [*codex, "--sandbox", "workspace-write"], patch, {"greeting.txt": "hello"}),
         Scenario(
             "claude-code",
             ["claude", "--print", "--verbose", "--output-format", "stream-json"],
             reading("Claude", "Read", {"file_path": path("claude-code")}),
-            recipe(".claude/settings.json"),
         ),
-        Scenario(
-            "opencode",
-            ["opencode", "run"],
-            reading("opencode", "read", {"filePath": path("opencode")}),
-            recipe(".config/opencode/opencode.json"),
-        ),
+        Scenario("opencode", ["opencode", "run"], reading("opencode", "read", {"filePath": path("opencode")})),
     ]
-
-
-@contextmanager
-def node(coel: Path, model: Path, folder: Path, timeout: int) -> Iterator[None]:
-    flags = ["--model", str(model), "--kv-tokens", str(CONTEXT), "--mdns", "false", "--priority", "normal"]
-    log = folder / "node.log"
-    with log.open("w") as output:
-        command = [str(coel), "up", "--data", str(folder / "data"), *flags]
-        process = subprocess.Popen(command, env={}, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-    try:
-        deadline = time.monotonic() + timeout
-        while not is_ready():
-            if process.poll() is not None or time.monotonic() > deadline:
-                sys.exit(f"The node did not become ready:\n{log.read_text()}")
-            time.sleep(0.1)
-        yield
-    finally:
-        process.terminate()
-        process.wait()
-
-
-def is_ready() -> bool:
-    try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{API}/readyz"):
-            return True
-    except OSError:
-        return False
 
 
 def claude_transcript(events: str) -> tuple[str, str]:
@@ -143,11 +115,12 @@ def play(scenario: Scenario, folder: Path, password: str, options: argparse.Name
     home, work = folder / scenario.name / "home", folder / scenario.name / "work"
     work.mkdir(parents=True)
     (work / "password.txt").write_text(f"{password}\n")
-    for name, text in scenario.settings.items():
+    for name, text in SETTINGS.items():
         (home / name).parent.mkdir(parents=True, exist_ok=True)
         (home / name).write_text(text)
     runtime = Path(shutil.which("node") or sys.exit("node is not on PATH")).parent
     environment = {"HOME": str(home), "PATH": f"{options.agents}/node_modules/.bin:{runtime}:{SYSTEM_PATH}"}
+    environment |= dict.fromkeys(NO_TELEMETRY, "1")
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         limited = ["timeout", str(options.timeout), *command]
@@ -155,7 +128,8 @@ def play(scenario: Scenario, folder: Path, password: str, options: argparse.Name
 
     agent, script = scenario.command[0], scenario.script
     print(f"=== {scenario.name}: {run(agent, '--version').stdout.strip()}\ntask: {script.task}", flush=True)
-    ended = run(*scenario.command, script.task)
+    launch = [str(options.coel), "launch", agent, "--data", str(folder / "data")]
+    ended = run(*launch, "--", *scenario.command[1:], script.task)
     steps, answer = claude_transcript(ended.stdout) if agent == "claude" else ("", ended.stdout)
     # Codex repeats the task after a long banner.
     log = ended.stderr.split(f"user\n{script.task}")[-1]
@@ -167,15 +141,16 @@ def play(scenario: Scenario, folder: Path, password: str, options: argparse.Name
     written = all(
         (work / name).exists() and text in (work / name).read_text() for name, text in scenario.written.items()
     )
-    passed = ended.returncode == 0 and expected in answer and written
+    # An agent may add to its own file, as Codex does for a trusted folder.
+    kept = all((home / name).read_text().startswith(text) for name, text in SETTINGS.items())
+    knows_context = agent != "claude" or options.model or f'"contextWindow":{CONTEXT}' in ended.stdout
+    passed = bool(ended.returncode == 0 and expected in answer and written and kept and knows_context)
     print(f"answer: {answer.strip()}\n{'PASSED' if passed else 'FAILED'} (exit code {ended.returncode})\n", flush=True)
     return passed
 
 
 def isolated(options: argparse.Namespace, folder: Path) -> int:
-    if subprocess.check_output(["ip", "route", "show", "table", "all"], env={"PATH": SYSTEM_PATH}):
-        sys.exit("--isolated needs a new network namespace, but this one has routes")
-    subprocess.run(["ip", "link", "set", "lo", "up"], env={"PATH": SYSTEM_PATH}, check=True)
+    start_loopback()
     password = secrets.token_hex(6)
     known = scenarios(folder, password)
     if unknown := set(options.scenarios) - {scenario.name for scenario in known}:
@@ -185,16 +160,10 @@ def isolated(options: argparse.Namespace, folder: Path) -> int:
         write_checkpoint(folder / "scripted", [scenario.script for scenario in chosen], CONTEXT)
     with node(options.coel, options.model or folder / "scripted", folder, options.timeout):
         passed = [play(scenario, folder, password, options) for scenario in chosen]
-    if not all(passed):
-        print("The end of the node's log:", *(folder / "node.log").read_text().splitlines()[-20:], sep="\n")
-    print(f"{sum(passed)} of {len(passed)} passed")
-    return 0 if all(passed) else 1
+    return summarize(passed, folder)
 
 
 def main() -> int:
-    def absolute(path: str) -> Path:
-        return Path(path).resolve()
-
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenarios", nargs="*", help="names of the scenarios to run [default: all]")
     parser.add_argument("--coel", type=absolute, default="target/release/coel", help="the program to test")
@@ -211,14 +180,8 @@ def main() -> int:
         sys.exit(f"{options.coel} does not exist: build it, or pass --coel")
     with tempfile.TemporaryDirectory(prefix="coel-agents-") as folder:
         agents = options.agents or Path(folder) / "agents"
-        if not (agents / "node_modules" / ".bin").is_dir():
-            subprocess.run(
-                ["npm", "install", "--prefix", str(agents), "--no-audit", "--no-fund", *PACKAGES], check=True
-            )
-        # With a PID namespace, no process outlives the run.
-        unshare = ["unshare", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        again = [sys.executable, "-B", __file__, *sys.argv[1:], "--agents", str(agents), "--isolated", folder]
-        return subprocess.run(unshare + again, check=False).returncode
+        subprocess.run(["npm", "install", "--prefix", str(agents), "--no-audit", "--no-fund", *PACKAGES], check=True)
+        return run_isolated("--agents", str(agents), "--isolated", folder)
 
 
 if __name__ == "__main__":

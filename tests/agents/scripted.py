@@ -61,7 +61,11 @@ def write_checkpoint(folder: Path, scripts: list[Script], context: int) -> None:
         branches.append(f"    {{%- elif {applies} and {arrived} %}}{cue(len(replies) + 1)}")
         replies += [[text[:-TAIL], text[-TAIL:]], [script.answer]]
     template = TEMPLATE.replace("CUE_TITLE", cue(0)).replace("CUE_FAILED", cue(1))
+    write_replies(folder, template.replace("BRANCHES", "\n".join(branches)), replies, context)
 
+
+def write_replies(folder: Path, template: str, replies: list[list[str]], context: int) -> None:
+    """A checkpoint that follows `cue(N)` with the tokens of `replies[N]`."""
     tokenizer = json.loads((FIXTURE / "tokenizer.json").read_text())
     first = len(tokenizer["model"]["vocab"])
     ids: dict[str, int] = {}
@@ -93,7 +97,7 @@ def write_checkpoint(folder: Path, scripts: list[Script], context: int) -> None:
     (folder / "config.json").write_text(json.dumps(config))
     (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
     (folder / "tokenizer_config.json").write_text(json.dumps({"eos_token": "<|im_end|>"}))
-    (folder / "chat_template.jinja").write_text(template.replace("BRANCHES", "\n".join(branches)))
+    (folder / "chat_template.jinja").write_text(template)
     (folder / "model.safetensors").write_bytes(weights(vocabulary, following))
 
 

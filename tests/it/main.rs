@@ -28,6 +28,7 @@ mod executors;
 mod failover;
 mod families;
 mod foreground;
+mod frameworks;
 mod full_disk;
 mod gate;
 mod gguf;
