@@ -40,6 +40,6 @@ if ((${#missing[@]})) && command -v apt-get >/dev/null; then
     apt-get install -y -qq --no-install-recommends "${missing[@]}"
 fi
 # Tests that need one of these fail without it, instead of skipping. Screenshots are left in $CARGO_TARGET_DIR/tmp/page.
-export COEL_REQUIRE_VULKAN=1 COEL_REQUIRE_CHROMIUM=1 COEL_REQUIRE_NAMESPACES=1 COEL_REQUIRE_PYTHON=1 COEL_REQUIRE_IPV6=1 COEL_REQUIRE_DISK=1
+export COEL_REQUIRE_VULKAN=1 COEL_REQUIRE_CHROMIUM=1 COEL_REQUIRE_NAMESPACES=1 COEL_REQUIRE_PYTHON=1 COEL_REQUIRE_IPV6=1
 # All seeds are fixed. COEL_SEED selects others, for proptest too.
 export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-${COEL_SEED:-1}}"

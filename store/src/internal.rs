@@ -2,6 +2,7 @@
 
 pub use crate::blobs::background::{blob_changes, partial_bytes, spare_room_bytes};
 pub use crate::compat::convert::{gather, state_hash, views};
+pub use crate::disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 pub use crate::ladder::{Ladder, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use crate::log::admission::stranded_by_leaving;
 pub use crate::log::folder::recover::Recovery;

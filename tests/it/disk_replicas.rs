@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coel_store::internal::TEST_DISK_VARIABLE;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, has_disk_for_replicas, launcher, spec, turn, until};
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, spec, turn, unloaded, until};
 use crate::weights::ls;
 
 /// Waits until the `single_copies` of a node's status are as `wanted`.
@@ -32,9 +33,6 @@ async fn is_whole(data: &Path) -> bool {
 #[tokio::test]
 async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     let _turn = turn().await;
-    if !has_disk_for_replicas() {
-        return;
-    }
     let other = Copy::new();
     other.edit_weights(|header, data| {
         for offsets in header.values().filter_map(|tensor| tensor.get("data_offsets")) {
@@ -78,4 +76,16 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     until_single(&desk, only_first).await;
     coel_at(&desk, ["forget", "laptop"]).await.printed();
     until_single(&desk, |single| single.len() == 2).await;
+}
+
+#[tokio::test]
+async fn commands_see_the_imposed_free_space_instead_of_the_real_one() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    for (reading, expected) in [(None, "✓ disk: 64"), (Some("524288000/1099511627776"), "✗ disk: 500")] {
+        let mut doctor = unloaded(["doctor", "--device", "cpu", "--data"]);
+        doctor.arg(folder.path()).envs(reading.map(|reading| (TEST_DISK_VARIABLE, reading)));
+        let ended = run(doctor).await;
+        assert!(ended.stdout.contains(expected), "{ended:#?}");
+    }
 }

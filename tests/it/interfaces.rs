@@ -14,6 +14,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 use coel_node::import::ImportProgress;
+use coel_store::internal::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 use serde_json::json;
 
 use crate::support::{coel, launcher, program, run, testnet, turn};
@@ -35,6 +36,7 @@ fn command(line: &str) -> Command {
     };
     command.args(words).stdin(Stdio::null()).env_clear();
     command.envs([("HOME", "/nonexistent/home"), ("COLUMNS", "10000"), ("COEL_DEVICE", "cpu")]);
+    command.env(TEST_DISK_VARIABLE, TEST_DISK_READING);
     command
 }
 

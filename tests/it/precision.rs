@@ -14,8 +14,8 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::golden::Alone;
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, has_disk_for_replicas,
-    launcher, mesh, spec, turn, until,
+    Copy, MODEL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, launcher, mesh, spec, turn,
+    until,
 };
 
 /// Long enough for the mesh to get a command and carry it out well before the answer ends.
@@ -105,9 +105,6 @@ async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
 #[tokio::test]
 async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     let _turn = turn().await;
-    if !has_disk_for_replicas() {
-        return;
-    }
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(spec("a")).await.unwrap();
     let data = mesh.nodes()[0].data();

@@ -30,7 +30,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Child;
 
 pub use self::environment::CALIBRATIONS;
-pub use self::needs::{has_disk_for_replicas, has_ipv6, has_namespaces, report_skip, skip};
+pub use self::needs::{has_ipv6, has_namespaces, report_skip, skip};
 pub use self::turns::{exclusive_turn, turn};
 
 /// No command takes longer unless it hangs.

@@ -20,6 +20,7 @@ HANG_LIMIT_S = 180
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("COEL_")}
 # Nodes report no outside load, however busy this machine is.
 ENVIRONMENT["COEL_TEST_LOAD"] = "load.json"
+ENVIRONMENT["COEL_TEST_DISK"] = f"{64 << 30}/{1 << 40}"
 
 
 def free_port() -> int:

@@ -20,6 +20,7 @@ TOKENS = 96
 # Nodes report no outside load, however busy this machine is.
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("COEL_")}
 ENVIRONMENT["COEL_TEST_LOAD"] = "load.json"
+ENVIRONMENT["COEL_TEST_DISK"] = f"{64 << 30}/{1 << 40}"
 FLAGS = [
     *("--listen", "/ip4/127.0.0.1/tcp/0", "--listen", "/ip4/127.0.0.1/udp/0/quic-v1", "--api", "127.0.0.1:0"),
     *("--mdns", "false", "--device", "cpu", "--precision", "exact", "--trunk", "exact", "--kv-tokens", "1024"),

@@ -3,10 +3,13 @@
 use tokio::sync::watch;
 
 use super::{Blobs, Usage, quota};
+use crate::disk::space::space;
 
 /// Spare copies leave one part in this many of the file system free.
 const FREE_PARTS: u64 = 5;
-/// The same for the quota, so that exchanging an expert or storing an adapter evicts no copy.
+/// The cap on that reserve, which would otherwise idle hundreds of GiB of a large disk.
+const FREE_BYTES_MAX: u64 = 20 << 30;
+/// They leave one part in this many of the quota, so that exchanging an expert or storing an adapter evicts no copy.
 const QUOTA_PARTS: u64 = 16;
 
 /// Notified when a blob is added, deleted, promised, pinned or unpinned. Other programs' changes go unnoticed.
@@ -16,7 +19,7 @@ pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
 
 /// The bytes that spare copies may still take. It is zero on a file system that does not report its size.
 pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
-    let Ok(found) = coel_os::file::space(&blobs.0.partial) else { return 0 };
+    let Ok(found) = space(&blobs.0.partial) else { return 0 };
     // The quota has charged interrupted downloads in full, so finishing them takes no more of it.
     let (mut usage, begun) = (blobs.usage(), quota::files(&blobs.0.partial).unwrap_or_default());
     usage.used_bytes = usage.used_bytes.saturating_sub(begun.iter().map(|(_, bytes)| bytes).sum());
@@ -33,7 +36,8 @@ pub fn partial_bytes(blobs: &Blobs) -> u64 {
 
 /// As for `df`, a file system's size is what is used plus what is available. Reserved blocks are neither.
 fn room(used_bytes: u64, available_bytes: u64, quota: Usage) -> u64 {
-    let free_bytes = used_bytes.saturating_add(available_bytes).div_ceil(FREE_PARTS).max(Blobs::RESERVE_BYTES);
+    let size_bytes = used_bytes.saturating_add(available_bytes);
+    let free_bytes = size_bytes.div_ceil(FREE_PARTS).clamp(Blobs::RESERVE_BYTES, FREE_BYTES_MAX);
     let allowed = quota.budget_bytes.map_or(u64::MAX, |budget| budget - budget / QUOTA_PARTS);
     available_bytes.saturating_sub(free_bytes).min(allowed.saturating_sub(quota.used_bytes))
 }
@@ -51,6 +55,17 @@ mod tests {
         assert_eq!([gib(50, 40, None), gib(79, 21, None), gib(80, 20, None), gib(95, 5, None)], [22, 1, 0, 0]);
         assert_eq!([16, 8, 160].map(|budget| gib(50, 40, Some(budget))), [5, 0, 22]);
         assert_eq!(gib(0, 0, None), 0);
+    }
+
+    #[test]
+    fn the_reserve_of_a_large_disk_is_20_gib() {
+        let gib = |used: u64, available: u64| {
+            room(used << 30, available << 30, Usage { used_bytes: 0, budget_bytes: None }) >> 30
+        };
+        assert_eq!([gib(0, 100), gib(0, 105), gib(3900, 100), gib(3979, 21), gib(3980, 20)], [80, 85, 80, 1, 0]);
+        // Tests have 64 GiB of 1 TiB free, whatever the real disk has.
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(spare_room_bytes(&Blobs::open(dir.path()).unwrap()), 44 << 30);
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod mark;
 mod room;
 pub(crate) mod simulated;
 mod sled_database;
+pub(crate) mod space;
 
 pub use ballast::{drop_ballast, take_ballast};
 pub(crate) use coel_os::durable::sync_folder;

@@ -57,7 +57,7 @@ fn fits(free: u64, needed: u64, reserve: u64) -> bool {
 /// # Errors
 /// Those of the file system.
 pub fn free_disk_bytes(folder: &Path) -> io::Result<u64> {
-    let found = coel_os::file::space(folder)?;
+    let found = super::space::space(folder)?;
     Ok(if found.total_bytes == 0 { u64::MAX } else { found.available_bytes })
 }
 

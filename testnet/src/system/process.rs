@@ -12,6 +12,7 @@ use coel_model::serve::setup::ExecutorKind;
 use coel_os::child::{Signal, Tied, ending_signal};
 use coel_os::process::memory;
 use coel_store::Split;
+use coel_store::internal::TEST_DISK_VARIABLE;
 
 /// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
 pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
@@ -93,14 +94,15 @@ impl Launcher {
         settings
     }
 
-    /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read.
+    /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read. An imposed disk reading is
+    /// passed on.
     pub fn coel<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = Command::new(&self.program);
         command.arg(NODE_ARGUMENT).args(args).stdin(Stdio::null());
         let ours = |name: &OsString| {
             name.to_str().is_some_and(|name| name.starts_with("COEL_") || HUB_VARIABLES.contains(&name))
         };
-        for (name, _) in std::env::vars_os().filter(|(name, _)| ours(name)) {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| ours(name) && name != TEST_DISK_VARIABLE) {
             command.env_remove(name);
         }
         command

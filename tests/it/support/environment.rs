@@ -3,6 +3,8 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use coel_store::internal::{TEST_DISK_READING, TEST_DISK_VARIABLE};
+
 use super::program;
 
 /// The folder in which nodes share calibrations, which are most of an import's work. If empty, a node calibrates for itself.
@@ -21,8 +23,13 @@ fn calibrations() -> std::io::Result<OsString> {
 #[cfg_attr(windows, unsafe(link_section = ".CRT$XCU"))]
 static SET_DEFAULTS: extern "C" fn() = {
     extern "C" fn set_defaults() {
-        // libtest starts one thread per core, and a test that awaits its turn occupies one. More keep the turns filled.
-        for (name, value) in [("RUST_TEST_THREADS", "24".into()), (CALIBRATIONS, calibrations().unwrap_or_default())] {
+        let defaults = [
+            // libtest starts one thread per core, and a test that awaits its turn occupies one. More keep the turns filled.
+            ("RUST_TEST_THREADS", "24".into()),
+            (CALIBRATIONS, calibrations().unwrap_or_default()),
+            (TEST_DISK_VARIABLE, TEST_DISK_READING.into()),
+        ];
+        for (name, value) in defaults {
             if std::env::var_os(name).is_none() {
                 // SAFETY: the process has only one thread before `main`.
                 unsafe { std::env::set_var(name, value) };

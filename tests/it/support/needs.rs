@@ -21,16 +21,6 @@ pub fn report_skip(reason: &str) {
     std::io::stderr().write_all(line.as_bytes()).unwrap();
 }
 
-/// Whether the temporary folder's disk has the free space that nodes require before they store second copies.
-pub fn has_disk_for_replicas() -> bool {
-    let probe = tempfile::tempdir().unwrap();
-    let enough = coel_store::internal::spare_room_bytes(&coel_store::Blobs::open(probe.path()).unwrap()) >= 1 << 30;
-    if !enough {
-        skip("COEL_REQUIRE_DISK", "replicas need 20 % and 1 GiB free on the temporary folder's disk");
-    }
-    enough
-}
-
 /// Whether the loopback interface has an IPv6 address, which many containers lack.
 pub fn has_ipv6() -> bool {
     TcpListener::bind("[::1]:0").inspect_err(|error| skip("COEL_REQUIRE_IPV6", &format!("no IPv6: {error}"))).is_ok()

@@ -65,8 +65,7 @@ impl SingleCopy {
             } else if !down.is_empty() {
                 (true, format!("No running node can take a copy; start {}", labels.list(down)))
             } else {
-                let limits =
-                    "copies stay within --disk and leave 20 % of a disk free, and a client takes none without --disk";
+                let limits = "copies stay within --disk and leave 20 % of a disk free (at most 20 GiB), and a client takes none without --disk";
                 (true, format!("No other node has room: {limits}"))
             };
             let rungs = view.model_meta(model.id).map(|meta| meta.sizes.rungs().clone()).unwrap_or_default();

@@ -1,0 +1,56 @@
+//! The size and free space of a file system: measured, or imposed by a test.
+//!
+//! `COEL_TEST_DISK=AVAILABLE/TOTAL`, in bytes, replaces the reading of every file system except those small enough for a test to fill.
+
+use std::io;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use coel_os::file::Space;
+
+/// The variable that imposes a reading.
+pub const TEST_DISK_VARIABLE: &str = "COEL_TEST_DISK";
+/// The reading that tests impose by default: 64 GiB of 1 TiB, which leaves space for copies only because the reserve is capped.
+pub const TEST_DISK_READING: &str = "68719476736/1099511627776";
+/// File systems up to this size are always measured.
+const FILLABLE_BYTES_MAX: u64 = 1 << 30;
+
+/// Of the file system that holds `folder`.
+pub(crate) fn space(folder: &Path) -> io::Result<Space> {
+    static IMPOSED: LazyLock<Option<Space>> = LazyLock::new(|| match cfg!(test) {
+        true => parse(TEST_DISK_READING),
+        false => parse(&std::env::var(TEST_DISK_VARIABLE).ok()?),
+    });
+    Ok(reading(coel_os::file::space(folder)?, *IMPOSED))
+}
+
+fn parse(text: &str) -> Option<Space> {
+    let (available, total) = text.split_once('/')?;
+    let (available_bytes, total_bytes): (u64, u64) = (available.parse().ok()?, total.parse().ok()?);
+    Some(Space { total_bytes, used_bytes: total_bytes.checked_sub(available_bytes)?, available_bytes })
+}
+
+fn reading(measured: Space, imposed: Option<Space>) -> Space {
+    imposed.filter(|_| !(1..=FILLABLE_BYTES_MAX).contains(&measured.total_bytes)).unwrap_or(measured)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_imposed_reading_replaces_all_but_those_of_small_file_systems() {
+        let read = |total_bytes, imposed| {
+            let space = reading(Space { total_bytes, used_bytes: total_bytes, available_bytes: 0 }, parse(imposed));
+            (space.available_bytes, space.used_bytes)
+        };
+        assert_eq!([0, (1 << 30) + 1].map(|total| read(total, "3/10")), [(3, 7); 2]);
+        assert_eq!(read(1 << 30, "3/10"), (0, 1 << 30));
+        assert_eq!(["", "3", "11/10", "a/b"].map(|invalid| read(1 << 40, invalid)), [(0, 1 << 40); 4]);
+    }
+
+    #[test]
+    fn a_missing_folder_is_still_an_error() {
+        assert!(space(&tempfile::tempdir().unwrap().path().join("missing")).is_err());
+    }
+}
