@@ -33,11 +33,20 @@ fn warns(status: &Status, of: &str) -> bool {
 async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(2, 100).await;
-    let before = until(&mut mesh, 1, "a warning", |status| warns(status, "only node-1 votes")).await;
+    let is_healthy = |status: &Status| {
+        status.warnings.is_empty() && status.nodes.iter().all(|node| node.voter == (node.name == "node-1"))
+    };
+    let before = until(&mut mesh, 1, "one voter and no warning", is_healthy).await;
+    let data = mesh.nodes()[1].data();
+    for (command, has_note) in
+        [("status", false), ("status --verbose", true), ("status --json", true), ("doctor", true)]
+    {
+        let ended = coel_at(&data, command.split(' ')).await;
+        assert_eq!(ended.stdout.contains("only node-1 votes"), has_note, "{ended:#?}");
+    }
     mesh.node(0).kill();
     let is_lost = |status: &Status| warns(status, "nothing can be agreed") && status.leader.is_none();
     until(&mut mesh, 1, "the loss is noticed", is_lost).await;
-    let data = mesh.nodes()[1].data();
     for command in [["leave"].as_slice(), &["invite"], &["forget", "node-1"], &["model", "precision", "q8"]] {
         coel_at(&data, command).await.refused(1, &["node-1 cannot be reached", "coel recover"]);
     }

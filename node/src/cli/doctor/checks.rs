@@ -184,6 +184,11 @@ pub fn warning(text: &str) -> Finding {
     fine(WARNING, text)
 }
 
+/// A limit of a healthy mesh.
+pub fn note(text: &str) -> Finding {
+    fine("note", text)
+}
+
 /// Looks at one of several models. One that is unloaded is no problem, unless it cannot be loaded.
 pub fn model(model: &ModelSummary) -> Finding {
     let check = format!("model {}", model.name);

@@ -167,5 +167,6 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let peers = peers.iter().zip(&replies).map(|(peer, replies)| checks::peer(peer, replies, &idle));
     let single = status.extra.single_copies.iter().filter(|single| !single.stalled);
     let models = models.iter().map(checks::model).chain(single.map(|single| checks::warning(&single.message)));
-    checks::mesh(status).into_iter().chain(models).chain(clocks).chain(peers).collect()
+    let notes = status.extra.notes.iter().map(|note| checks::note(note));
+    checks::mesh(status).into_iter().chain(notes).chain(models).chain(clocks).chain(peers).collect()
 }

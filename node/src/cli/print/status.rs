@@ -183,6 +183,9 @@ fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     writeln!(out, "mesh      {}", line(&status.mesh))?;
     let leader = status.leader.map_or("no leader".into(), |node| format!("leader {}", line(&name_of(status, node))));
     writeln!(out, "log       {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
+    for note in &status.extra.notes {
+        writeln!(out, "note      {}", line(note))?;
+    }
     super::source_type(out, placement.source_type.as_deref(), &placement.rungs)?;
     stages::summary(out, deployment, status.node_id, |node| name_of(status, node))?;
     let (replicas, flips) = (status.replicas_min, status.flips_last_hour);

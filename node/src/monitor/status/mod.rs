@@ -92,6 +92,9 @@ pub struct StatusDetails {
     /// The longest request of each model, by id. For text output only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) context_tokens: BTreeMap<String, usize>,
+    /// Limits of a healthy mesh, which need no action. Shown by `--verbose` and `coel doctor`.
+    #[serde(default)]
+    pub(crate) notes: Vec<String>,
 }
 
 /// A node's own figures that [`OwnStatus`] does not have.

@@ -12,7 +12,7 @@ use coel_store::{Blobs, Member, NodeId, Placement};
 
 use super::devices::{budget_bytes, devices, total_ledger};
 use super::paging::StagedNode;
-use super::warnings::{full_disk, parted_log, warnings, wrong_weights};
+use super::warnings::{full_disk, parted_log, vote_note, warnings, wrong_weights};
 use super::{
     Ages, Counts, DeploymentStatus, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnStatus,
     PlacementDetails, ReadinessView, ReplicaStatus, Status, StatusDetails, WireStatus, expert_key,
@@ -94,6 +94,7 @@ impl StatusView {
                 progress: self.view.work(),
                 ladder: super::LadderStatus::of(&self.view),
                 context_tokens: BTreeMap::new(),
+                notes: vote_note(&self.view.mesh(), &self.reported_quorum()).into_iter().collect(),
             },
         }
     }
@@ -162,6 +163,12 @@ impl StatusView {
         }
     }
 
+    /// Empty where advice about voters does not apply: on an excluded node, and while members await an upgrade.
+    fn reported_quorum(&self) -> Quorum {
+        let applies = self.view.exclusion().is_none() && !self.view.is_upgrading();
+        if applies { self.view.weakest_quorum() } else { Quorum::default() }
+    }
+
     /// What is wrong or could go wrong next, and what a person can do about it.
     pub(crate) fn warnings_at(&self, state: &MeshState) -> Vec<String> {
         let log = self.view.log();
@@ -171,12 +178,8 @@ impl StatusView {
         });
         let parted = log.parted().borrow().keys().copied().collect();
         let exclusion = self.view.exclusion();
-        // What its voters do is no matter to a node that is not let in.
-        // The advice about lost voters does not apply to those that await an upgrade.
         let other_releases = self.view.other_releases();
-        let is_upgrading = self.view.is_upgrading();
-        let quorum = if exclusion.is_none() && !is_upgrading { self.view.weakest_quorum() } else { Quorum::default() };
-        let others = warnings(state, &quorum, self.view.copied(), parted);
+        let others = warnings(state, &self.reported_quorum(), self.view.copied(), parted);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
         let full = full_disk(log.full_disk(), self.blobs.full_disk());
         let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("nothing can be agreed: {why}"));

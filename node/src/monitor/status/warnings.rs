@@ -48,11 +48,6 @@ pub(super) fn warnings(
     match (voters, members) {
         // It has happened.
         _ if quorum.why_missing(&labels).is_some() => {}
-        (1, 2) => warnings.push(format!(
-            "only {} votes: if it is lost for good, its last decisions are lost with it, and the other node \
-             continues with `coel recover`. With a third node, any one may be lost",
-            names(quorum.voters.clone())
-        )),
         (1, 3..) => warnings.push(format!(
             "only {} votes: if it is lost for good, its last decisions are lost with it. Two others are given a vote once both have been up for \
              a few seconds; `coel forget` those that do not come back",
@@ -75,6 +70,18 @@ pub(super) fn warnings(
         ));
     }
     warnings
+}
+
+/// The note that one of two members votes. It is no warning, because every healthy mesh of two is like that.
+pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
+    let labels = state.labels();
+    (quorum.voters.len() == 1 && state.members.len() == 2 && quorum.why_missing(&labels).is_none()).then(|| {
+        format!(
+            "only {} votes: if it is lost for good, its last decisions are lost with it, and the other node \
+             continues with `coel recover`. With a third node, any one may be lost",
+            labels.list(quorum.voters.clone())
+        )
+    })
 }
 
 /// The warning about the former `log` of a node that had parted from the others.
@@ -156,8 +163,16 @@ mod tests {
     }
 
     #[test]
+    fn a_healthy_mesh_of_two_has_a_note_and_no_warning() {
+        check(&mesh(2), &quorum(1, &[1]), &[]);
+        assert!(vote_note(&mesh(2), &quorum(1, &[1])).unwrap().starts_with("only node-1 votes"));
+        for (members, quorum) in [(1, quorum(1, &[1])), (2, quorum(1, &[])), (3, quorum(1, &[1]))] {
+            assert_eq!(vote_note(&mesh(members), &quorum), None);
+        }
+    }
+
+    #[test]
     fn what_hangs_on_one_voter_is_said() {
-        check(&mesh(2), &quorum(1, &[1]), &["only node-1 votes"]);
         check(&mesh(3), &quorum(1, &[1]), &["others are given a vote once both"]);
         check(&mesh(3), &quorum(3, &[1, 3]), &["Bring back node-2"]);
         check(&mesh(2), &quorum(1, &[]), &["node-1 cannot be reached, and changes to the mesh need it;"]);
