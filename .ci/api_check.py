@@ -11,7 +11,7 @@ from pathlib import Path
 
 from api_items import public_items
 from api_list import additions, breaks, dump, parse
-from compat_build import Compiler, check_working_tree, libraries
+from compat_build import Compiler, libraries, working_libraries
 
 # The lists of accepted breaks are closed. These digests ignore only the mark of a break that has been fixed.
 ACCEPTED = {"35fbcdc.txt": "3986b276f5f16352", "4994005.txt": "73a365b22e4c9715"}
@@ -58,7 +58,7 @@ def main() -> int:
 
     # Collection takes most of the time of parsing large JSON files, which have no cycles.
     gc.disable()
-    compiler = Compiler(check_working_tree()[0], Path(os.environ["CARGO_TARGET_DIR"]) / "api")
+    compiler = Compiler(working_libraries(), Path(os.environ["CARGO_TARGET_DIR"]) / "api")
     with ThreadPoolExecutor(min(4, len(os.sched_getaffinity(0)))) as pool:
         # The last libraries take longest.
         files = list(pool.map(compiler.document_if_changed, reversed(libraries(Path.cwd()))))

@@ -5,11 +5,19 @@ export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/coe
 export CARGO_TERM_COLOR=never
 # A cold build gains nothing from the incremental cache, which takes time and 10 GB to write.
 export CARGO_PROFILE_RELEASE_INCREMENTAL="${CARGO_PROFILE_RELEASE_INCREMENTAL:-false}"
+# Lint while compiling, except in a target folder that somebody works in: Cargo would not share its crates with the wrapper's.
+if [ "$CARGO_PROFILE_RELEASE_INCREMENTAL" = false ]; then
+    export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/compile-and-lint
+else
+    unset RUSTC_WORKSPACE_WRAPPER
+fi
 mkdir -p "$CARGO_TARGET_DIR"
 
 log=$CARGO_TARGET_DIR/test.log
 : >"$log"
 steps=()
+# The process id of a build in the background, which ends with the script.
+build=
 
 step() {
     steps+=("$1 (at $SECONDS s)")
@@ -22,6 +30,7 @@ logged() { "$@" 2>&1 | tee -a "$log"; }
 # Failures come last, because a reader may be shown only the end of the output.
 summary() {
     local status=$?
+    [ -z "$build" ] || kill "$build" 2>/dev/null || true
     printf '\n== summary (at %s s)\n' "$SECONDS"
     printf '%s\n' "${steps[@]}"
     [ "$status" = 0 ] || echo "FAILED with status $status"
@@ -29,16 +38,18 @@ summary() {
 }
 trap summary EXIT
 
-missing=()
-for package in python3-venv mesa-vulkan-drivers iptables iproute2 chromium-headless-shell; do
-    dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package")
-done
-command -v npm >/dev/null || missing+=(nodejs npm)
-if ((${#missing[@]})) && command -v apt-get >/dev/null; then
-    step "${missing[*]}"
-    apt-get update -qq
-    apt-get install -y -qq --no-install-recommends "${missing[@]}"
-fi
+install_packages() {
+    local package missing=()
+    for package in python3-venv mesa-vulkan-drivers iptables iproute2 chromium-headless-shell; do
+        dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package")
+    done
+    command -v npm >/dev/null || missing+=(nodejs npm)
+    if ((${#missing[@]})) && command -v apt-get >/dev/null; then
+        step "${missing[*]}"
+        apt-get update -qq
+        apt-get install -y -qq --no-install-recommends "${missing[@]}"
+    fi
+}
 # Tests that need one of these fail without it, instead of skipping. Screenshots are left in $CARGO_TARGET_DIR/tmp/page.
 export COEL_REQUIRE_VULKAN=1 COEL_REQUIRE_CHROMIUM=1 COEL_REQUIRE_NAMESPACES=1 COEL_REQUIRE_PYTHON=1 COEL_REQUIRE_IPV6=1
 # All seeds are fixed. COEL_SEED selects others, for proptest too.

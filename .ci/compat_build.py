@@ -3,6 +3,7 @@
 Building a release with Cargo would compile all of its dependencies again, so this calls rustc and rustdoc directly.
 """
 
+import itertools
 import json
 import os
 import subprocess
@@ -102,7 +103,7 @@ def resolve(root: Path) -> tuple[dict[str, Any], dict[str, str]]:
 
 def check_working_tree() -> tuple[Externs, dict[str, Path]]:
     """Checks the working tree's libraries. Returns them and their direct dependencies, and every library by id."""
-    # The same command as in .ci/run. With other lint flags, Clippy would check every crate again.
+    # The same command as in CONTRIBUTING.md and .ci/run. With other lint flags, Clippy would check every crate again.
     flags = ["--release", "--workspace", "--all-targets", "--locked", "--quiet"]
     messages = output("cargo", "clippy", *flags, "--message-format=json-render-diagnostics", "--", "-D", "warnings")
     checked: dict[str, Path] = {}
@@ -115,6 +116,29 @@ def check_working_tree() -> tuple[Externs, dict[str, Path]]:
                 checked[message["package_id"]] = file
     _, direct = resolve(Path.cwd())
     return {name: checked[id_] for name, id_ in direct.items() if id_ in checked}, checked
+
+
+def linted_libraries(*command: str) -> Externs:
+    """The libraries that a Cargo command builds through .ci/compile-and-lint, and their direct dependencies."""
+    members = {package.name for package in libraries(Path.cwd())}
+    externs: Externs = {}
+    for message in map(json.loads, output(*command, "--message-format=json-render-diagnostics").splitlines()):
+        target = message.get("target", {})
+        if message["reason"] == "compiler-artifact" and target["kind"] == ["lib"] and target["name"] in members:
+            (file,) = (Path(name) for name in message["filenames"] if name.endswith(".rmeta"))
+            externs[target["name"]] = file
+            # Cargo's messages do not tell a library's copy of a dependency from a build script's.
+            arguments = file.with_name(f"{file.stem.removeprefix('lib')}.args").read_text().splitlines()
+            pairs = (value.split("=", 1) for flag, value in itertools.pairwise(arguments) if flag == "--extern")
+            externs |= {name: Path(path) for name, path in pairs}
+    return externs
+
+
+def working_libraries() -> Externs:
+    """The working tree's libraries and their direct dependencies: from the build in CI, and otherwise from Clippy."""
+    if os.environ.get("RUSTC_WORKSPACE_WRAPPER", "").endswith("compile-and-lint"):
+        return linted_libraries("cargo", "build", "--release", "--workspace", "--locked", "--quiet")
+    return check_working_tree()[0]
 
 
 def check_dropped_dependencies(tree: Path, externs: Externs, checked: dict[str, Path], out: Path) -> Externs:

@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Upgrades a three-node mesh from an old binary to a new one, and fails if anything is lost.
 
-Usage: upgrade.py OLD NEW [--only in-place|one-by-one] [--kills N] [--linger SECONDS] [--model DIR --memory SIZE]
+Usage: upgrade.py OLD NEW [--only in-place|one-by-one] [--same-protocols] [--kills N] [--linger SECONDS]
+                  [--model DIR --memory SIZE]
 
 in-place stops every node, kills the new binary N times while it first opens the folders, and starts it.
-one-by-one upgrades the running mesh node by node, once in each of the six orders.
+one-by-one upgrades the running mesh node by node, once in each of the six orders. Old and new nodes must list each
+other as incompatible, or with --same-protocols, serve and commit together.
 """
 
 import argparse
@@ -96,8 +98,25 @@ def in_place(nodes: Sequence[Node], old_folders: Path, new: Path, kills: int, be
             node.stop()
 
 
+def check_mixed(nodes: Sequence[Node], linger: float, before: Json, text: str) -> None:
+    for node in nodes:
+        node.until("a whole mesh of both releases", is_whole)
+    time.sleep(linger)
+    for node in nodes:
+        node.run("invite")
+        status = node.until("the same state", lambda status: status["state_hash"] == nodes[0].status()["state_hash"])
+        require(identity(status) == before, f"{node.name} has {identity(status)}, not {before}")
+        require(node.complete() == text, f"{node.name} generates other text in a mesh of both releases")
+
+
 def one_by_one(
-    order: Sequence[Node], old_folders: Path, binaries: tuple[Path, Path], linger: float, before: Json, text: str
+    order: Sequence[Node],
+    old_folders: Path,
+    binaries: tuple[Path, Path],
+    same_protocols: bool,
+    linger: float,
+    before: Json,
+    text: str,
 ) -> None:
     print(f"one by one, in the order {', '.join(node.name for node in order)}:")
     for node in order:
@@ -114,6 +133,10 @@ def one_by_one(
         old = {other.name for other in order[count:]}
         if not old:
             break
+        if same_protocols:
+            check_mixed(order, linger, before, text)
+            print(f"  {node.name} upgraded; all nodes serve and commit")
+            continue
         node.until(
             f"{old} listed as incompatible",
             lambda status, old=old: {m["name"] for m in status["nodes"] if m["liveness"] == "incompatible"} == old,
@@ -140,6 +163,7 @@ def main() -> None:
     parser.add_argument("old", type=Path)
     parser.add_argument("new", type=Path)
     parser.add_argument("--only", choices=["in-place", "one-by-one"])
+    parser.add_argument("--same-protocols", action="store_true", help="both binaries have the same protocol versions")
     parser.add_argument("--kills", type=int, default=0, help="kills during the first start, rounded up to threes")
     parser.add_argument("--linger", type=float, default=2, help="seconds to stay mixed after each node")
     parser.add_argument("--orders", type=int, default=6, help="how many of the six orders to run")
@@ -161,7 +185,7 @@ def main() -> None:
             in_place(nodes, old_folders, new, args.kills, before, text)
         if args.only != "in-place":
             for order in itertools.islice(itertools.permutations(nodes), args.orders):
-                one_by_one(order, old_folders, (old, new), args.linger, before, text)
+                one_by_one(order, old_folders, (old, new), args.same_protocols, args.linger, before, text)
     print("passed")
 
 
