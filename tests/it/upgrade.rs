@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use coel_node::status::Status;
+use coel_store::Precision;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use rand::rngs::StdRng;
@@ -123,6 +124,11 @@ async fn folders_of_8d6fda7_open_whole() {
     opens_whole("8d6fda7").await;
 }
 
+#[tokio::test]
+async fn folders_of_2090dfa_open_whole() {
+    opens_whole("2090dfa").await;
+}
+
 async fn shown(data: &Path, command: &str) -> Value {
     serde_json::from_str(coel_at(data, command.split(' ').chain(["--json"])).await.printed()).unwrap()
 }
@@ -142,12 +148,11 @@ async fn assert_same_models(mesh: &Mesh, index: usize, expected: &Value) {
     }
 }
 
-#[tokio::test]
-async fn stages_models_and_training_of_8d6fda7_open_whole() {
+async fn stages_models_and_training_open_whole(release: &str) {
     let _turn = turn().await;
     // The limits that the folders were written with, under which no node holds all layers.
     let limited = |name: &str| NodeSpec { kv_tokens: 65536, ..spec(name) };
-    let (mut mesh, expected) = unpack("8d6fda7-models", limited).await;
+    let (mut mesh, expected) = unpack(&format!("{release}-models"), limited).await;
     let is_ready =
         |status: &Status| status.readiness.ready && status.leader.is_some() && json!(status.model) == expected["model"];
     for index in 0..2 {
@@ -182,6 +187,68 @@ async fn stages_models_and_training_of_8d6fda7_open_whole() {
     coel_at(&data, ["weights", "export", &exported]).await.printed();
     let predictor = data.join("coel.predictor").display().to_string();
     coel(["predictor", "eval", "--model", &exported, "--text", &notes, "--predictor", &predictor]).await.printed();
+}
+
+#[tokio::test]
+async fn stages_models_and_training_of_8d6fda7_open_whole() {
+    stages_models_and_training_open_whole("8d6fda7").await;
+}
+
+#[tokio::test]
+async fn stages_models_and_training_of_2090dfa_open_whole() {
+    stages_models_and_training_open_whole("2090dfa").await;
+}
+
+async fn unregistered(data: &Path) -> Vec<Value> {
+    let models = shown(data, "model ls").await;
+    let listed = models.as_array().unwrap().iter();
+    listed.filter(|model| model["unregistered"] == true).map(|model| model["name"].clone()).collect()
+}
+
+/// Whether the ladder is ready, with every replica at this rung.
+fn serves_at(status: &Status, rung: Precision) -> bool {
+    serves(status) && status.placement.values().flatten().all(|replica| replica.serves == Some(rung))
+}
+
+#[tokio::test]
+async fn a_ladder_disk_replicas_an_update_and_a_local_import_of_2090dfa_open_whole() {
+    let _turn = turn().await;
+    let (mut mesh, expected) = unpack("2090dfa-replicas", spec).await;
+    let [b, c] = [0, 1].map(|index| mesh.nodes()[index].data());
+
+    // Without the voter, c has only its own disk: the replica of the updated model, and the model that it added.
+    mesh.node(1).start(&Start::Again).await.unwrap();
+    let is_local = |status: &Status| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
+    until(&mut mesh, 1, "local mode", is_local).await;
+    assert_eq!(unregistered(&c).await, ["offline"]);
+    for model in ["latest", "offline"] {
+        assert_eq!(complete(&mesh, 1, model, &expected).await, expected["texts"][model], "{model}");
+    }
+
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    for index in 0..2 {
+        let is_whole = |status: &Status| serves_at(status, Precision::Exact) && status.models.len() == 3;
+        let status = until(&mut mesh, index, "the ladder serves, and the log has the local model", |status| {
+            is_whole(status) && !is_local(status)
+        })
+        .await;
+        assert_same_mesh(&status, &expected);
+        assert_same_models(&mesh, index, &expected).await;
+    }
+    assert!(unregistered(&c).await.is_empty());
+    for data in [&b, &c] {
+        coel_at(data, ["weights", "verify"]).await.printed();
+    }
+
+    // The files that the ladder was imported from are gone, so a new member gets both rungs from these folders.
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("d")], &invite).await.unwrap();
+    assert_same_digest(&mut mesh).await;
+    until(&mut mesh, 2, "the new member serves", |status| serves_at(status, Precision::Exact)).await;
+    assert_same_models(&mesh, 2, &expected).await;
+    coel_at(&b, ["model", "precision", "Q4_0"]).await.printed();
+    until(&mut mesh, 2, "the lowest rung serves", |status| serves_at(status, Precision::Q4)).await;
+    assert_eq!(complete(&mesh, 2, "ladder", &expected).await, expected["lowest_rung_text"]);
 }
 
 fn contents(folder: &Path) -> BTreeMap<PathBuf, blake3::Hash> {

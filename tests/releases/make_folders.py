@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """Writes archives beside this script, each with two data folders made by a release's binary, for tests/it/upgrade.rs.
 
-Usage: make_folders.py RELEASE BINARY [--only single|models]
+Usage: make_folders.py RELEASE BINARY [--only single|models|replicas]
 
 RELEASE.tar.gz has one model on the default settings. RELEASE-models.tar.gz needs 8d6fda7 or later, and has a model in
-two stages with an adapter, a GGUF model, an interrupted training run and a predictor.
+two stages with an adapter, a GGUF model, an interrupted training run and a predictor. RELEASE-replicas.tar.gz needs
+2090dfa or later, and has a ladder, an updated model that is only on the disks, and a model that was added in local mode.
 
 Build BINARY in a checkout of RELEASE with `cargo build --release -p coel-node`.
 """
@@ -20,6 +21,7 @@ import time
 from pathlib import Path
 
 from nodes import ENVIRONMENT, PROMPT, ROOT, Json, Node, is_settled, mesh
+from quantize import quantize
 
 # Every release takes a snapshot after 500 entries.
 SNAPSHOT_AFTER = 500
@@ -31,6 +33,11 @@ SETTINGS = {
     "model precision --model gguf": ["bounds", "preference", "frozen"],
     "model replicas": ["replicas"],
     "adapter ls": ["model", "version"],
+}
+REPLICA_SETTINGS = {
+    "model ls": SETTINGS["model ls"],
+    "model precision --model ladder": ["bounds", "rungs"],
+    "model replicas": ["replicas"],
 }
 TRAIN = "--name notes --steps 20 --batch-size 1 --rank 1 --checkpoint-every 1 --force --json"
 
@@ -66,7 +73,7 @@ def single(folder: Path, binary: Path) -> Json:
         # The importer's weights are references into the checkpoint, so its folder cannot be moved.
         importer.run("leave")
         for node in kept:
-            status = node.until("two members", lambda status: is_settled(status, 2))
+            status = node.until("two members", lambda status: is_settled(status, 2) and is_idle(status))
         expected = identity(status) | {"text": kept[0].complete()}
         for node in kept:
             node.stop()
@@ -87,9 +94,9 @@ def interrupt_training(node: Node, data: Path) -> None:
         raise RuntimeError("the training run left no checkpoint")
 
 
-def setting(node: Node, command: str) -> list[Json]:
+def setting(node: Node, command: str, fields: list[str]) -> list[Json]:
     shown = json.loads(node.run(*command.split(), "--json"))
-    return [{key: row[key] for key in SETTINGS[command]} for row in (shown if isinstance(shown, list) else [shown])]
+    return [{key: row[key] for key in fields} for row in (shown if isinstance(shown, list) else [shown])]
 
 
 def models(folder: Path, binary: Path) -> Json:
@@ -128,9 +135,67 @@ def models(folder: Path, binary: Path) -> Json:
         return identity(b.status()) | {
             "texts": {name: b.complete(name) for name in ("staged", "staged:lora", "small")},
             "route": b.status()["deployment"]["route"],
-            "settings": {command: setting(b, command) for command in SETTINGS},
+            "settings": {command: setting(b, command, fields) for command, fields in SETTINGS.items()},
             "train": {"flags": TRAIN, "data": notes.read_text()},
         }
+    finally:
+        for node in nodes:
+            node.stop()
+
+
+def is_idle(status: Json) -> bool:
+    """Whether no copy, slice or calibration is pending. Older releases report neither."""
+    return not (status.get("single_copies") or status.get("progress"))
+
+
+def serves_at(status: Json, precision: str) -> bool:
+    replicas = [replica for expert in status["placement"].values() for replica in expert]
+    return is_settled(status, 2) and all(replica["serves"] == precision for replica in replicas)
+
+
+def replicas(folder: Path, binary: Path) -> Json:
+    b, c = nodes = [Node(folder, name, binary, "64MiB") for name in "bc"]
+    source, model = ROOT / "model/tests/gguf/granite-moe.gguf", folder / "model"
+    rungs = [quantize(source, rung, folder / f"tiny-{rung}.gguf") for rung in ("Q4_0", "Q8_0")]
+    try:
+        b.start("up", "--new", "--split", "experts")
+        b.until("a leader", lambda status: status["leader"])
+        c.start("join", b.run("invite").splitlines()[0])
+        c.until("a leader", lambda status: status["leader"])
+        b.run("model", "import", *map(str, rungs), "--name", "ladder", "--wait")
+        b.run("model", "load", "ladder", "--pin")
+        texts = {}
+        for precision in ("q4", "exact"):
+            b.run("model", "precision", precision)
+            for node in nodes:
+                node.until(f"the rung {precision}", lambda status, at=precision: serves_at(status, at))
+            texts[precision] = b.complete("ladder")
+        c.until("a copy of the lowest rung", is_idle)
+        # The archive cannot hold references to these files, so b takes its copies from c.
+        for rung in rungs:
+            rung.unlink()
+        b.run("weights", "verify", "--repair")
+
+        for seed in "12":
+            shutil.rmtree(model, ignore_errors=True)
+            like = ["--like", ROOT / "model/tests/families/qwen3-moe", "--layers", "1", "--seed", seed]
+            subprocess.run([binary, "model", "synth", *like, model], env=ENVIRONMENT, check=True)
+            b.run("model", "pull", model.as_uri(), "--name", "updated", "--wait")
+            if seed == "1":
+                b.run("model", "alias", "latest", "updated")
+                pass_snapshot(b)
+        shutil.rmtree(model)
+        for node in nodes:
+            node.until("only the new version", lambda status: len(status["models"]) == 2 and is_idle(status))
+        expected = identity(b.status()) | {"texts": {"ladder": texts["exact"]}, "lowest_rung_text": texts["q4"]}
+
+        # A voter that stops cleanly would hand its vote over.
+        b.stop(kill=True)
+        c.until("local mode", lambda status: status["local"])
+        offline = Path(shutil.copy(ROOT / "model/tests/gguf/llama-3.gguf", folder))
+        c.run("model", "pull", offline.as_uri(), "--name", "offline")
+        expected["texts"] |= {name: c.complete(name) for name in ("latest", "offline")}
+        return expected | {"settings": {key: setting(c, key, fields) for key, fields in REPLICA_SETTINGS.items()}}
     finally:
         for node in nodes:
             node.stop()
@@ -140,9 +205,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("release")
     parser.add_argument("binary", type=Path)
-    parser.add_argument("--only", choices=["single", "models"])
+    parser.add_argument("--only", choices=["single", "models", "replicas"])
     args = parser.parse_args()
-    for make, suffix in [(single, ""), (models, "-models")]:
+    for make, suffix in [(single, ""), (models, "-models"), (replicas, "-replicas")]:
         if args.only not in (None, make.__name__):
             continue
         archive = Path(__file__).with_name(f"{args.release}{suffix}.tar.gz")
