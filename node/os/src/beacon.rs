@@ -29,7 +29,8 @@ impl Beacon {
 
 #[cfg(target_os = "linux")]
 fn address(name: &str) -> io::Result<std::os::unix::net::SocketAddr> {
-    std::os::linux::net::SocketAddrExt::from_abstract_name(format!("coel/{name}"))
+    use std::os::linux::net::SocketAddrExt;
+    std::os::unix::net::SocketAddr::from_abstract_name(format!("coel/{name}"))
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -163,9 +163,9 @@ mod tests {
     #[test]
     fn a_need_is_in_the_foreground_until_its_last_waiter_ends() {
         let node = &nodes("last", 1, 1)[0];
-        let needs = [Need::Model(BlobId::of(b"a")), Need::Model(BlobId::of(b"b")), Need::Training];
+        let needs = [Need::Model(ModelId([1; 32])), Need::Model(ModelId([2; 32])), Need::Training];
         let active = || needs.map(|need| node.foreground(need).is_active());
-        let (first, second) = (node.wait_for(needs[0]), node.wait_for_load(BlobId::of(b"a")));
+        let (first, second) = (node.wait_for(needs[0]), node.wait_for_load(ModelId([1; 32])));
         assert_eq!((active(), node.has_command()), ([true, false, false], true));
         drop(second);
         assert_eq!((active(), node.has_command()), ([true, false, false], false));
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn members_on_one_machine_share_their_needs() {
-        let (nodes, need) = (nodes("share", 3, 2), Need::Model(BlobId::of(b"a")));
+        let (nodes, need) = (nodes("share", 3, 2), Need::Model(ModelId([1; 32])));
         let _waiters = [nodes[0].wait_for(need), nodes[2].wait_for(Need::Training)];
         assert!(nodes[1].foreground(need).is_active());
         assert!(!nodes[1].foreground(Need::Training).is_active(), "a node of another mesh");

@@ -38,7 +38,6 @@ use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
 use crate::main_job::peaks::Peaks;
 use crate::main_job::rejected;
-use crate::main_job::report::Report;
 use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
 use crate::main_job::{assigned, checks, next_steps};

@@ -3,6 +3,9 @@
 //! [`CpuKernels`] only wraps and unwraps `Flex` tensors. The loops are in the submodules, each compiled for every
 //! instruction set ([`isa`]). A row's bits do not depend on its batch, the thread count or the instruction set.
 
+// `isa` dispatches to every loop through one signature, also to those that the compiler vectorizes without `V`.
+#![allow(clippy::extra_unused_type_parameters)]
+
 use burn::{
     backend::flex::{Flex, FlexDevice, FlexTensor},
     tensor::{Tensor, TensorData, TensorPrimitive},

@@ -2,7 +2,7 @@
 //!
 //! That command's credentials stay in this process's memory, and are used for these files only.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_cloud::{Location, Problem};
