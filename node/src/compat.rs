@@ -156,7 +156,7 @@ pub(crate) mod in_mesh {
     #[doc(hidden)]
     #[deprecated(note = "moved to `mesh::raft_network`")]
     pub mod raft {
-        pub use crate::mesh::raft_network::{PROTOCOL, RaftNetwork as OverGossip, serve};
+        pub use crate::mesh::consensus::raft_network::{PROTOCOL, RaftNetwork as OverGossip, serve};
     }
 }
 
@@ -236,10 +236,10 @@ pub(crate) mod in_import {
     }
 }
 
-/// Re-exported by [`crate::mesh::members`].
+/// Re-exported by [`crate::mesh::membership::members`].
 pub(crate) mod in_members {
     #[doc(hidden)]
-    pub use crate::mesh::members::parse_addresses as parse;
+    pub use crate::mesh::membership::members::parse_addresses as parse;
 }
 
 /// Re-exported by [`crate::runtime`].
@@ -259,7 +259,7 @@ pub(crate) mod in_runtime {
     #[doc(hidden)]
     #[deprecated(note = "use `mesh::members::own_addresses`")]
     pub fn addresses(gossip: &coel_gossip::Handle) -> Vec<String> {
-        crate::mesh::members::own_addresses(gossip, &[])
+        crate::mesh::membership::members::own_addresses(gossip, &[])
     }
 }
 

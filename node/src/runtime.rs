@@ -43,12 +43,14 @@ use crate::deployment::{purge, served};
 use crate::import::ahead;
 use crate::import::background::Background;
 use crate::import::pull::{helper, wire as pull_wire};
+use crate::mesh;
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::{self, JoinError};
-use crate::mesh::calls::{BoxTask, Calls};
-use crate::mesh::identity::{self, IdentityError};
-use crate::mesh::readmission::{self, Readmitted};
-use crate::mesh::{self, exclusion, members, original, raft_network, suspicion};
+use crate::mesh::consensus::{leader_failure, raft_network};
+use crate::mesh::membership::identity::{self, IdentityError};
+use crate::mesh::membership::readmission::{self, Readmitted};
+use crate::mesh::membership::{duplicate, exclusion, members};
+use crate::mesh::rpc::server::{BoxTask, Calls};
 use crate::monitor::dashboard::{self, stats};
 use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
@@ -168,7 +170,7 @@ pub(crate) fn has_mesh(data: &Path) -> bool {
 
 /// Whether a node has been in a mesh on this data folder, or has been admitted to one.
 pub(crate) fn had_mesh(data: &Path) -> bool {
-    data.join("index").exists() || !mesh::welcome::read(data).is_empty()
+    data.join("index").exists() || !mesh::membership::bootstrap::read(data).is_empty()
 }
 
 /// Like [`run`], with control over what stops the node. `started` also gets the limits on the selected device.
@@ -203,15 +205,15 @@ pub(crate) async fn run_until(
         _ => {}
     }
     let identity = identity::load_or_create(&data.join("identity.key"))?;
-    if let Some(address) = original::find(&data, &identity).await? {
+    if let Some(address) = duplicate::find(&data, &identity).await? {
         error!(%address, "another process with the identity of this node listens there");
         return Err(RunError::Duplicate { data, peer: identity.peer_id() });
     }
-    let mut claim = original::claim(&identity);
+    let mut claim = duplicate::claim(&identity);
     if claim.is_none() && Log::exists(&data) && Log::is_alone(&data).await.unwrap_or(false) {
         // The other process may be about to exit.
         tokio::time::sleep(PORT_TIMEOUT).await;
-        claim = original::claim(&identity);
+        claim = duplicate::claim(&identity);
         if claim.is_none() {
             return Err(RunError::Duplicate { data, peer: identity.peer_id() });
         }
@@ -280,7 +282,7 @@ async fn run_once(
         started = start_network(&config, identity, port_timeout) => started?,
         () = signals.received() => return Ok(Ended::Stopped),
     };
-    original::wait_longer_if_copied(&data, &gossip);
+    duplicate::wait_longer_if_copied(&data, &gossip);
     let opening = async {
         match kept {
             Some(blobs) => open_log(&config, origin, &gossip, &data).await.map(|log| (log, blobs)),
@@ -346,7 +348,7 @@ async fn start_network(config: &NodeConfig, identity: Identity, port_timeout: Du
         swarm.announced = config.announce.clone();
         swarm.relay = config.relay;
         swarm.status.threshold = config.load_threshold;
-        match coel_gossip::start_as(swarm, mesh::releases::agent()).await {
+        match coel_gossip::start_as(swarm, mesh::membership::releases::agent()).await {
             Err(StartError::PortInUse { .. }) if tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }
@@ -432,7 +434,7 @@ async fn serve(
         training: training.load().clone(),
     };
     task("perception", Box::pin(perception::run(perception)));
-    task("suspicion", Box::pin(suspicion::follow(parts.view.clone())));
+    task("suspicion", Box::pin(leader_failure::follow(parts.view.clone())));
     task("progress", Box::pin(readmission::hear_others(parts.view.clone())));
     task("readmission", Box::pin(readmission::follow(parts.view.clone(), data.clone(), lifecycle.clone())));
     task("ballast", Box::pin(keep_ballast(data.clone())));
@@ -449,7 +451,7 @@ async fn serve(
     let uploads = Uploads::new(config.upload_limit.map(|rate| rate.0));
     served::start(&deployments, &calls, parts.metrics.clone(), uploads.clone(), config.announce.clone(), &mut task);
     task("models", Box::pin(parts.supervisor.run(uploads.clone())));
-    task("census", Box::pin(mesh::census::follow(parts.view.clone(), data.clone())));
+    task("census", Box::pin(mesh::weights::census::follow(parts.view.clone(), data.clone())));
     task("purge", Box::pin(purge::follow(parts.purge)));
     let store = parts.commands.parts.clone();
     let borrow = move |blob: coel_store::BlobId| {
@@ -481,14 +483,17 @@ async fn serve(
         calls.serve(pushing::PROTOCOL, Access::Members, |calls| pushing::serve_models(calls, pushed, models)),
     );
     if let Some(split) = config.split {
-        task("split", Box::pin(mesh::split::set(parts.view.clone(), split).then(|()| std::future::pending())));
+        task(
+            "split",
+            Box::pin(mesh::planning::split::set(parts.view.clone(), split).then(|()| std::future::pending())),
+        );
     }
-    task("flips", Box::pin(mesh::flips::follow(parts.view.clone(), parts.metrics.clone())));
+    task("flips", Box::pin(mesh::planning::churn::follow(parts.view.clone(), parts.metrics.clone())));
     let (name, announced) = (config.name.clone(), config.announce.clone());
     let departure = parts.commands.departure.clone();
     let own = ids::peer_key(gossip.local_peer_id());
     task("membership", Box::pin(members::stop_if_removed(log.clone(), own, lifecycle.clone())));
-    task("listening", Box::pin(original::note(config.data.clone(), parts.view.gossip().clone())));
+    task("listening", Box::pin(duplicate::note(config.data.clone(), parts.view.gossip().clone())));
     task("entry", Box::pin(members::keep_own_entry(parts.view.clone(), name, announced, departure)));
     let (stats, status, models) = (parts.stats.clone(), parts.commands.status.clone(), deployments.clone());
     task("stats", calls.serve(stats::PROTOCOL, Access::Members, |calls| stats::serve_models(calls, stats, models)));

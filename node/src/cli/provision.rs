@@ -18,7 +18,7 @@ use crate::catalog::work::LOADING;
 use crate::control::models::{ModelRequest, await_model};
 use crate::control::{ControlError, Request, Scope};
 use crate::import::ollama::OllamaModel;
-use crate::mesh::progress::{WorkKind, WorkStatus};
+use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
 

@@ -10,8 +10,8 @@ use coel_store::{LogEnd, NodeId, drop_ballast};
 use super::{Failure, console};
 use crate::base::ids;
 use crate::config::stored_formats;
-use crate::mesh::readmission::Readmitted;
-use crate::mesh::{identity, orphan};
+use crate::mesh::membership::readmission::Readmitted;
+use crate::mesh::membership::{identity, orphan};
 use crate::runtime::{self, RunError};
 
 /// Describes the recovery of the mesh in the data folder `data`, and applies it if `yes`.

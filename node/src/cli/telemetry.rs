@@ -17,7 +17,7 @@ pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=e
 pub const COMMAND_FILTER: &str = "warn";
 
 /// Targets of earlier releases, and where that code logs now.
-const MOVED: [(&str, &str); 13] = [
+const MOVED: [(&str, &str); 26] = [
     ("coel_node", "coel_api"),
     ("coel_node", "coel_base"),
     ("coel_node", "coel_pipeline"),
@@ -29,6 +29,19 @@ const MOVED: [(&str, &str); 13] = [
     ("coel_node::hosting", "coel_node::deployment::hosting"),
     ("coel_node::http", "coel_api::http"),
     ("coel_node::lifecycle", "coel_node::base::lifecycle"),
+    ("coel_node::mesh::attachments", "coel_node::mesh::weights::attachments"),
+    ("coel_node::mesh::census", "coel_node::mesh::weights::census"),
+    ("coel_node::mesh::disk", "coel_node::mesh::weights::quota"),
+    ("coel_node::mesh::exclusion", "coel_node::mesh::membership::exclusion"),
+    ("coel_node::mesh::leader", "coel_node::mesh::planning::leader"),
+    ("coel_node::mesh::members", "coel_node::mesh::membership::members"),
+    ("coel_node::mesh::original", "coel_node::mesh::membership::duplicate"),
+    ("coel_node::mesh::orphan", "coel_node::mesh::membership::orphan"),
+    ("coel_node::mesh::raft_network", "coel_node::mesh::consensus::raft_network"),
+    ("coel_node::mesh::readmission", "coel_node::mesh::membership::readmission"),
+    ("coel_node::mesh::residency", "coel_node::mesh::planning::residency"),
+    ("coel_node::mesh::routing", "coel_node::mesh::planning::routing"),
+    ("coel_node::mesh::split", "coel_node::mesh::planning::split"),
     ("coel_node::registry", "coel_node::catalog::registry"),
     ("coel_node::weights", "coel_transfer"),
 ];
@@ -85,6 +98,7 @@ mod tests {
             ("", ""),
             ("warn,coel=debug,coel_node::mesh=trace", ""),
             ("coel_node::weights::fetch=debug", "coel_transfer::fetch=debug,"),
+            ("coel_node::mesh::leader=debug", "coel_node::mesh::planning::leader=debug,"),
             ("info,coel_node::hosting", "coel_node::deployment::hosting,"),
             (
                 "coel_node::weights=off,coel_node=info",

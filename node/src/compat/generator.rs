@@ -18,8 +18,9 @@ use crate::deployment::Admitter;
 use crate::deployment::generation::{AnswerGate, RequestHandles, Requests, meter};
 use crate::deployment::hosting::Loaded;
 use crate::deployment::readiness::ReadinessView;
-use crate::mesh::reports::OwnTraffic;
-use crate::mesh::{MeshView, api_address};
+use crate::mesh::MeshView;
+use crate::mesh::advert::api_address;
+use crate::mesh::planning::reports::OwnTraffic;
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::{update_loaded, update_placement};
 

@@ -16,8 +16,10 @@ use crate::deployment::experts::host::{self, Hosts};
 use crate::deployment::hosting::broker::Broker;
 use crate::deployment::hosting::budget::Request;
 use crate::deployment::hosting::{HostingHandles, Loaded, Settings, keep, run_until};
-use crate::mesh::reports::{self, OwnMeasurements};
-use crate::mesh::{MeshView, exclusion, leader};
+use crate::mesh::MeshView;
+use crate::mesh::membership::exclusion;
+use crate::mesh::planning::leader;
+use crate::mesh::planning::reports::{self, OwnMeasurements};
 use crate::monitor::dashboard::stats::{self, OwnStats};
 use crate::placement::LeaderReport;
 

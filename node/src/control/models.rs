@@ -14,7 +14,7 @@ use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::import::pull::registered_as;
 use crate::mesh::MeshView;
-use crate::mesh::progress::WorkStatus;
+use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::q8_gain::Q8Gain;
 
 /// Names that always mean the default model.

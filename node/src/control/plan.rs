@@ -12,7 +12,7 @@ use super::commands::CommandHandles;
 use super::leave::resident;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
-use crate::mesh::reports::gather;
+use crate::mesh::planning::reports::gather;
 use crate::monitor::status::Extended;
 use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
 

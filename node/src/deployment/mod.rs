@@ -28,7 +28,7 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
-use crate::mesh::reports::{OwnMeasurements, OwnTraffic};
+use crate::mesh::planning::reports::{OwnMeasurements, OwnTraffic};
 use crate::mesh::{MeshView, OwnOffer};
 use experts::caller::{Caller, CallerHandles};
 use gate::OwnGate;

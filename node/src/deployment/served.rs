@@ -13,8 +13,8 @@ use super::hosting::LoadProgress;
 use super::{Deployment, Deployments, stages};
 use crate::base::metrics::Metrics;
 use crate::mesh::advert::{self, direct};
-use crate::mesh::calls::{BoxTask, Calls};
-use crate::mesh::{leader, reports, residency, routing};
+use crate::mesh::planning::{leader, reports, residency, routing};
+use crate::mesh::rpc::server::{BoxTask, Calls};
 
 /// Passes the tasks that a node runs once to `spawn`, with their names. None of them ends while the node runs.
 pub(crate) fn start(

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::hosting::budget::Request;
 use super::hosting::{self, Settings};
 use super::{Deployment, served};
-use crate::mesh::calls::BoxTask;
+use crate::mesh::rpc::server::BoxTask;
 
 impl Deployment {
     /// Passes each task that runs for as long as the model is registered to `spawn`, with its name. None ends by

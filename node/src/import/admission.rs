@@ -14,7 +14,7 @@ use super::files::{self, Files};
 use super::ollama::OllamaModel;
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::registry::{ModelMeta, RegistryError};
-use crate::mesh::updates::UpdateError;
+use crate::mesh::consensus::updates::UpdateError;
 use crate::placement::models::Unloadable;
 
 /// Placeholder for the id of a new model, which is known only once all its weights are hashed.

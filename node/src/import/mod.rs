@@ -47,7 +47,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Limits;
-use crate::mesh::disk::Disk;
+use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use admission::ImportContext;
 use ahead::Ahead;

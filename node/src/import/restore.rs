@@ -16,7 +16,7 @@ use super::slices::{SliceBytes, announce, kinds};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, models_on_disk};
 use crate::catalog::registry::{ModelMeta, held_extra_files};
-use crate::mesh::updates::UpdateError;
+use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 
 const NAME: &str = "model";

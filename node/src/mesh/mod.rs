@@ -1,73 +1,30 @@
 //! This node's membership of the mesh: Raft networking, admission, and state shared between members.
 //!
-//! - [`raft_network`]: Raft RPCs over gossip streams.
-//! - [`admission`]: joining by invite.
-//! - [`identity`]: this node's key on disk.
-//! - [`members`]: syncs gossip's member list with the log, and updates this node's entry.
-//! - [`advert`]: the offers that nodes gossip.
-//! - `api_address`: the other members' API addresses.
-//! - `calls`: starts the tasks that serve other nodes.
-//! - [`view`]: the mesh as this node sees it.
-//! - `pace`: polls the view less often while nothing changes.
-//! - `models`: per-model views and member state.
-//! - `progress`: the imports, loads and background work of all members.
-//! - `census`: the contents of every member's disk, including members that are off.
-//! - `sources`: where this node can fetch a blob.
-//! - [`updates`]: proposes updates through the view.
-//! - `attachments`: waits for slices that are made after a model is registered.
-//! - `releases`: members that run another release.
-//! - [`quorum`]: whether a majority of voters is available (no I/O).
-//! - `local`: loads and imports models without a quorum.
-//! - [`suspicion`]: reports a failed leader to the log.
-//! - [`welcome`]: the member list used until the log has caught up.
-//! - [`exclusion`]: detects that this node was removed or the mesh recovered without it.
-//! - [`readmission`]: rejoins under a new id after the log was rolled back or diverged.
-//! - [`standing`]: error messages for such logs.
-//! - [`original`]: detects a copied data folder whose original is running.
-//! - [`questions`]: request fan-out to all members.
-//! - [`reports`]: the homes' measurements, for the planner.
-//! - `routing`: live routing counts, from each node to the leader and into the log.
-//! - [`leader`]: drives the leader's state machine from [`crate::placement`].
-//! - `residency`: drives the planner that decides which models are loaded.
+//! | module | responsibility |
+//! |---|---|
+//! | [`admission`] | joining by invite |
+//! | `membership` | this node's identity, the member list, exclusion and readmission |
+//! | `consensus` | Raft over gossip, the quorum, and proposals |
+//! | `local` | loads and imports models without a quorum |
+//! | [`advert`] | the offers that nodes gossip |
+//! | [`view`] | the mesh as this node sees it |
+//! | `planning` | the drivers of the planners in [`crate::placement`], and their inputs |
+//! | `weights` | the contents of members' disks, blob sources, and this node's disk quota |
+//! | `rpc` | serving protocols, and request fan-out to all members |
+//! | `foreground` | the work that this machine's own user is waiting for |
 //!
 //! Nothing here decides where experts go.
 
 pub mod admission;
 pub mod advert;
-pub(crate) mod api_address;
-mod attachments;
-mod busy;
-pub(crate) mod calls;
-pub(crate) mod census;
-pub(crate) mod disk;
-pub mod exclusion;
-pub mod flips;
+pub(crate) mod consensus;
 pub(crate) mod foreground;
-pub mod identity;
-pub mod leader;
 pub(crate) mod local;
-pub mod members;
-mod models;
-pub mod original;
-pub(crate) mod orphan;
-pub(crate) mod pace;
-pub(crate) mod progress;
-pub mod questions;
-pub mod quorum;
-pub mod raft_network;
-pub mod readmission;
-pub(crate) mod releases;
-pub mod reports;
-pub(crate) mod residency;
-pub(crate) mod routing;
-mod sources;
-pub(crate) mod split;
-pub mod standing;
-pub mod suspicion;
-mod too_small;
-pub mod updates;
+pub(crate) mod membership;
+pub(crate) mod planning;
+pub(crate) mod rpc;
 pub mod view;
-pub mod welcome;
+pub(crate) mod weights;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -75,9 +32,15 @@ use coel_store::{NodeLabels, ProposeError, Refusal};
 
 pub use crate::compat::in_mesh::*;
 pub use advert::OwnOffer;
-pub(crate) use models::ModelMember;
-pub use quorum::Quorum;
+pub use consensus::quorum::Quorum;
 pub use view::MeshView;
+pub(crate) use view::models::ModelMember;
+
+// The public paths of the modules in private folders. Code in this crate names the folders.
+pub use consensus::{divergence as standing, leader_failure as suspicion, quorum, raft_network, updates};
+pub use membership::{bootstrap as welcome, duplicate as original, exclusion, identity, members, readmission};
+pub use planning::{churn as flips, leader, reports};
+pub use rpc::fan_out as questions;
 
 /// Timeout for a proposal, including an election.
 pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);

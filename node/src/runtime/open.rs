@@ -17,8 +17,9 @@ use crate::base::ids;
 use crate::config::{NodeConfig, stored_formats};
 use crate::mesh::admission::handshake::{Greeted, Newcomer};
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
-use crate::mesh::readmission::{Readmitted, remove_note};
-use crate::mesh::{members, orphan, raft_network, welcome};
+use crate::mesh::consensus::raft_network;
+use crate::mesh::membership::readmission::{Readmitted, remove_note};
+use crate::mesh::membership::{bootstrap, members, orphan};
 
 use super::{Origin, RunError, forget_mesh, io};
 
@@ -116,11 +117,11 @@ pub(super) async fn open_log(
                         let kept = Log::set_aside(data).await?;
                         info!(kept = %kept.display(), "this node is rejoining; its former log is kept");
                     }
-                    welcome::write(data, &admitted.members).map_err(io("the members of the mesh"))?;
+                    bootstrap::write(data, &admitted.members).map_err(io("the members of the mesh"))?;
                     let note = Readmitted { node: admitted.node, mesh: invite.mesh };
                     write_joining(data, note).map_err(io("the join record"))?;
-                    welcome::admit(gossip, &admitted.members);
-                    let members = welcome::peers(&admitted.members);
+                    bootstrap::admit(gossip, &admitted.members);
+                    let members = bootstrap::peers(&admitted.members);
                     let log = Log::join(data, admitted.node, invite.mesh, members, transport, timing).await?;
                     remove_note(&joining_path(data)).map_err(io("the join record"))?;
                     log
@@ -140,7 +141,7 @@ async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greete
     if !is_unknown || members.iter().all(|member| member.peer != *issuer) {
         return true;
     }
-    welcome::admit(gossip, members);
+    bootstrap::admit(gossip, members);
     log.admits(issuer).await
 }
 
@@ -164,8 +165,8 @@ async fn open_existing(
     timing: Timing,
 ) -> Result<Log, RunError> {
     if let Some(Readmitted { node, mesh }) = Readmitted::read(data) {
-        let members = welcome::read(data);
-        welcome::admit(gossip, &members);
+        let members = bootstrap::read(data);
+        bootstrap::admit(gossip, &members);
         let log = match Log::membership(data).await {
             Ok(own) if own == (node, mesh) => Log::open(data, transport, timing).await?,
             _ => {
@@ -173,7 +174,7 @@ async fn open_existing(
                     let kept = Log::set_aside(data).await?;
                     info!(kept = %kept.display(), "the former log is kept");
                 }
-                Log::join(data, node, mesh, welcome::peers(&members), transport, timing).await?
+                Log::join(data, node, mesh, bootstrap::peers(&members), transport, timing).await?
             }
         };
         Readmitted::done(data).map_err(io("the readmission record"))?;
@@ -203,7 +204,7 @@ async fn open_existing(
     }
     if !admitted {
         // It was stopped before its log included its own admission, so only the welcome lists the members.
-        welcome::admit(gossip, &welcome::read(data));
+        bootstrap::admit(gossip, &bootstrap::read(data));
     }
     Ok(log)
 }

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use super::api_pull::ApiPuller;
 use crate::deployment::generation::Requests;
 use crate::deployment::{self, Deployment, Deployments};
-use crate::mesh::api_address;
+use crate::mesh::advert::api_address;
 use crate::mesh::foreground::Need;
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::update_node_metrics;

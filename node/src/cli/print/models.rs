@@ -6,7 +6,7 @@ use comfy_table::Table;
 
 use super::{line, narrow, table};
 use crate::config::Size;
-use crate::mesh::progress::WorkStatus;
+use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary, RemovalStatus};
 
 type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);

@@ -10,7 +10,7 @@ use super::narrow::wrapped;
 use super::{line, models, nodes, stages};
 use crate::config::Size;
 use crate::mesh::now_ms;
-use crate::mesh::progress::without_progress;
+use crate::mesh::view::progress::without_progress;
 use crate::monitor::status::{FullStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
 
 /// `coel status` for people.

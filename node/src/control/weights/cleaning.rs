@@ -19,7 +19,7 @@ use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::Worth;
 use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for, spare};
 use crate::config::Size;
-use crate::mesh::census::Census;
+use crate::mesh::weights::census::Census;
 
 /// Deletes files until at most `keep_bytes` remain. With `dry_run`, only reports them.
 ///

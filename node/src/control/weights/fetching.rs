@@ -18,7 +18,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of, slot_of};
 use crate::config::Size;
-use crate::mesh::disk::Disk;
+use crate::mesh::weights::quota::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Interval between progress reports.

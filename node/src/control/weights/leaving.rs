@@ -16,7 +16,7 @@ use crate::catalog::inventory::share::Share;
 use crate::config::Size;
 use crate::control::commands::CommandHandles;
 use crate::control::handover::last_copies;
-use crate::mesh::disk::Disk;
+use crate::mesh::weights::quota::Disk;
 
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;

@@ -19,7 +19,7 @@ use super::dispatch::LayerReplicas;
 use crate::base::ids;
 use crate::deployment::hosting::{HeldExperts, Loaded};
 use crate::mesh::MeshView;
-use crate::mesh::releases::Releases;
+use crate::mesh::membership::releases::Releases;
 
 /// Watches the replicas of some experts of one layer.
 pub(super) struct ReplicaWatch {

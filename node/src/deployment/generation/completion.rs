@@ -26,7 +26,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::StageReply;
-use crate::mesh::routing;
+use crate::mesh::planning::routing;
 
 /// One completion of a request.
 pub(super) struct Completion {

@@ -50,7 +50,7 @@ use crate::deployment::hosting::Loaded;
 use crate::deployment::readiness::ReadinessView;
 use crate::deployment::stages::Stages;
 use crate::mesh::MeshView;
-use crate::mesh::reports::OwnTraffic;
+use crate::mesh::planning::reports::OwnTraffic;
 use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
 use completion::Completion;

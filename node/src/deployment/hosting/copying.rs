@@ -1,4 +1,4 @@
-//! Fetches this node's share of a model's copies on disk, as the [census](crate::mesh::census) plans it.
+//! Fetches this node's share of a model's copies on disk, as the [census](crate::mesh::weights::census) plans it.
 //!
 //! A copy comes from peers only, evicts nothing, and gives way to loads, imports and requests.
 
@@ -16,7 +16,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
-use crate::mesh::census::Census;
+use crate::mesh::weights::census::Census;
 
 /// The time without loads on any member before copying starts. A load may make the copy unnecessary, and adverts take
 /// time to arrive.

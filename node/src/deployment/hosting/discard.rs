@@ -5,7 +5,7 @@
 //! that peers have are discarded before last copies. A pending layout counts like the current one, and the last copy of
 //! a trunk part is always kept.
 //!
-//! The caller leaves a ladder's blobs to [eviction](crate::mesh::disk), because the placement does not tell which rungs
+//! The caller leaves a ladder's blobs to [eviction](crate::mesh::weights::quota), because the placement does not tell which rungs
 //! a disk has.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -19,8 +19,8 @@ use crate::catalog::blob_users::UsedBlobs;
 use crate::catalog::inventory::eviction::Evictable;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
-use crate::mesh::census::Census;
-use crate::mesh::disk::{Disk, STEPS};
+use crate::mesh::weights::census::Census;
+use crate::mesh::weights::quota::{Disk, STEPS};
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Concurrent part downloads under a disk budget. Each needs its own space.

@@ -67,7 +67,7 @@ use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
 pub use crate::compat::in_hosting::*;
 pub use crate::compat::tasks::host_model as run;
 use crate::config::Limits;
-use crate::mesh::reports::OwnTraffic;
+use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer, ProposalError};
 use coel_transfer::fetch::{FetchError, Fetcher};
 

@@ -16,7 +16,7 @@ use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
 use crate::deployment::readiness::ReadinessView;
 use crate::mesh::local::LOCAL_NUMBERS;
-use crate::mesh::progress::WorkStatus;
+use crate::mesh::view::progress::WorkStatus;
 use crate::mesh::{MeshView, ModelMember};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 

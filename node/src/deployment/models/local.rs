@@ -10,7 +10,7 @@ use tracing::debug;
 use super::{Deployments, Hold};
 use crate::deployment::Deployment;
 use crate::mesh::local::LOCAL_NUMBERS;
-use crate::mesh::residency::Inputs;
+use crate::mesh::planning::residency::Inputs;
 
 /// This long without a leader, while a member is down, counts as no quorum: this node's list of voters may be outdated.
 /// Elections take up to 3 s.

@@ -20,7 +20,7 @@ use tracing::debug;
 use super::outbox::Outbox;
 use super::{PROTOCOL, Stages};
 use crate::base::ids;
-use crate::mesh::questions::{model_header, model_of};
+use crate::mesh::rpc::fan_out::{model_header, model_of};
 
 /// The timeout for a new stream's first frame, which names its model.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -27,7 +27,7 @@ use super::hosting::batches::Batches;
 use super::hosting::{LoadProgress, Loaded};
 use crate::base::metrics::Metrics;
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
-use crate::mesh::reports::OwnTraffic;
+use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer};
 pub(crate) use client::{StageClient, StageReply};
 pub(crate) use link::accept;

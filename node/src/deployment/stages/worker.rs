@@ -31,7 +31,7 @@ use super::topology::{layers_of, model_tag};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::deployment::hosting::{KvHold, LoadedModel};
-use crate::mesh::routing;
+use crate::mesh::planning::routing;
 
 /// Sampling from this few logits takes less than moving to another thread.
 const TRIVIAL_LOGITS_MAX: usize = 2048;

@@ -38,7 +38,7 @@ use super::turn::Turn;
 use super::{Ahead, Cut, Hashed, ImportProgress, Importer, Progress, Until, ladder, load_text, read_files, register};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::mesh::updates::UpdateError;
+use crate::mesh::consensus::updates::UpdateError;
 use coel_api::service::ModelInfo;
 use coel_transfer::sources::{BlobSource, Likelihood, Source};
 use likeness::{has_chunk_of, is_like};

@@ -23,7 +23,7 @@ use tracing::warn;
 
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::mesh::disk::Disk;
+use crate::mesh::weights::quota::Disk;
 use coel_transfer::exact::ExactBlob;
 
 /// Maximum parts sliced concurrently. Requests run on the same cores.

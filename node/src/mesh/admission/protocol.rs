@@ -18,7 +18,8 @@ use super::handshake::{
 use super::invite::{Invite, token_hash};
 use super::slots::Slots;
 use crate::base::ids;
-use crate::mesh::{MeshView, ProposalError, members, now_ms};
+use crate::mesh::membership::members;
+use crate::mesh::{MeshView, ProposalError, now_ms};
 
 /// The only protocol that is open to non-members.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/join/1", MESSAGE_BYTES_MAX as u32 + 64);

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use super::models::ModelAdverts;
 use crate::base::ids;
-use crate::mesh::{MeshView, questions};
+use crate::mesh::MeshView;
+use crate::mesh::rpc::fan_out;
 
 /// The request is a node's adverts for all models in CBOR, and the reply is empty.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/advert/1", FACTS_BYTES_MAX as u32 + 64);
@@ -35,7 +36,7 @@ pub(crate) async fn run(incoming: Incoming, view: MeshView) {
         ready(Vec::new())
     };
     tokio::select! {
-        () = questions::serve_frames(incoming, receive) => {}
+        () = fan_out::serve_frames(incoming, receive) => {}
         () = send(&view) => {}
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::models::{ModelAdvert, ModelAdverts};
 use super::{Advert, decode};
 use crate::catalog::work::Step;
-use crate::mesh::census::Census;
+use crate::mesh::weights::census::Census;
 use crate::placement::models::NodeBudget;
 
 /// The adverts received from other members. Cloning is cheap.

@@ -13,12 +13,12 @@ use coel_store::{Bounds, ModelId, Precision};
 use tokio::sync::watch;
 
 use super::activity::{Activity, Progress};
+use super::api_address::ApiAddress;
 use super::models::{Basis, DiskAdvert, ModelAdvert, ModelAdverts};
 use super::{About, StageLoad};
 use crate::budget::{Holdings, Offer, StageOffer};
 use crate::catalog::work::Work;
 use crate::config::Limits;
-use crate::mesh::api_address::ApiAddress;
 use crate::placement::models::NodeBudget;
 use crate::placement::{Allowance, SpeedReport};
 

@@ -17,7 +17,7 @@ use super::models::ModelAdverts;
 use super::{Advert, OwnOffer, encode, work};
 use crate::budget::Offer;
 use crate::mesh::admission::formats;
-use crate::mesh::members::own_addresses;
+use crate::mesh::membership::members::own_addresses;
 use crate::placement::Allowance;
 
 /// Time for which adverts stay urgent after a change that the leader is waiting for. Gossip keeps only the latest

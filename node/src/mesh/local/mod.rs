@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tracing::info;
 
 pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
-use super::updates::UpdateError;
+use super::consensus::updates::UpdateError;
 use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
 use crate::base::system::run_blocking;
 

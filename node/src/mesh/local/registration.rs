@@ -8,7 +8,7 @@ use tracing::{info, warn};
 use super::fork::{Fork, apply};
 use crate::base::system::run_blocking;
 use crate::catalog::unregistered::{self, Unregistered};
-use crate::mesh::updates::UpdateError;
+use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::{MeshView, now_ms};
 
 impl MeshView {

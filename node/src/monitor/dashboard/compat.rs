@@ -2,7 +2,7 @@
 
 use super::stats::OwnStats;
 use super::{Dashboard, Page, is_watched, show};
-use crate::mesh::pace::Pace;
+use crate::mesh::view::polling::Pace;
 use crate::monitor::status::StatusView;
 
 /// Updates the dashboard periodically until the node stops.

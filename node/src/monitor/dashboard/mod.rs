@@ -25,7 +25,7 @@ use tokio::sync::{Notify, watch};
 pub use self::compat::follow;
 use crate::base::ids;
 use crate::deployment::Deployments;
-use crate::mesh::pace::Pace;
+use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
 use coel_api::service::Overview;

@@ -28,7 +28,7 @@ use super::stats::{ExpertStats, NodeStats, Tier};
 use crate::budget::Offer;
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
-use crate::mesh::progress::WorkStatus;
+use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
 use coel_api::service::{Audience, Overview, Readiness};
 

@@ -20,8 +20,9 @@ use crate::base::metrics::Metrics;
 pub use crate::compat::tasks::serve_stats as serve;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::{Deployment, Deployments};
-use crate::mesh::reports::OwnTraffic;
-use crate::mesh::{MeshView, now_ms, questions};
+use crate::mesh::planning::reports::OwnTraffic;
+use crate::mesh::rpc::fan_out;
+use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::total_ledger;
 
 /// Maximum response size: two bytes for each of 500 experts in 1000 layers.
@@ -166,14 +167,14 @@ pub(crate) async fn serve_from(
         let own = stats_of(question.get(1..).and_then(|id| id.try_into().ok()).map(ModelId));
         async move { cbor::to_vec(&own.now(question.first() == Some(&1)).await).expect("numbers are plain data") }
     };
-    questions::serve(incoming, answer).await;
+    fan_out::serve(incoming, answer).await;
 }
 
 /// The statistics of this node, and of each member that responds in time.
 pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
     let model = own.view.mesh().default.map(|id| id.0);
     let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
-    let answers = questions::ask(&own.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
+    let answers = fan_out::ask(&own.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
     let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));
     answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()
 }
@@ -182,7 +183,7 @@ pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, Node
 /// if behind.
 pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     let asked = now_ms();
-    let answers = questions::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;
+    let answers = fan_out::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;
     let answered = now_ms();
     let offset = |(node, answer): (NodeId, Bytes)| {
         let stats: NodeStats = cbor::from_slice(&answer, BYTES_MAX).ok()?;

@@ -44,7 +44,7 @@ pub(crate) use single_copies::SingleCopy;
 use crate::base::rung_names::RungNames;
 use crate::base::system::Allowance;
 use crate::catalog::imports::ImportProgress;
-use crate::mesh::progress::WorkStatus;
+use crate::mesh::view::progress::WorkStatus;
 use crate::placement::Proposal;
 use coel_api::service::{ModelInfo, Readiness};
 

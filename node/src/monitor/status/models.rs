@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::devices::{sum_ledgers, total_ledger};
 use super::{FullStatus, ModelState, ModelSummary, StatusView};
 use crate::deployment::{Deployment, Deployments};
-use crate::mesh::progress::{WorkKind, WorkStatus};
+use crate::mesh::view::progress::{WorkKind, WorkStatus};
 
 /// A model that has been removed from the mesh, but not yet from every disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use coel_store::internal::MeshState;
 use coel_store::{FullDisk, NodeId, NodeLabels};
 
 use crate::mesh::Quorum;
-use crate::mesh::standing::A_PERSON_DECIDES;
+use crate::mesh::consensus::divergence::A_PERSON_DECIDES;
 use coel_transfer::watch::Distrusted;
 
 /// Warnings about a mesh in `state`, the most urgent first. `copied`: members of which two processes run; `parted`: members whose log is

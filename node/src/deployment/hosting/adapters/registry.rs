@@ -18,8 +18,9 @@ use super::{Adapters, versions};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::HostingHandles;
 use crate::mesh::advert::log_of;
-use crate::mesh::updates::UpdateError;
-use crate::mesh::{PROPOSE_DEADLINE, now_ms, routing};
+use crate::mesh::consensus::updates::UpdateError;
+use crate::mesh::planning::routing;
+use crate::mesh::{PROPOSE_DEADLINE, now_ms};
 
 /// The time that peers have to copy an adapter, before the user is warned that none has.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -25,7 +25,7 @@ use super::{Hosted, HostingError, HostingHandles, Settings};
 use crate::base::{beat, scale};
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
-use crate::mesh::pace::Pace;
+use crate::mesh::view::polling::Pace;
 use crate::placement::Allowance;
 
 /// The interval at which the machine is updated on time, liveness, adverts and stopped compute threads.

@@ -1,0 +1,216 @@
+//! Defines the advert, the state that each member publishes through gossip.
+//!
+//! An advert describes the node as a whole, and has a section for each registered model (`models`). [`OwnOffer`] holds
+//! this node's advert, [`publish`] sends it, and `heard` caches those of other members. `api_address` finds the
+//! other members' API addresses in them.
+
+pub(super) mod activity;
+pub(crate) mod api_address;
+mod compat;
+pub(crate) mod direct;
+pub(super) mod heard;
+pub(super) mod models;
+mod own;
+mod publisher;
+pub(super) mod work;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use coel_base::text::{abridged, single_line};
+use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
+use coel_store::{Bounds, MeshId, NodeId, Progress, cbor};
+use serde::{Deserialize, Serialize};
+
+use self::api_address::ApiAddress;
+pub use self::compat::{Facts, about, allowance_of, offer_of, trunk_accepts_of};
+use super::admission::handshake::ADDRESSES_MAX;
+use super::membership::members::parse_addresses;
+use crate::budget::{Offer, StageOffer};
+use crate::catalog::work::Step;
+use crate::placement::Allowance;
+use crate::placement::models::NodeBudget;
+use models::ModelAdverts;
+pub(crate) use models::{Basis, ModelAdvert};
+pub use own::OwnOffer;
+pub use publisher::publish;
+
+/// A member's self-reported state.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Advert {
+    pub(crate) offer: Offer,
+    /// The mesh, node id and progress of its log. Older releases send `log` with another kind of digest, which each
+    /// side would mistake for a divergence.
+    #[serde(default, rename = "log2")]
+    log: Option<(MeshId, NodeId, Progress)>,
+    /// Its log was lost or rolled back, so it may not vote. Absent from older releases.
+    #[serde(default)]
+    has_lost_log: bool,
+    /// Its protocol and format versions. Absent from older releases.
+    #[serde(default)]
+    speaks: Option<String>,
+    #[serde(default)]
+    about: About,
+    /// Listen addresses that the log may not have: see `publisher::unlogged`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    addresses: Vec<String>,
+    /// The part of its offer that remains under outside load. Absent without load, and from older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    allowance: Option<Allowance>,
+    /// The precisions that its trunk may change to. Absent if the trunk is fixed, and from older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    trunk_accepts: Option<Bounds>,
+    /// Absent until it has measured its devices, and if it only stores weights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stage_offer: Option<StageOffer>,
+    /// One for each device that runs a stage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    stage_loads: Vec<StageLoad>,
+    /// Absent if it takes no requests, and from older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    api: Option<ApiAddress>,
+    /// The memory that its models share. Absent from older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    budget: Option<NodeBudget>,
+    /// This is the last advert of a node that shuts down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_last: bool,
+    /// The progress of its long-running tasks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    work: Vec<Step>,
+    /// For a model that is listed here, this overrides the node-wide offer and its related fields.
+    #[serde(default)]
+    models: ModelAdverts,
+}
+
+impl Advert {
+    /// The node-wide values, which apply to a model without its own section.
+    fn whole(&self) -> ModelAdvert {
+        ModelAdvert {
+            offer: Arc::new(self.offer.clone()),
+            allowance: self.allowance.unwrap_or_default(),
+            trunk_accepts: self.trunk_accepts,
+            stage_offer: self.stage_offer.clone(),
+            stage_loads: self.stage_loads.clone(),
+            vram_bytes: self.about.vram_bytes,
+            speed_age_s: self.about.speed_age_s,
+            ..ModelAdvert::default()
+        }
+    }
+}
+
+/// A stage's load and speed, by which entry nodes choose among replicas.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StageLoad {
+    pub device: u8,
+    /// Its kernel class.
+    pub class: String,
+    /// Its open requests. Older releases cannot decode an advert without this.
+    pub sessions: u16,
+    /// Its KV pool, which may have grown beyond the offer.
+    pub kv_tokens: u64,
+    /// For each entry node, its requests here and the tokens of their prompts.
+    pub entries: Vec<(NodeId, u16, u32)>,
+    /// Time per decoded token and per prefilled token on an idle machine.
+    pub step_us: u32,
+    pub prefill_us: u32,
+    /// Whether each of its experts is loaded, here or on a live node.
+    pub has_experts: bool,
+    /// As in [`coel_pipeline::Candidate`].
+    pub calls_peers: bool,
+    pub expert_loss: u16,
+    pub kv_bits: u8,
+}
+
+/// Display-only information about a member. The planner does not use it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct About {
+    /// The release of coel that it runs.
+    pub release: String,
+    /// The part of its offered memory that is on a GPU.
+    pub vram_bytes: Option<u64>,
+    /// Seconds since it measured its speed.
+    pub speed_age_s: Option<u64>,
+}
+
+/// Maximum displayed length of a peer's release.
+const RELEASE_CHARS_MAX: usize = 32;
+
+/// Encodes an advert for gossip.
+pub(crate) fn encode(facts: &Advert) -> bytes::Bytes {
+    cbor::to_vec(facts).expect("facts are plain data").into()
+}
+
+pub(crate) fn decode(view: &PeerView) -> Option<Advert> {
+    decoded(view).as_deref().cloned()
+}
+
+/// Decodes an advert through a small cache. Gossip republishes the same bytes with every round-trip measurement.
+fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
+    const KEPT: usize = 32;
+    static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());
+    let (bytes, mut latest) = (view.facts.as_ref()?, LATEST.lock().unwrap_or_else(PoisonError::into_inner));
+    if let Some((_, facts)) = latest.iter().find(|(known, _)| known.as_ptr_range() == bytes.as_ptr_range()) {
+        return Some(facts.clone());
+    }
+    let facts = Arc::new(cbor::from_slice::<Advert>(bytes, FACTS_BYTES_MAX).ok()?);
+    latest.truncate(KEPT - 1);
+    latest.push_front((bytes.clone(), facts.clone()));
+    Some(facts)
+}
+
+/// The address of a peer's API.
+pub(super) fn api_of(view: &PeerView) -> Option<ApiAddress> {
+    decoded(view)?.api
+}
+
+/// The mesh, node id and progress of a peer's log; `None` until it has advertised them.
+pub fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
+    decoded(view)?.log
+}
+
+/// Whether a peer reports that its log was lost or rolled back.
+pub fn has_lost_log(view: &PeerView) -> bool {
+    decoded(view).is_some_and(|facts| facts.has_lost_log)
+}
+
+/// A peer's versions, as [`formats`] lists them; `None` without an advert. Older releases report no versions.
+pub fn spoken_by(view: &PeerView) -> Option<String> {
+    decoded(view).map(|facts| facts.speaks.clone().unwrap_or_else(|| "older versions".into()))
+}
+
+/// The release that a peer runs.
+pub(crate) fn release_of(view: &PeerView) -> Option<String> {
+    Some(decoded(view)?.about.release.chars().filter(char::is_ascii_graphic).take(RELEASE_CHARS_MAX).collect())
+}
+
+/// Shortens and sanitizes a problem that a peer reports.
+pub(super) fn printable_problem(said: &str) -> String {
+    single_line(&abridged(said, 2 * own::PROBLEM_CHARS_MAX)).into_owned()
+}
+
+/// Addresses of a peer that this node's log may lack. Any member relays them.
+pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
+    let mut said = decoded(view).map(|facts| facts.addresses.clone()).unwrap_or_default();
+    said.truncate(ADDRESSES_MAX);
+    parse_addresses(&said)
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::Precision;
+
+    use super::*;
+    use crate::mesh::admission::formats;
+
+    #[test]
+    fn advert_round_trips_and_garbage_is_rejected() {
+        let offer =
+            Offer { memory_bytes: 7, disk_bytes: Some(1 << 40), trunk: Some(Precision::Q4), ..Offer::default() };
+        let log = Some((MeshId([1; 16]), NodeId(3), Progress::default()));
+        let facts = Advert { offer, log, has_lost_log: true, speaks: Some(formats::spoken()), ..Advert::default() };
+        assert_eq!(cbor::from_slice::<Advert>(&encode(&facts), FACTS_BYTES_MAX).unwrap(), facts);
+        assert!(cbor::from_slice::<Advert>(b"nonsense", FACTS_BYTES_MAX).is_err());
+    }
+}

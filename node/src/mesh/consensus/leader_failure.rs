@@ -1,0 +1,39 @@
+//! Connects gossip's failure detector to Raft, so that a dead leader is replaced before the election timeout.
+//!
+//! When the log misses the leader's heartbeat, gossip checks the leader. The log is told when the leader is down, and
+//! which other members are.
+
+use coel_store::internal::set_down;
+
+use crate::base::ids;
+use crate::mesh::MeshView;
+
+/// Watches the leader until the node stops.
+pub async fn follow(view: MeshView) {
+    let (mut peers, mut leader, mut missed) = (view.gossip().peers(), view.log().leader(), view.log().missed_leader());
+    loop {
+        peers.borrow_and_update();
+        let known = *leader.borrow_and_update();
+        let down = view.down();
+        set_down(view.log(), &down);
+        if let Some(gone) = known.filter(|leader| down.contains(leader)) {
+            view.log().suspect(gone);
+        }
+        let changed = tokio::select! {
+            changed = peers.changed() => changed,
+            changed = leader.changed() => changed,
+            changed = missed.changed() => {
+                let missed = *missed.borrow_and_update();
+                let state = view.mesh();
+                let member = missed.and_then(|missed| state.members.get(&missed));
+                if let Some(peer) = member.and_then(|member| ids::peer_id(&member.peer)) {
+                    view.gossip().doubt(peer);
+                }
+                changed
+            }
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}

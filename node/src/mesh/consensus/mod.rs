@@ -1,0 +1,13 @@
+//! Connects the Raft log to gossip and to the view.
+//!
+//! - [`raft_network`]: Raft RPCs over gossip streams.
+//! - [`leader_failure`]: reports a failed leader to the log.
+//! - [`quorum`]: whether a majority of voters is available (no I/O).
+//! - [`updates`]: proposes updates through the view.
+//! - [`divergence`]: error messages for logs that were rolled back or diverged.
+
+pub mod divergence;
+pub mod leader_failure;
+pub mod quorum;
+pub mod raft_network;
+pub mod updates;

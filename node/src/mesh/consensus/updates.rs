@@ -1,0 +1,120 @@
+//! Reads and updates the log's [`MeshState`] through a [`MeshView`].
+
+use std::time::Duration;
+
+use coel_gossip::Liveness;
+use coel_store::{Update, UpdateRefusal};
+use tokio::time::timeout;
+
+use crate::mesh::advert::log_of;
+use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError};
+
+/// Time a command waits for other members to apply its update. Slower members catch up later.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for this node, which applies nothing while its disk is full.
+const CATCH_UP_MAX: Duration = Duration::from_secs(5);
+
+/// Why the log did not apply an update.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UpdateError {
+    /// The update is invalid, and retrying does not help.
+    #[error("{0}; {remedy}", remedy = .0.remedy())]
+    Refused(UpdateRefusal),
+    /// The update was not committed in time, or there is no quorum.
+    #[error(transparent)]
+    Uncommitted(#[from] ProposalError),
+}
+
+impl UpdateError {
+    /// The message, with nodes by name.
+    pub(crate) fn describe(&self, view: &MeshView) -> String {
+        match self {
+            Self::Uncommitted(error) => error.describe(view),
+            Self::Refused(_) => self.to_string(),
+        }
+    }
+}
+
+impl MeshView {
+    /// Like [`Self::propose`], for an update.
+    ///
+    /// # Errors
+    /// [`UpdateError`]; at once if the quorum is lost, or as soon as it is.
+    pub async fn update(&self, update: Update) -> Result<(), UpdateError> {
+        if let Some(outcome) = self.plan_locally(&update) {
+            return outcome.map(drop);
+        }
+        // The caller expects to see its update, which a fork would hide.
+        if self.is_forked() {
+            let was_alone = self.fork(|fork| fork.is_alone);
+            tokio::select! {
+                _ = timeout(PROPOSE_DEADLINE, self.until_fork(|fork| fork.state.is_none() || fork.is_alone != was_alone)) => {}
+                _ = self.until_quorum_lost() => {}
+            }
+            if self.is_forked() {
+                return Err(self.no_quorum());
+            }
+        }
+        tokio::select! {
+            biased;
+            committed = self.commit(update) => committed,
+            () = self.until_fork(|fork| fork.is_alone) => Err(self.no_quorum()),
+        }
+    }
+
+    /// Proposes to the log, whatever the view shows.
+    pub(in crate::mesh) async fn commit(&self, update: Update) -> Result<(), UpdateError> {
+        if let Some(why) = self.quorum_lost() {
+            return Err(ProposalError::NoQuorum { why }.into());
+        }
+        tokio::select! {
+            outcome = self.log().update(update, PROPOSE_DEADLINE) => outcome.map_err(ProposalError::Failed)?.map_err(UpdateError::Refused),
+            why = self.until_quorum_lost() => Err(ProposalError::QuorumLost { why }.into()),
+        }
+    }
+
+    /// Waits until this node has applied everything that is committed by now, or until that fails.
+    pub(crate) async fn catch_up(&self) {
+        if self.leader() != Some(self.node()) && !self.is_local() {
+            let _ = timeout(CATCH_UP_MAX, self.update_for_person(Update::Sync)).await;
+        }
+    }
+
+    /// Briefly waits until this node has applied its own admission and whatever its peers have applied. Writes nothing
+    /// to the log.
+    pub(crate) async fn until_level_with_peers(&self) {
+        let (mesh, mut changes) = (self.log().mesh_id(), self.changes());
+        let index = self
+            .peers()
+            .values()
+            .filter(|peer| peer.liveness == Liveness::Up)
+            .filter_map(log_of)
+            .filter(|(of, ..)| *of == mesh)
+            .map(|(.., progress)| progress.applied.index)
+            .max();
+        let lags = || !self.is_member(&self.mesh()) || Some(self.log().progress().applied.index) < index;
+        let _ = timeout(CATCH_UP_MAX, async { while lags() && changes.changed().await {} }).await;
+    }
+
+    /// Catches up, and briefly waits until the members that are up have too. The user's next request may go to any of
+    /// them.
+    pub(crate) async fn until_applied_everywhere(&self) {
+        self.catch_up().await;
+        let (mesh, index, mut changes) = (self.log().mesh_id(), self.log().progress().applied.index, self.changes());
+        let any_lags = || {
+            let peers = self.peers();
+            let mut logs = peers.values().filter(|peer| peer.liveness == Liveness::Up).filter_map(log_of);
+            logs.any(|(of, _, progress)| of == mesh && progress.applied.index < index)
+        };
+        let _ = timeout(PROPAGATION_TIMEOUT, async { while any_lags() && changes.changed().await {} }).await;
+    }
+
+    /// Like [`Self::propose_for_person`]: fails as soon as too few voters respond.
+    pub(crate) async fn update_for_person(&self, update: Update) -> Result<(), UpdateError> {
+        tokio::select! {
+            updated = self.update(update) => updated,
+            why = self.until_too_few_answer() => Err(ProposalError::QuorumLost { why }.into()),
+        }
+    }
+}

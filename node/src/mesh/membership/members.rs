@@ -1,0 +1,420 @@
+//! Keeps gossip's member list in sync with the log, and this node's own log entry up to date.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, rank_addresses, relay_of};
+use coel_store::internal::{MeshState, mesh_state};
+use coel_store::{Command, Log, NodeId, Peer};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{Instant, sleep_until};
+use tracing::warn;
+
+use crate::base::ids;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::system::outward_addresses;
+pub use crate::compat::in_members::*;
+use crate::mesh::admission::handshake::ADDRESSES_MAX;
+use crate::mesh::{MeshView, ProposalError, advert};
+
+/// Retry delay for a failed update of this node's entry.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Time a removed member stays admitted, so that it receives its removal from the log and stops.
+pub const FAREWELL: Duration = Duration::from_secs(2);
+/// Lifetime of an admission that other members vouched for. It expires because they may not know yet that the peer was
+/// removed.
+const VOUCH_TTL: Duration = Duration::from_secs(30);
+
+/// The error with which a removed node stops.
+pub(super) const REMOVED: &str = "this node is no longer a member of the mesh: it has left, or another member has \
+     removed it (`coel kick`, `coel forget`). To use it again, rejoin with `coel join INVITE`, on the same data \
+     folder: its weights are kept";
+
+/// Held while this node hands over its data and leaves. Otherwise, a `leaving` flag in its entry is cleared.
+pub type Departure = Arc<tokio::sync::Mutex<()>>;
+
+/// Maximum advertised addresses per relay, and across all relays.
+const ADDRESSES_PER_RELAY: usize = 2;
+const RELAYED_MAX: usize = 6;
+
+/// The addresses that parse. Others are invalid or come from a newer release.
+pub fn parse_addresses(addresses: &[String]) -> Vec<Multiaddr> {
+    addresses.iter().filter_map(|address| address.parse().ok()).collect()
+}
+
+/// The addresses that this node advertises: announced ones, then listen addresses, then relayed ones. Among listen
+/// addresses, the outbound interface comes first and loopback last.
+pub fn own_addresses(gossip: &Handle, announced: &[Multiaddr]) -> Vec<String> {
+    let listening = gossip.listen_addresses().to_vec();
+    select_addresses(announced, listening, &outward_addresses()).iter().map(ToString::to_string).collect()
+}
+
+fn select_addresses(announced: &[Multiaddr], listening: Vec<Multiaddr>, outward: &[IpAddr]) -> Vec<Multiaddr> {
+    let news = listening.into_iter().filter(|address| !announced.contains(address) && !is_of_one_link(address));
+    let (mut relayed, direct): (Vec<_>, Vec<_>) = news.partition(|address| relay_of(address).is_some());
+    let (mut direct, others): (Vec<_>, Vec<_>) =
+        direct.into_iter().partition(|address| address_rank(address, outward) == 0);
+    // A second network card or a VPN must not be displaced by container bridges.
+    direct.extend(rank_addresses(others));
+    relayed.sort_by_key(|address| !is_global(address));
+    let mut relays = BTreeMap::<_, usize>::new();
+    relayed.retain(|address| {
+        let known = relays.entry(relay_of(address)).or_default();
+        *known += 1;
+        *known <= ADDRESSES_PER_RELAY
+    });
+    relayed.truncate(RELAYED_MAX);
+    // Invites list only the first few, and port 443 passes the most firewalls.
+    direct.sort_by_key(|address| (address_rank(address, outward), !address.to_string().ends_with("/tcp/443")));
+    // On a peer without IPv6, dialling `::1` would look like a local fault.
+    let is_loopback = |address: &Multiaddr| address.to_string().starts_with("/ip6/::1/");
+    if !direct.iter().all(is_loopback) {
+        direct.retain(|address| !is_loopback(address));
+    }
+    let direct = announced.iter().cloned().chain(direct).take(ADDRESSES_MAX - relayed.len());
+    direct.chain(relayed).collect()
+}
+
+/// Ranks an address for use by other machines, lowest first: outbound interface, others such as bridges, link-local,
+/// loopback.
+fn address_rank(address: &Multiaddr, outward: &[IpAddr]) -> u8 {
+    match address.to_string().split('/').nth(2).and_then(|ip| ip.parse().ok()) {
+        Some(ip) if ip.is_loopback() => 3,
+        Some(IpAddr::V4(ip)) if ip.is_link_local() => 2,
+        Some(ip) if !outward.contains(&ip) => 1,
+        _ => 0,
+    }
+}
+
+/// The state from which gossip's member list is derived.
+#[derive(Default)]
+struct AdmissionCache {
+    /// Members of the log, and removed nodes that still vote or are in their grace period.
+    members: BTreeMap<NodeId, (PeerId, Vec<Multiaddr>)>,
+    /// End of each removed node's grace period.
+    grace_deadlines: BTreeMap<NodeId, Instant>,
+    /// Peers that other members vouched for but this node's log does not list yet, with their expiry times.
+    vouched: BTreeMap<PeerId, Instant>,
+}
+
+impl AdmissionCache {
+    /// Applies the log's current state, and returns the peers to admit.
+    fn update(
+        &mut self,
+        state: &MeshState,
+        voters: &BTreeSet<NodeId>,
+        now: Instant,
+    ) -> BTreeMap<PeerId, Vec<Multiaddr>> {
+        let Self { members, grace_deadlines, .. } = self;
+        members.retain(|node, _| {
+            let stays = state.members.contains_key(node) || voters.contains(node);
+            stays || now < *grace_deadlines.entry(*node).or_insert(now + FAREWELL)
+        });
+        let is_leaving = |node: &NodeId| !state.members.contains_key(node) && !voters.contains(node);
+        grace_deadlines.retain(|node, _| members.contains_key(node) && is_leaving(node));
+        let members = state.members.iter();
+        self.members.extend(members.filter_map(|(&node, member)| {
+            Some((node, (ids::peer_id(&member.peer)?, parse_addresses(&member.addresses))))
+        }));
+        let mut admitted: BTreeMap<_, _> = self.members.values().cloned().collect();
+        self.vouched.retain(|peer, until| !admitted.contains_key(peer) && now < *until);
+        admitted.extend(self.vouched.keys().map(|&peer| (peer, Vec::new())));
+        admitted
+    }
+}
+
+/// Minimum interval between checks of gossiped addresses. Each new one is dialled, and a member can keep sending new
+/// ones.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The inputs of [`gossiped_addresses`], comparable without decoding.
+fn facts_of_missing_members(peers: &Peers) -> impl PartialEq + use<> {
+    let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
+    missed.map(|(peer, view)| (*peer, view.facts.clone())).collect::<Vec<_>>()
+}
+
+/// The gossiped addresses of members that are not up.
+fn gossiped_addresses(peers: &Peers) -> BTreeMap<PeerId, Vec<Multiaddr>> {
+    let missed = peers.iter().filter(|(_, view)| view.liveness != Liveness::Up);
+    missed.map(|(peer, view)| (*peer, advert::addresses_of(view))).filter(|(_, said)| !said.is_empty()).collect()
+}
+
+/// Keeps gossip's member list in sync with the log, until the log stops.
+///
+/// There are three exceptions:
+/// - A new node's log starts empty. Until it reaches the node's own admission, the members from the welcome stay
+///   admitted, so that they can replicate to it.
+/// - A removed node stays admitted while it is a voter, so that it can take part in the configuration change.
+/// - A node that was down may be called by a leader that it has never heard of. After an unauthorized attempt, it asks
+///   the members that it knows to vouch for the caller.
+pub async fn follow(gossip: Handle, log: Log) {
+    let (mut state, mut voters) = (mesh_state(&log), log.voters());
+    let (mut unauthorized, mut peers) = (gossip.unauthorized_attempts(), gossip.peers());
+    let mut told = BTreeMap::new();
+    let mut cache = AdmissionCache::default();
+    loop {
+        let now = state.borrow_and_update().clone();
+        let mut admitted = cache.update(&now, &voters.borrow_and_update(), Instant::now());
+        let missed = facts_of_missing_members(&peers.borrow());
+        let said = gossiped_addresses(&peers.borrow());
+        for (peer, addresses) in &mut admitted {
+            let news = said.get(peer).into_iter().flatten().filter(|address| !addresses.contains(address));
+            *addresses = news.chain(&*addresses).cloned().collect();
+        }
+        let moved = async {
+            sleep_until(Instant::now() + ADDRESS_CHECK_INTERVAL).await;
+            peers.wait_for(|peers| facts_of_missing_members(peers) != missed).await.map(drop)
+        };
+        let ends = cache.grace_deadlines.values().chain(cache.vouched.values()).min().copied();
+        let caught_up = now.next_node_id > log.node_id().0 || !told.is_empty();
+        if caught_up && told != admitted {
+            gossip.set_members(admitted.clone());
+            told = admitted;
+        }
+        tokio::select! {
+            changed = state.changed() => if changed.is_err() { return },
+            changed = voters.changed() => if changed.is_err() { return },
+            changed = moved => if changed.is_err() { return },
+            attempt = unauthorized.recv() => match attempt {
+                // Before its own admission, this node knows no member that could vouch.
+                Ok(peer) if caught_up && log.admits(&ids::peer_key(peer)).await => {
+                    cache.vouched.insert(peer, Instant::now() + VOUCH_TTL);
+                }
+                Ok(_) | Err(RecvError::Lagged(_)) => {}
+                Err(RecvError::Closed) => return,
+            },
+            () = sleep_until(ends.unwrap_or_else(Instant::now)), if ends.is_some() => {
+                // Renew peers that are still vouched for, however long this node's log takes to catch up.
+                let now = Instant::now();
+                for (peer, until) in cache.vouched.iter_mut().filter(|(_, until)| **until <= now) {
+                    if log.admits(&ids::peer_key(*peer)).await {
+                        *until = Instant::now() + VOUCH_TTL;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Stops the node once `peer` is no longer a member: it was removed, or was stopped while leaving. It first waits until
+/// it is no longer a voter, since stopping earlier could break the quorum.
+pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
+    let (mut state, node) = (mesh_state(&log), log.node_id());
+    // A peer that is a member under another id has been readmitted.
+    let removed = state.wait_for(|state| state.next_node_id > node.0 && state.node_of(&peer).is_none());
+    let is_removed = removed.await.is_ok();
+    if is_removed && !lifecycle.is_leaving() {
+        warn!("this node is no longer a member of the mesh, and stops as soon as the others have a quorum without it");
+        log.vote_passed_on().await;
+        lifecycle.fail(REMOVED.into());
+    }
+    std::future::pending().await
+}
+
+/// Keeps this node's log entry up to date: a restart may have changed its name and addresses, or interrupted its
+/// departure.
+pub async fn keep_own_entry(view: MeshView, name: String, announced: Vec<Multiaddr>, departure: Departure) {
+    let node = view.node();
+    let (mut state, mut listening) = (view.watch_mesh(), view.gossip().listen_address_changes());
+    loop {
+        listening.mark_unchanged();
+        let addresses = own_addresses(view.gossip(), &announced);
+        let known = state.borrow_and_update().members.get(&node).cloned();
+        let mut is_current = true;
+        if let Some(member) = known {
+            if member.awaited || member.name != name || member.addresses != addresses {
+                is_current &=
+                    propose_entry_change(&view, Command::Readdress { node, name: name.clone(), addresses }).await;
+            }
+            if member.leaving {
+                is_current &= match departure.try_lock() {
+                    Ok(_stays) => propose_entry_change(&view, Command::Leaving { node, leaving: false }).await,
+                    // A departure is in progress. Check again later, in case it fails.
+                    Err(_) => false,
+                };
+            }
+        }
+        tokio::select! {
+            changed = state.changed() => if changed.is_err() { return std::future::pending().await },
+            changed = listening.changed() => if changed.is_err() { return std::future::pending().await },
+            () = tokio::time::sleep(RETRY_DELAY), if !is_current => {}
+        }
+    }
+}
+
+/// Proposes a change to this node's entry. Returns false if it should be retried.
+async fn propose_entry_change(view: &MeshView, command: Command) -> bool {
+    match view.propose(command).await {
+        Ok(_) => true,
+        Err(ProposalError::Refused { refusal }) => {
+            warn!(%refusal, "the log rejected a change to this node's entry");
+            true
+        }
+        // Status reports this, and it can last for days.
+        Err(ProposalError::NoQuorum { .. } | ProposalError::QuorumLost { .. }) => false,
+        Err(error) => {
+            warn!(%error, "this node's entry in the log is not up to date yet; retrying");
+            false
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use coel_store::{Member, MemberInfo, Outcome, Presence, Timing, TokenHash, Transport, Unreachable};
+    use futures::FutureExt;
+    use futures::future::BoxFuture;
+
+    use super::*;
+
+    #[test]
+    fn outbound_address_ranks_first_and_loopback_last() {
+        let outward = ["192.168.1.20".parse().unwrap()];
+        let mut addresses = ["127.0.0.1", "169.254.7.7", "172.17.0.1", "192.168.1.20"]
+            .map(|ip| format!("/ip4/{ip}/tcp/4600").parse::<Multiaddr>().unwrap());
+        let wanted: Vec<_> = addresses.iter().rev().cloned().collect();
+        addresses.sort_by_key(|address| address_rank(address, &outward));
+        assert_eq!(addresses, wanted[..]);
+        assert_eq!(address_rank(&"/dns4/attic.example/tcp/1".parse().unwrap(), &outward), 0);
+    }
+
+    #[test]
+    fn container_bridges_do_not_displace_a_vpn_address() {
+        let at = |ip: &str| format!("/ip4/{ip}/tcp/4600").parse::<Multiaddr>().unwrap();
+        let bridges = (0..40).map(|nth| at(&format!("10.{nth}.0.1")));
+        let listening = bridges.chain([at("100.64.3.7"), at("192.168.1.20")]).collect();
+        let told = select_addresses(&[], listening, &["192.168.1.20".parse().unwrap()]);
+        assert_eq!(told[..2], [at("192.168.1.20"), at("100.64.3.7")]);
+        assert_eq!(told.len(), ADDRESSES_MAX);
+    }
+
+    #[test]
+    fn port_443_is_listed_first() {
+        let [usual, https] =
+            [4600, 443].map(|port| format!("/ip4/203.0.113.1/tcp/{port}").parse::<Multiaddr>().unwrap());
+        assert_eq!(select_addresses(&[], vec![usual.clone(), https.clone()], &[]), [https, usual]);
+    }
+
+    #[test]
+    fn relayed_addresses_are_limited_and_listed_after_direct_ones() {
+        let [near, far] = [PeerId::random(), PeerId::random()];
+        let at = |text: String| text.parse::<Multiaddr>().unwrap();
+        let through = |ip: &str, relay| at(format!("/ip4/{ip}/tcp/1/p2p/{relay}/p2p-circuit"));
+        let direct: Vec<_> = (0..ADDRESSES_MAX).map(|port| at(format!("/ip4/192.168.1.20/tcp/{port}"))).collect();
+        let relayed = [("10.0.0.1", near), ("10.0.0.2", near), ("203.0.113.1", near), ("203.0.113.2", far)];
+        let relayed = relayed.map(|(ip, relay)| through(ip, relay));
+        let told = select_addresses(&[], [&relayed[..], &[at("/ip6/::1/tcp/1".into())], &direct].concat(), &[]);
+        let wanted = [&direct[..ADDRESSES_MAX - 3], &relayed[2..], &relayed[..1]].concat();
+        assert_eq!(told, wanted);
+        let loopback = vec![at("/ip6/::1/tcp/1".into())];
+        assert_eq!(select_addresses(&[], loopback.clone(), &[]), loopback, "there is no other");
+    }
+
+    #[test]
+    fn a_node_that_left_stays_admitted_while_it_votes_and_a_vouched_peer_until_the_log_knows_it() {
+        let [one, two, stranger] = [PeerId::random(), PeerId::random(), PeerId::random()];
+        let member =
+            |peer| Member { peer: ids::peer_key(peer), name: String::new(), addresses: vec![], ..Member::default() };
+        let mut state =
+            MeshState { members: [(NodeId(1), member(one)), (NodeId(2), member(two))].into(), ..MeshState::default() };
+        let mut cache = AdmissionCache::default();
+        let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
+        let now = Instant::now();
+        cache.vouched.insert(stranger, now + VOUCH_TTL);
+        let admitted = |cache: &mut AdmissionCache, state: &MeshState, voters: &BTreeSet<NodeId>, now| {
+            cache.update(state, voters, now).into_keys().collect::<BTreeSet<_>>()
+        };
+        let later = now + FAREWELL;
+        assert_eq!(admitted(&mut cache, &state, &voters, now), BTreeSet::from([one, two, stranger]));
+        state.members.remove(&NodeId(2));
+        state.members.insert(NodeId(3), member(stranger));
+        assert_eq!(
+            admitted(&mut cache, &state, &voters, later),
+            BTreeSet::from([one, two, stranger]),
+            "it still votes"
+        );
+        assert!(cache.vouched.is_empty(), "the log knows it now");
+        let rest = BTreeSet::from([NodeId(1)]);
+        assert_eq!(
+            admitted(&mut cache, &state, &rest, later),
+            BTreeSet::from([one, two, stranger]),
+            "it is to hear so"
+        );
+        assert_eq!(admitted(&mut cache, &state, &rest, later + FAREWELL), BTreeSet::from([one, stranger]));
+        assert!(cache.grace_deadlines.is_empty());
+    }
+
+    /// An in-process transport from one member to the others.
+    struct LocalTransport {
+        own: Peer,
+        logs: Arc<Mutex<Vec<(Peer, Log)>>>,
+    }
+
+    impl Transport for LocalTransport {
+        fn call(&self, to: Peer, _: NodeId, rpc: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
+            let logs = self.logs.lock().unwrap();
+            let there = logs.iter().find(|(peer, _)| *peer == to).map(|(_, log)| log.clone());
+            let from = self.own.clone();
+            async move {
+                let there = there.ok_or_else(|| Unreachable("nobody is there".into()))?;
+                Ok(there.handle(from, rpc).await)
+            }
+            .boxed()
+        }
+    }
+
+    #[tokio::test]
+    async fn removed_node_stops_with_a_remedy() {
+        let folder = tempfile::tempdir().unwrap();
+        let (one, two) = (Peer(vec![1]), Peer(vec![2]));
+        let logs = Arc::default();
+        let transport = |own: &Peer| Arc::new(LocalTransport { own: own.clone(), logs: Arc::clone(&logs) });
+        let me = MemberInfo { peer: one.clone(), name: "attic".into(), addresses: vec![] };
+        let first = Log::create(folder.path().join("1"), me, transport(&one), Timing::default()).await.unwrap();
+        logs.lock().unwrap().push((one.clone(), first.clone()));
+        let token = TokenHash::of(b"cellar");
+        let joins = Command::Join {
+            peer: two.clone(),
+            name: "cellar".into(),
+            addresses: vec![],
+            token,
+            now_ms: 1,
+            anew: false,
+            speaks: true,
+        };
+        let deadline = Duration::from_secs(60);
+        for command in [Command::Invite { token, uses: 1, expires_at_ms: 2 }, joins] {
+            assert!(!matches!(first.propose(command, deadline).await.unwrap(), Outcome::Refused(_)));
+        }
+        let (node, welcome) = (NodeId(2), [(NodeId(1), one)].into());
+        let joined =
+            Log::join(folder.path().join("2"), node, first.mesh_id(), welcome, transport(&two), Timing::default());
+        let second = joined.await.unwrap();
+        logs.lock().unwrap().push((two.clone(), second.clone()));
+        first.reconcile(Presence::default()).await.unwrap();
+        let mut state = second.state();
+        state.wait_for(|state| state.members.contains_key(&node)).await.unwrap();
+
+        let lifecycle = Lifecycle::default();
+        let stopping = stop_if_removed(second.clone(), two, lifecycle.clone());
+        let removed = async {
+            first.propose(Command::Forget { node }, deadline).await.unwrap();
+            lifecycle.stopping().cancelled().await;
+        };
+        tokio::select! {
+            biased;
+            () = stopping => panic!("the log has not stopped"),
+            () = removed => {}
+        }
+        let why = lifecycle.fatal().expect("it says why");
+        assert!(why.contains("coel join INVITE"), "{why}");
+        logs.lock().unwrap().clear();
+        first.shutdown().await;
+        second.shutdown().await;
+    }
+}

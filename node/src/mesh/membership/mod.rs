@@ -1,0 +1,19 @@
+//! Maintains this node's identity and membership after admission.
+//!
+//! - [`identity`]: this node's key on disk.
+//! - [`duplicate`]: detects a copied data folder whose original is running.
+//! - [`bootstrap`]: the member list used until the log has caught up.
+//! - [`members`]: syncs gossip's member list with the log, and updates this node's entry.
+//! - [`releases`]: members that run another release.
+//! - [`exclusion`]: detects that this node was removed or the mesh recovered without it.
+//! - [`readmission`]: rejoins under a new id after the log was rolled back or diverged.
+//! - [`orphan`]: detects that the mesh has lost this node's admission.
+
+pub mod bootstrap;
+pub mod duplicate;
+pub mod exclusion;
+pub mod identity;
+pub mod members;
+pub(crate) mod orphan;
+pub mod readmission;
+pub(crate) mod releases;

@@ -1,0 +1,90 @@
+//! Detects that this node is an orphan: its admission is in a part of the log that the mesh lost when other members
+//! were restored from a backup.
+//!
+//! An orphan cannot be readmitted automatically, because only members may write to the log. It needs a new invite. The
+//! verdict never stops the node: it produces a warning, and a marker that makes the next `coel join` start with an
+//! empty log. Without the marker, an orphan that is given its old id again would resume its diverged log.
+
+use std::path::{Path, PathBuf};
+
+use coel_store::replace_file;
+use futures::future::join_all;
+use tracing::{error, warn};
+
+use super::readmission::remove_note;
+use crate::mesh::MeshView;
+use crate::mesh::admission::protocol::{Membership, ask_membership};
+
+const EXPLANATION: &str = "the mesh has no record of this node: other members were restored from a backup that was taken before \
+     it joined. It cannot return by itself. Stop it, get a new invite from a member (`coel invite`), and run `coel join INVITE` \
+     on the same data folder; its weights are kept";
+
+/// Asks the other voters whether this node is an orphan. If so, reports that in the log and the status, and marks
+/// `data`.
+pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
+    let (state, voters) = (view.mesh(), view.log().voters().borrow().clone());
+    // The admission of a node that has only just joined may not have reached the voters yet.
+    if !view.is_member(&state) {
+        return false;
+    }
+    let others = state.members.iter().filter(|(node, _)| **node != view.node() && voters.contains(node));
+    let replies = join_all(others.map(|(_, member)| ask_membership(view, member))).await;
+    let has_diverged = view.log().standing().borrow().is_lost();
+    if !is_orphan(&replies, has_diverged) {
+        return false;
+    }
+    if let Some(Err(error)) = data.filter(|data| !is_marked(data)).map(mark) {
+        warn!(%error, "cannot mark the log as unusable in this mesh");
+    }
+    if view.exclusion().as_deref() != Some(EXPLANATION) {
+        error!("{EXPLANATION}");
+        view.set_exclusion(Some(EXPLANATION.into()));
+    }
+    true
+}
+
+/// Decides from the other voters' replies. A single voter may be behind, so this needs a majority of them. If the logs
+/// are already known to differ, a majority of those that respond is enough.
+fn is_orphan(replies: &[Option<Membership>], has_diverged: bool) -> bool {
+    let unknown = replies.iter().filter(|reply| **reply == Some(Membership::Unknown)).count();
+    let counted = if has_diverged { replies.iter().flatten().count() } else { replies.len() };
+    unknown > counted / 2
+}
+
+/// Makes the next join in `data` start with an empty log.
+pub(crate) fn mark(data: &Path) -> std::io::Result<()> {
+    replace_file(&marker(data), &[])
+}
+
+/// Whether the log in `data` is an orphan's.
+pub(crate) fn is_marked(data: &Path) -> bool {
+    marker(data).exists()
+}
+
+/// Removes the marker, once a leader replicates to this node again or the mesh is recovered from it.
+pub(crate) fn unmark(data: &Path) {
+    if let Err(error) = remove_note(&marker(data)) {
+        warn!(%error, "cannot remove {}", marker(data).display());
+    }
+}
+
+fn marker(data: &Path) -> PathBuf {
+    data.join("log").join("orphan")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_needs_a_majority() {
+        let (unknown, known) = (Some(Membership::Unknown), Some(Membership::Undisputed));
+        let verdicts = |replies: &[_]| [false, true].map(|has_diverged| is_orphan(replies, has_diverged));
+        assert_eq!(verdicts(&[unknown, unknown, known]), [true, true]);
+        assert_eq!(verdicts(&[unknown]), [true, true]);
+        assert_eq!(verdicts(&[unknown, None]), [false, true]);
+        assert_eq!(verdicts(&[unknown, known, None]), [false, false]);
+        assert_eq!(verdicts(&[None, None]), [false, false]);
+        assert_eq!(verdicts(&[]), [false, false]);
+    }
+}

@@ -1,0 +1,219 @@
+//! Collects each home's traffic and link measurements for the planner.
+//!
+//! Generations feed [`OwnTraffic`], and members request each other's [`HomeReport`]. The leader polls periodically, and
+//! any node does so when a user asks it for a plan. Reports are untrusted: the planner validates them against the
+//! model.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use coel_gossip::{Frame, Incoming, PeerId, Protocol};
+use coel_model::nn::rounding::WireMode;
+use coel_model::nn::router::Route;
+use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
+
+use crate::base::beat::sleep;
+use crate::base::ids;
+pub use crate::compat::tasks::serve_reports as serve;
+use crate::mesh::MeshView;
+use crate::mesh::rpc::fan_out;
+use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
+
+/// Maximum reply size: 256 tokens of 8 experts in a thousand layers.
+const BYTES_MAX: usize = 8 << 20;
+/// Maximum request size. A request holds the traffic version that the caller already has.
+const REQUEST_BYTES_MAX: usize = 16;
+/// The protocol for requesting reports.
+pub const PROTOCOL: Protocol = Protocol::new("/coel/report/1", BYTES_MAX as u32 + 64);
+/// Timeout per member.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// The leader's polling interval.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Interval at which the leader checks for new members.
+const NEW_MEMBER_PERIOD: Duration = Duration::from_millis(250);
+
+/// The expert usage of this home's tokens. Clones are cheap and share their state.
+#[derive(Debug, Clone, Default)]
+pub struct OwnTraffic(Arc<Mutex<Own>>);
+
+#[derive(Debug)]
+struct Own {
+    recent: RecentTraffic,
+    written: Written,
+    routing: Arc<RoutingWindow>,
+    /// The latest window that each peer has sent to this node as its leader.
+    received: BTreeMap<PeerId, Arc<RoutingWindow>>,
+    /// Incremented when `recent` changes. It starts at a random value in each process.
+    version: u64,
+}
+
+impl Default for Own {
+    fn default() -> Self {
+        Self {
+            recent: RecentTraffic::default(),
+            written: Written::default(),
+            routing: Arc::default(),
+            received: BTreeMap::new(),
+            version: rand::random(),
+        }
+    }
+}
+
+impl OwnTraffic {
+    /// Records a decoded token's chosen experts, by layer.
+    pub fn note(&self, token: &BTreeMap<u16, Vec<u16>>) {
+        let mut own = self.lock();
+        own.version = own.version.wrapping_add(u64::from(own.recent.note(token)));
+        own.written.note(Instant::now());
+    }
+
+    /// Notes the experts of decoded tokens. `routes` is `[layer][row]`.
+    pub(crate) fn note_routes(&self, routes: &[Vec<Vec<Route>>]) {
+        for row in 0..routes.iter().map(Vec::len).max().unwrap_or(0) {
+            let layers = (0u16..).zip(routes).filter_map(|(layer, rows)| Some((layer, rows.get(row)?)));
+            let chosen = layers.filter(|(_, row)| !row.is_empty());
+            self.note(&chosen.map(|(layer, row)| (layer, row.iter().map(|it| it.expert).collect())).collect());
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Own> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives access to the routing counts that are not in the log yet.
+    pub(super) fn with_routing<T>(&self, with: impl FnOnce(&mut RoutingWindow) -> T) -> T {
+        with(Arc::make_mut(&mut self.lock().routing))
+    }
+
+    /// The routing counts that are not in the log yet. Unchanged ones compare equal by pointer.
+    pub(super) fn routing(&self) -> Arc<RoutingWindow> {
+        self.lock().routing.clone()
+    }
+
+    /// Gives access to the routing counts that peers have sent.
+    pub(super) fn with_received<T>(&self, with: impl FnOnce(&mut BTreeMap<PeerId, Arc<RoutingWindow>>) -> T) -> T {
+        with(&mut self.lock().received)
+    }
+
+    /// How often this home's latest tokens needed each expert.
+    pub fn uses(&self) -> BTreeMap<ExpertId, u32> {
+        self.lock().recent.uses()
+    }
+}
+
+/// The sources of this node's report. Cloning is cheap.
+#[derive(Clone)]
+pub struct OwnMeasurements {
+    /// Provides liveness and round-trip times.
+    pub view: MeshView,
+    /// The expert usage of this home's tokens.
+    pub traffic: OwnTraffic,
+    /// The wire precision of its expert calls.
+    pub wire: WireMode,
+    /// The network cost of expert calls to each node.
+    pub ways: Arc<dyn Fn() -> BTreeMap<NodeId, WayReport> + Send + Sync>,
+    /// This node's expert speed, as measured while serving.
+    pub speed: Arc<dyn Fn() -> Option<SpeedReport> + Send + Sync>,
+}
+
+impl OwnMeasurements {
+    /// This node's report. The traffic is omitted if the caller already has version `known`.
+    fn report(&self, known: Option<u64>) -> HomeReport {
+        let (own, now) = (self.traffic.lock(), Instant::now());
+        HomeReport {
+            traffic: own.recent.traffic().filter(|_| known != Some(own.version)),
+            traffic_version: own.version,
+            written: own.written.tokens(now) as u32,
+            busy_percent: (own.written.busy(now) * 100.0) as u8,
+            round_trip_us: self.view.round_trips_us(),
+            wire: self.view.resolve_wire(self.wire),
+            ways: self.ways(),
+            speed: (self.speed)(),
+        }
+    }
+
+    /// Per-link measurements from expert calls. Stages make no such calls, so the throughput of large frames is used
+    /// instead.
+    fn ways(&self) -> BTreeMap<NodeId, WayReport> {
+        let (mut ways, state) = ((self.ways)(), self.view.mesh());
+        if self.view.mesh().deployments().any(Deployment::is_staged) {
+            for (peer, view) in self.view.peers().iter() {
+                let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(view.throughput_bytes_s) else {
+                    continue;
+                };
+                ways.entry(node).or_insert(WayReport::of_throughput(rate as u64));
+            }
+        }
+        ways
+    }
+}
+
+/// Serves this home's report for the model in the request's header, or for the default model.
+pub(crate) async fn serve_models(
+    incoming: Incoming,
+    find: impl Fn(Option<ModelId>) -> OwnMeasurements + Clone + Send + Sync + 'static,
+) {
+    let answer = move |_, question: Frame| {
+        let known = cbor::from_slice(&question.payload, REQUEST_BYTES_MAX).ok();
+        let report = find(fan_out::model_of(&question)).report(known);
+        ready(cbor::to_vec(&report).expect("numbers are plain data"))
+    };
+    fan_out::serve_frames(incoming, answer).await;
+}
+
+/// Collects reports from this node and every member that replies in time. Unchanged traffic is not resent.
+pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
+    let (view, known) = (&own.view, own.view.reports());
+    let question = |node| {
+        let known = known.get(&node).filter(|known| known.traffic.is_some());
+        let version = known.map(|known| cbor::to_vec(&known.traffic_version).expect("a number is plain data"));
+        version.unwrap_or_default().into()
+    };
+    let answers = fan_out::ask(view, PROTOCOL, question, DEADLINE).await;
+    let state = view.mesh();
+    let said = answers.into_iter().filter_map(|(node, answer)| {
+        let mut report: HomeReport = cbor::from_slice(&answer, BYTES_MAX).ok()?;
+        if let Some(known) = known
+            .get(&node)
+            .filter(|known| known.traffic_version == report.traffic_version && known.traffic_version != 0)
+        {
+            report.traffic = report.traffic.or_else(|| known.traffic.clone());
+        }
+        report.round_trip_us.retain(|node, _| state.members.contains_key(node));
+        report.ways.retain(|node, _| state.members.contains_key(node));
+        Some((node, report))
+    });
+    said.chain([(view.node(), own.report(None))]).collect()
+}
+
+/// Refreshes the reports while this node leads, starting as soon as it is elected. Runs until the node stops.
+pub async fn follow(own: OwnMeasurements) {
+    let view = &own.view;
+    let mut leader = view.log().leader();
+    loop {
+        let leads = view.places();
+        let pinged = view.round_trips_us();
+        // A follower drops its reports, which would be stale by the time it leads again.
+        view.set_reports(if leads { gather(&own).await } else { BTreeMap::new() });
+        tokio::select! {
+            () = sleep(PERIOD) => {}
+            () = until_new_member(view, &pinged), if leads => {}
+            changed = leader.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Resolves once a member answers pings that is not among `pinged`. Whether it should run a stage depends on its round
+/// trips to the others, so the leader asks for those at once.
+async fn until_new_member(view: &MeshView, pinged: &BTreeMap<NodeId, u32>) {
+    loop {
+        sleep(NEW_MEMBER_PERIOD).await;
+        if view.mesh().settings.split != Split::Experts
+            && view.round_trips_us().keys().any(|node| !pinged.contains_key(node))
+        {
+            return;
+        }
+    }
+}

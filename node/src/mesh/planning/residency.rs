@@ -1,0 +1,136 @@
+//! Drives the planner that decides which models are loaded, and their shares of each node's memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_gossip::{Liveness, PeerId};
+use coel_placement::internal::plan_residency;
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId};
+use tokio::sync::watch::Receiver;
+use tokio::time::sleep;
+use tracing::info;
+
+use crate::base::beat;
+use crate::base::system::run_blocking;
+use crate::catalog::registry::ModelMeta;
+use crate::mesh::MeshView;
+use crate::mesh::advert::models::ModelAdverts;
+use crate::placement::models::ModelPlanner;
+
+/// Delay after a failed update, unless it was planned from an outdated residency.
+const RETRY: Duration = Duration::from_millis(250);
+/// Maximum polling interval for the planner's timers.
+const POLL_MAX: Duration = Duration::from_secs(10);
+
+/// Steps the planner after every change of the log or of an advert, until the node stops. Followers only keep its
+/// clocks.
+pub(crate) async fn run(view: MeshView) {
+    loop {
+        let view = view.for_planner();
+        tokio::select! {
+            () = view.until_outdated() => {}
+            () = plan(&view) => return,
+        }
+    }
+}
+
+async fn plan(view: &MeshView) {
+    let (mut planner, mut inputs) = (ModelPlanner::default(), Inputs::new(view));
+    let (mut changed_at, mut last_wait) = (Instant::now(), None);
+    loop {
+        inputs.mark_seen(view);
+        let (state, facts) = (view.mesh(), view.residency_inputs());
+        view.heard().retain(|node| state.members.contains_key(node));
+        let revision = facts.state.revision;
+        let step;
+        (planner, step) = run_blocking(move || {
+            let step = plan_residency(&mut planner, &facts, Instant::now());
+            (planner, step)
+        })
+        .await;
+        let mut again_in = step.again_in;
+        if let Some(update) = step.update {
+            match view.update(update).await {
+                Ok(()) => info!("{}", step.reason),
+                Err(error) => {
+                    info!(%error, "cannot change which models are loaded; planning again");
+                    // A refused entry wakes this loop too, and the same facts would give the same update.
+                    if view.mesh().revision == revision {
+                        sleep(RETRY).await;
+                    }
+                }
+            }
+            again_in = Some(again_in.map_or(RETRY, |due| due.min(RETRY)));
+        }
+        // The same wait twice in a row is a poll, not a deadline. Its timers start at a change, and may fire up to an
+        // eighth late.
+        let is_poll = std::mem::replace(&mut last_wait, again_in) == again_in;
+        let (wait, stretched) = (again_in.unwrap_or_default(), POLL_MAX.min(changed_at.elapsed() / 8));
+        let due = async {
+            if is_poll && wait.max(stretched) > beat::PERIOD {
+                beat::sleep(wait.max(stretched)).await
+            } else {
+                sleep(wait).await
+            }
+        };
+        tokio::select! {
+            is_running = inputs.changed(view) => if is_running { changed_at = Instant::now() } else { return },
+            () = due, if again_in.is_some() => {}
+        }
+    }
+}
+
+/// Waits for changes to the residency planner's inputs.
+pub(crate) struct Inputs {
+    state: Receiver<Arc<MeshState>>,
+    leader: Receiver<Option<NodeId>>,
+    known: Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
+    own: Receiver<Arc<ModelAdverts>>,
+    direct: Receiver<()>,
+    gossiped: Vec<(PeerId, Liveness, u64, u64)>,
+}
+
+impl Inputs {
+    pub fn new(view: &MeshView) -> Self {
+        let (state, leader, known) = (view.watch_mesh(), view.log().leader(), view.registry().subscribe());
+        let (own, direct) = (view.offer().said().subscribe(), view.heard().changes());
+        Self { state, leader, known, own, direct, gossiped: Vec::new() }
+    }
+
+    pub fn mark_seen(&mut self, view: &MeshView) {
+        self.state.mark_unchanged();
+        self.leader.mark_unchanged();
+        self.known.mark_unchanged();
+        self.own.mark_unchanged();
+        self.direct.mark_unchanged();
+        self.gossiped = gossiped(view);
+    }
+
+    /// Returns `false` once the log or the network has stopped.
+    pub async fn changed(&mut self, view: &MeshView) -> bool {
+        let (seen, mut peers) = (&self.gossiped, view.gossip().peers());
+        // Gossip also publishes round trips, several times a second.
+        let gossip_changed = async {
+            while gossiped(view) == *seen {
+                peers.changed().await?;
+            }
+            Ok(())
+        };
+        let changed = tokio::select! {
+            changed = self.state.changed() => changed,
+            changed = self.leader.changed() => changed,
+            changed = self.known.changed() => changed,
+            changed = self.own.changed() => changed,
+            changed = self.direct.changed() => changed,
+            changed = gossip_changed => changed,
+        };
+        changed.is_ok()
+    }
+}
+
+/// Changes whenever a peer's liveness or advert does.
+fn gossiped(view: &MeshView) -> Vec<(PeerId, Liveness, u64, u64)> {
+    view.peers().iter().map(|(peer, view)| (*peer, view.liveness, view.started_ms, view.facts_version)).collect()
+}

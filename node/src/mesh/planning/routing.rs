@@ -1,0 +1,140 @@
+//! Carries live routing counts to the leader, and its decisions to the log.
+//!
+//! A node sends its [`RoutingWindow`] when it has changed or the leader has, so an idle mesh sends nothing. A window
+//! replaces the sender's previous one, which makes retries harmless. The leader gives the windows to a
+//! [`RoutingTracker`]. Nothing is decided here.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coel_gossip::{Frame, Incoming, Protocol};
+use coel_model::serve::engine::Engine;
+use coel_placement::internal::{is_routing_timed, routing_base, routing_update};
+use coel_store::{ModelId, NodeId, cbor};
+use tracing::{info, warn};
+
+use super::reports::{OwnMeasurements, OwnTraffic};
+use crate::base::beat::sleep;
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::mesh::MeshView;
+use crate::mesh::rpc::fan_out;
+use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow};
+
+/// The largest window: five bytes for each of 200,000 experts.
+const BYTES_MAX: usize = 1 << 20;
+/// The protocol of this module. The request is a window in CBOR, with its model in the header, and the reply is empty.
+pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/routing/1", BYTES_MAX as u32 + 64);
+const DEADLINE: Duration = Duration::from_secs(5);
+/// How often a node checks whether it has anything to send or to decide.
+const PERIOD: Duration = Duration::from_secs(2);
+/// Interval at which the leader re-evaluates unchanged windows while one of the tracker's timers is running.
+const RECHECK: Duration = Duration::from_secs(30);
+
+/// Stores the peers' windows by model, until the swarm stops. Followers accept them too, because the sender may learn
+/// of an election before the winner does.
+pub(crate) async fn receive(
+    incoming: Incoming,
+    find: impl Fn(ModelId) -> Option<OwnTraffic> + Clone + Send + Sync + 'static,
+) {
+    let keep = move |peer, message: Frame| {
+        let window = cbor::from_slice(&message.payload, BYTES_MAX).ok();
+        if let Some((window, traffic)) = window.zip(fan_out::model_of(&message).and_then(&find)) {
+            traffic.with_received(|received| received.insert(peer, Arc::new(window)));
+        }
+        ready(Vec::new())
+    };
+    fan_out::serve_frames(incoming, keep).await;
+}
+
+/// Sends and commits the routing counts of one model, until it is dropped.
+pub(crate) async fn follow(own: &OwnMeasurements) {
+    tokio::join!(send(own), commit(own));
+}
+
+/// Adds what `engine` has routed to this node's window. Call it when a request ends, since each call's weight is
+/// capped.
+pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Engine) {
+    let routed = engine.take_routed_rows();
+    if let Some(base) = base(view) {
+        traffic.with_routing(|window| window.record(&base, &routed, engine.config().num_experts_per_tok));
+    }
+}
+
+/// Adds the tokens of each expert, by layer, in the training data of an adapter that this node has published.
+pub(crate) fn record_training(view: &MeshView, traffic: &OwnTraffic, tokens: &BTreeMap<usize, Vec<u64>>, top_k: usize) {
+    if let Some(base) = base(view) {
+        traffic.with_routing(|window| window.record_training(&base, tokens, top_k));
+    }
+}
+
+fn base(view: &MeshView) -> Option<RoutingBase> {
+    let state = view.mesh();
+    routing_base(&state)
+}
+
+/// Keeps the leader's copy of this node's window current.
+async fn send(own: &OwnMeasurements) {
+    let (view, mut delivered) = (&own.view, None);
+    loop {
+        sleep(PERIOD).await;
+        let Some(leader) = view.leader().filter(|leader| *leader != view.node()) else { continue };
+        // With the term, because the same node may lead again after a restart.
+        let latest = (leader, view.log().term(), own.traffic.routing());
+        if delivered.as_ref() == Some(&latest) {
+            continue;
+        }
+        let is_outdated = !base(view).is_some_and(|base| latest.2.belongs_to(&base));
+        if is_outdated || deliver(view, leader, &latest.2).await.is_some() {
+            delivered = Some(latest);
+        }
+    }
+}
+
+async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Option<Frame> {
+    let peer = ids::peer_id(&view.mesh().members.get(&leader)?.peer)?;
+    let payload = cbor::to_vec(window).expect("numbers are plain data").into();
+    let header = fan_out::model_header(view.model());
+    view.gossip().request(peer, PROTOCOL, Frame { header, payload }, DEADLINE).await.ok()
+}
+
+/// Proposes what the tracker decides, while this node leads.
+async fn commit(own: &OwnMeasurements) {
+    let (view, mut tracker) = (&own.view, RoutingTracker::default());
+    let (mut judged, mut due) = (None, None::<Instant>);
+    loop {
+        sleep(PERIOD).await;
+        let state = view.mesh();
+        let mut windows: Vec<_> = own.traffic.with_received(|received| {
+            received.retain(|peer, _| state.node_of(&ids::peer_key(*peer)).is_some());
+            received.values().cloned().collect()
+        });
+        if view.leader() != Some(view.node()) {
+            continue;
+        }
+        windows.push(own.traffic.routing());
+        let (facts, now) = (view.plan_facts(), Instant::now());
+        let inputs = (state.applied, facts.model.is_some(), windows.clone());
+        if judged.as_ref() == Some(&inputs) && due.is_none_or(|due| now < due) {
+            continue;
+        }
+        judged = Some(inputs);
+        let update;
+        (tracker, update) = run_blocking(move || {
+            let windows: Vec<_> = windows.iter().map(Arc::as_ref).collect();
+            let update = routing_update(&mut tracker, &facts, &windows, now);
+            (tracker, update)
+        })
+        .await;
+        due = is_routing_timed(&mut tracker, now).then_some(now + RECHECK);
+        let Some(update) = update else { continue };
+        judged = None;
+        let name = update.name();
+        match view.update(update).await {
+            Ok(()) => info!(update = name, "committed live routing counts"),
+            Err(error) => warn!(%error, "cannot commit live routing counts; retrying later"),
+        }
+    }
+}

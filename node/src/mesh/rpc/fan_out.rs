@@ -1,0 +1,79 @@
+//! Sends an opaque request to every member and collects the replies.
+//!
+//! Members that do not reply in time are left out, and do not affect the other replies.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coel_gossip::{Frame, Incoming, PeerId, Protocol};
+use coel_store::{ModelId, NodeId};
+use futures::future::join_all;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::base::ids;
+use crate::mesh::MeshView;
+
+/// Maximum concurrent requests served per protocol.
+const CONCURRENT_MAX: usize = 8;
+/// Timeout for sending a reply.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Queries every other member that is not down. For a scoped view, the frame header carries the model id.
+pub async fn ask(
+    view: &MeshView,
+    protocol: Protocol,
+    question: impl Fn(NodeId) -> Bytes,
+    deadline: Duration,
+) -> BTreeMap<NodeId, Bytes> {
+    let (state, down) = (view.mesh(), view.down());
+    let others = state.members.iter().filter(|(node, _)| **node != view.node() && !down.contains(node));
+    let asked = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
+    let asked = asked.map(|(node, peer)| {
+        let question = Frame { header: model_header(view.model()), payload: question(node) };
+        async move { Some((node, view.gossip().request(peer, protocol, question, deadline).await.ok()?.payload)) }
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Serves requests until the swarm stops.
+pub async fn serve<A: Future<Output = Vec<u8>> + Send>(
+    incoming: Incoming,
+    answer: impl Fn(Bytes) -> A + Clone + Send + Sync + 'static,
+) {
+    serve_frames(incoming, move |_, question| answer(question.payload)).await;
+}
+
+/// The header of a frame that concerns `model`.
+pub(crate) fn model_header(model: Option<ModelId>) -> Bytes {
+    model.map(|id| Bytes::copy_from_slice(&id.0)).unwrap_or_default()
+}
+
+/// The model that a [header](model_header) names.
+pub(crate) fn model_of(frame: &Frame) -> Option<ModelId> {
+    frame.header.as_ref().try_into().ok().map(ModelId)
+}
+
+/// Like [`serve`], and gives `answer` the sender and the whole frame.
+pub(in crate::mesh) async fn serve_frames<A: Future<Output = Vec<u8>> + Send>(
+    mut incoming: Incoming,
+    answer: impl Fn(PeerId, Frame) -> A + Clone + Send + Sync + 'static,
+) {
+    let permits = Arc::new(Semaphore::new(CONCURRENT_MAX));
+    while let Some((peer, mut stream)) = incoming.next().await {
+        let (permits, answer) = (permits.clone(), answer.clone());
+        tokio::spawn(async move {
+            // An idle stream stays open between requests without holding a permit.
+            while let Ok(Some(question)) = stream.recv().await {
+                let Ok(_permit) = permits.acquire().await else { break };
+                let payload = answer(peer, question).await.into();
+                let reply = Frame { header: Bytes::new(), payload };
+                if !matches!(timeout(SEND_TIMEOUT, stream.send(&reply)).await, Ok(Ok(()))) {
+                    break;
+                }
+            }
+        });
+    }
+}

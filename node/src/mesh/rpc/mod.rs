@@ -1,0 +1,7 @@
+//! Helpers for the protocols between members.
+//!
+//! - [`server`]: starts the tasks that serve other nodes.
+//! - [`fan_out`]: sends a request to all members, and collects the replies.
+
+pub mod fan_out;
+pub(crate) mod server;

@@ -1,0 +1,641 @@
+//! The mesh as this node sees it: the agreed state, liveness and each member's offer.
+//!
+//! [`MeshView`] bundles the handles to gossip and the log. It turns their state into plain values, and proposes this
+//! node's commands. The submodules derive more from it:
+//!
+//! - `models`: per-model views and member state.
+//! - `progress`: the imports, loads and background work of all members.
+//! - `busy_nodes`: the machines whose other programs slow this node's requests.
+//! - `entry_only`: the members that cannot hold the whole trunk.
+//! - `polling`: polls the view less often while nothing changes.
+
+mod busy_nodes;
+mod entry_only;
+pub(super) mod models;
+pub(crate) mod polling;
+pub(crate) mod progress;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coel_gossip::{Handle, PeerId, PeerView};
+use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
+use coel_model::nn::rounding::WireMode;
+use coel_model::nn::wire_costs::{KlBudget, WireCosts};
+use coel_placement::internal::PlanFacts;
+use coel_store::internal::{MeshState, shown_state};
+use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision};
+use tokio::sync::watch;
+
+use self::models::Adverts;
+use super::advert::heard::Heard;
+use super::advert::{self, OwnOffer};
+use super::consensus::divergence::{explain, parted_from_voter};
+use super::consensus::quorum::Quorum;
+use super::foreground::Waiters;
+use super::local::Local;
+use super::membership::releases::{OtherRelease, Releases};
+use super::{PROPOSE_DEADLINE, ProposalError};
+use crate::base::ids;
+use crate::budget::Offer;
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
+use crate::placement::{HomeReport, Liveness, MemberFacts, ModelFacts};
+
+/// A commit normally takes less than this, unless the leader or the quorum is lost.
+const TYPICAL_COMMIT_TIME: Duration = Duration::from_millis(250);
+/// Time, on top of two round trips, after which a voter counts as unresponsive for an interactive command.
+const VOTER_TIMEOUT: Duration = Duration::from_millis(500);
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+
+type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
+
+/// Handles to this node's knowledge of the mesh. Cloning is cheap.
+///
+/// A view may be scoped to one model, and then shows a mesh that has no other. An unscoped view shows all models, with
+/// the placement and the offers of the default one.
+#[derive(Clone)]
+pub struct MeshView {
+    log: Log,
+    gossip: Handle,
+    offer: OwnOffer,
+    registry: ModelRegistry,
+    releases: Releases,
+    exclusion: Arc<watch::Sender<Option<String>>>,
+    heard: Heard,
+    reports: Arc<Mutex<BTreeMap<Option<ModelId>, Reports>>>,
+    is_placement_held: Arc<AtomicBool>,
+    kl_budget: Option<KlBudget>,
+    lossy: LossySettings,
+    waiters: Waiters,
+    pub(super) local: Arc<Local>,
+    /// Set in a [planner's view](Self::for_planner).
+    pub(super) era: Option<u64>,
+}
+
+impl MeshView {
+    /// Creates an unscoped view.
+    pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
+        registry.follow(shown_state(&log));
+        let (exclusion, heard, reports, is_placement_held) = Default::default();
+        Self {
+            releases: Releases::new(gossip.clone()),
+            log,
+            gossip,
+            offer,
+            registry,
+            exclusion,
+            heard,
+            reports,
+            is_placement_held,
+            kl_budget: None,
+            lossy: LossySettings::default(),
+            waiters: Waiters::default(),
+            local: Arc::default(),
+            era: None,
+        }
+    }
+
+    /// Sets the KL budget of `--wire auto`.
+    pub(crate) fn with_kl_budget(self, kl_budget: Option<KlBudget>) -> Self {
+        Self { kl_budget, ..self }
+    }
+
+    /// Sets `--fuse` and `--prune`.
+    pub(crate) fn with_lossy(self, lossy: LossySettings) -> Self {
+        Self { lossy, ..self }
+    }
+
+    /// Enables foreground work.
+    pub(crate) fn with_waiters(self) -> Self {
+        Self { waiters: Waiters::new(ids::peer_key(self.gossip.local_peer_id()), self.unscoped().watch_mesh()), ..self }
+    }
+
+    pub(crate) fn waiters(&self) -> &Waiters {
+        &self.waiters
+    }
+
+    /// The view of a mesh in which `id` is the only model.
+    pub(crate) fn for_model(&self, id: ModelId) -> Self {
+        Self { log: self.log.for_model(id), offer: self.offer.for_model(id), ..self.clone() }
+    }
+
+    /// The view of all models.
+    pub(crate) fn unscoped(&self) -> Self {
+        Self { log: self.log.unscoped(), offer: self.offer.whole(), ..self.clone() }
+    }
+
+    /// This node's offer to the view's model, or its node-wide offer if the view is unscoped.
+    pub(crate) fn offer(&self) -> &OwnOffer {
+        &self.offer
+    }
+
+    pub(super) fn heard(&self) -> &Heard {
+        &self.heard
+    }
+
+    pub(super) fn registry(&self) -> &ModelRegistry {
+        &self.registry
+    }
+
+    /// The log.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// The network.
+    pub fn gossip(&self) -> &Handle {
+        &self.gossip
+    }
+
+    /// This node's id.
+    pub fn node(&self) -> NodeId {
+        self.log.node_id()
+    }
+
+    /// The agreed state as this node has applied it, or its fork in local mode.
+    pub(crate) fn mesh(&self) -> Arc<MeshState> {
+        self.watch_mesh().borrow().clone()
+    }
+
+    pub(crate) fn watch_mesh(&self) -> watch::Receiver<Arc<MeshState>> {
+        shown_state(&self.log)
+    }
+
+    /// Whether a member was admitted, has never reported in, and is down.
+    pub fn is_awaited(&self, node: NodeId) -> bool {
+        self.down().contains(&node) && self.mesh().members.get(&node).is_some_and(|member| member.awaited)
+    }
+
+    /// The leader, if one is known that is not down.
+    pub fn leader(&self) -> Option<NodeId> {
+        let leader = *self.log.leader().borrow();
+        leader.filter(|leader| !self.down().contains(leader))
+    }
+
+    /// The voters, classified by gossip's liveness.
+    pub fn quorum(&self) -> Quorum {
+        let voters = self.log.voters().borrow().clone();
+        self.quorum_of(voters)
+    }
+
+    /// The quorum that tolerates the fewest failures. During a change of voters, that may be the old one.
+    pub fn weakest_quorum(&self) -> Quorum {
+        let (all, old) = (self.quorum(), self.quorum_of(self.log.settled_voters()));
+        if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
+    }
+
+    fn quorum_of(&self, voters: BTreeSet<NodeId>) -> Quorum {
+        let (state, peers) = (self.mesh(), self.peers());
+        let known = |node: &NodeId| {
+            let member = state.members.get(node)?;
+            if *node == self.node() {
+                Some(Liveness::Up)
+            } else {
+                peers.get(&ids::peer_id(&member.peer)?).map(liveness)
+            }
+        };
+        let (down, rest): (BTreeSet<_>, BTreeSet<_>) =
+            voters.iter().copied().partition(|node| known(node) == Some(Liveness::Down));
+        let (disqualified, rest): (BTreeSet<_>, BTreeSet<_>) =
+            rest.into_iter().partition(|node| self.has_lost_log(*node));
+        let up = rest.into_iter().filter(|node| known(node).is_some()).collect();
+        Quorum { voters, up, down, disqualified }
+    }
+
+    /// Whether a member reports that its log was rolled back or diverged.
+    fn has_lost_log(&self, node: NodeId) -> bool {
+        if node == self.node() {
+            return self.log.standing().borrow().is_lost();
+        }
+        let peer = self.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
+        peer.and_then(|peer| self.peers().get(&peer).map(advert::has_lost_log)).unwrap_or(false)
+    }
+
+    /// If nothing can be committed until voters return, the explanation and remedy.
+    pub fn quorum_lost(&self) -> Option<String> {
+        let lost = || {
+            let lost = self.quorum().why_lost(&self.mesh().labels());
+            lost.map(|lost| self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(lost))
+        };
+        self.only_voter_lost().or_else(lost)
+    }
+
+    /// The explanation if the only voter cannot commit because its log was rolled back or diverged.
+    fn only_voter_lost(&self) -> Option<String> {
+        let standing = *self.log.standing().borrow();
+        if standing.is_lost() && self.votes_alone() {
+            return Some(explain(standing, true));
+        }
+        let voters = self.log.voters().borrow().clone();
+        let only = voters.first().filter(|_| voters.len() == 1)?;
+        let has_diverged = self.log.parted().borrow().contains_key(only) || self.has_lost_log(*only);
+        has_diverged.then(|| parted_from_voter(self.mesh().labels().get(*only).unwrap_or("it")))
+    }
+
+    /// Resolves with [`Self::quorum_lost`] as soon as there is such a reason.
+    pub(super) async fn until_quorum_lost(&self) -> String {
+        let (mut peers, mut voters) = (self.gossip.peers(), self.log.voters());
+        loop {
+            peers.mark_unchanged();
+            voters.mark_unchanged();
+            if let Some(why) = self.quorum_lost() {
+                return why;
+            }
+            let changed = tokio::select! {
+                changed = peers.changed() => changed,
+                changed = voters.changed() => changed,
+            };
+            if changed.is_err() {
+                // The node is shutting down, which the log reports to the caller.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Resolves once too few voters respond to form a majority.
+    pub(super) async fn until_too_few_answer(&self) -> String {
+        loop {
+            tokio::time::sleep(TYPICAL_COMMIT_TIME).await;
+            let quorum = self.quorum();
+            let round_trips = self.round_trips_us();
+            let farthest_us = quorum.voters.iter().filter_map(|voter| round_trips.get(voter)).max().copied();
+            let round_trip = Duration::from_micros(farthest_us.unwrap_or(0).into()).min(ROUND_TRIP_MAX);
+            let answering = self.log.answering_voters(VOTER_TIMEOUT + 2 * round_trip).await;
+            let absent = quorum.absent(&(&answering - &quorum.disqualified), &self.mesh().labels());
+            // The voters may have changed during the check.
+            if let Some(why) = absent.filter(|_| *self.log.voters().borrow() == quorum.voters) {
+                return why;
+            }
+        }
+    }
+
+    /// [Proposes](Self::propose) an interactive command, and fails as soon as too few voters respond. The user can
+    /// simply retry, so this does not wait for gossip's slower, more consequential verdict.
+    ///
+    /// # Errors
+    /// [`ProposalError`].
+    pub async fn propose_for_person(&self, command: Command) -> Result<Outcome, ProposalError> {
+        tokio::select! {
+            proposed = self.propose(command) => proposed,
+            why = self.until_too_few_answer() => Err(ProposalError::QuorumLost { why }),
+        }
+    }
+
+    /// Proposes a command, retrying across leader changes.
+    ///
+    /// # Errors
+    /// [`ProposalError`]; at once if the quorum is lost, or as soon as it is.
+    pub async fn propose(&self, command: Command) -> Result<Outcome, ProposalError> {
+        if let Some(why) = self.quorum_lost() {
+            return Err(ProposalError::NoQuorum { why });
+        }
+        let outcome = tokio::select! {
+            outcome = self.log.propose(command, PROPOSE_DEADLINE) => outcome?,
+            why = self.until_quorum_lost() => return Err(ProposalError::QuorumLost { why }),
+        };
+        match outcome {
+            Outcome::Refused(refusal) => Err(ProposalError::Refused { refusal }),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Whether this node is the only voter.
+    pub fn votes_alone(&self) -> bool {
+        let voters = self.log.voters();
+        let voters = voters.borrow();
+        voters.len() == 1 && voters.contains(&self.node())
+    }
+
+    /// The explanation and remedy if a member rejects this node, because it recovered the mesh without this node or no
+    /// longer knows it.
+    pub fn exclusion(&self) -> Option<String> {
+        self.exclusion.borrow().clone()
+    }
+
+    pub(super) fn set_exclusion(&self, exclusion: Option<String>) {
+        self.exclusion.send_replace(exclusion);
+    }
+
+    /// Gossip's view of the peers. Those that run another release are listed as down.
+    pub fn peers(&self) -> Arc<BTreeMap<PeerId, PeerView>> {
+        let peers = self.gossip.peers().borrow().clone();
+        self.releases.split(peers).usable
+    }
+
+    pub(crate) fn releases(&self) -> &Releases {
+        &self.releases
+    }
+
+    /// The members that are running another release.
+    pub(crate) fn other_releases(&self) -> BTreeMap<NodeId, OtherRelease> {
+        let (state, peers) = (self.mesh(), self.gossip.peers().borrow().clone());
+        let others = self.releases.split(peers).others;
+        others.iter().filter_map(|(&peer, other)| Some((state.node_of(&ids::peer_key(peer))?, other.clone()))).collect()
+    }
+
+    /// The members that are down, without those that only run another release.
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        &self.down() - &self.other_releases().into_keys().collect()
+    }
+
+    /// Whether voters run another release, and a majority would be up with them.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        let (quorum, others) = (self.quorum(), self.other_releases());
+        let waiting = quorum.voters.iter().filter(|voter| others.contains_key(voter)).count();
+        waiting > 0 && quorum.up.len() + waiting >= quorum.needed()
+    }
+
+    /// The explanation if the quorum is missing only because some voters run another release. Recovery would not help
+    /// with that.
+    pub(crate) fn upgrade_blocks_quorum(&self) -> Option<String> {
+        let (state, others) = (self.mesh(), self.other_releases());
+        if others.is_empty() {
+            return None;
+        }
+        let quorum = self.quorum();
+        let blocking = quorum.voters.iter().filter(|voter| others.contains_key(voter));
+        (quorum.spare().is_none() && self.is_upgrading()).then(|| {
+            format!(
+                "another release runs on {}. The mesh resumes by itself once enough nodes are upgraded",
+                state.labels().list(blocking.copied())
+            )
+        })
+    }
+
+    /// The planner's current inputs.
+    pub(crate) fn plan_facts(&self) -> PlanFacts {
+        self.facts_from(self.mesh(), self.adverts(self.subject()))
+    }
+
+    pub(super) fn facts_from(&self, state: Arc<MeshState>, adverts: Adverts) -> PlanFacts {
+        let peers = self.peers();
+        let mut facts = PlanFacts {
+            node: self.node(),
+            leader: self.leader(),
+            members: member_facts(&state, &adverts),
+            model: state.default.and_then(|id| self.registry.get(id)).map(|meta| model_facts(&meta)),
+            reports: self.reports(),
+            incompatible: self.other_releases().into_keys().collect(),
+            stopped: self.stopped(),
+            state: state.clone(),
+            ..PlanFacts::default()
+        };
+        for (node, (state_of_node, advert)) in adverts {
+            let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;
+            let (status, advert) =
+                (if node == self.node() { self.gossip.status() } else { of_peer() }, advert.unwrap_or_default());
+            facts.cannot_raise |= state_of_node != Liveness::Down && advert.progress.stall.is_some();
+            facts.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
+            facts.compute.extend(status.map(|status| (node, status.compute)));
+            facts.allowances.insert(node, advert.allowance);
+            facts.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
+        }
+        facts
+    }
+
+    /// The model without its tensors, if this node knows it.
+    pub(crate) fn model_meta(&self, id: ModelId) -> Option<Arc<ModelMeta>> {
+        self.registry.get(id)
+    }
+
+    /// The number of experts in the view's models, as far as they are known here.
+    pub(crate) fn expert_count(&self) -> usize {
+        self.mesh().models.keys().filter_map(|id| self.registry.get(*id)).map(|meta| meta.manifest.experts.len()).sum()
+    }
+
+    /// Waits until [`Self::model_meta`] has the chat template that the log has.
+    pub(crate) async fn refresh_model_meta(&self, id: ModelId) {
+        self.registry.refresh(id).await;
+    }
+
+    /// The served model's KL divergence at each wire precision, if it was calibrated.
+    pub(crate) fn wire_costs(&self) -> Option<WireCosts> {
+        let id = self.mesh().default?;
+        WireCosts::from_map(&self.mesh().record(id).details.wire_kl)
+    }
+
+    /// `mode`, or with a KL budget, the mode that the budget allows for the served model.
+    pub(crate) fn resolve_wire(&self, mode: WireMode) -> WireMode {
+        self.kl_budget.map_or(mode, |budget| self.wire_costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
+    }
+
+    /// The fusion and pruning that apply on every link, and those that apply on slow ones.
+    pub(crate) fn resolve_lossy(&self, mode: WireMode) -> [Reduction; 2] {
+        let wire = self.kl_budget.map_or(mode.into(), Into::into);
+        let calibration = || {
+            let id = self.mesh().default?;
+            self.wire_costs().zip(LossyCosts::from_map(&self.mesh().record(id).details.wire_kl))
+        };
+        let costs = self.lossy.is_auto(wire).then(calibration).flatten();
+        [self.lossy.fixed(), self.lossy.resolve(wire, costs.as_ref().map(|(wire, lossy)| (wire, lossy)))]
+    }
+
+    /// The homes' reports that this node has collected for the view's model.
+    pub fn reports(&self) -> Arc<BTreeMap<NodeId, HomeReport>> {
+        let model = self.subject();
+        self.reports_by_model().get(&model).cloned().unwrap_or_default()
+    }
+
+    /// Stores the homes' reports for the view's model.
+    pub fn set_reports(&self, reports: BTreeMap<NodeId, HomeReport>) {
+        let (model, all) = (self.subject(), self.unscoped().mesh());
+        let mut by_model = self.reports_by_model();
+        by_model.retain(|model, _| model.is_some_and(|id| all.models.contains_key(&id)));
+        by_model.insert(model, Arc::new(reports));
+    }
+
+    fn reports_by_model(&self) -> MutexGuard<'_, BTreeMap<Option<ModelId>, Reports>> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Measured round-trip times to the other members that are not down, in microseconds.
+    pub fn round_trips_us(&self) -> BTreeMap<NodeId, u32> {
+        let (state, peers) = (self.mesh(), self.peers());
+        let each = state.members.iter().filter_map(|(&node, member)| {
+            let view = peers.get(&ids::peer_id(&member.peer)?)?;
+            let round_trip = view.rtt.filter(|_| liveness(view) != Liveness::Down)?.smoothed;
+            Some((node, u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX)))
+        });
+        each.collect()
+    }
+
+    /// Suspends or resumes this node's automatic placement proposals.
+    pub fn hold_placement(&self, is_held: bool) {
+        self.is_placement_held.store(is_held, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_placement_held(&self) -> bool {
+        self.is_placement_held.load(Ordering::Relaxed)
+    }
+
+    /// The liveness of every member that gossip knows, this node included, and its offer to `model`.
+    pub(super) fn members(&self, state: &MeshState, model: ModelId) -> BTreeMap<NodeId, MemberFacts> {
+        member_facts(state, &self.adverts(Some(model)))
+    }
+
+    /// A member's offer to this view's model, as far as this node knows.
+    pub fn offer_of(&self, node: NodeId, view: Option<&PeerView>) -> Option<Arc<Offer>> {
+        if node == self.node() {
+            return Some(self.own_offer_to(self.subject()).get());
+        }
+        self.advert_of(node, view).map(|advert| advert.offer)
+    }
+
+    /// A member's informational details.
+    pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<advert::About> {
+        let release = if node == self.node() { self.offer.about().release } else { advert::release_of(view?)? };
+        let advert = self.advert_of(node, view)?;
+        Some(advert::About { vram_bytes: advert.vram_bytes, speed_age_s: advert.speed_age_s, release })
+    }
+
+    /// Members that gossip has marked down or does not know.
+    pub fn down(&self) -> BTreeSet<NodeId> {
+        let (state, peers) = (self.mesh(), self.peers());
+        let own = self.node();
+        let is_down = |peer: Option<PeerId>| {
+            peer.and_then(|peer| peers.get(&peer)).is_none_or(|view| liveness(view) == Liveness::Down)
+        };
+        let down = state.members.iter().filter(|&(&node, member)| node != own && is_down(ids::peer_id(&member.peer)));
+        down.map(|(&node, _)| node).collect()
+    }
+
+    /// Members recently seen with two processes, which means that their data folder was copied.
+    pub fn copied(&self) -> BTreeSet<NodeId> {
+        let (state, peers) = (self.mesh(), self.peers());
+        let alternates = |peer: &PeerId| peers.get(peer).is_some_and(|view| view.alternates);
+        let copied =
+            state.members.iter().filter(|(_, member)| ids::peer_id(&member.peer).is_some_and(|peer| alternates(&peer)));
+        copied.map(|(&node, _)| node).collect()
+    }
+
+    /// The other members that are up, with their labels.
+    pub fn members_there(&self) -> Vec<(PeerId, String)> {
+        let (state, peers) = (self.mesh(), self.peers());
+        let others = state.members.iter().filter(|(node, _)| **node != self.node());
+        let labels = state.labels();
+        let known = others.filter_map(|(&node, member)| Some((ids::peer_id(&member.peer)?, labels.of(node))));
+        known.filter(|(peer, _)| peers.get(peer).is_some_and(|view| liveness(view) == Liveness::Up)).collect()
+    }
+
+    /// For each expert, the number of nodes that could compute it now: this node if it is in `held`, and live nodes
+    /// with a ready replica.
+    pub fn live_replicas(
+        &self,
+        placement: &Placement,
+        held: &BTreeMap<ExpertId, Precision>,
+    ) -> BTreeMap<ExpertId, usize> {
+        let (own, mut absent) = (self.node(), self.down());
+        absent.extend(self.unheard());
+        let each = placement.replicas.iter().map(|(&expert, nodes)| {
+            let others = nodes
+                .iter()
+                .filter(|(node, replica)| **node != own && replica.ready.is_some() && !absent.contains(node));
+            (expert, others.count() + usize::from(held.contains_key(&expert)))
+        });
+        each.collect()
+    }
+
+    /// Members that this process has not heard from since it started. They may have been down for a long time.
+    pub(crate) fn unheard(&self) -> BTreeSet<NodeId> {
+        let (state, peers) = (self.mesh(), self.peers());
+        let is_unheard = |view: &PeerView| view.last_heard.is_none() && liveness(view) == Liveness::Suspect;
+        let view = |peer: Option<PeerId>| peer.and_then(|peer| peers.get(&peer));
+        let unheard =
+            state.members.iter().filter(|(_, member)| view(ids::peer_id(&member.peer)).is_some_and(is_unheard));
+        unheard.map(|(&node, _)| node).collect()
+    }
+
+    /// Whether this node's log has caught up to its own admission.
+    pub(crate) fn is_member(&self, state: &MeshState) -> bool {
+        state.members.contains_key(&self.node())
+    }
+
+    /// Subscribes to changes of the view.
+    pub fn changes(&self) -> Changes {
+        Changes {
+            state: shown_state(&self.log),
+            leader: self.log.leader(),
+            peers: self.gossip.peers(),
+            offer: self.offer.subscribe(),
+            direct: self.heard.offer_changes(),
+            models: self.registry.subscribe(),
+            releases: self.releases.clone(),
+            seen: Vec::new(),
+        }
+    }
+}
+
+/// Waits for changes of a [`MeshView`].
+pub struct Changes {
+    state: watch::Receiver<Arc<MeshState>>,
+    leader: watch::Receiver<Option<NodeId>>,
+    peers: watch::Receiver<Arc<BTreeMap<PeerId, PeerView>>>,
+    offer: watch::Receiver<Arc<Offer>>,
+    direct: watch::Receiver<()>,
+    models: watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
+    releases: Releases,
+    /// Each peer's liveness, start time and advert version, and whether it has been heard from, as last reported.
+    seen: Vec<(PeerId, Liveness, u64, u64, bool)>,
+}
+
+impl Changes {
+    /// Waits until something has changed since the last call. `false` once the log or the network has stopped.
+    pub async fn changed(&mut self) -> bool {
+        self.next(true).await
+    }
+
+    /// Like [`Self::changed`], but ignores round trips and outside load, which change even in an idle mesh.
+    pub(crate) async fn changed_ignoring_measurements(&mut self) -> bool {
+        self.next(false).await
+    }
+
+    async fn next(&mut self, with_measurements: bool) -> bool {
+        let peers = async {
+            loop {
+                let changed = self.peers.changed().await;
+                if with_measurements || changed.is_err() {
+                    break changed;
+                }
+                let peers = self.peers.borrow().clone();
+                let peers = self.releases.split(peers).usable;
+                let now = peers
+                    .iter()
+                    .map(|(id, it)| (*id, liveness(it), it.started_ms, it.facts_version, it.last_heard.is_some()));
+                if std::mem::replace(&mut self.seen, now.collect()) != self.seen {
+                    break changed;
+                }
+            }
+        };
+        let changed = tokio::select! {
+            changed = self.state.changed() => changed,
+            changed = self.leader.changed() => changed,
+            changed = peers => changed,
+            changed = self.offer.changed() => changed,
+            changed = self.direct.changed() => changed,
+            changed = self.models.changed() => changed,
+        };
+        changed.is_ok()
+    }
+}
+
+fn member_facts(state: &MeshState, adverts: &Adverts) -> BTreeMap<NodeId, MemberFacts> {
+    let each =
+        adverts.iter().filter(|(node, _)| state.members.contains_key(node)).map(|(&node, (liveness, advert))| {
+            (node, MemberFacts { liveness: *liveness, offer: advert.as_ref().map(|advert| advert.offer.clone()) })
+        });
+    each.collect()
+}
+
+pub(super) fn liveness(view: &PeerView) -> Liveness {
+    match view.liveness {
+        coel_gossip::Liveness::Up => Liveness::Up,
+        coel_gossip::Liveness::Suspect => Liveness::Suspect,
+        coel_gossip::Liveness::Down => Liveness::Down,
+    }
+}
+
+fn model_facts(meta: &ModelMeta) -> ModelFacts {
+    ModelFacts { id: meta.id, manifest: meta.manifest.clone(), sizes: meta.sizes.clone() }
+}

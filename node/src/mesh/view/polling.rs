@@ -1,0 +1,94 @@
+//! Backs off a task that polls the view while every member is up and nothing changes.
+
+use std::time::{Duration, Instant};
+
+use coel_gossip::Liveness;
+use tokio::sync::watch::Receiver;
+
+use crate::base::beat;
+use crate::mesh::MeshView;
+
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Returns whether a value has changed since the last call.
+type Probe = Box<dyn FnMut() -> bool + Send + Sync>;
+
+fn probe<T: Send + Sync + 'static>(mut receiver: Receiver<T>) -> Probe {
+    Box::new(move || receiver.borrow_and_update().has_changed())
+}
+
+pub(crate) struct Pace {
+    probes: Vec<Probe>,
+    quiet: Quiet,
+}
+
+impl Pace {
+    pub fn new(view: &MeshView) -> Self {
+        let (peers, mut seen) = (view.gossip().peers(), Vec::new());
+        let gossip: Probe = Box::new(move || {
+            let peers = peers.borrow().clone();
+            let said = peers.values().map(|it| (it.liveness, it.started_ms, it.facts_version, it.status_version));
+            let before = std::mem::replace(&mut seen, said.collect());
+            before != seen || peers.values().any(|it| it.liveness != Liveness::Up)
+        });
+        let probes = vec![
+            gossip,
+            probe(view.watch_mesh()),
+            probe(view.log().leader()),
+            probe(view.log().voters()),
+            probe(view.offer().any_changes()),
+            probe(view.offer().allowance()),
+            probe(view.heard().changes()),
+            probe(view.registry().subscribe()),
+        ];
+        Self { probes, quiet: Quiet::new(Instant::now()) }
+    }
+
+    /// Sleeps for `period`, and again while the view stays the same, unless the caller `has_work`. Cancel safe.
+    pub async fn sleep(&mut self, period: Duration, has_work: impl Fn() -> bool) {
+        loop {
+            beat::sleep(period).await;
+            let has_news = self.probes.iter_mut().fold(has_work(), |any, probe| any | probe());
+            if self.quiet.is_due(has_news, Instant::now()) {
+                return;
+            }
+        }
+    }
+}
+
+struct Quiet {
+    since: Instant,
+    polled: Instant,
+}
+
+impl Quiet {
+    fn new(now: Instant) -> Self {
+        Self { since: now, polled: now }
+    }
+
+    /// Whether to poll now. The callers' timers start at a change, so they fire at most an eighth late.
+    fn is_due(&mut self, has_news: bool, now: Instant) -> bool {
+        if has_news {
+            *self = Self::new(now);
+        }
+        let is_due = now - self.polled >= PAUSE_MAX.min((self.polled - self.since) / 8);
+        if is_due {
+            self.polled = now;
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_backs_off_until_a_change() {
+        let start = Instant::now();
+        let mut quiet = Quiet::new(start);
+        let due: Vec<u32> = (1..=205).filter(|&turn| quiet.is_due(turn == 200, start + beat::PERIOD * turn)).collect();
+        assert!(due.starts_with(&[1, 2, 3, 4]) && due.ends_with(&[200, 201, 202, 203, 204, 205]), "{due:?}");
+        assert_eq!(due.iter().filter(|turn| (100..180).contains(*turn)).count(), 10);
+    }
+}

@@ -1,0 +1,195 @@
+//! Tracks the contents of every member's disk, and derives the replication [plan](crate::catalog::inventory::replicas).
+//!
+//! The data comes from adverts, so no peer is queried. Each member's last advert is saved to a file, so that the disk
+//! of a machine that is switched off still counts after this node restarts.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coel_store::{BlobId, MeshId, ModelId, NodeId, cbor, replace_file};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::base::scale;
+use crate::base::system::{run_blocking, trim_heap};
+use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, Plan, Stored, Worth, plan};
+use crate::mesh::advert::ModelAdvert;
+use crate::mesh::{MeshView, now_ms};
+use crate::placement::Liveness;
+
+const FILE: &str = "disks.cbor";
+/// Enough for the longest adverts of a thousand members.
+const FILE_BYTES_MAX: usize = 64 << 20;
+/// Time for which an absent member's disk still counts: longer than a vacation.
+const ABSENCE_MAX_MS: u64 = 30 * 24 * 3600 * 1000;
+/// Minimum interval between background replans.
+const REPLAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A snapshot of the mesh's disks.
+#[derive(Default)]
+pub(crate) struct Census {
+    pub facts: DiskFacts,
+    pub plan: Plan,
+    remembered: BTreeMap<NodeId, Remembered>,
+}
+
+impl Census {
+    /// Whether deleting this node's blob would leave fewer copies than are wanted.
+    pub fn is_replica(&self, id: &BlobId) -> bool {
+        self.plan.worth.get(id) == Some(&Worth::Replica)
+    }
+}
+
+/// A member's last advertised disk contents.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Remembered {
+    models: BTreeMap<ModelId, Contents>,
+    absent_since_ms: Option<u64>,
+    /// The name of each ladder's lowest rung at that time. If it changes, the contents refer to different blobs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    lowest_rungs: BTreeMap<ModelId, String>,
+}
+
+impl Remembered {
+    /// Records whether the member is up, and returns whether its disk counts.
+    fn observe(&mut self, is_up: bool, now_ms: u64) -> bool {
+        self.absent_since_ms = (!is_up).then(|| self.absent_since_ms.unwrap_or(now_ms));
+        self.absent_since_ms.is_none_or(|since| now_ms.saturating_sub(since) < ABSENCE_MAX_MS)
+    }
+}
+
+/// `None` until the member has taken its inventory.
+fn contents(model: ModelId, advert: &ModelAdvert) -> Option<Contents> {
+    let lost = advert.disk.as_ref().and_then(|disk| disk.lost.clone());
+    match advert.offer.holds.as_ref().filter(|holds| holds.model() == model) {
+        _ if advert.offer.has_all_of(model) => Some(Contents::Everything),
+        Some(holds) => Some(Contents::Listed { holds: holds.clone(), lost }),
+        None => advert.disk.as_ref().map(|_| Contents::Unlisted),
+    }
+}
+
+impl MeshView {
+    /// The current census of all models. It is replanned only if something has changed.
+    pub(crate) fn census(&self) -> Arc<Census> {
+        let (latest, news) = self.census_changes();
+        let Some(news) = news else { return latest };
+        let census = Arc::new(Census { plan: plan(&news.facts, self.node()), ..news });
+        // Readers must not wait for the plan, so it is made outside the lock.
+        let is_published = self.heard().census().send_if_modified(|known| {
+            let is_next = Arc::ptr_eq(known, &latest);
+            if is_next {
+                known.clone_from(&census);
+            }
+            is_next
+        });
+        if is_published { census } else { self.census() }
+    }
+
+    /// Like [`Self::census`], for the mesh's async thread.
+    pub(crate) async fn take_census(&self) -> Arc<Census> {
+        let ((latest, news), view) = (self.census_changes(), self.unscoped());
+        if news.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
+    }
+
+    /// The latest census, and if anything has changed since, a new one without a plan.
+    fn census_changes(&self) -> (Arc<Census>, Option<Census>) {
+        let latest = self.heard().census().borrow().clone();
+        let mut remembered = latest.remembered.clone();
+        let facts = self.unscoped().disk_facts(&mut remembered);
+        let is_news = facts != latest.facts || remembered != latest.remembered;
+        (latest, is_news.then(|| Census { facts, plan: Plan::default(), remembered }))
+    }
+
+    pub(crate) fn watch_census(&self) -> watch::Receiver<Arc<Census>> {
+        self.heard().census().subscribe()
+    }
+
+    fn disk_facts(&self, remembered: &mut BTreeMap<NodeId, Remembered>) -> DiskFacts {
+        let state = self.mesh();
+        let adverts: Vec<_> = state.models.keys().map(|&id| (id, self.adverts(Some(id)))).collect();
+        remembered.retain(|node, _| state.members.contains_key(node));
+        let ladders = state.models.iter().filter_map(|(id, record)| Some((*id, record.details.ladder.as_ref()?)));
+        let lowest: BTreeMap<_, _> =
+            ladders.filter_map(|(id, it)| Some((id, it.iter().next()?.1.name.clone()))).collect();
+        let mut disks = BTreeMap::new();
+        for (&node, _) in state.members.iter().filter(|(_, member)| !member.leaving) {
+            let (known, mut disk, mut rooms) = (remembered.entry(node).or_default(), MemberDisk::default(), Vec::new());
+            known.models.retain(|id, _| state.models.contains_key(id) && known.lowest_rungs.get(id) == lowest.get(id));
+            known.lowest_rungs.clone_from(&lowest);
+            for (id, adverts) in &adverts {
+                let Some((liveness, Some(advert))) = adverts.get(&node) else { continue };
+                known.models.extend(contents(*id, advert).map(|contents| (*id, contents)));
+                rooms.extend(advert.disk.as_ref().map(|disk| disk.room_bytes));
+                (disk.is_up, disk.is_store_only) = (*liveness != Liveness::Down, advert.offer.store_only);
+            }
+            if known.observe(disk.is_up, now_ms()) {
+                disk.room_bytes = rooms.into_iter().min().unwrap_or(0);
+                disk.memory_bytes = self.budget_of(node).unwrap_or(0);
+                disks.insert(node, MemberDisk { models: known.models.clone(), ..disk });
+            }
+        }
+        let stored = |&id: &ModelId| {
+            Some(Stored {
+                id,
+                manifest: self.model_meta(id)?.manifest.clone(),
+                bounds: state.record(id).precision.bounds,
+            })
+        };
+        let mut models: Vec<_> = state.models.keys().filter_map(stored).collect();
+        models.sort_by_key(|model| Some(model.id) != state.default);
+        DiskFacts { replicas: state.settings.replicas(), models, disks }
+    }
+}
+
+/// A missing or damaged file costs at most a needless copy.
+fn read(path: &Path, mesh: MeshId) -> Option<BTreeMap<NodeId, Remembered>> {
+    let (of, members): (MeshId, _) = cbor::from_slice(&std::fs::read(path).ok()?, FILE_BYTES_MAX).ok()?;
+    (of == mesh).then_some(members)
+}
+
+/// Keeps the census and its file in the data folder up to date, until the node stops.
+pub(crate) async fn follow(view: MeshView, data: PathBuf) {
+    let (path, mesh, mut changes) = (data.join(FILE), view.log().mesh_id(), view.changes());
+    let file = path.clone();
+    let mut saved = run_blocking(move || read(&file, mesh)).await.unwrap_or_default();
+    let mut seen = Arc::new(Census { remembered: saved.clone(), ..Census::default() });
+    view.heard().census().send_replace(seen.clone());
+    loop {
+        let before = std::mem::replace(&mut seen, view.take_census().await);
+        if !Arc::ptr_eq(&before, &seen) {
+            let mut others = seen.remembered.clone();
+            others.retain(|node, known| *node != view.node() && !known.models.is_empty());
+            if others != saved {
+                let (file, bytes) = (path.clone(), cbor::to_vec(&(mesh, &others)).expect("it is plain data"));
+                match run_blocking(move || replace_file(&file, &bytes)).await {
+                    Ok(()) => saved = others,
+                    Err(error) => debug!(%error, "cannot save the other members' disk inventories"),
+                }
+            }
+            drop(before);
+            if view.expert_count() > scale::FEW_EXPERTS {
+                run_blocking(trim_heap).await;
+            }
+            sleep(scale::period(REPLAN_INTERVAL, view.expert_count())).await;
+        }
+        if !changes.changed_ignoring_measurements().await {
+            return std::future::pending().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_counts_until_its_member_has_been_absent_for_a_month() {
+        let mut known = Remembered::default();
+        let days = [(false, 0), (false, 29), (false, 31), (true, 32), (false, 70)];
+        assert_eq!(days.map(|(is_up, day)| known.observe(is_up, day * 86_400_000)), [true, true, false, true, true]);
+    }
+}

@@ -1,0 +1,11 @@
+//! Tracks where the mesh's weights are stored, and divides this node's disk among models.
+//!
+//! - [`census`]: the contents of every member's disk, including members that are off.
+//! - [`sources`]: where this node can fetch a blob.
+//! - [`quota`]: divides `--disk` among the models, and evicts blobs.
+//! - [`attachments`]: waits for slices that are made after a model is registered.
+
+mod attachments;
+pub(crate) mod census;
+pub(crate) mod quota;
+mod sources;

@@ -1,0 +1,322 @@
+//! Divides this node's `--disk` quota among the models of the mesh.
+//!
+//! A model is offered the quota minus what the other models must keep here, and obtains the space by evicting their
+//! [spare blobs](crate::catalog::inventory::eviction). Before a blob is evicted, a peer verifies its own copy and
+//! promises to keep it. Copies required by `coel model replicas` are evicted last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coel_gossip::PeerId;
+use coel_store::internal::{MeshState, Nesting};
+use coel_store::{BlobId, Blobs, ModelId, NodeId, Precision, Update};
+use coel_transfer::fetch::Fetcher;
+use futures::future::join_all;
+use tracing::info;
+
+use crate::base::ids;
+use crate::base::system::run_blocking;
+use crate::catalog::blob_users::UsedBlobs;
+use crate::catalog::inventory::eviction::{Evictable, Tenant, evictable};
+use crate::catalog::inventory::parts::{ModelPart, stored_precision};
+use crate::catalog::inventory::share::Share;
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
+use crate::config::Size;
+use crate::mesh::MeshView;
+
+/// Offers and evictions move in steps of `budget / STEPS`, because each change costs a replan or a round of peer
+/// queries.
+pub(crate) const STEPS: u64 = 64;
+/// The eviction step when there is no budget and the file system is full.
+const STEP_BYTES: u64 = 256 << 20;
+
+/// This node's disk, shared by all models. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Disk {
+    view: MeshView,
+    registry: ModelRegistry,
+    blobs: Arc<Blobs>,
+    fetcher: Fetcher,
+}
+
+/// The disk usage of a set of models.
+#[derive(Default)]
+struct Occupied {
+    /// Size of the files that must stay.
+    kept_bytes: u64,
+    /// Size of the files that would have to stay if the models were unloaded.
+    last_bytes: u64,
+    /// The remaining files, in eviction order.
+    spare: Vec<Evictable>,
+}
+
+/// The space that another model can gain by evicting these.
+fn spare_bytes(spare: &[Evictable]) -> u64 {
+    spare.iter().filter(|blob| !blob.is_fallback).map(|blob| blob.bytes).sum()
+}
+
+impl Disk {
+    pub fn new(view: MeshView, registry: ModelRegistry, blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
+        Self { view: view.unscoped(), registry, blobs, fetcher }
+    }
+
+    /// Like [`Self::new`], with the registry of `view`.
+    pub fn of(view: &MeshView, blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
+        Self::new(view.clone(), view.registry().clone(), blobs, fetcher)
+    }
+
+    fn log(&self) -> Arc<MeshState> {
+        self.view.mesh()
+    }
+
+    /// Whether any model other than `own` is registered.
+    pub fn has_others(&self, own: Option<ModelId>) -> bool {
+        self.view.mesh().models.keys().any(|model| Some(*model) != own)
+    }
+
+    /// The blobs of the models other than `own`. Reads files.
+    pub fn used_by_others(&self, own: Option<ModelId>) -> UsedBlobs {
+        // Read in this order, because an unregistered model's file is deleted once the log lists the model.
+        let (unregistered, log) = (self.view.unregistered_ids(), self.log());
+        let others = log.models.keys().copied().chain(unregistered).filter(|model| Some(*model) != own);
+        UsedBlobs::of(others, &log, &self.blobs, Some(&self.registry))
+    }
+
+    /// The blobs of the other models that run on this node. Reads files.
+    pub fn used_by_running(&self, own: ModelId) -> UsedBlobs {
+        self.used_by(|log, model| model != own && self.runs_here(log, model))
+    }
+
+    fn used_by(&self, counts: impl Fn(&MeshState, ModelId) -> bool) -> UsedBlobs {
+        let log = self.log();
+        let models = log.models.keys().copied().filter(|model| counts(&log, *model));
+        UsedBlobs::of(models, &log, &self.blobs, Some(&self.registry))
+    }
+
+    fn runs_here(&self, log: &MeshState, model: ModelId) -> bool {
+        log.resident(model).is_some_and(|resident| resident.share(self.view.node()) != Some(0))
+    }
+
+    /// Waits until this node knows every model that is registered by now, up to the proposal timeout.
+    pub async fn catch_up(&self) {
+        let _ = self.view.update(Update::Sync).await;
+    }
+
+    /// The disk budget to offer for `model`.
+    pub async fn offered_bytes(&self, model: ModelId) -> Option<u64> {
+        let budget = self.blobs.usage().budget_bytes?;
+        let kept_bytes = self.occupied_by_others(Some(model)).await.kept_bytes;
+        // Otherwise a loaded model would raise its precision into the space that was freed for another one.
+        let (log, mut awaited_bytes) = (self.log(), 0u64);
+        for other in log.models.keys().copied().filter(|other| *other != model && self.runs_here(&log, *other)) {
+            let held_bytes = self.occupied(move |id| id == other).await.kept_bytes;
+            awaited_bytes += self.floor_bytes(&log, other).saturating_sub(held_bytes);
+        }
+        let left = |taken: u64| budget.saturating_sub(taken.next_multiple_of((budget / STEPS).max(1)));
+        Some(left(kept_bytes + awaited_bytes).max(self.floor_bytes(&log, model).min(left(kept_bytes))))
+    }
+
+    /// Upper bound on the disk space that a loaded model needs here for its trunk and its experts at their lowest
+    /// precision.
+    fn floor_bytes(&self, log: &MeshState, model: ModelId) -> u64 {
+        let (Some(meta), Some(resident)) = (self.registry.get(model), log.resident(model)) else {
+            return 0;
+        };
+        let (offer, sizes) = (self.view.offer().for_model(model).get(), &meta.sizes);
+        if offer.has_all_of(model) {
+            return 0;
+        }
+        let experts = meta.manifest.experts.values().map(|slices| slices.base.as_ref().unwrap_or(&slices.exact).bytes);
+        let exchange_bytes = 2 * sizes.largest_expert_bytes(Precision::Exact);
+        let bytes = sizes.disk_fixed_bytes(offer.trunk.unwrap_or(stored_precision(&meta.manifest)))
+            + experts.sum::<u64>()
+            + exchange_bytes;
+        resident.share(self.view.node()).map_or(bytes, |share| bytes.min(share))
+    }
+
+    /// The quota used only by `model`: permanently, and additionally while it is loaded.
+    pub async fn use_of(&self, model: ModelId) -> (u64, u64) {
+        let Some(step) = self.blobs.usage().budget_bytes.map(|budget| (budget / STEPS).max(1)) else { return (0, 0) };
+        let Occupied { kept_bytes, last_bytes, .. } = self.occupied(move |other| other == model).await;
+        // The planner adds up the first number of all models, so it is rounded down.
+        let (last_bytes, kept_bytes) = (last_bytes / step * step, kept_bytes.next_multiple_of(step));
+        (last_bytes, kept_bytes.saturating_sub(last_bytes))
+    }
+
+    /// Bytes that a new model could take here, after evictions.
+    pub async fn space_bytes(&self) -> u64 {
+        self.space_for(None).await
+    }
+
+    /// Bytes that `own` could take here, after evictions from the other models.
+    pub async fn space_for(&self, own: Option<ModelId>) -> u64 {
+        let spare = self.occupied_by_others(own).await.spare;
+        self.blobs.space_bytes(spare_bytes(&spare))
+    }
+
+    /// Whether the budget or the file system has no room for `bytes`.
+    pub fn lacks(&self, bytes: u64) -> bool {
+        let usage = self.blobs.usage();
+        self.blobs.space_bytes(0) < bytes || usage.budget_bytes.is_some_and(|budget| usage.used_bytes > budget)
+    }
+
+    /// Evicts spare blobs of models other than `own` until there is room for `bytes`, or none is left.
+    pub async fn make_room(&self, own: Option<ModelId>, bytes: u64) {
+        self.evict(move |model| Some(model) != own, bytes, |blob| !blob.is_fallback).await;
+    }
+
+    /// Like [`Self::make_room`], for the spare blobs of the `chosen` models that satisfy `may_go`.
+    pub async fn evict(
+        &self,
+        chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static,
+        bytes: u64,
+        may_go: impl Fn(&Evictable) -> bool,
+    ) {
+        if !self.lacks(bytes) || !self.log().models.keys().any(|model| chosen(*model)) {
+            return;
+        }
+        let step = self.blobs.usage().budget_bytes.map_or(STEP_BYTES, |budget| budget / STEPS);
+        let (mut spare, census) = (self.occupied(chosen).await.spare, self.view.take_census().await);
+        spare.retain(may_go);
+        spare.sort_by_key(|blob| (blob.is_fallback, census.is_replica(&blob.id)));
+        let (state, mut freed) = (self.view.mesh(), 0);
+        for blob in spare {
+            if !self.lacks(bytes.saturating_add(step)) {
+                break;
+            }
+            if blob.is_disposable || self.is_promised_by_peer(&state, &blob).await {
+                let (blobs, id) = (self.blobs.clone(), blob.id);
+                if run_blocking(move || !blobs.is_marked(&id) && blobs.discard_copy(&id).is_ok()).await {
+                    self.fetcher.forget(&id);
+                    freed += blob.bytes;
+                }
+            }
+        }
+        if freed > 0 {
+            info!(freed = %Size(freed), "evicted weights that peers or the cloud have, to make room on the disk");
+        }
+    }
+
+    /// Asks the blob's holders in turn to verify and keep their copy, until one does.
+    async fn is_promised_by_peer(&self, state: &MeshState, blob: &Evictable) -> bool {
+        for (node, copy) in &blob.copies {
+            if let Some(peer) = state.members.get(node).and_then(|member| ids::peer_id(&member.peer))
+                && !self.fetcher.verified_by(peer, &[*copy]).await.is_empty()
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Asks each live member that is not leaving which of these blobs it has.
+    pub async fn held_by_peers(&self, blobs: &[BlobId]) -> BTreeMap<NodeId, BTreeSet<BlobId>> {
+        let asked = self.staying_peers().into_iter();
+        let asked = asked.map(|(node, peer)| async move { (node, self.fetcher.held_by(peer, blobs).await) });
+        join_all(asked).await.into_iter().collect()
+    }
+
+    fn staying_peers(&self) -> Vec<(NodeId, PeerId)> {
+        let state = self.view.mesh();
+        let there = self.view.members_there().into_iter();
+        let there = there.filter_map(|(peer, _)| Some((state.node_of(&ids::peer_key(peer))?, peer)));
+        there.filter(|(node, _)| !state.members[node].leaving).collect()
+    }
+
+    async fn occupied_by_others(&self, own: Option<ModelId>) -> Occupied {
+        match self.has_others(own) {
+            true => self.occupied(move |model| Some(model) != own).await,
+            false => Occupied::default(),
+        }
+    }
+
+    /// The usage of the `chosen` models, excluding blobs that they share with other models.
+    async fn occupied(&self, chosen: impl Fn(ModelId) -> bool + Copy + Send + Sync + 'static) -> Occupied {
+        let disk = self.clone();
+        let (files, is_known) = run_blocking(move || {
+            let (theirs, shared) = (disk.used_by(|_, model| chosen(model)), disk.used_by(|_, model| !chosen(model)));
+            let files = disk.blobs.files().unwrap_or_default().into_iter();
+            let files: BTreeMap<_, _> = files.filter(|(id, _)| theirs.has(id) && !shared.has(id)).collect();
+            (files, theirs.unknown.is_none())
+        })
+        .await;
+        let (log, all_bytes) = (self.log(), files.values().sum::<u64>());
+        let models: Vec<_> = log.models.keys().filter(|model| chosen(**model)).collect();
+        // A model that is not known here yet may need any of them.
+        let Some(metas) =
+            models.into_iter().map(|model| self.registry.get(*model)).collect::<Option<Vec<_>>>().filter(|_| is_known)
+        else {
+            return Occupied { kept_bytes: all_bytes, last_bytes: all_bytes, spare: Vec::new() };
+        };
+        let mut asked = BTreeSet::new();
+        for part in metas.iter().flat_map(|meta| ModelPart::all(&meta.manifest).split_off(meta.manifest.files.len())) {
+            let here = part.blobs.iter().filter(|(_, blob)| files.contains_key(&blob.id));
+            asked.extend(here.flat_map(|(slice, blob)| [blob.id, part.origin(*slice).1.id]));
+        }
+        let asked = Vec::from_iter(asked);
+        let held = if asked.is_empty() { BTreeMap::new() } else { self.held_by_peers(&asked).await };
+        let disk = self.clone();
+        run_blocking(move || {
+            let log = disk.log();
+            let spare = |keeps_assigned: bool| {
+                let tenants: Vec<_> = metas.iter().map(|meta| disk.tenant(&log, meta, keeps_assigned)).collect();
+                let mut spare = evictable(&tenants, &files, &held);
+                spare.retain(|blob| !disk.blobs.is_pinned(&blob.id) && !disk.blobs.is_promised(&blob.id));
+                spare
+            };
+            let rest = |spare: &[Evictable]| all_bytes - spare_bytes(spare);
+            let (once_unloaded, spare) = (spare(false), spare(true));
+            Occupied { kept_bytes: rest(&spare), last_bytes: rest(&once_unloaded), spare }
+        })
+        .await
+    }
+
+    /// The model's eviction inputs. Without `keeps_assigned`, it is treated as unloaded.
+    fn tenant<'a>(&self, log: &'a MeshState, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
+        let manifest = &*meta.manifest;
+        let mut needed = Share::files(manifest);
+        if self.view.offer().get().store_only {
+            for precision in Precision::ALL.into_iter().filter(|at| *at <= stored_precision(manifest)) {
+                needed.add_trunk(manifest, precision);
+                needed.add_experts(manifest.experts.keys().map(|expert| (*expert, precision)));
+            }
+        } else if keeps_assigned && self.runs_here(log, meta.id) {
+            needed = self.view.assigned_share(log, meta);
+        }
+        let is_loaded = log.resident(meta.id).is_some();
+        let record = log.record(meta.id);
+        let used_at = if is_loaded { u64::MAX } else { record.unloaded_at };
+        Tenant { manifest, ladder: record.details.ladder.as_deref(), needed, used_at }
+    }
+}
+
+impl MeshView {
+    /// The blobs that the model's current and pending layouts assign to this node, and those that it still serves.
+    pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> Share {
+        let (node, model, manifest) = (self.node(), meta.id, &*meta.manifest);
+        let deployment = log.deployment(model);
+        let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
+        let (mut assigned, derives) = (Share::files(manifest), Nesting::of(manifest).derives());
+        // The log does not say at which precision a node holds the whole trunk.
+        if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
+            let offered = self.offer().for_model(model).trunk();
+            let is_held = |precision, at| precision == at || (precision < at && derives);
+            let held = Precision::ALL.into_iter().filter(|precision| offered.is_none_or(|at| is_held(*precision, at)));
+            held.for_each(|precision| assigned.add_trunk(manifest, precision));
+        }
+        let running = deployment.running.iter().map(|(slot, running)| (slot, &running.stage));
+        let stages =
+            deployment.stages.iter().chain(pending.into_iter().flat_map(|layout| &layout.stages)).chain(running);
+        for (_, stage) in stages.filter(|(slot, _)| slot.node == node) {
+            assigned.add_stage(manifest, meta.sizes.spec(), stage);
+        }
+        for (expert, replica) in log.placement_of(model).iter().flat_map(|placed| placed.of(node)) {
+            // An expert of a ladder may be loaded at its lowest rung first.
+            let served = replica.ready.or((!derives).then_some(Precision::Q4));
+            assigned.add_experts([replica.precision].into_iter().chain(served).map(|at| (expert, at)));
+        }
+        let next = pending.into_iter().flat_map(|layout| &layout.replicas);
+        assigned.add_experts(next.filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&node)?))));
+        assigned
+    }
+}
