@@ -12,7 +12,7 @@ mod precision;
 
 use std::{io, path::Path};
 
-use self::plan::{Memories, Plan};
+use self::plan::{Memories, MemoryPlan};
 pub use self::precision::Resolved;
 use super::text_file::READING_BYTES;
 use crate::{
@@ -216,13 +216,13 @@ impl LocalModel {
         let device = device::select_for(options.device, executor, workload.as_ref()).map_err(EngineError::from)?.device;
         let engine = match scratch::gpu_memory(device, executor, Some(folder.spec())) {
             None if options.vram.is_some() => return Err(LocalError::NoDevice),
-            None => loader.load(device, Plan::single(options, loader.context()))?,
+            None => loader.load(device, MemoryPlan::single(options, loader.context()))?,
             Some(gpu) => match loader.load_on_gpu(device, gpu) {
                 Err(LocalError::Engine(
                     error @ (EngineError::Device(_) | EngineError::Start(_) | EngineError::Fault(_)),
                 )) if options.device == Device::Auto && options.vram.is_none() => {
                     tracing::warn!(%error, "computing on the CPU instead of {device}");
-                    loader.load(Device::Cpu, Plan::single(options, loader.context()))?
+                    loader.load(Device::Cpu, MemoryPlan::single(options, loader.context()))?
                 }
                 loaded => loaded?,
             },
@@ -270,7 +270,7 @@ impl Loader<'_> {
         if is_measured && options.vram.is_some() {
             tracing::warn!("--vram is more than the GPU has free; using {} MiB", mib(gpu.budget(options.vram)));
         }
-        let plan = match Plan::on_gpu(options, self.context(), gpu, |tokens| self.needs(tokens)) {
+        let plan = match MemoryPlan::on_gpu(options, self.context(), gpu, |tokens| self.needs(tokens)) {
             Ok(plan) => plan,
             // Raising --vram would not help.
             Err(DeviceTooSmall { budget, least, trunk, kv, buffers }) if is_measured => {
@@ -290,7 +290,11 @@ impl Loader<'_> {
         self.load(device, plan)
     }
 
-    fn load(&self, device: Device, Plan { kv_tokens, memories, shared_bytes }: Plan) -> Result<Engine, LocalError> {
+    fn load(
+        &self,
+        device: Device,
+        MemoryPlan { kv_tokens, memories, shared_bytes }: MemoryPlan,
+    ) -> Result<Engine, LocalError> {
         let LocalOptions { kv, threads, readers, measure_recall, .. } = *self.options;
         check_pool(self.folder.spec(), kv_tokens, kv)?;
         let mut options = EngineOptions { kv_tokens, kv, threads, measure_recall, ..EngineOptions::default() };

@@ -1,7 +1,7 @@
 //! The stage planner, which decides whether to split a model by layers, and which device runs which range.
 //!
 //! [`StageInput::decide`] compares complete copies ([`whole`]) with chains of stages ([`chain`]) and their
-//! [`replicas`]. Each of these [`contenders`] is evaluated at the highest rung of the quality [`ladder`] that it
+//! [`replicas`]. Each of these [`contenders`] is evaluated at the highest grade of the [`quality`] scale that it
 //! reaches. The deployed layout is one of them, and no worse one replaces it ([`choice`]). The search works on totals
 //! per layer. Only the winner's experts are planned one by one ([`layout`]).
 //!
@@ -12,10 +12,10 @@ mod capacity;
 mod chain;
 mod choice;
 mod contenders;
-mod ladder;
 mod layout;
 mod levels;
 mod load;
+mod quality;
 mod replicas;
 mod timing;
 mod whole;

@@ -177,7 +177,7 @@ enum Command {
     #[command(subcommand)]
     Service(service::Service),
     /// Compare the current placement with a new plan, or plan for machines that you describe.
-    Plan(plan::Plan),
+    Plan(plan::PlanArgs),
     /// Chat with a model of the running node.
     Chat {
         /// Name, id or alias of one of the mesh's models [default: the default model].

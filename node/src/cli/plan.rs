@@ -30,7 +30,7 @@ const MACHINES_MAX: u64 = 64;
 
 /// `coel plan`.
 #[derive(Debug, Args)]
-pub struct Plan {
+pub struct PlanArgs {
     #[command(flatten)]
     client: ClientArgs,
     /// Evaluate placements on this routing trace from `coel model trace`, for every node.
@@ -123,7 +123,7 @@ fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> 
     })
 }
 
-impl Plan {
+impl PlanArgs {
     pub async fn run(self) -> Result<(), Failure> {
         let answers = self.answers.map(f64::from);
         let Some((file, model)) = self.nodes.as_deref().zip(self.model.as_deref()) else {

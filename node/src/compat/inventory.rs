@@ -6,7 +6,7 @@ use coel_store::{BlobEntry, ExpertId, Manifest, Precision, Slice};
 
 use crate::catalog::inventory::copies::{Copies, Holders, Way};
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, Selection};
-use crate::catalog::inventory::share::Share;
+use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::{Verdict, WeightFile, judge_for};
 
 /// The inputs for deciding which of a node's files can be deleted.
@@ -25,7 +25,7 @@ pub struct Disk<'a> {
 
 /// The verdict on each file, in deletion order.
 pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)> {
-    let mut needed = Share::whole(disk.manifest, disk.assigned);
+    let mut needed = DiskShare::whole(disk.manifest, disk.assigned);
     needed.add_experts(disk.serves.clone());
     judge_for(disk.manifest, &needed, &disk.copies.into(), disk.importing, files)
 }
@@ -70,6 +70,6 @@ impl Selection {
         assigned: &Assigned,
         precision: Option<Precision>,
     ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
-        self.choose_for(manifest, &Share::whole(manifest, assigned), precision)
+        self.choose_for(manifest, &DiskShare::whole(manifest, assigned), precision)
     }
 }

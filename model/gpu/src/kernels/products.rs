@@ -65,7 +65,7 @@ pub(super) struct Pairs {
 }
 
 /// The assignment of rows to experts, on the device.
-pub(super) struct Plan {
+pub(super) struct RowAssignment {
     pub(super) words: Words,
     pub(super) units: usize,
     pub(super) unit_rows: usize,
@@ -76,8 +76,8 @@ pub(super) struct Plan {
 #[derive(Clone, Copy)]
 enum Stage<'a> {
     Linear { rows: usize },
-    GateUp(&'a Plan),
-    Down(&'a Plan),
+    GateUp(&'a RowAssignment),
+    Down(&'a RowAssignment),
 }
 
 /// The tables of `experts` over rows of `d` values.
@@ -158,7 +158,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let (pairs, hidden) = tables::pairs(pairs);
         let units = plan.len() / tables::unit_words(unit_rows);
         let [first, second, words, pairs] = self.queue.upload_recurring([&gate_up.words, &down.words, &plan, &pairs]);
-        let plan = Plan { words, units, unit_rows, pairs: Pairs { words: pairs, hidden } };
+        let plan = RowAssignment { words, units, unit_rows, pairs: Pairs { words: pairs, hidden } };
         let mut done = 0;
         let terms = work.iter().zip(adapted).filter_map(|(work, pairs)| {
             let at = Strided { first: done, step: 1, count: work.rows.len() };
@@ -179,7 +179,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         &self,
         x: &Rows<R>,
         [gate_up, down]: &ExpertTables,
-        plan: &Plan,
+        plan: &RowAssignment,
         activations: &[(Activation, usize)],
         terms: &[ExpertTerms<'_>],
     ) -> Words {

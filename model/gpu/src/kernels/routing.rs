@@ -10,7 +10,7 @@ use cubecl::CubeCount;
 
 use super::{
     GpuKernels, floats, joined,
-    products::{Pairs, Plan, expert_tables},
+    products::{Pairs, RowAssignment, expert_tables},
     terms::{ExpertTerms, Strided},
     words,
 };
@@ -112,11 +112,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
     }
 
     /// Sorts the pairs of `routes` by expert. `experts` is the number of experts.
-    fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> Plan {
+    fn plan(&self, routes: &Routes, experts: usize, unit_rows: usize, pairs: Pairs) -> RowAssignment {
         let count = routes.rows() * (routes.top_k + 1);
         let chosen = words(routes.words.as_tensor::<Self>());
         if unit_rows == 1 {
-            return Plan { words: chosen, units: count, unit_rows, pairs };
+            return RowAssignment { words: chosen, units: count, unit_rows, pairs };
         }
         let units = experts.min(count) + count / unit_rows;
         let plan = self.queue.empty(units * tables::unit_words(unit_rows));
@@ -131,7 +131,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 [unit_rows, experts]
             );
         }
-        Plan { words: plan, units, unit_rows, pairs }
+        RowAssignment { words: plan, units, unit_rows, pairs }
     }
 }
 

@@ -15,7 +15,7 @@ use coel_weights::{
 
 use super::{
     choice::TokenTimes,
-    workload::{Part, Phase, TensorType, Workload},
+    workload::{MatrixGroup, Phase, TensorType, Workload},
 };
 
 /// The most bytes of a sample: more than the caches of most processors hold.
@@ -47,7 +47,11 @@ struct Sample {
 }
 
 impl Sample {
-    fn new(kernels: &dyn DynKernels, hidden: usize, &Part { kind, width, phases: [decode, _] }: &Part) -> Self {
+    fn new(
+        kernels: &dyn DynKernels,
+        hidden: usize,
+        &MatrixGroup { kind, width, phases: [decode, _] }: &MatrixGroup,
+    ) -> Self {
         let cols = if let TensorType::Packed(encoding) = kind { encoding.block_cols().max(GROUP) } else { GROUP };
         let (hidden, weights) =
             (hidden.next_multiple_of(cols), decode.weights.min((SAMPLE_BYTES / kind.bytes()) as usize));
@@ -130,9 +134,9 @@ mod tests {
 
     use super::*;
 
-    fn part(kind: TensorType) -> Part {
+    fn part(kind: TensorType) -> MatrixGroup {
         let weights = 8 * 3 * 64 * 64;
-        Part {
+        MatrixGroup {
             kind,
             width: 64,
             phases: [Phase { weights, blocks: 2, rows: 1 }, Phase { weights, blocks: 4, rows: 32 }],
@@ -153,7 +157,7 @@ mod tests {
         let sliced = [Precision::Q4, Precision::Q8].map(TensorType::Sliced);
         let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
         for kind in Encoding::ALL.iter().copied().map(TensorType::Packed).chain(sliced) {
-            let Sample { blocks, hidden, .. } = Sample::new(kernels, 40, &Part { width: 7, ..part(kind) });
+            let Sample { blocks, hidden, .. } = Sample::new(kernels, 40, &MatrixGroup { width: 7, ..part(kind) });
             let input = kernels.upload(vec![0.5; hidden], hidden);
             let output = kernels.experts(&input, &[DeviceWork { expert: &blocks[0], rows: &[0] }]);
             assert!(kernels.download(output).iter().all(|value| value.is_finite()), "{kind:?}");

@@ -52,7 +52,7 @@ impl TensorType {
 
 /// The matrices of one type in the trunk or in the experts, as gated blocks of about their size.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Part {
+pub(super) struct MatrixGroup {
     pub(super) kind: TensorType,
     /// The inner width of a block.
     pub(super) width: usize,
@@ -73,7 +73,7 @@ pub(super) struct Phase {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Workload {
     pub(super) hidden: usize,
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<MatrixGroup>,
     /// CPU threads; 0 means one per core.
     pub(super) threads: usize,
 }
@@ -149,7 +149,7 @@ impl Workload {
             let (width, chosen, all) = [(hidden, 1, 1), (blocks.intermediate_size, blocks.per_layer, experts)][group];
             let decode = Phase { weights: counts[0], blocks: chosen, rows: 1 };
             let prefill = Phase { weights: counts[1], blocks: all, rows: (CHUNK_ROWS * chosen).div_ceil(all) };
-            Part { kind, width, phases: [decode, prefill] }
+            MatrixGroup { kind, width, phases: [decode, prefill] }
         });
         Self { hidden, parts: parts.collect(), threads }
     }

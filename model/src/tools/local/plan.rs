@@ -11,7 +11,7 @@ use crate::budget::{
 const KV_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct MemoryPlan {
     pub kv_tokens: usize,
     pub memories: Memories,
     /// Host memory used by a GPU with unified memory. It reduces the default budget for offload.
@@ -26,7 +26,7 @@ pub(super) enum Memories {
     Two { device_experts: u64, host: Option<u64> },
 }
 
-impl Plan {
+impl MemoryPlan {
     /// Everything on one device, within `--memory`. `context` is the model's context length.
     pub fn single(options: &LocalOptions, context: usize) -> Self {
         Self {
@@ -111,7 +111,7 @@ mod tests {
     fn plan(free: u64, options: LocalOptions) -> Result<(usize, Memories), DeviceTooSmall> {
         // A total of 0 leaves no headroom.
         let gpu = GpuMemory { overhead: 1500, ..GpuMemory::discrete(free, 0) };
-        Plan::on_gpu(&options, CONTEXT, gpu, needs).map(|plan| (plan.kv_tokens, plan.memories))
+        MemoryPlan::on_gpu(&options, CONTEXT, gpu, needs).map(|plan| (plan.kv_tokens, plan.memories))
     }
 
     fn two(kv_tokens: usize, device_experts: u64, host: Option<u64>) -> Result<(usize, Memories), DeviceTooSmall> {
@@ -134,7 +134,7 @@ mod tests {
     fn unified_memory_is_not_budgeted_twice() {
         let shared = |free, is_shared| {
             let gpu = GpuMemory { overhead: 1500, is_shared, ..GpuMemory::discrete(free, 0) };
-            Plan::on_gpu(&LocalOptions::default(), 1024, gpu, needs).unwrap().shared_bytes
+            MemoryPlan::on_gpu(&LocalOptions::default(), 1024, gpu, needs).unwrap().shared_bytes
         };
         assert_eq!([shared(50_000, false), shared(50_000, true)], [0, 50_000]);
         assert_eq!(shared(1 << 30, true), FIXED + 1024 + EXPERTS, "only what the model fills counts");

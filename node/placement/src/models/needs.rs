@@ -19,7 +19,7 @@ use crate::facts::devices::devices_of;
 use crate::stages::{StageInput, nearest};
 use crate::usage::popularity::Popularity;
 
-/// A step of the quality ladder that the stage planner climbs: an index into [`LEVELS`].
+/// A step of the quality scale that the stage planner climbs: an index into [`LEVELS`].
 pub(super) type Level = usize;
 /// The lowest accepted precisions, with the smallest KV cache. Every other level includes its reserved context.
 pub(super) const FLOOR: Level = 0;

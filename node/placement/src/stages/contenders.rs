@@ -1,6 +1,6 @@
 //! Generates the candidate layouts, and predicts the quality and speed of each.
 //!
-//! A chain holds exactly the precisions of its rung, even if a stage has memory for more. Otherwise a faster cut or a
+//! A chain holds exactly the precisions of its grade, even if a stage has memory for more. Otherwise a faster cut or a
 //! longer context could lower the precision of some layers.
 
 use std::cmp::Reverse;
@@ -10,8 +10,8 @@ use coel_store::{NodeId, Precision, Preference, Split, Stages};
 
 use super::capacity::{Fitted, Level, Overflow, Planner};
 use super::chain::Search;
-use super::ladder::{QualityRung, highest};
 use super::levels::FILL_MAX;
+use super::quality::{Grade, highest};
 use super::replicas::Spill;
 use super::timing::{Timing, Work};
 use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
@@ -74,12 +74,12 @@ pub(super) struct Contender {
 }
 
 impl Planner<'_> {
-    /// The incumbents and new chains of at least `stages_min` stages, each at the highest rung that it reaches.
+    /// The incumbents and new chains of at least `stages_min` stages, each at the highest grade that it reaches.
     pub fn chains(&self, stages_min: usize) -> Vec<Contender> {
-        let (mut all, ladder) = (Vec::new(), self.ladder());
+        let (mut all, grades) = (Vec::new(), self.grades());
         for (index, stages) in self.input.incumbents.iter().enumerate().filter(|(_, stages)| !stages.is_empty()) {
             let mut kept =
-                self.climb(&ladder, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
+                self.climb(&grades, &|planner, level| Vec::from_iter(planner.kept(stages, level, stages_min)));
             // A newcomer that accepts higher precisions changes what counts as lossless, but not what is deployed.
             let tokens = stages.values().map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
             let is_set = self.input.devices.iter().any(|it| !it.grows_kv && stages.contains_key(&it.slot));
@@ -89,7 +89,7 @@ impl Planner<'_> {
             }
             all.extend(kept.into_iter().map(|it| Contender { is_deployed: index == 0, is_incumbent: true, ..it }));
         }
-        all.extend(self.climb(&ladder, &|planner, level| planner.fresh(level, stages_min)));
+        all.extend(self.climb(&grades, &|planner, level| planner.fresh(level, stages_min)));
         all
     }
 
@@ -99,11 +99,11 @@ impl Planner<'_> {
         [FILL_MAX, 1.0, 0.0].into_iter().take(if prefers_speed { 3 } else { 1 })
     }
 
-    /// The results of `search` at the highest rung that has any: with all devices, and without those whose own settings
+    /// The results of `search` at the highest grade that has any: with all devices, and without those whose own settings
     /// would lower precision or context. Experts leave their stage only to stay lossless, or to fit at all.
-    fn climb(&self, ladder: &[QualityRung], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
-        let Some(lossless) = ladder.iter().position(|rung| rung.level == Level::BEST) else { return Vec::new() };
-        let longest = self.reserving(ladder[ladder.len() - 1].tokens);
+    fn climb(&self, grades: &[Grade], search: &dyn Fn(&Self, Level) -> Vec<Contender>) -> Vec<Contender> {
+        let Some(lossless) = grades.iter().position(|grade| grade.level == Level::BEST) else { return Vec::new() };
+        let longest = self.reserving(grades[grades.len() - 1].tokens);
         let mut lengths: BTreeSet<usize> = self.devices().map(|device| longest.context(device)).collect();
         lengths.pop_last();
         let strict = Level { is_strict: true, ..Level::BEST };
@@ -112,13 +112,13 @@ impl Planner<'_> {
         for tokens_min in [0].into_iter().chain(lengths.into_iter().map(|tokens| tokens + 1)) {
             for is_strict in [false].into_iter().chain(is_mixed.then_some(true)) {
                 let at = |index: usize, overflow, most: f64| {
-                    let QualityRung { level: Level { trunk, fill, .. }, tokens } = ladder[index];
+                    let Grade { level: Level { trunk, fill, .. }, tokens } = grades[index];
                     let level = Level { trunk, fill: fill.min(most), overflow, is_strict, tokens_min };
                     search(&self.reserving(tokens), level)
                 };
                 let top_under = |most: f64| {
                     let fitting = |index| Some(at(index, Overflow::Nowhere, most)).filter(|found| !found.is_empty());
-                    highest(0..ladder.len(), fitting)
+                    highest(0..grades.len(), fitting)
                 };
                 let (tops, found): (Vec<_>, Vec<_>) = self.fill_ceilings().map_while(top_under).unzip();
                 let top = tops.first().copied();
@@ -174,7 +174,7 @@ impl Planner<'_> {
         } else if chain.iter().all(|stage| self.input.devices[stage.device].grows_kv) {
             stages.extend(self.replicas(chain, kept));
         } else {
-            // Replicas reserve the chain's context, which may differ from the rung's because of `--kv-tokens`.
+            // Replicas reserve the chain's context, which may differ from the grade's because of `--kv-tokens`.
             let context = chain.iter().map(|stage| self.context(stage.device)).min()?;
             stages.extend(self.reserving(context).replicas(chain, kept));
         }

@@ -76,8 +76,8 @@ impl Planner<'_> {
         let (mut plan, mut candidates) = (Plan::default(), Vec::new());
         for (device, room, experts) in held.into_iter().filter(|(.., experts)| !experts.is_empty()) {
             let candidate = self.candidate(device, room, spill.pages)?;
-            let at_rung = self.bytes_at(device, &experts, stages[0].fill) + self.exchange_bytes;
-            let capped = Candidate { expert_bytes_max: room.memory_bytes.min(at_rung), ..candidate.clone() };
+            let at_grade = self.bytes_at(device, &experts, stages[0].fill) + self.exchange_bytes;
+            let capped = Candidate { expert_bytes_max: room.memory_bytes.min(at_grade), ..candidate.clone() };
             let own = plan_replicated(&experts, &[capped], &Current::new(), self.input.loss, 1).ok()?;
             plan.replicas.extend(own.replicas);
             own.paged_bytes.into_iter().for_each(|(node, bytes)| *plan.paged_bytes.entry(node).or_default() += bytes);

@@ -8,7 +8,7 @@ use coel_store::{Precision, Preference, Split, Stages};
 use super::StageInput;
 use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner};
 use super::contenders::{Contender, Design, Merit};
-use super::ladder::highest;
+use super::quality::highest;
 use super::replicas::Spill;
 use crate::budget::KV_TOKENS_STEP;
 use crate::budget::layers::ExpertRoom;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coel_store::{BlobEntry, ModelId, NodeId, Placement, Precision, Slice};
 
 use super::parts::{ModelPart, PartName};
-use super::share::Share;
+use super::share::DiskShare;
 use crate::budget::Offer;
 
 /// The other members' copies of one model's weights.
@@ -69,7 +69,7 @@ impl Copies<'_> {
 pub(crate) struct Holders<'a> {
     pub copies: Copies<'a>,
     /// For a model that is split by layers, the parts that each member's running stages have loaded.
-    pub stages: Option<BTreeMap<NodeId, Share>>,
+    pub stages: Option<BTreeMap<NodeId, DiskShare>>,
 }
 
 impl Holders<'_> {

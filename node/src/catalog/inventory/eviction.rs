@@ -12,14 +12,14 @@ use coel_store::{BlobId, Manifest, NodeId};
 
 use super::parts::ModelPart;
 use super::ranges::disposable;
-use super::share::Share;
+use super::share::DiskShare;
 
 /// A registered model's use of one node's disk.
 pub(crate) struct Tenant<'a> {
     pub manifest: &'a Manifest,
     pub ladder: Option<&'a Ladder>,
     /// The parts that are never evicted, even if other nodes have them.
-    pub needed: Share,
+    pub needed: DiskShare,
     /// Time of last use, for LRU order.
     pub used_at: u64,
 }
@@ -91,7 +91,7 @@ mod tests {
 
     /// A tenant that needs these experts at Q4.
     fn tenant<'a>(manifest: &'a Manifest, experts: &[&str], used_at: u64) -> Tenant<'a> {
-        let mut needed = Share::files(manifest);
+        let mut needed = DiskShare::files(manifest);
         needed.add_experts(experts.iter().map(|name| (name.parse().unwrap(), Precision::Q4)));
         Tenant { manifest, ladder: None, needed, used_at }
     }

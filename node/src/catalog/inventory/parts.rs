@@ -10,7 +10,7 @@ use coel_store::internal::Nesting;
 use coel_store::{BlobEntry, ExpertId, Holdings, Manifest, Precision, Slice, Slices};
 use serde::{Deserialize, Serialize};
 
-use super::share::Share;
+use super::share::DiskShare;
 
 /// The user-facing name of a part.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -182,7 +182,7 @@ impl Selection {
     pub(crate) fn choose_for<'a>(
         &self,
         manifest: &'a Manifest,
-        assigned: &Share,
+        assigned: &DiskShare,
         precision: Option<Precision>,
     ) -> Result<Vec<(ModelPart<'a>, Precision)>, String> {
         self.check(manifest)?;
@@ -332,7 +332,8 @@ pub(super) mod tests {
     fn a_rung_is_one_blob_and_the_lowest_is_the_default() {
         let blobs = |manifest: Manifest, precision| {
             let one = Selection::These { experts: vec!["0.1".parse().unwrap()], layers: vec![] };
-            let (part, precision) = one.choose_for(&manifest, &Share::files(&manifest), precision).unwrap().remove(0);
+            let (part, precision) =
+                one.choose_for(&manifest, &DiskShare::files(&manifest), precision).unwrap().remove(0);
             assert_eq!(part.exact().id, id("0.1 highest"));
             Vec::from_iter(part.at(precision).map(|(_, blob)| blob.id))
         };

@@ -6,11 +6,11 @@ use coel_store::internal::Ladder;
 use coel_store::{BlobId, Manifest, Precision};
 
 use super::parts::{ModelPart, slot_of};
-use super::share::Share;
+use super::share::DiskShare;
 
 /// The blobs that may be deleted even if no peer has them: ranges of higher cloud rungs that are not `needed`. The
 /// lowest rung, the registered file and local files have none.
-pub(crate) fn disposable(manifest: &Manifest, ladder: Option<&Ladder>, needed: &Share) -> BTreeSet<BlobId> {
+pub(crate) fn disposable(manifest: &Manifest, ladder: Option<&Ladder>, needed: &DiskShare) -> BTreeSet<BlobId> {
     let Some(ladder) = ladder else { return BTreeSet::new() };
     let (mut cached, mut kept) = (BTreeSet::new(), BTreeSet::new());
     for (index, part) in (0..).zip(&ModelPart::all(manifest)[manifest.files.len()..]) {
@@ -62,7 +62,7 @@ pub(crate) mod tests {
     #[test]
     fn only_unused_higher_ranges_from_the_cloud_are_disposable() {
         let check = |(manifest, ladder): (Manifest, Ladder)| {
-            let mut needed = Share::files(&manifest);
+            let mut needed = DiskShare::files(&manifest);
             needed.add_experts([("0.1".parse().unwrap(), Precision::Exact)]);
             let found = disposable(&manifest, Some(&ladder), &needed);
             let names = ["head", "0.0 low", "0.0 middle", "0.0 highest", "0.1 highest"];

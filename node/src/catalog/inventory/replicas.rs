@@ -102,7 +102,7 @@ pub(crate) struct ModelPlan {
 
 /// One node's view of the plan.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(crate) struct ReplicationPlan {
     /// Omits models whose copies cannot be counted.
     pub models: BTreeMap<ModelId, ModelPlan>,
     /// Covers the node's own blobs and all higher rungs.
@@ -110,7 +110,7 @@ pub(crate) struct Plan {
 }
 
 /// Plans as seen from `own`. Complete copies of all models get space before any copy that is spread over several disks.
-pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> Plan {
+pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> ReplicationPlan {
     let is_listed =
         |model: &&Stored| facts.disks.values().all(|it| it.models.get(&model.id) != Some(&Contents::Unlisted));
     let mut tables: Vec<_> = facts.models.iter().filter(is_listed).map(|model| Table::new(facts, model)).collect();
@@ -127,7 +127,7 @@ pub(crate) fn plan(facts: &DiskFacts, own: NodeId) -> Plan {
             best_first().for_each(|ceiling| table.spread(copies, ceiling, &mut rooms));
         }
     }
-    let mut plan = Plan::default();
+    let mut plan = ReplicationPlan::default();
     for table in &tables {
         plan.models.insert(table.model, table.summary(own));
         for (id, worth) in own.map(|own| table.worths(own)).unwrap_or_default() {

@@ -13,9 +13,9 @@ use super::parts::{Assigned, ModelPart, PartName};
 /// Parts with their precisions. A part can have several: two stages may share the embedding table, and a node keeps
 /// what it serves while it downloads its next layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Share(BTreeMap<PartName, BTreeSet<Precision>>);
+pub(crate) struct DiskShare(BTreeMap<PartName, BTreeSet<Precision>>);
 
-impl Share {
+impl DiskShare {
     /// Only the files that describe the model, which every node has.
     pub fn files(manifest: &Manifest) -> Self {
         Self(manifest.files.iter().map(|file| (PartName::File(file.name.clone()), [Precision::Exact].into())).collect())
@@ -94,7 +94,7 @@ pub(super) mod tests {
     fn slices(is_head_tied: bool, stages: &[(Range<u16>, Precision)]) -> Vec<String> {
         let mut manifest = manifest();
         manifest.trunk.insert(0, PartEntry { name: "embeddings".into(), ..manifest.trunk[0].clone() });
-        let mut share = Share::files(&manifest);
+        let mut share = DiskShare::files(&manifest);
         for (layers, trunk) in stages {
             share.add_stage(&manifest, &spec(is_head_tied), &Stage::new(layers.clone(), *trunk));
         }

@@ -10,7 +10,7 @@ use coel_store::{BlobId, Manifest};
 
 use super::copies::Holders;
 use super::parts::ModelPart;
-use super::share::Share;
+use super::share::DiskShare;
 pub use crate::compat::inventory::{Disk, judge};
 
 /// A file of weights on this node's disk.
@@ -45,7 +45,7 @@ impl Verdict {
 /// The verdict on each file, in deletion order. `needs` has the parts that the node is assigned or serves.
 pub(crate) fn judge_for(
     manifest: &Manifest,
-    needs: &Share,
+    needs: &DiskShare,
     others: &Holders<'_>,
     importing: bool,
     files: &[WeightFile],
@@ -170,13 +170,13 @@ mod tests {
     fn trunk_parts_of_other_stages_are_kept_until_those_run() {
         let (manifest, placement) = (manifest(), placement());
         let share = |layers, trunk| {
-            let mut share = Share::files(&manifest);
+            let mut share = DiskShare::files(&manifest);
             share.add_stage(&manifest, &spec(false), &Stage::new(layers, trunk));
             share
         };
         // Node 2 is in `trunk_ready` and offers the whole trunk at Q8, but only its running stage counts.
         let copies = Copies { model: MODEL, placement: Some(&placement), others: others(&manifest, &[]), cloud: false };
-        let dropped = |running: Option<Share>| {
+        let dropped = |running: Option<DiskShare>| {
             let stages = Some(running.map(|share| (NodeId(2), share)).into_iter().collect());
             let names = ["layer.0 base", "layer.1 base", "layer.1 refine", "head exact"];
             let others = Holders { copies: copies.clone(), stages };
@@ -211,7 +211,7 @@ mod tests {
         let (manifest, _) = three_rungs();
         let others = others(&manifest, &["0.0 low", "0.1 highest", "1.0 low"]);
         let copies = Copies { model: MODEL, placement: None, others, cloud: true };
-        let needs = Share::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
+        let needs = DiskShare::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
         let files = ["0.0 low", "0.0 highest", "0.1 low", "0.1 highest", "1.0 low"].map(file);
         let judged = judge_for(&manifest, &needs, &Holders { copies, stages: None }, false, &files);
         assert_eq!(spare(&judged, 0), ["0.1 highest", "1.0 low"].map(file));

@@ -12,7 +12,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::imports::rungs_path;
 use crate::catalog::inventory::parts::ModelPart;
-use crate::catalog::inventory::share::Share;
+use crate::catalog::inventory::share::DiskShare;
 use crate::config::Size;
 use crate::control::commands::CommandHandles;
 use crate::control::handover::last_copies;
@@ -41,7 +41,7 @@ pub(crate) async fn hand_over(node: &CommandHandles) -> Result<(), String> {
         (stock.blobs.clone(), ids.clone(), ModelPart::all(&stock.manifest), stock.model_name());
     let here: BTreeSet<_> = run_blocking(move || all.into_iter().filter(|id| blobs.has(id)).collect()).await;
     let is_leaving = stock.state.members.get(&node.view.node()).is_some_and(|member| member.leaving);
-    let mut optional = &here & &stock.disposable(&Share::files(&stock.manifest));
+    let mut optional = &here & &stock.disposable(&DiskShare::files(&stock.manifest));
     let here = &here - &optional;
     let (mut attempts, mut fault) = (0..ATTEMPTS, None);
     let last = loop {

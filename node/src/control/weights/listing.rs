@@ -10,7 +10,7 @@ use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
-use crate::catalog::inventory::share::Share;
+use crate::catalog::inventory::share::DiskShare;
 use crate::monitor::status::SingleCopy;
 
 /// The output of `coel weights ls`.
@@ -141,10 +141,10 @@ pub(super) async fn list(
 struct Rows<'a> {
     stock: &'a Stock,
     holders: Holders<'a>,
-    own: Share,
+    own: DiskShare,
     single: BTreeSet<PartName>,
     /// The node that the query is about and its assignment, unless it is this node.
-    other: Option<(NodeId, Share)>,
+    other: Option<(NodeId, DiskShare)>,
 }
 
 impl<'a> Rows<'a> {

@@ -8,7 +8,7 @@ use coel_store::{Deployment, NodeId, Precision, Stage, Stages};
 use super::stock::Stock;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Holders;
-use crate::catalog::inventory::share::Share;
+use crate::catalog::inventory::share::DiskShare;
 use crate::deployment::adapters::AdapterBlobs;
 
 /// The model's deployment, as `coel weights` needs it.
@@ -37,18 +37,18 @@ impl Shares {
     }
 
     /// This node's assignment, including its part of a pending layout.
-    pub fn own(&self, stock: &Stock) -> Share {
+    pub fn own(&self, stock: &Stock) -> DiskShare {
         let assigned = stock.assigned();
         let stores_only = stock.running.as_ref().is_some_and(|running| running.offer.get().store_only);
         match stock.node.filter(|_| !stores_only) {
             Some(node) => self.assigned(stock, node, assigned.trunk),
-            None => Share::whole(&stock.manifest, &assigned),
+            None => DiskShare::whole(&stock.manifest, &assigned),
         }
     }
 
     /// The assignment of `node`. `whole` is its trunk precision if it runs all layers.
-    pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> Share {
-        let mut share = Share::files(&stock.manifest);
+    pub fn assigned(&self, stock: &Stock, node: NodeId, whole: Precision) -> DiskShare {
+        let mut share = DiskShare::files(&stock.manifest);
         let mut add_layers = |stages: &Stages| {
             if stages.is_empty() && !self.too_small.contains(&node) {
                 share.add_trunk(&stock.manifest, whole);
@@ -67,7 +67,7 @@ impl Shares {
     }
 
     /// The parts that this node must keep: those assigned to it and those it has loaded.
-    pub fn needed(&self, stock: &Stock) -> Share {
+    pub fn needed(&self, stock: &Stock) -> DiskShare {
         let mut share = self.own(stock);
         share.add_experts(stock.serves());
         for (_, loaded) in stock.running.iter().flat_map(|running| running.loaded.stages()) {
@@ -91,7 +91,7 @@ impl Shares {
         let mut stages = BTreeMap::new();
         if let Some(spec) = &self.spec {
             for (slot, running) in &self.deployment.running {
-                let share = stages.entry(slot.node).or_insert_with(|| Share::files(&stock.manifest));
+                let share = stages.entry(slot.node).or_insert_with(|| DiskShare::files(&stock.manifest));
                 share.add_stage(&stock.manifest, spec, &running.stage);
             }
         }
@@ -99,7 +99,7 @@ impl Shares {
     }
 
     /// Adds a stage to what a node needs. Without the configuration, any part of the trunk could belong to it.
-    fn add_stage(&self, share: &mut Share, stock: &Stock, stage: &Stage) {
+    fn add_stage(&self, share: &mut DiskShare, stock: &Stock, stage: &Stage) {
         match &self.spec {
             Some(spec) => share.add_stage(&stock.manifest, spec, stage),
             None => share.add_trunk(&stock.manifest, stage.trunk),

@@ -18,7 +18,7 @@ use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, stored_precision};
 use crate::catalog::inventory::ranges::disposable;
-use crate::catalog::inventory::share::Share;
+use crate::catalog::inventory::share::DiskShare;
 use crate::control::commands::{CommandHandles, find_member};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
@@ -99,7 +99,7 @@ impl Stock {
     }
 
     /// The ranges that a node which `needs` this share may delete without another copy.
-    pub(super) fn disposable(&self, needs: &Share) -> BTreeSet<BlobId> {
+    pub(super) fn disposable(&self, needs: &DiskShare) -> BTreeSet<BlobId> {
         disposable(&self.manifest, self.ladder(), needs)
     }
 

@@ -29,12 +29,12 @@ pub(super) const PROBLEM_CHARS_MAX: usize = 400;
 pub struct OwnOffer {
     node: Arc<Node>,
     /// The node-wide offer, or that of one model.
-    part: Arc<Part>,
+    part: Arc<ModelOffer>,
 }
 
 #[derive(Debug)]
 struct Node {
-    whole: Arc<Part>,
+    whole: Arc<ModelOffer>,
     models: Mutex<Models>,
     limits: Limits,
     devices: OnceLock<(usize, bool)>,
@@ -59,13 +59,13 @@ impl Drop for Kept {
 
 #[derive(Debug, Default)]
 struct Models {
-    parts: BTreeMap<ModelId, Arc<Part>>,
+    parts: BTreeMap<ModelId, Arc<ModelOffer>>,
     /// An import takes inventory before its model has a part.
     holds: BTreeMap<ModelId, Holdings>,
 }
 
 #[derive(Debug, Default)]
-struct Part {
+struct ModelOffer {
     offer: watch::Sender<Arc<Offer>>,
     allowance: watch::Sender<Allowance>,
     is_trunk_fixed: AtomicBool,
@@ -85,7 +85,7 @@ struct Details {
     activity: Activity,
 }
 
-impl Part {
+impl ModelOffer {
     fn new(offer: Offer, vram_bytes: Option<u64>, allowance: Allowance) -> Arc<Self> {
         Arc::new(Self {
             offer: watch::Sender::new(Arc::new(offer)),
@@ -107,7 +107,7 @@ impl OwnOffer {
             accepts: limits.experts,
             ..Offer::default()
         };
-        let part = Part::new(offer, limits.vram_bytes, Allowance::default());
+        let part = ModelOffer::new(offer, limits.vram_bytes, Allowance::default());
         let (models, devices, api, offers, activity, said, work) = Default::default();
         let node = Node { whole: part.clone(), models, limits: *limits, devices, api, offers, activity, said, work };
         Self { node: Arc::new(node), part }
@@ -121,7 +121,7 @@ impl OwnOffer {
             let mut offer = Offer { holds: holds.get(&id).cloned(), ..Offer::clone(&whole.offer.borrow()) };
             offer.complete_models.retain(|complete| *complete == id);
             self.node.offers.send_replace(());
-            Part::new(offer, lock(&whole.details).vram_bytes, *whole.allowance.borrow())
+            ModelOffer::new(offer, lock(&whole.details).vram_bytes, *whole.allowance.borrow())
         });
         self.with(part.clone())
     }
@@ -136,7 +136,7 @@ impl OwnOffer {
         self.with(self.node.whole.clone())
     }
 
-    fn with(&self, part: Arc<Part>) -> Self {
+    fn with(&self, part: Arc<ModelOffer>) -> Self {
         Self { node: self.node.clone(), part }
     }
 

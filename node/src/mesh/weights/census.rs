@@ -16,7 +16,7 @@ use tracing::debug;
 
 use crate::base::scale;
 use crate::base::system::{run_blocking, trim_heap};
-use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, Plan, Stored, Worth, plan};
+use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, ReplicationPlan, Stored, Worth, plan};
 use crate::mesh::advert::ModelAdvert;
 use crate::mesh::{MeshView, now_ms};
 use crate::placement::Liveness;
@@ -33,7 +33,7 @@ const REPLAN_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Census {
     pub facts: DiskFacts,
-    pub plan: Plan,
+    pub plan: ReplicationPlan,
     remembered: BTreeMap<NodeId, Remembered>,
 }
 
@@ -101,7 +101,7 @@ impl MeshView {
         let mut remembered = latest.remembered.clone();
         let facts = self.unscoped().disk_facts(&mut remembered);
         let is_news = facts != latest.facts || remembered != latest.remembered;
-        (latest, is_news.then(|| Census { facts, plan: Plan::default(), remembered }))
+        (latest, is_news.then(|| Census { facts, plan: ReplicationPlan::default(), remembered }))
     }
 
     pub(crate) fn watch_census(&self) -> watch::Receiver<Arc<Census>> {

@@ -19,7 +19,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::blob_users::UsedBlobs;
 use crate::catalog::inventory::eviction::{Evictable, Tenant, evictable};
 use crate::catalog::inventory::parts::{ModelPart, stored_precision};
-use crate::catalog::inventory::share::Share;
+use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 use crate::mesh::MeshView;
@@ -274,7 +274,7 @@ impl Disk {
     /// The model's eviction inputs. Without `keeps_assigned`, it is treated as unloaded.
     fn tenant<'a>(&self, log: &'a MeshState, meta: &'a ModelMeta, keeps_assigned: bool) -> Tenant<'a> {
         let manifest = &*meta.manifest;
-        let mut needed = Share::files(manifest);
+        let mut needed = DiskShare::files(manifest);
         if self.view.offer().get().store_only {
             for precision in Precision::ALL.into_iter().filter(|at| *at <= stored_precision(manifest)) {
                 needed.add_trunk(manifest, precision);
@@ -292,11 +292,11 @@ impl Disk {
 
 impl MeshView {
     /// The blobs that the model's current and pending layouts assign to this node, and those that it still serves.
-    pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> Share {
+    pub(crate) fn assigned_share(&self, log: &MeshState, meta: &ModelMeta) -> DiskShare {
         let (node, model, manifest) = (self.node(), meta.id, &*meta.manifest);
         let deployment = log.deployment(model);
         let pending = deployment.pending.as_ref().map(|pending| &pending.layout);
-        let (mut assigned, derives) = (Share::files(manifest), Nesting::of(manifest).derives());
+        let (mut assigned, derives) = (DiskShare::files(manifest), Nesting::of(manifest).derives());
         // The log does not say at which precision a node holds the whole trunk.
         if deployment.stages.is_empty() || pending.is_some_and(|layout| layout.stages.is_empty()) {
             let offered = self.offer().for_model(model).trunk();

@@ -21,9 +21,9 @@ pub(crate) trait View: Any + Send + Sync {
 }
 
 /// One model's part of the state. Its readers see `applied` advance, but are not woken for that alone.
-struct Part(Option<ModelId>, watch::Sender<Arc<MeshState>>);
+struct ModelView(Option<ModelId>, watch::Sender<Arc<MeshState>>);
 
-impl View for Part {
+impl View for ModelView {
     fn new(state: &MeshState, model: Option<ModelId>) -> Self {
         Self(model, watch::Sender::new(Arc::new(state.only(model))))
     }
@@ -102,7 +102,7 @@ pub(crate) struct Subscription {
 impl Subscription {
     /// The part of `model`, or the whole. The receiver has not seen the present value yet.
     pub fn part(&self, model: Option<ModelId>) -> watch::Receiver<Arc<MeshState>> {
-        let mut receiver = model.map_or_else(|| self.state.clone(), |_| self.view::<Part>(model).1.subscribe());
+        let mut receiver = model.map_or_else(|| self.state.clone(), |_| self.view::<ModelView>(model).1.subscribe());
         receiver.mark_changed();
         receiver
     }

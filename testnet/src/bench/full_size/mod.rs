@@ -36,7 +36,7 @@ const MIB: u64 = 1 << 20;
 pub(crate) struct FullSize {
     /// What to measure [default: all; `one-machine` only with --gguf].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
-    parts: Vec<Part>,
+    parts: Vec<FullSizePart>,
     /// The folder with llama.cpp's `llama-bench` and RPC server. Without it, only coel is measured.
     #[arg(long, value_name = "DIR")]
     llama: Option<PathBuf>,
@@ -79,7 +79,7 @@ pub(crate) struct FullSize {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Part {
+enum FullSizePart {
     /// First token, restart, prefill and decode: 28 layers of Qwen3.6-35B-A3B's shape (15 GB) on two nodes.
     Mesh,
     /// CPU use of those two nodes without requests, after calibration.
@@ -96,7 +96,7 @@ enum Part {
     Experts,
 }
 
-impl Part {
+impl FullSizePart {
     fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
@@ -119,8 +119,9 @@ impl FullSize {
         };
         let (mut tables, mut failed) = (Vec::new(), Vec::new());
         // `mesh` goes on to measure `idle` on the same nodes.
-        let is_due = |part: &Part| self.has(*part) && !(*part == Part::Idle && self.has(Part::Mesh));
-        for part in Part::value_variants().iter().copied().filter(is_due) {
+        let is_due =
+            |part: &FullSizePart| self.has(*part) && !(*part == FullSizePart::Idle && self.has(FullSizePart::Mesh));
+        for part in FullSizePart::value_variants().iter().copied().filter(is_due) {
             let mut reports = Vec::new();
             if let Err(error) = self.measure(part, &rounds, &mut reports).await {
                 note(format_args!("part {}: {error:#}", part.name()));
@@ -140,7 +141,10 @@ impl FullSize {
 
     /// Checks the flags, and creates their folders.
     fn prepare(&self) -> Result<()> {
-        ensure!(!self.parts.contains(&Part::OneMachine) || !self.gguf.is_empty(), "--parts one-machine needs --gguf");
+        ensure!(
+            !self.parts.contains(&FullSizePart::OneMachine) || !self.gguf.is_empty(),
+            "--parts one-machine needs --gguf"
+        );
         for file in &self.gguf {
             let found = fs::metadata(file).map_err(fault::at(file)).context("--gguf")?;
             ensure!(found.is_file(), "--gguf {} is not a file", file.display());
@@ -151,12 +155,12 @@ impl FullSize {
         two_cores().map(drop)
     }
 
-    fn has(&self, part: Part) -> bool {
+    fn has(&self, part: FullSizePart) -> bool {
         self.parts.is_empty() || self.parts.contains(&part)
     }
 
     /// Adds the part's tables to `reports`, so that they survive an error.
-    async fn measure(&self, part: Part, rounds: &Rounds, reports: &mut Vec<Report>) -> Result<()> {
+    async fn measure(&self, part: FullSizePart, rounds: &Rounds, reports: &mut Vec<Report>) -> Result<()> {
         let temporary = tempfile::tempdir()?;
         let shape = |args: String| Shape::new(&self.python, self.keep.as_deref().unwrap_or(temporary.path()), args);
         let layers = |usual: u8| usize::from(self.layers.unwrap_or(usual));
@@ -166,29 +170,30 @@ impl FullSize {
             Ok(Setup { model, machines, memory_bytes, is_warm: self.warm, logs })
         };
         match part {
-            Part::Mesh | Part::Idle | Part::Paper => {
+            FullSizePart::Mesh | FullSizePart::Idle | FullSizePart::Paper => {
                 // The budgets are too small for one machine fewer.
                 let (name, layers, machines, percent) = match part {
-                    Part::Paper => ("qwen1.5-moe-a2.7b", layers(24), 3, 45),
+                    FullSizePart::Paper => ("qwen1.5-moe-a2.7b", layers(24), 3, 45),
                     _ => ("qwen3.6-35b-a3b", layers(28), 2, 63),
                 };
                 let shape = shape(format!("{name} --layers {layers} --full-vocabulary")).await?;
                 let setup = setup(&shape.path, machines, share(shape.bytes, percent))?;
                 shape.write(setup.peer_bytes()).await?;
                 let report = begin(reports, format!("{name}, {layers} layers, {setup}"));
-                let running = if part == Part::Idle { None } else { rounds.mesh(&setup, layers, report).await? };
-                if part != Part::Paper && self.has(Part::Idle) {
+                let running =
+                    if part == FullSizePart::Idle { None } else { rounds.mesh(&setup, layers, report).await? };
+                if part != FullSizePart::Paper && self.has(FullSizePart::Idle) {
                     rounds.idle(&setup, running, report).await?;
                 }
             }
-            Part::Import => {
+            FullSizePart::Import => {
                 let model = remote::folder(Some(&self.model), &mut Progress::new()).await?;
                 let bytes = machine::bytes_of(&model)?;
                 let setup = setup(&model, 2, share(bytes, 85))?;
                 machine::check_disk(temporary.path(), 2 * bytes)?;
                 rounds.start(&setup, begin(reports, format!("{}, {setup}", self.model.display()))).await?;
             }
-            Part::OneMachine => {
+            FullSizePart::OneMachine => {
                 for (number, file) in (1..).zip(&self.gguf) {
                     let bytes = machine::bytes_of(file)?;
                     let setup = setup(file, 1, ample(bytes))?.below(&format!("file-{number}"));
@@ -196,7 +201,7 @@ impl FullSize {
                     rounds.alone(&setup, 1, begin(reports, format!("{}, one machine", file.display()))).await?;
                 }
             }
-            Part::Context => {
+            FullSizePart::Context => {
                 let (layers, context) = (layers(4), usize::from(self.context));
                 let shape = shape(format!("qwen3.6-35b-a3b --layers {layers}")).await?;
                 let setup = setup(&shape.path, 1, ample(shape.bytes))?;
@@ -204,7 +209,7 @@ impl FullSize {
                 let title = format!("qwen3.6-35b-a3b, {layers} layers, one machine, {context} tokens of context");
                 rounds.alone(&setup, context, begin(reports, title)).await?;
             }
-            Part::Experts => {
+            FullSizePart::Experts => {
                 let (layers, mut models) = (layers(40), Vec::new());
                 for experts in [64, 256, 768] {
                     let name = format!("tiny-{experts}");

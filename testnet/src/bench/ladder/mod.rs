@@ -35,7 +35,7 @@ pub(crate) struct Ladder {
     reference: Option<PathBuf>,
     /// The parts to run.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "memory,timeline")]
-    parts: Vec<Part>,
+    parts: Vec<LadderPart>,
     /// Write ladder-memory.svg and ladder-timeline.svg to this folder.
     #[arg(long, value_name = "DIR")]
     plots: Option<PathBuf>,
@@ -45,7 +45,7 @@ pub(crate) struct Ladder {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Part {
+enum LadderPart {
     /// KL against memory on one node, beside the single files.
     Memory,
     /// Two nodes serve, a third joins, traffic shifts to code, and the third leaves.
@@ -73,8 +73,8 @@ impl Ladder {
             let hub = Hub::start(REPOSITORY, &self.rungs).await?;
             let observer = Observer::new(&files, &hub);
             let (name, outcome) = match part {
-                Part::Memory => ("ladder-memory.svg", memory::run(&mut mesh, observer, &reference).await),
-                Part::Timeline => ("ladder-timeline.svg", timeline::run(&mut mesh, observer, &reference).await),
+                LadderPart::Memory => ("ladder-memory.svg", memory::run(&mut mesh, observer, &reference).await),
+                LadderPart::Timeline => ("ladder-timeline.svg", timeline::run(&mut mesh, observer, &reference).await),
             };
             let outcome = outcome.and_then(|(plot, verdict)| {
                 if let Some(file) = self.plots.as_ref().map(|plots| plots.join(name)) {

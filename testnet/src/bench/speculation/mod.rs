@@ -17,7 +17,7 @@ use coel_store::Split;
 use serde_json::{Value, json};
 
 use self::llama::Servers;
-use self::results::{Part, Results, Workload};
+use self::results::{Results, SpeculationPart, Workload};
 use super::pipeline::machines::Machines;
 use crate::ask::Transcript;
 use crate::checkpoint::remote;
@@ -56,7 +56,7 @@ pub(crate) struct Speculation {
     keep: Option<PathBuf>,
     /// The setups to measure [default: all; `llama` only with --llama].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
-    parts: Vec<Part>,
+    parts: Vec<SpeculationPart>,
     /// What they decode.
     #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', default_value = "copy,edit,code,prose,batch")]
     workloads: Vec<Workload>,
@@ -83,16 +83,19 @@ impl Speculation {
         Ok(print_report(&if self.json { results.to_json().to_string() } else { results.to_string() }, self.json)?)
     }
 
-    fn has(&self, part: Part) -> bool {
-        self.parts.contains(&part) || self.parts.is_empty() && (part != Part::Llama || self.llama.is_some())
+    fn has(&self, part: SpeculationPart) -> bool {
+        self.parts.contains(&part) || self.parts.is_empty() && (part != SpeculationPart::Llama || self.llama.is_some())
     }
 
     /// The setups of a workload, each with whether it speculates. Those that are compared are neighbours.
-    fn setups(&self, workload: Workload, round: u8) -> Vec<(Part, bool)> {
-        let is_due = |part: &&Part| self.has(**part) && (workload != Workload::Batch || **part <= Part::Lan);
-        let parts = Part::value_variants().iter().filter(is_due);
-        let mut setups: Vec<_> =
-            parts.flat_map(|&part| [(part, part != Part::One), (part, part == Part::One)]).collect();
+    fn setups(&self, workload: Workload, round: u8) -> Vec<(SpeculationPart, bool)> {
+        let is_due = |part: &&SpeculationPart| {
+            self.has(**part) && (workload != Workload::Batch || **part <= SpeculationPart::Lan)
+        };
+        let parts = SpeculationPart::value_variants().iter().filter(is_due);
+        let mut setups: Vec<_> = parts
+            .flat_map(|&part| [(part, part != SpeculationPart::One), (part, part == SpeculationPart::One)])
+            .collect();
         if round % 2 == 1 {
             setups.reverse();
         }
@@ -116,7 +119,9 @@ impl Speculation {
             let machines = slot.insert(Machines::start(launcher, model, Some(keep), "low", KV_TOKENS, progress).await?);
             let reply = machines.two.client()?.complete(request(PROMPTS[Workload::Prose as usize], 2)).await?;
             let cut = Some(Vec::from_iter(Route::of_usage(&reply.usage).0.iter().map(Hop::range)));
-            if cut == previous_cut || previous_cut.is_some() && !self.has(Part::Lan) && !self.has(Part::Wan) {
+            if cut == previous_cut
+                || previous_cut.is_some() && !self.has(SpeculationPart::Lan) && !self.has(SpeculationPart::Wan)
+            {
                 return Ok(meshes.into_iter().flatten().collect());
             }
             previous_cut = cut;
@@ -127,8 +132,8 @@ impl Speculation {
     async fn measure(&self, launcher: &Launcher, scratch: &Path, progress: &mut Progress) -> Result<Results> {
         let is_measured = |workload: &Workload| !self.setups(*workload, 0).is_empty();
         ensure!(self.workloads.iter().any(is_measured), "--workloads batch needs --parts one or lan");
-        ensure!(self.llama.is_some() || !self.has(Part::Llama), "--parts llama needs --llama and --gguf");
-        let files = self.llama.as_deref().zip(self.gguf.as_deref()).filter(|_| self.has(Part::Llama));
+        ensure!(self.llama.is_some() || !self.has(SpeculationPart::Llama), "--parts llama needs --llama and --gguf");
+        let files = self.llama.as_deref().zip(self.gguf.as_deref()).filter(|_| self.has(SpeculationPart::Llama));
         let files = files.map(|(dir, gguf)| llama::find(dir, gguf)).transpose()?;
         let keep = self.keep.as_deref().unwrap_or(scratch);
         target::check_folder(keep)?;
@@ -149,14 +154,14 @@ impl Speculation {
                         part.name(),
                         if speculates { "on" } else { "off" }
                     );
-                    let client = match llama.as_ref().filter(|_| part == Part::Llama) {
+                    let client = match llama.as_ref().filter(|_| part == SpeculationPart::Llama) {
                         Some(llama) => llama.client(speculates),
                         None => meshes[usize::from(speculates)].prepare(part.link()).await?,
                     };
                     let (tokens_s, replies) = self.sample(&client, workload).await?;
                     note(format_args!("round {}, {name}: {tokens_s:.1} tokens/s", round + 1));
                     results.add(part, workload, speculates, tokens_s, &replies);
-                    if part != Part::Llama {
+                    if part != SpeculationPart::Llama {
                         let found = outputs(&replies);
                         let (first, expected) = expected.get_or_insert_with(|| (name.clone(), found.clone()));
                         ensure!(found == *expected, "the replies differ\n{first}: {expected:?}\n{name}: {found:?}");

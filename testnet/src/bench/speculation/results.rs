@@ -27,7 +27,7 @@ const OVER_ONE: [(f64, f64); 2] = [(1.25, 1.5), (1.0, 1.2)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Part {
+pub(super) enum SpeculationPart {
     /// One machine.
     One,
     /// Two machines at 0.5 ms and 1 Gbit/s.
@@ -38,7 +38,7 @@ pub(super) enum Part {
     Llama,
 }
 
-impl Part {
+impl SpeculationPart {
     pub fn name(self) -> &'static str {
         ["one machine", "two at 0.5 ms", "two at 20 ms", "llama.cpp"][self as usize]
     }
@@ -87,7 +87,7 @@ struct Measured {
 pub(super) struct Results {
     model: String,
     split: Split,
-    parts: BTreeMap<Part, BTreeMap<Workload, Measured>>,
+    parts: BTreeMap<SpeculationPart, BTreeMap<Workload, Measured>>,
 }
 
 /// The median ratio of samples of the same round.
@@ -100,7 +100,14 @@ impl Results {
         Self { model: model.display().to_string(), split, parts: BTreeMap::new() }
     }
 
-    pub fn add(&mut self, part: Part, workload: Workload, speculates: bool, tokens_s: f64, replies: &[Transcript]) {
+    pub fn add(
+        &mut self,
+        part: SpeculationPart,
+        workload: Workload,
+        speculates: bool,
+        tokens_s: f64,
+        replies: &[Transcript],
+    ) {
         let measured = self.parts.entry(part).or_default().entry(workload).or_default();
         if !speculates {
             return measured.off.push(tokens_s);
@@ -112,7 +119,7 @@ impl Results {
         measured.accepted_tokens += sum("/coel/accepted_tokens");
     }
 
-    fn all(&self) -> impl Iterator<Item = (Part, Workload, &Measured)> {
+    fn all(&self) -> impl Iterator<Item = (SpeculationPart, Workload, &Measured)> {
         self.parts.iter().flat_map(|(part, all)| all.iter().map(|(workload, measured)| (*part, *workload, measured)))
     }
 
@@ -125,10 +132,11 @@ impl Results {
         let over_off = self.all().filter_map(|(part, workload, Measured { on, off, .. })| {
             figure(&format!("{} over off", part.name()), workload, OVER_OFF[part as usize], speedup(on, off))
         });
-        let over_one = self.all().filter(|(part, ..)| *part == Part::Lan).filter_map(|(part, workload, two)| {
-            let one = self.parts.get(&Part::One)?.get(&workload)?;
-            figure(&format!("{} over one machine", part.name()), workload, &OVER_ONE, speedup(&two.on, &one.on))
-        });
+        let over_one =
+            self.all().filter(|(part, ..)| *part == SpeculationPart::Lan).filter_map(|(part, workload, two)| {
+                let one = self.parts.get(&SpeculationPart::One)?.get(&workload)?;
+                figure(&format!("{} over one machine", part.name()), workload, &OVER_ONE, speedup(&two.on, &one.on))
+            });
         over_off.chain(over_one).collect()
     }
 
@@ -143,7 +151,7 @@ impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.all().map(|(part, workload, measured)| {
             let per_round = |tokens: u64| Some(tokens as f64 / measured.on.0.len() as f64);
-            let drafts = |tokens| cell(per_round(tokens).filter(|_| part != Part::Llama), 0);
+            let drafts = |tokens| cell(per_round(tokens).filter(|_| part != SpeculationPart::Llama), 0);
             vec![
                 format!("{}, {}", part.name(), workload.name()),
                 cell(measured.off.median(), 1),
@@ -173,7 +181,12 @@ mod tests {
         let mut results = Results::new(Path::new("model"), Split::Layers);
         let rounds = [[10.0, 20.0, 10.0, 40.0], [20.0, 50.0, 10.0, 50.0], [40.0, 60.0, 10.0, 60.0]];
         for round in rounds {
-            let setups = [(Part::One, false), (Part::One, true), (Part::Lan, false), (Part::Lan, true)];
+            let setups = [
+                (SpeculationPart::One, false),
+                (SpeculationPart::One, true),
+                (SpeculationPart::Lan, false),
+                (SpeculationPart::Lan, true),
+            ];
             for ((part, speculates), tokens_s) in setups.into_iter().zip(round) {
                 results.add(part, Workload::Copy, speculates, tokens_s, &[]);
             }

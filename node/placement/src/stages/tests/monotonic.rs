@@ -43,7 +43,7 @@ fn service(mesh: &Mesh) -> Option<Service> {
     let copies: BTreeMap<_, _> = mesh.copies().map(|(node, _)| (node, loss_of(&layout, Some(node)))).collect();
     let staged = || (!layout.stages.is_empty()).then(|| loss_of(&layout, None));
     let loss = copies.values().copied().reduce(f64::min).or_else(staged)?;
-    // Requests go to the copies on the highest rung.
+    // Requests go to the copies on the highest grade.
     let used = StageInput { is_held: true, ..input.clone() }.merit()?.first_hops;
     layout.stages.retain(|slot, _| copies.is_empty() || used.values().any(|node| *node == slot.node));
     let lowest = layout.replicas.values().flat_map(BTreeMap::values).min();

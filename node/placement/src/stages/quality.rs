@@ -1,7 +1,7 @@
-//! The quality ladder: one sequence of rungs along which neither precision nor context ever falls.
+//! The quality scale: one sequence of grades along which neither precision nor context ever falls.
 //!
 //! Precision follows the model's [levels](super::levels). Before each step the context grows to a quarter of the memory
-//! that the step needs. That depends on the model and not on the budgets, so more memory can only reach a higher rung.
+//! that the step needs. That depends on the model and not on the budgets, so more memory can only reach a higher grade.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::budget::KV_TOKENS_STEP;
 
 /// Precisions, and the context that is reserved with them.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct QualityRung {
+pub(super) struct Grade {
     pub level: Level,
     pub tokens: usize,
 }
@@ -38,26 +38,26 @@ impl Planner<'_> {
         self.levels.order.iter().map(|&(trunk, fill)| Level::new(trunk, fill))
     }
 
-    /// The first rung of each level, up to the best level that `devices` accept. `devices` must not be empty.
-    fn steps(&self, devices: Range<usize>) -> Vec<QualityRung> {
+    /// The first grade of each level, up to the best level that `devices` accept. `devices` must not be empty.
+    fn steps(&self, devices: Range<usize>) -> Vec<Grade> {
         let (input, all, kv) = (self.input, self.all(), self.input.devices[devices.start].kv);
         let held = |device, at: Level| (self.trunk(device, &all, at.trunk), self.mix(device, &all, at.fill).bytes);
-        let mut steps = Vec::<QualityRung>::new();
+        let mut steps = Vec::<Grade>::new();
         for level in self.levels() {
             let bytes = self.layers.trunk_bytes(&all, level.trunk) + self.levels.expert_bytes(level.fill);
             let tokens = input.sizes.context_beside(bytes, kv, input.context_floor);
             let tokens = steps.last().map_or(0, |below| tokens.max(below.tokens));
             if devices.clone().all(|device| held(device, level) == held(device, Level::BEST)) {
-                steps.push(QualityRung { level: Level::BEST, tokens });
+                steps.push(Grade { level: Level::BEST, tokens });
                 break;
             }
-            steps.push(QualityRung { level, tokens });
+            steps.push(Grade { level, tokens });
         }
         steps
     }
 
-    /// The rungs for chains, the lowest first. At the best precision, context grows to a quarter of the mesh's memory.
-    pub fn ladder(&self) -> Vec<QualityRung> {
+    /// The grades for chains, the lowest first. At the best precision, context grows to a quarter of the mesh's memory.
+    pub fn grades(&self) -> Vec<Grade> {
         let (input, floor) = (self.input, self.input.context_floor);
         let Some(first) = input.devices.first() else { return Vec::new() };
         let memory_bytes = input.devices.iter().map(|device| device.memory_bytes).fold(0, u64::saturating_add);
@@ -68,11 +68,11 @@ impl Planner<'_> {
         lengths.dedup();
         let ends = steps[1..].iter().map(|next| next.tokens);
         let ends = ends.chain([input.sizes.context_in(memory_bytes, first.kv, floor)]);
-        let rungs = steps.iter().zip(ends).flat_map(|(&step, end)| {
+        let grades = steps.iter().zip(ends).flat_map(|(&step, end)| {
             let longer = lengths.iter().filter(move |tokens| (step.tokens + 1..=end).contains(tokens));
-            [step].into_iter().chain(longer.map(move |&tokens| QualityRung { tokens, ..step }))
+            [step].into_iter().chain(longer.map(move |&tokens| Grade { tokens, ..step }))
         });
-        rungs.collect()
+        grades.collect()
     }
 
     /// Reserves the context of a device that serves alone. The context grows one page at a time, because the experts
@@ -84,14 +84,14 @@ impl Planner<'_> {
             return;
         }
         let (steps, spare) = (self.steps(device..device + 1), input.sizes.largest_expert_bytes(Precision::Exact));
-        let mut fits = |QualityRung { level, tokens }: QualityRung| {
+        let mut fits = |Grade { level, tokens }: Grade| {
             self.reserve(device, tokens);
             let room = self.room(device, &all, self.fit(device, all.clone(), level)?.trunk)?;
             (self.mix(device, &all, level.fill).total_bytes() as u64 + spare <= room.memory_bytes).then_some(tokens)
         };
         let longest = highest(0..steps.len(), |index| fits(steps[index])).and_then(|(index, _)| {
             let pages = steps.get(index + 1).map_or(wanted, |next| next.tokens).div_ceil(PAGE_TOKENS);
-            highest(0..pages + 1, |pages| fits(QualityRung { tokens: pages * PAGE_TOKENS, ..steps[index] }))
+            highest(0..pages + 1, |pages| fits(Grade { tokens: pages * PAGE_TOKENS, ..steps[index] }))
         });
         self.reserve(device, longest.map_or(0, |(_, tokens)| tokens));
     }
