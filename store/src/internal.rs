@@ -20,18 +20,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The replicated state, or the part of the model that `log` is limited to. Parts are published before the whole.
+/// The replicated state, or one model's part of it if `log` is scoped to a model. Parts are published before the whole.
 pub fn mesh_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
     log.published().part(log.model())
 }
 
-/// Prepares a clean shutdown: if the quorum depends on this node, moves the votes to the members that stay. The log must still be
-/// served meanwhile. Takes at most 10 s, and this process is given no vote afterwards.
+/// Prepares a clean shutdown: if the quorum depends on this node, moves the votes to the remaining members. The log
+/// must still be served meanwhile. Takes at most 10 s, and this process is given no vote afterwards.
 pub fn hand_over_vote(log: &Log) -> BoxFuture<'_, ()> {
     log.hand_over()
 }
 
-/// Tells the log which members are down from now on. It learns from this which member is usually on.
+/// Tells the log which members are down now, from which it learns which member is usually up.
 pub fn set_down(log: &Log, down: &BTreeSet<NodeId>) {
     log.set_down(down);
 }

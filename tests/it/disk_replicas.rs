@@ -1,4 +1,4 @@
-//! Copies of an unloaded model on the disks of a household, on default settings.
+//! Disk replicas of an unloaded model in a small mesh, on default settings.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, spec, turn, unloaded, until};
 use crate::weights::ls;
 
-/// Waits until the `single_copies` of a node's status are as `wanted`.
+/// Waits until the `single_copies` of a node's status satisfy `wanted`.
 async fn until_single(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
     guarded(async {
         loop {

@@ -1,8 +1,8 @@
-//! Public interfaces stay: every command, flag, variable, configuration key, route, JSON field and metric in
-//! `interfaces/list.txt` must still exist.
+//! Checks that every command, flag, variable, configuration key, route, JSON field and metric in `interfaces/list.txt`
+//! still exists.
 //!
-//! The list only grows. `COEL_UPDATE_INTERFACES=1` adds what the program exposes and the list lacks. With `COEL_INTERFACES_OF=PATH`,
-//! that program is another `coel` binary, such as a release.
+//! The list only grows. `COEL_UPDATE_INTERFACES=1` adds the interfaces that it lacks. `COEL_INTERFACES_OF=PATH`
+//! inspects another `coel` binary, such as a release.
 
 mod command_line;
 mod fields;
@@ -103,7 +103,7 @@ fn an_import_has_its_source_under_both_names() {
     }
 }
 
-/// Whether a plan suggests this depends on measured speed.
+/// Tested directly, because whether a real plan suggests this change depends on measured speed.
 #[test]
 fn a_plan_names_a_change_of_precision() {
     let change = coel_node::placement::Change::Precision(coel_store::Bounds::AUTO);

@@ -1,10 +1,10 @@
-//! The tests that need more than one crate, in one program: real processes, real sockets, the bundled model.
+//! The cross-crate tests, in one binary. They use real processes, real sockets and the bundled model.
 //!
-//! Each module is one promise to a user. The tests measure no time: every wait ends with an event, and time limits are
-//! only hang guards. Tests that start processes take turns: a few at a time (`support::turn`), or alone where load could
-//! change the result (`support::exclusive_turn`).
+//! Each module covers one user-facing guarantee. The tests assert no timings: every wait ends with an event, and
+//! timeouts only guard against hangs. Tests that start processes take turns: a few at a time (`support::turn`), or
+//! alone where load could change the result (`support::exclusive_turn`).
 //!
-//! Other systems leave out the tests that need Linux or a Unix shell, and with them the only users of some helpers.
+//! Other systems skip the tests that need Linux or a Unix shell, which leaves some helpers unused.
 
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
 

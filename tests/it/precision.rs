@@ -1,4 +1,4 @@
-//! Experts at fewer bits: when not everything fits at exact precision, and when a user lowers or raises the precision
+//! Quantized experts: when the model does not fit at exact precision, and when a user lowers or raises the precision
 //! while the mesh serves.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::support::{
     until,
 };
 
-/// Long enough for the mesh to get a command and carry it out well before the answer ends.
+/// Long enough for the mesh to carry out a command well before the completion ends.
 const LONG_TOKENS: usize = 120;
 
 /// Whether every expert is covered and every placed replica is ready.
@@ -26,7 +26,7 @@ pub fn is_settled(status: &Status) -> bool {
     status.coverage == 1.0 && status.placement.values().flatten().all(|replica| replica.ready)
 }
 
-/// Whether so many nodes have joined, each has experts, and all of these are ready.
+/// Whether the mesh has `nodes` members, each has experts, and all of these are ready.
 pub fn all_serve(status: &Status, nodes: usize) -> bool {
     status.nodes.len() == nodes && status.nodes.iter().all(|node| node.experts > 0) && is_settled(status)
 }
@@ -84,7 +84,7 @@ async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
     let printed = coel_at(&mesh.nodes()[0].data(), ["status"]).await;
     assert!(printed.printed().contains(" q8"), "{printed:#?}");
 
-    // What a person fetches more exactly than it is held is served so.
+    // An expert that a user fetches at a higher precision is then served at that precision.
     let lowest = |replicas: &Vec<ReplicaStatus>| replicas.iter().filter_map(|replica| replica.serves).min();
     let (expert, low) = status
         .placement
@@ -232,7 +232,7 @@ async fn slices_are_made_where_exact_weights_are() {
     let api = mesh.nodes()[1].api().unwrap();
     assert_eq!(ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap().text, "The capital of France is Paris.");
 
-    // A slice that is damaged on disk is made again, and the repair is counted.
+    // A corrupt slice is derived again, and the repair is counted.
     mesh.node(1).kill();
     let base = manifest.experts[&ExpertId::new(2, 7)].base.as_ref().unwrap().id.to_string();
     let path = data.join("blobs").join(&base[..2]).join(&base);

@@ -1,4 +1,4 @@
-//! Losing the voters: what is said, what still works, and how a person goes on.
+//! Loss of voters and logs: the warnings, the service that continues, and the operator's recovery steps.
 
 use std::path::Path;
 
@@ -51,7 +51,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
         coel_at(&data, command).await.refused(1, &["node-1 cannot be reached", "coel recover"]);
     }
 
-    // The survivor serves, after a restart too, and goes on serving while the mesh is recovered from it.
+    // The survivor keeps serving, also after a restart and after the mesh is recovered from it.
     assert_eq!(answer(&mesh, 1).await, ANSWER);
     mesh.node(1).stop().await;
     mesh.node(1).start(&Start::Again).await.unwrap();
@@ -72,10 +72,10 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     assert!(warns(&after, "recovered without node-1"), "{:?}", after.warnings);
     assert_eq!(answer(&mesh, 1).await, ANSWER);
 
-    // The lost node comes back, is told, and follows with the weights that it has.
+    // The lost node returns, learns of the recovery, and joins the new mesh with its weights.
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "word of the recovery", |status| warns(status, "recovered without its other members")).await;
-    // The other one lives, but in another mesh.
+    // The survivor is running, but in another mesh.
     let is_gone = |status: &Status| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
     until(&mut mesh, 0, "the other one is no member any more", is_gone).await;
     mesh.node(0).stop().await;
@@ -91,7 +91,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     let again = until(&mut mesh, 0, "service after a restart", |status| status.readiness.ready).await;
     assert_eq!(again.node_id, follower.node_id);
 
-    // It dies and is forgotten; it comes back after all, and joins anew.
+    // It dies and is forgotten, then returns and joins as a new member.
     mesh.node(0).kill();
     let is_down = |status: &Status| status.nodes.iter().any(|node| node.name == "node-1" && node.liveness == "down");
     until(&mut mesh, 1, "its death is noticed", is_down).await;
@@ -99,7 +99,7 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
     coel_at(&data, ["forget", "node-2"]).await.refused(1, &["coel leave"]);
     coel_at(&data, ["forget", "node-1"]).await.printed();
     until(&mut mesh, 1, "a mesh of one", |status| status.nodes.len() == 1 && status.warnings.is_empty()).await;
-    // It may have ended again before it has answered.
+    // It may exit before it answers the start's readiness check.
     drop(mesh.node(0).start(&Start::Again).await);
     let said = last_words(&mut mesh, 0).await;
     assert!(said.contains("no longer a member of the mesh"), "{said}");
@@ -142,7 +142,7 @@ async fn a_node_whose_log_is_damaged_joins_anew_with_its_weights() {
     let bytes = std::fs::metadata(&database).unwrap().len();
     std::fs::File::options().write(true).open(&database).unwrap().set_len(bytes / 2).unwrap();
 
-    // Nothing is changed by itself, and no advice deletes anything.
+    // Nothing is repaired automatically, and none of the advice deletes data.
     let member = format!("node {} of mesh {}", before.node_id, before.mesh);
     let path = database.display().to_string();
     let advice = [path.as_str(), "is damaged", &member, "Keep the data folder", "coel join INVITE", "only vote"];
@@ -171,7 +171,7 @@ async fn a_node_whose_log_is_damaged_joins_anew_with_its_weights() {
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
-    // Nobody let it in, so its folder names nobody.
+    // It never joined, so its folder has no bootstrap member list.
     const CREATOR: usize = 0;
     const OTHER: usize = 1;
     let _turn = turn().await;
@@ -181,7 +181,7 @@ async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     let data = mesh.nodes()[CREATOR].data();
     let backup = data.with_extension("backup");
 
-    // A backup of a stopped node, which then goes on for a while.
+    // Back up a stopped node, then let it run on.
     mesh.node(CREATOR).stop().await;
     copy_folder(&data.join("log"), &backup).unwrap();
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
@@ -207,8 +207,8 @@ async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
     std::fs::remove_file(data.join("load.json")).unwrap();
     restore(&data, &backup);
 
-    // It goes on in the same process, under a new id, with its weights. The others are paused until a command is connected, which
-    // holds on to the blob store across the restart.
+    // It continues in the same process, under a new id and with its weights. The others are paused until a command has
+    // connected, which keeps the blob store open across the restart.
     (1..=2).for_each(|other| mesh.node(other).suspend());
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
     let _command = coel_os::channel::connect(&NodeFile::read(&data).unwrap().socket).await.unwrap();
@@ -282,7 +282,7 @@ async fn a_node_that_joined_after_the_backup_is_told_to_join_again() {
     let told = until(&mut mesh, ORPHAN, "the cause", |status| warns(status, "has no record of this node")).await;
     assert!(warns(&told, "coel join INVITE") && !warns(&told, "rejoins under a new id"), "{:?}", told.warnings);
 
-    // The mesh gives out the same id again, and the old log must not be used under it.
+    // The mesh assigns the same id again, and the old log must not be used under it.
     mesh.node(ORPHAN).stop().await;
     let invite = mesh.invite(1).await.unwrap();
     mesh.node(ORPHAN).start(&Start::Join(invite)).await.unwrap();
@@ -307,7 +307,7 @@ async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_memb
     let restored = [1, 2].map(|index| (index, mesh.nodes()[index].data(), mesh.nodes()[index].folder().join("backup")));
     for (index, data, backup) in &restored {
         until(&mut mesh, *index, "three voters", all_vote).await;
-        // A clean shutdown could hand the votes over, and the backups would be no majority's.
+        // A clean shutdown could hand the votes over, so that the backups would not form a majority.
         mesh.node(*index).kill();
         copy_folder(&data.join("log"), backup).unwrap();
         mesh.node(*index).start(&Start::Again).await.unwrap();

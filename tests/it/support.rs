@@ -1,7 +1,7 @@
-//! Shared by the tests: turns, programs run to their end, meshes, and copies of the bundled model to damage.
+//! Shared test helpers: turns, running commands, meshes, and editable copies of the bundled model.
 //!
-//! The invariant: everything that a test started is gone when the test ends, even if it fails, since meshes and
-//! commands are killed when dropped. The module asserts nothing about `coel` except that a mesh can be assembled.
+//! Invariant: every process that a test starts ends with the test, even if it fails, because meshes and commands are
+//! killed when dropped. This module asserts nothing about `coel` except that a mesh can be assembled.
 
 mod environment;
 mod needs;
@@ -33,9 +33,9 @@ pub use self::environment::CALIBRATIONS;
 pub use self::needs::{has_ipv6, has_namespaces, report_skip, skip};
 pub use self::turns::{exclusive_turn, turn};
 
-/// No command takes longer unless it hangs.
+/// The timeout after which a command counts as hung.
 const COMMAND_LIMIT: Duration = Duration::from_secs(300);
-/// A mesh that has not reached a state by then never will.
+/// The timeout for a mesh to reach a state.
 pub const STATE_LIMIT: Duration = Duration::from_secs(180);
 pub const POLL: Duration = Duration::from_millis(100);
 /// The KV cache that a node without `--kv-tokens` starts with.
@@ -60,7 +60,7 @@ pub fn fixture() -> PathBuf {
     coel_testnet::bundled_model()
 }
 
-/// A number that the environment sets for long runs, if it does.
+/// Parses a numeric environment variable, which long runs use to scale a test.
 pub fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
@@ -71,7 +71,7 @@ pub fn seed() -> u64 {
     setting("COEL_SEED").unwrap_or(1)
 }
 
-/// A command that has ended.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub struct Ended {
     pub code: Option<i32>,
@@ -133,7 +133,7 @@ pub async fn coel_at<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item 
     coel(args.chain(["--data".into(), data.into()])).await
 }
 
-/// Starts `coel COMMAND ARGS --data DIR`, and does not wait for its end.
+/// Spawns `coel COMMAND ARGS --data DIR` without waiting for it.
 pub fn start<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item = S>) -> Child {
     let args = args.into_iter().map(|arg| arg.as_ref().to_owned());
     let mut command = tokio::process::Command::from(unloaded(args.chain(["--data".into(), data.into()])));
@@ -146,7 +146,7 @@ pub async fn interrupt(mut command: Child) {
     command.kill().await.unwrap();
 }
 
-/// Presses Ctrl-C, and checks that the command says how it goes on.
+/// Sends SIGINT, and checks that the command explains how to resume.
 #[cfg(unix)]
 pub async fn interrupt(mut command: Child) {
     let pid = command.id().unwrap().cast_signed();
@@ -171,8 +171,8 @@ fn job(nodes: usize, percent: u64) -> Job {
     }
 }
 
-/// `nodes` nodes on default settings with room for `percent` of the experts, ready to answer. Below 100 %, measured speeds
-/// decide how they split the model.
+/// A ready mesh of `nodes` nodes on default settings, each with memory for `percent` of the experts. Below 100 %,
+/// measured speeds decide how they split the model.
 pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
     let (job, budget) = (job(nodes, percent), default_budget());
     let node = |number| sized(&format!("node-{number}"), percent);
@@ -208,23 +208,23 @@ pub async fn lone_node() -> Mesh {
     mesh
 }
 
-/// What the bundled model takes on a node without `--kv-tokens`.
+/// The bundled model's memory needs on a node without `--kv-tokens`.
 fn default_budget() -> Budget {
     let shares = Shares::of(&fixture(), Precision::Exact, DEFAULT_KV_TOKENS).unwrap();
     Budget { fixed_bytes: shares.percent(0), kv_tokens: DEFAULT_KV_TOKENS, ..Budget::of(&fixture()).unwrap() }
 }
 
-/// A node with room for the bundled model's trunk and `percent` of its experts.
+/// A node with memory for the bundled model's trunk and `percent` of its experts.
 pub fn sized(name: &str, percent: u64) -> NodeSpec {
     NodeSpec { name: name.into(), memory_bytes: default_budget().bytes(percent), ..NodeSpec::default() }
 }
 
-/// A node with room for the whole bundled model.
+/// A node with memory for the whole bundled model.
 pub fn spec(name: &str) -> NodeSpec {
     sized(name, 100)
 }
 
-/// Waits until the status of node `index` is as `wanted`.
+/// Waits until the status of node `index` satisfies `wanted`.
 pub async fn until(mesh: &mut Mesh, index: usize, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
     let waiting = async {
         loop {
@@ -251,7 +251,7 @@ pub fn is_down(status: &Status, name: &str) -> bool {
     status.nodes.iter().any(|node| node.name == name && node.liveness == "down")
 }
 
-/// Waits until node `index` has ended by itself. Returns the end of its log.
+/// Waits until node `index` exits by itself, and returns the tail of its log.
 pub async fn last_words(mesh: &mut Mesh, index: usize) -> String {
     let ending = async {
         loop {

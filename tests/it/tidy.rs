@@ -1,5 +1,5 @@
-//! Rules for the whole code base, checked on its sources: which crates and modules may import which, that nothing is
-//! half built, and that every module says what it is for.
+//! Checks rules on the sources of the whole workspace: the layering of crates and modules, the absence of unfinished
+//! code, and module documentation.
 //!
 //! The tests build nothing and only read files, so they are fast.
 
@@ -10,7 +10,7 @@ use toml::Table;
 
 const LEAVES: [&str; 3] = ["gossip", "model", "store"];
 const CRATES: [&str; 6] = ["gossip", "model", "store", "node", "testnet", "tests"];
-/// The crates inside of others, each with those it may depend on.
+/// The nested crates, each with its allowed dependencies.
 const INNER: [(&str, &[&str]); 17] = [
     (OS, &[]),
     ("model/weights", &[]),
@@ -43,7 +43,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// From the root, with forward slashes.
+/// The path relative to the workspace root, with forward slashes.
 fn relative(path: &Path) -> String {
     path.strip_prefix(root()).unwrap().to_string_lossy().replace('\\', "/")
 }
@@ -136,7 +136,7 @@ fn everything_else_points_downwards() {
     }
 }
 
-/// The rooms of a crate: its top-level modules, each with the others that it names through `crate::` outside its tests.
+/// A crate's top-level modules, each with the others that it imports through `crate::` outside its tests.
 fn rooms(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let root = root().join(name).join("src");
     let mut rooms = BTreeMap::<String, BTreeSet<String>>::new();
@@ -184,7 +184,7 @@ fn heads(path: &str) -> Vec<String> {
     heads
 }
 
-/// The modules of a crate by level: each imports only modules of lower levels. Those in a cycle, or above one, are the error.
+/// Sorts modules into levels, so that each imports only lower ones. The error lists those in or above a cycle.
 fn levels(mut modules: BTreeMap<String, BTreeSet<String>>) -> Result<Vec<Vec<String>>, Vec<String>> {
     let mut levels = Vec::new();
     while !modules.is_empty() {
@@ -277,12 +277,12 @@ const NATIVE: [&str; 13] = [
     "testnet/src/system/slowdown.rs",
 ];
 
-/// The first thing in a line that depends on the operating system.
+/// The first OS-specific name or call in a line.
 fn os_call(line: &str) -> Option<&'static str> {
     let crates = ["libc::", "rustix::", "windows_sys::", "memmap2::", "sysinfo::"];
     let modules =
         ["std::os::", " os::", "{os::", "::unix::", "net::windows", "signal::windows", "UnixStream", "UnixListener"];
-    // These compile everywhere, and then misbehave.
+    // These compile on every system, but are not portable.
     let calls = ["\"/proc", "\"/sys/", "sync_all", ".sync_data(", "fs::rename", ".canonicalize(", "fs::canonicalize"];
     crates.into_iter().chain(modules).chain(calls).find(|mark| line.contains(mark))
 }

@@ -1,4 +1,4 @@
-//! Data folders written by each release's binary open whole, and a newer release's folder is left alone.
+//! Data folders written by each release open without loss, and a newer release's folder is refused untouched.
 //!
 //! `tests/releases/make_folders.py` regenerates the archives.
 
@@ -21,7 +21,7 @@ fn spec(name: &str) -> NodeSpec {
     NodeSpec { name: name.into(), memory_bytes: 64 << 20, kv_tokens: 128, ..NodeSpec::default() }
 }
 
-/// The two stopped nodes of `release`, and what that release said about them.
+/// Unpacks the two stopped nodes of `release`, and the results that the release recorded for them.
 async fn unpack(release: &str, spec: fn(&str) -> NodeSpec) -> (Mesh, Value) {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let unpacked = mesh.folder().join("unpacked");
@@ -101,7 +101,7 @@ async fn opens_whole(release: &str) {
     assert_eq!(complete(&mesh, 2, id, &expected).await, expected["text"]);
     assert_same_digest(&mut mesh).await;
 
-    // The weight tools work, and the same checkpoint imports under the id that it has.
+    // The weight tools work, and the exported checkpoint imports under the same id.
     let (data, exported) = (mesh.nodes()[0].data(), mesh.folder().join("exported"));
     coel_at(&data, ["weights", "gc"]).await.printed();
     coel_at(&data, ["weights", "export", exported.to_str().unwrap()]).await.printed();

@@ -224,7 +224,7 @@ impl<B: Backend> Tile<B> {
         }
     }
 
-    /// The tile's weights, `[rows, cols]`. `docs/slices.md` defines the slices.
+    /// The tile's weights, `[rows, cols]`. `docs/design/slice-format.md` defines the slices.
     fn widen(&self, platform: &dyn Platform<B>, rows: usize, cols: usize) -> Array<B> {
         let (high, constants, low) = match self {
             Self::Exact(_, values) => return platform.widen(values.clone()).reshape([rows, cols]),

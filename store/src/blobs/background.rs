@@ -1,15 +1,16 @@
-//! What background work needs of the store: the space that it may take, and notice of changes.
+//! Free-space limits and change notifications for background work on the blob store.
 
 use tokio::sync::watch;
 
 use super::{Blobs, Usage, quota};
 use crate::disk::space::space;
 
-/// Spare copies leave one part in this many of the file system free.
+/// Spare copies leave `1 / FREE_PARTS` of the file system free.
 const FREE_PARTS: u64 = 5;
 /// The cap on that reserve, which would otherwise idle hundreds of GiB of a large disk.
 const FREE_BYTES_MAX: u64 = 20 << 30;
-/// They leave one part in this many of the quota, so that exchanging an expert or storing an adapter evicts no copy.
+/// Spare copies leave `1 / QUOTA_PARTS` of the quota free, so that exchanging an expert or storing an adapter evicts no
+/// copy.
 const QUOTA_PARTS: u64 = 16;
 
 /// Notified when a blob is added, deleted, promised, pinned or unpinned. Other programs' changes go unnoticed.
@@ -34,7 +35,7 @@ pub fn partial_bytes(blobs: &Blobs) -> u64 {
         .sum()
 }
 
-/// As for `df`, a file system's size is what is used plus what is available. Reserved blocks are neither.
+/// As in `df`, a file system's size is its used plus its available space, which excludes reserved blocks.
 fn room(used_bytes: u64, available_bytes: u64, quota: Usage) -> u64 {
     let size_bytes = used_bytes.saturating_add(available_bytes);
     let free_bytes = size_bytes.div_ceil(FREE_PARTS).clamp(Blobs::RESERVE_BYTES, FREE_BYTES_MAX);
@@ -75,7 +76,7 @@ mod tests {
         let mut changes = blob_changes(&blobs);
         blobs.put(b"weights").unwrap();
         assert!(changes.borrow_and_update().has_changed());
-        // Even if only its record is left.
+        // Discarding notifies even if the file is already gone.
         std::fs::remove_file(blobs.path(&crate::BlobId::of(b"weights"))).unwrap();
         blobs.discard(&crate::BlobId::of(b"weights")).unwrap();
         assert!(changes.borrow_and_update().has_changed());

@@ -1,8 +1,7 @@
-//! Room that is set aside for a start on a full disk.
+//! Reserves disk space so that a node can start on a full disk.
 //!
-//! Owns one file in a data folder, the ballast, which takes room and holds nothing. A node that finds its disk full when it starts gives
-//! it up, opens its databases in the room that this leaves, and serves. Invariant: the ballast never takes the last room of a disk. It does
-//! not know who writes there.
+//! The ballast is a preallocated file in the data folder. A node that starts on a full disk deletes it, and opens its
+//! databases in the freed space. Invariant: creating the ballast never fills a disk.
 
 use super::room::{DATABASE_RESERVE_BYTES, Room};
 use coel_os::file::allocate;
@@ -10,15 +9,15 @@ use std::fs::{self, File};
 use std::path::Path;
 
 const NAME: &str = "ballast";
-/// Twice what databases leave free: they open, and write a little.
+/// Twice the databases' reserve, so that they can open and write a little.
 const BYTES: u64 = 2 * DATABASE_RESERVE_BYTES;
 
-/// Whether there is ballast. A file that was begun is none.
+/// Whether the ballast exists at its full size.
 fn has_ballast(folder: &Path) -> bool {
     fs::metadata(folder.join(NAME)).is_ok_and(|file| file.len() == BYTES)
 }
 
-/// Gives the ballast in a data folder up if its disk is too full to open databases there. Whoever has the folder's lock may do so.
+/// Deletes a data folder's ballast if the disk is too full to open databases. The caller must hold the folder's lock.
 pub fn drop_ballast(folder: &Path) {
     if has_ballast(folder)
         && Room::of(folder, DATABASE_RESERVE_BYTES).probe().is_err()
@@ -28,7 +27,7 @@ pub fn drop_ballast(folder: &Path) {
     }
 }
 
-/// Takes ballast into a data folder, where there is room for it and none yet. File systems that cannot set room aside have none.
+/// Creates a data folder's ballast if it is missing and there is space. File systems that cannot preallocate get none.
 pub fn take_ballast(folder: &Path) {
     let path = folder.join(NAME);
     if has_ballast(folder) || Room::of(folder, BYTES).check(BYTES).is_err() {
@@ -37,7 +36,7 @@ pub fn take_ballast(folder: &Path) {
     let taken = File::create(&path).and_then(|file| allocate(&file, BYTES));
     if let Err(error) = taken {
         tracing::debug!(%error, "no room is set aside for a start on a full disk");
-        // What was begun takes no room for nothing.
+        // A partial file would only waste space.
         let _ = fs::remove_file(&path);
     }
 }
@@ -51,7 +50,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         take_ballast(folder.path());
         let path = folder.path().join(NAME);
-        // Some file systems cannot.
+        // Some file systems cannot preallocate.
         let taken = fs::metadata(&path).map(|file| file.len()).ok();
         assert!(taken.is_none_or(|bytes| bytes == BYTES));
         drop_ballast(folder.path());

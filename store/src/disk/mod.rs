@@ -1,10 +1,10 @@
-//! Databases whose writes survive a power cut: a value by key, written in batches.
+//! Key-value databases whose batched writes survive a power cut.
 //!
-//! [`Disk`] is the handle. Behind it is a [`Database`]: sled in a folder ([`sled_database`]), or one of a simulation
-//! ([`simulated`]). [`files`] holds the same care for plain files.
+//! [`Disk`] is a handle to a [`Database`]: sled in a folder ([`sled_database`]), or a [`simulated`] one. [`files`]
+//! makes plain files durable.
 //!
-//! Invariants of every database: what was acknowledged as durable is there after a power cut; writes become durable in the
-//! order in which they were queued, and each batch whole or not at all. The module does not know what the values mean.
+//! Invariants of every database: writes acknowledged as durable survive a power cut; writes become durable in queue
+//! order; each batch is atomic. Values are opaque to this module.
 
 mod ballast;
 mod damage;
@@ -35,32 +35,32 @@ pub enum OpenError {
     /// Another process has the database open.
     #[error("{path} is in use by another process; stop that node, or choose another data folder (--data)")]
     InUse {
-        /// Which database.
+        /// The database's folder.
         path: PathBuf,
     },
-    /// The files are not what was written.
+    /// The files are corrupt.
     #[error("{path} is damaged: {error}")]
     Damaged {
-        /// Which file.
+        /// The corrupt file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         error: String,
     },
-    /// There is no room to open it. It is not damaged.
+    /// The disk is too full to open the database, which is intact.
     #[error("{0}. Nothing that was stored is lost; keep the data folder")]
     Full(#[from] FullDisk),
-    /// The operating system refused.
+    /// An I/O error.
     #[error("cannot open {path}: {error}")]
     Io {
-        /// Which path.
+        /// The path that could not be opened.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's message.
         error: String,
     },
 }
 
 impl OpenError {
-    /// What the system's `error` at `path` means.
+    /// Classifies an I/O `error` at `path`.
     pub(crate) fn of_system(path: &Path, error: &std::io::Error) -> Self {
         match FullDisk::of(path, error) {
             Some(full) => full.into(),
@@ -69,26 +69,26 @@ impl OpenError {
     }
 }
 
-/// Why the disk did not take or give back a value.
+/// A failed read or write.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DiskError {
-    /// There is too little room. The write was not begun, and may be tried again.
+    /// The disk is full. The write was not started, and may be retried.
     #[error(transparent)]
     Full(#[from] FullDisk),
     /// sled, or the fdatasync after it, failed.
     #[error("writing {path}: {error}; check the disk, then restart the node")]
     Write {
-        /// Which database.
+        /// The database's folder.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error's message.
         error: String,
     },
     /// A read failed.
     #[error("reading {path}: {error}")]
     Read {
-        /// Which database.
+        /// The database's folder.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error's message.
         error: String,
     },
     /// The writer has stopped.
@@ -113,7 +113,7 @@ impl WriteBatch {
         self.0.push(Write::Put { key: key.into(), value: value.into() });
     }
 
-    /// Removes everything from `from` on, below `until`.
+    /// Removes the keys in `from..until`.
     pub fn remove_range(&mut self, from: &[u8], until: &[u8]) {
         self.0.push(Write::RemoveRange { from: from.into(), until: until.into() });
     }
@@ -123,7 +123,7 @@ impl WriteBatch {
         self.0.iter().map(|(Write::Put { key, .. } | Write::RemoveRange { from: key, .. })| key.as_slice())
     }
 
-    /// Bytes of what it stores.
+    /// The total size of the keys and values that it stores.
     fn bytes(&self) -> u64 {
         let bytes = |write: &Write| match write {
             Write::Put { key, value } => (key.len() + value.len()) as u64,
@@ -132,7 +132,6 @@ impl WriteBatch {
         self.0.iter().map(bytes).sum()
     }
 
-    /// Whether it only removes.
     fn only_removes(&self) -> bool {
         self.0.iter().all(|write| matches!(write, Write::RemoveRange { .. }))
     }
@@ -140,7 +139,7 @@ impl WriteBatch {
 
 type Keys<'a> = Box<dyn DoubleEndedIterator<Item = Result<Vec<u8>, DiskError>> + Send + 'a>;
 
-/// What is behind a [`Disk`].
+/// The backend of a [`Disk`].
 trait Database: Send + Sync {
     fn path(&self) -> &Path;
 
@@ -151,13 +150,13 @@ trait Database: Send + Sync {
 
     fn keys(&self, from: &[u8], until: &[u8]) -> Keys<'_>;
 
-    /// Ends when the database is closed.
+    /// A channel that closes when the database does.
     fn open(&self) -> watch::Receiver<()>;
 
-    /// From now on does so with writes that find no room, and with those that wait for it.
+    /// Sets the policy for writes to a full disk, including those that are already waiting.
     fn when_full(&self, when_full: WhenFull);
 
-    /// What a write waits for.
+    /// The error that blocks writes, if any.
     fn full(&self) -> watch::Receiver<Option<FullDisk>>;
 }
 
@@ -196,27 +195,27 @@ impl Disk {
         DiskError::Closed(self.0.path().into())
     }
 
-    /// The value under `key`, if it is there whole.
+    /// The value under `key`, if it is stored completely.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.0.get(key)
     }
 
-    /// The keys from `from` on, below `until`, of which something is stored, in order.
+    /// The keys in `from..until` that have a complete or partial value, in order.
     pub fn keys(&self, from: &[u8], until: &[u8]) -> Keys<'_> {
         self.0.keys(from, until)
     }
 
-    /// What becomes of writes that find no room, those that wait for it included. At first they are refused.
+    /// Sets the policy for writes to a full disk, including those that are already waiting. The default refuses them.
     pub fn when_full(&self, when_full: WhenFull) {
         self.0.when_full(when_full);
     }
 
-    /// What the writes wait for, while they do.
+    /// The error that blocks writes, if any.
     pub fn full(&self) -> watch::Receiver<Option<FullDisk>> {
         self.0.full()
     }
 
-    /// Gives this handle up, and resolves when the last one is gone and the database is closed.
+    /// Drops this handle, and resolves when the last one is gone and the database is closed.
     pub fn closed(self) -> impl Future<Output = ()> {
         let mut open = self.0.open();
         drop(self);

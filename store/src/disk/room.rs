@@ -1,9 +1,9 @@
-//! Whether a file system has room for a write: looked at before anything is written.
+//! Checks for free disk space before a write.
 //!
-//! Owns [`FullDisk`], the refusal; [`Room`], the look; and [`Hold`], what the writer of a database does meanwhile. Invariant: a
-//! database begins no write that would leave less than its reserve, because sled takes no more writes once the system has
-//! refused one of them. Other processes may fill the disk between the look and the write; the reserve is for them too. The module
-//! does not know what is written.
+//! [`Room`] makes the check, [`FullDisk`] is its error, and [`Hold`] blocks a database's writer until space is freed.
+//!
+//! Invariant: a database starts no write that would leave less than its reserve, because sled accepts no more writes
+//! after one has failed. The reserve also covers other processes that fill the disk between the check and the write.
 
 use crate::size::Rounded;
 use coel_os::sync::lock;
@@ -15,28 +15,28 @@ use tokio::sync::watch;
 
 /// Bytes that databases leave free.
 pub(crate) const DATABASE_RESERVE_BYTES: u64 = 16 << 20;
-/// Bytes that weights leave free: when they find no room any more, the log still does.
+/// Bytes that weights leave free. It exceeds the databases' reserve, so the log can still write when weights cannot.
 pub(crate) const WEIGHTS_RESERVE_BYTES: u64 = 64 << 20;
-/// Bytes that are written to see whether the system takes any.
+/// The size of the test write of [`Room::probe`].
 const PROBE_BYTES: usize = 64 << 10;
 
-/// There is too little room on a disk. Retryable: nothing was written, and what was on the disk is there.
+/// A disk has too little free space. Retryable: nothing was written, and existing data is intact.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the disk of {path} is full: {} is free there, and {} is needed; free some space on it",
     Rounded::Down(*.free_bytes), Rounded::Up(*.needed_bytes)
 )]
 pub struct FullDisk {
-    /// What was to be written there.
+    /// The target of the write.
     pub path: PathBuf,
-    /// Bytes that are free.
+    /// Free space.
     pub free_bytes: u64,
-    /// Bytes that have to be, the reserve included.
+    /// Required free space, including the reserve.
     pub needed_bytes: u64,
 }
 
 impl FullDisk {
-    /// What the system's `error` at `path` means, if it is that.
+    /// Converts an `error` at `path`, if it reports a full disk or an exceeded quota.
     pub(crate) fn of(path: &Path, error: &io::Error) -> Option<Self> {
         let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
         is_full.then(|| {
@@ -47,15 +47,16 @@ impl FullDisk {
     }
 }
 
-/// Whether `needed` bytes can be written where `free` are, so that `reserve` are left.
+/// Whether writing `needed` of the `free` bytes leaves at least `reserve`.
 fn fits(free: u64, needed: u64, reserve: u64) -> bool {
     free >= needed.saturating_add(reserve)
 }
 
-/// Bytes that this process may still write in `folder`. A file system that gives no sizes, as some of a network do, counts as empty.
+/// Bytes that this process may still write in `folder`. A file system that reports no size, as some network file
+/// systems do, counts as unlimited.
 ///
 /// # Errors
-/// Those of the file system.
+/// If the file system cannot be queried.
 pub fn free_disk_bytes(folder: &Path) -> io::Result<u64> {
     let found = super::space::space(folder)?;
     Ok(if found.total_bytes == 0 { u64::MAX } else { found.available_bytes })
@@ -63,7 +64,7 @@ pub fn free_disk_bytes(folder: &Path) -> io::Result<u64> {
 
 type FreeBytes = dyn Fn(&Path) -> io::Result<u64> + Send + Sync;
 
-/// The room in a folder; cloning is cheap.
+/// A free-space check for one folder. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Room {
     folder: PathBuf,
@@ -72,23 +73,24 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// That in `folder`, beside `reserve` bytes that are left free.
+    /// A check that keeps `reserve` bytes free in `folder`.
     pub fn of(folder: &Path, reserve: u64) -> Self {
         Self { folder: folder.into(), reserve, free_bytes: Arc::new(free_disk_bytes) }
     }
 
-    /// Asks `free_bytes` instead of the system.
+    /// Mocks the free-space query.
     #[cfg(test)]
     pub fn with(self, free_bytes: impl Fn(&Path) -> io::Result<u64> + Send + Sync + 'static) -> Self {
         Self { free_bytes: Arc::new(free_bytes), ..self }
     }
 
-    /// The same for writes that are to make room: they may use half of the reserve.
+    /// The check for writes that free space, which may use half of the reserve.
     pub fn for_removals(&self) -> Self {
         Self { reserve: self.reserve / 2, ..self.clone() }
     }
 
-    /// Whether `bytes` more can be written. Where the system does not say, the write itself will tell.
+    /// Checks that `bytes` more can be written. If the free space is unknown, it passes and leaves any error to the
+    /// write.
     ///
     /// # Errors
     /// [`FullDisk`].
@@ -102,7 +104,8 @@ impl Room {
         }
     }
 
-    /// The same, by writing: a quota, or a file system without free inodes, has room by its own account.
+    /// Checks with a test write, because a file system still reports free space when a quota or its inodes are
+    /// exhausted.
     ///
     /// # Errors
     /// [`FullDisk`].
@@ -110,23 +113,23 @@ impl Room {
         self.check(0)?;
         let file = self.folder.join("room.tmp");
         let written = std::fs::write(&file, vec![1; PROBE_BYTES]);
-        // What cannot be removed is overwritten by the next probe.
+        // If this fails, the next probe overwrites the file.
         let _ = std::fs::remove_file(&file);
         written.err().and_then(|error| FullDisk::of(&self.folder, &error)).map_or(Ok(()), Err)
     }
 }
 
-/// What a database does with a write that finds no room.
+/// A database's policy for writes to a full disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WhenFull {
-    /// It refuses it.
+    /// Fails the write.
     #[default]
     Refuse,
-    /// It keeps it, and those that come after it, until there is room.
+    /// Queues the write and all later ones until space is freed.
     Wait,
 }
 
-/// The waiting of one database's writer.
+/// Blocks a database's writer while the disk is full.
 #[derive(Default)]
 pub(super) struct Hold {
     when_full: Mutex<WhenFull>,
@@ -140,15 +143,15 @@ impl Hold {
         self.changed.notify_all();
     }
 
-    /// What the writer waits for.
+    /// The error that blocks the writer, if any.
     pub fn full(&self) -> watch::Receiver<Option<FullDisk>> {
         self.full.subscribe()
     }
 
-    /// Returns once `check` finds room, and looks every `period`.
+    /// Calls `check` every `period` until it passes.
     ///
     /// # Errors
-    /// [`FullDisk`], where the database is to refuse such writes.
+    /// [`FullDisk`], if the policy is [`WhenFull::Refuse`].
     pub fn wait(&self, period: Duration, check: impl Fn() -> Result<(), FullDisk>) -> Result<(), FullDisk> {
         let mut when_full = lock(&self.when_full);
         let mut is_said = false;

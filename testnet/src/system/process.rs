@@ -1,6 +1,6 @@
-//! Child processes that cannot outlive this one.
+//! Starts and measures child processes, which cannot outlive this one.
 //!
-//! Owns how a node process is started and measured. It does not know what a node is, or when one is well.
+//! This module knows nothing about a node's health.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -14,14 +14,14 @@ use coel_os::process::memory;
 use coel_store::Split;
 use coel_store::internal::TEST_DISK_VARIABLE;
 
-/// Variables that choose the Hub or forbid it. Children get them only for a pull, so that tests keep to their mocks.
+/// Variables that select or disable the Hub. Children get them only for a pull, so that tests use only their mocks.
 pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
-/// First argument that makes this crate's program the `coel` program.
+/// The first argument that makes this crate's binary behave as `coel`.
 pub const NODE_ARGUMENT: &str = "__node";
-/// How often a child that is expected to end is looked at.
+/// The polling interval while waiting for a child to exit.
 const REAP_POLL: Duration = Duration::from_millis(20);
 
-/// The program that children run: one that is all of `coel` behind [`NODE_ARGUMENT`].
+/// Builds the commands of children, whose binary runs `coel` when its first argument is [`NODE_ARGUMENT`].
 #[derive(Debug, Clone)]
 pub struct Launcher {
     program: PathBuf,
@@ -33,15 +33,15 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// This very program, executed again.
+    /// Launches the current executable.
     ///
     /// # Errors
-    /// Where the system does not say which file that is.
+    /// If its path cannot be determined.
     pub fn this_program() -> io::Result<Self> {
         Ok(Self::of(std::env::current_exe()?))
     }
 
-    /// Another program whose main function is [`crate::main`].
+    /// Launches another executable whose main function is [`crate::main`].
     pub fn of(program: impl Into<PathBuf>) -> Self {
         Self {
             program: program.into(),
@@ -87,15 +87,15 @@ impl Launcher {
         let mut settings = match (self.has_node_defaults, self.split) {
             (true, Split::Auto) => Vec::new(),
             (true, _) => vec![split],
-            // The nodes share one machine, so each would take the others for outside load.
+            // The nodes share one machine, so each would mistake the others for outside load.
             (false, _) => vec![split, ("COEL_SHED", "false")],
         };
         settings.extend((!self.speculates).then_some(("COEL_SPECULATE", "off")));
         settings
     }
 
-    /// `coel ARGS`, with none of the caller's `COEL_*` settings or choice of Hub, and nothing to read. An imposed disk reading is
-    /// passed on.
+    /// `coel ARGS`, with a null stdin and without the caller's `COEL_*` and Hub variables. Only a simulated free-space
+    /// reading is inherited.
     pub fn coel<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = Command::new(&self.program);
         command.arg(NODE_ARGUMENT).args(args).stdin(Stdio::null());
@@ -108,7 +108,7 @@ impl Launcher {
         command
     }
 
-    /// The program itself.
+    /// The path of the executable.
     pub fn program(&self) -> &Path {
         &self.program
     }
@@ -119,10 +119,10 @@ impl Launcher {
 pub struct Process(Tied);
 
 impl Process {
-    /// Starts `command` in a process group of its own, with nothing to read and both outputs appended to `log`.
+    /// Starts `command` in its own process group, with a null stdin and both outputs appended to `log`.
     ///
     /// # Errors
-    /// Those of opening the log and of the start.
+    /// If the log cannot be opened or the process cannot be spawned.
     pub fn start(mut command: Command, log: &Path) -> io::Result<Self> {
         let log = std::fs::File::options().create(true).append(true).open(log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -134,12 +134,12 @@ impl Process {
         self.0.pid()
     }
 
-    /// How it ended, if it has.
+    /// Its exit status, if it has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.0.ended()
     }
 
-    /// Sends a signal to it and whatever it started.
+    /// Sends a signal to its process group.
     #[cfg(unix)]
     pub fn signal(&mut self, signal: std::ffi::c_int) {
         self.send(Signal::Raw(signal));
@@ -149,7 +149,7 @@ impl Process {
         self.0.signal(signal);
     }
 
-    /// Waits for its end, at most `limit`.
+    /// Waits at most `limit` for it to exit.
     pub async fn wait(&mut self, limit: Duration) -> Option<ExitStatus> {
         let deadline = Instant::now() + limit;
         while self.ended().is_none() && Instant::now() < deadline {
@@ -158,12 +158,12 @@ impl Process {
         self.ended()
     }
 
-    /// SIGKILL, and reaps it.
+    /// Sends SIGKILL, and reaps it.
     pub fn kill(&mut self) {
         self.0.kill();
     }
 
-    /// Resident memory in bytes, without the program's own pages; `None` once it has ended.
+    /// Resident memory in bytes, excluding the executable's pages; `None` once it has exited.
     pub fn rss_bytes(&self) -> Option<u64> {
         coel_os::process::data_bytes(self.pid())
     }
@@ -185,7 +185,7 @@ impl Drop for Process {
     }
 }
 
-/// The same command, run by another one that takes it as its last arguments.
+/// Wraps `command` in `runner`, which takes it as its last arguments.
 pub fn through(runner: &mut Command, command: &Command) -> Command {
     let mut through = Command::new(runner.get_program());
     through.args(runner.get_args()).arg(command.get_program()).args(command.get_args());
@@ -207,7 +207,7 @@ pub(crate) fn pinned(cores: &[usize], command: &Command) -> Command {
     through(Command::new("taskset").args(["--cpu-list", &cores.join(",")]), command)
 }
 
-/// An exit status in words.
+/// Describes an exit status.
 pub fn describe(status: ExitStatus) -> String {
     match (status.code(), ending_signal(status)) {
         (Some(code), _) => format!("ended with exit code {code}"),
@@ -260,7 +260,7 @@ mod tests {
         while task.exists() {
             thread::yield_now();
         }
-        // The SIGKILL for a parent's death would have come first.
+        // A parent-death SIGKILL would have arrived before this signal.
         process.signal(libc::SIGTERM);
         assert_eq!(describe(process.wait(Duration::from_secs(60)).await.unwrap()), "was ended by signal 15");
     }

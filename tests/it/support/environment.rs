@@ -10,7 +10,7 @@ use super::program;
 /// The folder in which nodes share calibrations, which are most of an import's work. If empty, a node calibrates for itself.
 pub const CALIBRATIONS: &str = "TEST_CALIBRATIONS";
 
-/// Each build of the binary has its own folder.
+/// The calibration folder. Each build of the binary has its own.
 fn calibrations() -> std::io::Result<OsString> {
     let built = program().metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs();
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("calibrations/{built}"));

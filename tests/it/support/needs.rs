@@ -1,4 +1,4 @@
-//! What some tests need besides Rust and a C compiler, and how they are skipped without it.
+//! Detects the prerequisites of tests beyond Rust and a C compiler, and skips tests that lack them.
 
 use std::io::Write;
 use std::net::TcpListener;

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit, watch};
 
-/// Tests that run at once however busy the machine is. Two cores carry these without starving the nodes' failure detectors.
+/// Tests that run at once however busy the machine is. Two cores run this many without starving the nodes' failure
+/// detectors.
 const RUNNING_MIN: usize = 3;
 /// The most tests that run at once, which bounds the load when many of them stop waiting together.
 const SLOTS: u32 = 10;
-/// Long enough for the latest test to show in the CPU's load.
+/// The sampling period: long enough for the latest test to show in the CPU's load.
 const SAMPLE: Duration = Duration::from_millis(300);
-/// The share of a sample that the CPU must have been idle for another test to start.
+/// The fraction of a sample that the CPU must have been idle for another test to start.
 const IDLE_MIN: f64 = 0.25;
 
 static FREE: Semaphore = Semaphore::const_new(SLOTS as usize);

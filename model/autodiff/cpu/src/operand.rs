@@ -254,7 +254,7 @@ impl<const F16: bool> Squares for Halves<'_, F16> {
 }
 
 /// The transpose of sliced weights: a cell interleaves its 16 rows, so a line is one column of them. See
-/// `docs/slices.md`.
+/// `docs/design/slice-format.md`.
 struct Cells<'a> {
     base: &'a [u8],
     refine: Option<&'a [u8]>,

@@ -6,7 +6,7 @@
 //!
 //! The upper nine bits are the scale, a float with five exponent bits and four mantissa bits. The lower seven index
 //! zero points from [`LOWEST_ZERO`] in steps of [`ZERO_STEP`]. A step is 2.25 levels, so a group can be aligned with
-//! the levels at four sub-level offsets. `docs/slices.md` specifies the format.
+//! the levels at four sub-level offsets. `docs/design/slice-format.md` specifies the format.
 
 /// Subtracted from an f32's bits, before truncating its mantissa to four bits, to get a scale code.
 const EXPONENT_BIAS: i32 = (127 - 26) << 23;

@@ -19,8 +19,8 @@
 //! | [`encode`] | the encoders: weights to cells |
 //! | `format` | names in slice files, and which tensors are sliced |
 //!
-//! Modules depend only on those above them in this table, and none knows about devices. `docs/slices.md` specifies the
-//! format.
+//! Modules depend only on those above them in this table, and none knows about devices. `docs/design/slice-format.md`
+//! specifies the format.
 
 pub(crate) use self::format::{FORMAT_KEY, SLICE_KEY};
 pub use self::{

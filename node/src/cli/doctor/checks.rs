@@ -1,6 +1,6 @@
-//! What the facts mean, and what to do. Pure.
+//! Turns the facts that `coel doctor` gathers into findings and remedies. Pure.
 //!
-//! Invariant: a finding has a remedy if and only if something is to be done.
+//! Invariant: a finding has a remedy if and only if the user needs to act.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,31 +18,32 @@ use crate::base::system::Allowance;
 use crate::config::Size;
 use crate::monitor::status::{DeploymentStatus, ModelSummary, NodeStatus, StageStatus, Status};
 
-/// With less free disk than this, a node soon takes no more weights.
+/// Free disk space below which a node soon stops accepting weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;
-/// Files and connections that a node needs beside busy clients.
+/// File descriptors that a node needs under heavy client load.
 const OPEN_FILES_MIN: usize = 1024;
 
-/// Clocks that differ by less do no harm.
+/// The smallest clock offset that is reported. Smaller ones are harmless.
 const CLOCK_OFFSET_MIN: Duration = Duration::from_secs(5);
 
-/// The check of what the node warns of. Its warnings say themselves what to do, and some only what could go wrong next.
+/// The check that relays the node's warnings. They have no remedy, because they include their own advice and some only
+/// describe a risk.
 const WARNING: &str = "warning";
 /// The readiness check, under the name that it has in JSON.
 const SERVING: &str = "answers";
 
-/// What a check has found.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// What was looked at.
+    /// The name of the check.
     pub check: String,
-    /// What it is like.
+    /// The observed state.
     pub found: String,
-    /// What to do about it.
+    /// The action to take, if there is a problem.
     pub remedy: Option<String>,
 }
 
-/// One line.
+/// Formats the finding as one line.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { check, found, remedy } = self;
@@ -62,7 +63,7 @@ fn wrong(check: impl Into<String>, found: impl Into<String>, remedy: impl Into<S
     Finding { remedy: Some(remedy.into()), ..fine(check, found) }
 }
 
-/// Looks at the room for weights.
+/// Checks the free disk space for weights.
 pub fn disk(data: &Path, free_bytes: Result<u64, String>) -> Finding {
     let data = data.display();
     match free_bytes {
@@ -75,7 +76,7 @@ pub fn disk(data: &Path, free_bytes: Result<u64, String>) -> Finding {
     }
 }
 
-/// Looks at the memory, of which a node gives `budget` bytes to models.
+/// Checks that the memory `budget` for models, in bytes, is within the process's limit.
 pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
     let Allowance { memory_bytes: allowed, machine_memory_bytes: machine, .. } = *allowance;
     let mut found = format!("{} of {} for models", Size(budget), Size(allowed));
@@ -88,13 +89,13 @@ pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
     }
 }
 
-/// Looks at the processors.
+/// Reports the available processors.
 pub fn processors(allowance: &Allowance) -> Finding {
     let Allowance { processors, machine_processors, .. } = allowance;
     fine("processors", format!("{processors} of {machine_processors} available"))
 }
 
-/// Looks at the limit of open files.
+/// Checks the limit on open files.
 pub fn open_files(allowance: &Allowance) -> Finding {
     let found = format!("limit of {} open files and connections", allowance.open_files);
     match allowance.open_files < OPEN_FILES_MIN {
@@ -103,7 +104,7 @@ pub fn open_files(allowance: &Allowance) -> Finding {
     }
 }
 
-/// Names the device that computes, or says why the one that was asked for cannot.
+/// Reports the compute device, or why the requested one is unusable.
 pub fn device(chosen: Result<String, String>) -> Finding {
     match chosen {
         Err(error) => wrong("device", error, "Install what is missing, or select another device with --device"),
@@ -111,7 +112,7 @@ pub fn device(chosen: Result<String, String>) -> Finding {
     }
 }
 
-/// Says whether one GPU of a `--device` list can run a stage.
+/// Reports whether one GPU of a `--device` list can run a stage.
 pub fn listed_gpu(device: Device, checked: Result<(), DeviceError>) -> Finding {
     let why = match checked {
         Ok(()) => return fine(device.to_string(), "can run a stage"),
@@ -121,7 +122,7 @@ pub fn listed_gpu(device: Device, checked: Result<(), DeviceError>) -> Finding {
     wrong(device.to_string(), format!("cannot be used: {why}"), "Fix this, or remove it from --device")
 }
 
-/// Says why `auto` skips a device. That is a problem only if the GPU is there and should work.
+/// Reports why `auto` skips a device. That is a problem only if the GPU is present and should work.
 pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
     let (check, found) = (device.to_string(), format!("skipped: {reason}"));
     match is_faulty {
@@ -130,18 +131,18 @@ pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
     }
 }
 
-/// Notes a GPU that works for this command, although the node computes on the CPU. That is no fault: the model may not fit,
-/// or an integrated GPU may be faster only while the node loads the CPU.
+/// Reports a GPU that works for this command, although the node runs on the CPU. That is not a problem: the model may
+/// not fit, or an integrated GPU may be faster only while the node loads the CPU.
 pub fn idle_gpu(device: Device) -> Finding {
     fine(device.to_string(), "works, but the running node chose the CPU; its log says why")
 }
 
-/// Names the ports of the node that runs.
+/// Reports the ports of the running node.
 pub fn held_ports(api: &str, addresses: &[String]) -> Finding {
     fine("ports", format!("listening on {api}, {}", addresses.join(", ")))
 }
 
-/// Looks at a port that a node would take, by a flag that can name another.
+/// Checks that a port is free for a node to bind. `flag` selects another one.
 pub fn free_port(endpoint: &Endpoint, flag: &str, bound: Result<(), String>) -> Finding {
     match bound {
         Ok(()) => fine("port", format!("{endpoint} is free")),
@@ -151,12 +152,12 @@ pub fn free_port(endpoint: &Endpoint, flag: &str, bound: Result<(), String>) -> 
     }
 }
 
-/// Says that there is no mesh to look at.
+/// Reports that no node is running, so the mesh was not checked.
 pub fn no_node(data: &Path) -> Finding {
     fine("node", format!("not running on {}, so only the machine was checked", data.display()))
 }
 
-/// Says through whom others reach the node, if none of them can connect to it.
+/// Reports the relays through which peers reach this node, if it accepts no direct connections.
 pub fn relays(status: &Status) -> Option<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id)?;
     let addresses = own.addresses.iter().filter_map(|address| address.parse().ok());
@@ -168,7 +169,7 @@ pub fn relays(status: &Status) -> Option<Finding> {
     (!names.is_empty()).then(|| fine("network", found))
 }
 
-/// Looks at what the node says of the mesh.
+/// Reports the node's warnings, relays and readiness.
 pub fn mesh(status: &Status) -> Vec<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
     let answers = match &status.readiness.waiting_for {
@@ -179,17 +180,17 @@ pub fn mesh(status: &Status) -> Vec<Finding> {
     status.warnings.iter().map(|warning| fine(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
 }
 
-/// Something that could go wrong next.
+/// A risk that is not yet a problem.
 pub fn warning(text: &str) -> Finding {
     fine(WARNING, text)
 }
 
-/// A limit of a healthy mesh.
+/// A limitation of a healthy mesh.
 pub fn note(text: &str) -> Finding {
     fine("note", text)
 }
 
-/// Looks at one of several models. One that is unloaded is no problem, unless it cannot be loaded.
+/// Checks one of several models. An unloaded model is a problem only if it cannot be loaded.
 pub fn model(model: &ModelSummary) -> Finding {
     let check = format!("model {}", model.name);
     match &model.problem {
@@ -201,7 +202,7 @@ pub fn model(model: &ModelSummary) -> Finding {
     }
 }
 
-/// Compares this machine's clock with those of the peers that told theirs.
+/// Compares this machine's clock with those of the peers that replied.
 pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<Finding> {
     let off = |(node, &offset): (&NodeId, &i64)| {
         let ahead = Duration::from_secs(offset.unsigned_abs() / 1000);
@@ -223,22 +224,23 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
     }
 }
 
-/// Why peers may be there and hold no experts.
+/// Context that explains why a live peer may hold no experts.
 #[derive(Debug, Default)]
 pub struct Idle {
     /// All models, unless the mesh is devoted to one. The other fields then describe only the default.
     pub models: Option<Vec<ModelSummary>>,
-    /// A model is placed.
+    /// Whether a model is placed.
     pub is_placed: bool,
-    /// The placed model has no experts.
+    /// Whether the placed model has no experts.
     pub is_dense: bool,
-    /// Which nodes run which layers.
+    /// The assignment of layers to nodes.
     pub deployment: DeploymentStatus,
-    /// Nodes that the planner passes over: seconds until one answers for an expert, and until the others do.
+    /// Nodes that the planner skips as too slow, with the latency of an expert call there and on the others, in
+    /// seconds.
     pub slow: BTreeMap<NodeId, (f64, f64)>,
 }
 
-/// Looks at a peer, at whose endpoints somebody has knocked.
+/// Checks a peer, given the results of probing its endpoints.
 pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let check = format!("peer {}", peer.name);
     match peer.liveness.as_str() {
@@ -386,7 +388,7 @@ mod tests {
         .unwrap()
     }
 
-    /// What is said of a peer whose TCP and UDP ports gave these replies.
+    /// Checks the finding for a peer whose TCP and UDP ports gave these replies.
     #[track_caller]
     fn check(node: &NodeStatus, replies: &[Reply], idle: &Idle, found: &str, remedy: Option<&str>) {
         let endpoint = |transport| Endpoint { transport, address: "10.0.0.7:4600".parse().unwrap() };

@@ -1,6 +1,6 @@
-//! `coel doctor`: what keeps the mesh from using this machine or a peer, and what to do.
+//! `coel doctor`: diagnoses why the mesh cannot use this machine or a peer.
 //!
-//! Gathers the facts, of the node that runs here if one does, and prints what [`checks`] makes of them. It changes nothing.
+//! It gathers facts, from the local node if one is running, and prints the findings of [`checks`]. It changes nothing.
 
 mod checks;
 mod reach;
@@ -24,7 +24,7 @@ use crate::placement::Proposal;
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, knock};
 
-/// Addresses of a peer that are tried. It announces a handful, the best first.
+/// The most addresses probed per peer. A peer announces a few, the best first.
 const ENDPOINTS_MAX: usize = 6;
 
 /// `coel doctor`.
@@ -64,16 +64,16 @@ impl Doctor {
     }
 }
 
-/// Looks at the machine as the running node sees it, or as one would that is started now.
+/// Checks the machine as the running node sees it, or as a newly started one would.
 fn machine(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     raise_open_files();
-    // A node of a former version does not say it.
+    // A node of an older release does not report its allowance.
     let allowance = status.map(|status| status.own.allowance).filter(|allowance| *allowance != Allowance::default());
     let allowance = allowance.unwrap_or_else(Allowance::now);
     let budget = status.map_or(config.limits.host_bytes(), |status| status.own.host_budget_bytes);
-    // The folder may not be there yet.
+    // The folder may not exist yet.
     let folder = config.data.ancestors().find(|folder| folder.exists()).unwrap_or(&config.data);
-    // A running node may be another user's.
+    // A running node may belong to another user.
     let usable = if status.is_some() { Ok(()) } else { target::check_folder(&config.data) };
     let free_bytes = usable.and_then(|()| free_disk_bytes(folder)).map_err(|error| error.to_string());
     let free_bytes = free_bytes.map_err(|error| error.replacen(&format!("{}: ", config.data.display()), "", 1));
@@ -99,7 +99,7 @@ fn machine(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     findings
 }
 
-/// Which devices compute, and why others do not.
+/// Reports the devices in use, and why others are skipped.
 fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     // A kernel class, such as `cuda`, `vulkan-NAME` or `burn-cpu`.
     let running = status.and_then(|status| status.device.clone());
@@ -128,12 +128,12 @@ fn devices(config: &NodeConfig, status: Option<&Status>) -> Vec<Finding> {
     [checks::device(Ok(chosen))].into_iter().chain(skipped).chain(idle).collect()
 }
 
-/// Looks at the mesh through the node that runs here, and knocks at its peers.
+/// Checks the mesh through the local node, and probes its peers.
 async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let (own, peers): (Vec<_>, Vec<_>) = status.nodes.iter().partition(|node| node.node_id == status.node_id);
     let own: Vec<_> = own.iter().flat_map(|node| endpoints(&node.addresses)).collect();
     let replies = join_all(peers.iter().map(|peer| {
-        // An address that is also this node's leads here, and so does one of every machine's own, unless they share one.
+        // Skip addresses that lead to this machine: this node's own, and loopback unless the peer has no other.
         let mut theirs = endpoints(&peer.addresses);
         let is_local = |endpoint: &Endpoint| endpoint.address.ip().is_loopback();
         let is_elsewhere = !theirs.iter().all(is_local);
@@ -144,7 +144,7 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let replies = replies.await;
     let (is_placed, deployment) = (status.model.is_some(), status.extra.deployment.clone());
     let models = &status.extra.model_details;
-    // The status describes one model, which says all about a peer if that model has every whole budget.
+    // The status describes one model, which explains a peer's role only if that model has every node's whole budget.
     let is_all =
         status.selected_summary().is_none_or(|it| it.state != ModelState::Unloaded && it.share_bytes.is_none());
     let mut idle = Idle {

@@ -1,4 +1,4 @@
-//! The text of `coel status`: what is served, what needs attention, and the members. `--verbose` appends the internals.
+//! Formats `coel status`: the served model, problems and members. `--verbose` appends the internals.
 
 use std::io::{self, Write};
 
@@ -13,7 +13,7 @@ use crate::mesh::now_ms;
 use crate::mesh::view::progress::without_progress;
 use crate::monitor::status::{FullStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
 
-/// `coel status` for people.
+/// The text output of `coel status`.
 pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     let (status, mut out) = (&status.labelled(), Vec::new());
     let all = status.model_list();
@@ -94,7 +94,7 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
     }
 }
 
-/// `text` as one word of a POSIX shell.
+/// Quotes `text` as one word of a POSIX shell.
 pub fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
@@ -104,7 +104,7 @@ fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Optio
     status.readiness.problem.as_ref().or_else(|| model?.problem.as_ref())
 }
 
-/// What is wrong or under way. Several sources may report one cause, which is shown once.
+/// Prints problems and work in progress. A cause that several sources report is shown once.
 fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
     let own = &status.extra.own;
     // A node of an older release lists no progress.
@@ -149,7 +149,7 @@ fn name_of(status: &FullStatus, id: NodeId) -> &str {
     status.nodes.iter().find(|node| node.node_id == id).map_or("a former member", |node| node.name.as_str())
 }
 
-/// The adapters, and settings that change the model's output.
+/// Prints the adapters, and the settings that change the model's output.
 fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     let StatusDetails { own, placement, adapters, .. } = &status.extra;
     for adapter in adapters {
@@ -202,7 +202,7 @@ fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     super::moves(out, placement, now_ms())
 }
 
-/// What this node's memory holds, over all models.
+/// Prints this node's memory use, summed over all models.
 fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
     let (Some(ledger), own) = (&status.own.ledger, &status.extra.own) else { return Ok(()) };
     let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;

@@ -1,7 +1,7 @@
-//! What a node says of itself and the mesh: one document, for `coel status`, the testnet and the tests.
+//! The status document of a node and its mesh, for `coel status`, the testnet and the tests.
 //!
-//! Owns the document ([`Status`]), how it is put together ([`StatusView`]), and whether a request would be served ([`ReadinessView`]).
-//! Fields of the document are only ever added, with a default. New ones go into [`StatusDetails`].
+//! [`StatusView`] builds the document ([`Status`]), and [`ReadinessView`] tells whether a request would be served.
+//! Fields are only ever added, with a default. New ones go into [`StatusDetails`].
 
 mod deployment;
 mod details;
@@ -89,10 +89,10 @@ pub struct StatusDetails {
     /// The rungs that are in use, if the selected model is a ladder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) ladder: Option<LadderStatus>,
-    /// The longest request of each model, by id. For text output only.
+    /// The context length of each model, by id. For text output only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) context_tokens: BTreeMap<String, usize>,
-    /// Limits of a healthy mesh, which need no action. Shown by `--verbose` and `coel doctor`.
+    /// Limitations of a healthy mesh, which need no action. Shown by `--verbose` and `coel doctor`.
     #[serde(default)]
     pub(crate) notes: Vec<String>,
 }
@@ -102,11 +102,11 @@ pub struct StatusDetails {
 #[serde(default)]
 #[non_exhaustive]
 pub struct OwnDetails {
-    /// Tokens that its smallest KV pool holds, once it has loaded layers.
+    /// The capacity of its smallest KV pool in tokens, once it has loaded layers.
     pub kv_tokens: Option<usize>,
     /// Its devices that run layers.
     pub devices: Vec<DeviceStatus>,
-    /// How this node rounds its expert calls, and what that costs.
+    /// The rounding of this node's expert calls, and its cost in quality.
     pub wire: WireStatus,
     /// Experts that this node has moved to disk on its own under memory pressure, since it started.
     pub pressure_paged_experts: u64,
@@ -117,7 +117,7 @@ pub struct OwnDetails {
 /// A node's view of itself and the mesh.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// The mesh, in hex.
+    /// The mesh id, in hex.
     pub mesh: String,
     /// This node's id in the log.
     pub node_id: NodeId,
@@ -125,7 +125,7 @@ pub struct Status {
     pub name: String,
     /// This node's libp2p identity.
     pub peer_id: String,
-    /// Where its HTTP listens: `http://127.0.0.1:PORT`.
+    /// The base URL of its HTTP API, such as `http://127.0.0.1:PORT`.
     pub api: String,
     /// `cpu`, `cuda:N` or `vulkan:N`, with the kernel class, e.g. `cpu/avx512`.
     pub device: Option<String>,
@@ -139,34 +139,35 @@ pub struct Status {
     pub state_hash: String,
     /// Version of the placement; 0 before the first.
     pub epoch: u64,
-    /// Experts that came back within an hour to a node that had given them up, in the last hour, as far as this node has seen.
+    /// Flips that this node saw in the last hour. A flip is an expert's return to a node within an hour of leaving it.
     #[serde(default)]
     pub flips_last_hour: u64,
-    /// Models that are registered.
+    /// The registered models.
     pub models: Vec<ModelInfo>,
-    /// The model that is placed.
+    /// The placed model.
     pub model: Option<ModelInfo>,
-    /// At which precisions the mesh is to hold its experts.
+    /// The accepted range of expert precisions.
     pub precisions: Bounds,
-    /// What counts more within these.
+    /// The planner's preference within that range.
     #[serde(default)]
     pub preference: Preference,
-    /// Share of its experts with a ready replica on a live node, as this node sees it. For a dense model, 1 once this node has loaded it.
+    /// Fraction of the model's experts with a ready replica on a live node, as this node sees it. For a dense model, 1
+    /// once this node has loaded it.
     pub coverage: f64,
     /// Fewest such replicas of any expert. For a dense model, the fewest live nodes that have loaded any layer.
     pub replicas_min: usize,
-    /// Why there is no placement, or only a partial one; from the leader only.
+    /// The reason why the placement is missing or partial. Only the leader reports it.
     pub planner: Option<String>,
-    /// Members that are down and expected back, so that their experts stay placed on them; from the leader only.
+    /// Members that are down and expected back, whose experts therefore stay placed. Only the leader reports them.
     #[serde(default)]
     pub awaited: Vec<NodeId>,
-    /// What could go wrong next with the quorum, and what a person can do about it.
+    /// Problems and risks to the quorum, each with its remedy.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// The import that runs on this node.
     #[serde(default)]
     pub importing: Option<ImportProgress>,
-    /// Whether a request would be served now, and what it waits for.
+    /// Whether a request would be served now, and if not, why.
     pub readiness: Readiness,
     /// All members, this node included.
     pub nodes: Vec<NodeStatus>,
@@ -192,62 +193,64 @@ pub struct NodeStatus {
     pub name: String,
     /// Its libp2p identity.
     pub peer_id: String,
-    /// `up`, `suspect`, `down`, or `incompatible` if it runs another release; `self` for the node asked.
+    /// `up`, `suspect`, `down`, or `incompatible` if it runs another release; `self` for the reporting node.
     pub liveness: String,
-    /// On its way out.
+    /// Whether it is leaving the mesh.
     pub leaving: bool,
-    /// Has a vote in the log, as of the last completed change of voters.
+    /// Whether it is a Raft voter, as of the last completed change of voters.
     pub voter: bool,
-    /// The addresses at which it may be found, the most recently proven first.
+    /// Its known addresses, the most recently confirmed first.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Seconds since anything came from it directly.
+    /// Seconds since the last direct message from it.
     #[serde(default)]
     pub heard_s: Option<f64>,
-    /// Smoothed round trip.
+    /// Smoothed round-trip time.
     pub rtt_ms: Option<f64>,
-    /// The member through which the node asked reaches it, as long as there is no direct path.
+    /// The member that relays the reporting node's traffic to it, while there is no direct path.
     #[serde(default)]
     pub relay: Option<String>,
-    /// Share of its memory budget that it can use now, 0 to 1: what it holds plus what it could still allocate.
+    /// Fraction of its memory budget that it can use now: allocated memory plus the memory that it could still
+    /// allocate.
     pub memory_headroom: Option<f64>,
-    /// Share of its threads' CPU time that other programs leave it, 0 to 1.
+    /// Fraction of its threads' CPU time that other programs leave it.
     pub compute_headroom: Option<f64>,
-    /// The most memory that it may use for models, on all of its devices.
+    /// Its memory budget for models, summed over its devices.
     pub memory_budget_bytes: Option<u64>,
-    /// It keeps weights for the others and computes nothing.
+    /// Whether it only stores weights for the others, and computes nothing.
     #[serde(default)]
     pub store_only: bool,
-    /// Disk it may use for weights, where that has a bound.
+    /// Its disk quota for weights, if it has one.
     pub disk_budget_bytes: Option<u64>,
-    /// By how many bytes the experts placed on it exceed its memory allowance, so that it pages them; as far as the node asked knows the model.
+    /// Bytes of its placed experts that exceed its memory allowance and are paged. `None` if the reporting node does
+    /// not know the model's sizes.
     pub paged_bytes: Option<u64>,
     /// Experts placed on it.
     pub experts: usize,
-    /// Of them, those it has reported ready as wanted.
+    /// Placed experts that it has reported ready at the planned precision.
     pub experts_ready: usize,
-    /// Experts it has reported ready, by the precision at which they are.
+    /// Experts that it has reported ready, by current precision.
     pub precisions: Counts,
-    /// Their bytes, as far as the node asked knows the model.
+    /// The size of those experts, if the reporting node knows the model.
     pub expert_bytes: Option<u64>,
-    /// At which precision it holds the trunk of its layers; the lowest if its stages differ. `None` if it runs no layers.
+    /// The precision of its layers' trunk; the lowest if its stages differ. `None` if it runs no layers.
     pub trunk: Option<Precision>,
     /// The release of coel that it runs.
     pub version: Option<String>,
-    /// How much of its memory budget is a GPU's.
+    /// The GPU's part of its memory budget.
     pub vram_budget_bytes: Option<u64>,
-    /// Bytes of experts that its device reads in a second, as measured at its start.
+    /// The rate at which its device reads expert weights, measured at startup.
     pub read_bytes_s: Option<u64>,
-    /// Operations that it computes in a second for a prompt, likewise; as far as the node asked knows the model.
+    /// Its prefill FLOP/s, measured at startup. `None` if the reporting node does not know the model.
     pub flop_s: Option<f64>,
     /// Rate at which large frames arrive from it.
     pub throughput_bytes_s: Option<f64>,
-    /// How old these facts are.
+    /// The age of these values.
     #[serde(default)]
     pub ages: Ages,
 }
 
-/// Seconds since a member's facts were said or measured. Budgets and load are said again when they change.
+/// Seconds since a member's values were advertised or measured. Budgets and load are advertised again when they change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ages {
     pub budgets_s: Option<f64>,
@@ -281,7 +284,7 @@ impl Counts {
         each.reduce(|all, one| format!("{all}, {one}")).unwrap_or_else(|| "-".into())
     }
 
-    /// Counts these.
+    /// Counts the occurrences of each precision.
     pub fn of(precisions: impl Iterator<Item = Precision>) -> Self {
         precisions.fold(Self::default(), |mut counts, precision| {
             *match precision {
@@ -294,14 +297,14 @@ impl Counts {
     }
 }
 
-/// What a node knows of itself only.
+/// The figures that a node knows only about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnStatus {
     /// Experts held.
     pub experts: usize,
-    /// Of them, by precision.
+    /// Held experts by precision.
     pub precisions: Counts,
-    /// Of them, those held on disk and paged.
+    /// Held experts that are paged from disk.
     #[serde(default)]
     pub paged: usize,
     /// Bytes of weights in this node's own files.
@@ -314,26 +317,26 @@ pub struct OwnStatus {
     pub blobs_repaired: u64,
     /// The ledger: trunk, experts, KV cache and buffers, as reserved.
     pub memory_bytes: u64,
-    /// What it consists of, summed over devices, once an engine runs.
+    /// The breakdown of `memory_bytes`, summed over devices, once an engine runs.
     #[serde(default)]
     pub ledger: Option<Ledger>,
-    /// Resident memory of the process after its start, before it knew a model, without the program's own pages.
+    /// Resident memory of the process after startup and before it knew a model, excluding the executable's pages.
     pub rss_before_bytes: u64,
-    /// What the ledger may reach.
+    /// The limit of `memory_bytes`.
     pub memory_budget_bytes: u64,
-    /// Of these, those of the machine itself, without a GPU's.
+    /// The part of that limit that is host memory and not a GPU's.
     #[serde(default)]
     pub host_budget_bytes: u64,
-    /// What the process may take of its machine.
+    /// The process's resource limits.
     #[serde(default)]
     pub allowance: Allowance,
     /// (row, expert) pairs this home computed itself.
     pub rows_local: u64,
-    /// (row, expert) pairs this home had computed by peers.
+    /// (row, expert) pairs that peers computed for this home.
     pub rows_remote: u64,
     /// (row, expert) pairs computed here for other homes.
     pub rows_served: u64,
-    /// Answers of this home that wait for experts whose hosts are away.
+    /// This home's requests that are waiting for experts whose hosts are unavailable.
     #[serde(default)]
     pub answers_waiting: u64,
 }
@@ -356,11 +359,11 @@ pub struct WireStatus {
 pub struct ReplicaStatus {
     /// The node that holds it.
     pub node: NodeId,
-    /// At which precision it is wanted.
+    /// The planned precision.
     pub precision: Precision,
-    /// At which precision it is served now: verified, loaded and reported.
+    /// The precision that is served now: verified, loaded and reported.
     pub serves: Option<Precision>,
-    /// Whether that is as wanted.
+    /// Whether the served precision is the planned one.
     pub ready: bool,
 }
 

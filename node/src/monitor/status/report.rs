@@ -1,4 +1,4 @@
-//! Puts the status document together from what the node's parts say.
+//! Builds the status document from the node's components.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,37 +30,37 @@ use crate::placement::Proposal;
 use coel_api::service::ModelInfo;
 use coel_transfer::fetch::Fetcher;
 
-/// What the status document is made from.
+/// The handles from which the status document is built.
 #[derive(Clone)]
 pub struct StatusView {
     /// This node's name.
     pub name: String,
     /// Its data folder.
     pub data: PathBuf,
-    /// Where its HTTP listens.
+    /// The base URL of its HTTP API.
     pub api: String,
     /// The mesh.
     pub view: MeshView,
-    /// Models without tensors.
+    /// Model metadata, without tensors.
     pub registry: ModelRegistry,
-    /// What is loaded here.
+    /// The weights and engines loaded on this node.
     pub loaded: Loaded,
     /// Weights on disk.
     pub blobs: Arc<Blobs>,
     /// Whether a request would be served.
     pub readiness: ReadinessView,
-    /// What is fetched, and from whom.
+    /// Blob downloads and their sources.
     pub fetcher: Fetcher,
-    /// What this node counts.
+    /// This node's metrics.
     pub metrics: Arc<Metrics>,
-    /// What a person lets this node take.
+    /// The configured resource limits.
     pub limits: Limits,
-    /// Resident memory after the start, in bytes.
+    /// Resident memory after startup, in bytes.
     pub rss_before_bytes: u64,
 }
 
 impl StatusView {
-    /// The status document of the view's model, now.
+    /// The current status document of the view's model.
     pub(crate) fn full(&self) -> FullStatus {
         let (deployment, devices) = (self.deployment(), devices(&self.loaded));
         let (mode, costs) = (self.view.resolve_wire(self.loaded.wire()), self.view.wire_costs());
@@ -99,7 +99,7 @@ impl StatusView {
         }
     }
 
-    /// The stages and this node's route, now.
+    /// The current stages and this node's route.
     pub(crate) fn deployment(&self) -> DeploymentStatus {
         DeploymentStatus::of(&self.view, &self.loaded)
     }
@@ -141,7 +141,7 @@ impl StatusView {
             device: self.loaded.model().map(|model| model.engine.class().to_string()),
             leader: self.view.leader(),
             term: log.term(),
-            // Of the same moment as the hash.
+            // From the same snapshot as the hash.
             applied: state.applied.index,
             state_hash: state_hash(&state),
             epoch: self.view.agreed().epoch().0,
@@ -169,7 +169,7 @@ impl StatusView {
         if applies { self.view.weakest_quorum() } else { Quorum::default() }
     }
 
-    /// What is wrong or could go wrong next, and what a person can do about it.
+    /// Current problems and risks, each with its remedy.
     pub(crate) fn warnings_at(&self, state: &MeshState) -> Vec<String> {
         let log = self.view.log();
         let standing = Some(explain(*log.standing().borrow(), self.view.votes_alone())).filter(|said| !said.is_empty());
@@ -293,7 +293,7 @@ impl StatusView {
             trunk: offer.and_then(|offer| offer.trunk),
             vram_budget_bytes: about.as_ref().and_then(|about| about.vram_bytes),
             read_bytes_s: speed.map(|speed| speed.bytes_s),
-            // A row is multiplied with each weight of three matrices, and added.
+            // One multiplication and one addition for each weight of the three matrices.
             flop_s: speed.zip(meta).map(|(speed, meta)| speed.rows_s as f64 * (2 * meta.sizes.block_weights()) as f64),
             throughput_bytes_s: view.and_then(|view| view.throughput_bytes_s),
             ages: Ages {

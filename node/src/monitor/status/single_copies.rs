@@ -1,4 +1,4 @@
-//! The weights that exist on one disk only, for `status`, `doctor` and `weights ls`.
+//! Finds the weights that exist on one disk only, for `status`, `doctor` and `weights ls`.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,16 +6,16 @@ use crate::catalog::inventory::replicas::MemberDisk;
 use crate::config::Size;
 use crate::mesh::MeshView;
 
-/// How many parts a message names.
+/// The most parts that a message lists.
 const NAMED_MAX: usize = 3;
 
-/// A model that would lose weights with one disk.
+/// A model that would lose weights if one disk failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SingleCopy {
     /// Its id, in hex.
     pub id: String,
     pub name: String,
-    /// How many parts exist once, and their size.
+    /// The number of parts with a single copy, and their size.
     pub parts: usize,
     pub bytes: u64,
     /// The labels of the members that have them, and of those that are to get a copy.
@@ -27,7 +27,7 @@ pub(crate) struct SingleCopy {
 }
 
 impl SingleCopy {
-    /// Those of all models. Members that are switched off count.
+    /// Checks all models. The disks of members that are switched off count.
     pub fn all(view: &MeshView) -> Vec<Self> {
         let (census, state) = (view.census(), view.unscoped().mesh());
         let (facts, labels, mut all) = (&census.facts, state.labels(), Vec::new());

@@ -1,4 +1,4 @@
-//! What is wrong with the mesh or could go wrong next with its quorum, and what a person can do about it. Pure.
+//! Formats warnings about the mesh's problems and risks to its quorum, each with a remedy. Pure.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,8 +10,8 @@ use crate::mesh::Quorum;
 use crate::mesh::consensus::divergence::A_PERSON_DECIDES;
 use coel_transfer::watch::Distrusted;
 
-/// Warnings about a mesh in `state`, the most urgent first. `copied`: members of which two processes run; `parted`: members whose log is
-/// another one than this node's.
+/// Warnings about a mesh in `state`, the most urgent first. `copied` are the members that run as two processes, and
+/// `diverged` those whose log has diverged from this node's.
 pub(super) fn warnings(
     state: &MeshState,
     quorum: &Quorum,
@@ -46,7 +46,7 @@ pub(super) fn warnings(
         ));
     }
     match (voters, members) {
-        // It has happened.
+        // The quorum is already lost, which is reported above.
         _ if quorum.why_missing(&labels).is_some() => {}
         (1, 3..) => warnings.push(format!(
             "only {} votes: if it is lost for good, its last decisions are lost with it. Two others are given a vote once both have been up for \
@@ -72,7 +72,7 @@ pub(super) fn warnings(
     warnings
 }
 
-/// The note that one of two members votes. It is no warning, because every healthy mesh of two is like that.
+/// The note that only one of two members votes. It is not a warning, because that is true of every healthy mesh of two.
 pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
     let labels = state.labels();
     (quorum.voters.len() == 1 && state.members.len() == 2 && quorum.why_missing(&labels).is_none()).then(|| {
@@ -84,7 +84,7 @@ pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
     })
 }
 
-/// The warning about the former `log` of a node that had parted from the others.
+/// The warning about the former `log` that a node kept after it diverged from the others.
 pub(super) fn parted_log(log: &Path) -> String {
     format!(
         "the others have lost entries that this node had committed with members that were away then, because a \
@@ -107,7 +107,7 @@ pub(super) fn wrong_weights(source: &Distrusted) -> String {
     format!("{name} sent wrong weights ({what}) {seconds} s ago: {then}")
 }
 
-/// The warning of a node whose log waits for room, or that has no room for more weights.
+/// The warning that the disk is too full for the log or for more weights.
 pub(super) fn full_disk(log: Option<FullDisk>, weights: Option<FullDisk>) -> Option<String> {
     match (log, weights) {
         (Some(full), _) => Some(format!(

@@ -1,7 +1,7 @@
 //! The model families, one file each.
 //!
 //! A family's file holds everything specific to it: names, defaults, tensor naming, and a function from `config.json`
-//! to layer specs. To add a family, write that file and list it here; see `docs/models.md`.
+//! to layer specs. To add a family, write that file and list it here; see `docs/design/families.md`.
 
 mod deepseek_v3;
 mod deepseek_v4;
