@@ -45,7 +45,7 @@ fn held<'a>(manifest: &'a Manifest, status: &Status, node: u64) -> BTreeMap<Expe
 }
 
 #[tokio::test]
-async fn a_mesh_too_small_for_everything_exactly_serves_at_mixed_precision() {
+async fn a_mesh_too_small_for_exact_weights_serves_at_mixed_precision() {
     let _turn = turn().await;
     // Stages would share the trunk, and have room for exact experts.
     let (mut mesh, job, budget) = expert_mesh(2, 30).await;
@@ -185,7 +185,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_and_changes_nothing() {
+async fn a_precision_that_does_not_fit_is_refused_and_changes_nothing() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(1, 60).await;
     let before = mesh.nodes()[0].status().await.unwrap();
@@ -197,7 +197,7 @@ async fn what_does_not_fit_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn slices_are_made_where_exact_weights_are() {
+async fn slices_are_derived_from_local_exact_weights() {
     let _turn = turn().await;
     let mut mesh = crate::support::lone_node().await;
     let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
@@ -237,9 +237,9 @@ async fn slices_are_made_where_exact_weights_are() {
     let base = manifest.experts[&ExpertId::new(2, 7)].base.as_ref().unwrap().id.to_string();
     let path = data.join("blobs").join(&base[..2]).join(&base);
     let whole = std::fs::read(&path).unwrap();
-    let mut spoilt = whole.clone();
-    spoilt[whole.len() / 2] ^= 1;
-    std::fs::write(&path, spoilt).unwrap();
+    let mut corrupt = whole.clone();
+    corrupt[whole.len() / 2] ^= 1;
+    std::fs::write(&path, corrupt).unwrap();
     mesh.node(1).start(&Start::Again).await.unwrap();
     let again = until(&mut mesh, 1, "everything at Q8 again", all(Counts { q8: 144, ..Counts::default() })).await;
     assert_eq!(again.own.bytes_fetched, 0);
@@ -248,7 +248,7 @@ async fn slices_are_made_where_exact_weights_are() {
 }
 
 #[tokio::test]
-async fn experts_without_slices_say_what_would_do() {
+async fn a_precision_that_needs_missing_slices_is_refused_with_a_remedy() {
     let _turn = turn().await;
     let copy = Copy::new();
     copy.edit_weights(|header, data| {

@@ -30,7 +30,7 @@ fn warns(status: &Status, of: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
+async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(2, 100).await;
     let is_healthy = |status: &Status| {
@@ -74,10 +74,10 @@ async fn a_mesh_that_lost_its_only_voter_goes_on_by_a_persons_word() {
 
     // The lost node returns, learns of the recovery, and joins the new mesh with its weights.
     mesh.node(0).start(&Start::Again).await.unwrap();
-    until(&mut mesh, 0, "word of the recovery", |status| warns(status, "recovered without its other members")).await;
+    until(&mut mesh, 0, "the recovery is noticed", |status| warns(status, "recovered without its other members")).await;
     // The survivor is running, but in another mesh.
     let is_gone = |status: &Status| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
-    until(&mut mesh, 0, "the other one is no member any more", is_gone).await;
+    until(&mut mesh, 0, "the survivor is shown as down", is_gone).await;
     mesh.node(0).stop().await;
     let invite = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await;
     let invite: String = invite.unwrap();
@@ -131,7 +131,7 @@ async fn newcomers_that_die_at_once_cost_no_quorum() {
 }
 
 #[tokio::test]
-async fn a_node_whose_log_is_damaged_joins_anew_with_its_weights() {
+async fn a_node_with_a_corrupt_log_rejoins_with_its_weights() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(3, 100).await;
     let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
@@ -170,7 +170,7 @@ async fn a_node_whose_log_is_damaged_joins_anew_with_its_weights() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
-async fn a_node_whose_disk_was_put_back_returns_under_a_new_id() {
+async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     // It never joined, so its folder has no bootstrap member list.
     const CREATOR: usize = 0;
     const OTHER: usize = 1;

@@ -63,7 +63,7 @@ pub fn fixture() -> PathBuf {
 /// Parses a numeric environment variable, which long runs use to scale a test.
 pub fn setting<T: std::str::FromStr>(name: &str) -> Option<T> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
 /// The seed of randomized tests: `COEL_SEED`, or 1.
@@ -241,7 +241,7 @@ pub async fn until(mesh: &mut Mesh, index: usize, what: &str, wanted: impl Fn(&S
         Ok(status) => status,
         Err(_) => {
             let status = mesh.nodes()[index].status().await;
-            panic!("never: {what}\n{status:#?}\n{}", mesh.last_words().await)
+            panic!("timed out waiting for: {what}\n{status:#?}\n{}", mesh.last_words().await)
         }
     }
 }
@@ -261,7 +261,7 @@ pub async fn last_words(mesh: &mut Mesh, index: usize) -> String {
             }
         }
     };
-    tokio::time::timeout(STATE_LIMIT, ending).await.expect("it goes on")
+    tokio::time::timeout(STATE_LIMIT, ending).await.expect("the node did not exit")
 }
 
 /// Greedy continuation of token ids by the node at `api`.
@@ -301,7 +301,7 @@ pub async fn get(url: &str) -> (u16, String) {
 
 /// Waits for an event, and panics if it never comes.
 pub async fn guarded<T>(event: impl Future<Output = T>) -> T {
-    tokio::time::timeout(STATE_LIMIT, event).await.expect("it hangs")
+    tokio::time::timeout(STATE_LIMIT, event).await.expect("timed out")
 }
 
 /// A copy of the bundled model that a test may damage.

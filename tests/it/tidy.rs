@@ -111,7 +111,7 @@ fn inner_crates_import_one_another_one_way() {
 }
 
 #[test]
-fn everything_else_points_downwards() {
+fn top_level_crates_depend_only_on_lower_ones() {
     let below = [
         "adapters",
         "api",
@@ -137,22 +137,23 @@ fn everything_else_points_downwards() {
 }
 
 /// A crate's top-level modules, each with the others that it imports through `crate::` outside its tests.
-fn rooms(name: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let root = root().join(name).join("src");
-    let mut rooms = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
     for (path, text) in sources(name) {
         let Ok(inner) = path.strip_prefix(&root) else { continue };
-        let room = inner.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
+        let module =
+            inner.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
         let is_test = inner.components().any(|part| part.as_os_str().to_string_lossy().contains("tests"));
-        if is_test || ["lib", "main", COMPAT, INTERNAL].contains(&room.as_str()) {
+        if is_test || ["lib", "main", COMPAT, INTERNAL].contains(&module.as_str()) {
             continue;
         }
-        let named = rooms.entry(room.clone()).or_default();
+        let named = imports.entry(module.clone()).or_default();
         for path in code(&text).split("crate::").skip(1) {
-            named.extend(heads(path).into_iter().filter(|other| *other != room));
+            named.extend(heads(path).into_iter().filter(|other| *other != module));
         }
     }
-    rooms
+    imports
 }
 
 /// A source file without its comments and its module of tests.
@@ -217,18 +218,18 @@ fn imports_are_read_from_code_and_sorted_into_levels() {
 }
 
 #[test]
-fn rooms_import_one_another_one_way() {
+fn top_level_modules_have_no_import_cycles() {
     for name in CRATES.into_iter().filter(|&name| name != "tests").chain(INNER.map(|(name, _)| name)) {
-        let rooms = rooms(name);
-        assert!(rooms.len() > 1, "{name}: {rooms:?}");
-        levels(rooms.clone()).unwrap_or_else(|cycle| panic!("{name} has a cycle among {cycle:?}: {rooms:#?}"));
+        let imports = imports(name);
+        assert!(imports.len() > 1, "{name}: {imports:?}");
+        levels(imports.clone()).unwrap_or_else(|cycle| panic!("{name} has a cycle among {cycle:?}: {imports:#?}"));
     }
 }
 
 #[test]
 fn large_crates_have_few_modules_on_few_levels() {
     for name in ["node", "node/placement", "testnet"] {
-        let levels = levels(rooms(name)).unwrap();
+        let levels = levels(imports(name)).unwrap();
         assert!(levels.concat().len() <= 16, "{name} has more than 16 top-level modules: {levels:?}");
         assert!((2..=7).contains(&levels.len()), "{name} has {} levels: {levels:?}", levels.len());
     }
@@ -378,7 +379,7 @@ fn the_dist_profile_fully_optimizes_every_package() {
 }
 
 #[test]
-fn nothing_is_left_half_built() {
+fn no_unfinished_code_markers_remain() {
     // This file names the marks, so it is left out below.
     let marks = ["todo!", "unimplemented!", "FIXME", "TODO", "XXX"].map(|mark| (mark, mark.ends_with('!')));
     for name in CRATES {
@@ -398,7 +399,7 @@ fn nothing_is_left_half_built() {
 }
 
 #[test]
-fn every_module_says_what_it_is_for() {
+fn every_module_has_a_doc_comment() {
     for name in CRATES {
         for (path, text) in sources(name) {
             // The module's own doc comment covers a test file beside it.
@@ -424,7 +425,7 @@ const NODE: [&[&str]; 7] = [
 #[test]
 fn the_modules_of_a_node_import_only_lower_levels() {
     let level = |module: &str| NODE.iter().position(|level| level.contains(&module));
-    for (module, named) in rooms("node") {
+    for (module, named) in imports("node") {
         let own = level(&module).unwrap_or_else(|| panic!("{module} is not among the modules listed here"));
         // `budget` and `placement` name the planner's crate. Other re-exports would hide where an import leads.
         for other in named.iter().filter(|other| !["budget", "placement", COMPAT].contains(&other.as_str())) {

@@ -71,7 +71,7 @@ async fn assert_same_digest(mesh: &mut Mesh) {
     .await;
 }
 
-async fn opens_whole(release: &str) {
+async fn opens_without_loss(release: &str) {
     let _turn = turn().await;
     let (mut mesh, expected) = unpack(release, spec).await;
     let id = expected["model"]["id"].as_str().unwrap();
@@ -110,23 +110,23 @@ async fn opens_whole(release: &str) {
 }
 
 #[tokio::test]
-async fn folders_of_4994005_open_whole() {
-    opens_whole("4994005").await;
+async fn folders_of_4994005_open_without_loss() {
+    opens_without_loss("4994005").await;
 }
 
 #[tokio::test]
-async fn folders_of_35fbcdc_open_whole() {
-    opens_whole("35fbcdc").await;
+async fn folders_of_35fbcdc_open_without_loss() {
+    opens_without_loss("35fbcdc").await;
 }
 
 #[tokio::test]
-async fn folders_of_8d6fda7_open_whole() {
-    opens_whole("8d6fda7").await;
+async fn folders_of_8d6fda7_open_without_loss() {
+    opens_without_loss("8d6fda7").await;
 }
 
 #[tokio::test]
-async fn folders_of_2090dfa_open_whole() {
-    opens_whole("2090dfa").await;
+async fn folders_of_2090dfa_open_without_loss() {
+    opens_without_loss("2090dfa").await;
 }
 
 async fn shown(data: &Path, command: &str) -> Value {
@@ -148,7 +148,7 @@ async fn assert_same_models(mesh: &Mesh, index: usize, expected: &Value) {
     }
 }
 
-async fn stages_models_and_training_open_whole(release: &str) {
+async fn stages_models_and_training_open_without_loss(release: &str) {
     let _turn = turn().await;
     // The limits that the folders were written with, under which no node holds all layers.
     let limited = |name: &str| NodeSpec { kv_tokens: 65536, ..spec(name) };
@@ -190,13 +190,13 @@ async fn stages_models_and_training_open_whole(release: &str) {
 }
 
 #[tokio::test]
-async fn stages_models_and_training_of_8d6fda7_open_whole() {
-    stages_models_and_training_open_whole("8d6fda7").await;
+async fn stages_models_and_training_of_8d6fda7_open_without_loss() {
+    stages_models_and_training_open_without_loss("8d6fda7").await;
 }
 
 #[tokio::test]
-async fn stages_models_and_training_of_2090dfa_open_whole() {
-    stages_models_and_training_open_whole("2090dfa").await;
+async fn stages_models_and_training_of_2090dfa_open_without_loss() {
+    stages_models_and_training_open_without_loss("2090dfa").await;
 }
 
 async fn unregistered(data: &Path) -> Vec<Value> {
@@ -211,7 +211,7 @@ fn serves_at(status: &Status, rung: Precision) -> bool {
 }
 
 #[tokio::test]
-async fn a_ladder_disk_replicas_an_update_and_a_local_import_of_2090dfa_open_whole() {
+async fn a_ladder_disk_replicas_an_update_and_a_local_import_of_2090dfa_open_without_loss() {
     let _turn = turn().await;
     let (mut mesh, expected) = unpack("2090dfa-replicas", spec).await;
     let [b, c] = [0, 1].map(|index| mesh.nodes()[index].data());

@@ -25,9 +25,9 @@ use tracing::warn;
 use super::exact::ExactBlob;
 
 /// Capacity of the cache of sliced pieces: enough for a few experts.
-const KEPT_BYTES: usize = 32 << 20;
+const CACHE_BYTES: usize = 32 << 20;
 /// Idle time after which the cache is dropped.
-const KEPT: Duration = Duration::from_secs(10);
+const CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A slice and the exact blob that it is derived from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,11 +75,11 @@ pub enum DeriveError {
     Slice(#[from] SliceError),
     #[error("the slice derived from the local exact weights does not match the manifest")]
     Other,
-    #[error("the node is ending")]
+    #[error("the node is shutting down")]
     Ending,
 }
 
-struct Question {
+struct Request {
     wanted: Derived,
     chunk: u32,
     reply: oneshot::Sender<Result<Bytes, DeriveError>>,
@@ -88,9 +88,9 @@ struct Question {
 /// Derives chunks of slices. Clones are cheap and share the threads, which exit when the last is dropped.
 #[derive(Clone)]
 pub struct Deriver {
-    background: Sender<Question>,
+    background: Sender<Request>,
     /// A thread that does not yield, and the condition for using it.
-    foreground: Option<(Sender<Question>, Foreground)>,
+    foreground: Option<(Sender<Request>, Foreground)>,
 }
 
 impl Deriver {
@@ -111,68 +111,68 @@ impl Deriver {
     /// # Errors
     /// [`DeriveError`].
     pub async fn chunk(&self, wanted: Derived, chunk: u32) -> Result<Bytes, DeriveError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let foreground = self.foreground.as_ref().filter(|(_, foreground)| foreground.is_active());
         let thread = foreground.map_or(&self.background, |(thread, _)| thread);
-        thread.send(Question { wanted, chunk, reply }).map_err(|_| DeriveError::Ending)?;
-        answer.await.map_err(|_| DeriveError::Ending)?
+        thread.send(Request { wanted, chunk, reply }).map_err(|_| DeriveError::Ending)?;
+        response.await.map_err(|_| DeriveError::Ending)?
     }
 }
 
-fn spawn(blobs: Arc<Blobs>, is_foreground: bool) -> Sender<Question> {
-    let (questions, asked) = channel();
+fn spawn(blobs: Arc<Blobs>, is_foreground: bool) -> Sender<Request> {
+    let (sender, requests) = channel();
     let work = move || {
         coel_os::priority::lower_to(if is_foreground { NICE_FAIR } else { 19 });
-        answer(&blobs, &asked, is_foreground);
+        run_worker(&blobs, &requests, is_foreground);
     };
     if let Err(error) = std::thread::Builder::new().name("coel-derive".into()).spawn(work) {
-        warn!(%error, "no slices are made for other nodes");
+        warn!(%error, "cannot start the thread that derives slices for other nodes");
     }
-    questions
+    sender
 }
 
-fn answer(blobs: &Blobs, asked: &Receiver<Question>, is_foreground: bool) {
-    let mut workshop = Workshop::default();
-    let mut kept = Duration::MAX;
+fn run_worker(blobs: &Blobs, requests: &Receiver<Request>, is_foreground: bool) {
+    let mut slicer = Slicer::default();
+    let mut timeout = Duration::MAX;
     loop {
-        let received = asked.recv_timeout(kept);
-        kept = if received.is_ok() { KEPT } else { Duration::MAX };
+        let received = requests.recv_timeout(timeout);
+        timeout = if received.is_ok() { CACHE_IDLE_TIMEOUT } else { Duration::MAX };
         match received {
             // Skip cancelled requests.
-            Ok(question) if question.reply.is_closed() => {}
-            Ok(Question { wanted, chunk, reply }) => {
+            Ok(request) if request.reply.is_closed() => {}
+            Ok(Request { wanted, chunk, reply }) => {
                 give_way(1, || !is_foreground && !reply.is_closed());
-                let made = workshop.chunk(blobs, &wanted, chunk);
-                if made.is_err() {
-                    workshop = Workshop::default();
+                let result = slicer.chunk(blobs, &wanted, chunk);
+                if result.is_err() {
+                    slicer = Slicer::default();
                 }
-                let _ = reply.send(made);
+                let _ = reply.send(result);
             }
-            Err(RecvTimeoutError::Timeout) => workshop = Workshop::default(),
+            Err(RecvTimeoutError::Timeout) => slicer = Slicer::default(),
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
 /// The base and the refine slice of a piece.
-type Made = [Vec<u8>; 2];
+type SlicePair = [Vec<u8>; 2];
 
 /// The open part and a cache of recently sliced pieces.
 #[derive(Default)]
-struct Workshop {
-    open: Option<Open>,
+struct Slicer {
+    open: Option<OpenPart>,
     /// Keyed by exact blob and piece index, most recently used last.
-    made: VecDeque<((BlobId, usize), Made)>,
+    cache: VecDeque<((BlobId, usize), SlicePair)>,
 }
 
-struct Open {
+struct OpenPart {
     exact: BlobId,
     source: ExactBlob,
     part: Part,
     pieces: Vec<Piece>,
 }
 
-impl Open {
+impl OpenPart {
     fn new(blobs: &Blobs, wanted: &Derived) -> Result<Self, DeriveError> {
         let source = ExactBlob::open(blobs, &wanted.exact)?;
         let part = source.part(wanted.part.clone())?;
@@ -181,7 +181,7 @@ impl Open {
     }
 }
 
-impl Workshop {
+impl Slicer {
     fn chunk(&mut self, blobs: &Blobs, wanted: &Derived, chunk: u32) -> Result<Bytes, DeriveError> {
         let Derived { exact, slice, entry, .. } = wanted;
         let no_such = || BlobError::NoSuchChunk { id: entry.id, chunk, bytes: entry.bytes };
@@ -189,16 +189,16 @@ impl Workshop {
         let end = start + entry.chunk_bytes(chunk).ok_or_else(no_such)? as u64;
         let open = match self.open.take().filter(|open| open.exact == exact.id) {
             Some(open) => open,
-            None => Open::new(blobs, wanted)?,
+            None => OpenPart::new(blobs, wanted)?,
         };
         let mut bytes = Vec::with_capacity((end - start) as usize);
         for (index, piece) in open.pieces.iter().enumerate() {
             let range = piece.range(*slice);
             let (from, to) = (range.start.max(start), range.end.min(end));
             if from < to {
-                let made = self.piece(&open, index)?;
-                let made = &made[usize::from(*slice == Slice::Refine)];
-                bytes.extend_from_slice(&made[(from - range.start) as usize..(to - range.start) as usize]);
+                let pair = self.piece(&open, index)?;
+                let data = &pair[usize::from(*slice == Slice::Refine)];
+                bytes.extend_from_slice(&data[(from - range.start) as usize..(to - range.start) as usize]);
             }
         }
         self.open = Some(open);
@@ -207,25 +207,25 @@ impl Workshop {
     }
 
     /// Returns both slices of a piece, from the cache if possible.
-    fn piece(&mut self, open: &Open, index: usize) -> Result<&Made, DeriveError> {
+    fn piece(&mut self, open: &OpenPart, index: usize) -> Result<&SlicePair, DeriveError> {
         let key = (open.exact, index);
-        let made = match self.made.iter().position(|(known, _)| *known == key).and_then(|at| self.made.remove(at)) {
-            Some((_, made)) => made,
+        let pair = match self.cache.iter().position(|(known, _)| *known == key).and_then(|at| self.cache.remove(at)) {
+            Some((_, pair)) => pair,
             None => {
                 let [mut base, mut refine] = [Vec::new(), Vec::new()];
                 open.pieces[index].write(&open.part, &open.source, &mut base, &mut refine)?;
                 [base, refine]
             }
         };
-        let bytes = |made: &Made| made.iter().map(Vec::len).sum::<usize>();
-        let mut kept = bytes(&made) + self.made.iter().map(|(_, made)| bytes(made)).sum::<usize>();
-        while kept > KEPT_BYTES
-            && let Some((_, oldest)) = self.made.pop_front()
+        let bytes = |pair: &SlicePair| pair.iter().map(Vec::len).sum::<usize>();
+        let mut cached_bytes = bytes(&pair) + self.cache.iter().map(|(_, pair)| bytes(pair)).sum::<usize>();
+        while cached_bytes > CACHE_BYTES
+            && let Some((_, oldest)) = self.cache.pop_front()
         {
-            kept -= bytes(&oldest);
+            cached_bytes -= bytes(&oldest);
         }
-        self.made.push_back((key, made));
-        Ok(&self.made[self.made.len() - 1].1)
+        self.cache.push_back((key, pair));
+        Ok(&self.cache[self.cache.len() - 1].1)
     }
 }
 
@@ -297,8 +297,8 @@ pub(super) mod tests {
             assert!(blobs.has(&wanted.exact()) && !blobs.has(&id));
             // Chunks may be requested in any order.
             for (chunk, expected) in content.chunks(CHUNK_BYTES).enumerate().rev() {
-                let made = deriver.chunk(wanted.clone(), chunk as u32).await.unwrap();
-                assert!(made == expected, "chunk {chunk} of {wanted:?}");
+                let derived = deriver.chunk(wanted.clone(), chunk as u32).await.unwrap();
+                assert!(derived == expected, "chunk {chunk} of {wanted:?}");
             }
             let beyond = deriver.chunk(wanted.clone(), wanted.entry.chunks.len() as u32).await.unwrap_err();
             assert!(matches!(beyond, DeriveError::Blob(BlobError::NoSuchChunk { .. })), "{beyond}");
@@ -318,10 +318,10 @@ pub(super) mod tests {
         let exact = wanted.exact().to_string();
         let path = dir.path().join("blobs").join(&exact[..2]).join(&exact);
         let whole = std::fs::read(&path).unwrap();
-        let mut spoilt = whole.clone();
+        let mut corrupt = whole.clone();
         // Flip an exponent bit of a weight in the middle.
-        spoilt[(whole.len() / 2) | 1] ^= 0x40;
-        std::fs::write(&path, spoilt).unwrap();
+        corrupt[(whole.len() / 2) | 1] ^= 0x40;
+        std::fs::write(&path, corrupt).unwrap();
         assert!(deriver.chunk(wanted.clone(), 0).await.is_err());
         std::fs::write(&path, whole).unwrap();
         assert!(deriver.chunk(wanted, 0).await.unwrap() == sliced[1][0][..CHUNK_BYTES.min(sliced[1][0].len())]);
@@ -333,10 +333,10 @@ pub(super) mod tests {
         let blobs = Blobs::open(dir.path()).unwrap();
         let (manifest, sliced) = model(&blobs);
         let wanted = Derived::find(&manifest, &BlobId::of(&sliced[0][0])).unwrap();
-        let (mut workshop, open) = (Workshop::default(), Open::new(&blobs, &wanted).unwrap());
-        let full = ((BlobId([1; 32]), 0), [vec![0; KEPT_BYTES], Vec::new()]);
-        workshop.made.push_back(full);
-        workshop.piece(&open, 1).unwrap();
-        assert_eq!(workshop.made.iter().map(|(key, _)| *key).collect::<Vec<_>>(), [(wanted.exact(), 1)]);
+        let (mut slicer, open) = (Slicer::default(), OpenPart::new(&blobs, &wanted).unwrap());
+        let full = ((BlobId([1; 32]), 0), [vec![0; CACHE_BYTES], Vec::new()]);
+        slicer.cache.push_back(full);
+        slicer.piece(&open, 1).unwrap();
+        assert_eq!(slicer.cache.iter().map(|(key, _)| *key).collect::<Vec<_>>(), [(wanted.exact(), 1)]);
     }
 }

@@ -22,8 +22,8 @@ pub fn blob_changes(blobs: &Blobs) -> watch::Receiver<()> {
 pub fn spare_room_bytes(blobs: &Blobs) -> u64 {
     let Ok(found) = space(&blobs.0.partial) else { return 0 };
     // The quota has charged interrupted downloads in full, so finishing them takes no more of it.
-    let (mut usage, begun) = (blobs.usage(), quota::files(&blobs.0.partial).unwrap_or_default());
-    usage.used_bytes = usage.used_bytes.saturating_sub(begun.iter().map(|(_, bytes)| bytes).sum());
+    let (mut usage, partials) = (blobs.usage(), quota::files(&blobs.0.partial).unwrap_or_default());
+    usage.used_bytes = usage.used_bytes.saturating_sub(partials.iter().map(|(_, bytes)| bytes).sum());
     room(found.used_bytes, found.available_bytes, usage)
 }
 

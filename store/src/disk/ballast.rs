@@ -35,7 +35,7 @@ pub fn take_ballast(folder: &Path) {
     }
     let taken = File::create(&path).and_then(|file| allocate(&file, BYTES));
     if let Err(error) = taken {
-        tracing::debug!(%error, "no room is set aside for a start on a full disk");
+        tracing::debug!(%error, "cannot reserve space for starting on a full disk");
         // A partial file would only waste space.
         let _ = fs::remove_file(&path);
     }

@@ -174,24 +174,24 @@ impl Disk {
     pub async fn write(&self, batch: WriteBatch) -> Result<(), DiskError> {
         let (done, wait) = tokio::sync::oneshot::channel();
         self.0.submit(batch, None, Box::new(move |result| drop(done.send(result))));
-        wait.await.unwrap_or_else(|_| Err(self.is_closed()))
+        wait.await.unwrap_or_else(|_| Err(self.closed_error()))
     }
 
     /// Writes a batch; returns when it can be read, and calls `durable` when it is on the disk.
     pub async fn write_then(&self, batch: WriteBatch, durable: Ack) -> Result<(), DiskError> {
         let (done, wait) = tokio::sync::oneshot::channel();
         self.0.submit(batch, Some(Box::new(move |result| drop(done.send(result)))), durable);
-        wait.await.unwrap_or_else(|_| Err(self.is_closed()))
+        wait.await.unwrap_or_else(|_| Err(self.closed_error()))
     }
 
     /// Writes a batch from a thread that may block; returns when it is on the disk.
     pub fn write_blocking(&self, batch: WriteBatch) -> Result<(), DiskError> {
         let (done, wait) = sync_channel(1);
         self.0.submit(batch, None, Box::new(move |result| drop(done.send(result))));
-        wait.recv().unwrap_or_else(|_| Err(self.is_closed()))
+        wait.recv().unwrap_or_else(|_| Err(self.closed_error()))
     }
 
-    fn is_closed(&self) -> DiskError {
+    fn closed_error(&self) -> DiskError {
         DiskError::Closed(self.0.path().into())
     }
 

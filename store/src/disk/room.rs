@@ -154,13 +154,13 @@ impl Hold {
     /// [`FullDisk`], if the policy is [`WhenFull::Refuse`].
     pub fn wait(&self, period: Duration, check: impl Fn() -> Result<(), FullDisk>) -> Result<(), FullDisk> {
         let mut when_full = lock(&self.when_full);
-        let mut is_said = false;
+        let mut is_logged = false;
         let waited = loop {
             match check() {
                 Ok(()) => break Ok(()),
                 Err(full) if *when_full == WhenFull::Refuse => break Err(full),
                 Err(full) => {
-                    if !std::mem::replace(&mut is_said, true) {
+                    if !std::mem::replace(&mut is_logged, true) {
                         tracing::error!(
                             "{full}. The database accepts no writes until space is freed; its data is safe"
                         );
@@ -171,7 +171,7 @@ impl Hold {
             let waiting = self.changed.wait_timeout(when_full, period);
             when_full = waiting.map_or_else(|poisoned| poisoned.into_inner().0, |(guard, _)| guard);
         };
-        if is_said {
+        if is_logged {
             self.full.send_replace(None);
             if waited.is_ok() {
                 tracing::warn!("the disk has free space again; the database accepts writes");
@@ -206,14 +206,17 @@ mod tests {
         assert_eq!((room.check(4), room.for_removals().check(12)), (Ok(()), Ok(())));
         let full = room.check(5).unwrap_err();
         assert_eq!(full, FullDisk { path: "/data".into(), free_bytes: 20, needed_bytes: 21 });
-        let said = full.to_string();
-        assert!(said.contains("/data") && said.contains("20 B is free") && said.contains("21 B is needed"), "{said}");
+        let message = full.to_string();
+        assert!(
+            message.contains("/data") && message.contains("20 B is free") && message.contains("21 B is needed"),
+            "{message}"
+        );
         let silent = room.with(|_| Err(io::ErrorKind::Unsupported.into()));
         assert_eq!(silent.check(u64::MAX), Ok(()));
     }
 
     #[test]
-    fn only_a_full_disk_is_taken_for_one() {
+    fn only_space_and_quota_errors_count_as_a_full_disk() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("not/there");
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded] {
@@ -225,20 +228,20 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_waits_until_there_is_room_or_nobody_wants_it_to() {
-        let (hold, looks) = (Hold::default(), AtomicU64::new(0));
+    fn a_writer_waits_until_space_is_freed_or_the_policy_changes() {
+        let (hold, checks) = (Hold::default(), AtomicU64::new(0));
         let full = FullDisk { path: "/data".into(), free_bytes: 0, needed_bytes: 1 };
-        let look = |room_at: u64| {
-            let at = looks.fetch_add(1, Ordering::Relaxed) + 1;
+        let check = |room_at: u64| {
+            let at = checks.fetch_add(1, Ordering::Relaxed) + 1;
             if at < room_at { Err(full.clone()) } else { Ok(()) }
         };
         let period = Duration::from_millis(1);
-        assert_eq!(hold.wait(period, || look(2)), Err(full.clone()));
+        assert_eq!(hold.wait(period, || check(2)), Err(full.clone()));
         hold.set(WhenFull::Wait);
-        assert_eq!(hold.wait(period, || look(5)), Ok(()));
-        assert_eq!((looks.load(Ordering::Relaxed), hold.full().borrow().clone()), (5, None));
+        assert_eq!(hold.wait(period, || check(5)), Ok(()));
+        assert_eq!((checks.load(Ordering::Relaxed), hold.full().borrow().clone()), (5, None));
         std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| hold.wait(Duration::from_secs(3600), || look(u64::MAX)));
+            let waiting = scope.spawn(|| hold.wait(Duration::from_secs(3600), || check(u64::MAX)));
             while hold.full().borrow().is_none() {
                 std::thread::yield_now();
             }

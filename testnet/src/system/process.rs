@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_signal_is_told_from_an_exit_code() {
+    async fn death_by_signal_is_described() {
         let (_folder, mut process) = sleeper();
         assert_eq!(process.ended(), None);
         process.signal(libc::SIGTERM);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn children_outlive_the_thread_that_asked_for_them() {
+    async fn children_outlive_the_thread_that_spawned_them() {
         let own_task = || std::fs::canonicalize("/proc/thread-self").unwrap();
         let ((_folder, mut process), task) = thread::spawn(move || (sleeper(), own_task())).join().unwrap();
         while task.exists() {

@@ -55,24 +55,24 @@ impl fmt::Display for Finding {
     }
 }
 
-fn fine(check: impl Into<String>, found: impl Into<String>) -> Finding {
+fn passed(check: impl Into<String>, found: impl Into<String>) -> Finding {
     Finding { check: check.into(), found: found.into(), remedy: None }
 }
 
-fn wrong(check: impl Into<String>, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { remedy: Some(remedy.into()), ..fine(check, found) }
+fn failed(check: impl Into<String>, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
+    Finding { remedy: Some(remedy.into()), ..passed(check, found) }
 }
 
 /// Checks the free disk space for weights.
 pub fn disk(data: &Path, free_bytes: Result<u64, String>) -> Finding {
     let data = data.display();
     match free_bytes {
-        Err(error) => wrong("disk", format!("{data}: {error}"), "Choose an accessible folder with --data"),
+        Err(error) => failed("disk", format!("{data}: {error}"), "Choose an accessible folder with --data"),
         Ok(free) if free < DISK_BYTES_MIN => {
             let remedy = "Free some space, or choose a folder on another disk with --data";
-            wrong("disk", format!("{} free for {data}", Size(free)), remedy)
+            failed("disk", format!("{} free for {data}", Size(free)), remedy)
         }
-        Ok(free) => fine("disk", format!("{} free for {data}", Size(free))),
+        Ok(free) => passed("disk", format!("{} free for {data}", Size(free))),
     }
 }
 
@@ -84,77 +84,79 @@ pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
         found += &format!("; the machine has {}, but a cgroup (container or service) limits it", Size(machine));
     }
     match budget > allowed {
-        true => wrong("memory", found, "Lower --memory, or the system will kill the node"),
-        false => fine("memory", found),
+        true => failed("memory", found, "Lower --memory, or the system will kill the node"),
+        false => passed("memory", found),
     }
 }
 
 /// Reports the available processors.
 pub fn processors(allowance: &Allowance) -> Finding {
     let Allowance { processors, machine_processors, .. } = allowance;
-    fine("processors", format!("{processors} of {machine_processors} available"))
+    passed("processors", format!("{processors} of {machine_processors} available"))
 }
 
 /// Checks the limit on open files.
 pub fn open_files(allowance: &Allowance) -> Finding {
     let found = format!("limit of {} open files and connections", allowance.open_files);
     match allowance.open_files < OPEN_FILES_MIN {
-        true => wrong("files", found, "Raise it: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit"),
-        false => fine("files", found),
+        true => failed("files", found, "Raise it: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit"),
+        false => passed("files", found),
     }
 }
 
 /// Reports the compute device, or why the requested one is unusable.
 pub fn device(chosen: Result<String, String>) -> Finding {
     match chosen {
-        Err(error) => wrong("device", error, "Install what is missing, or select another device with --device"),
-        Ok(device) => fine("device", format!("computes on {device}")),
+        Err(error) => failed("device", error, "Install what is missing, or select another device with --device"),
+        Ok(device) => passed("device", format!("computes on {device}")),
     }
 }
 
 /// Reports whether one GPU of a `--device` list can run a stage.
 pub fn listed_gpu(device: Device, checked: Result<(), DeviceError>) -> Finding {
     let why = match checked {
-        Ok(()) => return fine(device.to_string(), "can run a stage"),
+        Ok(()) => return passed(device.to_string(), "can run a stage"),
         Err(DeviceError::Missing { missing, .. }) => missing,
         Err(error) => error.to_string(),
     };
-    wrong(device.to_string(), format!("cannot be used: {why}"), "Fix this, or remove it from --device")
+    failed(device.to_string(), format!("cannot be used: {why}"), "Fix this, or remove it from --device")
 }
 
 /// Reports why `auto` skips a device. That is a problem only if the GPU is present and should work.
 pub fn skipped(device: Device, reason: &str, is_faulty: bool) -> Finding {
     let (check, found) = (device.to_string(), format!("skipped: {reason}"));
     match is_faulty {
-        true => wrong(check, found, "Fix this to use the GPU, or choose a device with --device (for this command too)"),
-        false => fine(check, found),
+        true => {
+            failed(check, found, "Fix this to use the GPU, or choose a device with --device (for this command too)")
+        }
+        false => passed(check, found),
     }
 }
 
 /// Reports a GPU that works for this command, although the node runs on the CPU. That is not a problem: the model may
 /// not fit, or an integrated GPU may be faster only while the node loads the CPU.
 pub fn idle_gpu(device: Device) -> Finding {
-    fine(device.to_string(), "works, but the running node chose the CPU; its log says why")
+    passed(device.to_string(), "works, but the running node chose the CPU; its log says why")
 }
 
 /// Reports the ports of the running node.
 pub fn held_ports(api: &str, addresses: &[String]) -> Finding {
-    fine("ports", format!("listening on {api}, {}", addresses.join(", ")))
+    passed("ports", format!("listening on {api}, {}", addresses.join(", ")))
 }
 
 /// Checks that a port is free for a node to bind. `flag` selects another one.
 pub fn free_port(endpoint: &Endpoint, flag: &str, bound: Result<(), String>) -> Finding {
     match bound {
-        Ok(()) => fine("port", format!("{endpoint} is free")),
+        Ok(()) => passed("port", format!("{endpoint} is free")),
         Err(error) => {
-            wrong("port", format!("{endpoint}: {error}"), format!("Free the port, or choose another with {flag}"))
+            failed("port", format!("{endpoint}: {error}"), format!("Free the port, or choose another with {flag}"))
         }
     }
 }
 
 /// Reports that no node is running, so the mesh was not checked.
 pub fn no_node(data: &Path) -> Finding {
-    fine("node", format!("not running on {}, so only the machine was checked", data.display()))
+    passed("node", format!("not running on {}, so only the machine was checked", data.display()))
 }
 
 /// Reports the relays through which peers reach this node, if it accepts no direct connections.
@@ -166,28 +168,28 @@ pub fn relays(status: &Status) -> Option<Finding> {
     let names = status.nodes.iter().filter(|node| relays.contains(&node.peer_id)).map(|node| node.name.as_str());
     let names = names.collect::<Vec<_>>().join(" and ");
     let found = format!("this node is behind a NAT or a firewall, and others reach it through {names}");
-    (!names.is_empty()).then(|| fine("network", found))
+    (!names.is_empty()).then(|| passed("network", found))
 }
 
 /// Reports the node's warnings, relays and readiness.
 pub fn mesh(status: &Status) -> Vec<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
     let answers = match &status.readiness.waiting_for {
-        Some(why) if own.is_some_and(|own| own.store_only) => fine(SERVING, why),
-        None => fine(SERVING, "this node serves requests"),
-        Some(why) => wrong(SERVING, format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
+        Some(why) if own.is_some_and(|own| own.store_only) => passed(SERVING, why),
+        None => passed(SERVING, "this node serves requests"),
+        Some(why) => failed(SERVING, format!("not ready: {why}"), "Follow its progress with `coel status --watch`"),
     };
-    status.warnings.iter().map(|warning| fine(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
+    status.warnings.iter().map(|warning| passed(WARNING, warning)).chain(relays(status)).chain([answers]).collect()
 }
 
 /// A risk that is not yet a problem.
 pub fn warning(text: &str) -> Finding {
-    fine(WARNING, text)
+    passed(WARNING, text)
 }
 
 /// A limitation of a healthy mesh.
 pub fn note(text: &str) -> Finding {
-    fine("note", text)
+    passed("note", text)
 }
 
 /// Checks one of several models. An unloaded model is a problem only if it cannot be loaded.
@@ -196,9 +198,9 @@ pub fn model(model: &ModelSummary) -> Finding {
     match &model.problem {
         Some(problem) => {
             let remedy = "Give it what it lacks, or remove it with `coel model rm`";
-            wrong(check, format!("{}: {problem}", model.state_in_words()), remedy)
+            failed(check, format!("{}: {problem}", model.state_in_words()), remedy)
         }
-        None => fine(check, model.state.to_string()),
+        None => passed(check, model.state.to_string()),
     }
 }
 
@@ -212,15 +214,15 @@ pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<F
             let found = format!("the clock of {} is {} {direction} this machine's", peer.name, format_duration(ahead));
             let remedy = "Enable NTP on both machines (on Linux, `timedatectl set-ntp true`): invites expire by the clock of the \
                           member that checks them";
-            wrong("clock", found, remedy)
+            failed("clock", found, remedy)
         })
     };
-    let wrong: Vec<_> = offsets_ms.iter().filter_map(off).collect();
+    let skewed: Vec<_> = offsets_ms.iter().filter_map(off).collect();
     match offsets_ms.len() {
         0 => Vec::new(),
-        _ if !wrong.is_empty() => wrong,
-        1 => vec![fine("clock", "in sync with the other machine")],
-        others => vec![fine("clock", format!("in sync with {others} other machines"))],
+        _ if !skewed.is_empty() => skewed,
+        1 => vec![passed("clock", "in sync with the other machine")],
+        others => vec![passed("clock", format!("in sync with {others} other machines"))],
     }
 }
 
@@ -244,22 +246,22 @@ pub struct Idle {
 pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let check = format!("peer {}", peer.name);
     match peer.liveness.as_str() {
-        "down" => absent(check, peer, replies),
+        "down" => down_peer(check, peer, replies),
         "incompatible" => {
             let found =
                 format!("runs another release, coel {}", peer.version.as_deref().unwrap_or("of unknown version"));
-            wrong(check, found, "Upgrade the older nodes one after another; the mesh resumes by itself")
+            failed(check, found, "Upgrade the older nodes one after another; the mesh resumes by itself")
         }
         "suspect" => {
             let silence = peer.heard_s.map_or(String::new(), |seconds| format!(" for {seconds:.0} s"));
             let remedy = "If this continues, check whether its machine sleeps, is overloaded, or has lost its network";
-            wrong(check, format!("silent{silence}"), remedy)
+            failed(check, format!("silent{silence}"), remedy)
         }
-        _ => present(check, peer, replies, idle),
+        _ => live_peer(check, peer, replies, idle),
     }
 }
 
-fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
+fn live_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let answers = |transport| {
         let mut of = replies.iter().filter(|(endpoint, _)| endpoint.transport == transport);
         of.any(|(_, reply)| *reply == Reply::Answer)
@@ -274,16 +276,16 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
     }
     let (experts, ready) = (peer.experts, peer.experts_ready);
     if peer.leaving {
-        return fine(check, found + ", leaving");
+        return passed(check, found + ", leaving");
     }
     if peer.store_only {
-        return fine(check, found + ", storage only");
+        return passed(check, found + ", storage only");
     }
     if let Some(models) = &idle.models {
         let hosted = models.iter().filter(|model| model.shares.iter().any(|share| share.node == peer.node_id));
         return match &hosted.map(|model| model.name.as_str()).collect::<Vec<_>>()[..] {
-            [] => fine(check, found + ", no model needs its memory now"),
-            names => fine(check, format!("{found}, gives memory to {}", names.join(", "))),
+            [] => passed(check, found + ", no model needs its memory now"),
+            names => passed(check, format!("{found}, gives memory to {}", names.join(", "))),
         };
     }
     let stage = |stage: &StageStatus| format!(", layers {} {}", stage.hop.layers_text(), stage.state.name());
@@ -292,21 +294,21 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
     if experts > 0 {
         let loads =
             if ready < experts { format!("{ready} of {experts} experts ready") } else { format!("{experts} experts") };
-        return fine(check, format!("{found}, {loads}"));
+        return passed(check, format!("{found}, {loads}"));
     }
     if !stages.is_empty() {
-        return fine(check, found);
+        return passed(check, found);
     }
     if idle.deployment.entry_only.contains(&peer.node_id) {
-        return fine(check, found + ", entry only: it takes requests and runs no layers");
+        return passed(check, found + ", entry only: it takes requests and runs no layers");
     }
     if !idle.is_placed {
-        return fine(check, found + ", no model is placed yet");
+        return passed(check, found + ", no model is placed yet");
     }
     if idle.is_dense {
         return match peer.trunk {
-            Some(precision) => fine(check, format!("{found}, the whole model at {precision}")),
-            None => fine(check, found + ", starting"),
+            Some(precision) => passed(check, format!("{found}, the whole model at {precision}")),
+            None => passed(check, found + ", starting"),
         };
     }
     if let Some((its_s, others_s)) = idle.slow.get(&peer.node_id) {
@@ -314,16 +316,16 @@ fn present(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle
         let slow = format!(
             "{found}, without experts: a call would take {its_ms:.1} ms there, and {others_ms:.1} ms on the others"
         );
-        return wrong(check, slow, "A faster link (cable instead of Wi-Fi) or device there would change that");
+        return failed(check, slow, "A faster link (cable instead of Wi-Fi) or device there would change that");
     }
     let remedy = "Give it more memory (`coel up --memory SIZE` there); `coel plan` shows the resulting placement";
     let memory = peer
         .memory_budget_bytes
         .map_or("its memory budget is not known yet".into(), |bytes| format!("its memory budget is {}", Size(bytes)));
-    wrong(check, format!("{found}, without experts: {memory}"), remedy)
+    failed(check, format!("{found}, without experts: {memory}"), remedy)
 }
 
-fn absent(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Finding {
+fn down_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Finding {
     let by = |wanted| {
         let of = replies.iter().filter(|(_, reply)| *reply == wanted);
         of.map(|(endpoint, _)| endpoint.to_string()).collect::<Vec<_>>().join(", ")
@@ -344,7 +346,7 @@ fn absent(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Fi
     } else {
         ("no address is known".into(), format!("Start it with `coel up`. {forget}"))
     };
-    wrong(check, format!("down; {why}"), remedy)
+    failed(check, format!("down; {why}"), remedy)
 }
 
 #[cfg(test)]
@@ -356,7 +358,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_budget_beyond_what_the_control_group_allows_is_wrong() {
+    fn a_budget_above_the_cgroup_limit_fails() {
         let allowance = Allowance { memory_bytes: 2 * GIB, machine_memory_bytes: 24 * GIB, ..Allowance::default() };
         let fits = memory(&allowance, GIB);
         assert!(fits.remedy.is_none() && fits.found.contains("the machine has 24.0 GiB"), "{fits}");
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_machine_lacks_is_named_with_what_to_do() {
+    fn machine_problems_come_with_remedies() {
         let data = Path::new("/data");
         assert_eq!(disk(data, Ok(40 * GIB)).remedy, None);
         assert!(disk(data, Ok(GIB / 2)).to_string().contains("✗ disk: 512.0 MiB free for /data. Free some space"));
@@ -403,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn why_a_peer_is_down_follows_from_what_its_ports_reply() {
+    fn probe_results_explain_why_a_peer_is_down() {
         use Reply::{Answer, Refusal, Silence};
         let (down, idle) = (member("down", 3), Idle::default());
         check(&down, &[Refusal, Refusal], &idle, "refuses TCP 10.0.0.7:4600, UDP 10.0.0.7:4600", Some("`coel up`"));
@@ -416,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_is_named_with_its_machine() {
+    fn clock_skew_is_reported_with_the_peers_name() {
         let nodes = [member("up", 3)];
         let found = |offset| clocks(&nodes, &BTreeMap::from([(NodeId(2), offset)]));
         assert_eq!(found(4_999)[0].remedy, None);
@@ -430,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_without_experts_is_told_from_one_that_serves() {
+    fn a_live_peer_is_reported_with_its_role() {
         use Reply::{Answer, Silence};
         let placed = || Idle { is_placed: true, ..Idle::default() };
         let both = [Answer, Answer];

@@ -22,7 +22,7 @@ use crate::control::{ControlError, Request, ask};
 use crate::monitor::status::{FullStatus, ModelState, Status};
 use crate::placement::Proposal;
 use checks::{Finding, Idle};
-use reach::{Endpoint, Transport, endpoints, knock};
+use reach::{Endpoint, Transport, endpoints, probe};
 
 /// The most addresses probed per peer. A peer announces a few, the best first.
 const ENDPOINTS_MAX: usize = 6;
@@ -139,7 +139,7 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
         let is_elsewhere = !theirs.iter().all(is_local);
         theirs.retain(|endpoint| !(own.contains(endpoint) || is_elsewhere && is_local(endpoint)));
         let theirs = theirs.into_iter();
-        join_all(theirs.take(ENDPOINTS_MAX).map(knock))
+        join_all(theirs.take(ENDPOINTS_MAX).map(probe))
     }));
     let replies = replies.await;
     let (is_placed, deployment) = (status.model.is_some(), status.extra.deployment.clone());

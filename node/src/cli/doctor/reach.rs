@@ -75,7 +75,7 @@ impl Endpoint {
 }
 
 /// Probes an endpoint.
-pub async fn knock(endpoint: Endpoint) -> (Endpoint, Reply) {
+pub async fn probe(endpoint: Endpoint) -> (Endpoint, Reply) {
     let answered = match endpoint.transport {
         Transport::Tcp => {
             timeout(PROBE_TIMEOUT, TcpStream::connect(endpoint.address)).await.map(|opened| opened.map(drop))
@@ -135,12 +135,12 @@ mod tests {
     async fn an_open_port_answers_and_a_closed_one_refuses() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = Endpoint { transport: Transport::Tcp, address: listener.local_addr().unwrap() };
-        assert_eq!(knock(endpoint).await, (endpoint, Reply::Answer));
+        assert_eq!(probe(endpoint).await, (endpoint, Reply::Answer));
         assert!(endpoint.bind().is_err());
         drop(listener);
-        assert_eq!(knock(endpoint).await, (endpoint, Reply::Refusal));
+        assert_eq!(probe(endpoint).await, (endpoint, Reply::Refusal));
         let quic = Endpoint { transport: Transport::Quic, ..endpoint };
-        assert_eq!(knock(quic).await, (quic, Reply::Refusal));
+        assert_eq!(probe(quic).await, (quic, Reply::Refusal));
         assert!(endpoint.bind().is_ok() && quic.bind().is_ok());
     }
 }

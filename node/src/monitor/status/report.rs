@@ -12,7 +12,7 @@ use coel_store::{Blobs, Member, NodeId, Placement};
 
 use super::devices::{budget_bytes, devices, total_ledger};
 use super::paging::StagedNode;
-use super::warnings::{full_disk, parted_log, vote_note, warnings, wrong_weights};
+use super::warnings::{diverged_log, full_disk, vote_note, warnings, wrong_weights};
 use super::{
     Ages, Counts, DeploymentStatus, Extended, FullPlan, FullStatus, NodeStatus, OwnDetails, OwnStatus,
     PlacementDetails, ReadinessView, ReplicaStatus, Status, StatusDetails, WireStatus, expert_key,
@@ -176,10 +176,10 @@ impl StatusView {
         let fault = log.fault().map(|why| {
             format!("the placement log has failed: {why}. This node keeps serving the last placement; restart it")
         });
-        let parted = log.parted().borrow().keys().copied().collect();
+        let diverged = log.parted().borrow().keys().copied().collect();
         let exclusion = self.view.exclusion();
         let other_releases = self.view.other_releases();
-        let others = warnings(state, &self.reported_quorum(), self.view.copied(), parted);
+        let others = warnings(state, &self.reported_quorum(), self.view.copied(), diverged);
         let distrusted = self.fetcher.watch().distrusted().into_iter().map(|source| wrong_weights(&source));
         let full = full_disk(log.full_disk(), self.blobs.full_disk());
         let blocked = self.view.upgrade_blocks_quorum().map(|why| format!("nothing can be agreed: {why}"));
@@ -198,7 +198,7 @@ impl StatusView {
             .chain(super::ladder::stalls(&self.view, state))
             .chain(others)
             .chain(super::lag::lagging(&self.view, state))
-            .chain(lost_decisions(&self.data).iter().map(|log| parted_log(log)))
+            .chain(lost_decisions(&self.data).iter().map(|log| diverged_log(log)))
             .chain(distrusted)
             .chain(super::SingleCopy::all(&self.view).into_iter().filter(|it| it.stalled).map(|it| it.message))
             .chain(unmet.map(|unmet| format!("ignoring {unmet}")))

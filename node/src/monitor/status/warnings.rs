@@ -16,7 +16,7 @@ pub(super) fn warnings(
     state: &MeshState,
     quorum: &Quorum,
     copied: BTreeSet<NodeId>,
-    parted: BTreeSet<NodeId>,
+    diverged: BTreeSet<NodeId>,
 ) -> Vec<String> {
     let labels = state.labels();
     let names = |nodes: BTreeSet<NodeId>| labels.list(nodes);
@@ -31,11 +31,11 @@ pub(super) fn warnings(
             names(copied)
         ));
     }
-    if !parted.is_empty() {
+    if !diverged.is_empty() {
         warnings.push(format!(
             "the log of {} has diverged from this node's: they have committed different entries at the same index. A \
              backup was restored, or a copied data folder was in use. {}",
-            names(parted),
+            names(diverged),
             if voters == 1 {
                 format!("Only one node votes, so nothing is committed until {A_PERSON_DECIDES}")
             } else {
@@ -85,7 +85,7 @@ pub(super) fn vote_note(state: &MeshState, quorum: &Quorum) -> Option<String> {
 }
 
 /// The warning about the former `log` that a node kept after it diverged from the others.
-pub(super) fn parted_log(log: &Path) -> String {
+pub(super) fn diverged_log(log: &Path) -> String {
     format!(
         "the others have lost entries that this node had committed with members that were away then, because a \
          backup was restored on one of them. Invites, models or members from that time may be missing: add them \
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hangs_on_one_voter_is_said() {
+    fn a_fragile_or_lost_quorum_is_reported() {
         check(&mesh(3), &quorum(1, &[1]), &["others are given a vote once both"]);
         check(&mesh(3), &quorum(3, &[1, 3]), &["Bring back node-2"]);
         check(&mesh(2), &quorum(1, &[]), &["node-1 cannot be reached, and changes to the mesh need it;"]);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_named_with_what_it_stops() {
+    fn a_full_disk_warning_names_the_blocked_writes() {
         let full = |needed_bytes| FullDisk { path: "/data".into(), free_bytes: 7, needed_bytes };
         let weights = full_disk(None, Some(full(64))).unwrap();
         assert!(
@@ -193,11 +193,11 @@ mod tests {
     }
 
     #[test]
-    fn members_with_two_processes_and_with_another_log_are_named() {
+    fn duplicate_and_diverged_members_are_named() {
         let found =
             warnings(&mesh(3), &quorum(3, &[1, 2, 3]), BTreeSet::from([NodeId(2)]), BTreeSet::from([NodeId(3)]));
-        let [copied, parted] = &found[..] else { panic!("{found:?}") };
-        assert!(copied.contains("two processes run as node-2") && parted.contains("the log of node-3"), "{found:?}");
+        let [copied, diverged] = &found[..] else { panic!("{found:?}") };
+        assert!(copied.contains("two processes run as node-2") && diverged.contains("the log of node-3"), "{found:?}");
     }
 
     #[test]
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_have_not_followed_are_named() {
+    fn members_left_behind_by_a_recovery_are_named() {
         let info = MemberInfo { peer: Peer(vec![9]), name: "cellar".into(), addresses: Vec::new() };
         let former = FormerMesh { mesh: MeshId([1; 16]), members: BTreeMap::from([(NodeId(2), info)]) };
         check(&MeshState { former: vec![former], ..mesh(1) }, &quorum(1, &[1]), &["recovered without cellar"]);
