@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coel_adapters::ChatFormat;
 use coel_weights::config::ModelConfig;
+use serde_json::Value;
 
 pub use crate::generation::rounds::generate_speculating;
 pub use crate::serve::device::{probe::select_for, workload::Workload};
@@ -13,8 +14,10 @@ pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Specu
 pub use crate::system::guest::{
     Foreground, NICE_FAIR, Yields, at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default,
 };
+use crate::text::answer::AnswerParser;
 pub use crate::text::chat::replacement::{read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
+use crate::text::grammar::{Constraint, Form, GrammarError};
 use crate::text::model::{TextError, TextModel};
 use crate::text::sequence::{Emitted, GenerateParams, Sequence, SequenceError};
 use crate::text::tokenizer::{BREAK, Tokenizer};
@@ -54,6 +57,37 @@ pub fn lenient_sequence(
     tokenizer: Arc<Tokenizer>,
 ) -> Result<Sequence, SequenceError> {
     Sequence::lenient(prompt_tokens, params, context_len, tokenizer)
+}
+
+/// Like [`Sequence::chat_reply`]. `is_reasoning` is what [`TextModel::open_reply`] returned, and after `budget` tokens of
+/// reasoning, the reasoning is closed.
+pub fn chat_reply_within(sequence: Sequence, is_reasoning: bool, budget: Option<usize>) -> Sequence {
+    sequence.chat_reply_within(is_reasoning, budget)
+}
+
+/// The form of calls of tools that are described in OpenAI's form. `None` without any.
+pub fn calls_form(tools: &[&Value], several: bool) -> Option<Form> {
+    Form::calls(tools.iter().copied(), several)
+}
+
+/// Like [`Form::unenforced`], with an error for a form that is too large or has an invalid schema.
+pub fn try_unenforced(form: &Form) -> Result<Vec<String>, GrammarError> {
+    form.try_unenforced()
+}
+
+/// Like [`TextModel::constrain_reply`], for a reply that may consist of `calls` instead.
+pub fn constrain_reply_or_calls(
+    text: &TextModel,
+    form: &Form,
+    calls: &Form,
+    prompt: &[u32],
+) -> Result<Constraint, GrammarError> {
+    text.constrain_reply_or_calls(form, calls, prompt)
+}
+
+/// A parser for a reply from [`constrain_reply_or_calls`], in which JSON that merely names a tool is an answer.
+pub fn parsing_form(parser: AnswerParser) -> AnswerParser {
+    parser.with_form()
 }
 
 /// Like [`LocalModel::run`], which does not speculate.

@@ -9,7 +9,7 @@ use std::{
 use super::{rounds::generate_speculating, *};
 use crate::{
     serve::engine::block_on,
-    text::{sequence::GenerateParams, tokenizer::tests::fixture},
+    text::{sampling::SamplingParams, sequence::GenerateParams, tokenizer::tests::fixture},
 };
 
 const PROMPT: usize = 300;
@@ -102,6 +102,57 @@ impl Driver for Simulated {
 
     async fn emit(&mut self, _: Emitted) -> Result<(), SequenceError> {
         Ok(())
+    }
+}
+
+/// Samples ordinary steps from all logits, so that a mask applies.
+struct Masked(Simulated);
+
+impl Driver for Masked {
+    type Error = SequenceError;
+
+    async fn advance(&mut self, tokens: &[u32], want: Want) -> Result<Advanced, SequenceError> {
+        let advanced = self.0.advance(tokens, want).await?;
+        let mut logits = vec![0.0; 4096];
+        logits[advanced.shortlist.unwrap()[0] as usize] = 1.0;
+        Ok(Advanced { logits, ..Advanced::default() })
+    }
+
+    fn verifier(&mut self) -> Option<Verifier> {
+        self.0.verifier()
+    }
+
+    async fn verify(&mut self, tokens: &[u32], windows: Vec<Window>) -> Result<Option<Verdict>, SequenceError> {
+        self.0.verify(tokens, windows).await
+    }
+
+    fn keep(&mut self, window: Range<usize>, tokens: &[u32], counts: DraftCounts) -> Result<(), SequenceError> {
+        self.0.keep(window, tokens, counts)
+    }
+
+    async fn emit(&mut self, _: Emitted) -> Result<(), SequenceError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn no_window_passes_the_reasoning_budget_and_drafts_go_on_after_it() {
+    let prompt = 1001..=1000 + PROMPT as u32;
+    let script: Vec<_> = prompt.clone().chain(prompt).collect();
+    let closing = fixture().encode("\n</think>", false).unwrap();
+    for (stages, mtp, budget) in [(1, None, 0), (1, None, 37), (2, None, 37), (2, None, 100), (2, Some(true), 37)] {
+        let params = GenerateParams { sampling: SamplingParams::greedy(), ..GenerateParams::default() };
+        let sequence = Sequence::new(script[..PROMPT].into(), params, script.len(), fixture()).unwrap();
+        let (position, free_at, verdicts, compute, counts) = Default::default();
+        let (setup, script) = (Setup { stages, mtp, ..ONE }, script.clone());
+        let mut expected = script[PROMPT..].to_vec();
+        expected[budget..][..closing.len()].copy_from_slice(&closing);
+        let mut driver = Masked(Simulated { setup, script, position, free_at, verdicts, compute, counts });
+        let (sequence, speculation) =
+            (sequence.chat_reply_within(true, Some(budget)), Speculation::on().with_clock(|| NOW.get()));
+        let (sequence, _) = block_on(generate_speculating(&mut driver, sequence, Unguided, None, speculation)).unwrap();
+        assert_eq!(sequence.completion(), expected);
+        assert!(driver.0.counts.accepted > 200, "{:?}", driver.0.counts);
     }
 }
 

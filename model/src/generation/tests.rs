@@ -240,6 +240,26 @@ fn switching_between_local_and_remote_sampling_changes_no_token() {
     }
 }
 
+#[test]
+fn a_reasoning_budget_holds_on_remote_stages_and_across_lost_sessions() {
+    let text = with_special_tokens(&[]);
+    let completion = |script: &'static str, budget: Option<usize>| {
+        let sampling = SamplingParams { seed: 5, top_k: 20, ..SamplingParams::default() };
+        let params = GenerateParams { max_tokens: Some(20), sampling, ignore_eos: true, ..GenerateParams::default() };
+        let sequence = Sequence::new(PROMPT.into(), params, 64, text.tokenizer.clone()).unwrap();
+        let (vocab, script) = (text.tokenizer.vocab_size(), script.chars().cycle());
+        let mut driver = Switching { vocab, script, attempt: 'l', session: Vec::new(), emitted: Vec::new() };
+        let sequence = sequence.chat_reply_within(true, budget);
+        block_on(generate(&mut driver, sequence, Unguided, None)).unwrap().0.completion().to_vec()
+    };
+    let (free, closed) = (completion("l", None), completion("l", Some(4)));
+    assert!(closed.starts_with(&[&free[..4], &text.tokenizer.encode("\n</think>", false).unwrap()].concat()));
+    assert_eq!(completion("l", Some(20)), free, "a budget that is not reached changes no token");
+    for script in ["r", "lrrl", "rRlLRr"] {
+        assert_eq!(completion(script, Some(4)), closed, "{script}");
+    }
+}
+
 /// A model that would end at once, and otherwise writes its `script`.
 struct Hasty {
     vocab: usize,

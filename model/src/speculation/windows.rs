@@ -188,7 +188,7 @@ impl Speculation {
             return Vec::new();
         };
         // The last token of a reply is never computed.
-        let end = verifier.capacity.min(sequence.tokens_max() - 1);
+        let end = verifier.capacity.min(sequence.window_tokens_max() - 1);
         let room = end.saturating_sub(self.verified).min(verifier.unverified_max / verifier.load.max(1));
         if room <= self.guesses.len() {
             return Vec::new();

@@ -13,14 +13,15 @@
 mod arguments;
 mod growing;
 mod keyed;
+mod thoughts;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::json_schema::Document;
-use super::tokenizer::BREAK;
 pub use arguments::parse_arguments;
 use arguments::tagged_value;
 use growing::{Object, after_call, beginning};
@@ -71,6 +72,11 @@ pub(crate) fn is_marker(token: &str) -> bool {
     MARKERS.contains(&token) || LIST_MARKERS.contains(&token) || ARGUMENT_TAGS.contains(&token)
 }
 
+/// Whether `text` is the marker that a call begins with.
+pub(super) fn opens_call(text: &[u8]) -> bool {
+    CALLS.iter().any(|(open, _)| open.as_bytes() == text)
+}
+
 /// The format in which calls are written for a model: in its history, and where a call is required.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) enum CallFormat {
@@ -110,7 +116,7 @@ pub(super) enum NoCall {
 #[derive(Debug, Clone)]
 pub struct AnswerParser {
     /// The tools in OpenAI's form; calls are looked for only where there are any.
-    tools: Vec<Value>,
+    tools: Arc<Vec<Value>>,
     state: State,
     /// What came and is not told yet.
     held: String,
@@ -120,6 +126,8 @@ pub struct AnswerParser {
     early: bool,
     /// Whether arguments are given as text where a `Value` would change them.
     exact: bool,
+    /// Whether the text is structured output, which may well be an object with a `name`.
+    has_form: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -145,7 +153,13 @@ enum State {
 impl AnswerParser {
     /// For an answer of a model that has these tools.
     pub fn new(tools: Vec<Value>) -> Self {
-        Self { tools, state: State::Start, held: String::new(), called: false, early: false, exact: false }
+        let (tools, held) = (Arc::new(tools), String::new());
+        Self { tools, state: State::Start, held, called: false, early: false, exact: false, has_form: false }
+    }
+
+    /// For a reply that is either structured output or calls.
+    pub(crate) fn with_form(self) -> Self {
+        Self { has_form: true, ..self }
     }
 
     /// Keeps arguments as the model wrote them. A call that a [`Value`] would change, such as one with `1.50` or an integer beyond
@@ -177,6 +191,9 @@ impl AnswerParser {
     /// The rest, once nothing follows.
     pub fn finish(&mut self) -> Vec<Part> {
         let mut rest = std::mem::take(&mut self.held);
+        if self.state == State::Thinking {
+            return self.last_thoughts(&rest);
+        }
         if self.state == State::Called {
             rest = after_call(&rest).unwrap_or_default().to_owned();
             if CALLS[HERMES].1.starts_with(&rest) {
@@ -186,18 +203,17 @@ impl AnswerParser {
         let json = match self.state {
             // A call that lacks only its end is meant as one.
             State::Call(form) => rest.find(CALLS[form].0).map(|marker| &rest[marker + marker_length(form)..]),
-            State::Bare => Some(rest.as_str()),
+            State::Bare if !self.has_form || rest.contains("\", \"parameters\": ") => Some(rest.as_str()),
             _ => None,
         };
         let whole = |(calls, length): (Vec<Part>, usize)| {
             json.is_some_and(|json| json[length..].trim().is_empty()).then_some(calls)
         };
-        match (json.and_then(|json| self.calls(json)).and_then(whole), self.state) {
-            (Some(calls), _) => calls,
-            (None, State::Thinking) if !rest.is_empty() => vec![Part::Thought(rest)],
+        match json.and_then(|json| self.calls(json)).and_then(whole) {
+            Some(calls) => calls,
             // White space after the last call is no text.
-            (None, _) if rest.is_empty() || self.called && rest.trim().is_empty() => Vec::new(),
-            (None, _) => vec![Part::Text(rest)],
+            None if rest.is_empty() || self.called && rest.trim().is_empty() => Vec::new(),
+            None => vec![Part::Text(rest)],
         }
     }
 
@@ -236,22 +252,7 @@ impl AnswerParser {
                 self.state = State::Thinking;
                 true
             }
-            State::Thinking => {
-                let end = self.held.find(THOUGHT.1);
-                let (thought, rest) = match end {
-                    Some(end) => (self.held[..end].trim_end(), &self.held[end + THOUGHT.1.len()..]),
-                    None => self.held.split_at(certain(&self.held, &[THOUGHT.1])),
-                };
-                let thought = thought.replace(BREAK, "");
-                if !thought.is_empty() {
-                    parts.push(Part::Thought(thought));
-                }
-                self.held = rest.to_owned();
-                if end.is_some() {
-                    self.state = State::Answering;
-                }
-                end.is_some()
-            }
+            State::Thinking => self.step_in_thoughts(parts),
             State::Text => {
                 if self.called {
                     let rest = self.held.trim_start();

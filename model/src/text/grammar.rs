@@ -7,6 +7,7 @@
 //!
 //! It deliberately does not know logits: which tokens are allowed can be found while the model computes them.
 
+mod branch;
 mod calls;
 mod constraint;
 mod gbnf;
@@ -21,11 +22,12 @@ use std::thread;
 use llguidance::api::{GrammarInit, TopLevelGrammar};
 use llguidance::toktrie::{ApproximateTokEnv, InferenceCapabilities, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Logger, Matcher, ParserFactory, panic_utils};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::text::answer::CallFormat;
-use crate::text::markup::Markers;
+use crate::text::answer::{CallFormat, opens_call};
+use crate::text::markup::{Markers, deepseek, minimax};
 use crate::text::tokenizer::Tokenizer;
+use branch::{Branch, Kind};
 use calls::Style;
 pub use constraint::{Allowed, Constraint};
 
@@ -118,6 +120,17 @@ impl Form {
         Self::Lark(format!("start: {}", texts.into_iter().map(lark_string).collect::<Vec<_>>().join(" | ")))
     }
 
+    /// Calls of tools that are described in OpenAI's form. `None` without any.
+    pub(crate) fn calls<'a>(tools: impl IntoIterator<Item = &'a Value>, several: bool) -> Option<Self> {
+        let call = |tool: &Value| {
+            let function = &tool["function"];
+            let schema = function.get("parameters").filter(|schema| !schema.is_null());
+            Some((function["name"].as_str()?.to_owned(), schema.cloned().unwrap_or_else(|| json!({"type": "object"}))))
+        };
+        let tools: Vec<_> = tools.into_iter().filter_map(call).collect();
+        (!tools.is_empty()).then_some(Self::Calls { tools, several })
+    }
+
     /// The number of texts, if this is a [`choice`](Self::choice).
     fn count_choices(&self) -> Option<usize> {
         let Self::Lark(grammar) = self else { return None };
@@ -135,9 +148,14 @@ impl Form {
     /// The schema keywords that an answer of this form may violate, by path: `schema.properties.tags.uniqueItems`, or
     /// `tools.NAME.properties.path.format`. A form that is refused has none. It takes as long as compiling the form.
     pub fn unenforced(&self) -> Vec<String> {
+        self.try_unenforced().unwrap_or_default()
+    }
+
+    /// The same, with an error for a form that is too large or has an invalid schema.
+    pub(crate) fn try_unenforced(&self) -> Result<Vec<String>, GrammarError> {
+        self.check_size()?;
         let schemas: Vec<_> = match self {
-            _ if self.check_size().is_err() => return Vec::new(),
-            Self::Regex(_) | Self::Lark(_) => return Vec::new(),
+            Self::Regex(_) | Self::Lark(_) => return Ok(Vec::new()),
             Self::Json(schema) => vec![("schema".to_owned(), schema)],
             Self::Calls { tools, .. } => tools.iter().map(|(name, schema)| (format!("tools.{name}"), schema)).collect(),
         };
@@ -148,7 +166,7 @@ impl Form {
             }
             Ok(paths)
         };
-        on_large_stack(paths).unwrap_or_default()
+        on_large_stack(paths)
     }
 
     /// Whether it is a grammar that has `<think>` or a channel in it, perhaps as a token id.
@@ -181,6 +199,8 @@ struct Tokens {
     environment: TokEnv,
     /// Those with a `>`. No other can complete a marker of the reasoning.
     closing: Vec<u32>,
+    /// Those that consist of line breaks, each with their number.
+    line_breaks: Vec<(u32, usize)>,
     markers: Option<Markers>,
 }
 
@@ -193,6 +213,12 @@ impl Tokens {
     fn marker(&self, name: &str) -> String {
         let id = self.markers.as_ref().and_then(|markers| markers.id(name));
         id.map_or_else(|| lark_string(name), |id| format!("<[{id}]>"))
+    }
+
+    /// Whether a token is the marker of a call, which a model may write before it has closed its reasoning.
+    fn opens_call(&self, token: u32) -> bool {
+        let marker = self.markers.as_ref().and_then(|markers| markers.name(token));
+        matches!(marker, Some(deepseek::OPEN_CALLS | minimax::OPEN_CALLS)) || opens_call(self.text(token))
     }
 
     /// The bytes that a token adds to the text.
@@ -244,7 +270,10 @@ impl Grammars {
         let mut factory = ParserFactory::new_simple(&environment).map_err(|error| GrammarError(error.to_string()))?;
         factory.quiet();
         let closing = (0..size).filter(|token| words[*token as usize].contains(&b'>')).collect();
-        Ok(Self { factory, tokens: Arc::new(Tokens { environment, closing, markers }) })
+        let are_breaks = |word: &[u8]| !word.is_empty() && word.iter().all(|byte| *byte == b'\n');
+        let line_breaks = (0..).zip(&words).filter(|(_, word)| are_breaks(word)).map(|(id, word)| (id, word.len()));
+        let tokens = Tokens { environment, closing, line_breaks: line_breaks.collect(), markers };
+        Ok(Self { factory, tokens: Arc::new(tokens) })
     }
 
     /// The beginning of an answer of this form.
@@ -259,9 +288,40 @@ impl Grammars {
         format: CallFormat,
         chat: Option<(&[u32], &Tokenizer)>,
     ) -> Result<Constraint, GrammarError> {
+        Ok(Constraint::new(vec![self.branch(form, format, chat, false)?], self.tokens.clone()))
+    }
+
+    /// The beginning of a reply to a chat that either has the form of `answer` or consists of `calls`. If the tools' schemas
+    /// cannot be compiled, only the names of their arguments are enforced.
+    pub(crate) fn constrain_either(
+        &self,
+        answer: &Form,
+        calls: &Form,
+        format: CallFormat,
+        chat: (&[u32], &Tokenizer),
+    ) -> Result<Constraint, GrammarError> {
+        let branch = |form: &Form| self.branch(form, format, Some(chat), true);
+        let answer = branch(answer)?;
+        let calls = branch(calls).or_else(|error| {
+            let Form::Calls { tools, several } = calls else { return Err(error) };
+            let tools = tools.iter().map(|(name, schema)| (name.clone(), calls::outline(schema))).collect();
+            branch(&Form::Calls { tools, several: *several })
+        });
+        let calls = calls.map_err(|error| GrammarError(format!("the tools beside it cannot be compiled: {error}")))?;
+        Ok(Constraint::new(vec![answer, calls], self.tokens.clone()))
+    }
+
+    fn branch(
+        &self,
+        form: &Form,
+        format: CallFormat,
+        chat: Option<(&[u32], &Tokenizer)>,
+        is_optional: bool,
+    ) -> Result<Branch, GrammarError> {
         form.check_size()?;
-        let preamble = chat.and_then(|chat| preamble::grammar(form, format, chat, &self.tokens));
-        let style = Style { format, is_json_only: false, has_channel: preamble.is_some() };
+        let style = Style { format, is_json_only: false, has_channel: false, is_optional };
+        let preamble = chat.and_then(|chat| preamble::grammar(form, style, chat, &self.tokens));
+        let style = Style { has_channel: preamble.is_some(), ..style };
         let compile = |form: &Form, style| {
             let matcher = on_large_stack(|| self.compile(form, style))?;
             matcher.get_error().map_or(Ok(matcher), |error| Err(GrammarError::told(&error)))
@@ -277,10 +337,11 @@ impl Grammars {
             }
             compiled => compiled,
         }?;
-        let constraint = Constraint::new(matcher, self.tokens.clone(), form.describes_reasoning());
+        let kind = if matches!(form, Form::Calls { .. }) { Kind::Calls } else { Kind::Answer };
+        let branch = Branch::new(kind, matcher, self.tokens.clone(), form.describes_reasoning());
         Ok(match preamble {
-            Some((grammar, role)) => constraint.with_preamble(compile(&Form::Lark(grammar), style)?, role),
-            None => constraint,
+            Some((grammar, role)) => branch.with_preamble(compile(&Form::Lark(grammar), style)?, role),
+            None => branch,
         })
     }
 

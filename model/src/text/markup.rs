@@ -5,6 +5,7 @@
 //! [`answer`](super::answer) parses for every model: reasoning between `<think>` tags, and calls as JSON between `<tool_call>`
 //! tags. It goes by token ids, so a model that spells a marker in its text has not written the marker.
 
+mod draft;
 mod gemma_arguments;
 mod invokes;
 mod reader;

@@ -141,6 +141,16 @@ impl TextModel {
         self.grammars()?.constrain_with(form, self.chat.call_format(), Some((prompt, &self.tokenizer)))
     }
 
+    /// Like [`constrain_reply`](Self::constrain_reply), for a reply that may consist of `calls` instead.
+    pub(crate) fn constrain_reply_or_calls(
+        &self,
+        form: &Form,
+        calls: &Form,
+        prompt: &[u32],
+    ) -> Result<Constraint, GrammarError> {
+        self.grammars()?.constrain_either(form, calls, self.chat.call_format(), (prompt, &self.tokenizer))
+    }
+
     fn grammars(&self) -> Result<Arc<Grammars>, GrammarError> {
         let mut grammars = self.grammars.lock().unwrap_or_else(PoisonError::into_inner);
         grammars

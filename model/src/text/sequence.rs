@@ -8,19 +8,28 @@
 //! It deliberately does not know the model that computes the logits, nor the cache, the clock or the
 //! connection. Given the same logits it takes the same steps, on any node.
 
+mod budget;
 mod params;
+mod phase;
 mod stop;
 
 use std::sync::Arc;
 
 pub use params::{GenerateParams, LOGPROBS_MAX, STOP_BYTES_MAX, STOP_STRINGS_MAX};
 
+use crate::text::answer::THOUGHT;
 use crate::text::grammar::Allowed;
-use crate::text::markup::{Output, Reader};
+use crate::text::markup::{Output, Position, Reader};
 use crate::text::query::Query;
+use crate::text::reasoning::Reasoning;
 use crate::text::sampling::{Choice, Logprobs, ParamError, Ranges, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
+use budget::Budget;
+use phase::Phase;
 use stop::StopFilter;
+
+/// The end of a prompt that is searched for a tag of the reasoning.
+const TAIL_TOKENS: usize = 8;
 
 /// Why a generation cannot begin or go on.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -107,6 +116,8 @@ pub struct Sequence {
     detokenizer: Detokenizer,
     /// For a chat reply of a model that has a markup.
     reader: Option<Reader>,
+    phase: Phase,
+    budget: Option<Budget>,
     stop: StopFilter,
     /// Whether stop strings are passed through for now.
     stops_suspended: bool,
@@ -156,6 +167,8 @@ impl Sequence {
             sampler: Sampler::new(params.sampling),
             detokenizer: Detokenizer::continuing(tokenizer.clone()),
             reader: None,
+            phase: Phase::new(Reasoning::Over, false),
+            budget: None,
             stop: StopFilter::new(params.stop),
             stops_suspended: false,
             finish: None,
@@ -173,12 +186,37 @@ impl Sequence {
     }
 
     /// Reads the completion as a reply in a chat. Reasoning and calls that the model marks with control tokens (gpt-oss, Gemma 4,
-    /// DeepSeek, Kimi, MiniMax) become the tags that [`AnswerParser`](super::answer::AnswerParser) reads. Call it before the
-    /// first step.
+    /// DeepSeek, Kimi, MiniMax) become the tags that [`AnswerParser`](super::answer::AnswerParser) reads. Stop strings apply only
+    /// after the reasoning. Call it before the first step.
     #[must_use]
-    pub fn chat_reply(mut self) -> Self {
+    pub fn chat_reply(self) -> Self {
+        let is_reasoning = self.prompt_ends_with(THOUGHT.0);
+        self.chat_reply_within(is_reasoning, None)
+    }
+
+    /// The same for a caller that knows whether the prompt ends inside `<think>`. After `budget` tokens, the reasoning is closed.
+    pub(crate) fn chat_reply_within(mut self, is_reasoning: bool, budget: Option<usize>) -> Self {
         self.reader = Reader::after(self.prompt(), &self.tokenizer);
+        let may_reason = self.tokenizer.token_named(THOUGHT.0).is_some() && !self.prompt_ends_with(THOUGHT.1);
+        let reasoning = if is_reasoning { Reasoning::Open(Vec::new()) } else { Reasoning::Possible(Vec::new()) };
+        self.phase = Phase::new(reasoning, may_reason);
+        self.budget = budget.and_then(|tokens| Budget::new(tokens, self.is_reasoning(), &self.tokenizer));
         self
+    }
+
+    fn prompt_ends_with(&self, tag: &str) -> bool {
+        let tail = &self.prompt()[self.prompt_tokens.saturating_sub(TAIL_TOKENS)..];
+        self.tokenizer.decode(tail).trim_end().ends_with(tag)
+    }
+
+    /// Whether the next token belongs to the reasoning of a chat reply.
+    fn is_reasoning(&self) -> bool {
+        self.phase.is_reasoning() || self.reader.as_ref().is_some_and(|reader| reader.position() == Position::Reasoning)
+    }
+
+    /// The mask of the next token if the reasoning budget restricts it further than `allowed`.
+    fn closing_mask(&self, allowed: Option<&Allowed>) -> Option<Allowed> {
+        self.budget.as_ref()?.mask(allowed, self.tokenizer.vocab_size())
     }
 
     /// Reports log-probabilities for an end-of-text token too. Clients that score a prompt drop the last entry of the list,
@@ -233,6 +271,12 @@ impl Sequence {
         self.tokens_max
     }
 
+    /// The length up to which tokens may be sampled in windows, whose masks know nothing of the reasoning budget.
+    pub(crate) fn window_tokens_max(&self) -> usize {
+        let free = self.budget.as_ref().map_or(usize::MAX, Budget::free_tokens);
+        self.tokens_max.min(self.tokens.len().saturating_add(free))
+    }
+
     /// The tokenizer, to spell out the tokens of [`Logprobs`].
     pub fn tokenizer(&self) -> &Tokenizer {
         &self.tokenizer
@@ -256,14 +300,15 @@ impl Sequence {
     /// Like [`accept`](Self::accept), among the tokens that are allowed.
     pub fn accept_allowed(&mut self, logits: &[f32], allowed: Option<&Allowed>) -> Result<Emitted, SequenceError> {
         self.check_open()?;
+        let closing = self.closing_mask(allowed);
         let (prompt, answer) = self.tokens.split_at(self.prompt_tokens);
-        let choice = self.sampler.pick(logits, prompt, answer, allowed, self.logprobs)?;
+        let choice = self.sampler.pick(logits, prompt, answer, closing.as_ref().or(allowed), self.logprobs)?;
         Ok(self.emit(choice))
     }
 
     /// How many of the likeliest tokens decide the next step, unless it needs all logits.
     pub fn top(&self) -> Option<usize> {
-        self.sampler.top().filter(|_| self.logprobs.is_none())
+        self.sampler.top().filter(|_| self.logprobs.is_none() && !self.budget.as_ref().is_some_and(Budget::is_closing))
     }
 
     /// Like [`accept`](Self::accept), from the `logits` of a `shortlist`: ascending tokens that include the [`top`](Self::top) ones.
@@ -275,7 +320,7 @@ impl Sequence {
 
     /// The query that chooses the next token elsewhere, as [`accept_allowed`](Self::accept_allowed) would here.
     pub fn query(&self, allowed: Option<Allowed>) -> Query {
-        self.window_query(vec![allowed], 0)
+        self.window_query(vec![self.closing_mask(allowed.as_ref()).or(allowed)], 0)
     }
 
     /// The query that samples one row for each of `masks`, which must not be empty, and asks for `proposals` drafts.
@@ -297,7 +342,7 @@ impl Sequence {
 
     /// What can be shown once `piece` has come.
     fn filter(&mut self, piece: &str) -> String {
-        if self.stops_suspended { self.stop.finish() + piece } else { self.stop.push(piece) }
+        self.phase.push(piece, self.stops_suspended, &mut self.stop)
     }
 
     /// The same for a piece of a chat reply, in which a marker may follow the text.
@@ -308,9 +353,7 @@ impl Sequence {
     }
 
     fn show(&mut self, output: &Output) -> String {
-        let has_structure = !output.structure.is_empty() && !self.stop.found();
-        let structure = if has_structure { self.stop.finish() + &output.structure } else { String::new() };
-        structure + &self.filter(&output.text)
+        self.phase.push(&output.structure, true, &mut self.stop) + &self.filter(&output.text)
     }
 
     /// The name of a token that is not shown, if a stop string contains it. An end-of-text token that is itself a stop string
@@ -318,7 +361,8 @@ impl Sequence {
     fn name_in_stop(&self, token: u32) -> Option<String> {
         let name = self.tokenizer.token_text(token);
         let ends = self.tokenizer.is_eos(token) && !self.ignore_eos;
-        let is_wanted = !self.stops_suspended && self.stop.containing(&name).any(|stop| !ends || *stop != name);
+        let applies = !self.stops_suspended && !self.is_reasoning();
+        let is_wanted = applies && self.stop.containing(&name).any(|stop| !ends || *stop != name);
         is_wanted.then_some(name)
     }
 
@@ -327,7 +371,7 @@ impl Sequence {
     }
 
     fn emit(&mut self, choice: Choice) -> Emitted {
-        let token = choice.token;
+        let (token, was_reasoning) = (choice.token, self.is_reasoning());
         self.seen = self.tokens.len();
         self.tokens.push(token);
 
@@ -338,7 +382,7 @@ impl Sequence {
         let mut text = String::new();
         if is_hidden && let Some(name) = self.name_in_stop(token) {
             let before = self.detokenizer.finish();
-            text = self.read(&before, None) + &self.stop.push_hidden(&name);
+            text = self.read(&before, None) + &self.phase.flush(&mut self.stop) + &self.stop.push_hidden(&name);
         }
         let piece = match marker {
             Some(_) => self.detokenizer.finish(),
@@ -346,6 +390,10 @@ impl Sequence {
             None => self.detokenizer.push(token),
         };
         text.push_str(&self.read(&piece, marker));
+        let progress = [was_reasoning, self.is_reasoning(), self.phase.is_answering()];
+        if let Some(budget) = &mut self.budget {
+            budget.accept(token, progress);
+        }
         self.finish = if self.stop.found() || (ends && !self.ignore_eos) {
             Some(FinishReason::Stop)
         } else if self.tokens.len() >= self.tokens_max {
@@ -359,6 +407,7 @@ impl Sequence {
             if let Some(held) = self.reader.as_mut().map(Reader::finish) {
                 text.push_str(&self.show(&held));
             }
+            text.push_str(&self.phase.flush(&mut self.stop));
             text.push_str(&self.stop.finish());
             if self.stop.found() {
                 self.finish = Some(FinishReason::Stop);

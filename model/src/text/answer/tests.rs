@@ -76,6 +76,37 @@ fn thoughts_come_first() {
 }
 
 #[test]
+fn a_call_in_the_reasoning_counts_only_at_the_end_of_the_reply() {
+    let json = r#"{"name": "weather", "arguments": {"city": "Oslo"}}"#;
+    let tags = "<function=weather>\n<parameter=city>\nOslo\n</parameter>\n</function>";
+    for call in [
+        format!("<tool_call>\n{json}\n</tool_call>"),
+        format!("<tool_call>{json}"),
+        format!("[TOOL_CALLS][{json}]"),
+        format!("<|tool_call|>[{json}]"),
+        format!("<tool_call>\n{tags}\n</tool_call>"),
+        tags.to_owned(),
+        "<tool_call>weather<arg_key>city</arg_key><arg_value>Oslo</arg_value></tool_call>".to_owned(),
+    ] {
+        for end in ["", "\n", "\n</think>\n\n"] {
+            check(&format!("<think>So.\n\n{call}{end}"), &[thought("So."), weather("Oslo")]);
+        }
+        check(&format!("<think>{call}"), &[weather("Oslo")]);
+        check(&format!("<think>Use <tool_call> so.\n{call}"), &[thought("Use <tool_call> so."), weather("Oslo")]);
+        check(&format!("<think>{call} No."), &[thought(&format!("{call} No."))]);
+        check(&format!("<think>{call}</think>No."), &[thought(&call), text("No.")]);
+        let cut = &call[..call.find("Oslo").unwrap()];
+        check(&format!("<think>{cut}"), &[thought(cut)]);
+        assert_eq!(parts(&["<think>", &call], &[]), [thought(&call)]);
+    }
+    let call = format!("<tool_call>{json}</tool_call>");
+    check(&format!("<think>{call}\n{call}"), &[weather("Oslo"), weather("Oslo")]);
+    check(&format!("<think>{call} Or:\n{call}"), &[thought(&format!("{call} Or:")), weather("Oslo")]);
+    let mention = "Use <tool_call> tags.\nSo";
+    assert_eq!(parser(&["now"]).push(&format!("<think>{mention}")), [thought(mention)], "it is not held back");
+}
+
+#[test]
 fn calls_are_read_in_every_familys_form() {
     let one = r#"{"name": "weather", "arguments": {"city": "Paris"}}"#;
     let two = r#"{"name": "weather", "parameters": "{\"city\": \"Rome\"}"}"#;

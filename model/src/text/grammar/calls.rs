@@ -8,7 +8,7 @@ mod shape;
 
 use std::collections::HashMap;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{GrammarError, Tokens, lark_string as literal, schema};
 use crate::text::answer::{ARGUMENT_KEY, ARGUMENT_VALUE, CallFormat};
@@ -34,6 +34,8 @@ pub(super) struct Style {
     pub is_json_only: bool,
     /// Whether a preamble has written the channel of a Harmony call.
     pub has_channel: bool,
+    /// Whether the reply chooses between calls and an answer. A call must then be able to begin as the model would begin it.
+    pub is_optional: bool,
 }
 
 /// Each tool's arguments are a schema of their own, whose references stay valid.
@@ -44,7 +46,7 @@ pub(super) fn grammar(
     tokens: &Tokens,
 ) -> Result<String, GrammarError> {
     let mut rules = Rules { style, tokens, text: ANY.into(), count: 0, schemas: HashMap::new() };
-    let mut calls = Vec::new();
+    let (mut calls, mut bare_calls) = (Vec::new(), String::new());
     for (tool, schema) in tools {
         let rewritten = schema::rewrite(schema).map_err(|error| GrammarError(format!("tool `{tool}`: {error}")))?;
         let mut arguments = rewritten.schema;
@@ -57,13 +59,22 @@ pub(super) fn grammar(
         }
         let call = rules.call(tool, &Schema::new(&arguments));
         calls.push(rules.rule(&call));
+        if style.is_optional && style.format == CallFormat::Hermes {
+            // Llama 3 writes a call without markers.
+            let head = literal(&format!("{{\"name\": {}, \"parameters\": ", Value::from(tool.as_str())));
+            bare_calls.push_str(&format!(" | {head} {} \"}}\"", rules.json(&arguments)));
+        }
     }
     let marker = |name| tokens.marker(name);
     let (open, separator, close) = match style.format {
         CallFormat::Hermes => {
             (literal("<tool_call>\n"), Some(literal("\n</tool_call>\n<tool_call>\n")), literal("\n</tool_call>"))
         }
-        CallFormat::List(marker) => (format!("{} \" \"? \"[\"", literal(marker)), Some(literal(", ")), literal("]")),
+        CallFormat::List(marker) => {
+            // Granite 3.1 often writes Hermes' marker instead of its own.
+            let other = if style.is_optional { " | \"<tool_call>\"" } else { "" };
+            (format!("({}{other}) \" \"? \"[\"", literal(marker)), Some(literal(", ")), literal("]"))
+        }
         // Line breaks follow the reasoning.
         CallFormat::Tagged | CallFormat::Keyed { has_newlines: true } => {
             (r"/\n{1,2}/?".into(), Some(literal("\n")), String::new())
@@ -86,7 +97,16 @@ pub(super) fn grammar(
     // A Harmony reply ends with its first call.
     let has_more = several && style.format != CallFormat::Harmony;
     let more = if has_more { format!("({} call)*", separator.unwrap_or_default()) } else { String::new() };
-    Ok(format!("start: {open} call {more} {close}\ncall: {}\n{}", calls.join(" | "), rules.text))
+    Ok(format!("start: {open} call {more} {close}{bare_calls}\ncall: {}\n{}", calls.join(" | "), rules.text))
+}
+
+/// A tool's schema with only the names of its properties, for when the whole one cannot be compiled.
+pub(super) fn outline(schema: &Value) -> Value {
+    let names = schema["properties"].as_object().into_iter().flat_map(|properties| properties.keys());
+    let properties: Value = names.map(|name| (name.as_str(), true)).collect();
+    let is_declared = |name: &&Value| name.as_str().is_some_and(|name| properties.get(name).is_some());
+    let required: Vec<_> = schema["required"].as_array().into_iter().flatten().filter(is_declared).collect();
+    json!({"type": "object", "properties": properties, "required": required})
 }
 
 struct Rules<'a> {

@@ -1,5 +1,6 @@
 //! What a model writes before the part of its reply that a form constrains: its reasoning, and the header of its message.
 
+use super::calls::Style;
 use super::{Form, Tokens, lark_string};
 use crate::text::answer::{CallFormat, THOUGHT};
 use crate::text::markup::{Markup, Position, Reader, gemma, harmony};
@@ -23,7 +24,7 @@ pub(super) enum Role {
 /// The Lark grammar of the preamble of a reply to `prompt`, if it has one.
 pub(super) fn grammar(
     form: &Form,
-    format: CallFormat,
+    Style { format, is_optional, .. }: Style,
     (prompt, tokenizer): (&[u32], &Tokenizer),
     tokens: &Tokens,
 ) -> Option<(String, Role)> {
@@ -32,6 +33,9 @@ pub(super) fn grammar(
     }
     let markers = tokenizer.markers();
     let position = Reader::after(prompt, tokenizer).map_or(Position::Text, |reader| reader.position());
+    // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were not trained to do without the tags.
+    let expects_tags = matches!(format, CallFormat::Keyed { .. })
+        || format == CallFormat::Kimi && tokenizer.token_named(THOUGHT.0).is_some();
     let (rule, role) = match (markers.map(|markers| markers.markup), position) {
         (Some(Markup::Harmony), Position::Header | Position::Reasoning) => {
             use harmony::{CHANNEL, END, MESSAGE, START};
@@ -58,15 +62,18 @@ pub(super) fn grammar(
                 _ => (format!("{open} {} {TEXT} {close}", lark_string(gemma::LABEL)), Role::Optional),
             }
         }
-        // GLM-4.5 and Kimi K2 Thinking open their reasoning themselves, and were not trained to do without the tags.
-        _ if matches!(format, CallFormat::Keyed { .. })
-            || format == CallFormat::Kimi && tokenizer.token_named(THOUGHT.0).is_some() =>
-        {
+        // A model that would reason first, such as Qwen3, chooses between calls and an answer only after that.
+        _ if expects_tags || is_optional && tokenizer.token_named(THOUGHT.0).is_some() => {
             let tail = tokenizer.decode(tail(prompt));
             if [THOUGHT.0, THOUGHT.1].iter().any(|tag| tail.trim_end().ends_with(tag)) {
                 return None;
             }
-            (format!("\"\\n\"? {}", lark_string(THOUGHT.0)), Role::OpensReasoning)
+            let open = match expects_tags {
+                true => format!("\"\\n\"? {}", lark_string(THOUGHT.0)),
+                // As a token, so that a `<` can still begin a call.
+                false => format!("<[{}]>", tokenizer.token_named(THOUGHT.0)?),
+            };
+            (open, Role::OpensReasoning)
         }
         _ => return None,
     };

@@ -4,9 +4,10 @@ use std::mem::{replace, take};
 
 use serde_json::Value;
 
+use super::draft::Draft;
 use super::gemma_arguments::GemmaArguments;
 use super::invokes::Invokes;
-use super::{Markup, deepseek, gemma, harmony, kimi};
+use super::{Markup, deepseek, gemma, harmony, kimi, minimax};
 use crate::text::answer::{JsonObject, RESTART, THOUGHT};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
@@ -68,6 +69,8 @@ pub(crate) struct Reader {
     thinking: Reasoning,
     /// Whether a call has ended that reasoning, and its `</think>` may still come.
     is_interrupted: bool,
+    /// Held back until it is known whether the reply ends with it.
+    draft: Option<Draft>,
 }
 
 impl Reader {
@@ -83,6 +86,7 @@ impl Reader {
             invokes: Invokes::new(markers.markup),
             thinking: Reasoning::Over,
             is_interrupted: false,
+            draft: None,
         };
         let mut latest = (0..prompt.len()).rev().filter_map(|at| Some((at, markers.name(prompt[at])?)));
         let start = match markers.markup {
@@ -114,24 +118,28 @@ impl Reader {
 
     /// Reads one token: a marker, or else its text.
     pub fn push(&mut self, text: &str, marker: Option<&str>) -> Output {
+        if self.draft.as_mut().is_some_and(|draft| draft.push(text, marker)) {
+            return Output::default();
+        }
+        let drafted = self.draft.take().map(|draft| draft.text).unwrap_or_default();
+        self.thinking = self.thinking.after(drafted.as_bytes());
         let is_thinking = matches!(self.thinking, Reasoning::Open(_));
         let is_outside = matches!(self.state, State::Text) && self.invokes.as_ref().is_none_or(Invokes::is_outside);
         match (marker, &mut self.invokes) {
             (None, _) if self.is_interrupted && text == THOUGHT.1 && is_outside => self.is_interrupted = false,
+            (Some(marker @ minimax::OPEN_CALLS), _) if is_thinking => self.draft = Draft::new(self.markup, marker),
             (Some(marker), _) if is_thinking && self.markup == Markup::MiniMax => self.output.text.push_str(marker),
             (_, Some(invokes)) => {
                 let (calls, text) = invokes.push(text, marker);
-                for call in calls {
-                    self.interrupt_thinking();
-                    self.output.structure.extend(["<tool_call>", &call, "</tool_call>"]);
-                }
+                self.add_calls(calls);
                 self.output.text = text;
             }
             (Some(marker), None) => self.read_marker(marker),
             (None, None) => self.read_text(text),
         }
-        let output = take(&mut self.output);
+        let mut output = take(&mut self.output);
         self.thinking = self.thinking.after(output.text.as_bytes());
+        output.text.insert_str(0, &drafted);
         self.has_output |= !output.structure.is_empty() || !output.text.trim().is_empty();
         output
     }
@@ -143,8 +151,20 @@ impl Reader {
             State::Name(text) | State::Body(text) => self.output.text.push_str(&text),
             _ => {}
         }
+        match self.draft.take().map(Draft::finish) {
+            Some(Ok(calls)) => self.add_calls(calls),
+            Some(Err(text)) => self.output.text.push_str(&text),
+            None => {}
+        }
         self.output.text.extend(self.invokes.as_mut().map(Invokes::finish));
         take(&mut self.output)
+    }
+
+    fn add_calls(&mut self, calls: Vec<String>) {
+        for call in calls {
+            self.interrupt_thinking();
+            self.output.structure.extend(["<tool_call>", &call, "</tool_call>"]);
+        }
     }
 
     fn interrupt_thinking(&mut self) {

@@ -1,5 +1,6 @@
 //! Each family's format from the prompt to the parts of a reply, with short templates that write what the published ones do.
 
+mod agents;
 mod blocks;
 
 use std::sync::LazyLock;
@@ -13,7 +14,7 @@ use crate::text::chat::{Conversation, Message, ToolCall};
 use crate::text::grammar::{Constraint, Form};
 use crate::text::model::TextModel;
 use crate::text::model::tests::load;
-use crate::text::sampling::Choice;
+use crate::text::sampling::{Choice, SamplingParams};
 use crate::text::sequence::{GenerateParams, Sequence};
 
 /// `call` writes the call `f`, and `end` the generation prompt.
@@ -115,15 +116,20 @@ impl Prompt {
         tokens
     }
 
+    fn sequence(&self, stop: &[&str], budget: Option<usize>) -> Sequence {
+        let stop = stop.iter().map(ToString::to_string).collect();
+        let params = GenerateParams { stop, sampling: SamplingParams::greedy(), ..Default::default() };
+        let sequence = Sequence::new(self.tokens.clone(), params, 1 << 16, self.model.tokenizer.clone());
+        sequence.unwrap().chat_reply_within(self.is_in_think, budget)
+    }
+
     /// The parts of a reply, as `[kind, content]`.
     fn parts(&self, reply: &str, stop: &[&str], is_streamed: bool) -> Value {
         self.parts_of(&self.encode(reply), stop, is_streamed)
     }
 
     fn parts_of(&self, reply: &[u32], stop: &[&str], is_streamed: bool) -> Value {
-        let params = GenerateParams { stop: stop.iter().map(ToString::to_string).collect(), ..Default::default() };
-        let sequence = Sequence::new(self.tokens.clone(), params, 1 << 16, self.model.tokenizer.clone());
-        let (mut sequence, mut parser) = (sequence.unwrap().chat_reply(), AnswerParser::new(tools()));
+        let (mut sequence, mut parser) = (self.sequence(stop, None), AnswerParser::new(tools()));
         if is_streamed {
             parser.tell_early();
         }

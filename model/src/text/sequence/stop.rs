@@ -26,6 +26,11 @@ impl StopFilter {
         Self { stops, held: String::new(), hidden: Vec::new(), found: None }
     }
 
+    /// Whether there are no stop strings.
+    pub(super) fn is_empty(&self) -> bool {
+        self.stops.is_empty()
+    }
+
     /// Whether a stop string has occurred: nothing passes any more.
     pub(super) fn found(&self) -> bool {
         self.found.is_some()

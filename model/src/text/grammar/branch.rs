@@ -1,0 +1,174 @@
+//! One grammar of a [`Constraint`](super::Constraint): its preamble, the reasoning before it, and the form itself.
+
+use std::sync::Arc;
+
+use llguidance::Matcher;
+
+use super::preamble::Role;
+use super::{Allowed, GrammarError, Tokens};
+use crate::text::markup::Markers;
+use crate::text::reasoning::Reasoning;
+
+/// The kind of reply that a branch describes.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Kind {
+    Answer,
+    Calls,
+    /// Calls that began before `</think>`. Once they are complete, the reply may end there.
+    CallsInReasoning,
+}
+
+/// The position of a reply in one grammar.
+#[derive(Clone)]
+pub(super) struct Branch {
+    pub kind: Kind,
+    matcher: Matcher,
+    tokens: Arc<Tokens>,
+    reasoning: Reasoning,
+    /// Whether the prompt has opened the reasoning, so that the grammar begins after it.
+    is_waiting: bool,
+    /// Whether the reply may open a reasoning of its own, which is then part of the grammar.
+    may_reason: bool,
+    /// What the reply has before the form, until that has ended.
+    preamble: Option<(Matcher, Role)>,
+    /// Whether the preamble has a token.
+    has_begun: bool,
+    /// The mask of the next token, once it is computed.
+    mask: Option<Allowed>,
+}
+
+impl Branch {
+    pub fn new(kind: Kind, matcher: Matcher, tokens: Arc<Tokens>, may_reason: bool) -> Self {
+        let reasoning = Reasoning::Possible(Vec::new());
+        Self {
+            kind,
+            matcher,
+            tokens,
+            reasoning,
+            is_waiting: false,
+            may_reason,
+            preamble: None,
+            has_begun: false,
+            mask: None,
+        }
+    }
+
+    pub fn with_preamble(self, matcher: Matcher, role: Role) -> Self {
+        Self { preamble: Some((matcher, role)), ..self }
+    }
+
+    /// Whether the next token has to continue the preamble.
+    fn is_in_preamble(&self) -> bool {
+        self.preamble.as_ref().is_some_and(|(_, role)| self.has_begun || *role == Role::Required)
+    }
+
+    pub fn after_reasoning(self) -> Self {
+        Self { reasoning: Reasoning::Open(Vec::new()), is_waiting: true, preamble: None, mask: None, ..self }
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        self.is_waiting
+    }
+
+    /// The branch in which `token` begins the calls that this one expects after the reasoning.
+    pub fn call_in_reasoning(&self, token: u32) -> Option<Self> {
+        let waiting = (self.kind == Kind::Calls && self.is_waiting).then(|| self.clone())?;
+        let mut begun =
+            Self { kind: Kind::CallsInReasoning, reasoning: Reasoning::Over, is_waiting: false, mask: None, ..waiting };
+        begun.allows(token).then_some(begun)
+    }
+
+    pub fn is_reasoning(&self) -> bool {
+        self.is_in_preamble() || matches!(self.reasoning, Reasoning::Open(_))
+    }
+
+    pub fn allowed(&mut self) -> Result<&Allowed, GrammarError> {
+        let mask = self.mask.take().map_or_else(|| self.compute_mask(), Ok)?;
+        Ok(self.mask.insert(mask))
+    }
+
+    pub fn allows(&mut self, token: u32) -> bool {
+        self.allowed().is_ok_and(|mask| mask.contains(token as usize))
+    }
+
+    fn compute_mask(&mut self) -> Result<Allowed, GrammarError> {
+        let Some((preamble, _)) = &mut self.preamble else { return self.allowed_in_form() };
+        let mut allowed = preamble.compute_mask().map_err(|error| GrammarError::told(&error.to_string()))?;
+        // One that is not declared special would pass for text.
+        self.tokens.trie().eos_tokens().iter().for_each(|end| allowed.set(*end as usize, false));
+        if !self.is_in_preamble() {
+            allowed.or(&self.allowed_in_form()?.0);
+        }
+        Ok(Allowed(allowed))
+    }
+
+    fn allowed_in_form(&mut self) -> Result<Allowed, GrammarError> {
+        let allowed = match self.is_waiting {
+            true => Allowed::uniform(self.tokens.trie().vocab_size(), true),
+            false => {
+                Allowed(self.matcher.compute_mask_or_eos().map_err(|error| GrammarError::told(&error.to_string()))?)
+            }
+        };
+        let barred = self.barred();
+        if barred.is_empty() {
+            return Ok(allowed);
+        }
+        let mut narrowed = allowed.clone();
+        barred.into_iter().for_each(|token| narrowed.set(token as usize, false));
+        // A grammar that leaves no other way has asked for it.
+        Ok(if narrowed.count() == 0 { allowed } else { narrowed })
+    }
+
+    /// The tokens that would let the reasoning take the place of the form.
+    fn barred(&self) -> Vec<u32> {
+        let closing = |bars: &dyn Fn(&[u8]) -> bool| {
+            self.tokens.closing.iter().copied().filter(|token| bars(self.tokens.text(*token))).collect::<Vec<_>>()
+        };
+        let ends = self.tokens.trie().eos_tokens();
+        match self.reasoning {
+            Reasoning::Possible(_) if !self.may_reason => closing(&|text| self.reasoning.is_opened_by(text)),
+            // The grammar takes whole tokens, so it has to begin with one. White space after the reasoning is not content.
+            Reasoning::Open(_) if self.is_waiting => {
+                let overruns =
+                    |text: &[u8]| self.reasoning.past_end(text).is_some_and(|rest| !rest.trim_ascii().is_empty());
+                let calls: Vec<_> = self.tokens.markers.iter().flat_map(Markers::interrupting).collect();
+                [ends, &closing(&overruns), &calls].concat()
+            }
+            Reasoning::Open(_) => ends.to_vec(),
+            Reasoning::Possible(_) | Reasoning::Over => Vec::new(),
+        }
+    }
+
+    /// Returns whether the token belongs to the preamble.
+    fn accept_in_preamble(&mut self, token: u32) -> Result<bool, GrammarError> {
+        let is_due = self.is_in_preamble();
+        let Some((mut preamble, role)) = self.preamble.take() else { return Ok(false) };
+        if !is_due && !preamble.compute_mask().is_ok_and(|mask| Allowed(mask).contains(token as usize)) {
+            return Ok(false);
+        }
+        preamble.consume_token(token).map_err(|error| GrammarError::told(&error.to_string()))?;
+        if !preamble.is_stopped() {
+            (self.preamble, self.has_begun) = (Some((preamble, role)), true);
+        } else if role == Role::OpensReasoning {
+            (self.reasoning, self.is_waiting) = (Reasoning::Open(Vec::new()), true);
+        }
+        Ok(true)
+    }
+
+    /// Goes on by a token that was allowed.
+    pub fn accept(&mut self, token: u32) -> Result<(), GrammarError> {
+        self.mask = None;
+        if self.accept_in_preamble(token)? {
+            return Ok(());
+        }
+        self.reasoning = self.reasoning.after(self.tokens.text(token));
+        if self.is_waiting {
+            self.is_waiting = self.is_reasoning();
+            return Ok(());
+        }
+        if self.matcher.is_stopped() {
+            return Ok(());
+        }
+        self.matcher.consume_token(token).map_err(|error| GrammarError::told(&error.to_string()))
+    }
+}

@@ -1,0 +1,45 @@
+//! A block of calls in MiniMax's reasoning. It is a draft, and stays reasoning, unless the reply ends with it.
+
+use super::Markup;
+use super::invokes::Invokes;
+use crate::text::answer::THOUGHT;
+
+#[derive(Debug)]
+pub(super) struct Draft {
+    /// As the model wrote it.
+    pub text: String,
+    invokes: Invokes,
+    calls: Vec<String>,
+    /// The text that belongs to no call.
+    rest: String,
+}
+
+impl Draft {
+    /// Begins with the marker that opens a block.
+    pub fn new(markup: Markup, marker: &str) -> Option<Self> {
+        let mut draft =
+            Self { text: String::new(), invokes: Invokes::new(markup)?, calls: Vec::new(), rest: String::new() };
+        draft.push("", Some(marker)).then_some(draft)
+    }
+
+    /// Adds a marker, or else text. Returns false, and leaves `text` as it was, if the reply can no longer end in these calls.
+    pub fn push(&mut self, text: &str, marker: Option<&str>) -> bool {
+        let (calls, rest) = self.invokes.push(text, marker);
+        self.calls.extend(calls);
+        self.rest.push_str(&rest);
+        let length = self.text.len();
+        self.text.push_str(marker.unwrap_or(text));
+        let is_answered = self.text.split_once(THOUGHT.1).is_some_and(|(_, answer)| !answer.trim().is_empty());
+        let is_last = !is_answered && THOUGHT.1.starts_with(self.rest.trim());
+        if !is_last {
+            self.text.truncate(length);
+        }
+        is_last
+    }
+
+    /// The calls as JSON if the reply has ended in complete ones, and otherwise the text.
+    pub fn finish(mut self) -> Result<Vec<String>, String> {
+        let is_complete = !self.calls.is_empty() && self.invokes.finish().trim().is_empty();
+        if is_complete { Ok(self.calls) } else { Err(self.text) }
+    }
+}

@@ -1,0 +1,162 @@
+//! What agents need in every family: calls beside a schema or in open reasoning, stops in the answer, and a reasoning budget.
+
+use super::*;
+
+fn list() -> Form {
+    Form::Json(json!({"type": "array", "items": {"type": "integer"}}))
+}
+
+impl Prompt {
+    fn either(&self, tools: Vec<(String, Value)>, several: bool) -> Constraint {
+        let constraint = self.model.constrain_reply_or_calls(&list(), &Form::Calls { tools, several }, &self.tokens);
+        if self.is_in_think { constraint.unwrap().after_reasoning() } else { constraint.unwrap() }
+    }
+}
+
+/// A model without a markup, which writes `call` and opens its reasoning by itself.
+fn plain_model(call: &str) -> Prompt {
+    Prompt::new(Box::leak(model(&[], &TAGS[..4], [LIST, call, ""]).into()), None)
+}
+
+/// A family's `reasoning` up to its text.
+fn opening(reasoning: &str) -> &str {
+    reasoning.split_once("Hm").unwrap().0
+}
+
+#[test]
+fn a_reply_is_either_calls_or_an_answer_in_the_schema() {
+    for Family { model, format, reasoning, before_text, weather, and_now } in families() {
+        let prompt = Prompt::new(model, None);
+        let [one, several] = [false, true].map(|several| prompt.either(schemas(), several));
+        let admits = |rest: &str| prompt.admits(&one, &format!("{reasoning}{rest}"));
+        assert!(admits(&weather) && admits(&format!("{before_text}[1]")), "{format:?}");
+        for wrong in [
+            weather.replace("city", "town"),
+            format!("{before_text}[true]"),
+            format!("{before_text}[1]{weather}"),
+            String::new(),
+        ] {
+            assert!(!admits(&wrong), "{format:?}: {wrong}");
+        }
+        if reasoning.ends_with("</think>") {
+            assert!(admits("\n\n[1]") && !admits("\n\n\n\n[1]"), "line breaks do not choose the calls: {format:?}");
+        }
+        if let Some((end, more)) = and_now {
+            let reply = format!("{reasoning}{}", weather.replace(end, more));
+            assert!(prompt.admits(&several, &reply) && !prompt.admits(&one, &reply), "{format:?}");
+        }
+    }
+}
+
+#[test]
+fn a_call_beside_a_schema_may_begin_as_the_model_would_begin_it() {
+    let json = r#"{"name": "now", "arguments": {}}"#;
+    let hermes = format!("<tool_call>\n{json}\n</tool_call>");
+    for (call, replies) in [
+        (
+            "<tool_call>{{ f | tojson }}",
+            [hermes.clone(), format!("<think>Hm</think>\n\n{hermes}"), json.replace("arguments", "parameters")],
+        ),
+        (
+            "<|tool_call|>[{{ f | tojson }}]",
+            ["<|tool_call|>", "<tool_call>", "<think></think><tool_call>"].map(|open| format!("{open}[{json}]")),
+        ),
+    ] {
+        let prompt = plain_model(call);
+        let constraint = prompt.either(schemas(), false);
+        for reply in replies {
+            assert!(prompt.admits(&constraint, &reply), "{reply}");
+            assert_eq!(prompt.parts(&reply, &[], true).as_array().unwrap().last(), Some(&json!(["now", {}])));
+        }
+        assert!(prompt.admits(&constraint, "[1]") && prompt.admits(&constraint, "<think>Hm</think>\n\n[1]"));
+        assert!(!prompt.admits(&constraint, "\n[1]") && !prompt.admits(&constraint, "<think>Hm"));
+    }
+}
+
+#[test]
+fn a_tool_whose_schema_cannot_be_compiled_stays_callable() {
+    for Family { model, format, reasoning, weather, .. } in families() {
+        let mut tools = schemas();
+        tools[2].1 = json!({"$ref": "https://example.com/other.json"});
+        let prompt = Prompt::new(model, None);
+        let constraint = prompt.either(tools, false);
+        // Gemma's own syntax needs the types of the values.
+        let weather = match format {
+            CallFormat::Gemma => "<|tool_call>call:weather{city:\"Oslo\"}<tool_call|>".to_owned(),
+            _ => weather,
+        };
+        let reply = format!("{reasoning}{weather}");
+        assert!(prompt.admits(&constraint, &reply), "{format:?}");
+        assert!(!prompt.admits(&constraint, &reply.replace("city", "town")), "{format:?}");
+    }
+}
+
+#[test]
+fn a_reply_that_ends_in_a_call_returns_it_without_the_end_of_its_reasoning() {
+    for Family { model, format, reasoning, weather, and_now, .. } in families() {
+        let (prompt, open) = (Prompt::new(model, None), opening(reasoning));
+        let reply = format!("{open}Hm{weather}");
+        prompt.check(&reply, &json!([["thought", "Hm"], ["weather", arguments()]]));
+        if let Some((end, more)) = and_now {
+            prompt.check(&reply.replace(end, more), &json!([["thought", "Hm"], ["weather", arguments()], ["now", {}]]));
+        }
+        // The other families cannot begin a constrained call before they have closed the reasoning.
+        if !matches!(format, CallFormat::Harmony | CallFormat::Gemma | CallFormat::Kimi | CallFormat::Dsml) {
+            for constraint in
+                [prompt.either(schemas(), false), prompt.constrain(&Form::Calls { tools: schemas(), several: false })]
+            {
+                assert!(prompt.admits(&constraint, &reply), "{format:?}");
+                assert!(!prompt.admits(&constraint, &reply.replace("city", "town")), "{format:?}");
+                assert!(prompt.admits(&constraint, &format!("{reply} No.</think>{weather}")), "{format:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn stop_strings_apply_only_to_the_answer() {
+    let stops = ["\n", ".", "<", "think"];
+    let expected = json!([["thought", "I think.\nSo"], ["text", "Birds"]]);
+    for Family { model, format, reasoning, before_text, .. } in families() {
+        let space = if reasoning.ends_with("</think>") { "\n\n" } else { "" };
+        let reply = format!("{}{space}{before_text}Birds\nMore?", reasoning.replace("Hm", "I think.\nSo"));
+        assert_eq!(Prompt::new(model, None).parts(&reply, &stops, true), expected, "{format:?}");
+    }
+    let spelling = Prompt::new(Box::leak(model(&[], &[], [LIST, "", ""]).into()), None);
+    assert_eq!(spelling.parts("<think>I think.\nSo</think>\nBirds.", &stops, true), expected);
+    assert_eq!(spelling.parts("<thin", &["hi"], true), json!([["text", "<t"]]));
+    let mut sequence = spelling.sequence(&stops, None);
+    let emitted = sequence.accept_choice(Choice { token: spelling.encode("\n")[0], logprobs: None }).unwrap();
+    assert_eq!(emitted.stopped_by.as_deref(), Some("\n"), "a model without the token is not waited for");
+}
+
+#[test]
+fn at_its_budget_the_reasoning_is_closed_and_the_model_answers() {
+    for Family { model, format, reasoning, before_text, .. } in families() {
+        let (prompt, tokenizer) = (Prompt::new(model, None), &model.tokenizer);
+        let encode = |text: &str| tokenizer.encode(text, false).unwrap();
+        let [again] = encode("a")[..] else { panic!("one token") };
+        for (budget, is_constrained) in [(0, false), (5, false), (0, true), (5, true)] {
+            let mut sequence = prompt.sequence(&[], Some(budget));
+            let mut constraint = is_constrained.then(|| prompt.either(schemas(), false));
+            // The model goes in circles until it is interrupted, and then answers.
+            let mut opening = encode(opening(reasoning)).into_iter();
+            let answer = prompt.encode(&format!("{}[1]", before_text.trim_start_matches(harmony::CHANNEL)));
+            let (mut answered, mut is_interrupted) = (0, false);
+            while sequence.finish().is_none() {
+                assert!(sequence.completion().len() < 60, "{format:?}: {}", tokenizer.decode(sequence.completion()));
+                let wanted = opening.next().unwrap_or(if is_interrupted { answer[answered] } else { again });
+                let mut logits = vec![0.0; tokenizer.vocab_size()];
+                logits[wanted as usize] = 1.0;
+                let allowed = constraint.as_mut().map(|constraint| constraint.allowed().unwrap());
+                let token = sequence.accept_allowed(&logits, allowed.as_ref()).unwrap().token;
+                constraint.iter_mut().for_each(|constraint| constraint.accept(token).unwrap());
+                answered += usize::from(is_interrupted && token == wanted);
+                is_interrupted |= token != wanted;
+            }
+            let thought = (budget > 0).then(|| json!(["thought", "a".repeat(budget)]));
+            let expected: Value = thought.into_iter().chain([json!(["text", "[1]"])]).collect();
+            assert_eq!(prompt.parts_of(sequence.completion(), &[], true), expected, "{format:?}");
+        }
+    }
+}

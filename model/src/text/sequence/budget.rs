@@ -1,0 +1,83 @@
+//! The reasoning budget of a chat reply: once it is spent, the tokens that close the reasoning are the only ones allowed.
+//!
+//! They are sampled under a mask like any others, so a remote stage, a grammar and log-probabilities need no special case.
+
+use crate::text::answer::THOUGHT;
+use crate::text::grammar::Allowed;
+use crate::text::markup::{Markup, gemma, harmony};
+use crate::text::tokenizer::Tokenizer;
+
+/// The least budget of a further reasoning in the same reply. It is more than all windows of drafts in flight have, so that a
+/// spent budget does not limit speculation in the answer.
+const REOPENED_TOKENS_MIN: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct Budget {
+    /// Tokens that the reasoning may still have.
+    left: usize,
+    /// The allowed tokens of each step that closes it.
+    closing: Vec<Vec<u32>>,
+    /// The next of these steps, while the reasoning is being closed.
+    step: Option<usize>,
+}
+
+impl Budget {
+    /// `is_reasoning` says whether the prompt has opened the reasoning. `None` if the tokenizer cannot write its end.
+    pub fn new(tokens: usize, is_reasoning: bool, tokenizer: &Tokenizer) -> Option<Self> {
+        let encode = |text: &str| tokenizer.encode(text, false).ok().filter(|tokens| !tokens.is_empty());
+        let markup = tokenizer.markers().map(|markers| markers.markup);
+        let end = match markup {
+            Some(Markup::Harmony) => [harmony::END, harmony::START, "assistant", harmony::CHANNEL].concat(),
+            Some(Markup::Gemma) => ["\n", gemma::CLOSE_CHANNEL].concat(),
+            Some(Markup::Kimi | Markup::Dsml) => THOUGHT.1.to_owned(),
+            Some(Markup::DeepSeek | Markup::MiniMax) | None => ["\n", THOUGHT.1].concat(),
+        };
+        let mut closing: Vec<_> = encode(&end)?.into_iter().map(|token| vec![token]).collect();
+        let mut left = tokens;
+        match markup {
+            // The next message is an answer or a call, and no further analysis.
+            Some(Markup::Harmony) => closing.push(vec![encode("final")?[0], encode("commentary")?[0]]),
+            Some(Markup::Gemma) if !is_reasoning => left = left.saturating_add(encode(gemma::LABEL)?.len()),
+            _ => {}
+        }
+        Some(Self { left, closing, step: (is_reasoning && left == 0).then_some(0) })
+    }
+
+    /// Whether the next token is one that closes the reasoning.
+    pub fn is_closing(&self) -> bool {
+        self.step.is_some()
+    }
+
+    /// The number of next tokens that it certainly does not restrict.
+    pub fn free_tokens(&self) -> usize {
+        if self.is_closing() { 0 } else { self.left }
+    }
+
+    /// The mask of the next token if that closes the reasoning. A grammar that allows no such token yet takes precedence.
+    pub fn mask(&self, grammar: Option<&Allowed>, vocab: usize) -> Option<Allowed> {
+        let tokens = self.closing[self.step?].iter().map(|token| *token as usize);
+        let mut mask = Allowed::uniform(vocab, false);
+        for token in tokens.filter(|token| grammar.is_none_or(|grammar| grammar.contains(*token))) {
+            mask.set(token, true);
+        }
+        (mask.count() > 0).then_some(mask)
+    }
+
+    /// Counts `token`. The flags say whether the reply was in its reasoning before it, is so after it, or has reached its answer.
+    pub fn accept(&mut self, token: u32, [was_reasoning, is_reasoning, is_answering]: [bool; 3]) {
+        let Some(step) = self.step else {
+            self.left = self.left.saturating_sub(was_reasoning.into());
+            if is_reasoning && self.left == 0 {
+                self.step = Some(0);
+            } else if is_answering {
+                self.left = self.left.max(REOPENED_TOKENS_MIN);
+            }
+            return;
+        };
+        self.step = match self.closing[step].contains(&token) {
+            true => Some(step + 1).filter(|next| *next < self.closing.len()),
+            false => is_reasoning.then_some(step),
+        };
+        self.left = REOPENED_TOKENS_MIN;
+    }
+}
