@@ -9,13 +9,16 @@ use std::time::Duration;
 
 use axum::response::Response;
 use futures::FutureExt;
+use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
 use super::body::Turn;
 use super::error::ApiError;
+use super::ignored::{abridge, is_tolerated};
 use super::models::Catalog;
-use super::openai::{Asked, tools};
+use super::openai::{Asked, Submission, tools};
 use super::reply::{self, Accepted, Callable, Completion, Reply, Shape, Spell, Wishes};
+use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
 use crate::service::{GenerateRequest, LOAD_SILENCE, ModelState, Prompt, Readiness, ServiceError, SubmitOptions};
@@ -106,12 +109,12 @@ impl Target {
 pub(super) async fn answer(
     app: &App,
     dialect: Dialect,
-    (mut asked, turn): (Asked, Turn),
+    (Submission { mut asked, options, keeper }, turn): (Submission, Turn),
 ) -> Result<Response, ApiError> {
     let target = check(app, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "asked");
-    let reply = reply(app, dialect, &target, &asked);
-    respond(app, &target, (asked, turn), SubmitOptions::default(), reply, Framing::ServerSent).await
+    let reply = reply(app, dialect, &target, &mut asked, keeper);
+    respond(app, &target, (asked, turn), options, reply, Framing::ServerSent).await
 }
 
 /// Checks what can be checked without the service, and finds the model.
@@ -121,7 +124,8 @@ pub(super) async fn answer(
 pub(super) async fn check(app: &App, prompt_field: &'static str, asked: &mut Asked) -> Result<Target, ApiError> {
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
-    asked.ignored.extend(tools::unenforced(asked.form.as_ref()).await);
+    tools::list_unenforced(asked.form.as_ref(), offered(&asked.prompts), &mut asked.ignored).await;
+    abridge(&mut asked.ignored);
     Target::find(app, asked.model.as_deref(), prompt_field).await
 }
 
@@ -234,22 +238,25 @@ pub(super) async fn count(app: &App, dialect: Dialect, (asked, _turn): (Asked, T
 
 /// What the answers to a request may call.
 pub(super) fn callable(asked: &Asked) -> Callable {
-    let tools = match asked.prompts.first() {
-        Some(Prompt::Chat(conversation)) => conversation.tools.clone(),
-        _ => Vec::new(),
-    };
-    Callable { tools, once: asked.one_call }
+    Callable { tools: offered(&asked.prompts).to_vec(), once: asked.one_call, has_form: asked.form.is_some() }
 }
 
-fn reply(app: &App, dialect: Dialect, target: &Target, asked: &Asked) -> Box<dyn Reply> {
+fn offered(prompts: &[Prompt]) -> &[Value] {
+    match prompts.first() {
+        Some(Prompt::Chat(conversation)) => &conversation.tools,
+        _ => &[],
+    }
+}
+
+fn reply(app: &App, dialect: Dialect, target: &Target, asked: &mut Asked, keeper: Keeper) -> Box<dyn Reply> {
     let (entropy, created) = (rand::random(), unix_seconds());
     let (name, callable, ignored) = (target.name.as_str(), callable(asked), asked.ignored.clone());
     let shape = match dialect {
         Dialect::Chat => Shape::Chat,
         Dialect::Completion => Shape::Text,
         Dialect::Response => {
-            let repeated = asked.repeated.clone();
-            return Box::new(reply::Response::new(name, (entropy, created), callable, repeated, ignored));
+            let repeated = std::mem::take(&mut asked.repeated);
+            return Box::new(reply::Response::new(name, (entropy, created), callable, repeated, ignored, keeper));
         }
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
@@ -275,7 +282,7 @@ fn check_history(field: &str, asked: &Asked) -> Result<(), ApiError> {
 
 /// Refuses fields that this API does not know, or logs each of them once.
 fn check_ignored(app: &App, ignored: &[String]) -> Result<(), ApiError> {
-    let unknown = ignored.iter().filter(|name| !tools::is_unenforced(name));
+    let unknown = ignored.iter().filter(|name| !is_tolerated(name));
     if let (true, Some(name)) = (app.strict, unknown.clone().next()) {
         let message = format!("this API does not know `{name}`: check its spelling, or leave it out");
         return Err(ApiError::field(name, message).code("unknown_parameter"));

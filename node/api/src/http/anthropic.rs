@@ -11,7 +11,7 @@ use serde_json::{Map, json};
 use super::error::ApiError;
 use super::fields::{Fields, missing, outside, quote, shorten, whole};
 use super::openai::tools::{Choice, Offered, Tools};
-use super::openai::{Asked, sampling};
+use super::openai::{Asked, Submission, sampling};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 pub(super) use billing::without_billing_line;
 use content::Chat;
@@ -19,12 +19,10 @@ use content::Chat;
 /// Fields that label a request, or that say how it is computed elsewhere.
 const LABELS: &[&str] = &[
     "metadata",
-    "service_tier",
     "cache_control",
     "context_management",
     "diagnostics",
     "inference_geo",
-    "speed",
     "user_profile_id",
     "workspace_id",
 ];
@@ -37,6 +35,11 @@ const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_edit
 /// # Errors
 /// 400, naming the field at fault.
 pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
+    Ok(read(body, seed)?.asked)
+}
+
+/// The same, with all settings.
+pub(super) fn read(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let Chat { messages, omitted, .. } = Chat::take(&mut fields)?;
     let mut tools = Tools::take(&mut fields, tool)?;
@@ -45,8 +48,16 @@ pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     if messages.last().is_some_and(|last| last.role == "assistant") {
         variables.insert(CONTINUE_FINAL_MESSAGE.into(), true.into());
     }
+    let mut budgets = Vec::from_iter(sampling::reasoning_budget(&mut fields, &sampling::BUDGETS));
     if let Some(thinking) = fields.take("thinking") {
         variables.insert("enable_thinking".into(), (thinking["type"] != "disabled").into());
+        match Fields::nested(thinking, "thinking", &fields.ignored) {
+            Ok(mut thinking) => {
+                thinking.no_effect("type", |kind| matches!(kind.as_str(), Some("enabled" | "disabled" | "adaptive")));
+                budgets.extend(sampling::reasoning_budget(&mut thinking, &["budget_tokens"]));
+            }
+            Err(_) => fields.ignored.no_effect("thinking"),
+        }
     }
     let unit = |value| (0.0..=1.0).contains(&value);
     let preferences = SamplingPreferences {
@@ -69,23 +80,24 @@ pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     let model = fields.string("model")?.filter(|name| !name.is_empty());
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let mut form = None;
-    if let Some(config) = fields.take("output_config") {
-        let mut config = Fields::nested(config, "output_config")?;
+    if let Some(mut config) = fields.object("output_config")? {
         if let Some(format) = config.take("format") {
-            form = super::openai::tools::format(&format, "output_config.format")?;
+            form = super::openai::tools::format(&format, "output_config.format", &fields.ignored)?;
         }
         variables.extend(config.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
     }
     for name in ["mcp_servers", "container"] {
         fields.unsupported(name, |value| value.as_array().is_some_and(Vec::is_empty))?;
     }
-    fields.ignore(LABELS);
+    fields.labels(LABELS);
+    fields.no_effect("service_tier", |tier| tier == "auto" || tier == "standard_only");
+    fields.no_effect("speed", |speed| speed == "standard");
     let (form, one_call) = (tools.form()?.or(form), !tools.several);
     let mut ignored = std::mem::take(&mut tools.elsewhere);
     ignored.extend(omitted);
     ignored.extend(fields.finish());
     let conversation = Conversation { messages, tools: tools.callable(), variables };
-    Ok(Asked {
+    let asked = Asked {
         model,
         prompts: vec![Prompt::Chat(conversation)],
         answers: 1,
@@ -98,7 +110,8 @@ pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
         include_usage: true,
         repeated: Map::new(),
         ignored,
-    })
+    };
+    Ok(Submission::new(asked, budgets.into_iter().min()))
 }
 
 /// A tool in OpenAI's form, which templates expect.
@@ -120,6 +133,8 @@ fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
 /// The choice of tools, and whether several may be called.
 fn choice(fields: &mut Fields) -> Result<(Choice, bool), ApiError> {
     let Some(value) = fields.take("tool_choice") else { return Ok((Choice::Auto, true)) };
+    let name = if value["type"] == "tool" { "name" } else { "type" };
+    fields.ignored.unread(value.as_object(), "tool_choice", &["type", name, "disable_parallel_tool_use"]);
     let several = value["disable_parallel_tool_use"] != true;
     let choice = match (value["type"].as_str(), value["name"].as_str()) {
         (Some("auto"), _) => Choice::Auto,

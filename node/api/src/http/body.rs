@@ -1,13 +1,13 @@
 //! The bodies of requests: read within limits, and unpacked.
 //!
-//! The invariants: no body, packed or not, is longer than [`BODY_BYTES_MAX`], nor takes longer than [`BODY_TIMEOUT`]; large
-//! ones take turns ([`Turns`]), so that many of them take no more memory than a few; while others wait for a turn, one that
-//! arrives slowly loses its own; and small ones never wait for large ones. The module does not know what a body says.
+//! The invariants: no body, packed or not, is longer than [`BODY_BYTES_MAX`], nor stalls for [`BODY_TIMEOUT`]; large ones
+//! share a bounded amount of `memory`; while others wait for that, one that arrives slowly loses its own; and small ones never
+//! wait for large ones. The module does not know what a body says.
+
+pub(super) mod memory;
 
 use std::borrow::Cow;
 use std::io::Read;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -16,111 +16,28 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, EXPECT}
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use futures::{StreamExt, TryStreamExt};
-use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::connections::Answering;
 use super::error::ApiError;
 use super::media_type::JsonType;
-use coel_base::system::{run_blocking, trim_heap};
+use coel_base::system::run_blocking;
+use memory::Arrival;
+pub(super) use memory::{Size, Turn, Turns};
 
-/// A context of a million tokens in plain text is about this long.
-pub(super) const BODY_BYTES_MAX: usize = 4 << 20;
+/// An agent sends all screenshots of its session with every request.
+pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
 /// A body over the limit is read this far, so that a client that sends all of it still gets to read the refusal.
-const BODY_BYTES_DISCARDED: usize = 2 * BODY_BYTES_MAX;
+const BODY_BYTES_DISCARDED: usize = BODY_BYTES_MAX + (8 << 20);
 /// The same for a body whose length is announced, and which is therefore never kept.
 const ANNOUNCED_BYTES_DISCARDED: usize = 1 << 30;
 /// Bodies up to this length are small: most chats.
 const SMALL_BYTES: usize = 64 << 10;
-/// Large bodies that arrive at the same time.
-const ARRIVING_MAX: usize = 16;
-/// Bytes of the large bodies that wait for a model to load without holding up others.
-const PARKED_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
-/// What a large body must bring in each [`PACE`] while another one waits for a place.
+/// What a large body must bring in each [`PACE`] while another one waits for memory.
 const PACE_BYTES: usize = 64 << 10;
 const PACE: Duration = Duration::from_secs(1);
-/// The whole body must arrive within this time.
+/// The longest pause within a body. On a slow link, the whole of it may take much longer.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// What large bodies wait for.
-#[derive(Debug, Clone)]
-pub(super) struct Turns {
-    arriving: Arc<Semaphore>,
-    /// Large bodies that wait for a place among those that arrive.
-    waiting: Arc<AtomicUsize>,
-    /// A body of many tiny parts takes thirty times its memory once it is parsed: one at a time.
-    parsed: Arc<Semaphore>,
-    /// One permit for each of [`PARKED_BYTES_MAX`].
-    parked: Arc<Semaphore>,
-}
-
-impl Default for Turns {
-    fn default() -> Self {
-        let arriving = Arc::new(Semaphore::new(ARRIVING_MAX));
-        let parked = Arc::new(Semaphore::new(PARKED_BYTES_MAX));
-        Self { arriving, waiting: Arc::default(), parsed: Arc::new(Semaphore::new(1)), parked }
-    }
-}
-
-impl Turns {
-    /// A place for a large body that arrives.
-    async fn arrive(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(free) = self.arriving.clone().try_acquire_owned() {
-            return Some(free);
-        }
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waits = Waits(&self.waiting);
-        turn(&self.arriving).await
-    }
-
-    /// Whether others wait for the place of a body that brought no more than so many bytes in a [`PACE`].
-    fn are_held_up_by(&self, brought: usize) -> bool {
-        brought < PACE_BYTES && self.waiting.load(Ordering::Relaxed) > 0
-    }
-}
-
-/// A large body that waits, until dropped: its client may leave.
-struct Waits<'a>(&'a AtomicUsize);
-
-impl Drop for Waits<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The turn of a large body that was parsed, over when dropped. Small ones need none.
-pub(super) type Turn = Option<Parsed>;
-
-/// Gives back what a large body took: the allocator would keep it for the thread that parsed it.
-#[derive(Debug)]
-pub(super) struct Parsed {
-    permit: Option<OwnedSemaphorePermit>,
-    /// Where it can be parked, and its length. Absent once it is parked.
-    parking: Option<(Arc<Semaphore>, usize)>,
-}
-
-impl Parsed {
-    /// Lets the next large body be parsed while this one waits for its model, unless too many bytes wait already.
-    pub fn park(&mut self) {
-        let Some((parked, bytes)) = &self.parking else { return };
-        if let Ok(permit) = parked.clone().try_acquire_many_owned(*bytes as u32) {
-            (self.permit, self.parking) = (Some(permit), None);
-        }
-    }
-}
-
-impl Drop for Parsed {
-    fn drop(&mut self) {
-        let turn = self.permit.take();
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn_blocking(move || {
-                trim_heap();
-                drop(turn);
-            });
-        }
-    }
-}
 
 /// Reads the body of a JSON request and parses it with `parse`. The next large body is parsed when the turn is over.
 ///
@@ -138,39 +55,49 @@ pub(super) async fn read<T: Send + 'static>(
         // A client that sends `Expect` waits for the answer before it sends the body.
         if length <= ANNOUNCED_BYTES_DISCARDED && !request.headers().contains_key(EXPECT) {
             let discard = request.into_body().into_data_stream().try_for_each(async |_| Ok(()));
-            let _ = tokio::time::timeout(BODY_TIMEOUT, discard).await;
+            let _ = timeout(BODY_TIMEOUT, discard).await;
         }
         return Err(too_large());
     }
     let answering = request.extensions().get::<Answering>().cloned();
-    let (body, arrived) = match tokio::time::timeout(BODY_TIMEOUT, collect(request.into_body(), turns)).await {
-        Ok(body) => body?,
-        Err(_) => {
-            let message = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            return Err(ApiError::refused(StatusCode::REQUEST_TIMEOUT, message));
-        }
-    };
+    let (body, arrival) = collect(request.into_body(), turns, BODY_TIMEOUT).await?;
     if let Some(answering) = answering {
         answering.begin();
     }
-    if arrived.is_none() && matches!(packing, Packing::Plain) {
+    if matches!((&arrival, packing), (Arrival::Small, Packing::Plain)) {
         return Ok((parse(&json.transcode(body)?)?, None));
     }
-    let mut turn = Parsed { permit: turn(&turns.parsed).await, parking: None };
-    // It may take a while, which must not hold up other connections.
-    let parsed = run_blocking(move || {
-        let _arrived = arrived;
+    let mut turn = turns.parse().await;
+    // It may take a while, which must not hold up other connections. The turn lasts that long even if the client leaves.
+    run_blocking(move || {
         let body = json.transcode(packing.unpack(body)?)?;
-        parse(&body).map(|parsed| (parsed, body.len()))
-    });
-    let (parsed, bytes) = parsed.await?;
-    turn.parking = Some((turns.parked.clone(), bytes));
-    Ok((parsed, Some(turn)))
+        drop(arrival);
+        turn.size = Size::of(&body);
+        turn.size.check()?;
+        Ok((parse(&body)?, Some(turn)))
+    })
+    .await
 }
 
-async fn turn(turns: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
-    // The semaphore is never closed.
-    turns.clone().acquire_owned().await.ok()
+/// Runs `work`, which goes on with a body from [`read`] and parses JSON of the size `added` into it. That counts as part of the body.
+///
+/// # Errors
+/// 413, or what `work` says.
+pub(super) async fn expand<T: Send + 'static>(
+    turns: &Turns,
+    turn: Turn,
+    added: Size,
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<(T, Turn), ApiError> {
+    let size = turn.as_ref().map_or(added, |turn| turn.size + added);
+    size.check()?;
+    let mut turn = match turn {
+        Some(turn) => turn,
+        None if size.bytes <= SMALL_BYTES => return Ok((work()?, None)),
+        None => turns.parse().await,
+    };
+    turn.size = size;
+    run_blocking(move || Ok((work()?, Some(turn)))).await
 }
 
 fn too_large() -> ApiError {
@@ -194,7 +121,7 @@ impl Pace {
     async fn is_too_slow(&mut self, length: usize, turns: &Turns) {
         loop {
             sleep_until(self.since + PACE).await;
-            if turns.are_held_up_by(length - self.length) {
+            if length - self.length < PACE_BYTES && turns.is_contended() {
                 return;
             }
             *self = Self { since: Instant::now(), length };
@@ -202,35 +129,38 @@ impl Pace {
     }
 }
 
-/// The body, with the turn that it took if it is large.
-async fn collect(body: Body, turns: &Turns) -> Result<(Vec<u8>, Option<OwnedSemaphorePermit>), ApiError> {
+/// The body, with the memory that it takes. It may pause for less than `stall`.
+async fn collect(body: Body, turns: &Turns, stall: Duration) -> Result<(Vec<u8>, Arrival), ApiError> {
+    let timed_out = |message: String| ApiError::refused(StatusCode::REQUEST_TIMEOUT, message);
     let mut frames = body.into_data_stream();
-    let (mut body, mut arriving) = (Vec::new(), None);
+    let (mut body, mut arrival) = (Vec::new(), Arrival::Small);
     let (mut length, mut pace) = (0, Pace { since: Instant::now(), length: 0 });
     loop {
+        let is_small = matches!(arrival, Arrival::Small);
         let frame = tokio::select! {
-            frame = frames.next() => frame,
-            () = pace.is_too_slow(length, turns), if arriving.is_some() => {
-                let message = "the request body arrives too slowly while others wait; try again in a moment";
-                return Err(ApiError::refused(StatusCode::REQUEST_TIMEOUT, message));
+            biased;
+            () = pace.is_too_slow(length, turns), if !is_small => {
+                return Err(timed_out("the request body arrives too slowly while others wait; try again in a moment".into()));
             }
+            frame = timeout(stall, frames.next()) => frame,
         };
+        let frame = frame.map_err(|_| timed_out(format!("the request body stalled for {} s", stall.as_secs())))?;
         let Some(frame) = frame else { break };
         let frame = frame.map_err(|error| ApiError::request(format!("the request body could not be read: {error}")))?;
         length += frame.len();
-        if length > SMALL_BYTES && arriving.is_none() {
-            arriving = turns.arrive().await;
+        if length > BODY_BYTES_DISCARDED {
+            break;
+        }
+        if length > BODY_BYTES_MAX {
+            (body, arrival) = Default::default();
+            continue;
+        }
+        if turns.grow(&mut arrival, length).await || is_small {
             pace = Pace { since: Instant::now(), length };
         }
-        if length <= BODY_BYTES_MAX {
-            body.extend_from_slice(&frame);
-        } else if length > BODY_BYTES_DISCARDED {
-            break;
-        } else {
-            body = Vec::new();
-        }
+        body.extend_from_slice(&frame);
     }
-    if length <= BODY_BYTES_MAX { Ok((body, arriving)) } else { Err(too_large()) }
+    if length <= BODY_BYTES_MAX { Ok((body, arrival)) } else { Err(too_large()) }
 }
 
 /// How a body is packed.
@@ -280,22 +210,35 @@ mod tests {
 
     use super::*;
 
+    fn spaces(length: usize) -> Result<Bytes, std::io::Error> {
+        Ok(vec![b' '; length].into())
+    }
+
     #[tokio::test]
-    async fn those_who_send_no_more_give_their_places_to_others() {
+    async fn those_who_send_no_more_give_their_memory_to_others() {
         let turns = Turns::default();
-        let begun = || stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b' '; SMALL_BYTES + 1]))]);
-        let silent = (0..ARRIVING_MAX).map(|_| {
-            let (turns, body) = (turns.clone(), Body::from_stream(begun().chain(stream::pending())));
-            tokio::spawn(async move { collect(body, &turns).await.map(|_| ()) })
-        });
-        let silent: Vec<_> = silent.collect();
-        while turns.arriving.available_permits() > 0 {
-            tokio::task::yield_now().await;
-        }
-        assert!(!turns.are_held_up_by(0), "nobody waits, so they may take their time");
-        let (body, _) = collect(Body::from_stream(begun()), &turns).await.unwrap();
-        assert_eq!(body.len(), SMALL_BYTES + 1);
-        let (refused, ..) = futures::future::select_all(silent).await;
-        assert_eq!(refused.unwrap().unwrap_err().status, StatusCode::REQUEST_TIMEOUT);
+        let mut taken = <[Arrival; 2]>::default();
+        turns.grow(&mut taken[0], BODY_BYTES_MAX).await;
+        turns.grow(&mut taken[1], memory::ARRIVING_BYTES - SMALL_BYTES - 1).await;
+        let begun = || stream::iter([spaces(SMALL_BYTES + 1)]);
+        let silent = collect(Body::from_stream(begun().chain(stream::pending())), &turns, BODY_TIMEOUT);
+        let (silent, next) = futures::join!(silent, collect(Body::from_stream(begun()), &turns, BODY_TIMEOUT));
+        assert!(silent.is_err_and(|refused| refused.status == 408 && refused.message.contains("others wait")));
+        assert_eq!(next.unwrap().0.len(), SMALL_BYTES + 1);
+    }
+
+    #[tokio::test]
+    async fn a_body_times_out_on_a_stall_and_not_on_its_duration() {
+        let (turns, stall) = (Turns::default(), Duration::from_millis(40));
+        // A frame that is ready wins against an elapsed timeout, so a late wake-up changes nothing.
+        let slow = || {
+            stream::iter(0..20).then(move |_| async move {
+                tokio::time::sleep(stall / 8).await;
+                spaces(1)
+            })
+        };
+        assert_eq!(collect(Body::from_stream(slow()), &turns, stall).await.unwrap().0.len(), 20);
+        let refused = collect(Body::from_stream(slow().chain(stream::pending())), &turns, stall).await.unwrap_err();
+        assert!(refused.status == 408 && refused.message.contains("stalled"), "{refused:?}");
     }
 }

@@ -78,6 +78,13 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message).code("internal_error")
     }
 
+    /// A limit that other requests have reached.
+    pub(super) fn busy(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
+            .code("rate_limit_exceeded")
+            .retry_after(RETRY_BUSY_S)
+    }
+
     /// The same error, with a code.
     #[must_use]
     pub fn code(self, code: &'static str) -> Self {
@@ -101,9 +108,7 @@ impl ApiError {
                 let message = with_progress(message, &readiness());
                 server(StatusCode::SERVICE_UNAVAILABLE, "not_ready", message).retry_after(RETRY_NOT_READY_S)
             }
-            ServiceError::Busy(_) => Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
-                .code("rate_limit_exceeded")
-                .retry_after(RETRY_BUSY_S),
+            ServiceError::Busy(_) => Self::busy(message),
             ServiceError::MissingExperts(_) => {
                 server(StatusCode::SERVICE_UNAVAILABLE, "missing_experts", message).retry_after(RETRY_MISSING_S)
             }

@@ -1,7 +1,7 @@
 //! A JSON object read field by field, so that every refusal names the field, its value and what is accepted.
 //!
-//! The invariant: a field that was not read is named by [`Fields::finish`], so that a misspelt one is found. `null` counts
-//! as absent, as OpenAI's clients intend, and a whole number may be written as `256.0`.
+//! The invariant: a field that was not read is named, by [`Fields::finish`] or else in the request's [`Ignored`] list when its
+//! object is dropped. `null` counts as absent, as OpenAI's clients intend, and a whole number may be written as `256.0`.
 //!
 //! The module knows JSON and OpenAI's error shape, and nothing about chats.
 
@@ -10,6 +10,7 @@ use std::fmt::Display;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
+use super::ignored::{Ignored, is_unset};
 
 /// Messages quote at most this many characters of a client's value.
 const QUOTED_CHARS_MAX: usize = 60;
@@ -22,6 +23,14 @@ pub(super) struct Fields {
     left: Map<String, Value>,
     /// The prefix of field names in messages: empty, or for example `messages[0].`.
     path: String,
+    /// That of the whole request.
+    pub ignored: Ignored,
+}
+
+impl Drop for Fields {
+    fn drop(&mut self) {
+        self.ignored.unread(Some(&self.left), self.path.trim_end_matches('.'), &[]);
+    }
 }
 
 impl Fields {
@@ -30,8 +39,13 @@ impl Fields {
     /// # Errors
     /// 400: with line and column if the body is not JSON, or with the type of the value if it is not an object.
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
-        match super::json::parse(body)? {
-            Value::Object(left) => Ok(Self { left, path: String::new() }),
+        Self::of_request(super::json::parse(body)?)
+    }
+
+    /// The same for a body that is parsed already.
+    pub fn of_request(body: Value) -> Result<Self, ApiError> {
+        match body {
+            Value::Object(left) => Ok(Self { left, path: String::new(), ignored: Ignored::default() }),
             Value::String(text) if text.trim_start().starts_with('{') => {
                 Err(ApiError::request("the request body must be a JSON object, but is a string: it was encoded twice"))
             }
@@ -39,12 +53,17 @@ impl Fields {
         }
     }
 
-    /// Reads an object that is nested in another one, at `path`.
-    pub fn nested(value: Value, path: &str) -> Result<Self, ApiError> {
+    /// Reads an object that is nested in a request, at `path`.
+    pub fn nested(value: Value, path: &str, ignored: &Ignored) -> Result<Self, ApiError> {
         match value {
-            Value::Object(left) => Ok(Self { left, path: format!("{path}.") }),
+            Value::Object(left) => Ok(Self { left, path: format!("{path}."), ignored: ignored.clone() }),
             other => Err(mistyped(path, &other, "an object")),
         }
+    }
+
+    /// The fields of a field that must be an object.
+    pub fn object(&mut self, name: &str) -> Result<Option<Self>, ApiError> {
+        self.take(name).map(|value| Self::nested(value, &self.path(name), &self.ignored)).transpose()
     }
 
     /// A field's name with the path to it.
@@ -122,19 +141,44 @@ impl Fields {
         }
     }
 
-    /// Drops fields that change nothing about the answer.
-    pub fn ignore(&mut self, names: &[&str]) {
+    /// Drops fields that were applied by other means.
+    pub fn consume(&mut self, names: &[&str]) {
         for name in names {
             self.left.remove(*name);
         }
     }
 
+    /// Drops all fields, of an object that is listed as a whole.
+    pub fn discard(&mut self) {
+        self.left.clear();
+    }
+
+    /// Lists a field that changes nothing here, unless its value asks for what happens anyway (`is_met`).
+    pub fn no_effect(&mut self, name: &str, is_met: impl Fn(&Value) -> bool) {
+        if self.take(name).is_some_and(|value| !is_met(&value)) {
+            self.ignored.no_effect(&self.path(name));
+        }
+    }
+
+    /// Lists those of these fields that are set, as having no effect.
+    pub fn labels(&mut self, names: &[&str]) {
+        names.iter().for_each(|name| self.no_effect(name, is_unset));
+    }
+
     /// The names of the fields that were not read, as they are shown in messages.
-    pub fn finish(self) -> Vec<String> {
-        let left = self.left.iter().filter(|(_, value)| !value.is_null());
+    pub fn unknown(mut self) -> Vec<String> {
+        let left = std::mem::take(&mut self.left);
+        let left = left.iter().filter(|(_, value)| !value.is_null());
         let mut names: Vec<_> = left.map(|(name, _)| self.path(&shorten(name))).collect();
         names.sort();
         names
+    }
+
+    /// The request's [`unknown`](Self::unknown) fields, then all that was listed while it was read. Its nested objects must have
+    /// been dropped.
+    pub fn finish(self) -> Vec<String> {
+        let ignored = self.ignored.clone();
+        [self.unknown(), ignored.take()].concat()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The node over HTTP: OpenAI's API, Anthropic's and Ollama's, health and metrics, and a page for people.
 //!
-//! Owns the translation between these APIs and [`Service`], and nothing else: the module keeps no state of a
-//! generation that outlives its connection, and sees a node only through that trait. The invariants: every fault is
+//! Owns the translation between these APIs and [`Service`], and nothing else: apart from stored responses, the
+//! module keeps no state of a generation that outlives its connection, and sees a node only through that trait. The invariants: every fault is
 //! reported in OpenAI's error shape; a closed connection cancels its generation, because the receiver lives in the
 //! reply's body; and a request body is limited in size and in time before it is parsed.
 //!
@@ -10,7 +10,7 @@
 //! - `reply`: replies and stream chunks of each dialect, built from tokens, pure. `answer`: from the one to the other.
 //! - `stream`: the events of the answers to a request as one reply or as a stream.
 //! - `connections`: who is connected, and for how long. `routes`: the table of routes. `body`: the reading of bodies.
-//! - `error`: every fault in OpenAI's shape. `fields`: a JSON object read field by field.
+//! - `error`: every fault in OpenAI's shape. `fields`: a JSON object read field by field. `ignored`: what was not applied.
 //! - `media_type`, `json`: from a body's bytes to JSON. `tool_result`: the parts of a tool result as text.
 //! - `page`: the page at `/`, and the mesh as it shows it.
 //! - `auth`: the API key, and who may do without one. `cors`: the web pages that may ask.
@@ -25,6 +25,7 @@ mod connections;
 mod cors;
 mod error;
 mod fields;
+mod ignored;
 mod json;
 mod media_type;
 mod models;

@@ -1,26 +1,35 @@
-//! Reads requests in the format of OpenAI's responses: `POST /v1/responses`. Nothing is kept between requests, so each must
-//! bring the whole conversation.
+//! Reads requests in the format of OpenAI's responses: `POST /v1/responses`.
 //!
 //! - `items`: the conversation. `tools`: what the model may call. `names`: what the model calls each tool.
+//! - `store`: earlier responses. `references`: what a request takes from them. `routes`: the handlers.
 
 mod items;
 mod names;
+mod references;
+pub(super) mod routes;
+pub(super) mod store;
 pub(super) mod tools;
 
 use coel_model::text::chat::{Conversation, Message};
+use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
 
+use super::body::Size;
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, whole};
-use super::openai::{self, Asked, common};
+use super::ignored::{Ignored, is_unset};
+use super::openai::{self, Asked, Submission, common, sampling};
 use crate::service::Prompt;
 use items::History;
+use references::References;
+use store::{CONVERSATION_BYTES_MAX, Item, Store};
 use tools::Offer;
 
 pub(super) use names::{Names, Target};
+pub(super) use store::Keeper;
 
-/// Fields that label a request, or that ask for what happens anyway.
-const LABELS: &[&str] = &["include", "client_metadata", "max_tool_calls", "truncation"];
+/// Fields that label a request, or that concern hosted tools.
+const LABELS: &[&str] = &["include", "client_metadata", "max_tool_calls"];
 /// Fields that a reply repeats.
 const REPEATED: &[&str] = &[
     "instructions",
@@ -32,14 +41,38 @@ const REPEATED: &[&str] = &[
     "metadata",
     "text",
     "reasoning",
+    "previous_response_id",
 ];
 
-/// Reads the body of `POST /v1/responses`.
+/// A request, and what its reply holds until it ends.
+struct Read {
+    submission: Submission,
+    /// The items that are stored with the response, unless that is not stored.
+    conversation: Option<Vec<Item>>,
+    /// The memory of these and of the fields that the reply repeats.
+    held_bytes: usize,
+}
+
+/// An item of the conversation.
+struct Input {
+    path: String,
+    value: Value,
+    /// The same, if it comes from the store.
+    stored: Option<Item>,
+}
+
+/// Reads the body of `POST /v1/responses`, as a node that has stored no response would.
 ///
 /// # Errors
-/// 400, naming the field at fault.
+/// 400, naming the field at fault, or 404 for a reference.
 pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
-    let mut fields = Fields::parse(body)?;
+    let body = super::json::parse(body)?;
+    let references = References::find(&body, &Store::default())?;
+    Ok(read(body, references, seed)?.submission.asked)
+}
+
+fn read(body: Value, references: References, seed: u64) -> Result<Read, ApiError> {
+    let mut fields = Fields::of_request(body)?;
     let mut repeated = Map::from_iter(REPEATED.iter().map(|name| ((*name).to_owned(), fields.peek(name))));
     for (name, absent) in
         [("tool_choice", "auto".into()), ("parallel_tool_calls", true.into()), ("metadata", json!({}))]
@@ -48,26 +81,35 @@ pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
             repeated[name] = absent;
         }
     }
-    for name in ["previous_response_id", "conversation", "prompt"] {
+    for name in ["conversation", "prompt"] {
         if fields.take(name).is_some() {
-            let message =
-                format!("`{name}` refers to what this node does not keep: send the whole conversation in `input`");
+            let message = format!(
+                "`{name}` refers to what this node does not keep: send `previous_response_id`, or the whole conversation in `input`"
+            );
             return Err(ApiError::unsupported(name, message));
         }
     }
-    let mut input = match fields.take("input") {
+    let continues = fields.string("previous_response_id")?.is_some();
+    let given = match fields.take("input") {
+        None if continues => Vec::new(),
         None => return Err(missing("input", "give a text, or a list of items")),
         Some(Value::String(text)) => vec![json!({ "role": "user", "content": text })],
         Some(Value::Array(items)) => items,
         Some(other) => return Err(mistyped("input", &other, "a string or an array of items")),
     };
-    let mut offer = Offer::new(fields.peek("tool_choice"));
+    let mut input = references.expand(given, &fields.ignored);
+    input.iter_mut().for_each(|item| items::drop_data(&mut item.value));
+    let stores = fields.take("store").is_none_or(|store| store != false);
+    let item = |input: &Input| input.stored.clone().unwrap_or_else(|| Item::new(&input.value));
+    let conversation: Option<Vec<_>> = stores.then(|| input.iter().map(item).collect());
+
+    let mut offer = Offer::new(&fields);
     if let Some(tools) = fields.take("tools") {
         offer.add(tools, "tools")?;
     }
-    for (index, item) in input.iter_mut().enumerate() {
-        if let Some(tools) = items::take_tools(item) {
-            offer.add(tools, &format!("input[{index}].tools"))?;
+    for Input { path, value, .. } in &mut input {
+        if let Some(tools) = items::take_tools(value) {
+            offer.add(tools, &format!("{path}.tools"))?;
         }
     }
     let names = Names::new(&offer.listed);
@@ -77,32 +119,60 @@ pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
 
     let mut history = History::default();
     history.messages.extend(fields.string("instructions")?.map(|text| Message::new("system", text)));
-    for (index, item) in input.into_iter().enumerate() {
-        history.add(item, &format!("input[{index}]"), &names)?;
+    // The client did not write the fields of a stored item.
+    let unlisted = Ignored::default();
+    for Input { path, value, stored } in input {
+        history.add(value, &path, &names, if stored.is_some() { &unlisted } else { &fields.ignored })?;
     }
-    let mut conversation = Conversation { messages: history.messages, ..Conversation::default() };
-    let mut form = None;
-    if let Some(text) = fields.take("text") {
-        let mut text = Fields::nested(text, "text")?;
-        if let Some(format) = text.take("format") {
-            form = openai::tools::format(&format, "text.format")?;
-        }
-        conversation.variables.extend(text.take("verbosity").map(|value| ("verbosity".to_owned(), value)));
-    }
-    if let Some(effort) = fields.take("reasoning").and_then(|reasoning| reasoning.get("effort").cloned()) {
-        conversation.variables.extend((!effort.is_null()).then(|| ("reasoning_effort".to_owned(), effort)));
-    }
+    let mut chat = Conversation { messages: history.messages, ..Conversation::default() };
+    let form = take_settings(&mut fields, &mut chat)?;
     // A response holds one answer.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
     let mut asked = common(&mut fields, seed)?;
     asked.ignored.extend(offer.ignored.into_iter().chain(history.ignored));
-    asked.params.max_tokens = openai::sampling::token_limit(&mut fields, "max_output_tokens")?;
+    let limits = [sampling::token_limit(&mut fields, "max_output_tokens")?, asked.params.max_tokens];
+    asked.params.max_tokens = limits.into_iter().flatten().min();
+    if form.is_some() && asked.form.is_some() {
+        fields.ignored.no_effect("the structured output besides text.format");
+    }
     asked.form = tools.form()?.or(form).or(asked.form);
     asked.one_call = !tools.several;
-    conversation.tools = tools.callable();
-    asked.prompts = vec![Prompt::Chat(conversation)];
+    chat.tools = tools.callable();
+    asked.prompts = vec![Prompt::Chat(chat)];
+
+    let repeated_size = Size::of(&serde_json::to_vec(&repeated).expect("it was parsed from JSON"));
+    let stored_bytes: usize = conversation.iter().flatten().map(Item::bytes).sum();
+    let conversation = conversation.filter(|_| stored_bytes + repeated_size.bytes <= CONVERSATION_BYTES_MAX);
+    if stores && conversation.is_none() {
+        fields.ignored.no_effect("store");
+    }
+    let held_bytes = repeated_size.parsed_bytes() + if conversation.is_some() { stored_bytes } else { 0 };
+    repeated.insert("store".into(), conversation.is_some().into());
     asked.repeated = repeated;
+
     fields.unsupported("background", |value| *value == false)?;
-    fields.ignore(LABELS);
-    openai::finish(asked, fields)
+    // It is repeated and stored.
+    fields.consume(&["metadata"]);
+    fields.labels(LABELS);
+    fields.no_effect("truncation", |mode| mode == "disabled");
+    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
+    Ok(Read { submission: Submission::new(openai::finish(asked, fields)?, budget), conversation, held_bytes })
+}
+
+/// Reads `text` and `reasoning` into the chat's variables, and returns the form of the answer.
+fn take_settings(fields: &mut Fields, chat: &mut Conversation) -> Result<Option<Form>, ApiError> {
+    let mut form = None;
+    if let Some(mut text) = fields.object("text")? {
+        if let Some(format) = text.take("format") {
+            form = openai::tools::format(&format, "text.format", &fields.ignored)?;
+        }
+        chat.variables.extend(text.take("verbosity").map(|value| ("verbosity".to_owned(), value)));
+    }
+    if !fields.peek("reasoning").is_object() {
+        fields.no_effect("reasoning", is_unset);
+    }
+    if let Some(mut reasoning) = fields.object("reasoning")? {
+        chat.variables.extend(reasoning.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
+    }
+    Ok(form)
 }

@@ -27,6 +27,9 @@ use super::answer::{Dialect, answer, count};
 use super::auth::{Auth, is_addressed_locally};
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
+use super::ignored::abridge;
+use super::openai::Submission;
+use super::responses::store::Store;
 use super::{Cors, Options, anthropic, models, ollama, openai, page, responses};
 use crate::service::{Audience, Service};
 
@@ -45,6 +48,8 @@ pub(super) struct App {
     pub ignored: Arc<Mutex<BTreeSet<String>>>,
     /// What large bodies wait for.
     pub turns: Turns,
+    /// The stored responses.
+    pub responses: Store,
     /// How long a stream may be silent.
     pub keepalive: Duration,
     /// Cancelled when the server begins to stop.
@@ -69,6 +74,7 @@ pub(super) fn router(
         strict,
         ignored: Arc::default(),
         turns: Turns::default(),
+        responses: Store::start(),
         keepalive,
         stopping,
         closing,
@@ -84,10 +90,10 @@ pub(super) fn router(
         .route("/v1/models/{*id}", get(models::get))
         .route("/v1/chat/completions", post(chat))
         .route("/v1/completions", post(completion))
-        .route("/v1/responses", post(response))
         .route("/v1/messages", post(message))
         .route("/v1/messages/count_tokens", post(message_tokens))
         .route("/v1/coel/nodes", get(other_nodes))
+        .merge(responses::routes::routes())
         .merge(ollama::routes())
         .merge(page::routes())
         .method_not_allowed_fallback(wrong_method)
@@ -182,23 +188,18 @@ async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
 }
 
 async fn chat(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let asked = body::read(request, &app.turns, |body| openai::chat(body, rand::random())).await?;
+    let asked = body::read(request, &app.turns, |body| openai::read_chat(body, rand::random())).await?;
     answer(&app, Dialect::Chat, asked).await
 }
 
 async fn completion(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let asked = body::read(request, &app.turns, |body| openai::completion(body, rand::random())).await?;
-    answer(&app, Dialect::Completion, asked).await
-}
-
-async fn response(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let asked = body::read(request, &app.turns, |body| responses::responses(body, rand::random())).await?;
-    answer(&app, Dialect::Response, asked).await
+    let (asked, turn) = body::read(request, &app.turns, |body| openai::completion(body, rand::random())).await?;
+    answer(&app, Dialect::Completion, (Submission::new(asked, None), turn)).await
 }
 
 async fn message(State(app): State<App>, request: Request) -> Response {
     let answered = async {
-        let asked = body::read(request, &app.turns, |body| anthropic::messages(body, rand::random())).await?;
+        let asked = body::read(request, &app.turns, |body| anthropic::read(body, rand::random())).await?;
         answer(&app, Dialect::Message, asked).await
     };
     answered.await.unwrap_or_else(ApiError::into_anthropic)
@@ -206,10 +207,16 @@ async fn message(State(app): State<App>, request: Request) -> Response {
 
 async fn message_tokens(State(app): State<App>, request: Request) -> Response {
     let counted = async {
-        let asked = body::read(request, &app.turns, |body| anthropic::messages(body, 0)).await?;
-        count(&app, Dialect::Message, asked).await
+        let (mut asked, turn) = body::read(request, &app.turns, |body| anthropic::messages(body, 0)).await?;
+        let mut ignored = std::mem::take(&mut asked.ignored);
+        let mut reply = json!({ "input_tokens": count(&app, Dialect::Message, (asked, turn)).await? });
+        if !ignored.is_empty() {
+            abridge(&mut ignored);
+            reply["coel"] = json!({ "ignored": ignored });
+        }
+        Ok(Json(reply).into_response())
     };
-    counted.await.map_or_else(ApiError::into_anthropic, |count| Json(json!({ "input_tokens": count })).into_response())
+    counted.await.unwrap_or_else(ApiError::into_anthropic)
 }
 
 pub(super) fn unix_seconds() -> u64 {

@@ -1,12 +1,17 @@
 //! The content of a tool result as text, in any dialect.
 //!
 //! Models here read only text. A client cannot take back what a tool returned, so refusing an image would end its
-//! session. Such a part becomes a placeholder that names its kind.
+//! session. Such a part becomes a placeholder that names its kind, and is listed in `coel.ignored`.
 
-use serde_json::Value;
+use coel_model::text::chat::Message;
+use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::{mistyped, shorten};
+use super::ignored::Ignored;
+
+/// How many messages may stand between a tool's result and the user message with its attachments.
+const FOLLOWING_MAX: usize = 256;
 
 /// Where a part may have its name: a tool reference, a file, a document, or an MCP resource.
 const NAMES: [&str; 7] = ["/tool_name", "/filename", "/file/filename", "/title", "/name", "/resource/uri", "/uri"];
@@ -17,9 +22,22 @@ pub(super) fn is_content(kind: &str) -> bool {
     matches!(kind, "text" | "image" | "audio" | "video" | "file" | "document" | "container_upload")
 }
 
+/// Whether `kind` is such a type, and not one of text.
+pub(super) fn is_attachment(kind: &str) -> bool {
+    is_content(kind) && !kind.ends_with("text")
+}
+
+/// Whether a user message after these `messages` may carry a tool's attachments. Many APIs allow only text in the result itself,
+/// so agents send a screenshot after it.
+pub(super) fn precedes(messages: &[Message]) -> bool {
+    let mut latest = messages.iter().rev().take(FOLLOWING_MAX);
+    let turn = latest.find(|message| !matches!(message.role.as_str(), "user" | "system"));
+    turn.is_some_and(|message| message.role == "tool" || !message.calls.is_empty())
+}
+
 /// Reads a string or an array of parts. Text parts are joined without a separator, and any other part is set on lines
 /// of its own.
-pub(super) fn text(content: Value, path: &str) -> Result<String, ApiError> {
+pub(super) fn text(content: Value, path: &str, ignored: &Ignored) -> Result<String, ApiError> {
     let parts = match content {
         Value::String(text) => return Ok(text),
         Value::Array(parts) => parts,
@@ -27,14 +45,19 @@ pub(super) fn text(content: Value, path: &str) -> Result<String, ApiError> {
     };
     let (mut joined, mut after_placeholder) = (String::new(), false);
     for (index, part) in parts.iter().enumerate() {
-        let text = plain(part, &format!("{path}[{index}]"))?;
+        let path = format!("{path}[{index}]");
+        let text = plain(part, &path)?;
         if (text.is_none() || after_placeholder) && !joined.is_empty() && !joined.ends_with('\n') {
             joined.push('\n');
         }
         after_placeholder = text.is_none();
         match text {
-            Some(text) => joined.push_str(text),
-            None => joined.push_str(&placeholder(part)),
+            Some(text) => {
+                let name = if part["type"] == "refusal" { "refusal" } else { "text" };
+                ignored.unread(part.as_object(), &path, &["type", name]);
+                joined.push_str(text);
+            }
+            None => joined.push_str(&placeholder(part, &path, ignored)),
         }
     }
     Ok(joined)
@@ -62,19 +85,41 @@ fn plain<'a>(part: &'a Value, path: &str) -> Result<Option<&'a str>, ApiError> {
 
 /// What the model reads in place of a part that is not text, such as `[image omitted]` or `[file omitted: a.pdf]`. If the
 /// part wraps plain text, that follows its label.
-pub(super) fn placeholder(part: &Value) -> String {
+pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String {
     let kind = part["type"].as_str().filter(|kind| !kind.is_empty()).unwrap_or("unknown part");
     let kind = shorten(kind.trim_start_matches("input_").trim_end_matches("_url"));
-    let name = NAMES.iter().find_map(|pointer| part.pointer(pointer)?.as_str().filter(|name| !name.is_empty()));
     // The name of a referenced tool is all that its part says, so it stays whole.
     let is_reference = kind == "tool_reference";
-    let name = name.map(|name| format!(": {}", if is_reference { name.to_owned() } else { shorten(name) }));
+    let name = name(part).map(|name| format!(": {}", if is_reference { name.to_owned() } else { shorten(name) }));
     let name = name.unwrap_or_default();
-    match wrapped_text(part) {
-        Some(text) => format!("[{kind}{name}]\n{text}"),
-        None if is_reference => format!("[{kind}{name}]"),
-        None => format!("[{kind} omitted{name}]"),
+    let text = wrapped_text(part);
+    if text.is_none() && !is_reference {
+        ignored.omitted(path, &kind);
+        return format!("[{kind} omitted{name}]");
     }
+    let source = if part["source"].is_object() { "source" } else { "type" };
+    ignored.unread(part.as_object(), path, &["type", source, "content", "resource", "title", "tool_name"]);
+    for (field, parts) in [("content", &part["content"]), ("source.content", &part["source"]["content"])] {
+        for (index, inner) in parts.as_array().into_iter().flatten().enumerate() {
+            let path = format!("{path}.{field}[{index}]");
+            match inner["text"].is_string() {
+                true => ignored.unread(inner.as_object(), &path, &["type", "text"]),
+                false => ignored.omitted(&path, &shorten(inner["type"].as_str().unwrap_or("part"))),
+            }
+        }
+    }
+    text.map_or_else(|| format!("[{kind}{name}]"), |text| format!("[{kind}{name}]\n{text}"))
+}
+
+/// Reduces an attachment to what its [`placeholder`] shows, so that its data is not kept.
+pub(super) fn drop_data(part: &mut Value) {
+    if part["type"].as_str().is_some_and(is_attachment) && wrapped_text(part).is_none() {
+        *part = json!({ "type": part["type"], "name": name(part) });
+    }
+}
+
+fn name(part: &Value) -> Option<&str> {
+    NAMES.iter().find_map(|pointer| part.pointer(pointer)?.as_str().filter(|name| !name.is_empty()))
 }
 
 /// The text of a plain text document, a search result or an MCP text resource.
@@ -95,9 +140,11 @@ fn wrapped_text(part: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+
+    fn text(content: Value, path: &str) -> Result<String, ApiError> {
+        super::text(content, path, &Ignored::default())
+    }
 
     #[test]
     fn a_part_that_is_not_text_is_named_and_its_data_is_left_out() {

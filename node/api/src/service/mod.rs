@@ -66,7 +66,7 @@ pub struct GenerateRequest {
     pub scores_prompt: bool,
     /// What the request says of sampling. It goes over what the model's makers recommend, and that over `params`.
     pub sampling: SamplingPreferences,
-    /// The form that every answer must have.
+    /// The form that every answer must have. In a chat with tools, a reply may consist of calls instead.
     pub form: Option<Form>,
 }
 
@@ -76,6 +76,10 @@ pub struct GenerateRequest {
 pub struct SubmitOptions {
     /// See [`Sequence::with_penalty_window`](coel_model::text::sequence::Sequence::with_penalty_window).
     pub penalty_window: Option<usize>,
+    /// After this many tokens of reasoning, the reasoning of a chat's reply is closed and the model answers.
+    pub reasoning_budget: Option<usize>,
+    /// Whether a reply that calls tools instead of answering in the request's form may have only one call.
+    pub one_call: bool,
 }
 
 /// What a generation took, and what took part in it.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use coel_model::generation;
+use coel_model::internal::{calls_form, constrain_reply_or_calls};
 use coel_model::text::grammar::{Allowed, Constraint, Form, GrammarError};
 use coel_model::text::sequence::Emitted;
 
@@ -13,7 +14,7 @@ use super::completion::End;
 use super::prompt::Encoding;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
-use coel_api::service::ServiceError;
+use coel_api::service::{GenerateRequest, Prompt, ServiceError, SubmitOptions};
 
 /// Forms up to this length compile in some milliseconds; longer ones may take seconds.
 const SHORT_BYTES: usize = 8 << 10;
@@ -36,9 +37,18 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     ServiceError::Invalid { param: Some(param), message }
 }
 
+/// The calls that a reply may consist of instead of an answer in the request's form.
+pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
+    match (&request.prompt, request.form.as_ref()?) {
+        (_, Form::Calls { .. }) => None,
+        (Prompt::Chat(chat), _) => calls_form(&Vec::from_iter(&chat.tools), !options.one_call),
+        _ => None,
+    }
+}
+
 impl Guide {
     /// For answers of this form, which begin with thoughts if the template has begun them. `chat` has the tokens of
-    /// the prompt if it is a chat.
+    /// the prompt if it is a chat, whose reply may also consist of `calls`.
     ///
     /// # Errors
     /// A form that cannot be enforced, with the field that asks for it.
@@ -46,11 +56,12 @@ impl Guide {
         meta: Arc<ModelMeta>,
         turns: &Encoding,
         form: Option<Form>,
+        calls: Option<Form>,
         chat: Option<&[u32]>,
         thinking: bool,
     ) -> Result<Self, ServiceError> {
         let Some(form) = form else { return Ok(Self::default()) };
-        let turn = turns.turn(form.length() <= SHORT_BYTES).await?;
+        let turn = turns.turn(form.length() + calls.as_ref().map_or(0, Form::length) <= SHORT_BYTES).await?;
         let param = match form {
             Form::Json(_) => "response_format",
             Form::Regex(_) => "guided_regex",
@@ -60,7 +71,11 @@ impl Guide {
         let chat = chat.map(<[u32]>::to_vec);
         let constraint = run_blocking(move || {
             let _turn = turn;
-            chat.map_or_else(|| meta.text.constrain(&form), |prompt| meta.text.constrain_reply(&form, &prompt))
+            match (chat, calls) {
+                (Some(prompt), Some(calls)) => constrain_reply_or_calls(&meta.text, &form, &calls, &prompt),
+                (Some(prompt), None) => meta.text.constrain_reply(&form, &prompt),
+                (None, _) => meta.text.constrain(&form),
+            }
         })
         .await;
         let constraint = constraint.map_err(|error| fault(param, &error))?;

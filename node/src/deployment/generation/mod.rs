@@ -28,7 +28,7 @@ use coel_api::service::{
     AdapterInfo, GenerateRequest, ModelInfo, Prompt, PromptUsage, Selected, ServiceError, SubmitOptions, TracedAnswer,
     Usage, take_final_message, take_prefill,
 };
-use coel_model::internal::{DraftCounts, DraftModel, lenient_sequence};
+use coel_model::internal::{DraftCounts, DraftModel, chat_reply_within, lenient_sequence};
 use coel_model::nn::rounding::WireMode;
 use coel_model::text::sequence::SequenceError;
 use coel_store::Precision;
@@ -299,6 +299,7 @@ impl Requests {
         let limit = known.as_ref().map_or(Limit::Context(meta.config.max_position_embeddings), |(limit, _)| *limit);
         let is_chat = matches!(request.prompt, Prompt::Chat(_));
         let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
+        let calls = form::optional_calls(&request, options);
         let Encoded { tokens: prompt, thinking } =
             self.encoding.encode(meta.clone(), request.prompt, prefill, Some(limit)).await?;
         let mut params = request.params;
@@ -317,13 +318,14 @@ impl Requests {
             let sequence = lenient_sequence(prompt.clone(), params, limit.tokens(), meta.text.tokenizer.clone());
             let sequence = sequence.map(|sequence| sequence.with_penalty_window(options.penalty_window));
             let sequence = sequence.map(|sequence| if starts_text { sequence.starting_text() } else { sequence });
-            let sequence = sequence.map(|sequence| if is_chat { sequence.chat_reply() } else { sequence });
+            let reply = |sequence| chat_reply_within(sequence, thinking, options.reasoning_budget);
+            let sequence = if is_chat { sequence.map(reply) } else { sequence };
             sequence.map(|one| if request.scores_prompt { one.with_eos_logprobs() } else { one }).map_err(invalid)
         };
         let within = |limit| (0..request.answers).map(|answer| sequence(answer, limit)).collect::<Result<Vec<_>, _>>();
         let sequences = within(limit)?;
         let chat = is_chat.then_some(prompt.as_slice());
-        let guide = Guide::new(meta.clone(), &self.encoding, request.form, chat, thinking).await?;
+        let guide = Guide::new(meta.clone(), &self.encoding, request.form, calls, chat, thinking).await?;
         // Faults of the request are reported before those of the node, and so a bad request evicts no model.
         let hold = match hold {
             Some(hold) => hold,

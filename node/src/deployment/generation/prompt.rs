@@ -21,7 +21,7 @@ const SHORT_BYTES: usize = 64 << 10;
 const SHORT_AT_ONCE: usize = 4;
 /// A template adds about this much to each message.
 const MESSAGE_BYTES: usize = 32;
-/// Four times the largest request. Only a template that indents deeply nested tools writes more.
+/// The most text that is tokenized: about four million tokens. A larger body must consist mostly of images.
 const RENDERED_BYTES_MAX: usize = 16 << 20;
 
 /// What templates of models that always think end a prompt with. It is the beginning of the answer.
@@ -64,7 +64,11 @@ impl Encoding {
         prefill: Option<Message>,
         limit: Option<Limit>,
     ) -> Result<Encoded, ServiceError> {
-        let turn = self.turn(bytes(&prompt, prefill.as_ref()) <= SHORT_BYTES).await?;
+        let bytes = bytes(&prompt, prefill.as_ref());
+        if bytes > RENDERED_BYTES_MAX {
+            return Err(too_long(if matches!(prompt, Prompt::Chat(_)) { "messages" } else { "prompt" }, bytes));
+        }
+        let turn = self.turn(bytes <= SHORT_BYTES).await?;
         // It takes a while, which must not hold up the tasks that move bytes.
         run_blocking(move || {
             let _turn = turn;
@@ -106,16 +110,19 @@ fn fault(param: &'static str, message: String) -> ServiceError {
     ServiceError::Invalid { param: Some(param), message }
 }
 
+fn too_long(param: &'static str, bytes: usize) -> ServiceError {
+    let (source, remedy) = if param == "prompt" {
+        ("`prompt` is a text", "shorten it")
+    } else {
+        ("`messages` and `tools` make a prompt", "send fewer")
+    };
+    fault(param, format!("{source} of {bytes} bytes, but the limit is {RENDERED_BYTES_MAX}: {remedy}"))
+}
+
 fn render(meta: &ModelMeta, conversation: &Conversation, limit: Option<Limit>) -> Result<String, ServiceError> {
     match (meta.text.render(conversation), limit) {
         (Ok(text), _) if text.len() <= RENDERED_BYTES_MAX => Ok(text),
-        (Ok(text), _) => {
-            let message = format!(
-                "`messages` and `tools` make a prompt of {} bytes, but the limit is {RENDERED_BYTES_MAX}: send fewer",
-                text.len()
-            );
-            Err(fault("messages", message))
-        }
+        (Ok(text), _) => Err(too_long("messages", text.len())),
         // Some templates take quadratic time, and run out of fuel on a chat far beyond the context. Its text alone then counts.
         (Err(error @ ChatError::Failed(_)), Some(limit)) => {
             let text: String = conversation.messages.iter().flat_map(|message| [&message.content, "\n"]).collect();

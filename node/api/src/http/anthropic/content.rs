@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::without_billing_line;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
+use crate::http::ignored::Ignored;
 use crate::http::tool_result;
 
 /// At most this many types of omitted blocks are named.
@@ -24,12 +25,13 @@ pub(super) struct Chat {
     /// The first block of each type that was omitted.
     pub omitted: Vec<String>,
     omitted_types: BTreeSet<String>,
+    ignored: Ignored,
 }
 
 impl Chat {
     /// Reads `system` and `messages`.
     pub fn take(fields: &mut Fields) -> Result<Self, ApiError> {
-        let mut chat = Self::default();
+        let mut chat = Self { ignored: fields.ignored.clone(), ..Self::default() };
         if let Some(system) = fields.take("system") {
             chat.add("system", system, "system")?;
             chat.messages.retain(|message| !message.content.is_empty());
@@ -40,7 +42,7 @@ impl Chat {
             Some(other) => return Err(mistyped("messages", &other, "an array of messages")),
         };
         for (index, item) in given.into_iter().enumerate() {
-            let mut fields = Fields::nested(item, &format!("messages[{index}]"))?;
+            let mut fields = Fields::nested(item, &format!("messages[{index}]"), &chat.ignored)?;
             let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), "user or assistant"))?;
             if !["user", "assistant", "system"].contains(&role.as_str()) {
                 return Err(outside(&fields.path("role"), format_args!("\"{role}\""), "user or assistant"));
@@ -61,22 +63,20 @@ impl Chat {
             other => return Err(mistyped(path, &other, "a string or an array of blocks")),
         };
         let has_results = blocks.iter().any(|block| block["type"] == "tool_result");
+        // Claude Code puts a file that a tool has read next to the tool's result, and other agents in the message after it.
+        let may_attach = has_results || role == "user" && tool_result::precedes(&self.messages);
         let (mut turn, mut thoughts, mut has_omitted) = (Message::new(role, ""), String::new(), false);
         for (index, block) in blocks.into_iter().enumerate() {
             let path = format!("{path}[{index}]");
-            if let Some(kind @ ("image" | "document" | "search_result")) = block["type"].as_str() {
-                if kind != "search_result" && !matches!(block["source"]["type"].as_str(), Some("text" | "content")) {
-                    // Claude Code puts a file that a tool has read next to the tool's result.
-                    if !has_results {
-                        return Err(unreadable(kind, &path));
-                    }
-                    self.omit(kind, &path);
-                }
+            let kind = block["type"].as_str().unwrap_or_default();
+            let has_text = kind == "search_result"
+                || kind == "document" && matches!(block["source"]["type"].as_str(), Some("text" | "content"));
+            if has_text || may_attach && tool_result::is_attachment(kind) {
                 let separator = if turn.content.is_empty() || turn.content.ends_with('\n') { "" } else { "\n" };
-                turn.content.extend([separator, &tool_result::placeholder(&block), "\n"]);
+                turn.content.extend([separator, &tool_result::placeholder(&block, &path, &self.ignored), "\n"]);
                 continue;
             }
-            let mut block = Fields::nested(block, &path)?;
+            let mut block = Fields::nested(block, &path, &self.ignored)?;
             let kind = block.string("type")?.or_else(|| (role == "system").then(|| "text".into()));
             match kind.ok_or_else(|| missing(&block.path("type"), "text, tool_use or tool_result"))?.as_str() {
                 "text" => {
@@ -93,12 +93,14 @@ impl Chat {
                 }),
                 "tool_result" => {
                     let path = block.path("content");
-                    let content = tool_result::text(block.take("content").unwrap_or_else(|| "".into()), &path)?;
+                    let content =
+                        tool_result::text(block.take("content").unwrap_or_else(|| "".into()), &path, &self.ignored)?;
                     self.messages
                         .push(Message { call_id: block.string("tool_use_id")?, ..Message::new("tool", content) });
                 }
                 other if tool_result::is_content(other) && !has_results => return Err(unreadable(other, &path)),
                 other => {
+                    block.discard();
                     self.omit(other, &path);
                     has_omitted = true;
                 }

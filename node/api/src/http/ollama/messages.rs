@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside};
-use crate::http::openai::messages::{calls, text};
+use crate::http::openai::messages::{calls, read_each, text};
+use crate::http::tool_result;
 
 /// Reads `messages`, which may be absent or empty.
 pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
@@ -16,13 +17,12 @@ pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
         Some(Value::Array(items)) => items,
         Some(other) => return Err(mistyped("messages", &other, "an array of messages")),
     };
-    let read = |(index, item)| message(Fields::nested(item, &format!("messages[{index}]"))?);
-    let mut messages = items.into_iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
+    let mut messages = read_each(items, &fields.ignored, message)?;
     pair_results(&mut messages);
     Ok(messages)
 }
 
-fn message(mut fields: Fields) -> Result<Message, ApiError> {
+fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> {
     const ROLES: &str = "one of system, user, assistant, tool";
     let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?.to_lowercase();
     let role = match role.as_str() {
@@ -31,12 +31,16 @@ fn message(mut fields: Fields) -> Result<Message, ApiError> {
         other => return Err(outside(&fields.path("role"), format_args!("\"{other}\""), ROLES)),
     };
     let path = fields.path("content");
+    // As in the other APIs, an agent's session can go on past a tool's images.
+    let is_from_tool = role == "tool" || role == "user" && follows_tool;
+    let read = if is_from_tool { tool_result::text } else { text };
     // The Python client leaves out empty content.
-    let mut content = fields.take("content").map_or(Ok(String::new()), |content| text(content, &path))?;
+    let mut content =
+        fields.take("content").map_or(Ok(String::new()), |content| read(content, &path, &fields.ignored))?;
     match refuse_images(&mut fields) {
-        // As in the other APIs, an agent's session can go on.
-        Err(_) if role == "tool" => {
-            content.push_str(if content.is_empty() { "[image omitted]" } else { "\n[image omitted]" })
+        Err(_) if is_from_tool => {
+            fields.ignored.omitted(&fields.path("images"), "image");
+            content.push_str(if content.is_empty() { "[image omitted]" } else { "\n[image omitted]" });
         }
         checked => checked?,
     }

@@ -24,7 +24,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use coel_model::text::chat::Message;
 use futures::StreamExt;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::answer::{self, Target, until_closing};
 use super::body::{self, Turn};
@@ -118,11 +118,22 @@ async fn read<T: Send + 'static>(
 }
 
 async fn show(app: &App, request: Request) -> Result<Response, ApiError> {
-    let (name, _) = read(app, request, |body| request::model_name(&mut Fields::parse(body)?)).await?;
+    let parse = |body: &[u8]| {
+        let mut fields = Fields::parse(body)?;
+        Ok((request::model_name(&mut fields)?, request::remarks(fields)))
+    };
+    let ((name, remarks), _) = read(app, request, parse).await?;
     let catalog = Catalog::for_name(app, name.as_deref()).await;
     let found = catalog.find(name.as_deref());
     let found = found.map_err(|error| ApiError::from_service(&error, "model", || app.service.readiness()))?;
-    Ok(Json(listing::show(app, &catalog, found)).into_response())
+    Ok(Json(with_remarks(listing::show(app, &catalog, found), remarks)).into_response())
+}
+
+fn with_remarks(mut reply: Value, remarks: Option<Value>) -> Value {
+    if let Some(remarks) = remarks {
+        reply["coel"] = remarks;
+    }
+    reply
 }
 
 async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Response, ApiError> {

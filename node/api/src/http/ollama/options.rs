@@ -46,10 +46,10 @@ pub(super) fn read(
     const MAX: f32 = SamplingParams::MAGNITUDE_MAX;
     for (name, unset) in UNSET_OPTIONS {
         if options.peek(name).as_f64() == Some(unset) {
-            options.ignore(&[name]);
+            options.consume(&[name]);
         }
     }
-    options.ignore(RUNNER_OPTIONS);
+    RUNNER_OPTIONS.iter().for_each(|name| options.no_effect(name, |_| false));
     let repeat = clamped(options, "repeat_penalty", 0.0, MAX)?.filter(|penalty| *penalty > 0.0);
     let preferences = SamplingPreferences {
         temperature: clamped(options, "temperature", 0.0, MAX)?,
@@ -75,7 +75,12 @@ pub(super) fn read(
     } else {
         (params.sampling.frequency_penalty, params.sampling.presence_penalty) = (frequency, presence);
     }
-    Ok((params, preferences, SubmitOptions { penalty_window: Some(window) }))
+    let reasoning_budget = sampling::reasoning_budget(options, &sampling::BUDGETS);
+    Ok((
+        params,
+        preferences,
+        SubmitOptions { penalty_window: Some(window), reasoning_budget, ..SubmitOptions::default() },
+    ))
 }
 
 fn number(options: &mut Fields, name: &str) -> Result<Option<f64>, ApiError> {

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::{read, request::model_name};
+use super::request::{model_name, remarks};
+use super::{read, with_remarks};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing};
 use crate::http::models::Catalog;
@@ -31,9 +32,9 @@ pub(super) async fn pull(app: &App, request: Request) -> Result<Response, ApiErr
     let parse = |body: &[u8]| {
         let mut fields = Fields::parse(body)?;
         let name = model_name(&mut fields)?.ok_or_else(|| missing("model", "the name of the model to pull"))?;
-        Ok((name, fields.boolean("stream")?.unwrap_or(true)))
+        Ok((name, fields.boolean("stream")?.unwrap_or(true), remarks(fields)))
     };
-    let ((name, is_streamed), _) = read(app, request, parse).await?;
+    let ((name, is_streamed, remarks), _) = read(app, request, parse).await?;
     let download = match Catalog::of(app).find(Some(&name)) {
         Ok(_) => None,
         Err(unknown) => {
@@ -45,10 +46,10 @@ pub(super) async fn pull(app: &App, request: Request) -> Result<Response, ApiErr
         if let Some(mut download) = download {
             download.outcome().await?;
         }
-        return Ok(Json(success()).into_response());
+        return Ok(Json(with_remarks(success(), remarks)).into_response());
     }
     let rest = download.map_or_else(|| stream::iter([success()]).boxed(), |download| download.lines().boxed());
-    let lines = stream::iter([json!({ "status": STARTING })]).chain(rest);
+    let lines = stream::iter([with_remarks(json!({ "status": STARTING }), remarks)]).chain(rest);
     let body = Body::from_stream(lines.map(|line| Ok::<_, Infallible>(format!("{line}\n"))));
     Ok(([UNBUFFERED, JSON_LINES], body).into_response())
 }

@@ -8,8 +8,9 @@ use super::messages::{messages, refuse_images};
 use super::{context, options, template};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, mistyped, outside, quote};
+use crate::http::ignored::{NO_EFFECT, abridge};
 use crate::http::openai::tools::{self, Tools};
-use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX};
+use crate::http::openai::{Asked, CHAT_TOP_LOGPROBS_MAX, sampling};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
 /// A request in Ollama's dialect.
@@ -74,6 +75,16 @@ pub(super) fn generate(body: &[u8], seed: u64) -> Result<Read, ApiError> {
     }
     let prompt = prompt.unwrap_or_default();
     read.asked.prompts.push(if is_raw || template.is_some() || suffix.is_some() {
+        // These need the chat template.
+        let given = [
+            ("system", system.is_some()),
+            ("context", !messages.is_empty()),
+            ("think", !variables.is_empty()),
+            ("the reasoning budget", read.options.reasoning_budget.is_some()),
+            ("suffix", is_raw && suffix.is_some()),
+        ];
+        let given = given.into_iter().filter(|(_, is_given)| *is_given);
+        read.asked.ignored.extend(given.map(|(name, _)| format!("{name}{NO_EFFECT}")));
         Prompt::Text(prompt)
     } else {
         if let Some(system) = system {
@@ -92,30 +103,50 @@ pub(super) fn model_name(fields: &mut Fields) -> Result<Option<String>, ApiError
     Ok([fields.string("model")?, fields.string("name")?].into_iter().flatten().find(|name| !name.is_empty()))
 }
 
+/// The `coel` field of a reply of `/api/show` or `/api/pull`, if its request has fields that were not read.
+pub(super) fn remarks(mut fields: Fields) -> Option<Value> {
+    if fields.peek("insecure") == false {
+        fields.consume(&["insecure"]);
+    }
+    let mut ignored: Vec<_> = fields.unknown().into_iter().map(|name| name + NO_EFFECT).collect();
+    abridge(&mut ignored);
+    (!ignored.is_empty()).then(|| json!({ "ignored": ignored }))
+}
+
 /// Reads the fields of both endpoints, and lists the rest as ignored.
 fn common(mut fields: Fields, seed: u64) -> Result<Read, ApiError> {
-    let mut given = Fields::nested(fields.take("options").unwrap_or_else(|| json!({})), "options")?;
-    let (mut params, sampling, options) = options::read(&mut given, seed)?;
+    let given = fields.take("options").unwrap_or_else(|| json!({}));
+    let mut given = Fields::nested(given, "options", &fields.ignored)?;
+    let (mut params, preferences, mut options) = options::read(&mut given, seed)?;
+    let budgets = [options.reasoning_budget, sampling::reasoning_budget(&mut fields, &sampling::BUDGETS)];
+    options.reasoning_budget = budgets.into_iter().flatten().min();
     let top = fields.integer("top_logprobs", 0, CHAT_TOP_LOGPROBS_MAX)?.unwrap_or(0) as usize;
     params.logprobs = fields.boolean("logprobs")?.unwrap_or(false).then_some(top);
-    let unloads = fields.take("keep_alive").map_or(Ok(false), |duration| is_zero(&duration))?;
+    if top > 0 && params.logprobs.is_none() {
+        fields.ignored.no_effect("top_logprobs");
+    }
+    let unloads = fields.take("keep_alive").map(|duration| is_zero(&duration)).transpose()?;
+    if unloads == Some(false) {
+        fields.ignored.no_effect("keep_alive");
+    }
     let truncates = fields.boolean("truncate")?.unwrap_or(true);
-    fields.ignore(&["shift"]);
+    fields.labels(&["shift"]);
+    let ignored = fields.ignored.clone();
     let asked = Asked {
         model: fields.string("model")?.filter(|name| !name.is_empty()),
         prompts: Vec::new(),
         answers: 1,
         params,
-        sampling,
+        sampling: preferences,
         form: format(&mut fields)?,
         one_call: false,
         echo: false,
         stream: fields.boolean("stream")?.unwrap_or(true),
         include_usage: true,
         repeated: Map::new(),
-        ignored: [fields.finish(), given.finish()].concat(),
+        ignored: [fields.unknown(), given.unknown(), ignored.take()].concat(),
     };
-    Ok(Read { asked, options, suffix: None, unloads, truncates })
+    Ok(Read { asked, options, suffix: None, unloads: unloads == Some(true), truncates })
 }
 
 fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {
@@ -126,7 +157,7 @@ fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {
         Some(schema @ Value::Object(_)) => json!({ "type": "json_schema", "schema": schema }),
         Some(other) => return Err(outside("format", quote(&other), "\"json\" or a JSON schema")),
     };
-    tools::format(&format, "format")
+    tools::format(&format, "format", &fields.ignored)
 }
 
 /// The template variables for `think`.

@@ -1,7 +1,7 @@
 //! The messages of a chat, as users write them and as clients send back what they were answered.
 //!
 //! The invariant: every text, thought and call reaches the chat template, or is refused where it stands. Other labels of
-//! messages and parts (`id`, `cache_control`, `annotations`) are dropped unread.
+//! messages and parts (`id`, `cache_control`, `annotations`) are listed as ignored.
 
 use coel_model::text::answer::parse_arguments;
 use coel_model::text::chat::{Message, ToolCall};
@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use crate::http::anthropic::without_billing_line;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, quote};
+use crate::http::ignored::Ignored;
 use crate::http::tool_result;
 
 pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
@@ -22,12 +23,25 @@ pub(super) fn messages(fields: &mut Fields) -> Result<Vec<Message>, ApiError> {
     if items.is_empty() {
         return Err(ApiError::field("messages", format!("`messages` is empty: {EXAMPLE}")).code("empty_array"));
     }
-    let read = |(index, item)| message(Fields::nested(item, &format!("messages[{index}]"))?);
-    items.into_iter().enumerate().map(read).collect()
+    read_each(items, &fields.ignored, message)
 }
 
-/// One message.
-pub(in crate::http) fn message(mut fields: Fields) -> Result<Message, ApiError> {
+/// Reads the items of `messages` in order. `read` is told whether its message follows a tool's result.
+pub(in crate::http) fn read_each(
+    items: Vec<Value>,
+    ignored: &Ignored,
+    read: fn(Fields, bool) -> Result<Message, ApiError>,
+) -> Result<Vec<Message>, ApiError> {
+    let mut messages = Vec::new();
+    for (index, item) in items.into_iter().enumerate() {
+        let fields = Fields::nested(item, &format!("messages[{index}]"), ignored)?;
+        messages.push(read(fields, tool_result::precedes(&messages))?);
+    }
+    Ok(messages)
+}
+
+/// One message. If it is a user's and `follows_tool`, its attachments become placeholders.
+pub(in crate::http) fn message(mut fields: Fields, follows_tool: bool) -> Result<Message, ApiError> {
     const ROLES: &str = "one of system, developer, user, assistant, tool";
     let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), ROLES))?;
     let role = match role.as_str() {
@@ -44,11 +58,13 @@ pub(in crate::http) fn message(mut fields: Fields) -> Result<Message, ApiError> 
     let mut inline_reasoning = None;
     let content = match content {
         Some(Value::Array(mut parts)) if role == "assistant" => {
-            inline_reasoning = Some(take_reasoning(&mut parts));
-            text(parts.into(), &path)?
+            inline_reasoning = Some(take_reasoning(&mut parts, &path, &fields.ignored));
+            text(parts.into(), &path, &fields.ignored)?
         }
-        Some(content) if role == "tool" => tool_result::text(content, &path)?,
-        Some(content) => text(content, &path)?,
+        Some(content) if role == "tool" || role == "user" && follows_tool => {
+            tool_result::text(content, &path, &fields.ignored)?
+        }
+        Some(content) => text(content, &path, &fields.ignored)?,
         // Who only called a tool said nothing, and a tool may have nothing to say.
         None if matches!(role, "assistant" | "tool") => String::new(),
         None => return Err(missing(&path, "give the message's text")),
@@ -75,11 +91,13 @@ fn is_blank(value: &Value) -> bool {
 
 /// Takes the reasoning out of an assistant's parts, where clients that also speak the other APIs keep it. Each such part
 /// becomes an empty text, so that the others keep their indices.
-fn take_reasoning(parts: &mut [Value]) -> String {
+fn take_reasoning(parts: &mut [Value], path: &str, ignored: &Ignored) -> String {
     let mut reasoning = String::new();
-    for part in parts {
+    const NAMES: [&str; 4] = ["thinking", "reasoning", "text", "type"];
+    for (index, part) in parts.iter_mut().enumerate() {
         if let Some("thinking" | "redacted_thinking" | "reasoning" | "reasoning_text") = part["type"].as_str() {
-            reasoning.extend(["thinking", "reasoning", "text"].iter().find_map(|name| part[name].as_str()));
+            reasoning.extend(NAMES[..3].iter().find_map(|name| part[name].as_str()));
+            ignored.unread(part.as_object(), &format!("{path}[{index}]"), &NAMES);
             *part = "".into();
         }
     }
@@ -87,7 +105,7 @@ fn take_reasoning(parts: &mut [Value]) -> String {
 }
 
 /// A message's text: a string, or text parts joined without a separator.
-pub(in crate::http) fn text(content: Value, path: &str) -> Result<String, ApiError> {
+pub(in crate::http) fn text(content: Value, path: &str, ignored: &Ignored) -> Result<String, ApiError> {
     let parts = match content {
         Value::String(text) => return Ok(text),
         Value::Array(parts) => parts,
@@ -97,7 +115,7 @@ pub(in crate::http) fn text(content: Value, path: &str) -> Result<String, ApiErr
         if let Value::String(text) = part {
             return Ok(text);
         }
-        let mut part = Fields::nested(part, &format!("{path}[{index}]"))?;
+        let mut part = Fields::nested(part, &format!("{path}[{index}]"), ignored)?;
         match part.string("type")?.as_deref() {
             None | Some("text" | "input_text" | "output_text") => {
                 part.string("text")?.ok_or_else(|| missing(&part.path("text"), "give the part's text"))
@@ -121,11 +139,12 @@ pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiEr
         None => Vec::new(),
         Some(Value::Array(calls)) => {
             let call = |(index, call): (usize, Value)| {
-                let mut call = Fields::nested(call, &format!("{path}[{index}]"))?;
+                let mut call = Fields::nested(call, &format!("{path}[{index}]"), &fields.ignored)?;
+                call.no_effect("type", |kind| kind == "function");
                 let id = call.string("id")?.unwrap_or_default();
                 let path = call.path("function");
                 let function = call.take("function").ok_or_else(|| missing(&path, "name the function"))?;
-                called(id, function, &path)
+                called(id, Fields::nested(function, &path, &fields.ignored)?)
             };
             calls.into_iter().enumerate().map(call).collect::<Result<_, _>>()?
         }
@@ -133,13 +152,12 @@ pub(in crate::http) fn calls(fields: &mut Fields) -> Result<Vec<ToolCall>, ApiEr
     };
     let path = fields.path("function_call");
     if let Some(function) = fields.take("function_call").filter(|function| !is_blank(function)) {
-        calls.push(called(String::new(), function, &path)?);
+        calls.push(called(String::new(), Fields::nested(function, &path, &fields.ignored)?)?);
     }
     Ok(calls)
 }
 
-fn called(id: String, function: Value, path: &str) -> Result<ToolCall, ApiError> {
-    let mut function = Fields::nested(function, path)?;
+fn called(id: String, mut function: Fields) -> Result<ToolCall, ApiError> {
     let name = function.string("name")?.ok_or_else(|| missing(&function.path("name"), "name the function"))?;
     Ok(ToolCall { id, name, arguments: arguments(function.take("arguments")) })
 }

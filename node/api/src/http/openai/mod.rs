@@ -1,7 +1,7 @@
 //! Reads and checks requests in OpenAI's format: bytes in, an [`Asked`] or a refusal out.
 //!
-//! The invariant: what shapes an answer is done, or refused by name; what does not is ignored, and named in
-//! [`Asked::ignored`] where this API does not know it. `null` asks for nothing, and so does a value that is what happens
+//! The invariant: every field is applied, refused by name, or named in [`Asked::ignored`].
+//! `null` asks for nothing, and so does a value that is what happens
 //! anyway (`"best_of": 1`).
 //!
 //! - `messages`: a chat's messages, also those that clients send back. `sampling`: how to choose tokens, and when to stop.
@@ -22,7 +22,9 @@ use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, outside, quote};
-use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
+use super::ignored::is_unset;
+use super::responses::Keeper;
+use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 use tools::Tools;
 
 /// OpenAI's own limits.
@@ -34,18 +36,9 @@ const TEXT_MAX_TOKENS: usize = 16;
 /// Answers that one request may ask for: prompts times `n`. More than wait for a place at any time would be refused anyway.
 pub(super) const ANSWERS_MAX: usize = 64;
 
-/// Fields that label a request, or that ask for what happens anyway.
-const LABELS: &[&str] = &[
-    "user",
-    "metadata",
-    "store",
-    "service_tier",
-    "safety_identifier",
-    "prompt_cache_key",
-    "prompt_cache_retention",
-    "prediction",
-    "cache_prompt",
-];
+/// Fields that label a request, or that say how it is computed or kept elsewhere.
+const LABELS: &[&str] =
+    &["user", "metadata", "store", "safety_identifier", "prompt_cache_key", "prompt_cache_retention", "prediction"];
 
 /// Fields that shape an answer in ways that are not done here: accepted only where they ask for nothing.
 const NOT_DONE: &[&str] = &[
@@ -99,8 +92,24 @@ pub struct Asked {
     pub include_usage: bool,
     /// What the reply repeats, where its dialect does.
     pub repeated: Map<String, Value>,
-    /// Fields that were not read.
+    /// Fields that were not applied.
     pub ignored: Vec<String>,
+}
+
+/// A request with the settings that [`Asked`] has no fields for.
+#[derive(Debug)]
+pub(super) struct Submission {
+    pub asked: Asked,
+    pub options: SubmitOptions,
+    /// For a request of the Responses API.
+    pub keeper: Keeper,
+}
+
+impl Submission {
+    pub fn new(asked: Asked, reasoning_budget: Option<usize>) -> Self {
+        let options = SubmitOptions { reasoning_budget, one_call: asked.one_call, ..SubmitOptions::default() };
+        Self { asked, options, keeper: Keeper::default() }
+    }
 }
 
 /// Reads the body of `POST /v1/chat/completions`.
@@ -108,6 +117,11 @@ pub struct Asked {
 /// # Errors
 /// 400, naming the field at fault.
 pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
+    Ok(read_chat(body, seed)?.asked)
+}
+
+/// The same, with all settings.
+pub(super) fn read_chat(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let messages = messages::messages(&mut fields)?;
     let mut variables = template_variables(&mut fields)?;
@@ -117,11 +131,11 @@ pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
         fields.unsupported("add_generation_prompt", |value| *value == false)?;
     }
     let mut tools = Tools::take(&mut fields, tools::function)?;
-    tools.choice = tools::choice(&mut fields)?;
+    tools.choose(&mut fields)?;
     tools.several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let mut asked = common(&mut fields, seed)?;
     asked.ignored.append(&mut tools.elsewhere);
-    // A call has its form already.
+    // A required call leaves no answer. Otherwise the service allows calls beside the form.
     asked.form = tools.form()?.or(asked.form);
     asked.one_call = !tools.several;
     let tools = tools.callable();
@@ -142,7 +156,8 @@ pub fn chat(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
         (true, top) => Some(top.unwrap_or(0) as usize),
     };
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
-    finish(asked, fields)
+    let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS);
+    Ok(Submission::new(finish(asked, fields)?, budget))
 }
 
 /// Reads the body of `POST /v1/completions`.
@@ -156,7 +171,7 @@ pub fn completion(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     // The prompt alone is wanted.
     let repeats_only = echo && super::fields::whole(&fields.peek("max_tokens")) == Some(0);
     if repeats_only {
-        fields.ignore(&["max_tokens"]);
+        fields.consume(&["max_tokens"]);
     }
     let says_limit = fields.contains("max_tokens");
     let mut asked = common(&mut fields, seed)?;
@@ -177,11 +192,10 @@ pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<Asked, ApiError> 
     let (params, sampling) = sampling::read(fields, seed)?;
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let (mut include_usage, mut ignored) = (false, Vec::new());
-    if let Some(options) = fields.take("stream_options") {
-        let mut options = Fields::nested(options, "stream_options")?;
+    if let Some(mut options) = fields.object("stream_options")? {
         include_usage = options.boolean("include_usage")?.unwrap_or(false);
-        options.ignore(&["include_obfuscation"]);
-        ignored = options.finish();
+        options.labels(&["include_obfuscation"]);
+        ignored = options.unknown();
     }
     let answers = fields.integer("n", 1, ANSWERS_MAX as i64)?.map_or(1, |n| n as usize);
     fields.unsupported("best_of", |value| super::fields::whole(value) == Some(answers as i64))?;
@@ -213,27 +227,26 @@ pub(super) fn finish(mut asked: Asked, mut fields: Fields) -> Result<Asked, ApiE
         );
         return Err(ApiError::field("n", message));
     }
+    // Even without any option, it asks for a search.
+    if fields.peek("web_search_options").as_object().is_some_and(Map::is_empty) {
+        fields.no_effect("web_search_options", |_| false);
+    }
     for name in NOT_DONE {
         fields.unsupported(name, asks_for_nothing)?;
     }
     for name in NOT_DONE_BUT_ONE {
         fields.unsupported(name, |value| value.as_f64() == Some(1.0))?;
     }
-    fields.ignore(LABELS);
+    fields.labels(LABELS);
+    fields.no_effect("service_tier", |tier| tier == "auto" || tier == "default");
+    fields.no_effect("cache_prompt", |value| *value == true);
     asked.ignored.extend(fields.finish());
     Ok(asked)
 }
 
 /// An empty or false value, or `none` and `auto` for a choice among nothing.
 fn asks_for_nothing(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(value) => !value,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => ["", "none", "auto"].contains(&text.as_str()),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-    }
+    is_unset(value) || value.as_f64() == Some(0.0) || matches!(value.as_str(), Some("none" | "auto"))
 }
 
 /// What the chat template is told besides the messages. Templates that do not ask for a variable do not see it.

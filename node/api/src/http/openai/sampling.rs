@@ -7,12 +7,16 @@ use coel_model::text::sequence::{GenerateParams, STOP_BYTES_MAX, STOP_STRINGS_MA
 use serde_json::Value;
 
 use crate::http::error::ApiError;
-use crate::http::fields::{Fields, mistyped, outside};
+use crate::http::fields::{Fields, mistyped, outside, whole};
 
 /// Only bounds the arithmetic: the service ends an answer at the end of the context.
 pub(in crate::http) const MAX_TOKENS_MAX: i64 = u32::MAX as i64;
 /// More biases than that would be a model of their own.
 pub(in crate::http) const BIASES_MAX: usize = 4096;
+
+/// The names of a reasoning budget: three of llama.cpp, and vLLM's.
+pub(in crate::http) const BUDGETS: [&str; 4] =
+    ["thinking_budget_tokens", "reasoning_budget_tokens", "reasoning_budget", "thinking_token_budget"];
 
 /// Reads all fields but those of log-probabilities, whose names mean different things at different endpoints.
 pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateParams, SamplingPreferences), ApiError> {
@@ -59,13 +63,22 @@ pub(in crate::http) fn token_limit(fields: &mut Fields, name: &str) -> Result<Op
     }
 }
 
+/// The smallest reasoning budget that is given under any of these `names`. A negative one is none.
+pub(in crate::http) fn reasoning_budget(fields: &mut Fields, names: &[&str]) -> Option<usize> {
+    let mut read = |name: &str| {
+        let tokens = whole(&fields.peek(name));
+        fields.no_effect(name, |_| tokens.is_some());
+        usize::try_from(tokens?).ok()
+    };
+    names.iter().filter_map(|name| read(name)).min()
+}
+
 /// Any number: the same one gives the same answer.
 fn read_seed(fields: &mut Fields) -> Result<Option<u64>, ApiError> {
     let Some(value) = fields.take("seed") else {
         return Ok(None);
     };
-    let whole = value.as_u64().or_else(|| value.as_i64().map(i64::cast_unsigned));
-    let seed = whole.or_else(|| crate::http::fields::whole(&value).map(i64::cast_unsigned));
+    let seed = value.as_u64().or_else(|| whole(&value).map(i64::cast_unsigned));
     let seed = seed.or_else(|| value.as_f64().map(f64::to_bits));
     seed.map(Some).ok_or_else(|| mistyped("seed", &value, "a number"))
 }

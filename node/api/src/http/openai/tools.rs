@@ -1,17 +1,16 @@
 //! The tools that answers may call, and the form that an answer must have, in OpenAI's words and those of others.
 
+use coel_model::internal::{calls_form, try_unenforced};
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
 use crate::http::error::ApiError;
-use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
+use crate::http::fields::{Fields, missing, mistyped, outside, quote, shorten};
+use crate::http::ignored::{Ignored, NOT_ENFORCED};
 
 /// A request offers at most this many tools. Agents with several MCP servers have hundreds.
 pub(in crate::http) const TOOLS_MAX: usize = 4096;
-
-/// Ends the entry in `coel.ignored` of something that was understood, but that a reply may violate.
-const NOT_ENFORCED: &str = " (not enforced)";
 
 /// Schemas up to this length usually compile in milliseconds, so they do not wait behind longer ones.
 const SHORT_SCHEMA_BYTES: usize = 8 << 10;
@@ -94,12 +93,33 @@ impl Tools {
         for (index, tool) in given.into_iter().enumerate() {
             let path = format!("tools[{index}]");
             tools.elsewhere.extend(unenforced_strict(&tool, &path, &choice));
-            match read(&mut Fields::nested(tool, &path)?)? {
+            let mut tool = Fields::nested(tool, &path, &fields.ignored)?;
+            tool.consume(&["strict"]);
+            match read(&mut tool)? {
                 Offered::Here(tool) => tools.described.push(tool),
-                Offered::Elsewhere(kind) => tools.elsewhere.push(format!("{path} ({kind})")),
+                Offered::Elsewhere(kind) => {
+                    tool.discard();
+                    tools.elsewhere.push(format!("{path} ({kind})"));
+                }
             }
         }
         Ok(tools)
+    }
+
+    /// Reads the `tool_choice` of Chat Completions, which may also narrow the tools to its `allowed_tools`.
+    pub fn choose(&mut self, fields: &mut Fields) -> Result<(), ApiError> {
+        if fields.peek("tool_choice")["type"] != "allowed_tools" {
+            self.choice = choice(fields)?;
+            return Ok(());
+        }
+        let mut outer = fields.object("tool_choice")?.expect("it has a type");
+        outer.consume(&["type"]);
+        let allowed = outer.object("allowed_tools")?;
+        let (choice, allowed) =
+            allowed_tools(allowed.ok_or_else(|| missing(&outer.path("allowed_tools"), "give `mode` and `tools`"))?)?;
+        self.described.retain(|tool| allowed.iter().any(|one| one["function"]["name"] == tool["function"]["name"]));
+        self.choice = choice;
+        Ok(())
     }
 
     /// The tools that may be called.
@@ -109,22 +129,15 @@ impl Tools {
 
     /// The form that the choice of tools gives an answer, if any.
     pub fn form(&self) -> Result<Option<Form>, ApiError> {
-        let wanted = |name: &str| match &self.choice {
-            Choice::Auto | Choice::None => false,
-            Choice::Required => true,
-            Choice::Named(wanted) => wanted == name,
-        };
-        let call = |tool: &Value| {
-            let function = &tool["function"];
-            let name = function["name"].as_str().filter(|name| wanted(name))?;
-            let schema = function.get("parameters").filter(|schema| !schema.is_null());
-            Some((name.to_owned(), schema.cloned().unwrap_or_else(|| json!({ "type": "object" }))))
+        let is_wanted = |tool: &&Value| match &self.choice {
+            Choice::Named(name) => tool["function"]["name"] == name.as_str(),
+            _ => true,
         };
         if matches!(self.choice, Choice::Auto | Choice::None) {
             return Ok(None);
         }
-        let tools: Vec<_> = self.described.iter().filter_map(call).collect();
-        if tools.is_empty() {
+        let wanted: Vec<_> = self.described.iter().filter(is_wanted).collect();
+        let Some(form) = calls_form(&wanted, self.several && self.choice == Choice::Required) else {
             let message = match &self.choice {
                 Choice::Named(name) => {
                     format!("`tool_choice` names `{name}`, which is not among `tools`: add it there")
@@ -132,25 +145,61 @@ impl Tools {
                 _ => "`tool_choice` requires a tool, but `tools` has none that can be called here: add one".to_owned(),
             };
             return Err(ApiError::field("tool_choice", message));
-        }
-        within_limits(Form::Calls { tools, several: self.several && self.choice == Choice::Required }, "tools")
-            .map(Some)
+        };
+        within_limits(form, "tools").map(Some)
+    }
+}
+
+/// The `mode` and the `tools` of a choice of the type `allowed_tools`.
+pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<Value>), ApiError> {
+    let choice = match fields.string("mode")?.as_deref() {
+        None | Some("auto") => Choice::Auto,
+        Some("required") => Choice::Required,
+        Some(other) => return Err(outside(&fields.path("mode"), format_args!("\"{other}\""), "auto or required")),
+    };
+    let path = fields.path("tools");
+    match fields.take("tools") {
+        None => Err(missing(&path, "list the tools that may be called")),
+        Some(Value::Array(tools)) if tools.len() <= TOOLS_MAX => Ok((choice, tools)),
+        Some(other) => Err(outside(&path, quote(&other), &format!("an array of at most {TOOLS_MAX} tools"))),
     }
 }
 
 /// The entry in `coel.ignored` for a `strict` tool at `path`, if the request's raw `tool_choice` leaves its arguments free.
 pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<String> {
-    let is_free = choice.is_null() || choice == "auto" || choice["type"] == "auto";
+    let is_free = choice.is_null()
+        || choice == "auto"
+        || choice["type"] == "auto"
+        || choice["type"] == "allowed_tools"
+            && choice["mode"] != "required"
+            && choice["allowed_tools"]["mode"] != "required";
     let is_strict = tool["strict"] == true || tool["function"]["strict"] == true;
     (is_free && is_strict).then(|| format!("{path}.strict{NOT_ENFORCED}"))
 }
 
-/// The entries in `coel.ignored` for the schema keywords of a form that are not enforced.
-pub(in crate::http) async fn unenforced(form: Option<&Form>) -> Vec<String> {
-    let Some(form @ (Form::Json(_) | Form::Calls { .. })) = form.cloned() else { return Vec::new() };
+/// Adds to `ignored` the schema keywords of a form that are not enforced. Beside a form, calls of `tools` are constrained too, so
+/// the entries of `strict` tools give way to those of their keywords.
+pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[Value], ignored: &mut Vec<String>) {
+    let Some(form) = form else { return };
+    if matches!(form, Form::Json(_) | Form::Calls { .. }) {
+        ignored.extend(unenforced(form.clone()).await.unwrap_or_default());
+    }
+    let is_strict = |entry: &String| entry.strip_suffix(NOT_ENFORCED).is_some_and(|path| path.ends_with("].strict"));
+    let has_strict_calls = !matches!(form, Form::Calls { .. }) && ignored.iter().any(is_strict);
+    let calls = has_strict_calls.then(|| calls_form(&Vec::from_iter(tools), true)).flatten();
+    if let Some(calls) = calls
+        && let Some(keywords) = unenforced(calls).await
+    {
+        ignored.retain(|entry| !is_strict(entry));
+        ignored.extend(keywords);
+    }
+}
+
+/// `None` for a form that cannot be compiled.
+async fn unenforced(form: Form) -> Option<Vec<String>> {
     let permits = if form.length() <= SHORT_SCHEMA_BYTES { &SHORT_SCHEMAS } else { &LONG_SCHEMAS };
-    let paths = run_with_permit(permits, move || form.unenforced()).await.unwrap_or_default();
-    paths.into_iter().map(|path| path + NOT_ENFORCED).collect()
+    let paths = run_with_permit(permits, move || try_unenforced(&form)).await?.ok()?;
+    Some(paths.into_iter().map(|path| path + NOT_ENFORCED).collect())
 }
 
 /// Runs blocking work, which keeps its permit until it ends, even if the client has disconnected. `None` if it panics.
@@ -166,19 +215,15 @@ async fn run_with_permit<T: Send + 'static>(
     task.await.ok()
 }
 
-/// Whether an entry in `coel.ignored` is of a field that this API understands.
-pub(in crate::http) fn is_unenforced(entry: &str) -> bool {
-    entry.ends_with(NOT_ENFORCED)
-}
-
 /// A function in OpenAI's form, whose fields stand beside its type or below `function`.
 pub(in crate::http) fn function(tool: &mut Fields) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "function") {
         return Offered::other(tool, kind);
     }
-    let path = tool.path("function");
-    let mut nested = tool.take("function").map(|function| Fields::nested(function, &path)).transpose()?;
+    tool.consume(&["strict"]);
+    let mut nested = tool.object("function")?;
     let function = nested.as_mut().unwrap_or(tool);
+    function.consume(&["strict"]);
     let name = function.string("name")?.filter(|name| !name.is_empty());
     let name = name.ok_or_else(|| missing(&function.path("name"), "name the function"))?;
     let mut described = Map::from_iter([("name".to_owned(), Value::from(name))]);
@@ -201,10 +246,17 @@ pub(in crate::http) fn choice(fields: &mut Fields) -> Result<Choice, ApiError> {
             other => Err(outside("tool_choice", format_args!("\"{other}\""), ACCEPTED)),
         },
         Some(value) => {
+            list_unread_of_choice(&value, &fields.ignored);
             let name = value["function"]["name"].as_str().or(value["name"].as_str());
             name.map(|name| Choice::Named(name.to_owned())).ok_or_else(|| outside("tool_choice", &value, ACCEPTED))
         }
     }
+}
+
+/// Lists what a `tool_choice` that names a tool says besides.
+pub(in crate::http) fn list_unread_of_choice(choice: &Value, ignored: &Ignored) {
+    ignored.unread(choice.as_object(), "tool_choice", &["type", "name", "namespace", "function"]);
+    ignored.unread(choice["function"].as_object(), "tool_choice.function", &["name"]);
 }
 
 fn within_limits(form: Form, path: &str) -> Result<Form, ApiError> {
@@ -223,13 +275,21 @@ fn object_schema(given: &Value) -> Value {
 }
 
 /// The form of `response_format`, whose schema stands below `json_schema` or beside its type.
-pub(in crate::http) fn format(value: &Value, path: &str) -> Result<Option<Form>, ApiError> {
+pub(in crate::http) fn format(value: &Value, path: &str, ignored: &Ignored) -> Result<Option<Form>, ApiError> {
     const ACCEPTED: &str = "text, json_object or json_schema";
+    // A schema is always enforced, which is what `strict` asks for.
+    let read: &[&str] = match value["type"].as_str() {
+        Some("text") => &["type"],
+        Some("json_schema") if value.get("json_schema").is_some() => &["type", "json_schema", "strict"],
+        _ => &["type", "schema", "strict"],
+    };
+    ignored.unread(value.as_object(), path, read);
     match value["type"].as_str() {
         Some("text") => Ok(None),
         Some("json_object") => within_limits(Form::Json(object_schema(&value["schema"])), path).map(Some),
         Some("json_schema") => {
             let described = value.get("json_schema").unwrap_or(value);
+            ignored.unread(value["json_schema"].as_object(), &format!("{path}.json_schema"), &["schema", "strict"]);
             let schema = described.get("schema").filter(|schema| !schema.is_null());
             let schema = schema.ok_or_else(|| missing(&format!("{path}.json_schema.schema"), "give the schema"))?;
             within_limits(Form::Json(schema.clone()), path).map(Some)
@@ -243,7 +303,7 @@ pub(in crate::http) fn format(value: &Value, path: &str) -> Result<Option<Form>,
 pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiError> {
     let mut forms = Vec::new();
     if let Some(value) = fields.take("response_format") {
-        forms.extend(format(&value, "response_format")?);
+        forms.extend(format(&value, "response_format", &fields.ignored)?);
     }
     // vLLM's older names and its newer ones, and llama.cpp's.
     let mut places = Vec::new();
@@ -257,8 +317,7 @@ pub(in crate::http) fn form(fields: &mut Fields) -> Result<Option<Form>, ApiErro
     ] {
         places.extend(fields.take(name).map(|value| (name.to_owned(), of, value)));
     }
-    if let Some(value) = fields.take("structured_outputs") {
-        let mut outputs = Fields::nested(value, "structured_outputs")?;
+    if let Some(mut outputs) = fields.object("structured_outputs")? {
         for of in ["json", "regex", "choice", "grammar"] {
             let path = outputs.path(of);
             places.extend(outputs.take(of).map(|value| (path, of, value)));
@@ -301,7 +360,7 @@ mod tests {
             (json!({"required": ["a"]}), json!({"required": ["a"], "type": "object"})),
             (json!({"type": "array"}), json!({"type": "array"})),
         ] {
-            let form = format(&json!({"type": "json_object", "schema": given}), "response_format");
+            let form = format(&json!({"type": "json_object", "schema": given}), "response_format", &Ignored::default());
             assert_eq!(form.ok().flatten(), Some(Form::Json(expected)));
         }
     }

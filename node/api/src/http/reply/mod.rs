@@ -19,6 +19,7 @@ mod responses;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coel_model::internal::parsing_form;
 use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
@@ -124,6 +125,8 @@ pub(super) struct Callable {
     pub tools: Vec<Value>,
     /// Whether an answer may have one call only. Others are left out.
     pub once: bool,
+    /// Whether an answer is structured output.
+    pub has_form: bool,
 }
 
 /// A part of an answer as replies list them.
@@ -171,7 +174,10 @@ impl Answer {
     /// Without anything to call, it is text as it is.
     fn new(callable: Option<Callable>, entropy: u64) -> Self {
         let once = callable.as_ref().is_some_and(|callable| callable.once);
-        let parser = callable.map(|callable| AnswerParser::new(callable.tools).with_exact_arguments());
+        let parser = callable.map(|callable| {
+            let parser = AnswerParser::new(callable.tools).with_exact_arguments();
+            if callable.has_form { parsing_form(parser) } else { parser }
+        });
         let reasoning = ReasoningCount::default();
         Self { parser, blocks: Vec::new(), added: Vec::new(), finish: None, entropy, once, left_out: false, reasoning }
     }

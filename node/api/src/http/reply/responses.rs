@@ -1,4 +1,4 @@
-//! OpenAI's responses: one answer, as a list of items. Nothing of it is kept here.
+//! OpenAI's responses: one answer, as a list of items.
 
 mod custom;
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
 use crate::http::error::ApiError;
-use crate::http::responses::{Names, Target};
+use crate::http::responses::{Keeper, Names, Target};
 use crate::service::{AdapterUsage, RouteUsage, Usage};
 
 const CUSTOM_DELTA: &str = "response.custom_tool_call_input.delta";
@@ -29,6 +29,18 @@ pub struct Response {
     progress: custom::Progress,
     /// Events sent so far.
     sent: u64,
+    keeper: Keeper,
+}
+
+/// A client that has left in the middle of a stream may still refer to the items that it has seen.
+impl Drop for Response {
+    fn drop(&mut self) {
+        if self.sent > 0 && self.keeper.is_pending() {
+            let mut response = self.response(self.output(true));
+            response["status"] = "cancelled".into();
+            self.keeper.keep(&response);
+        }
+    }
 }
 
 impl Response {
@@ -39,6 +51,7 @@ impl Response {
         mut callable: Callable,
         repeated: Map<String, Value>,
         ignored: Vec<String>,
+        keeper: Keeper,
     ) -> Self {
         let names = Names::new(repeated.get("tools").and_then(Value::as_array).map_or(&[], Vec::as_slice));
         let aliases: Vec<_> = callable.tools.iter().flat_map(|tool| aliases(tool, &names)).collect();
@@ -46,7 +59,20 @@ impl Response {
         let answer = Answer::new(Some(callable), entropy as u64);
         let (id, model) = (format!("resp_{entropy:032x}"), model.to_owned());
         let progress = custom::Progress::default();
-        Self { id, model, created, answer, usage: None, adapter: None, repeated, ignored, names, progress, sent: 0 }
+        Self {
+            id,
+            model,
+            created,
+            answer,
+            usage: None,
+            adapter: None,
+            repeated,
+            ignored,
+            names,
+            progress,
+            sent: 0,
+            keeper,
+        }
     }
 
     fn response(&self, output: Vec<Value>) -> Value {
@@ -75,8 +101,6 @@ impl Response {
             "incomplete_details": incomplete,
             "model": self.model,
             "output": output,
-            "previous_response_id": null,
-            "store": false,
             "usage": usage,
         });
         if let Value::Object(fields) = &mut response {
@@ -221,7 +245,9 @@ impl Reply for Response {
     }
 
     fn whole(&mut self) -> Value {
-        self.response(self.output(self.is_cut()))
+        let response = self.response(self.output(self.is_cut()));
+        self.keeper.keep(&response);
+        response
     }
 
     fn opening(&mut self) -> Vec<Chunk> {
@@ -293,6 +319,7 @@ impl Reply for Response {
             _ => "server_error",
         };
         response["error"] = json!({ "code": code, "message": error.message, "coel": { "code": error.code } });
+        self.keeper.keep(&response);
         let data = json!({ "type": "response.failed", "sequence_number": self.sent, "response": response });
         Chunk::new(Some("response.failed"), &data)
     }

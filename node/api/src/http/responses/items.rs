@@ -12,6 +12,7 @@ use super::names::{Names, Target};
 use super::tools::CUSTOM_INPUT;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, shorten};
+use crate::http::ignored::Ignored;
 use crate::http::openai::messages;
 use crate::http::tool_result;
 
@@ -31,16 +32,27 @@ pub(super) fn take_tools(item: &mut Value) -> Option<Value> {
     item.get_mut("tools").filter(|tools| adds_tools && !tools.is_null()).map(Value::take)
 }
 
+/// Drops the data of an item's attachments, which no model reads.
+pub(super) fn drop_data(item: &mut Value) {
+    for name in ["content", "output"] {
+        item.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten().for_each(tool_result::drop_data);
+    }
+}
+
 impl History {
-    pub fn add(&mut self, item: Value, path: &str, names: &Names) -> Result<(), ApiError> {
-        let mut fields = Fields::nested(item, path)?;
+    pub fn add(&mut self, item: Value, path: &str, names: &Names, ignored: &Ignored) -> Result<(), ApiError> {
+        let mut fields = Fields::nested(item, path, ignored)?;
         match fields.string("type")?.as_deref().unwrap_or("message") {
-            "message" => self.push(messages::message(fields)?),
+            "message" => {
+                let follows_tool = !self.omitted_calls.is_empty() || tool_result::precedes(&self.messages);
+                self.push(messages::message(fields, follows_tool)?);
+            }
             // What one of Codex's agents tells another.
             "agent_message" => self.push(Message::user(text(&mut fields, "content")?)),
             "reasoning" => {
-                let texts = ["content", "summary"].map(|name| joined(fields.take(name)));
-                if let Some(text) = texts.into_iter().find(|text| !text.is_empty()) {
+                // A summary is read only in place of the reasoning itself.
+                let mut texts = ["content", "summary"].into_iter().map(|name| joined(&mut fields, name));
+                if let Some(text) = texts.find(|text| !text.is_empty()) {
                     self.push(Message { reasoning: Some(text), ..Message::new("assistant", "") });
                 }
             }
@@ -50,17 +62,13 @@ impl History {
                 self.push(Message { calls: vec![call], ..Message::new("assistant", "") });
             }
             kind @ ("function_call_output" | "custom_tool_call_output") => match fields.string("call_id")? {
-                Some(id) if self.omitted_calls.contains(&id) => self.ignored.push(format!("{path} ({kind})")),
+                Some(id) if self.omitted_calls.contains(&id) => {
+                    fields.discard();
+                    self.ignored.push(format!("{path} ({kind})"));
+                }
                 call_id => self.push(Message { call_id, ..Message::new("tool", text(&mut fields, "output")?) }),
             },
-            "additional_tools" => {}
-            "item_reference" => {
-                let message = format!(
-                    "`{path}` refers to a stored item, but this node stores none: send the item itself (most clients \
-                     do with `store: false`)"
-                );
-                return Err(ApiError::unsupported(fields.path("type"), message));
-            }
+            "additional_tools" => fields.consume(&["role"]),
             kind if tool_result::is_content(kind) => {
                 let message = format!(
                     "`{path}` is a part of type {}, not an item: put it in the `content` of a message, as in \
@@ -71,6 +79,7 @@ impl History {
             }
             kind => {
                 self.omitted_calls.extend(fields.take("call_id").and_then(|id| id.as_str().map(str::to_owned)));
+                fields.discard();
                 self.ignored.push(format!("{path} ({})", shorten(kind)));
             }
         }
@@ -121,11 +130,16 @@ fn call(mut fields: Fields, custom: bool, names: &Names) -> Result<ToolCall, Api
 /// A field's text, with placeholders for the parts that are not text.
 fn text(fields: &mut Fields, name: &str) -> Result<String, ApiError> {
     let path = fields.path(name);
-    fields.take(name).map_or(Ok(String::new()), |content| tool_result::text(content, &path))
+    fields.take(name).map_or(Ok(String::new()), |content| tool_result::text(content, &path, &fields.ignored))
 }
 
 /// The text of a reasoning item's parts.
-fn joined(parts: Option<Value>) -> String {
-    let parts = parts.as_ref().and_then(Value::as_array);
-    parts.into_iter().flatten().filter_map(|part| part["text"].as_str()).collect()
+fn joined(fields: &mut Fields, name: &str) -> String {
+    let (path, parts) = (fields.path(name), fields.peek(name));
+    fields.no_effect(name, Value::is_array);
+    let parts = parts.as_array().into_iter().flatten();
+    for (index, part) in parts.clone().enumerate() {
+        fields.ignored.unread(part.as_object(), &format!("{path}[{index}]"), &["type", "text"]);
+    }
+    parts.filter_map(|part| part["text"].as_str()).collect()
 }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::names::{Names, Target};
 use crate::http::error::ApiError;
-use crate::http::fields::{Fields, missing, mistyped, outside, quote, shorten};
+use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
+use crate::http::ignored::{Ignored, NOT_ENFORCED};
 use crate::http::openai::tools::{self, Choice, Offered, TOOLS_MAX, Tools};
 
 /// The parameter that holds a custom tool's text.
@@ -27,6 +28,8 @@ pub(super) struct Offer {
     functions: Vec<Function>,
     /// The request's `tool_choice`, as the client wrote it.
     choice: Value,
+    /// Where the tools' unread fields are listed.
+    unread: Ignored,
 }
 
 #[derive(Debug)]
@@ -46,8 +49,8 @@ struct Grammar {
 }
 
 impl Offer {
-    pub fn new(choice: Value) -> Self {
-        Self { choice, ..Self::default() }
+    pub fn new(request: &Fields) -> Self {
+        Self { choice: request.peek("tool_choice"), unread: request.ignored.clone(), ..Self::default() }
     }
 
     /// Adds the array of tools at `path`.
@@ -66,7 +69,7 @@ impl Offer {
         let mut listed = Vec::new();
         for (index, mut tool) in tools.into_iter().enumerate() {
             let path = format!("{path}[{index}]");
-            let mut fields = Fields::nested(tool.clone(), &path)?;
+            let mut fields = Fields::nested(tool.clone(), &path, &self.unread)?;
             let (definition, grammar) = match fields.string("type")?.as_deref() {
                 None | Some("function") => match tools::function(&mut fields)? {
                     Offered::Here(mut function) => (function["function"].take(), None),
@@ -79,6 +82,7 @@ impl Offer {
                     continue;
                 }
                 Some(kind) => {
+                    fields.discard();
                     self.ignored.push(format!("{path} ({})", shorten(kind)));
                     continue;
                 }
@@ -133,7 +137,7 @@ impl Offer {
                 Choice::Required => !grammar.in_schema,
                 Choice::Named(chosen) => *chosen == name && !grammar.in_schema,
             };
-            self.ignored.extend(grammar.filter(unenforced).map(|grammar| format!("{} (not enforced)", grammar.path)));
+            self.ignored.extend(grammar.filter(unenforced).map(|grammar| format!("{}{NOT_ENFORCED}", grammar.path)));
             definition["name"] = name.as_str().into();
             let function = json!({ "type": "function", "function": definition });
             // A later definition of a tool replaces the earlier one.
@@ -160,9 +164,8 @@ fn custom(mut fields: Fields) -> Result<(Value, Option<Grammar>), ApiError> {
         definition["description"] = description.into();
     }
     let (mut input, mut grammar) = (json!({ "type": "string", "description": ABOUT }), None);
-    if let Some(format) = fields.take("format") {
+    if let Some(mut format) = fields.object("format")? {
         let path = fields.path("format");
-        let mut format = Fields::nested(format, &path)?;
         match format.string("type")?.as_deref() {
             None | Some("text") => {}
             Some("grammar") => {
@@ -201,22 +204,15 @@ fn choice<'a>(fields: &mut Fields, names: &'a Names) -> Result<(Choice, Option<H
     if !value.is_object() {
         return Ok((tools::choice(fields)?, None));
     }
-    fields.ignore(&["tool_choice"]);
+    fields.consume(&["tool_choice"]);
     if value["type"] != "allowed_tools" {
+        tools::list_unread_of_choice(&value, &fields.ignored);
         return Ok((Choice::Named(chosen(&value, "tool_choice", names)?.to_owned()), None));
     }
-    let mut fields = Fields::nested(value, "tool_choice")?;
-    let choice = match fields.string("mode")?.as_deref() {
-        None | Some("auto") => Choice::Auto,
-        Some("required") => Choice::Required,
-        Some(other) => return Err(outside(&fields.path("mode"), format_args!("\"{other}\""), "auto or required")),
-    };
+    let mut fields = Fields::nested(value, "tool_choice", &fields.ignored)?;
+    fields.consume(&["type"]);
     let path = fields.path("tools");
-    let tools = match fields.take("tools") {
-        None => return Err(missing(&path, "list the tools that may be called")),
-        Some(Value::Array(tools)) if tools.len() <= TOOLS_MAX => tools,
-        Some(other) => return Err(outside(&path, quote(&other), &format!("an array of at most {TOOLS_MAX} tools"))),
-    };
+    let (choice, tools) = tools::allowed_tools(fields)?;
     let mut allowed = HashSet::new();
     for (index, tool) in tools.iter().enumerate() {
         match tool["type"].as_str() {

@@ -42,7 +42,7 @@ fn events(body: &str) -> Vec<(String, Value)> {
     sent(body).into_iter().map(event).collect()
 }
 
-fn conversation(asked: &Asked) -> &coel_model::text::chat::Conversation {
+fn conversation(asked: &Asked) -> &Conversation {
     match &asked.prompts[..] {
         [Prompt::Chat(conversation)] => conversation,
         other => panic!("{other:?}"),
@@ -97,7 +97,9 @@ fn a_conversation_of_anthropics_is_understood() {
         (asked.params.max_tokens, asked.params.stop, asked.params.sampling.seed),
         (Some(9), vec!["\n\n".into()], 7)
     );
-    assert!(asked.stream && asked.ignored.is_empty() && asked.sampling.temperature == Some(0.5));
+    let labels = ["system[0].cache_control", "messages[1].content[0].signature", "metadata"];
+    assert_eq!(asked.ignored, labels.map(|path| format!("{path} (no effect)")));
+    assert!(asked.stream && asked.sampling.temperature == Some(0.5));
 }
 
 #[test]
@@ -123,7 +125,8 @@ fn a_conversation_of_responses_is_understood() {
     assert_eq!(chat.variables["reasoning_effort"], "low");
     assert_eq!(chat.tools, [json!({"type": "function", "function": {"name": "weather", "parameters": parameters()}})]);
     assert!(matches!(&asked.form, Some(Form::Calls { several: false, .. })), "{:?}", asked.form);
-    assert_eq!((asked.params.max_tokens, asked.ignored.len()), (Some(9), 0), "{:?}", asked.ignored);
+    assert_eq!(asked.params.max_tokens, Some(9));
+    assert_eq!(asked.ignored, ["input[1].id (no effect)", "input[2].status (no effect)"]);
 
     let text = responses::responses(
         br#"{"input": "Hi", "text": {"format": {"type": "json_schema", "name": "a", "schema": {}}}}"#,
@@ -143,7 +146,7 @@ fn what_other_dialects_ask_and_is_not_done_is_refused() {
         assert_eq!(error.param.as_deref(), Some(param), "{}", error.message);
     };
     refused(responses::responses, json!({"input": "Hi", "previous_response_id": "resp_1"}), "previous_response_id");
-    refused(responses::responses, json!({"input": [{"type": "item_reference", "id": "x"}]}), "input[0].type");
+    refused(responses::responses, json!({"input": [{"type": "item_reference", "id": "x"}]}), "input[0].id");
     refused(responses::responses, json!({"input": "Hi", "background": true}), "background");
     refused(responses::responses, json!({}), "input");
     let image = json!([{"role": "user", "content": [{"type": "image", "source": {}}]}]);

@@ -87,7 +87,7 @@ async fn a_wrong_method_is_refused() {
 #[tokio::test]
 async fn a_body_too_large_is_refused_and_one_at_the_limit_is_not() {
     let server = Server::start(Script::default()).await;
-    let limit = 4 << 20;
+    let limit = 64 << 20;
     let padded = |length: usize| {
         let body = chat_body(json!({})).to_string();
         body.clone() + &" ".repeat(length - body.len())
@@ -98,7 +98,7 @@ async fn a_body_too_large_is_refused_and_one_at_the_limit_is_not() {
     };
     let response = send(padded(limit + 1)).await;
     let message = refused(response, 413, json!("body_too_large"), Value::Null).await;
-    assert!(message.contains("4194304"), "{message}");
+    assert!(message.contains("67108864"), "{message}");
     assert_eq!(send(padded(limit)).await.status(), 200);
     assert_eq!(server.script.asked.lock().unwrap().len(), 1);
 }

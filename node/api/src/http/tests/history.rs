@@ -6,13 +6,8 @@
 mod clients;
 mod odd_input;
 
-use axum::Router;
-use axum::body::{Body, to_bytes};
-use axum::http::Request;
-use coel_model::text::chat::Conversation;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tower::ServiceExt;
 
 use super::*;
 use clients::Api;
@@ -32,40 +27,6 @@ const OUTPUTS: [&str; 9] = [
 
 fn rng() -> StdRng {
     StdRng::seed_from_u64(std::env::var("COEL_SEED").map_or(1, |seed| seed.parse().expect("COEL_SEED is a number")))
-}
-
-/// The API without a socket.
-struct Direct {
-    router: Router,
-    script: Arc<Script>,
-}
-
-impl Direct {
-    fn new(script: Script) -> Self {
-        let script = Arc::new(Script { models: vec![model("5eed", "coel-tiny")], ..script });
-        Self {
-            router: crate::http::routes::router(script.clone(), Options::default(), HANG, Default::default()),
-            script,
-        }
-    }
-
-    async fn send(&self, method: &str, path: &str, content_type: &str, body: impl Into<Body>) -> (u16, String) {
-        let request = Request::builder().method(method).uri(path).header("content-type", content_type);
-        let response = self.router.clone().oneshot(request.body(body.into()).unwrap()).await.unwrap();
-        let status = response.status().as_u16();
-        (status, String::from_utf8(to_bytes(response.into_body(), usize::MAX).await.unwrap().into()).unwrap())
-    }
-
-    async fn post(&self, path: &str, body: impl ToString) -> (u16, String) {
-        self.send("POST", path, "application/json", body.to_string()).await
-    }
-
-    fn conversation(&self) -> Conversation {
-        match self.script.asked.lock().unwrap().pop().expect("the service was asked").prompt {
-            Prompt::Chat(conversation) => conversation,
-            other => panic!("{other:?}"),
-        }
-    }
 }
 
 /// `text` in tokens of random lengths.

@@ -114,7 +114,7 @@ async fn a_body_without_an_end_ends_with_a_refusal() {
     drop(reading);
     // What it sent beyond the limit is in the buffers of both sides.
     let sent = timeout(HANG, sending).await.expect("the connection is closed").unwrap();
-    assert!(sent < 24 << 20, "{sent}");
+    assert!(sent < 88 << 20, "{sent}");
 }
 
 #[tokio::test]

@@ -128,7 +128,7 @@ async fn bodies_may_be_packed() {
     assert_eq!(send("gzip", body.clone()).await, 400);
     assert_eq!(send("br", body).await, 415);
     // What is small on the way may be large when it is unpacked.
-    assert_eq!(send("gzip", gzip(&vec![b' '; 5 << 20])).await, 413);
+    assert_eq!(send("gzip", gzip(&vec![b' '; 65 << 20])).await, 413);
 }
 
 #[tokio::test]

@@ -69,7 +69,8 @@ fn server_tools_and_unknown_blocks_are_omitted_and_named() {
         "messages[1].content[0] (tool_addition)",
         "messages[2].content[0] (server_tool_use)",
         "messages[2].content[1] (web_search_tool_result)",
-        "messages[3].content[1] (document)",
+        "messages[3].content[0].content[0] (image omitted)",
+        "messages[3].content[1] (document omitted)",
     ];
     assert_eq!(ignored, expected);
 }

@@ -4,7 +4,9 @@
 //! [`Script`] plays a fixed list of events and records the requests; it has no model. The tests measure no time: every
 //! wait ends with an event, and [`HANG`] only turns a hang into a failure.
 
+mod agents;
 mod answers;
+mod client_fields;
 mod dialects;
 mod faults;
 mod guards;
@@ -21,12 +23,17 @@ mod requests;
 mod responses;
 mod routes;
 mod schemas;
+mod stored;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::http::Request;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_model::text::chat::Conversation;
 use coel_model::text::grammar::Form;
 use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
@@ -38,6 +45,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
+use tower::ServiceExt;
 
 use super::connections::Limits;
 use super::{Auth, Options, Patience, serve_with};
@@ -342,6 +350,52 @@ impl Server {
     /// The last request that reached the service.
     fn asked(&self) -> GenerateRequest {
         self.script.asked.lock().unwrap().last().cloned().expect("the service was asked")
+    }
+}
+
+/// The API without a socket.
+struct Direct {
+    router: Router,
+    script: Arc<Script>,
+}
+
+impl Direct {
+    fn new(script: Script) -> Self {
+        Self::with(script, Options::default())
+    }
+
+    fn strict(script: Script) -> Self {
+        Self::with(script, Options { strict: true, ..Options::default() })
+    }
+
+    fn with(script: Script, options: Options) -> Self {
+        let script = Arc::new(Script { models: vec![model("5eed", "coel-tiny")], ..script });
+        Self { router: crate::http::routes::router(script.clone(), options, HANG, Default::default()), script }
+    }
+
+    async fn send(&self, method: &str, path: &str, content_type: &str, body: impl Into<Body>) -> (u16, String) {
+        let request = Request::builder().method(method).uri(path).header("content-type", content_type);
+        let response = self.router.clone().oneshot(request.body(body.into()).unwrap()).await.unwrap();
+        let status = response.status().as_u16();
+        (status, String::from_utf8(to_bytes(response.into_body(), usize::MAX).await.unwrap().into()).unwrap())
+    }
+
+    async fn post(&self, path: &str, body: impl ToString) -> (u16, String) {
+        self.send("POST", path, "application/json", body.to_string()).await
+    }
+
+    /// The reply to a request that must be accepted.
+    async fn reply(&self, path: &str, body: &Value) -> Value {
+        let (status, reply) = self.post(path, body).await;
+        assert_eq!(status, 200, "{path}: {reply}");
+        serde_json::from_str(&reply).unwrap()
+    }
+
+    fn conversation(&self) -> Conversation {
+        match self.script.asked.lock().unwrap().pop().expect("the service was asked").prompt {
+            Prompt::Chat(conversation) => conversation,
+            other => panic!("{other:?}"),
+        }
     }
 }
 

@@ -100,7 +100,7 @@ async fn options_format_and_think_reach_the_service() {
         "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_ctx": 8192, "mirostat": 0, "typical_p": 0.5, "tempo": 1});
     let reply =
         server.whole(OLLAMA_CHAT, chat_body(json!({"options": options, "format": "json", "think": "high"}))).await;
-    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.typical_p"]));
+    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.typical_p", "options.num_ctx (no effect)"]));
     let GenerateRequest { params, sampling, form, .. } = server.asked();
     let chosen =
         json!([sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p, sampling.repetition_penalty]);

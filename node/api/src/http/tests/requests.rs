@@ -258,7 +258,8 @@ fn what_asks_for_nothing_is_accepted() {
         "user": "someone", "metadata": {"a": "b"}, "store": false, "service_tier": "auto",
         "safety_identifier": "x", "prompt_cache_key": "y", "parallel_tool_calls": true,
     }));
-    assert_eq!(asked.ignored, [] as [&str; 0]);
+    let labels = ["user", "metadata", "safety_identifier", "prompt_cache_key"];
+    assert_eq!(asked.ignored, labels.map(|name| format!("{name} (no effect)")));
     text(json!({"echo": false, "best_of": 1, "suffix": "", "user": "someone", "n": 1}));
     // A null counts as an absent field, known or not.
     let nulls = r#"{"model": null, "messages": [{"role": "user", "content": "Hi", "name": null}], "tools": null,
@@ -290,6 +291,12 @@ fn tools_reach_the_template_unless_none_may_be_called() {
     assert_eq!(tools(json!("required")), (vec![described.clone()], calls(true)));
     let named = json!({"type": "function", "function": {"name": "weather"}});
     assert_eq!(tools(named), (vec![described], calls(false)));
+    let only = |name: &str| {
+        let allowed = json!({"mode": "required", "tools": [{"type": "function", "function": {"name": name}}]});
+        json!({"type": "allowed_tools", "allowed_tools": allowed})
+    };
+    assert_eq!(tools(only("weather")).1, calls(true));
+    refused(json!({"tools": [weather()], "tool_choice": only("now")}), "tool_choice", &["`tools` has none"]);
     refused(json!({"tool_choice": "required"}), "tool_choice", &["`tools` has none"]);
     refused(json!({"tools": [weather()], "tool_choice": {"function": {"name": "now"}}}), "tool_choice", &["`now`"]);
     refused(json!({"tools": [weather()], "tool_choice": "perhaps"}), "tool_choice", &["perhaps", "required"]);

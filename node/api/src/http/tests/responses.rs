@@ -147,6 +147,8 @@ fn other_tools_and_their_items_are_left_out_and_named() {
         "input[2] (local_shell_call)",
         "input[3] (function_call_output)",
         "input[4] (tool_search_output)",
+        "input[6].author (no effect)",
+        "input[6].recipient (no effect)",
     ];
     assert_eq!(asked.ignored, expected);
     assert_eq!(asked.repeated["tools"], json!([namespace("a", &[function("b")]), function("found")]));

@@ -54,9 +54,9 @@ async fn arguments_keep_their_types_and_digits() {
 async fn what_is_not_enforced_is_named_and_never_refused() {
     let server = Server::with(Script::default(), Options { strict: true, ..Options::default() }, patience()).await;
     let schema = json!({"type": "object", "properties": {"tags": {"type": "array", "uniqueItems": true}}});
-    let format = json!({"type": "json_schema", "name": "a", "schema": schema});
+    let format = json!({"type": "json_schema", "schema": schema});
     let formats = [
-        (CHAT, chat_body(json!({"response_format": {"type": "json_schema", "json_schema": format}}))),
+        (CHAT, chat_body(json!({"response_format": {"type": "json_schema", "json_schema": {"schema": schema}}}))),
         (CHAT, chat_body(json!({"response_format": {"type": "json_object", "schema": schema}}))),
         (TEXT, text_body(json!({ "guided_json": schema }))),
         ("/v1/responses", json!({"model": "tiny", "input": "Hi", "text": {"format": format}})),

@@ -67,7 +67,7 @@ pub struct Envelope {
 /// What coel says about a request: in the reply, or in the first chunk of a stream.
 #[derive(Debug, Clone, Serialize)]
 pub struct Remarks {
-    /// Fields of the request that this API does not know.
+    /// Fields of the request that were not applied.
     pub ignored: Vec<String>,
 }
 

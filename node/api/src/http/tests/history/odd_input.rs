@@ -10,11 +10,13 @@ use tokio::net::TcpStream;
 
 use super::*;
 use crate::http::answer::CALLS_MAX;
+use crate::http::body::memory::MEMORY_BYTES_MAX;
 use crate::http::body::{BODY_BYTES_MAX, BODY_TIMEOUT};
 use crate::http::json::NESTING_MAX;
 use crate::http::openai::sampling::{BIASES_MAX, MAX_TOKENS_MAX};
 use crate::http::openai::tools::TOOLS_MAX;
 use crate::http::openai::{ANSWERS_MAX, CHAT_TOP_LOGPROBS_MAX, TEXT_LOGPROBS_MAX};
+use crate::http::responses::store::{CONVERSATION_BYTES_MAX, LIFETIME, STORE_BYTES_MAX};
 use crate::http::responses::tools::NAMESPACE_BYTES_MAX;
 
 /// Requests that use every field, and odd values as JSON text. `tests/it/history.rs` sends them to a node.
@@ -167,12 +169,12 @@ async fn a_client_that_reads_only_after_sending_a_huge_body_gets_the_refusal() {
     let server = Server::start(Script::default()).await;
     let mut connection = TcpStream::connect(server.base.strip_prefix("http://").unwrap()).await.unwrap();
     let head = format!("POST {CHAT} HTTP/1.1\r\nContent-Type: application/json\r\nConnection: close\r\n");
-    let body = vec![b' '; 10 * BODY_BYTES_MAX];
+    let body = vec![b' '; 2 * BODY_BYTES_MAX];
     connection.write_all(format!("{head}Content-Length: {}\r\n\r\n", body.len()).as_bytes()).await.unwrap();
     connection.write_all(&body).await.unwrap();
     let mut reply = String::new();
     connection.read_to_string(&mut reply).await.unwrap();
-    assert!(reply.starts_with("HTTP/1.1 413") && reply.contains("4 MiB"), "{reply}");
+    assert!(reply.starts_with("HTTP/1.1 413") && reply.contains("64 MiB"), "{reply}");
 }
 
 #[tokio::test]
@@ -194,7 +196,11 @@ fn the_manual_states_the_limits() {
     let stated: BTreeMap<_, _> = rows.filter_map(|(name, rest)| Some((name, rest.split_once(" |")?.0))).collect();
     for (name, value) in [
         ("Request body", format!("{} MiB", BODY_BYTES_MAX >> 20)),
-        ("Time to send the body", format!("{} s", BODY_TIMEOUT.as_secs())),
+        ("Memory of all bodies in flight", format!("{} MiB", MEMORY_BYTES_MAX >> 20)),
+        ("Stored responses", format!("{} MiB", STORE_BYTES_MAX >> 20)),
+        ("Conversation of a stored response", format!("{} MiB", CONVERSATION_BYTES_MAX >> 20)),
+        ("Time that an unused response is stored", format!("{} h", LIFETIME.as_secs() / 3600)),
+        ("Pause within the body", format!("{} s", BODY_TIMEOUT.as_secs())),
         ("Time to send the headers", format!("{} s", Patience::default().limits.headers.as_secs())),
         ("JSON nesting", format!("{NESTING_MAX} levels")),
         ("`tools`", TOOLS_MAX.to_string()),

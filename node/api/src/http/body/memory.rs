@@ -1,0 +1,275 @@
+//! The memory of the request bodies in flight, which has one bound: [`MEMORY_BYTES_MAX`].
+//!
+//! It is divided among the steps of a body, so that bodies which wait never hold what they wait for:
+//!
+//! | Step | Share |
+//! |---|---|
+//! | Arriving | A pool that is reserved as the bytes come, and room for one whole body when that is exhausted |
+//! | Unpacking, parsing and expanding references, until the prompt is tokenized | One body at a time |
+//! | Waiting for a model to load, or held by a reply | A pool |
+//!
+//! Small bodies take no part, and never wait for large ones. The limit on connections bounds them.
+
+use std::ops::Add;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::http::StatusCode;
+use coel_base::system::trim_heap;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{BODY_BYTES_MAX, SMALL_BYTES, too_large};
+use crate::http::error::ApiError;
+
+pub(in crate::http) const MEMORY_BYTES_MAX: usize = 512 << 20;
+pub(super) const ARRIVING_BYTES: usize = 32 << 20;
+const HELD_BYTES: usize = 128 << 20;
+const PARSING_BYTES: usize = MEMORY_BYTES_MAX - ARRIVING_BYTES - BODY_BYTES_MAX - HELD_BYTES;
+/// An estimate of what a parsed key or value takes besides its text, with the spare capacity of its container.
+const VALUE_BYTES: usize = 128;
+
+const _: () = assert!(3 * BODY_BYTES_MAX < PARSING_BYTES, "the largest body can be parsed");
+
+/// The size of a JSON text.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(in crate::http) struct Size {
+    pub bytes: usize,
+    /// An upper bound on its keys and values.
+    values: usize,
+}
+
+impl Size {
+    /// Measures `json` without parsing it.
+    pub fn of(json: &[u8]) -> Self {
+        // In UTF-16, half of any character may look like a quote, so strings are not skipped.
+        let is_utf8 = !json.iter().take(4).any(|byte| *byte == 0);
+        let (mut values, mut is_in_string, mut is_escaped) = (1, false, false);
+        for byte in json {
+            match byte {
+                _ if is_escaped => is_escaped = false,
+                b'"' => is_in_string = is_utf8 && !is_in_string,
+                b'\\' => is_escaped = is_in_string,
+                b'[' | b'{' | b',' | b':' if !is_in_string => values += 1,
+                _ => {}
+            }
+        }
+        Self { bytes: json.len(), values }
+    }
+
+    /// The memory of the parsed value.
+    pub fn parsed_bytes(self) -> usize {
+        self.bytes + self.values * VALUE_BYTES
+    }
+
+    /// Refuses a body that is too long, or that has too many parts to be parsed beside its text and one copy of its strings.
+    pub(super) fn check(self) -> Result<(), ApiError> {
+        if self.bytes > BODY_BYTES_MAX {
+            return Err(too_large());
+        }
+        let values_max = (PARSING_BYTES - 3 * self.bytes) / VALUE_BYTES;
+        if self.values > values_max {
+            let message = format!(
+                "the request body has {} JSON keys and values, but one of its length may have {values_max}: send fewer",
+                self.values
+            );
+            return Err(ApiError::refused(StatusCode::PAYLOAD_TOO_LARGE, message).code("body_too_large"));
+        }
+        Ok(())
+    }
+}
+
+impl Add for Size {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, values: self.values + other.values }
+    }
+}
+
+/// What large bodies wait for.
+#[derive(Debug, Clone)]
+pub(in crate::http) struct Turns {
+    /// One permit for each of [`ARRIVING_BYTES`].
+    arriving: Arc<Semaphore>,
+    /// The room for one whole body. Its holder waits for no more memory, so bodies that have each arrived in part cannot deadlock.
+    whole: Arc<Semaphore>,
+    /// Bodies that wait for either.
+    waiting: Arc<AtomicUsize>,
+    parsing: Arc<Semaphore>,
+    /// One permit for each of [`HELD_BYTES`].
+    held: Arc<Semaphore>,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        let [arriving, whole, parsing, held] = [ARRIVING_BYTES, 1, 1, HELD_BYTES].map(Semaphore::new).map(Arc::new);
+        Self { arriving, whole, waiting: Arc::default(), parsing, held }
+    }
+}
+
+/// The memory of a body that arrives, free again when dropped.
+#[derive(Debug, Default)]
+pub(super) enum Arrival {
+    #[default]
+    Small,
+    Pooled(OwnedSemaphorePermit),
+    Whole {
+        _permit: OwnedSemaphorePermit,
+    },
+}
+
+impl Turns {
+    /// Makes `arrival` cover `length` bytes. Returns whether it had to wait.
+    pub(super) async fn grow(&self, arrival: &mut Arrival, length: usize) -> bool {
+        let covered = match arrival {
+            Arrival::Small if length > SMALL_BYTES => 0,
+            Arrival::Pooled(permit) => permit.num_permits(),
+            _ => return false,
+        };
+        let more = (length - covered) as u32;
+        let free = self.arriving.clone().try_acquire_many_owned(more);
+        let has_waited = free.is_err();
+        let permit = match free {
+            Ok(permit) => permit,
+            Err(_) => {
+                self.waiting.fetch_add(1, Ordering::Relaxed);
+                let _waits = Waits(&self.waiting);
+                tokio::select! {
+                    permit = acquire(&self.arriving, more) => permit,
+                    _permit = acquire(&self.whole, 1) => {
+                        *arrival = Arrival::Whole { _permit };
+                        return true;
+                    }
+                }
+            }
+        };
+        match arrival {
+            Arrival::Pooled(earlier) => earlier.merge(permit),
+            _ => *arrival = Arrival::Pooled(permit),
+        }
+        has_waited
+    }
+
+    /// Whether any body waits for memory to arrive in.
+    pub(super) fn is_contended(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// Waits for the turn to parse.
+    pub(super) async fn parse(&self) -> Parsed {
+        Parsed {
+            permit: Some(acquire(&self.parsing, 1).await),
+            size: Size::default(),
+            parking: Some(self.held.clone()),
+        }
+    }
+
+    /// Reserves what a reply holds of its request until it ends.
+    ///
+    /// # Errors
+    /// 429 while other replies hold too much, or 413 if it would never fit.
+    pub fn hold(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+        if bytes <= SMALL_BYTES {
+            return Ok(None);
+        }
+        if bytes > HELD_BYTES {
+            let message =
+                "the fields that the response repeats, such as `tools` and `metadata`, are too large: shorten them";
+            return Err(ApiError::refused(StatusCode::PAYLOAD_TOO_LARGE, message).code("body_too_large"));
+        }
+        let permit = self.held.clone().try_acquire_many_owned(bytes as u32);
+        permit
+            .map(Some)
+            .map_err(|_| ApiError::busy("other requests use the memory for request bodies; try again in a moment"))
+    }
+}
+
+async fn acquire(semaphore: &Arc<Semaphore>, permits: u32) -> OwnedSemaphorePermit {
+    semaphore.clone().acquire_many_owned(permits).await.expect("it is never closed")
+}
+
+/// A large body that waits, until dropped: its client may leave.
+struct Waits<'a>(&'a AtomicUsize);
+
+impl Drop for Waits<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The turn of a large body that was parsed, over when dropped. Small ones need none.
+pub(in crate::http) type Turn = Option<Parsed>;
+
+/// Gives back what a large body took: the allocator would keep it for the thread that parsed it.
+#[derive(Debug)]
+pub(in crate::http) struct Parsed {
+    permit: Option<OwnedSemaphorePermit>,
+    /// After unpacking, and with references expanded.
+    pub(super) size: Size,
+    /// Where it can be parked. Absent once it is parked.
+    parking: Option<Arc<Semaphore>>,
+}
+
+impl Parsed {
+    /// Lets the next large body be parsed while this one waits for its model, unless too many bytes wait already.
+    pub fn park(&mut self) {
+        let Some(held) = &self.parking else { return };
+        if let Ok(permit) = held.clone().try_acquire_many_owned(self.size.parsed_bytes() as u32) {
+            (self.permit, self.parking) = (Some(permit), None);
+        }
+    }
+}
+
+impl Drop for Parsed {
+    fn drop(&mut self) {
+        let turn = self.permit.take();
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn_blocking(move || {
+                trim_heap();
+                drop(turn);
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn many_small_values_count_and_punctuation_in_strings_does_not() {
+        let json = r#"{"a": [1, "x,\":[{"], "b\\": {}}"#;
+        assert_eq!(Size::of(json.as_bytes()), Size { bytes: json.len(), values: 8 });
+        let wide: Vec<_> = "[\"\u{122}\",1,2]".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(Size::of(&wide).values, 4);
+        let fits = |bytes: usize, values: usize| Size { bytes, values }.check().map_err(|error| error.status.as_u16());
+        assert_eq!([fits(4 << 20, 2 << 20), fits(BODY_BYTES_MAX, 500_000)], [Ok(()); 2]);
+        assert_eq!([fits(8 << 20, 4 << 20), fits(BODY_BYTES_MAX + 1, 1)], [Err(413); 2]);
+    }
+
+    #[tokio::test]
+    async fn arriving_bodies_stay_within_their_share_and_one_can_always_finish() {
+        let turns = Turns::default();
+        let [mut first, mut second, mut third] = <[Arrival; 3]>::default();
+        let grows = |arrival: &mut Arrival, length| turns.grow(arrival, length).now_or_never().is_some();
+        assert!(grows(&mut first, ARRIVING_BYTES / 2) && grows(&mut second, ARRIVING_BYTES / 2));
+        assert!(grows(&mut first, BODY_BYTES_MAX), "it moves to the room for a whole body");
+        assert!(grows(&mut second, ARRIVING_BYTES) && grows(&mut third, SMALL_BYTES));
+        assert!(!grows(&mut second, ARRIVING_BYTES + 1) && !grows(&mut third, SMALL_BYTES + 1));
+        drop(first);
+        assert!(grows(&mut second, BODY_BYTES_MAX) && grows(&mut third, ARRIVING_BYTES) && !turns.is_contended());
+    }
+
+    #[test]
+    fn replies_hold_a_bounded_amount() {
+        let turns = Turns::default();
+        let all = turns.hold(HELD_BYTES).unwrap();
+        let status = |bytes| turns.hold(bytes).map(drop).map_err(|error| error.status.as_u16());
+        assert_eq!([SMALL_BYTES, SMALL_BYTES + 1, HELD_BYTES + 1].map(status), [Ok(()), Err(429), Err(413)]);
+        drop(all);
+        assert_eq!(status(HELD_BYTES), Ok(()));
+    }
+}

@@ -1,0 +1,91 @@
+//! The entries of `coel.ignored` for the parts of a request that were accepted and not applied.
+//!
+//! An entry is a path, followed by its reason in parentheses. An unknown field at the top of a request has no reason, and
+//! `--strict-api` refuses it. It accepts the reasons that are defined here.
+
+use std::cell::RefCell;
+use std::collections::HashSet;
+use std::rc::Rc;
+
+use serde_json::{Map, Value};
+
+use super::fields::shorten;
+
+/// Ends the entry of something that was understood, but that a reply may violate.
+pub(super) const NOT_ENFORCED: &str = " (not enforced)";
+/// Ends the entry of a field that changes nothing here.
+pub(super) const NO_EFFECT: &str = " (no effect)";
+/// Ends the entry of an attachment that the model sees as a placeholder.
+const OMITTED: &str = " omitted)";
+/// The most entries in a reply. One more then says that the list is incomplete.
+const ENTRIES_MAX: usize = 1024;
+
+/// Whether `--strict-api` accepts a request with this entry.
+pub(super) fn is_tolerated(entry: &str) -> bool {
+    [NOT_ENFORCED, NO_EFFECT, OMITTED].iter().any(|reason| entry.ends_with(reason))
+}
+
+/// Shortens a reply's list to its limit.
+pub(super) fn abridge(entries: &mut Vec<String>) {
+    if entries.len() > ENTRIES_MAX {
+        entries.truncate(ENTRIES_MAX);
+        entries.push("and more".into());
+    }
+}
+
+/// Whether a value is `null`, `false` or empty, as typed clients send the fields that are not set.
+pub(super) fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        Value::Bool(true) | Value::Number(_) => false,
+    }
+}
+
+/// Collects the entries of one request while it is read. Clones share the list.
+///
+/// A history repeats its fields in every message, so of the entries that differ only in their indices, the first is kept.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Ignored(Rc<RefCell<Entries>>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    listed: Vec<String>,
+    without_indices: HashSet<String>,
+}
+
+impl Ignored {
+    pub fn no_effect(&self, path: &str) {
+        self.add(format!("{path}{NO_EFFECT}"));
+    }
+
+    pub fn omitted(&self, path: &str, kind: &str) {
+        self.add(format!("{path} ({kind}{OMITTED}"));
+    }
+
+    /// Lists the fields of the object at `path` that are set and not among those that were `read`.
+    pub fn unread(&self, object: Option<&Map<String, Value>>, path: &str, read: &[&str]) {
+        let set =
+            object.into_iter().flatten().filter(|(name, value)| !is_unset(value) && !read.contains(&name.as_str()));
+        let mut names: Vec<_> = set.map(|(name, _)| name).collect();
+        names.sort_unstable();
+        names.into_iter().for_each(|name| self.no_effect(&format!("{path}.{}", shorten(name))));
+    }
+
+    pub fn take(&self) -> Vec<String> {
+        self.0.take().listed
+    }
+
+    fn add(&self, entry: String) {
+        let mut entries = self.0.borrow_mut();
+        let mut pieces = entry.split('[');
+        let first = pieces.next().unwrap_or_default();
+        let key =
+            pieces.fold(first.to_owned(), |key, piece| key + piece.trim_start_matches(|c: char| c.is_ascii_digit()));
+        if entries.listed.len() <= ENTRIES_MAX && entries.without_indices.insert(key) {
+            entries.listed.push(entry);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! The routes under `/v1/responses`: creating a response, and fetching or deleting a stored one.
+
+use axum::extract::{Request, State};
+use axum::http::Uri;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use serde_json::json;
+
+use super::references::References;
+use super::store::not_found;
+use super::{Keeper, Read};
+use crate::http::answer::{Dialect, answer};
+use crate::http::body;
+use crate::http::error::ApiError;
+use crate::http::fields::shorten;
+use crate::http::ignored::Ignored;
+use crate::http::routes::App;
+
+pub(in crate::http) fn routes() -> Router<App> {
+    Router::new().route("/v1/responses", post(create)).route("/v1/responses/{id}", get(fetch).delete(delete))
+}
+
+async fn create(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
+    let store = app.responses.clone();
+    let parse = move |body: &[u8]| {
+        let body = crate::http::json::parse(body)?;
+        References::find(&body, &store).map(|references| (body, references))
+    };
+    let ((body, references), turn) = body::read(request, &app.turns, parse).await?;
+    let added = references.size();
+    let read = move || super::read(body, references, rand::random());
+    let (Read { mut submission, conversation, held_bytes }, turn) = body::expand(&app.turns, turn, added, read).await?;
+    submission.keeper = Keeper::new(&app.responses, conversation, app.turns.hold(held_bytes)?);
+    answer(&app, Dialect::Response, (submission, turn)).await
+}
+
+async fn fetch(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {
+    let ignored = unread_parameters(&uri)?;
+    let stored = app.responses.response(id(&uri)).ok_or_else(|| unknown(&uri))?;
+    if ignored.is_empty() {
+        return Ok(([(CONTENT_TYPE, "application/json")], stored.json().to_owned()).into_response());
+    }
+    let size = stored.size;
+    let with_ignored = move || {
+        let mut response = stored.value();
+        response["coel"]["ignored"] = ignored.into();
+        Ok(Json(response).into_response())
+    };
+    Ok(body::expand(&app.turns, None, size, with_ignored).await?.0)
+}
+
+/// The entries in `coel.ignored` for the query of a `GET`.
+fn unread_parameters(uri: &Uri) -> Result<Vec<String>, ApiError> {
+    let ignored = Ignored::default();
+    for parameter in uri.query().unwrap_or_default().split('&').filter(|parameter| !parameter.is_empty()) {
+        match parameter.split_once('=').unwrap_or((parameter, "")) {
+            (_, "false") => {}
+            ("stream", _) => {
+                let message = "`stream` is not supported for a stored response: leave it out";
+                return Err(ApiError::unsupported("stream", message));
+            }
+            (name, _) => ignored.no_effect(&shorten(name.trim_end_matches("%5B%5D").trim_end_matches("[]"))),
+        }
+    }
+    Ok(ignored.take())
+}
+
+async fn delete(State(app): State<App>, uri: Uri) -> Result<Response, ApiError> {
+    match app.responses.delete(id(&uri)) {
+        true => Ok(Json(json!({ "id": id(&uri), "object": "response", "deleted": true })).into_response()),
+        false => Err(unknown(&uri)),
+    }
+}
+
+/// Ids are plain ASCII, so one that would need decoding is unknown.
+fn id(uri: &Uri) -> &str {
+    uri.path().rsplit('/').next().unwrap_or_default()
+}
+
+fn unknown(uri: &Uri) -> ApiError {
+    not_found("response", id(uri), None).code("response_not_found")
+}

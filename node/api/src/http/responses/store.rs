@@ -1,0 +1,260 @@
+//! Stored responses: in this node's memory, bounded, and expiring.
+//!
+//! An id has 128 random bits and is the only way to its response, since nothing lists them. A response and each item of its output
+//! are separate entries, and the least recently used one is evicted. So an agent that refers to its old items in every request
+//! keeps them, while its old responses, which repeat the whole conversation, give way.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use serde_json::Value;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::http::body::Size;
+use crate::http::error::ApiError;
+use crate::http::fields::shorten;
+
+/// The memory of all entries. A conversation counts in full for each of its responses, although they share it.
+pub(in crate::http) const STORE_BYTES_MAX: usize = 64 << 20;
+/// The response to a longer conversation is not stored, because it would evict most others.
+pub(in crate::http) const CONVERSATION_BYTES_MAX: usize = STORE_BYTES_MAX / 4;
+/// The time from an entry's last use until it expires.
+pub(in crate::http) const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// How often an idle node frees the entries that have expired.
+const SWEEP_PERIOD: Duration = Duration::from_secs(60);
+/// Estimates of the bookkeeping for an item, and for an entry.
+const ITEM_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 384;
+
+/// An item or a response as JSON text, which is far smaller than its [`Value`].
+#[derive(Debug, Clone)]
+pub(in crate::http) struct Item {
+    json: Arc<str>,
+    pub size: Size,
+}
+
+impl Item {
+    pub fn new(value: &Value) -> Self {
+        let json = value.to_string();
+        Self { size: Size::of(json.as_bytes()), json: json.into() }
+    }
+
+    pub fn value(&self) -> Value {
+        serde_json::from_str(&self.json).expect("it was written from a value within the nesting limit")
+    }
+
+    pub fn json(&self) -> &str {
+        &self.json
+    }
+
+    /// The memory that it takes.
+    pub fn bytes(&self) -> usize {
+        self.json.len() + ITEM_BYTES
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    item: Item,
+    /// For a response, its input and output.
+    conversation: Vec<Item>,
+    bytes: usize,
+    /// Its key in [`Entries::by_use`].
+    used: Use,
+}
+
+/// When an entry was used, with a number that orders equal times.
+type Use = (Instant, u64);
+
+/// The entries by their ids without the prefix: `HEX` for a response, and `HEX_INDEX` for its items. Pure.
+#[derive(Debug, Default)]
+struct Entries {
+    by_key: BTreeMap<String, Entry>,
+    by_use: BTreeMap<Use, String>,
+    bytes: usize,
+    uses: u64,
+}
+
+impl Entries {
+    fn insert(&mut self, key: &str, item: Item, conversation: Vec<Item>, now: Instant) {
+        self.remove(key);
+        let bytes = ENTRY_BYTES + item.bytes() + conversation.iter().map(Item::bytes).sum::<usize>();
+        self.uses += 1;
+        self.bytes += bytes;
+        self.by_use.insert((now, self.uses), key.to_owned());
+        self.by_key.insert(key.to_owned(), Entry { item, conversation, bytes, used: (now, self.uses) });
+        self.evict(now);
+    }
+
+    /// Counts as a use.
+    fn get(&mut self, key: &str, now: Instant) -> Option<&Entry> {
+        self.evict(now);
+        let entry = self.by_key.get_mut(key)?;
+        self.uses += 1;
+        let key = self.by_use.remove(&std::mem::replace(&mut entry.used, (now, self.uses)))?;
+        self.by_use.insert(entry.used, key);
+        Some(entry)
+    }
+
+    fn remove(&mut self, key: &str) -> bool {
+        let Some(entry) = self.by_key.remove(key) else { return false };
+        self.by_use.remove(&entry.used);
+        self.bytes -= entry.bytes;
+        true
+    }
+
+    /// Removes a response and its items. Returns whether any of them was there.
+    fn remove_response(&mut self, key: &str, now: Instant) -> bool {
+        self.evict(now);
+        let prefix = format!("{key}_");
+        let keys = self.by_key.range(prefix.clone()..).map(|(key, _)| key.clone());
+        let items: Vec<_> = keys.take_while(|key| key.starts_with(&prefix)).collect();
+        items.iter().for_each(|key| _ = self.remove(key));
+        self.remove(key) || !items.is_empty()
+    }
+
+    /// Removes the entries that have expired or do not fit.
+    fn evict(&mut self, now: Instant) {
+        while let Some(((used, _), key)) = self.by_use.first_key_value()
+            && (self.bytes > STORE_BYTES_MAX || now.saturating_duration_since(*used) >= LIFETIME)
+        {
+            self.remove(&key.clone());
+        }
+    }
+}
+
+/// The stored responses of a node. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(in crate::http) struct Store(Arc<Mutex<Entries>>);
+
+impl Store {
+    /// A store that also frees expired entries while it is not used. It needs a runtime.
+    pub fn start() -> Self {
+        let store = Self::default();
+        let entries = Arc::downgrade(&store.0);
+        tokio::spawn(async move {
+            while let Some(store) = entries.upgrade().map(Self) {
+                store.entries().evict(Instant::now());
+                drop(store);
+                tokio::time::sleep(SWEEP_PERIOD).await;
+            }
+        });
+        store
+    }
+
+    pub fn response(&self, id: &str) -> Option<Item> {
+        Some(self.entries().get(response_key(id)?, Instant::now())?.item.clone())
+    }
+
+    /// The input and the output of a response.
+    pub fn conversation(&self, id: &str) -> Option<Vec<Item>> {
+        Some(self.entries().get(response_key(id)?, Instant::now())?.conversation.clone())
+    }
+
+    /// An item of a response's output.
+    pub fn item(&self, id: &str) -> Option<Item> {
+        Some(self.entries().get(item_key(id)?, Instant::now())?.item.clone())
+    }
+
+    /// Returns whether the response or any of its items was stored.
+    pub fn delete(&self, id: &str) -> bool {
+        response_key(id).is_some_and(|key| self.entries().remove_response(key, Instant::now()))
+    }
+
+    fn insert(&self, response: &Value, mut conversation: Vec<Item>) {
+        let Some(key) = response["id"].as_str().and_then(response_key) else { return };
+        let output = response["output"].as_array().into_iter().flatten();
+        let items: Vec<_> =
+            output.filter_map(|item| Some((item_key(item["id"].as_str()?)?, Item::new(item)))).collect();
+        conversation.extend(items.iter().map(|(_, item)| item.clone()));
+        let response = Item::new(response);
+        let (mut entries, now) = (self.entries(), Instant::now());
+        entries.insert(key, response, conversation, now);
+        items.into_iter().for_each(|(key, item)| entries.insert(key, item, Vec::new(), now));
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn response_key(id: &str) -> Option<&str> {
+    id.strip_prefix("resp_").filter(|key| !key.contains('_'))
+}
+
+fn item_key(id: &str) -> Option<&str> {
+    id.split_once('_').map(|(_, key)| key).filter(|key| key.contains('_'))
+}
+
+/// The error for an id that is not stored. `param` is the field that has it.
+pub(super) fn not_found(what: &str, id: &str, param: Option<&str>) -> ApiError {
+    let message = format!(
+        "{what} with id '{}' not found: it was not stored, was deleted or has expired. A response is kept only in the \
+         memory of the node that wrote it, so send the whole conversation in `input` instead",
+        shorten(id)
+    );
+    ApiError { param: param.map(str::to_owned), ..ApiError::refused(StatusCode::NOT_FOUND, message) }
+}
+
+/// Stores one response when it ends. The default stores nothing.
+#[derive(Debug, Default)]
+pub(in crate::http) struct Keeper {
+    /// With the response's input, until it is stored.
+    pending: RefCell<Option<(Store, Vec<Item>)>>,
+    /// Reserves the memory that the reply holds of its request.
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+impl Keeper {
+    /// Without a `conversation`, the response is not stored.
+    pub fn new(store: &Store, conversation: Option<Vec<Item>>, memory: Option<OwnedSemaphorePermit>) -> Self {
+        Self { pending: conversation.map(|conversation| (store.clone(), conversation)).into(), _memory: memory }
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.pending.borrow().is_some()
+    }
+
+    /// Only the first call has an effect.
+    pub fn keep(&self, response: &Value) {
+        if let Some((store, conversation)) = self.pending.take() {
+            store.insert(response, conversation);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(bytes: usize) -> Item {
+        Item::new(&"a".repeat(bytes).into())
+    }
+
+    #[test]
+    fn an_entry_expires_after_its_last_use() {
+        let (mut entries, start, second) = (Entries::default(), Instant::now(), Duration::from_secs(1));
+        ["used", "idle"].into_iter().for_each(|key| entries.insert(key, text(1), Vec::new(), start));
+        assert!(entries.get("used", start + LIFETIME - second).is_some());
+        assert!(entries.get("idle", start + LIFETIME).is_none());
+        assert!(entries.get("used", start + LIFETIME).is_some());
+        entries.evict(start + 2 * LIFETIME);
+        assert_eq!((entries.bytes, entries.by_key.len(), entries.by_use.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn old_responses_give_way_to_items_that_are_still_used() {
+        let (mut entries, now, long) = (Entries::default(), Instant::now(), text(STORE_BYTES_MAX / 64));
+        entries.insert("0_0", text(1), Vec::new(), now);
+        for turn in 0..10 {
+            entries.insert(&turn.to_string(), text(1), vec![long.clone(); 15], now);
+            assert!(entries.get("0_0", now).is_some() && entries.bytes <= STORE_BYTES_MAX);
+        }
+        assert_eq!(Vec::from_iter(entries.by_key.keys()), ["0_0", "6", "7", "8", "9"]);
+        assert!(entries.remove_response("0", now) && !entries.remove_response("0", now));
+        assert_eq!(Vec::from_iter(entries.by_key.keys()), ["6", "7", "8", "9"]);
+    }
+}

@@ -1,0 +1,171 @@
+//! What agent frameworks send in each dialect: tools beside an answer's schema, reasoning budgets, and screenshots.
+
+use super::*;
+
+const RESPONSES: &str = "/v1/responses";
+const MESSAGES: &str = "/v1/messages";
+const OLLAMA: &str = "/api/chat";
+
+fn saying(text: &str) -> Script {
+    Script::saying(vec![step(0, text, None), Event::Finished { reason: FinishReason::Stop, usage: usage() }])
+}
+
+/// A request in each dialect with the tool `f`, and with `schema` for the answer.
+fn with_tool(schema: Option<&Value>) -> [(&'static str, Value); 4] {
+    let format = schema.map(|schema| json!({"type": "json_schema", "schema": schema}));
+    let arguments = json!({"properties": {"tags": {"type": "array", "uniqueItems": true}}});
+    let function = json!({"name": "f", "parameters": arguments, "strict": true});
+    let own = json!({"name": "f", "input_schema": arguments, "strict": true});
+    let chat =
+        |more| merge(json!({"messages": [{"role": "user", "content": "Hi"}], "tools": [{"function": function}]}), more);
+    [
+        (CHAT, chat(json!({"response_format": format}))),
+        (RESPONSES, json!({"input": "Hi", "tools": [function], "text": {"format": format}})),
+        (MESSAGES, chat(json!({"tools": [own], "output_config": {"format": format}}))),
+        (OLLAMA, chat(json!({"format": schema, "stream": false}))),
+    ]
+}
+
+fn has_call(reply: &Value) -> bool {
+    let (output, content) = (reply["output"].as_array(), reply["content"].as_array());
+    let last = output.or(content).and_then(|items| items.last());
+    let message = reply.get("message").unwrap_or(&reply["choices"][0]["message"]);
+    last.unwrap_or(&message["tool_calls"][0]["function"])["name"] == "f"
+}
+
+#[tokio::test]
+async fn tools_stay_callable_beside_a_schema_unless_tool_choice_narrows_the_reply() {
+    let schema = json!({"type": "object"});
+    let direct = Direct::strict(saying(r#"<tool_call>{"name": "f", "arguments": {}}</tool_call>"#));
+    let asked = || {
+        let request = direct.script.asked.lock().unwrap().pop().unwrap();
+        let Prompt::Chat(chat) = request.prompt else { panic!("a chat") };
+        (request.form.unwrap(), chat.tools.len())
+    };
+    for (path, body) in with_tool(Some(&schema)) {
+        let reply = direct.reply(path, &body).await;
+        assert!(has_call(&reply), "{reply}");
+        assert_eq!(reply["coel"]["ignored"], json!(["tools.f.properties.tags.uniqueItems (not enforced)"]));
+        assert_eq!(asked(), (Form::Json(schema.clone()), 1));
+        let [none, required, one] = match path {
+            OLLAMA => continue,
+            MESSAGES => [
+                json!({"type": "none"}),
+                json!({"type": "any"}),
+                json!({"type": "auto", "disable_parallel_tool_use": true}),
+            ]
+            .map(|choice| json!({"tool_choice": choice})),
+            _ => [
+                json!({"tool_choice": "none"}),
+                json!({"tool_choice": "required"}),
+                json!({"parallel_tool_calls": false}),
+            ],
+        };
+        direct.reply(path, &merge(body.clone(), none)).await;
+        assert_eq!(asked(), (Form::Json(schema.clone()), 0));
+        direct.reply(path, &merge(body.clone(), required)).await;
+        assert!(matches!(asked(), (Form::Calls { .. }, 1)) && !direct.script.options.lock().unwrap().one_call);
+        direct.reply(path, &merge(body, one)).await;
+        assert!(direct.script.options.lock().unwrap().one_call);
+    }
+}
+
+#[tokio::test]
+async fn an_answer_that_names_a_tool_is_no_call() {
+    for (text, is_call) in [(r#"{"name": "f"}"#, false), (r#"{"name": "f", "parameters": {}}"#, true)] {
+        let direct = Direct::new(saying(text));
+        for (path, body) in with_tool(Some(&json!({"type": "object"}))) {
+            assert_eq!(has_call(&direct.reply(path, &body).await), is_call, "{path}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_call_at_the_end_of_open_reasoning_is_returned() {
+    let direct = Direct::new(saying("<think>So.\n<tool_call>\n<function=f>\n</function>\n</tool_call>"));
+    for (path, body) in with_tool(None) {
+        let reply = direct.reply(path, &body).await;
+        assert!(has_call(&reply) && reply.to_string().contains(r#""So.""#), "{reply}");
+        let (_, streamed) = direct.post(path, merge(body, json!({"stream": true}))).await;
+        assert!(streamed.contains(r#""So.""#) && !streamed.contains("<function"), "{streamed}");
+    }
+}
+
+#[tokio::test]
+async fn a_reasoning_budget_reaches_the_service_under_each_of_its_names() {
+    let direct = Direct::strict(Script::default());
+    let budget = async |path: &str, body: &Value, more: Value| {
+        direct.reply(path, &merge(body.clone(), more)).await;
+        direct.script.options.lock().unwrap().reasoning_budget
+    };
+    for (path, body) in with_tool(None) {
+        assert_eq!(budget(path, &body, json!({})).await, None);
+        for name in ["thinking_budget_tokens", "reasoning_budget_tokens", "reasoning_budget", "thinking_token_budget"] {
+            for (given, expected) in [(7, Some(7)), (0, Some(0)), (-1, None)] {
+                assert_eq!(budget(path, &body, json!({name: given})).await, expected, "{path} {name}");
+            }
+        }
+        let own = match path {
+            MESSAGES => json!({"thinking": {"type": "enabled", "budget_tokens": 5}}),
+            OLLAMA => json!({"options": {"reasoning_budget": 5}}),
+            _ => json!({"reasoning_budget": 5}),
+        };
+        assert_eq!(budget(path, &body, merge(own, json!({"thinking_token_budget": 9}))).await, Some(5));
+    }
+}
+
+#[tokio::test]
+async fn a_session_goes_on_past_screenshots_in_and_after_a_tool_result() {
+    let (direct, data) = (Direct::strict(Script::default()), "A".repeat(3 << 20));
+    let [user, reply] = ["user", "assistant"].map(|role| json!({"role": role, "content": "Hi"}));
+    let call = json!({"role": "assistant", "tool_calls": [{"id": "c", "function": {"name": "f"}}]});
+    let url = json!([{"type": "image_url", "image_url": {"url": data}}]);
+    let input = json!([{"type": "input_image", "image_url": data}]);
+    let block = json!([{"type": "image", "source": {"type": "base64", "data": data}}]);
+    for (path, call, result, attached, listed) in [
+        (
+            CHAT,
+            call.clone(),
+            json!({"role": "tool", "content": url}),
+            json!({"role": "user", "content": url}),
+            vec!["messages[2].content[0]"],
+        ),
+        (
+            RESPONSES,
+            json!({"type": "function_call", "name": "f"}),
+            json!({"type": "function_call_output", "output": input}),
+            json!({"role": "user", "content": input}),
+            vec!["input[2].output[0]", "input[3].content[0]"],
+        ),
+        (
+            MESSAGES,
+            json!({"role": "assistant", "content": [{"type": "tool_use", "name": "f"}]}),
+            json!({"role": "user", "content": [{"type": "tool_result", "content": block}]}),
+            json!({"role": "user", "content": block}),
+            vec!["messages[2].content[0].content[0]", "messages[3].content[0]"],
+        ),
+        (
+            OLLAMA,
+            call.clone(),
+            json!({"role": "tool", "images": [data]}),
+            json!({"role": "user", "images": [data]}),
+            vec!["messages[2].images"],
+        ),
+    ] {
+        let body = |turns: Value| json!({if path == RESPONSES { "input" } else { "messages" }: turns, "stream": false});
+        let accepted = direct.reply(path, &body(json!([user, call, result, attached, attached, reply, user]))).await;
+        let listed: Value = listed.iter().map(|path| format!("{path} (image omitted)")).collect();
+        assert_eq!(accepted["coel"]["ignored"], listed);
+        let messages = direct.conversation().messages;
+        assert!(messages[2..5].iter().all(|message| message.content.trim() == "[image omitted]"), "{messages:?}");
+        let (status, refusal) = direct.post(path, body(json!([user, call, result, reply, attached]))).await;
+        assert!(status == 400 && refusal.contains("text only"), "a user's own image: {refusal}");
+    }
+}
+
+#[tokio::test]
+async fn a_body_of_too_many_values_is_refused_before_it_is_parsed() {
+    let body = format!(r#"{{"prompt": [{}0]}}"#, "0,".repeat(4 << 20));
+    let (status, reply) = Direct::new(Script::default()).post(TEXT, body).await;
+    assert!(status == 413 && reply.contains("keys and values"), "{reply}");
+}
