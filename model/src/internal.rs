@@ -12,7 +12,8 @@ pub use crate::serve::device::{probe::select_for, workload::Workload};
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{
-    Foreground, NICE_FAIR, Yields, at_compute_priority, compute_threads, give_way, set_cpu_use, threads_or_default,
+    Foreground, NICE_FAIR, Yields, at_compute_priority, compute_threads, favors_foreground, give_way, set_cpu_use,
+    threads_or_default,
 };
 use crate::text::answer::AnswerParser;
 pub use crate::text::chat::replacement::{read_template, template_source};

@@ -4,18 +4,20 @@ pub use crate::base::median::{median, upper_median};
 pub use crate::cli::print::shell_word;
 pub use crate::control::handover::{Handover, last_copies};
 pub use crate::control::models::await_model;
+use crate::import::Until;
 pub use crate::import::ahead::decode_ahead;
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::perception::shares::part_of;
 
-/// Sends an import or a pull. With `serve_first`, it returns before the model is sliced and calibrated.
+/// Sends an import or a pull. With `serve_first`, it returns before any part is sliced or calibrated.
 pub async fn add_model(
     data: &std::path::Path,
     request: &crate::control::Request,
     serve_first: bool,
     progress: &mut (dyn FnMut(&str, u64, u64) + Send),
 ) -> Result<coel_api::service::ModelInfo, crate::control::ControlError> {
-    crate::control::ask_to_add(data, request, &[], serve_first, progress).await
+    let until = if serve_first { Until::Exact } else { Until::Complete };
+    crate::control::ask_to_add(data, request, &[], until, progress).await
 }
 
 /// The hosting state machine, for the simulator.

@@ -32,8 +32,13 @@ pub async fn run(scenario: &Scenario, mesh: &mut Mesh, plots: Option<&Path>) -> 
 
 /// Describes each failed check. Assumes experts of equal size, and that no node fetched slices before exact weights.
 pub fn failures(report: &Report, expected: &Expected) -> Vec<String> {
-    let sizes =
-        BlobSizes { smallest_expert_bytes: expected.budget.expert_bytes, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
+    let sizes = BlobSizes {
+        smallest_expert_bytes: expected.budget.expert_bytes,
+        slice_bytes: 0,
+        copy_bytes: 0,
+        mtp_bytes: 0,
+        late_manifest_bytes: 0,
+    };
     import_failures(report, expected, sizes, rejected::rows(report))
 }
 

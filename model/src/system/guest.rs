@@ -6,6 +6,7 @@
 
 use std::{
     cell::RefCell,
+    panic::{AssertUnwindSafe, RefUnwindSafe},
     sync::{Arc, Mutex, PoisonError},
     thread,
     time::Duration,
@@ -42,12 +43,16 @@ pub enum Yields {
 
 /// Tells whether a request or command made on this machine is waiting for some work. The default never does.
 #[derive(Clone, Default)]
-pub struct Foreground(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+pub struct Foreground(Option<Arc<Probe>>);
+
+/// Released types that hold a [`Foreground`] must stay unwind safe.
+type Probe = dyn Fn() -> bool + Send + Sync + RefUnwindSafe;
 
 impl Foreground {
     /// `is_active` is called between layers, so it must be cheap.
     pub fn new(is_active: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(is_active)))
+        let is_active = AssertUnwindSafe(is_active);
+        Self(Some(Arc::new(move || (*is_active)())))
     }
 
     pub fn is_active(&self) -> bool {
@@ -67,7 +72,7 @@ fn settings() -> (usize, Yields) {
 }
 
 /// Whether this process exempts foreground work from yielding.
-pub(crate) fn favors_foreground() -> bool {
+pub fn favors_foreground() -> bool {
     settings().1 == Yields::ExceptForeground
 }
 

@@ -14,6 +14,7 @@ use super::paths::{self, PullSource};
 use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::{InviteInfo, Request, Scope, ask, ask_to_add};
+use crate::import::Until;
 use coel_api::service::ModelInfo;
 
 /// Refresh interval of `coel status --watch`.
@@ -156,7 +157,8 @@ pub(super) async fn add_model(
     let mut progress = print::Progress::new();
     let shown = |what: &str, done, total| progress.set(what, done, total);
     until_interrupted(async {
-        let model: ModelInfo = ask_to_add(data, request, rungs, !wait, shown).await?;
+        let model: ModelInfo =
+            ask_to_add(data, request, rungs, if wait { Until::Complete } else { Until::Servable }, shown).await?;
         super::template::check(Scope::new(data, &model.id)).await;
         Ok(model)
     })

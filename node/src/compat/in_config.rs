@@ -72,8 +72,7 @@ pub struct NodeArgs {
     #[arg(long, env = "COEL_DEVICE", value_name = "DEVICE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "devices::text_or_list")]
     pub device: Option<String>,
-    /// CPU priority of the compute threads [default: normal for requests and commands made on this machine, low for
-    /// all other work].
+    /// CPU priority of the compute threads [default: low].
     #[arg(long, env = "COEL_PRIORITY", value_name = "PRIORITY", help_heading = RESOURCES)]
     pub priority: Option<Priority>,
 

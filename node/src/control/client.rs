@@ -13,6 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use super::protocol::{IMPORT_LADDER, Line, Reply, Request};
 use super::settings::{MeshSettings, SettingsRequest};
 use super::{NodeFile, Scope, data_folder};
+use crate::import::Until;
 
 /// A failed control request.
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +45,12 @@ pub async fn ask<T: DeserializeOwned>(
 }
 
 /// Like [`ask`], for a request that registers a model. A pull uses this process's cloud variables. Older nodes ignore
-/// `serve_first`, and finish the import before they reply. `rungs` are the additional files of a ladder.
+/// `until`, and finish the import before they reply. `rungs` are the additional files of a ladder.
 pub(crate) async fn ask_to_add<T: DeserializeOwned>(
     data: &Path,
     request: &Request,
     rungs: &[PathBuf],
-    serve_first: bool,
+    until: Until,
     progress: impl FnMut(&str, u64, u64),
 ) -> Result<T, ControlError> {
     #[derive(Serialize)]
@@ -57,10 +58,12 @@ pub(crate) async fn ask_to_add<T: DeserializeOwned>(
         #[serde(flatten)]
         line: Line<'a>,
         serve_first: bool,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        exact_first: bool,
     }
     let environment = matches!(request, Request::Pull { .. }).then(Environment::of_process);
     let line = Line { request, environment: environment.as_ref() };
-    let line = AddLine { line, serve_first };
+    let line = AddLine { line, serve_first: until != Until::Complete, exact_first: until == Until::Exact };
     if rungs.is_empty() {
         return exchange(data.into(), line, on_progress(progress)).await;
     }

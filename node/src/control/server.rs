@@ -48,13 +48,19 @@ impl Conversation {
             #[serde(default)]
             serve_first: bool,
             #[serde(default)]
+            exact_first: bool,
+            #[serde(default)]
             rungs: Vec<PathBuf>,
         }
         // A malformed name must not select the default model.
         match (read, parse(&line).and_then(|request| Ok((request, serde_json::from_str(&line)?)))) {
-            (Ok(_), Ok((request, Named { model, serve_first, rungs }))) => {
+            (Ok(_), Ok((request, Named { model, serve_first, exact_first, rungs }))) => {
                 (self.model, self.rungs) = (model, rungs);
-                self.until = if serve_first { Until::Servable } else { Until::Complete };
+                self.until = match (exact_first, serve_first) {
+                    (true, _) => Until::Exact,
+                    (false, true) => Until::Servable,
+                    (false, false) => Until::Complete,
+                };
                 #[derive(Deserialize)]
                 struct Variables {
                     environment: Environment,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::budget::inventory::range_needs;
-use coel_model::internal::NICE_FAIR;
+use coel_model::internal::{NICE_FAIR, favors_foreground};
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::parts::Part;
@@ -87,7 +87,7 @@ impl Ahead {
     /// The nice value for hashing. The peers finish last, so uploads to them go first, unless that would also put other
     /// programs first.
     pub fn hashing_nice(&self) -> i32 {
-        if self.is_idle && !self.peers.is_empty() { 7 } else { NICE_FAIR }
+        if !favors_foreground() || (self.is_idle && !self.peers.is_empty()) { 7 } else { NICE_FAIR }
     }
 
     /// Sorts the indices of parts so that the peers' come first, and no peer waits for all of another's.

@@ -63,6 +63,8 @@ use turn::Turn;
 /// The work that an import completes before it registers the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Until {
+    /// Like `Servable`, even where members help with a pull. For a mesh that is known to hold the exact weights.
+    Exact,
     /// Slices and the calibration are left to the background.
     Servable,
     Complete,

@@ -85,11 +85,11 @@ impl Hashed {
         // Peers keep only those of the old version's slices that the new manifest lists.
         let old = context.predecessor().filter(|_| same.is_none());
         let replaces_slices = old.is_some_and(|old| old.meta.manifest.slices().any(|slices| slices.base.is_some()));
-        let slices_later = until == Until::Servable
+        let slices_later = until != Until::Complete
             && !replaces_slices
             && is_new
             && missing_bytes > 0
-            && is_local()
+            && (until == Until::Exact || is_local())
             && check_room(blobs, &importer.data, missing_bytes + promised_bytes(importer, Some(source_id))).is_ok();
 
         let (runtime, rest) = (Handle::current(), &mut || ());
@@ -121,7 +121,7 @@ impl Hashed {
         let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
         // Under a disk budget, slices may displace the exact weights on the other nodes before they could be measured.
         let is_last_chance = !is_own && importer.limits.disk_bytes.is_some() && !is_local();
-        let calibrates_later = !is_calibrated && until == Until::Servable && !meta.sizes.is_dense() && !is_last_chance;
+        let calibrates_later = !is_calibrated && until != Until::Complete && !meta.sizes.is_dense() && !is_last_chance;
         let (mut measured, mut details) = match is_calibrated || calibrates_later {
             true => (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default()),
             false => calibrate(workspace, &meta)?,

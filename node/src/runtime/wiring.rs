@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use coel_gossip::Handle;
 use coel_model::internal::Yields;
-use coel_os::process::data_bytes;
 use coel_store::{BlobId, Blobs, Log};
 use tokio::sync::mpsc;
 
@@ -13,6 +12,7 @@ use super::api_pull::ApiPuller;
 use super::service::NodeService;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
+use crate::base::system::resident_bytes;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
@@ -31,7 +31,7 @@ use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::dashboard::stats::OwnStats;
-use crate::monitor::status::StatusView;
+use crate::monitor::status::{StatusView, data_bytes_at_start};
 use coel_transfer::derive::Derived;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::fetch::Fetcher;
@@ -151,6 +151,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         pulled,
         stopping: lifecycle.stopping().clone(),
     };
+    data_bytes_at_start();
     let status = StatusView {
         name: config.name.clone(),
         data: config.data.clone(),
@@ -163,7 +164,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         fetcher: fetcher.clone(),
         metrics: metrics.clone(),
         limits,
-        rss_before_bytes: data_bytes(std::process::id()).unwrap_or(0),
+        rss_before_bytes: resident_bytes(),
     };
     let stats =
         OwnStats { view: view.clone(), loaded: loaded.clone(), traffic: traffic.clone(), metrics: metrics.clone() };

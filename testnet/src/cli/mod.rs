@@ -403,6 +403,9 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     };
     let peaks = Peaks::watch(mesh.folder().to_owned());
     let budget = job.assemble_with(source, args.quality, mesh, &mut progress).await?;
+    let slices_later = !job.uses_calibration(&budget, args.quality) && job.fault.is_none();
+    // Background work would change the figures while they are read.
+    let _waiter = coel_node::internal::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
     note(format_args!("\nnode-{}: {}", job.nodes, job.question));
     let mut reply = ReplyText::new(args.json || std::io::stdout().is_terminal());
     let (report, answer) = job.ask_for_answer(mesh, |text| show(&reply.push(text), args.json)).await?;
@@ -410,7 +413,7 @@ async fn work(args: &Args, mesh: &mut Mesh) -> Result<()> {
     let usage = Usage::of(mesh, remote.as_ref(), &peaks).await?;
     let staging = Staging::of(mesh, &job.model, &answer).await?;
     let execution = Execution::of(mesh, &job, &budget, &answer, remote.is_none()).await?;
-    let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report, &job.model)?);
+    let (expected, sizes) = (job.expected(&budget), assigned::blob_sizes(&report, &job.model, slices_later)?);
     let rejected = rejected::rows(&report);
     let of_mesh = match (args.split, &remote) {
         (Split::Experts, None) => checks::import_failures(&report, &expected, sizes, rejected),

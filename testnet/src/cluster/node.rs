@@ -172,7 +172,7 @@ impl Node {
         self.process.as_ref().map(Process::pid)
     }
 
-    /// Resident memory of its process, without the program's own pages.
+    /// Resident memory of its process.
     pub fn rss_bytes(&self) -> Option<u64> {
         self.process.as_ref()?.rss_bytes()
     }

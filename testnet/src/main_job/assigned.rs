@@ -57,14 +57,16 @@ impl Assigned {
 }
 
 /// Reads the sizes of a run's model from its first node's data folder, and from the files at `model`.
-pub(crate) fn blob_sizes(report: &Report, model: &Path) -> Result<BlobSizes> {
+pub(crate) fn blob_sizes(report: &Report, model: &Path, slices_later: bool) -> Result<BlobSizes> {
     let first = report.nodes.first().context("the report has no node")?;
     let Assigned { manifest, manifest_bytes } = Assigned::read(Path::new(&first.data), &report.model)?;
     let parts = manifest.trunk.iter().map(|part| &part.slices).chain(manifest.experts.values());
     let copied = parts.clone().map(|slices| &slices.exact).chain(manifest.files.iter().map(|file| &file.blob));
     // A folder of slices is no checkpoint, and has no MTP layer.
     let mtp = Checkpoint::open(model).ok().and_then(|checkpoint| mtp_part(&checkpoint));
+    let is_sliced = manifest.slices().any(|slices| slices.base.is_some());
     Ok(BlobSizes {
+        late_manifest_bytes: if slices_later && is_sliced { manifest_bytes } else { 0 },
         mtp_bytes: mtp.map_or(0, |part| part.header().len() as u64 + part.data_bytes()),
         copy_bytes: manifest_bytes + copied.map(|blob| blob.bytes).sum::<u64>(),
         smallest_expert_bytes: manifest.experts.values().map(|slices| slices.exact.bytes).min().unwrap_or(0),

@@ -34,6 +34,8 @@ pub(crate) struct BlobSizes {
     pub copy_bytes: u64,
     /// The MTP layer, which no manifest lists. A node fetches and loads it if its budget allows.
     pub mtp_bytes: u64,
+    /// The manifest with slices, if it was made after the import. A node may not have it yet, or have both manifests.
+    pub late_manifest_bytes: u64,
 }
 
 /// Describes each failed check of a run in which the first node imported the model.
@@ -99,7 +101,7 @@ fn covered(report: &Report, expected: &Expected) -> Option<String> {
 /// not hold every exact expert twice, one node may also have copied the rest of the model to its disk.
 fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
     // If the first node placed the model before the others joined, they may have fetched slices on the way to exact weights.
-    let extra = sizes.mtp_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
+    let extra = sizes.mtp_bytes + sizes.late_manifest_bytes + if report.epoch > 1 { sizes.slice_bytes } else { 0 };
     let is_short = report.replicas_min < 2 || report.nodes.iter().any(|node| node.precisions.exact < node.experts);
     let by_surplus =
         |index: &usize| report.nodes[*index].bytes_fetched.saturating_sub(report.nodes[*index].bytes_assigned);
@@ -112,7 +114,7 @@ fn fetched(report: &Report, sizes: BlobSizes) -> impl Iterator<Item = String> {
             _ if keeper == Some(index) => expected.max(sizes.copy_bytes) + extra,
             _ => expected + extra,
         };
-        let wrong = !(expected..=most).contains(&node.bytes_fetched);
+        let wrong = !(expected.saturating_sub(sizes.late_manifest_bytes)..=most).contains(&node.bytes_fetched);
         let wrong = wrong || node.bytes_assigned == 0;
         wrong.then(|| {
             let NodeReport { name, bytes_fetched, bytes_assigned, .. } = node;
@@ -205,7 +207,8 @@ mod tests {
         replicas: 2,
     };
 
-    const SIZES: BlobSizes = BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
+    const SIZES: BlobSizes =
+        BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0, late_manifest_bytes: 0 };
 
     /// A report that passes every check.
     fn run() -> Report {
@@ -263,15 +266,29 @@ mod tests {
         let mut report = run();
         for (smallest_expert_bytes, held, failures) in [(2, 2, 0), (2, 3, 1), (1, 4, 0), (1, 5, 1)] {
             (report.nodes[1].experts, report.nodes[1].precisions.exact) = (held, held);
-            let sizes = BlobSizes { smallest_expert_bytes, slice_bytes: 0, copy_bytes: 0, mtp_bytes: 0 };
+            let sizes = BlobSizes {
+                smallest_expert_bytes,
+                slice_bytes: 0,
+                copy_bytes: 0,
+                mtp_bytes: 0,
+                late_manifest_bytes: 0,
+            };
             assert_eq!(shared(&report, &expected, sizes).count(), failures, "{held} of {smallest_expert_bytes} bytes");
         }
     }
 
     #[test]
     fn only_slices_may_be_fetched_in_addition_and_only_after_a_new_placement() {
-        let (mut report, sizes) =
-            (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 5, copy_bytes: 20, mtp_bytes: 0 });
+        let (mut report, sizes) = (
+            run(),
+            BlobSizes {
+                smallest_expert_bytes: 2,
+                slice_bytes: 5,
+                copy_bytes: 20,
+                mtp_bytes: 0,
+                late_manifest_bytes: 0,
+            },
+        );
         for (epoch, bytes, failures) in [(1, 10, 0), (1, 11, 1), (9, 15, 0), (9, 16, 1), (9, 9, 1)] {
             (report.epoch, report.nodes[1].bytes_fetched) = (epoch, bytes);
             assert_eq!(fetched(&report, sizes).count(), failures, "{bytes} bytes by epoch {epoch}");
@@ -279,9 +296,26 @@ mod tests {
     }
 
     #[test]
+    fn a_manifest_that_is_made_during_the_run_may_be_missing_or_additional() {
+        let (mut report, sizes) = (run(), BlobSizes { late_manifest_bytes: 2, ..SIZES });
+        for (bytes, failures) in [(7, 1), (8, 0), (12, 0), (13, 1)] {
+            report.nodes[1].bytes_fetched = bytes;
+            assert_eq!(fetched(&report, sizes).count(), failures, "{bytes} bytes");
+        }
+    }
+
+    #[test]
     fn one_node_may_complete_a_copy_where_memory_holds_only_one_replica() {
-        let (mut report, sizes) =
-            (run(), BlobSizes { smallest_expert_bytes: 2, slice_bytes: 0, copy_bytes: 20, mtp_bytes: 0 });
+        let (mut report, sizes) = (
+            run(),
+            BlobSizes {
+                smallest_expert_bytes: 2,
+                slice_bytes: 0,
+                copy_bytes: 20,
+                mtp_bytes: 0,
+                late_manifest_bytes: 0,
+            },
+        );
         for (replicas, second, third, failures) in [(1, 20, 10, 0), (1, 21, 10, 1), (1, 20, 11, 1), (2, 20, 10, 1)] {
             (report.replicas_min, report.nodes[1].bytes_fetched, report.nodes[2].bytes_fetched) =
                 (replicas, second, third);

@@ -14,7 +14,8 @@ use coel_node::cli::console::note;
 use coel_node::config::Size;
 use coel_node::control::Request;
 use coel_node::internal::await_model;
-use coel_node::status::Status;
+use coel_node::status::{FullStatus, Status};
+use coel_os::process::data_bytes;
 use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
 use crate::ask::{self, Answer};
@@ -111,7 +112,7 @@ impl Job {
     }
 
     /// Whether the run depends on the model's slices or calibration. Exact weights on an exact wire need neither.
-    fn uses_calibration(&self, budget: &Budget, quality: WireSetting) -> bool {
+    pub(crate) fn uses_calibration(&self, budget: &Budget, quality: WireSetting) -> bool {
         !self.auto_goal(budget).is_exact || quality.budget().is_some()
     }
 
@@ -289,15 +290,18 @@ impl Job {
         };
         let model = statuses[0].model.as_ref().ok_or_else(|| anyhow!("no model is placed"))?;
         let assigned = Assigned::read(&mesh.nodes()[0].data(), &model.id)?;
-        let facts = mesh.nodes().iter().zip(statuses).map(|(node, status)| {
+        let mut facts = Vec::new();
+        for (node, mut status) in mesh.nodes().iter().zip(statuses) {
             let gone = || anyhow!("{} has exited", node.name());
             let pid = node.pid().ok_or_else(gone)?;
-            let rss_bytes = node.rss_bytes().ok_or_else(gone)?;
+            // The report leaves out the pages of the program, whose number depends on the page cache.
+            let rss_bytes = data_bytes(pid).ok_or_else(gone)?;
+            let full: FullStatus = node.ask(&Request::Status, |_, _, _| ()).await?;
+            status.own.rss_before_bytes = full.extra.own.data_before_bytes;
             let bytes_assigned = assigned.bytes(&status, status.node_id);
             let data = node.data().display().to_string();
-            Ok((status, OutsideFacts { pid, data, rss_bytes, bytes_assigned }))
-        });
-        let facts: Vec<_> = facts.collect::<Result<_>>()?;
+            facts.push((status, OutsideFacts { pid, data, rss_bytes, bytes_assigned }));
+        }
         let report = Report::new(&self.question, answer, home, &facts);
         rejected::save(mesh, &report).await?;
         Ok(report)
@@ -309,7 +313,7 @@ impl Job {
         verdict(&checks::import_failures(
             report,
             &self.expected(budget),
-            assigned::blob_sizes(report, &self.model)?,
+            assigned::blob_sizes(report, &self.model, false)?,
             rejected::rows(report),
         ))
     }

@@ -163,9 +163,9 @@ impl Process {
         self.0.kill();
     }
 
-    /// Resident memory in bytes, excluding the executable's pages; `None` once it has exited.
+    /// Resident memory in bytes; `None` once it has exited.
     pub fn rss_bytes(&self) -> Option<u64> {
-        coel_os::process::data_bytes(self.pid())
+        rss_bytes(self.pid())
     }
 
     /// Peak resident memory in bytes; `None` once it has ended.

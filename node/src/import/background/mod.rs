@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::give_way;
+use coel_os::process::data_bytes;
 use coel_store::{Attachment, ModelId, Preparation};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -20,7 +21,7 @@ use super::registration::{make_room, put_manifest};
 use super::workspace::{Borrow, OnNode, Workspace};
 use super::{Importer, calibration, ladder, slices};
 use crate::base::beat;
-use crate::base::system::{resident_bytes, trim_heap, yield_to_everybody};
+use crate::base::system::{trim_heap, yield_to_everybody};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::placement::Liveness;
@@ -32,7 +33,7 @@ const PERIOD_WAITING: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 const RETRY_MAX_URGENT: Duration = Duration::from_secs(5);
-/// Memory that a process may use beyond its budget: code, tokenizers and buffers.
+/// Memory that a process may use beyond its budget: tokenizers and buffers.
 const OVERHEAD_BYTES: u64 = 150 << 20;
 
 /// Job kinds, highest priority first.
@@ -330,7 +331,8 @@ impl JobThread {
 
     fn calibrate(&self, workspace: &mut dyn Workspace) -> Result<Attachment, String> {
         let needed = calibration::memory_bytes(&self.meta);
-        if self.memory_bytes.is_some_and(|budget| resident_bytes() + needed > budget.saturating_add(OVERHEAD_BYTES)) {
+        let used = data_bytes(std::process::id()).unwrap_or(0);
+        if self.memory_bytes.is_some_and(|budget| used + needed > budget.saturating_add(OVERHEAD_BYTES)) {
             return Err(format!(
                 "it needs {} that --memory does not leave. Until then all experts count as equally sensitive. Unload the \
                  model for a while, or import it again with --wait",

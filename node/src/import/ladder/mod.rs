@@ -113,7 +113,7 @@ async fn add(
     let model = match (location.folder(), &anchor) {
         // Also for a registered file, which may have moved.
         (Some(path), _) => Box::pin(import_checkpoint(importer, path.into(), context, until, turn)).await?,
-        (None, Some(anchor)) if until == Until::Servable => present(importer, &anchor.model)?,
+        (None, Some(anchor)) if until != Until::Complete => present(importer, &anchor.model)?,
         (None, _) => Box::pin(pull_checkpoint(importer, location, checkpoint, context, until, turn)).await?,
     };
     let id = model.id.parse::<ModelId>().map_err(|error| error.to_string())?;

@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 
 use super::PARTS_AT_ONCE;
 use super::part::{PartPuller, stored_bytes};
-use super::wire::{Answer, Ask, VERSION, decode, encode, encode_came, encode_kept};
+use super::wire::{Answer, Ask, VERSION, decode, encode, encode_came, encode_kept, wants_slices};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::imports::HelpGuard;
@@ -65,6 +65,8 @@ async fn help(stream: &mut FrameStream, helper: &HelperHandles, helping: &mut Op
         Ask::Kept { version, .. } => return Err(format!("pull version {version}; this node uses version {VERSION}")),
         Ask::Part(_) => return Err("no checkpoint was named".into()),
     };
+    let helper = &mut helper.clone();
+    helper.parts.makes_slices = wants_slices(&first);
     let location: Location = location.parse().map_err(|error: coel_cloud::LocationError| error.to_string())?;
     if location.folder().is_some() {
         return Err("a local folder cannot be pulled by another machine".into());

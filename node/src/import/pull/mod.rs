@@ -44,7 +44,7 @@ use coel_transfer::sources::{BlobSource, Likelihood, Source};
 use likeness::{has_chunk_of, is_like};
 use part::{PartPuller, stored_bytes};
 use spot_checks::SpotChecks;
-use wire::{Answer, Ask, PROTOCOL, VERSION, decode, encode, space_in, wait_in};
+use wire::{Answer, Ask, PROTOCOL, decode, encode, encode_greeting, space_in, wait_in};
 
 /// Concurrent parts per node: enough to keep its link busy while one of them is sliced.
 const PARTS_AT_ONCE: usize = 3;
@@ -146,7 +146,7 @@ async fn pull_model(
     };
     let is_enough = |model: &&KnownModel| {
         let details = &state.record(model.meta.id).details;
-        until == Until::Servable || !(details.awaits_slices() || details.awaits_calibration())
+        until != Until::Complete || !(details.awaits_slices() || details.awaits_calibration())
     };
     let is_pinned = checkpoint.location().is_pinned();
     if let Some(model) = context
@@ -202,13 +202,14 @@ async fn pull_model(
         warn!(files = changed, "files changed since the last pull; their weights are pulled again");
         what = format!("pulling weights again for {changed} which changed, bytes");
     }
-    let mut lanes = Lanes::open(importer, &checkpoint).await?;
+    let makes_slices = until != Until::Exact || !candidates.is_empty();
+    let mut lanes = Lanes::open(importer, &checkpoint, makes_slices).await?;
     let needed_bytes = lanes.needed_bytes(&checkpoint);
     if candidates.is_empty() || is_changed {
         lanes.check_space(&context.called, needed_bytes)?;
     }
     importer.disk().make_room(None, needed_bytes).await;
-    if (until == Until::Servable || context.ladder.is_some()) && candidates.is_empty() {
+    if (until != Until::Complete || context.ladder.is_some()) && candidates.is_empty() {
         lanes.skip_slices_if_alone();
     }
     // A fully cached checkpoint is hashed in place, as in an import.
@@ -251,7 +252,7 @@ pub(super) async fn pull_rung(
     rung: &str,
     turn: &Turn,
 ) -> Result<(Vec<Slices>, Lanes), String> {
-    let mut lanes = Lanes::open(importer, checkpoint).await?;
+    let mut lanes = Lanes::open(importer, checkpoint, true).await?;
     let needed_bytes = lanes.needed_bytes(checkpoint);
     lanes.check_space(&checkpoint.location().model_name(), needed_bytes)?;
     importer.disk().make_room(Some(model), needed_bytes).await;
@@ -356,12 +357,14 @@ enum Puller {
 
 impl Lanes {
     /// Asks the live members to help.
-    async fn open(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>) -> Result<Self, String> {
+    async fn open(importer: &Importer, checkpoint: &Arc<CloudCheckpoint>, makes_slices: bool) -> Result<Self, String> {
         let kept = importer.pulled.kept(checkpoint).await.map_err(|error| error.to_string())?;
         let greetings = FuturesUnordered::new();
         let space_bytes = Some(importer.pulled.space_bytes(checkpoint).await);
         let mut lanes = Self { idle: Vec::new(), greetings, kept: Vec::new(), space_bytes, faults: Vec::new() };
-        lanes.add((0..PARTS_AT_ONCE).map(|_| Puller::Here(importer.pulled.clone())).collect(), kept);
+        let mut puller = importer.pulled.clone();
+        puller.makes_slices = makes_slices;
+        lanes.add((0..PARTS_AT_ONCE).map(|_| Puller::Here(puller.clone())).collect(), kept);
         let is_cached = importer.pulled.takes_cached(checkpoint)
             && checkpoint.parts().iter().all(|part| checkpoint.cached_files(part).is_some());
         // Other machines cannot read this one's folders or cache.
@@ -373,7 +376,9 @@ impl Lanes {
         let helpers = if importer.view.is_local() { Vec::new() } else { importer.view.members_there() };
         for (peer, name) in helpers {
             let (gossip, location) = (importer.view.gossip().clone(), location.clone());
-            lanes.greetings.push(async move { (name.clone(), greet(&gossip, peer, &name, location).await) }.boxed());
+            lanes
+                .greetings
+                .push(async move { (name.clone(), greet(&gossip, peer, &name, location, makes_slices).await) }.boxed());
         }
         let begin = Instant::now() + START_DELAY_MAX;
         while let Ok(Some((name, greeted))) = timeout_at(begin, lanes.greetings.next()).await {
@@ -663,13 +668,12 @@ async fn ask_for(
 }
 
 /// Asks a member to help.
-async fn greet(gossip: &Handle, peer: PeerId, name: &str, location: String) -> Greeted {
+async fn greet(gossip: &Handle, peer: PeerId, name: &str, location: String, makes_slices: bool) -> Greeted {
     let holder = BlobSource { source: Source::Peer(peer), name: name.to_owned(), likelihood: Likelihood::Serves };
     let (mut pullers, mut held_parts, mut space_bytes) = (Vec::new(), Vec::new(), None);
     for _ in 0..PARTS_AT_ONCE {
         let mut stream = open_stream(gossip, peer).await.map_err(|error| error.to_string())?;
-        let ask = Ask::Kept { version: VERSION, location: location.clone() };
-        stream.send(&encode(&ask)).await.map_err(|error| error.to_string())?;
+        stream.send(&encode_greeting(location.clone(), makes_slices)).await.map_err(|error| error.to_string())?;
         let frame = hear(&mut stream, GREETING_DEADLINE).await?;
         match decode(&frame)? {
             Answer::Kept(kept) => (held_parts, space_bytes) = (kept, space_in(&frame)),

@@ -45,6 +45,20 @@ pub fn encode(message: &impl Serialize) -> Frame {
     Frame { header: Bytes::new(), payload: cbor::to_vec(message).expect("messages are plain data").into() }
 }
 
+/// The header of a request for exact weights without slices. Earlier releases ignore it, and slice.
+const EXACT_ONLY: &[u8] = b"exact";
+
+/// Encodes [`Ask::Kept`], which begins a stream.
+pub(crate) fn encode_greeting(location: String, makes_slices: bool) -> Frame {
+    let header = Bytes::from_static(if makes_slices { b"" } else { EXACT_ONLY });
+    Frame { header, ..encode(&Ask::Kept { version: VERSION, location }) }
+}
+
+/// Whether the parts of the stream that this frame begins are to be sliced.
+pub(crate) fn wants_slices(frame: &Frame) -> bool {
+    frame.header != EXACT_ONLY
+}
+
 /// Encodes [`Answer::Came`]. A retry notice, if any, goes in the frame's header, which earlier releases ignore.
 pub(crate) fn encode_came(bytes: u64, wait: Option<String>) -> Frame {
     Frame { header: wait.unwrap_or_default().into(), ..encode(&Answer::Came(bytes)) }

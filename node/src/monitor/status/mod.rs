@@ -112,6 +112,14 @@ pub struct OwnDetails {
     pub pressure_paged_experts: u64,
     /// The memory of the adapters that are loaded.
     pub adapter_bytes: u64,
+    /// Like `rss_before_bytes`, without the pages of the program, whose number depends on the page cache.
+    pub data_before_bytes: u64,
+}
+
+/// The process's memory at the first call, without the pages of the program.
+pub(crate) fn data_bytes_at_start() -> u64 {
+    static BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+    *BYTES.get_or_init(|| coel_os::process::data_bytes(std::process::id()).unwrap_or(0))
 }
 
 /// A node's view of itself and the mesh.
@@ -320,7 +328,7 @@ pub struct OwnStatus {
     /// The breakdown of `memory_bytes`, summed over devices, once an engine runs.
     #[serde(default)]
     pub ledger: Option<Ledger>,
-    /// Resident memory of the process after startup and before it knew a model, excluding the executable's pages.
+    /// Resident memory of the process after startup and before it knew a model.
     pub rss_before_bytes: u64,
     /// The limit of `memory_bytes`.
     pub memory_budget_bytes: u64,

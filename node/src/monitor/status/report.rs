@@ -67,6 +67,7 @@ impl StatusView {
         let assumed = self.view.mesh().default_record().details.awaits_calibration().then(WireCosts::assumed);
         let costs = costs.or(assumed);
         let own = OwnDetails {
+            data_before_bytes: super::data_bytes_at_start(),
             pressure_paged_experts: self.loaded.released().paged_experts,
             kv_tokens: devices.iter().map(|device| device.kv_tokens).min(),
             devices,
