@@ -1,9 +1,9 @@
 //! Computes slices on demand from local exact weights, for peers that request a slice this node does not store.
 //!
-//! Every chunk is verified against the manifest before it is sent. Unless this machine's user waits for it, the work
-//! runs at the lowest priority, so inference goes first. Memory use is independent of the part's size. One pass yields
-//! both slices, and a cache shares them between concurrent readers. Nothing is written to disk, which the exact weights
-//! may already fill. Access control and rate limits are left to the caller.
+//! Every chunk is verified against the manifest before it is sent. The work runs at the lowest priority, so that
+//! inference goes first, unless a local request or command is waiting for it. Memory use is independent of the part's
+//! size. One pass yields both slices, and a cache shares them between concurrent readers. Nothing is written to disk,
+//! which the exact weights may already fill. Access control and rate limits are left to the caller.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -89,7 +89,7 @@ struct Request {
 #[derive(Clone)]
 pub struct Deriver {
     background: Sender<Request>,
-    /// A thread that does not yield, and the condition for using it.
+    /// A second thread with a fair share of the CPU, which is used while the [`Foreground`] is active.
     foreground: Option<(Sender<Request>, Foreground)>,
 }
 

@@ -147,7 +147,8 @@ impl Downloads {
             self.step();
             let (group, _) = std::mem::take(&mut self.group);
             self.spawn_disk_work(group);
-            // Sync one half while the other downloads. Smaller batches wait for the next tick.
+            // Sync once half of the blobs are complete, so that syncing overlaps downloading. Smaller batches wait for
+            // the next tick.
             if 2 * self.complete.len() >= self.jobs.len() {
                 self.finish();
             }
@@ -303,7 +304,7 @@ impl Downloads {
         }
     }
 
-    /// Distrusts the source of a corrupt chunk, reports it and notifies it.
+    /// Distrusts the source of a corrupt chunk, records the fault, and tells the source.
     fn report_corrupt_chunk(&mut self, blob: BlobId, chunk: u32, bytes: u64, error: &BlobError) {
         self.metrics.bytes_wasted.inc_by(bytes);
         let Some((source, was_trusted)) = self.schedule.lied(Instant::now(), blob, chunk, format!("chunk {chunk}"))
@@ -380,7 +381,7 @@ impl Downloads {
         }
     }
 
-    /// Cancels abandoned downloads and closes idle links.
+    /// Syncs complete blobs, cancels abandoned downloads and closes idle links.
     fn sweep(&mut self) {
         self.finish();
         let mut orphans = Vec::new();

@@ -53,8 +53,9 @@ pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Te
     Tensors::parse_pieces(&pieces, what).map_err(|error| error.to_string())
 }
 
-/// Verifies a blob that is too large to hash at every load. It is trusted if it was verified before, none of its files
-/// has been modified since, and its first chunk matches. The last check notices a replaced file with an old timestamp.
+/// Verifies a blob that is too large to hash at every load. Hashing is skipped if the blob was verified before, none of
+/// its files has been modified since, and its first chunk matches. The last check detects a replaced file with an old
+/// timestamp.
 ///
 /// # Errors
 /// As [`Blobs::verify`].

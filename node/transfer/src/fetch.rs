@@ -268,7 +268,7 @@ impl Fetcher {
     /// Returns whether all of a model's blobs are stored locally, and which expert blobs are. Blocks on file I/O.
     pub fn inventory(&self, model: ModelId, manifest: &Manifest) -> (bool, Option<Holdings>) {
         let all = manifest.blobs().all(|blob| self.blobs.has(&blob.id));
-        // Another rung can stand in for one whose file was moved, so a ladder lists only what can be read.
+        // With a ladder, list only readable blobs: if one rung's file was moved, another rung can be used.
         let is_ladder = !Nesting::of(manifest).derives();
         let is_listed = |id: &BlobId| if is_ladder { self.blobs.has(id) } else { self.is_expected(id) };
         (all, Holdings::of(model, manifest, |id| all || is_listed(id)))
@@ -332,8 +332,8 @@ impl Fetcher {
         verified
     }
 
-    /// Those of the blobs that a member says it has. Unlike [`Self::verified_by`], it neither reads them nor promises
-    /// to keep them.
+    /// Returns those of `blobs` that a peer reports having. Unlike with [`Self::verified_by`], the peer neither hashes
+    /// them nor promises to keep them.
     pub async fn held_by(&self, peer: PeerId, blobs: &[BlobId]) -> BTreeSet<BlobId> {
         let status = self.query_status(peer, blobs).await;
         blobs.iter().zip(status).filter(|(_, status)| *status == HELD).map(|(blob, _)| *blob).collect()
@@ -355,8 +355,8 @@ impl Fetcher {
         timeout(CHUNK_TIMEOUT, asking).await.ok().flatten().unwrap_or_default()
     }
 
-    /// Claims the right to download a blob from the cloud. Returns `None` if one of `others` is downloading it, or has
-    /// a competing claim that wins the tie-break.
+    /// Claims the right to download a blob from the cloud. Returns `None` if one of `others` is downloading it or has a
+    /// competing claim that wins the tie-break. The claim always succeeds if one of them has the blob.
     pub async fn claim_cloud(&self, blob: BlobId, others: &[PeerId]) -> Option<CloudClaim> {
         let claim = CloudClaim::new(&self.watch, blob);
         let rank = |peer: PeerId| *blake3::hash(&[&blob.0[..], &peer.to_bytes()].concat()).as_bytes();

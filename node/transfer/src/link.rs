@@ -26,8 +26,9 @@ use super::wire::{Ask, ChunkReply, PROTOCOL, decode, request, shortened};
 
 /// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Streams per peer, and the number of initial requests that use only the first stream.
+/// Streams per peer link.
 const STREAMS_PER_PEER: usize = 4;
+/// Number of initial requests that use only the first stream.
 const SINGLE_STREAM_REQUESTS: usize = 8;
 /// Maximum concurrent chunk reads per cloud link.
 const CLOUD_READS: usize = 8;

@@ -24,7 +24,7 @@ const WINDOW_CHUNKS_MIN: u64 = 8;
 const WINDOW_S: f64 = 0.5;
 /// Limit on one source's bytes in flight or waiting for the disk.
 const SOURCE_BYTES_MAX: u64 = 24 << 20;
-/// The same limit across all sources, excluding the requests to late ones.
+/// The same limit across all sources, excluding the requests to late sources.
 const BYTES_MAX: u64 = 48 << 20;
 /// Minimum expected wait that justifies a duplicate request.
 const DUPLICATE_GAIN: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// The same for the cloud, whose rate limits can impose waits of minutes. The cloud reader normally times out first,
 /// with a better error.
 const CLOUD_SILENCE_MAX: Duration = Duration::from_secs(400);
-/// Silence of a peer that has a blob after which the cloud is asked instead, if requests are waiting for the blob.
+/// Silence of a holder after which an [unserved](Priority::Unserved) blob is requested from the cloud instead.
 const CLOUD_AFTER: Duration = Duration::from_secs(30);
 /// Consecutive stream failures after which a source is abandoned.
 const FAILURES_MAX: u32 = 3;
@@ -315,7 +315,8 @@ impl Schedule {
         is_needed
     }
 
-    /// Closes a recovered source's outstanding chunks to other sources. Duplicates that were already requested remain.
+    /// Stops offering a recovered source's outstanding chunks to other sources. Duplicate requests that were already
+    /// sent are not cancelled.
     fn reclaim_requests(&mut self, source: Source) {
         let in_flight: Vec<_> =
             self.links[&source].in_flight.iter().map(|request| (request.blob, request.chunk)).collect();
@@ -375,7 +376,7 @@ impl Schedule {
     /// would not help.
     pub fn broke(&mut self, now: Instant, source: Source, why: &str, is_final: bool) {
         let Some(link) = self.links.get_mut(&source) else { return };
-        // The cloud reader has already retried for a minute.
+        // Do not retry a cloud source that never delivered: its reader has already retried for a minute.
         let is_final = is_final || matches!(source, Source::Cloud(_)) && link.latency_min.is_none();
         link.failures = if is_final { FAILURES_MAX } else { link.failures + 1 };
         link.retry_at = now + RECONNECT_BACKOFF * 2u32.pow(link.failures.min(8));
@@ -513,7 +514,7 @@ impl Schedule {
         for (other, other_link) in self.links.iter().filter(|(other, _)| **other != source) {
             let mut ahead = 0;
             for request in &other_link.in_flight {
-                // Assume that a silence lasts as long again.
+                // Assume that a source that has been silent for some time stays silent for as long again.
                 let (expected, silence) = (other_link.expected(ahead).unwrap_or_default(), other_link.silence(now));
                 let remaining = expected.saturating_sub(silence).max(silence);
                 ahead += request.bytes;

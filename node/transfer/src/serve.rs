@@ -22,11 +22,11 @@ pub(super) const STREAMS_MAX: usize = 64;
 /// Timeout for receiving a request or sending a reply. Slow links need a minute per chunk.
 pub(super) const STREAM_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Bounds concurrent chunk reads. Each takes a thread with its own stack and heap arena, and a busy CPU would let one
-/// pile up for every stream.
+/// Bounds concurrent chunk reads. Each read takes a thread with its own stack and heap arena, and on a busy CPU there
+/// could otherwise be one thread per stream.
 static READS: Semaphore = Semaphore::const_new(8);
 
-/// After so long without an upload, the memory of chunk buffers is returned to the system.
+/// Idle time after the last upload before the memory of chunk buffers is returned to the OS.
 const UPLOADS_IDLE: Duration = Duration::from_millis(200);
 
 /// Finds a slice of a known model by its blob.
@@ -114,7 +114,7 @@ async fn answer(
                 let blobs = handles.blobs.clone();
                 handles.uploads.give_way().await;
                 // Promise first, so that the blob is not deleted between the check and the reply. If two nodes want to
-                // drop the same blob, the higher peer id may.
+                // drop the same blob, the one with the lower peer id keeps it.
                 blobs.promise(&blob, handles.fetcher.peer() < peer);
                 let verified = run_blocking(move || blobs.check(&blob)).await;
                 if let Ok(false) = verified {

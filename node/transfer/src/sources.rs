@@ -71,8 +71,8 @@ pub enum Priority {
 }
 
 impl Priority {
-    /// Whether a fetch fails, to be tried again, rather than go to the cloud when a peer of this likelihood does not
-    /// respond. An upgrade can wait until that peer responds or is known to be down.
+    /// Whether a fetch fails and is retried later, instead of falling back to the cloud, when a peer of this likelihood
+    /// does not respond. An upgrade can wait until that peer responds or is known to be down.
     pub fn waits_for(self, peer: Likelihood) -> bool {
         self == Self::Finer && peer <= Likelihood::Derives
     }

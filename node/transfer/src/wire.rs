@@ -58,8 +58,8 @@ pub enum ChunkReply {
     Refused(String),
 }
 
-/// Truncates an error to fit in a header. The limit is generous because the file's path comes after the blob's hash and
-/// other text.
+/// Truncates an error message to fit in a header. It keeps as much as possible, because file paths come late in these
+/// messages.
 pub fn shortened(error: &str) -> String {
     error[..error.floor_char_boundary(HEADER_BYTES_MAX - 64)].to_owned()
 }

@@ -29,7 +29,7 @@ impl Peer {
     }
 }
 
-/// A source's queued requests, each with its earliest send time, and the bytes of the first that are already sent.
+/// A source's queued requests, each with its earliest send time, and the bytes already sent of the first reply.
 type Asked = (VecDeque<(Duration, BlobId, u32)>, f64);
 
 /// Simulates links and a disk in virtual time, in steps of 1 ms.
