@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_hashed_again_only_after_a_sign_of_change() {
+    fn a_blob_is_rehashed_only_if_it_may_have_changed() {
         let later = SystemTime::now() + Duration::from_secs(3600);
         for (damaged, modified, is_noted, is_noticed) in [
             (CHUNK_BYTES, UNIX_EPOCH, true, false),

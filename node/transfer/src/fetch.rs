@@ -152,7 +152,7 @@ impl Fetcher {
             Err(fault) if fault.is_source_changed() => {
                 // Warn only on the first attempt.
                 if self.damaged().insert(entry.id, fault.to_string()).is_none() {
-                    warn!(what, %fault, "asking peers");
+                    warn!(what, %fault, "a blob's source file has changed; fetching the blob from peers");
                 }
                 Ok(None)
             }

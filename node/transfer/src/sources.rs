@@ -112,7 +112,7 @@ mod tests {
     fn the_cloud_reader_is_agreed_and_varies_by_blob_and_time() {
         let nodes = || (1..=4).map(NodeId);
         let reader = |what: &str, now_ms| reads_cloud(what, nodes(), now_ms).unwrap();
-        assert_eq!(reader("3.7", 1), reads_cloud("3.7", nodes().rev(), 2).unwrap(), "every node comes to the same");
+        assert_eq!(reader("3.7", 1), reads_cloud("3.7", nodes().rev(), 2).unwrap(), "all nodes pick the same reader");
         let experts: BTreeSet<_> = (0..64).map(|index| reader(&format!("0.{index}"), 0)).collect();
         let turns: BTreeSet<_> = (0..64).map(|turn| reader("3.7", turn * TURN_MS)).collect();
         assert_eq!((experts.len(), turns.len()), (4, 4));

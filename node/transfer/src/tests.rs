@@ -134,7 +134,7 @@ fn content(chunks: usize) -> Vec<u8> {
 }
 
 async fn fetch(fetcher: &Fetcher, entry: &BlobEntry, sources: &[BlobSource]) -> Result<(), FetchError> {
-    timeout(LIMIT, fetcher.replace("a blob", entry, sources, Priority::Placed)).await.expect("it hangs")
+    timeout(LIMIT, fetcher.replace("a blob", entry, sources, Priority::Placed)).await.expect("the fetch timed out")
 }
 
 /// Accepts requests and never replies.
@@ -175,7 +175,7 @@ async fn a_blob_is_fetched_from_all_holders_without_duplicates() {
     assert_eq!(home.metrics.bytes_fetched.get(), entry.bytes);
     assert_eq!(fetcher.watch().arrived(&entry.id), Some(entry.bytes));
     for node in [&one, &two] {
-        assert!(node.metrics.bytes_sent.get() > 0, "each gave some of it");
+        assert!(node.metrics.bytes_sent.get() > 0, "each holder sent some chunks");
     }
 }
 
@@ -217,7 +217,7 @@ async fn idle_and_stalled_streams_release_their_slots() {
     let (fetcher, sources) = (home.fetcher(), [holder.source("holder")]);
     timeout(LIMIT, async { while fetch(&fetcher, &entry, &sources).await.is_err() {} })
         .await
-        .expect("no place is free");
+        .expect("no stream slot was released");
     home.blobs.verify(&entry).unwrap();
 }
 
@@ -249,8 +249,8 @@ async fn one_of_the_nodes_that_lack_a_blob_reads_it_from_the_cloud() {
     let blobs = (0..20).map(|number| BlobId([number; 32]));
     let mut claims = Vec::new();
     for blob in blobs.clone() {
-        claims.push(claim(&one, &two, blob).await.expect("nobody else wants it"));
-        assert!(claim(&two, &one, blob).await.is_none(), "whoever began goes on");
+        claims.push(claim(&one, &two, blob).await.expect("an uncontested claim succeeds"));
+        assert!(claim(&two, &one, blob).await.is_none(), "the first claim wins");
     }
     claims.clear();
     // Exactly one of two simultaneous claims succeeds.
@@ -273,7 +273,7 @@ async fn a_corrupt_chunk_is_reported_and_good_chunks_are_kept() {
     let FetchError::NoSource { tried, .. } = &error else { panic!("{error}") };
     assert!(matches!(&tried[..], [(name, SourceFault::Corrupt(_))] if name == "holder"), "{error}");
     assert!(error.to_string().contains("chunk 3"), "{error}");
-    let told = timeout(LIMIT, holder.damaged.as_mut().unwrap().recv()).await.expect("it hears of it");
+    let told = timeout(LIMIT, holder.damaged.as_mut().unwrap().recv()).await.expect("the holder gets a damage report");
     assert_eq!(told, Some(entry.id));
     // Verified chunks are not fetched again, even from another source.
     let mut other = Node::new().await;
@@ -357,7 +357,7 @@ async fn a_cancelled_fetch_resumes() {
     let sources = [holder.source("holder")];
     let fetcher = home.fetcher();
     tokio::select! {
-        fetched = fetch(&fetcher, &entry, &sources) => panic!("too soon: {fetched:?}"),
+        fetched = fetch(&fetcher, &entry, &sources) => panic!("finished before it was cancelled: {fetched:?}"),
         () = async {
             while fetcher.watch().arrived(&entry.id).unwrap_or(0) < entry.bytes / 2 {
                 sleep(Duration::from_millis(5)).await;
@@ -365,7 +365,7 @@ async fn a_cancelled_fetch_resumes() {
         } => {}
     }
     fetch(&fetcher, &entry, &sources).await.unwrap();
-    assert_eq!(home.metrics.bytes_fetched.get(), entry.bytes, "nothing came twice");
+    assert_eq!(home.metrics.bytes_fetched.get(), entry.bytes, "no chunk was fetched twice");
     assert_eq!(home.blobs.read_verified(&entry).unwrap(), content);
 }
 
@@ -406,7 +406,7 @@ async fn slices_are_derived_without_sending_the_exact_weights() {
     holder.flip(&expert.exact, 0);
     let error = fetch(&fetcher, &expert.base.unwrap(), &sources).await.unwrap_err();
     assert!(error.to_string().contains("holder cannot read its copy ("), "{error}");
-    let told = timeout(LIMIT, holder.damaged.as_mut().unwrap().recv()).await.expect("it hears of it");
+    let told = timeout(LIMIT, holder.damaged.as_mut().unwrap().recv()).await.expect("the holder gets a damage report");
     assert_eq!(told, Some(expert.exact.id));
 }
 

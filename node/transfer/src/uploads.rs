@@ -118,7 +118,7 @@ mod tests {
     #[tokio::test]
     async fn a_chunk_waits_for_calls_until_timeout() {
         let uploads = Uploads::new(None);
-        assert!(uploads.turn(1).await.is_none(), "nobody calls");
+        assert!(uploads.turn(1).await.is_none(), "no permit is needed without calls");
         drop(uploads.yield_to_call());
         let call = uploads.yield_to_call();
         let mut first = Box::pin(uploads.turn(1));
@@ -129,6 +129,6 @@ mod tests {
         assert!(futures::poll!(&mut second).is_pending(), "one at a time");
         drop(sending);
         let _call = uploads.yield_to_call();
-        assert!(second.await.is_some(), "in the end it leaves, whoever calls");
+        assert!(second.await.is_some(), "the chunk is sent after the timeout, despite the call");
     }
 }

@@ -176,7 +176,7 @@ impl Simulation {
         let before = self.passed;
         while !self.schedule.is_idle() {
             self.tick();
-            assert!(self.passed < Duration::from_secs(2000), "it never ends: {:#?}", self.schedule);
+            assert!(self.passed < Duration::from_secs(2000), "the download never ends: {:#?}", self.schedule);
         }
         self.tick();
         let mut stored = self.stored.clone();
@@ -213,7 +213,7 @@ fn three_sources_give_the_sum_of_their_rates() {
         let took = three.fetch(300);
         let ideal = 300.0 * CHUNK as f64 / (LAN * rates.iter().sum::<f64>());
         assert!(took < ideal * 1.05, "{rates:?}: {took} s instead of {ideal} s");
-        assert!(three.wasted <= 3, "{} chunks came twice", three.wasted);
+        assert!(three.wasted <= 3, "{} chunks arrived twice", three.wasted);
     }
 }
 
@@ -272,13 +272,13 @@ fn a_killed_source_is_replaced_by_the_other() {
 }
 
 #[test]
-fn the_only_source_may_be_stopped_for_40_s() {
+fn a_download_survives_a_40_s_suspension_of_its_only_source() {
     let stops = Peer { stopped: (Duration::from_secs(2), Duration::from_secs(42)), ..Peer::at(LAN) };
     let mut only = Simulation::new(&[stops]);
     let took = only.fetch(100);
     let ideal = 100.0 * CHUNK as f64 / LAN + 40.0;
     assert!(took < ideal * 1.02, "{took} s instead of {ideal} s");
-    assert_eq!(only.asks.values().sum::<usize>(), 100, "nothing is asked twice");
+    assert_eq!(only.asks.values().sum::<usize>(), 100, "no chunk is requested twice");
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn a_corrupt_source_is_reported_once_and_avoided() {
     assert!(asked as u64 <= WINDOW_CHUNKS_MIN, "{asked}");
     three.want(2, 30);
     three.run();
-    assert_eq!(three.asks[&liar], asked, "other blobs neither");
+    assert_eq!(three.asks[&liar], asked, "the source is not asked for other blobs either");
     three.passed += DISTRUST;
     three.want(3, 60);
     three.run();
@@ -411,7 +411,7 @@ fn a_cloud_source_that_never_delivered_is_not_retried() {
 }
 
 #[test]
-fn the_most_urgent_comes_first_and_then_the_rarest() {
+fn blobs_are_fetched_by_priority_then_rarest_first() {
     let mut two = Simulation::new(&[Peer::at(LAN), Peer::at(LAN)]);
     let sources: Vec<_> = two.peers.keys().map(|source| (*source, Likelihood::Serves)).collect();
     two.want_of(1, 20, sources.clone(), Priority::Finer);
