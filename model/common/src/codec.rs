@@ -1,10 +1,11 @@
 //! Wire encodings of the rows and partial sums in expert calls.
 //!
-//! Except for BF16, every format gives bit-identical results. Sliced experts quantize their input per group anyway, so
-//! [`RowFormat::Quantized`] sends the quantized input, at about a quarter of the size. Sums are integers far below 2^53
-//! and use a variable-length code, as do [rounded](super::rounding) rows.
+//! Except for BF16, the choice of format does not change the results. Sliced experts quantize their input per group
+//! anyway, so for them [`RowFormat::Quantized`] sends the quantized input, at about a quarter of the size. Sums are
+//! integers far below 2^53 and use a variable-length code, as do [rounded](super::rounding) rows.
 //!
-//! Input is untrusted: it is either decoded or rejected. The caller checks the sizes that are allocated.
+//! Input is untrusted: it is either decoded or rejected. The caller must bound `rows` and `width`, which size the
+//! allocations.
 
 mod blocks;
 
@@ -254,7 +255,7 @@ fn is_sum(sum: f64) -> bool {
     sum.is_nan() | ((sum.trunc() == sum) & (sum.abs() < SUM_MAX))
 }
 
-/// The largest magnitude; not finite if any value is not.
+/// The largest magnitude. It is not finite if any value is infinite or NaN.
 #[inline(always)]
 fn max_magnitude(values: &[f32]) -> f32 {
     f32::from_bits(values.iter().fold(0, |most, value| most.max(value.abs().to_bits() as i32)) as u32)

@@ -46,7 +46,7 @@ impl Rows {
             let read_max = match shape.side {
                 Side::Compressed => chosen,
                 Side::IndexKeys => usize::MAX,
-                // On average: a block's inputs are read when it is complete.
+                // Amortized: each input is read once, when its block is complete.
                 Side::CompressorInputs | Side::IndexInputs => 1,
                 Side::NgramInputs => layer.ngrams.as_ref().map_or(0, |ngrams| ngrams.conv_kernel),
             };
@@ -65,7 +65,8 @@ impl Rows {
 /// Memory requirements of one model at one element type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Footprint {
-    /// All weights but the routed experts and n-gram tables. Both sizes are upper bounds for a quantized checkpoint.
+    /// All weights but the routed experts and n-gram tables. For a quantized checkpoint, this and `expert_bytes` are
+    /// upper bounds.
     pub trunk_bytes: u64,
     /// One routed expert; 0 for a dense model.
     pub expert_bytes: u64,
@@ -118,7 +119,7 @@ impl Footprint {
         let top_k = routed().map(|experts| experts.router.top_k).max().unwrap_or(0) as u64;
         let expert_width = routed().map(|experts| experts.width).max().unwrap_or(0) as u64;
         let widest = expert_width.max(most(&|layer| layer.experts()?.shared_width)).max(most(&dense_width));
-        // The outputs of a row's experts, and the local and remote f64 sums or the rows in flight.
+        // Per row: its experts' outputs, plus either the local and remote f64 sums or the rows in flight.
         let outputs = (4 + top_k + top_k.max(4)) * d;
         let feed_forward = outputs + 3 * widest + most(&|layer| Some(layer.experts()?.count));
         let recurrent = layers.iter().filter_map(LayerSpec::delta_net);
@@ -138,8 +139,8 @@ impl Footprint {
         }
     }
 
-    /// Keys and values of one token over all layers, and its [saved row](Self::saved_row_bytes). With sliding windows,
-    /// a pool takes less than this per token, and with recurrent or pooling layers more: see
+    /// Bytes of one token's keys and values over all layers, plus its [saved row](Self::saved_row_bytes). A whole cache
+    /// takes less per token with sliding windows, and more with recurrent or pooling layers: see
     /// [`kv_bytes`](Self::kv_bytes).
     pub fn kv_bytes_per_token(&self, precision: KvPrecision) -> u64 {
         let share = |rows: Rows| if rows.window.is_some_and(Window::is_costly) { 1 } else { COSTLY_SHARE };
@@ -213,7 +214,7 @@ pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
         Some(widest) => (experts().count(), widest.router.top_k, widest.width),
         None => (layers.len(), 1, layers.iter().filter_map(dense_width).max().unwrap_or(0)),
     };
-    // A GGUF file's config says F32, whose blocks would take eight times the memory of the real ones.
+    // A GGUF file's config says F32, but F32 weights would take eight times the memory of the quantized ones.
     let dtype = if spec.quantization().is_some() { DType::BF16 } else { config.dtype };
     TokenExperts { layers, per_layer, hidden_size: config.hidden_size, intermediate_size, dtype }
 }

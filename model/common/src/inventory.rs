@@ -149,8 +149,8 @@ impl Inventory {
     }
 }
 
-/// Whether an engine that runs only `layers` needs this part. The last layers need the embedding table if it is their
-/// head too.
+/// Whether an engine that runs only `layers` needs this part. With tied embeddings, the range that ends the model also
+/// needs the embedding table.
 pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> bool {
     let is_last = layers.end == spec.layers().len();
     match part {
@@ -166,7 +166,8 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
     }
 }
 
-/// The sizes of a checkpoint's parts. Already quantized weights have Q4 only if it has fewer bits, and never Q8.
+/// The sizes of a checkpoint's parts. Already quantized weights get a Q4 size only if Q4 has fewer bits than their
+/// format, and never a Q8 size.
 fn of_parts(spec: &ModelSpec, parts: &[Part]) -> Vec<(PartKind, FormBytes)> {
     let exact_only = ExactOnly::of(spec, parts);
     let has_q4 = SourceType::of(spec).is_some_and(|source| source.exceeds(Precision::Q4));

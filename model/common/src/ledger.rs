@@ -12,11 +12,11 @@ pub struct Ledger {
     pub disk_cache_bytes_reserved: u64,
     /// GPU copies of experts on disk.
     pub disk_cache_bytes_promoted: u64,
-    /// The KV pools of the engine's layers, in use or not, and the output rows that an engine without the last layer
-    /// saves.
+    /// The KV pools of the engine's layers, in use or not. For an engine without the last layer, it includes the saved
+    /// output rows.
     pub kv_bytes_reserved: u64,
     pub buffer_bytes: u64,
-    /// The part of the above that is in host memory when the device is a GPU; 0 if there is only one memory.
+    /// The part of the total that is in host memory under CPU offload; 0 without CPU offload.
     pub cpu_offload_bytes: u64,
 }
 

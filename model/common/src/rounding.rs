@@ -4,8 +4,8 @@
 //! calls, so the sum has the same bits however a row's remote experts are divided among hosts. Two modes give that up:
 //! BF16, which rounds each host's sum, and `auto`, which adapts to the links.
 //!
-//! The effect of a rounding error depends on the value that it is added to, not on the rounded value. The output step
-//! therefore follows the residual, and a row's step gets finer as its experts' gate weights grow
+//! A rounding error matters in proportion to the residual that it is added to, not to the value that was rounded. The
+//! output step is therefore derived from the residual, and a row's step gets finer as its experts' gate weights grow
 //! (docs/design/expert-calls.md).
 
 use std::{fmt, str::FromStr};
@@ -44,8 +44,8 @@ pub enum WireMode {
     Auto(WirePrecision),
 }
 
-/// Every precision, finest first, with about twice the bundled model's KL divergence in nats when all experts are
-/// remote. `coel-model`'s `WireCosts` has the values for the served model.
+/// Every precision, finest first, with its KL budget in nats: about twice the divergence of the bundled model when all
+/// experts are remote. `coel-model`'s `WireCosts` has the values for the served model.
 pub const DIVERGENCES: [(WirePrecision, f64); 7] = [
     (WirePrecision::Exact, 0.0),
     (WirePrecision::Bf16, 5e-5),
@@ -75,7 +75,7 @@ impl WirePrecision {
         DIVERGENCES.into_iter().rfind(|(_, nats)| *nats <= budget).map(|(precision, _)| precision)
     }
 
-    /// All precisions from the exact one down to this.
+    /// All precisions from `Exact` down to this one.
     pub fn and_finer(self) -> impl Iterator<Item = Self> {
         DIVERGENCES.into_iter().map(|(precision, _)| precision).take_while(move |finer| *finer != self).chain([self])
     }
@@ -87,7 +87,7 @@ impl WirePrecision {
         match self {
             Self::Exact => row(RowFormat::F32) + SUM_BYTES as f64,
             Self::Bf16 => row(RowFormat::Bf16) + 2.0,
-            // Measured: rows and sums each take one bit less than `bits`.
+            // Measured: rows and sums average one bit less than `bits` per value.
             Self::Bits(bits) => 2.0 * (f64::from(bits) - 1.0) / 8.0,
         }
     }

@@ -10,7 +10,7 @@ use crate::router::Route;
 pub struct RoutedRows {
     /// Rows routed to each expert.
     pub rows: Vec<Vec<u32>>,
-    /// Sum of squared gate weights, the factor by which an expert's squared output error counts.
+    /// Sum of squared gate weights, which scales the effect of an expert's squared output error.
     pub gate_energy: Vec<Vec<f32>>,
 }
 

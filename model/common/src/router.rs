@@ -126,7 +126,7 @@ impl Selector {
     }
 
     /// Whether the layer selects by token id and some token lists an expert twice. Such a layer cannot be routed on a
-    /// device.
+    /// GPU.
     #[doc(hidden)]
     pub fn repeats_experts(&self) -> bool {
         self.repeats_experts
@@ -179,13 +179,13 @@ impl Selector {
             allowed.partition(|expert| kept.as_ref().is_none_or(|of| of[*expert]));
         let mut chosen = best(&ranks, inside, self.top_k);
         chosen.extend(best(&ranks, outside, self.top_k - chosen.len()));
-        // Fixes the order in which weights are summed.
+        // Sorting makes the weights add up in a fixed order.
         chosen.sort_unstable();
         self.weighted(chosen, scores)
     }
 
-    /// Replaces a row's logits by values whose top k are the router's choice, for predictors. A plain softmax router's
-    /// logits already have that property.
+    /// Replaces a row's logits with values whose top k are the experts that the router chooses, for use by routing
+    /// predictors. A plain softmax router's logits already have that property.
     pub fn preferences(&self, logits: &mut [f32]) {
         if self.scoring != Scoring::Softmax || self.selection_bias.is_some() || self.groups.is_some() {
             self.score(logits);

@@ -3,10 +3,10 @@
 //! A slot holds one sequence's state at one position. The pool's size follows from the tokens of the KV cache, so one
 //! setting bounds both, and all stages of a model agree on it.
 
-/// Each this many KV tokens add a session, up to [`SMALL_SESSIONS_MAX`].
+/// KV tokens per session, for the first [`SMALL_SESSIONS_MAX`] sessions.
 const SMALL_TOKENS: usize = 128;
 const SMALL_SESSIONS_MAX: usize = 4;
-/// Each this many KV tokens add a further session. In Qwen3.5, they take about as much memory as that session's slots.
+/// KV tokens per further session. In Qwen3.5, that many tokens take about as much memory as a session's slots.
 const LARGE_TOKENS: usize = 8192;
 /// A node's maximum number of concurrent requests.
 const SESSIONS_MAX: usize = 32;

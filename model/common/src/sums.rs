@@ -12,8 +12,8 @@ use super::codec::vectorized;
 
 /// Number of bits by which the step is below the magnitude of the row's values.
 pub const FINER_BITS: i32 = 22;
-/// Number of bits by which a normalized sum may fall below the mean square of the experts' input without losing
-/// precision.
+/// Margin of [`SumStep::below_normed`]: a sum keeps its precision down to this many bits below the mean square of the
+/// experts' input.
 pub const NORMED_MARGIN_BITS: i32 = 6;
 /// The f32 exponent bias.
 const BIAS: i32 = 127;
@@ -40,8 +40,8 @@ impl SumStep {
         Self((mean - BIAS - FINER_BITS).clamp(-120, 120) as i8)
     }
 
-    /// The step for a sum that is normalized with `eps` before it is added to the residual, so that the residual's
-    /// magnitude is irrelevant.
+    /// The step for a sum that is RMS-normalized with `eps` before it is added to the residual. The residual's
+    /// magnitude is irrelevant in that case.
     ///
     /// An expert multiplies two projections of its `input`, so its output grows with the input's mean square. The step
     /// follows that, with a margin for small weights. A sum below `sqrt(eps)` is not scaled up further and needs no

@@ -43,8 +43,8 @@ impl Window {
         Some(Self { is_costly: true, ..Self::new(side.window?, page_tokens) })
     }
 
-    /// Whether the window is short and a position in it takes more memory than in the full pool. Its pool is then kept
-    /// small.
+    /// Whether this is a short window that needs more memory per position than the full pool does. The pool of such a
+    /// window is kept small.
     #[doc(hidden)]
     pub fn is_costly(self) -> bool {
         self.is_costly

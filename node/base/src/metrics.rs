@@ -61,7 +61,7 @@ pub struct Metrics {
     pub rows_local: Counter,
     /// (row, expert) pairs that peers computed for this home.
     pub rows_remote: Counter,
-    /// (row, expert) pairs that peers computed for its rejected drafts.
+    /// (row, expert) pairs that peers computed for this home's rejected drafts.
     pub rows_rejected: Counter,
     /// Prompt rows that reused the expert outputs of a similar row instead of being sent.
     pub rows_fused: Counter,
@@ -144,13 +144,13 @@ pub struct Metrics {
     pub stages: Gauge,
     /// 1 while nodes download another layout.
     pub layout_pending: Gauge,
-    /// The stage protocol.
+    /// Metrics of the stage protocol.
     pub stage: StageMetrics,
     /// Fine-tuning.
     pub training: TrainingMetrics,
     /// The latest fit for `--gate-kl`.
     pub gate: GateMetrics,
-    /// Outside load and mesh settings.
+    /// Load from other programs, and mesh settings.
     pub load: LoadMetrics,
     /// Replicas changed in the whole mesh since it was created.
     moves: Family<ByCause, Counter>,
@@ -362,7 +362,7 @@ impl Metrics {
         }
     }
 
-    /// Sets the series of each registered model, and removes those of any other.
+    /// Updates the series of the registered models, and removes those of all other models.
     pub fn note_models(&self, models: &[ModelFigures]) {
         self.models.set(models);
     }
@@ -391,7 +391,7 @@ impl Metrics {
     }
 }
 
-/// Outside load on this node, and the settings that placement follows.
+/// Load from other programs on this node, and the mesh settings that affect placement.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct LoadMetrics {
@@ -472,7 +472,7 @@ impl StageMetrics {
     }
 }
 
-/// The fitted gate's effect on the requests that it was fitted on.
+/// The effect of the routing bias that `--gate-kl` fits, on the requests that it was fitted on.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct GateMetrics {

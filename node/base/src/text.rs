@@ -16,7 +16,8 @@ fn is_active(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Line separators, and invisible marks that could make two names look alike. Joiners are part of emoji and scripts.
+/// Whether `c` is a line separator, or an invisible mark that could make two names look alike. Joiners are allowed,
+/// because emoji and some scripts need them.
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}' | '\u{2029}' | '\u{feff}')
 }
@@ -53,14 +54,14 @@ pub fn single_line(text: &str) -> Cow<'_, str> {
     replace(text, |c| is_active(c) || is_invisible(c), write_symbol)
 }
 
-/// Escapes what serialized JSON may hold raw but a terminal acts on: DEL, C1, bidi overrides and line separators. The
-/// document's value does not change.
+/// Escapes the characters that JSON allows unescaped but that a terminal interprets: DEL, C1, bidi overrides and line
+/// separators. The document's value does not change.
 pub fn printable_json(json: &str) -> Cow<'_, str> {
     let is_unsafe = |c| c > '~' && (is_active(c) || matches!(c, '\u{2028}' | '\u{2029}'));
     replace(json, is_unsafe, |out, c| out.push_str(&format!("\\u{:04x}", u32::from(c))))
 }
 
-/// Keeps `chars_max` characters from both ends of a longer text, and says how many are omitted between them.
+/// Shortens a longer text to `chars_max` characters, half from each end, with a note of how many are omitted.
 pub fn abridged(text: &str, chars_max: usize) -> Cow<'_, str> {
     let omitted = text.chars().count().saturating_sub(chars_max);
     if omitted == 0 {
@@ -71,7 +72,7 @@ pub fn abridged(text: &str, chars_max: usize) -> Cow<'_, str> {
     format!("{}[… {omitted} characters …]{}", &text[..offset(head)], &text[offset(head + omitted)..]).into()
 }
 
-/// An error or a notice for stderr: [`printable`], with very long lines and very many lines abridged.
+/// Formats an error or a notice for stderr: makes it [`printable`], and abridges long lines and long messages.
 pub fn message(text: &str) -> String {
     let mut lines: Vec<_> = text.split('\n').map(|line| abridged(line, LINE_CHARS_MAX)).collect();
     if let omitted @ 1.. = lines.len().saturating_sub(LINES_MAX) {
@@ -106,7 +107,7 @@ impl<W: Write> Write for Printable<W> {
 #[derive(Debug)]
 pub struct ReplyText {
     is_for_terminal: bool,
-    /// The last piece ended with a CR, which is a line break if the next starts with LF.
+    /// Whether the last piece ended with a CR, which is a line break if the next piece starts with LF.
     holds_return: bool,
 }
 

@@ -32,8 +32,8 @@ pub struct Advance<'a> {
     pub query: Vec<u8>,
     /// The number of trailing tokens whose output the query needs; at most [`CHUNK_ROWS_MAX`](crate::CHUNK_ROWS_MAX).
     pub rows_wanted: usize,
-    /// With speculation: how many leading tokens of the request are final. The others are drafts. `None` means that all
-    /// are final.
+    /// With speculation, the number of leading tokens that are final; the rest are drafts. `None` means that all are
+    /// final.
     pub verified: Option<usize>,
 }
 
@@ -52,7 +52,7 @@ pub struct Reply {
     pub answer: Vec<u8>,
     /// The work that it took, replays included.
     pub tally: Tally,
-    /// Tokens that every stage had in its prefix cache. Only a request's first advance has any.
+    /// Number of tokens that every stage had in its prefix cache. It is 0 except in a request's first advance.
     pub cached_tokens: usize,
     /// The route that answered.
     pub route: Arc<Route>,
@@ -69,10 +69,10 @@ pub enum Failure {
     Unavailable {
         /// The time that the request waited.
         waited: Duration,
-        /// The layers and nodes that are missing, or what ended the last attempt.
+        /// The layers and nodes that are missing, or the failure that ended the last attempt.
         why: String,
     },
-    /// Some experts are placed nowhere.
+    /// Some experts are not placed on any node.
     #[error("{0}")]
     ExpertsMissing(String),
     /// No route has a large enough KV cache.
@@ -110,14 +110,14 @@ pub enum EntryEffect {
         /// The result.
         result: Result<Reply, Failure>,
     },
-    /// Logs that a request has to try again or to wait.
+    /// Logs that a request must retry or wait.
     Interrupted {
         /// The request.
         request: RequestId,
         /// The stage and its failure.
         cause: String,
     },
-    /// A request would end much sooner on another route. The caller may close it and open it again.
+    /// A request would finish much sooner on another route. The caller may close and reopen it to move it there.
     #[non_exhaustive]
     Outdone {
         /// The request.
@@ -236,7 +236,7 @@ impl Entry {
     }
 
     /// Computes tokens of a request. Earlier advances that have not finished are abandoned, unless this one
-    /// [speculates](Advance::verified) and starts at their end. If one advance fails, all unfinished ones do.
+    /// [speculates](Advance::verified) and starts at their end. If one advance fails, all unfinished ones fail too.
     pub fn advance(&mut self, request: RequestId, advance: Advance<'_>, now: Instant) -> Vec<EntryEffect> {
         self.with(now, |clients, cx| match clients.get_mut(&request) {
             Some(client) => client.advance(advance, cx),
@@ -247,8 +247,8 @@ impl Entry {
         })
     }
 
-    /// Tells the stages that the first `rows` positions are final. Advances do that too, so call it only before
-    /// closing.
+    /// Tells the stages that the first `rows` positions are final. Each advance also reports this, so the call is only
+    /// needed before closing.
     pub fn confirm(&mut self, request: RequestId, rows: usize, now: Instant) -> Vec<EntryEffect> {
         self.with(now, |clients, cx| clients.get(&request).into_iter().for_each(|client| client.confirm(rows, cx)))
     }

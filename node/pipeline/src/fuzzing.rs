@@ -1,4 +1,4 @@
-//! For fuzzers: gives decoded messages to both state machines, which must survive whatever a peer sends.
+//! Fuzzing entry points, which feed decoded messages to both state machines. No input from a peer may cause a panic.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ fn hops() -> Vec<Hop> {
     (0..3).map(|device| Hop::new(Slot::new(NODE, device), device.into()..u16::from(device) + 1)).collect()
 }
 
-/// Whether `bytes` are one or more messages. They go to the middle stage of a route, or to its entry.
+/// Returns whether `bytes` decode as one or more messages, and delivers them to a route's middle stage or its entry.
 pub fn accepts(mut bytes: &[u8]) -> bool {
     let (now, is_empty) = (Instant::now(), bytes.is_empty());
     let mut host = Host::new(Slot::new(NODE, 1), Settings::default());
@@ -52,7 +52,7 @@ pub fn accepts(mut bytes: &[u8]) -> bool {
     !is_empty
 }
 
-/// Messages of every kind: those that a stage receives, and those that an entry does.
+/// Messages of every kind, in two lists: those for a stage and those for an entry.
 pub(crate) fn messages() -> [Vec<Message>; 2] {
     let [compute, slowest] = [70, 40].map(Duration::from_micros);
     let profile = Profile { compute, slowest, load: 2, refuses_drafts: false, proposes: true };

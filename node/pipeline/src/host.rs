@@ -111,7 +111,7 @@ impl Host {
         let Message { request, attempt, body, .. } = message;
         let mut effects = Vec::new();
         let has_space = |bytes| self.queued_bytes() + bytes <= self.settings.queued_bytes_max;
-        // Decode steps are small and few, so a stage that is full of prompts still takes them.
+        // Decode steps are small and few, so they are accepted even when prompt chunks have filled the queue.
         let is_step = |chunk: &Forward| chunk.tokens.len() <= chunk.verified.map_or(1, |_| DRAFT_ROWS_MAX);
         let has_space = matches!(&body, Body::Forward(chunk) if is_step(chunk)) || has_space(body.bytes());
         match (body, self.sessions.get_mut(&request)) {
@@ -177,7 +177,7 @@ impl Host {
         }
         let width = serving.width;
         if !open.standby {
-            // Requests come before standbys that compute here.
+            // A real request evicts the standby sessions that are priming this stage.
             effects.extend(self.end(Some(Fault::Busy), |_, session| session.is_standby && session.next().is_none()));
         }
         let is_full = self.sessions.len() >= self.settings.sessions_max && !self.sessions.contains_key(&request);

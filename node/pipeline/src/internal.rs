@@ -9,13 +9,13 @@ pub use crate::route::Occupancy;
 use crate::{Entry, Host, RequestId, Route, Topology};
 
 /// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it
-/// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so the caller may run a route on its own node by
-/// other means.
+/// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so if the route is on this node, the caller may run
+/// it directly.
 pub fn place(entry: &mut Entry, request: RequestId, tokens: &[u32], now: Instant) -> Option<Route> {
     entry.place(request, tokens, now)
 }
 
-/// The caller has computed `tokens` of a [placed](place) request itself, from `position` on.
+/// Records that the caller has itself computed `tokens` of a [placed](place) request, from `position` on.
 pub fn note_computed(entry: &mut Entry, request: RequestId, position: usize, tokens: &[u32]) {
     entry.note_computed(request, position, tokens);
 }
@@ -28,7 +28,7 @@ pub fn occupancy(host: &Host, entry: &Entry) -> BTreeMap<NodeId, Occupancy> {
     all
 }
 
-/// The most tokens that any route holds.
+/// The largest context, in tokens, that any route supports.
 pub fn context(topology: &Topology) -> Option<usize> {
     topology.context()
 }

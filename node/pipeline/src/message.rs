@@ -7,7 +7,7 @@ use coel_store::NodeId;
 
 use crate::route::Hop;
 
-/// Most kernel classes in a [`Tally`].
+/// Maximum number of kernel classes in a [`Tally`].
 pub(crate) const CLASSES_MAX: usize = 64;
 
 /// Identifies one version of an adapter: the hash of its manifest.
@@ -30,8 +30,8 @@ impl RequestId {
         Self { entry, nonce }
     }
 
-    /// Sessions with lower values are evicted last. All stages use the same order, so two of them cannot starve each
-    /// other's requests.
+    /// Sessions with lower values are evicted last. All stages use the same order, so two requests cannot keep evicting
+    /// each other on different stages.
     pub const fn priority(self) -> u64 {
         (self.nonce >> 64) as u64
     }
@@ -52,7 +52,8 @@ pub struct Message {
     pub request: RequestId,
     /// Grows with every `Open`. Messages of earlier attempts are ignored.
     pub attempt: u32,
-    /// The device of the stage that receives it or, if it [is for the entry](Self::is_for_entry), that sent it.
+    /// The device of the receiving stage, or of the sending stage if the message [is for the
+    /// entry](Self::is_for_entry).
     pub device: u8,
     /// The payload.
     pub body: Body,
@@ -87,7 +88,7 @@ pub enum Body {
     Done(Done),
     /// Any stage to entry: the reply to a heartbeat.
     Alive {
-        /// Numbered messages that the stage has passed on. With none, the heartbeat ends here.
+        /// Numbered messages that the stage has passed on. If it is 0, the heartbeat was not forwarded.
         sent: u32,
     },
     /// Any stage to entry: the attempt is over.
@@ -95,7 +96,7 @@ pub enum Body {
     /// Along the route, without waiting for computation: drops stale chunks. It has no reply.
     #[non_exhaustive]
     Cancel {
-        /// The number of the next chunk. Earlier ones count as passed on.
+        /// The number of the next chunk. Earlier chunks are treated as already forwarded.
         next: u32,
     },
     /// Entry to one stage, before `Close`: reports the drafts that were accepted after the last chunk was sent.
@@ -124,7 +125,7 @@ pub struct Open {
     pub tokens: Vec<u32>,
     /// The number of those tokens that each earlier stage holds.
     pub held: Vec<u32>,
-    /// Identifies what computed the previous stage's rows. 0 for the first stage.
+    /// A fingerprint of how the previous stage's rows were computed. 0 for the first stage.
     pub lineage: u64,
     /// The kernel classes that computed the positions that earlier stages hold.
     pub tally: Tally,
@@ -142,12 +143,12 @@ pub struct Forward {
     pub digest: u64,
     /// Its tokens; never empty.
     pub tokens: Vec<u32>,
-    /// For each stage, how many of these tokens it holds already. It computes the others, and forgets any later ones if
-    /// it does.
+    /// For each stage, how many of these tokens it holds already. A stage that must compute the rest first drops any
+    /// later positions.
     pub skips: Vec<u16>,
     /// `[tokens - skip, width]`: the receiver's input. Empty for the first stage.
     pub rows: Vec<f32>,
-    /// Identifies what computed `rows`. 0 for the first stage.
+    /// The [lineage](Open::lineage) of `rows`. 0 for the first stage.
     pub lineage: u64,
     /// As in [`Advance::verified`](crate::Advance::verified).
     pub verified: Option<u32>,
@@ -179,7 +180,7 @@ pub struct Tally {
     pub pairs_remote: u64,
     /// The kernel classes that took part, with their precisions, each once.
     pub classes: Vec<String>,
-    /// Covers only the latest chunk.
+    /// The profile of the latest chunk only.
     pub profile: Profile,
 }
 
@@ -189,9 +190,9 @@ pub struct Tally {
 pub struct Profile {
     /// The time of all stages, without the wait behind the request's earlier chunks.
     pub compute: Duration,
-    /// The longest time of one stage.
+    /// The time of the slowest stage.
     pub slowest: Duration,
-    /// The most active sessions of one stage.
+    /// The largest number of active sessions on any one stage.
     pub load: u32,
     /// Whether some stage is not batch-invariant, and so cannot verify drafts.
     pub refuses_drafts: bool,
@@ -200,7 +201,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// These stages, followed by `next`.
+    /// The combined profile of these stages followed by `next`.
     pub(crate) fn then(self, next: Self) -> Self {
         Self {
             compute: self.compute.saturating_add(next.compute),
@@ -232,7 +233,7 @@ pub enum Fault {
     /// Its pages, or an expert that it was about to use, were dropped. Another attempt recomputes what is missing.
     #[error("it had to free memory")]
     Evicted,
-    /// It has no such session, missed a message, or holds other tokens than the chunk continues.
+    /// It has no such session, missed a message, or holds a different prefix from the one that the chunk continues.
     #[error("it lost a message or the session")]
     Lost,
     /// Its link to the next stage broke.
@@ -247,7 +248,7 @@ pub enum Fault {
     /// The hosts of some experts are unavailable, and may recover.
     #[error("{0}")]
     ExpertsAway(String),
-    /// Some experts are placed nowhere.
+    /// Some experts are not placed on any node.
     #[error("{0}")]
     ExpertsMissing(String),
     /// The request does not fit its KV cache.

@@ -67,7 +67,7 @@ pub struct Candidate {
     pub is_ready: bool,
     /// Whether other nodes compute some of its experts.
     pub calls_peers: bool,
-    /// The mean precision of its experts below exact: 100 at Q8, and 200 at Q4.
+    /// The mean precision loss of its experts: 0 at exact, 100 at Q8 and 200 at Q4.
     pub expert_loss: u16,
     /// The bits of a value in its KV cache.
     pub kv_bits: u8,
@@ -77,9 +77,9 @@ pub struct Candidate {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Occupancy {
-    /// Their number.
+    /// Number of sessions.
     pub sessions: usize,
-    /// Their tokens.
+    /// Total tokens of those sessions.
     pub tokens: usize,
 }
 
@@ -206,7 +206,7 @@ impl Topology {
         stage.hop.layers == (0..self.layers)
     }
 
-    /// The most tokens that any chain holds.
+    /// The largest context, in tokens, that any chain supports.
     pub(crate) fn context(&self) -> Option<usize> {
         let pools: BTreeSet<_> = self.stages.iter().map(|stage| stage.kv_tokens).collect();
         pools.into_iter().rfind(|&tokens| {
@@ -223,8 +223,7 @@ impl Topology {
         format!("{} on {}", describe_layers(&hop.layers), self.name(hop.slot.node))
     }
 
-    /// The chain from `entry` back to `entry` with the least sum of costs, which may be negative. A stage without a
-    /// cost is left out.
+    /// The cheapest chain from `entry` back to `entry`. Costs may be negative. A stage whose cost is `None` is skipped.
     pub(crate) fn cheapest(
         &self,
         entry: NodeId,

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-/// Most positions in one chunk. With 4 KiB rows, a chunk stays below 1 MiB.
+/// Maximum positions in one chunk. With 4 KiB rows, a chunk stays below 1 MiB.
 pub const CHUNK_ROWS_MAX: usize = 224;
-/// Most stages on a route.
+/// Maximum stages on a route.
 pub const HOPS_MAX: usize = 64;
-/// Most tokens of one request.
+/// Maximum tokens of one request.
 pub const TOKENS_MAX: usize = 1 << 21;
 
-/// Most positions of a chunk with drafts that still counts as a decode step.
+/// Maximum positions of a chunk with drafts that still counts as a decode step.
 pub(crate) const DRAFT_ROWS_MAX: usize = 16;
 
-/// Most messages of one attempt that the last stage has not acknowledged: one at each stage, and two on the links.
-/// Chunks with drafts are small, so it takes more of them to cover a round trip.
+/// Maximum unacknowledged messages of one attempt: one at each stage, and two on the links. Chunks with drafts are
+/// small, so it takes more of them to cover a round trip.
 pub(crate) const fn window(hops: usize, has_drafts: bool) -> usize {
     hops + if has_drafts { 7 } else { 2 }
 }
@@ -24,8 +24,8 @@ pub(crate) const fn window(hops: usize, has_drafts: bool) -> usize {
 pub struct Settings {
     /// A route that has sent nothing for this long gets a heartbeat.
     pub heartbeat: Duration,
-    /// A route that answers no heartbeat for this long has failed. It doubles, twice at most, while no attempt makes
-    /// progress, because heartbeats queue behind rows on a slow link.
+    /// A route that answers no heartbeat for this long has failed. While no attempt makes progress, the timeout doubles
+    /// up to two times, because heartbeats queue behind rows on a slow link.
     pub silence: Duration,
     /// A stage drops a session that receives no message for this long.
     pub lease: Duration,
@@ -37,12 +37,11 @@ pub struct Settings {
     pub avoid: Duration,
     /// Tokens in a KV page. A prefix cache has nothing for a shorter prompt.
     pub page_tokens: usize,
-    /// The fewest positions in a chunk of a long prompt. Smaller chunks fill the pipeline sooner but compute more
-    /// slowly.
+    /// Minimum positions in a chunk of a long prompt. Smaller chunks fill the pipeline sooner but compute more slowly.
     pub chunk_rows_min: usize,
-    /// Most sessions of one stage.
+    /// Maximum sessions of one stage.
     pub sessions_max: usize,
-    /// Most bytes of chunks that wait at one stage.
+    /// Maximum bytes of chunks that wait at one stage.
     pub queued_bytes_max: usize,
     /// Whether idle replicas are kept warm.
     pub standby: bool,

@@ -15,7 +15,7 @@ use world::{ENTRY, World, expected, prompt};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Two stages, each with a slower replica: 2 and 4, then 3 and 5.
+/// Two stages on nodes 2 and 3, with slower replicas on nodes 4 and 5.
 fn replicated() -> World {
     let mut world = World::new(&[(2, 0..2), (3, 2..4), (4, 0..2), (5, 2..4)]);
     world.change(|topology| topology.stages[2..].iter_mut().for_each(|stage| stage.step += stage.step / 10));

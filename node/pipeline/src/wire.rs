@@ -1,7 +1,8 @@
 //! The encoding of messages: fixed-width little-endian fields, and lists that start with their length.
 //!
 //! Messages delimit themselves, so a frame may hold several. Every length is checked against its limit and against the
-//! remaining bytes before anything is allocated. Rows are raw `f32`, so a split model gives the bits of an unsplit one.
+//! remaining bytes before anything is allocated. Rows are raw `f32`, so splitting a model does not change any output
+//! bit.
 
 use std::time::Duration;
 
@@ -11,13 +12,13 @@ use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Pro
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, TOKENS_MAX};
 
-/// Most values in the rows of a chunk: a full chunk of four residual streams of 8,192 values.
+/// Maximum values in the rows of a chunk: a full chunk of four residual streams of 8,192 values.
 pub(crate) const ROW_VALUES_MAX: usize = CHUNK_ROWS_MAX << 15;
-/// Most bytes of a query or an answer.
+/// Maximum bytes of a query or an answer.
 pub(crate) const OPAQUE_BYTES_MAX: usize = 4 << 20;
 /// Longer text is truncated.
 const TEXT_BYTES_MAX: usize = 1024;
-/// No encoded message is longer.
+/// Upper bound on the size of an encoded message.
 pub const MESSAGE_BYTES_MAX: usize = 4 * ROW_VALUES_MAX + OPAQUE_BYTES_MAX + (1 << 17);
 
 /// A malformed message.

@@ -73,8 +73,8 @@ pub(super) fn encode<T: Copy>(values: &[T], whole: impl Fn(T) -> f64, to: &mut B
     }
 }
 
-/// The number of low bits that gives the shortest codes. One more bit would halve the quotients but save less than a
-/// bit per number, so the quotients sum to less than 256.
+/// The number of low bits that gives the shortest codes. At the optimum, halving the quotients with one more low bit
+/// would save less than one bit per number, so the quotients sum to less than 256.
 #[inline(always)]
 fn rice_parameter(block: &[u32; BLOCK]) -> u8 {
     let mut low = (sum_of(block, |number| number) / BLOCK as u32 / 2).max(1).ilog2();

@@ -14,9 +14,10 @@ use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, Settings, window};
 use crate::tokens::Tokens;
 
-/// A pipeline idles for one chunk per stage after the first, so this many chunks for each of them lose about 6 %.
+/// Target number of prefill chunks per stage after the first. Each such stage adds a pipeline bubble of one chunk, so
+/// this keeps the bubbles to about 6 %.
 const CHUNKS_PER_STAGE: usize = 16;
-/// Chunks fill the queues of stages and links, and heartbeats wait behind them.
+/// Limit on a chunk's size, because heartbeats wait behind chunks in the queues of stages and links.
 const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// Why an attempt ended, and at which hop.
@@ -26,7 +27,7 @@ pub(super) enum Break {
     Fault(usize, Fault),
     /// The link between this stage and the entry broke.
     Link(usize),
-    /// Heartbeats got no further than the stage before this one, for this long.
+    /// For this long, heartbeats reached only the stages before this one.
     Silent(usize, Duration),
     /// The stage is no longer usable.
     Gone(usize),
@@ -68,7 +69,7 @@ pub(super) struct Attempt {
     received: u32,
     /// The positions of the chunks that are not acknowledged.
     in_flight: VecDeque<Range<usize>>,
-    /// The time of the latest reply that showed the whole route to be working.
+    /// The time of the latest reply that shows that the whole route works.
     heard_at: Instant,
     heartbeat_at: Instant,
     /// The time of each stage's latest reply to a heartbeat.
@@ -121,8 +122,8 @@ impl Attempt {
         self.chunk_rows = None;
     }
 
-    /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether it
-    /// did.
+    /// Cancels all chunks in flight, unless the stages still need one of them to reach `position`. Returns whether they
+    /// were cancelled.
     pub fn cancel(&mut self, position: usize, cx: &mut Context<'_>) -> bool {
         let are_stale = self.is_opened() && self.in_flight.iter().all(|chunk| chunk.start >= position);
         if are_stale {
@@ -133,7 +134,8 @@ impl Attempt {
         are_stale
     }
 
-    /// Sends the chunks that the window allows. Returns how many positions before `seen` some stage computes again.
+    /// Sends the chunks that the window allows. Returns the number of replayed positions, which are those before
+    /// `seen`.
     pub fn stream(&mut self, goal: Goal<'_>, seen: usize, cx: &mut Context<'_>) -> usize {
         let mut replayed = 0;
         // A single stage is sent only tokens.
@@ -142,7 +144,7 @@ impl Attempt {
             let position = self.held_by_all();
             let rows = *self.chunk_rows.get_or_insert_with(|| chunk_rows(&self.held, goal.end, row_bytes, cx.settings));
             let tail = goal.end - goal.query.map_or(0, |(_, rows)| rows);
-            // A window shares no chunk with replayed positions, so that stages schedule it as a decode step.
+            // A window of drafts shares no chunk with replayed positions, so that stages schedule it as a decode step.
             let is_last = position >= tail || (position + rows >= goal.end && goal.verified.is_none());
             let end = if is_last { goal.end } else { tail.min(position + rows) };
             let verified = goal.verified.filter(|&verified| is_last || verified <= end);
@@ -206,7 +208,8 @@ impl Attempt {
         Ok(Some(progress))
     }
 
-    /// Only the first and last stages need a link to the entry. If another one dies, its predecessor reports that.
+    /// Only the first and last stages need a link to the entry. The failure of a middle stage is reported by its
+    /// predecessor.
     pub fn link_broken(&self, node: NodeId) -> Result<(), Break> {
         let hop = [0, self.hops.len() - 1].into_iter().find(|&hop| self.hops[hop].slot.node == node);
         hop.map_or(Ok(()), |hop| Err(Break::Link(hop)))

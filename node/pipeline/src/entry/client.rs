@@ -28,7 +28,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 struct Pending {
     end: usize,
-    /// Its own `verified`. The request's may have grown since.
+    /// The `verified` that this advance was sent with. The request's may have grown since.
     verified: Option<usize>,
     query: Vec<u8>,
     rows_wanted: usize,
@@ -71,29 +71,30 @@ pub(super) struct Client {
     /// The stages of the latest attempt, which may hold a session.
     stages: Vec<Candidate>,
     route: Arc<Route>,
-    /// The time at which the caller chose a route ahead of the first advance. Only such a caller can move the request
-    /// to another.
+    /// The time at which the caller chose a route with `place`, before the first advance. Only requests that were
+    /// placed this way can be moved.
     placed_at: Option<Instant>,
     reviewed_at: Instant,
     renewed_at: Instant,
     /// The positions that the last stage has acknowledged, in any attempt.
     computed: usize,
-    /// Those of them that the stages know to be settled, and so may have in their prefix caches.
+    /// The number of computed positions that the stages know to be final, and so may have in their prefix caches.
     cacheable: usize,
-    /// Whether any chunk was sent. From then on, what stages hold says nothing about the prefix cache.
+    /// Whether any chunk was sent. After that, positions held by the stages no longer count as prefix cache hits.
     has_streamed: bool,
     pause: Option<Pause>,
     failovers: u32,
     /// Whether the next attempt that opens counts as a failover.
     is_failing_over: bool,
-    /// Since `computed` last grew: the failed attempts, those that timed out, and the time spent waiting.
+    /// Failed attempts since `computed` last grew. `silences` counts those that timed out, and `waited` is the time
+    /// spent waiting in the same period.
     failures: u32,
     silences: u32,
     waited: Duration,
-    /// Over the whole request.
+    /// Time spent waiting for experts, over the whole request.
     waited_for_experts: Duration,
-    /// The start of the current attempt, if it follows a wait for experts and has made no progress. If they are still
-    /// unavailable, its duration counts as waiting time.
+    /// The start of the current attempt, if it follows a wait for experts and has made no progress. If the experts are
+    /// still unavailable, the attempt's duration counts as waiting time.
     retried_at: Option<Instant>,
     /// Stages that would refuse this advance again.
     refusals: BTreeMap<Slot, Failure>,
@@ -174,8 +175,8 @@ impl Client {
 
     /// Whether it should move to one of the stages that have just `improved`, or to any stage if a review is due.
     pub fn is_outdone(&mut self, improved: &[Slot], router: &Router, now: Instant) -> bool {
-        // Links, queues and penalties change without a stage improving. Reviews start after the prompt, so they cannot
-        // keep restarting it.
+        // Link times, queues and penalties can change without any stage improving, hence the periodic review. Reviews
+        // start only after prefill, so that they cannot keep restarting it.
         let is_decoding = self.computed > 0 && self.computed + 1 >= self.verified.unwrap_or(self.tokens.len());
         let is_review = is_decoding && now >= self.reviewed_at + REVIEW_PERIOD;
         if is_review || !is_decoding {
@@ -185,7 +186,7 @@ impl Client {
             return false;
         }
         let (Some(placed_at), [first, ..]) = (self.placed_at, self.stages.as_slice()) else { return false };
-        // A caller that computes the prompt itself reports it only at its end.
+        // A caller that runs the prefill itself reports it only when done, so estimate its progress.
         let computed = match (self.attempts, self.computed) {
             (0, 0) => now.saturating_duration_since(placed_at).div_duration_f64(first.prefill) as usize,
             (_, computed) => computed,
@@ -226,8 +227,8 @@ impl Client {
         self.tokens.splice(position, tokens);
         (self.computed, self.cacheable) = (self.computed.min(position), self.cacheable.min(position));
         self.verified = verified;
-        // On this route every stage would refuse the tokens, even those that have room and are needed for the next
-        // route.
+        // The request has outgrown this route. Sending the tokens would make every stage refuse them, including stages
+        // that have space and are needed for the next route.
         if self.tokens.len() > self.route.kv_tokens {
             self.attempt = None;
         }
@@ -333,7 +334,7 @@ impl Client {
         self.stream(cx);
     }
 
-    /// Fails if there are routes and none will take the request. Otherwise waits for one.
+    /// Fails the request if routes exist but none accepts it. If there is no route at all, waits for one.
     fn lack_route(&mut self, cx: &mut Context<'_>) {
         let fitting = Needs { tokens: Some(&self.tokens), ..Needs::default() };
         let Some(chain) = cx.router.choose(&fitting, cx.now).or_else(|| cx.router.choose(&Needs::default(), cx.now))
@@ -489,7 +490,7 @@ impl Client {
 
     fn blame(&mut self, fault: &Fault, slot: Slot, next: Option<Slot>, stage: &str, cx: &mut Context<'_>) {
         let refusal = match fault {
-            // These are no reason to leave a stage, unless they keep happening.
+            // These faults penalize a stage only if they keep happening.
             Fault::Evicted | Fault::Lost | Fault::RefusesDrafts if self.failures < IMMEDIATE_RETRIES => return,
             Fault::Evicted
             | Fault::Lost

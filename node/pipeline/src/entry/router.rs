@@ -1,7 +1,7 @@
 //! Chooses routes by the cost of their stages and links, given load, recent failures and likely prefix cache hits.
 //!
-//! A cost is a request's time in seconds per output token. The penalties are far apart, so that they rank in the order
-//! listed, and all of them outweigh time.
+//! A cost is a request's time in seconds per output token. The penalty constants are so far apart that they rank in the
+//! order listed, and each outweighs any difference in time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -30,14 +30,15 @@ const PER_PRECISION: f64 = 0.5;
 /// The fraction of the time that a peer must save over the entry's own copy. Measurements of equal machines differ by
 /// less.
 const PEER_GAIN_MIN: f64 = 0.2;
-/// The fraction of the time that moving a running request must save.
+/// The fraction of the time that another route must save before a running request moves to it.
 const MOVE_GAIN_MIN: f64 = 0.4;
 /// A floor on the time that these fractions apply to. Otherwise ping noise would decide the route of a small model.
 const TIME_MIN: f64 = 0.004;
 /// For the same reason, a cached prefix earns this bonus on top of the prefill that it saves.
 const CACHED_PREFIX: f64 = 0.0015;
-/// The assumed reply length, and its floor under a smaller token limit. Larger limits are rarely reached.
+/// The assumed reply length, because larger token limits are rarely reached.
 const REPLY_TOKENS: usize = 256;
+/// The minimum assumed reply length, however small the token limit is.
 const REPLY_TOKENS_MIN: usize = 32;
 /// The number of recent prompts whose routes are remembered, for cache affinity.
 const RECENT_MAX: usize = 256;
@@ -111,7 +112,8 @@ impl Router {
         Self { topology, node, page_tokens: page_tokens.max(1), avoid, failed_stages, failed_links, sessions, recent }
     }
 
-    /// Returns the stages that have become ready, faster or more precise, as one does while it loads its experts.
+    /// Replaces the topology. Returns the stages that have become ready, faster or more precise, as happens while a
+    /// stage loads its experts.
     pub fn update(&mut self, topology: Topology) -> Vec<Slot> {
         let mut improved = Vec::new();
         for stage in topology.stages.iter().filter(|stage| stage.is_usable && stage.is_ready) {
@@ -139,7 +141,8 @@ impl Router {
         })
     }
 
-    /// The route that sets the precision of a new request, which therefore does not depend on other requests.
+    /// The best route if there were no other requests. It sets the precision of a new request, so that precision does
+    /// not depend on load.
     fn best_if_idle(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
         self.cheapest(needs, &self.least_precision(needs, now)?, now, |stage| {
             let time = needs.time(stage, 0);
@@ -147,8 +150,9 @@ impl Router {
         })
     }
 
-    /// The stages that set the precision floor: the entry's own copy, or else the most precise route, unless the mesh
-    /// prefers speed. If a complete copy exists, a trunk that lacks its experts sets no floor.
+    /// The stages that set the precision floor. They are the entry's own copy if it has one, and otherwise the most
+    /// precise route, or none if the mesh prefers speed. If a complete copy exists, a stage that has all layers but
+    /// calls peers for experts sets no floor.
     fn least_precision(&self, needs: &Needs<'_>, now: Instant) -> Option<Vec<&Candidate>> {
         let copies = || self.topology.stages.iter().filter(|stage| stage.is_usable && self.topology.is_whole(stage));
         let has_complete = copies().any(|stage| stage.is_ready && !stage.calls_peers);
@@ -175,7 +179,8 @@ impl Router {
         })
     }
 
-    /// Adds links and penalties to `cost`. Stages that are less precise than those of `floor` are a last resort.
+    /// Finds the cheapest route, adding link costs and penalties to `cost`. Stages that are less precise than those of
+    /// `floor` are a last resort.
     fn cheapest(
         &self,
         needs: &Needs<'_>,
@@ -207,7 +212,8 @@ impl Router {
         self.topology.cheapest(self.node, stage_cost, link_cost)
     }
 
-    /// Other sessions slow a request down. If they fill the pool, it also waits for one of their replies.
+    /// The delay caused by other sessions on a stage. If they fill its KV pool, the request also waits for one of them
+    /// to finish.
     fn queue_cost(&self, stage: &Candidate, needs: &Needs<'_>, cached: usize) -> f64 {
         let used = stage.kv_tokens_used + self.occupancy(stage.hop.slot).tokens;
         let is_full = used > 0 && used + needs.room().saturating_sub(cached) > stage.kv_tokens;
@@ -231,7 +237,8 @@ impl Router {
             - cost_if(needs.warm.contains(&stage.hop.slot), IS_WARM * self.share(stage))
     }
 
-    /// By how many precisions trunk, experts and KV cache are below the default. None count if the mesh prefers speed.
+    /// The number of precision levels by which the trunk, the experts and the KV cache are below their defaults. All
+    /// are 0 if the mesh prefers speed.
     fn losses(&self, stage: &Candidate) -> [f64; 3] {
         let trunk = Precision::ALL.iter().filter(|&&precision| precision > stage.trunk).count();
         [trunk as f64, f64::from(stage.expert_loss) / 100.0, f64::from(stage.kv_bits < 16)]
@@ -303,7 +310,7 @@ impl Router {
         }
     }
 
-    /// Lengths in whole pages, about an eighth apart.
+    /// The prefix lengths that are hashed: whole pages, each about an eighth longer than the last.
     fn lengths(&self) -> impl Iterator<Item = usize> {
         std::iter::successors(Some(1), |pages: &usize| Some(pages + pages.div_ceil(8)))
             .map(|pages| pages * self.page_tokens)
@@ -313,7 +320,7 @@ impl Router {
         self.lengths().map_while(|len| tokens.digest(len)).collect()
     }
 
-    /// A lower bound on the tokens that each slot has seen before.
+    /// For each slot, a lower bound on the length of the request's prefix that it has computed before.
     fn cached(&self, needs: &Needs<'_>) -> BTreeMap<Slot, usize> {
         let (digests, mut cached) =
             (needs.tokens.map(|tokens| self.digests(tokens)).unwrap_or_default(), BTreeMap::new());

@@ -22,7 +22,8 @@ const STANDBY_BIT: u128 = 1 << 127;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(30);
 /// The backoff after a priming that failed or had no effect.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// A complete copy that prefills this many times as slowly would still be catching up when most requests end.
+/// A complete copy that prefills more than this many times slower is not primed: it would still be catching up when
+/// most requests end.
 const SLOWDOWN_MAX: u32 = 2;
 
 /// Converts between the id of a request and that of its primings.
@@ -34,7 +35,7 @@ pub(super) fn twin(id: RequestId) -> RequestId {
 struct Replica {
     primed: usize,
     retry_at: Option<Instant>,
-    /// It lost what it was sent, so it is short of memory or has no prefix cache.
+    /// Whether it lost primed positions, which means that it is short of memory or has no prefix cache.
     forgets: bool,
 }
 
@@ -91,13 +92,15 @@ impl Standby {
         }
     }
 
-    /// `route` has computed `tokens`. It is empty while the request has no open attempt.
+    /// Drives the current priming, or starts one. `route` has computed `tokens`, and is empty while the request has no
+    /// open attempt.
     pub fn tick(&mut self, route: &[Candidate], tokens: &[u32], cx: &mut Context<'_>) {
         // A restart explains a lost cache, so a replica's record is dropped while it is unusable.
         let stages = &cx.router.topology.stages;
         self.replicas.retain(|&slot, _| stages.iter().any(|stage| stage.hop.slot == slot && stage.is_usable));
         if let Some(priming) = &mut self.priming {
-            // A host does not see the requests that its own node runs on a complete copy.
+            // The replica's host cannot decline for requests that its node runs directly on a complete copy, so check
+            // the load here.
             let is_busy = stages.iter().any(|stage| stage.hop.slot == priming.replica && cx.router.load(stage) > 0);
             if is_busy || priming.attempt.tick(cx.settings.silence, cx).is_err() {
                 self.give_up(cx);
@@ -133,7 +136,7 @@ impl Standby {
         self.replicas.get(&slot).map_or(0, |replica| replica.primed)
     }
 
-    /// The warmest idle replica of a hop, on another node, that would give the same bits.
+    /// The warmest idle replica of a hop that is on another node and would give bit-identical results.
     fn replica_of<'a>(
         &self,
         route: &[Candidate],
@@ -142,7 +145,7 @@ impl Standby {
         cx: &'a Context<'_>,
     ) -> Option<&'a Candidate> {
         let (stage, topology) = (&route[hop], &cx.router.topology);
-        // The entry's own stages fail together with the request.
+        // The entry's own stages need no standby: if the entry fails, so does the request.
         if stage.hop.slot.node == self.id.entry {
             return None;
         }

@@ -13,13 +13,14 @@ pub struct SessionKey(pub(super) u64);
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Job {
-    /// Finds out how much of a sequence is held, without computing.
+    /// Finds out how much of a sequence is cached, without computing.
     Resume(Resume),
     /// Reads saved rows, computes positions, and answers a query.
     Run(Run),
 }
 
-/// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and forgets everything else.
+/// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and drops the session's other
+/// positions.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Resume {
@@ -29,11 +30,11 @@ pub struct Resume {
     pub adapter: Option<AdapterVersion>,
     /// The request's [priority](crate::RequestId::priority).
     pub priority: u64,
-    /// The stages on the request's route; `None` for a standby.
+    /// The number of stages on the request's route; `None` for a standby.
     pub stages: Option<usize>,
     /// The sequence, without unverified tokens.
     pub tokens: Arc<Vec<u32>>,
-    /// The previous stage's lineage; `None` at the first stage.
+    /// The previous stage's [lineage](crate::Open::lineage); `None` at the first stage.
     pub upstream: Option<u64>,
 }
 
@@ -45,11 +46,11 @@ pub struct Run {
     pub tokens: Arc<Vec<u32>>,
     /// Positions that the session holds, and whose output rows the next stage lacks. May be empty.
     pub saved: Range<usize>,
-    /// Positions to compute, after forgetting any from its start on. If it is empty, nothing is forgotten.
+    /// Positions to compute. The session is first rolled back to the start of this range, unless the range is empty.
     pub compute: Range<usize>,
     /// `[compute, width]`: the input. Empty at the first stage.
     pub rows: Vec<f32>,
-    /// The previous stage's lineage; `None` at the first stage.
+    /// The previous stage's [lineage](crate::Open::lineage); `None` at the first stage.
     pub upstream: Option<u64>,
     /// Whether a stage follows. If none does, the outcome's rows are ignored.
     pub has_next: bool,
@@ -67,7 +68,7 @@ pub struct Run {
 pub struct Outcome {
     /// For a `Resume`: the number of positions held.
     pub held: usize,
-    /// This stage's lineage. `None` leaves it as it was.
+    /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.
     pub lineage: Option<u64>,
     /// For a `Run`: the output, `[saved + compute, width]`.
     pub rows: Vec<f32>,

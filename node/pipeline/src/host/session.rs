@@ -54,7 +54,7 @@ pub(super) struct Session {
     fault: Option<Fault>,
 }
 
-/// Checks that an `Open` describes a route on which this stage has the layers that it runs.
+/// Checks that an `Open` matches this stage's model and layers, and that its route and length are valid.
 pub(super) fn check_open(open: &Open, serving: &Serving) -> Result<(), Fault> {
     if open.model != serving.model || open.hops[open.held.len()].layers != serving.layers {
         return Err(Fault::NotServing);
@@ -167,8 +167,8 @@ impl Session {
         }
     }
 
-    /// Drops the chunks before number `next`, here and on later stages. The next chunk's position rolls back what they
-    /// computed.
+    /// Drops the chunks before number `next`, here and on later stages. Anything that they computed is rolled back by
+    /// the next chunk, which starts at an earlier position.
     pub fn cancel(&mut self, next: u32, effects: &mut Vec<HostEffect>) {
         if self.fault.is_some() || self.sent == 0 || next < self.sent {
             return;
@@ -258,8 +258,8 @@ impl Session {
         if continues { Ok(()) } else { Err(Fault::Lost) }
     }
 
-    /// The number of a chunk's leading tokens that this stage skips, and of leading output rows that the next stage
-    /// does not need.
+    /// Returns two counts of a chunk's leading positions: those that this stage skips, and those whose output rows the
+    /// next stage does not need.
     fn skips(&self, chunk: &Forward) -> (usize, usize) {
         let next = chunk.skips.get(self.hop + 1).map_or(chunk.tokens.len(), |&skip| skip.into());
         (chunk.skips[self.hop].into(), next)

@@ -186,7 +186,7 @@ fn nearly_equal_mixes_and_trunks_without_experts_do_not_rule_out_a_fast_copy() {
         (|it| (it.trunk, it.calls_peers) = (Precision::Q8, true), true),
     ];
     for (change, uses_fast) in slow_copies {
-        // With 3, the entry is a client.
+        // With the slow copy on node 3, the entry has no copy of its own.
         for slow in [OWN, 3] {
             let mut world = pair(80, 20);
             world.change(|topology| {
