@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn small_numbers_take_fewer_bits_than_the_largest() {
+    fn a_few_large_values_do_not_widen_the_whole_block() {
         let sums: Vec<f64> =
             (0..256).map(|index| f64::from(if index % 16 == 0 { 31 } else { index % 7 - 3 })).collect();
         let mut bytes = BytesMut::new();

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_in_a_budget_are_the_most_that_fit() {
+    fn kv_tokens_in_returns_the_largest_count_that_fits() {
         for footprint in [0, 1, 4].map(|full| Footprint::of_spec(&spec(full, false))) {
             for bytes in (0..4 << 20).step_by(8191) {
                 let tokens = footprint.kv_tokens_in(F16, bytes);

@@ -290,7 +290,7 @@ mod tests {
         let biased = near(0.5);
         assert_eq!(biased.iter().map(|route| route.expert).collect::<Vec<_>>(), [0, 2]);
         assert_eq!(biased[1].weight, route(&mut logits.to_vec(), 3, false)[2].weight);
-        assert_eq!(near(100.0)[0].expert, 0, "the likeliest stays");
+        assert_eq!(near(100.0)[0].expert, 0, "the top expert is kept");
         assert_eq!(route_near(&mut [f32::NAN; 4], 2, true, 1.0, &[true; 4]).len(), 2);
     }
 
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn substitutes_in_a_grouped_router_have_its_weights() {
+    fn substitute_experts_get_the_grouped_routers_weights() {
         let near = |strength| {
             grouped().route_near(&mut grouped_logits(), strength, &[false, false, false, false, true, false])
         };

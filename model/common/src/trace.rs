@@ -147,7 +147,7 @@ impl RouteTrace {
             weights: weights.data().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
         };
         match trace.experts.iter().find(|expert| usize::from(**expert) >= num_experts) {
-            Some(expert) => Err(format!("expert {expert} of {num_experts}")),
+            Some(expert) => Err(format!("expert {expert} is out of range for {num_experts} experts")),
             None if trace.experts.is_empty() => Err("it has no tokens".into()),
             None => Ok(trace),
         }

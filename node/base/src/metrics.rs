@@ -643,8 +643,8 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} not in\n{text}");
         }
-        assert!(!text.contains("layer=\"0\""), "nothing was chosen there");
-        assert!(!text.contains("layer=\"2\",when=\"early\""), "nothing was predicted then");
+        assert!(!text.contains("layer=\"0\""), "layer 0 has no samples");
+        assert!(!text.contains("layer=\"2\",when=\"early\""), "layer 2 has no early samples");
     }
 
     #[test]

@@ -181,7 +181,7 @@ fn without_a_replica_a_request_waits_for_another_placement() {
 }
 
 #[test]
-fn faults_lead_to_another_route_or_to_their_failure() {
+fn a_fault_causes_failover_or_else_the_matching_failure() {
     let waited = |why: &str| Failure::Unavailable { waited: 120 * SECOND, why: format!("layers 2-3 on node 3: {why}") };
     for (fault, failure) in [
         (Fault::ExpertsAway("b is away".into()), waited("b is away")),
@@ -212,7 +212,7 @@ fn slow_attempts_do_not_extend_the_wait_for_experts() {
     }
     let before = world.now;
     assert!(matches!(world.wait(id), Err(Failure::Unavailable { .. })));
-    assert_eq!(world.now, before, "it had ended already");
+    assert_eq!(world.now, before, "the request had already failed");
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn a_standby_has_little_to_replay() {
 }
 
 #[test]
-fn a_stage_that_has_just_failed_and_restarted_is_a_standby_within_a_page() {
+fn a_restarted_stage_is_primed_again_to_within_one_page() {
     let (mut world, tokens) = (replicated(), prompt(2400));
     let (id, mut position) = (world.open(), 2048);
     world.advance(id, 0, &tokens[..position]).unwrap();
@@ -283,7 +283,7 @@ fn standbys_and_replacements_get_the_requests_adapter() {
 }
 
 #[test]
-fn priming_never_makes_the_route_compute_and_stops_where_it_is_useless() {
+fn priming_costs_the_route_nothing_and_stops_without_prefix_caches() {
     let (mut world, tokens) = (replicated(), prompt(1000));
     world.engine(2).caches = false;
     world.engine(4).caches = false;

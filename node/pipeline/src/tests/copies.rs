@@ -116,7 +116,7 @@ fn a_request_fails_over_to_the_own_copy_and_a_recovered_peer_is_reused() {
     let (id, _) = ask(&mut world, &tokens[..300]);
     world.advance(id, 0, &tokens[..300]).unwrap();
     world.pass(SECOND);
-    assert_eq!(world.take_computed(), [(PEER, 300)], "a slow copy is no standby");
+    assert_eq!(world.take_computed(), [(PEER, 300)], "a slow copy is not primed");
     world.kill(PEER);
     let (before, reply) = (world.now, world.advance(id, 300, &tokens[300..]).unwrap());
     assert_eq!((nodes(&reply.route), reply.answer, world.now), (vec![OWN], expected(&tokens), before));
@@ -179,7 +179,7 @@ fn a_local_prompt_that_is_nearly_done_is_not_started_again_elsewhere() {
 }
 
 #[test]
-fn nearly_equal_mixes_and_trunks_without_experts_do_not_rule_out_a_fast_copy() {
+fn a_slow_copy_wins_on_precision_only_if_complete_and_clearly_better() {
     let slow_copies: [(Change, bool); 3] = [
         (|it| it.expert_loss = 142, true),
         (|it| it.expert_loss = 120, false),

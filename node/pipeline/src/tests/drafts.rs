@@ -41,7 +41,7 @@ fn a_rollback_cancels_stale_windows_without_a_round_trip() {
         assert_eq!(world.take_computed(), [(2, 1), (3, 1)]);
         assert_eq!(world.delivered.iter().filter(|(_, _, message)| message.is_for_entry()).count(), 1);
         world.pass(20 * SECOND);
-        assert_eq!(world.entry.stats().retries, 0, "heartbeats do not miss the cancelled chunks");
+        assert_eq!(world.entry.stats().retries, 0, "cancelled chunks are not reported as lost");
     }
 }
 
